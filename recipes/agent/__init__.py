@@ -1,7 +1,7 @@
 """The agent: Nodebake's program on the machines.
 
-This package is copied to /usr/local/lib/nodebake/agent. It imports nothing else from recipes, and needs only Python's
-standard library. The controller also needs the package cryptography.
+Each payload has this package, as /opt/nodebake/current/agent. It imports nothing else from recipes, and needs only
+Python's standard library. The controller also needs the package cryptography.
 
 `status`, `health` and `diagnose` change nothing on the machine. They also work if files are missing or damaged, if
 systemd is not running, or if the installation is incomplete: they report such a problem instead of a traceback.
@@ -17,6 +17,11 @@ systemd is not running, or if the installation is incomplete: they report such a
     scrub.py         removes secrets from the archive
     etcd.py          makes room in etcd's database
     system.py        reads files and runs programs, also for a machine whose disk is mounted elsewhere
+    node.py          reads which machine this is
+    daemons.py       the table of daemons, their ports and their health endpoints
+    api.py           the client for the Kubernetes API
+    fetch.py         downloads the payload of a machine with thin media
+    install/         first boot, apply and rollback
     api_wait.py      delays units until an API server is ready
     audit.py         writes a second audit log
     controller/      applies objects, approves certificates, manages tokens and labels; on control planes

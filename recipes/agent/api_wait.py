@@ -14,7 +14,6 @@ In all cases, print after ten seconds why no API server answers, and print again
 
 from __future__ import annotations
 
-import http.client
 import json
 import math
 import os
@@ -23,10 +22,13 @@ import re
 import ssl
 import subprocess
 import time
+from http import HTTPStatus
 from pathlib import Path
 from urllib.parse import urlsplit
 
 from . import servers
+from .api import Connection
+from .daemons import API_PORT
 
 BOOTSTRAP = Path("/etc/kubernetes/bootstrap-kubelet.conf")
 FLANNELD = Path("/etc/kubernetes/flanneld.conf")
@@ -43,7 +45,7 @@ UNKNOWN = (
 
 
 def main(words: list[str]) -> None:
-    server, path, headers = "https://127.0.0.1:6443", "/readyz", {}
+    server, path, headers = f"https://127.0.0.1:{API_PORT}", "/readyz", {}
     # First and longest pause between two requests in seconds, and the factor by which the pause grows. Short pauses are
     # harmless here, because only this machine sends such requests to its own API server.
     first, last, growth = 0.1, 1.0, 1.05
@@ -66,7 +68,7 @@ def main(words: list[str]) -> None:
                 time.sleep(0.2)
             context.load_cert_chain(JOINED)
     address = urlsplit(server)
-    connection = http.client.HTTPSConnection(address.hostname or "", address.port, timeout=5, context=context)
+    connection = Connection(server, context, 5)
     own_balancer = os.environ.get("ROLE") == "worker" and address.hostname == "127.0.0.1"
     pause, answered = first, False
     refused: float | None = None  # monotonic time of the first refusal; infinity after the remedy was printed
@@ -74,20 +76,18 @@ def main(words: list[str]) -> None:
     while True:
         before = answered
         try:
-            connection.request("GET", path, headers=headers)
-            answer = connection.getresponse()
-            body = answer.read()
-            if answer.status == 200 and (words != ["subnet"] or json.loads(body)["spec"].get("podCIDR")):
+            answer = connection.ask("GET", path, headers=headers)
+            if answer.status == 200 and (words != ["subnet"] or json.loads(answer.body)["spec"].get("podCIDR")):
                 return
             answered = True  # the API server is not ready, or does not know the token or the Node's subnet yet
-            if answer.status not in (http.client.OK, http.client.UNAUTHORIZED) and report.due():
+            if answer.status not in (HTTPStatus.OK, HTTPStatus.UNAUTHORIZED) and report.due():
                 report.say(f"{server} answers {answer.status}")
-            if words == ["token"] and answer.status == http.client.UNAUTHORIZED:
+            if words == ["token"] and answer.status == HTTPStatus.UNAUTHORIZED:
                 refused = refused or time.monotonic()
                 if time.monotonic() - refused > REFUSED:
                     print(UNKNOWN.replace("NAME", os.environ.get("NODE_NAME", "NAME")), flush=True)
                     refused = math.inf
-        except (OSError, http.client.HTTPException) as error:  # no API server is running yet
+        except OSError as error:  # no API server is running yet
             answered = False
             if report.due():
                 reason = f"{server}: {servers.reason(error, address.hostname or '')}"

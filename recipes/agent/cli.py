@@ -11,7 +11,8 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
-from . import endpoints, etcd, objects, report, status, warn
+from . import endpoints, etcd, node, objects, report, status, warn
+from .api import Refused
 from .system import System
 
 HEALTHY, UNHEALTHY, USAGE = 0, 1, 2
@@ -135,7 +136,7 @@ def _diagnose(system: System, output: Path | None) -> int:
 
 
 def _confirm_empty(system: System, names: Sequence[str]) -> int:
-    environment = status.environment(system)
+    environment = node.environment(system)
     if "INITIAL_CLUSTER" not in environment:
         return _fail("this machine has no etcd member: run this command on a machine that has one", USAGE)
     from .member.confirm import refusal
@@ -160,7 +161,7 @@ def _warn(system: System) -> int:
         print(f"{_WARNING}{line}", flush=True)
     try:
         warn.set_condition(system, state.machine.node, lines, now)
-    except OSError as error:
+    except (OSError, Refused) as error:
         return _fail(f"cannot write the condition {warn.CONDITION} of this Node: {error}", UNHEALTHY)
     return HEALTHY
 

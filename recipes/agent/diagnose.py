@@ -17,6 +17,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from . import certificates, report, status, units
+from .node import identity
 from .scrub import Scrubber
 from .system import System, run
 
@@ -129,7 +130,7 @@ def write(system: System, target: Path | None) -> Diagnosis:
     Raises OSError if the archive cannot be written.
     """
     now = datetime.now(UTC)
-    name = f"nodebake-{status.identity(system).node or 'unknown'}-{now:%Y%m%dT%H%M%SZ}"
+    name = f"nodebake-{identity(system).node or 'unknown'}-{now:%Y%m%dT%H%M%SZ}"
     if target is None:
         home = Path("/root")
         folder = home if os.geteuid() == 0 and home.is_dir() and os.access(home, os.W_OK) else Path.cwd()

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-import http.client
 import json
 import re
-import socket
 import ssl
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlsplit
 
 from . import servers
+from .api import Connection
+from .daemons import DAEMONS, Daemon
 from .system import System
 
 _ADDRESS = "127.0.0.1"
@@ -21,38 +22,8 @@ CA = "etc/kubernetes/pki/kubernetes-ca.crt"  # only on machines that run an API 
 _SECONDS = 3.0
 _AS_NODE = "etc/kubernetes/kube-proxy.conf"  # kubeconfig with the API server's URL and this machine's Node as user
 _WORSE = ("MemoryPressure", "DiskPressure", "PIDPressure", "NetworkUnavailable")
-_LARGEST = 16 << 20  # maximum bytes of a Node
 REPAIR_ETCD = "sudo nodebake repair-etcd"
 _CERTIFICATE = "var/lib/kubelet/pki/kubelet-client-current.pem"
-
-
-@dataclass(frozen=True)
-class Probe:
-    """A health endpoint of a unit.
-
-    tls: "" without TLS, "verified" if the cluster's CA signed the certificate, "unverified" if it is self-signed
-    """
-
-    unit: str
-    port: int
-    path: str
-    tls: str = ""
-
-    @property
-    def url(self) -> str:
-        return f"http{'s' if self.tls else ''}://{_ADDRESS}:{self.port}{self.path}"
-
-
-PROBES = (
-    Probe("etcd.service", 2381, "/health"),
-    Probe("kube-apiserver.service", 6443, "/readyz", "verified"),
-    Probe("kube-controller-manager.service", 10257, "/healthz", "unverified"),
-    Probe("kube-scheduler.service", 10259, "/healthz", "unverified"),
-    Probe("api-balancer.service", 6443, "/readyz", "verified"),
-    Probe("kubelet.service", 10248, "/healthz"),
-    Probe("kube-proxy.service", 10256, "/healthz"),
-    Probe("flanneld.service", 10271, "/healthz"),
-)
 
 
 @dataclass(frozen=True)
@@ -70,15 +41,12 @@ class Endpoint:
 
 def ask(system: System, units: Iterable[str]) -> list[Endpoint]:
     """Check the endpoints of the given units, all at the same time."""
-    wanted = [probe for probe in PROBES if probe.unit in set(units)]
+    wanted = [daemon for daemon in DAEMONS if daemon.unit in set(units)]
     if not wanted:
         return []
     with ThreadPoolExecutor(len(wanted)) as pool:
-        problems = list(pool.map(lambda probe: _ask(system, probe), wanted))
-    return [
-        Endpoint(probe.unit.removesuffix(".service"), probe.url, problem)
-        for probe, problem in zip(wanted, problems, strict=True)
-    ]
+        problems = list(pool.map(lambda daemon: _ask(system, daemon), wanted))
+    return [Endpoint(daemon.name, _url(daemon), problem) for daemon, problem in zip(wanted, problems, strict=True)]
 
 
 def ask_node(system: System, name: str) -> Endpoint | None:
@@ -117,19 +85,16 @@ def api_server(system: System) -> servers.Server | None:
 def _ask_node(system: System, url: str) -> str | None:
     address = urlsplit(url)
     try:
-        trust = _node_context(system)
-        connection = http.client.HTTPSConnection(address.hostname or "", address.port, timeout=_SECONDS, context=trust)
-        connection.request("GET", address.path, headers={"Connection": "close"})
-        answer = connection.getresponse()
-        body = answer.read(_LARGEST)
+        with closing(Connection(url, _node_context(system), _SECONDS)) as connection:
+            answer = connection.ask("GET", address.path)
     except ssl.SSLCertVerificationError as error:
         return f"cannot verify the certificate of {url}: {error.verify_message}"
-    except (OSError, http.client.HTTPException) as error:
+    except OSError as error:
         return f"{url} does not answer: {servers.reason(error, address.hostname or '')}"
     if answer.status != 200:
         return f"{url} answers {answer.status}"
     try:
-        return _condition(json.loads(body)["status"]["conditions"])
+        return _condition(json.loads(answer.body)["status"]["conditions"])
     except (ValueError, KeyError, TypeError, RecursionError):
         return f"{url} reports no conditions"
 
@@ -144,34 +109,30 @@ def _condition(conditions: list[dict[str, Any]]) -> str | None:
     return "; ".join(f"{condition['type']}: {condition.get('message', '')}" for condition in wrong) or None
 
 
-def _ask(system: System, probe: Probe) -> str | None:
+def _url(daemon: Daemon) -> str:
+    return f"http{'s' if daemon.tls else ''}://{_ADDRESS}:{daemon.port}{daemon.path}"
+
+
+def _ask(system: System, daemon: Daemon) -> str | None:
+    url = _url(daemon)
     try:
-        with socket.create_connection((_ADDRESS, probe.port), _SECONDS) as plain:
-            if not probe.tls:
-                return _get(plain, probe)
-            with _trust(system, probe).wrap_socket(plain, server_hostname="kubernetes") as encrypted:
-                return _get(encrypted, probe)
+        with closing(Connection(url, _trust(system, daemon), _SECONDS, name=servers.NAME)) as connection:
+            answer = connection.ask("GET", daemon.path)
     except ssl.SSLCertVerificationError as error:
-        return f"cannot verify the certificate of {probe.url}: {error.verify_message}"
-    except (OSError, http.client.HTTPException):
+        return f"cannot verify the certificate of {url}: {error.verify_message}"
+    except OSError:
         # Leave out the exact error. It can change with every request, and first boot reports each new text.
-        return f"{probe.url} does not answer"
+        return f"{url} does not answer"
+    if daemon.name == "etcd" and b"NOSPACE" in answer.body:
+        return f"the database is full, and etcd refuses all writes. To make room: {REPAIR_ETCD}"
+    return None if answer.status == 200 else f"{url} answers {answer.status}"
 
 
-def _trust(system: System, probe: Probe) -> ssl.SSLContext:
-    if probe.tls == "verified":
+def _trust(system: System, daemon: Daemon) -> ssl.SSLContext | None:
+    if not daemon.tls:
+        return None
+    if daemon.tls == "verified":
         return ssl.create_default_context(cafile=str(system.path(CA)))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # not verified: the connection is local and carries no secret
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     return context
-
-
-def _get(connected: socket.socket, probe: Probe) -> str | None:
-    connection = http.client.HTTPConnection("kubernetes", probe.port)
-    connection.sock = connected
-    connection.request("GET", probe.path, headers={"Connection": "close"})
-    answer = connection.getresponse()
-    reason = answer.read(1 << 16)
-    if probe.unit == "etcd.service" and b"NOSPACE" in reason:
-        return f"the database is full, and etcd refuses all writes. To make room: {REPAIR_ETCD}"
-    return None if answer.status == 200 else f"{probe.url} answers {answer.status}"

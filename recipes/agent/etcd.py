@@ -21,11 +21,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from .daemons import ETCD_CLIENT_PORT, ETCD_METRICS_PORT
 from .endpoints import REPAIR_ETCD
 from .system import System
 
-OWN_URL = "https://127.0.0.1:2379"
-METRICS_URL = "http://127.0.0.1:2381/metrics"
+OWN_URL = f"https://127.0.0.1:{ETCD_CLIENT_PORT}"
+METRICS_URL = f"http://127.0.0.1:{ETCD_METRICS_PORT}/metrics"
 _NO_SPACE = "NOSPACE"
 CROWDED = 0.7  # part of the quota from which on the journal and `nodebake status` warn
 FULL = 0.95  # part of the quota from which on the alarm is not cleared, because it would soon be raised again

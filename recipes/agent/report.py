@@ -7,7 +7,8 @@ import sys
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 
-from .status import Machine, Status
+from .node import Machine
+from .status import Status
 
 _GOOD, _BAD, _SOON, _FAINT = "32", "31", "33", "2"
 

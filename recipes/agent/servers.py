@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-import http.client
 import socket
 import ssl
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import TypeVar
 
-PORT = 6443
+from .api import Connection
+from .daemons import API_PORT
+
+NAME = "kubernetes"  # in the certificate of every API server
 LIST = "/etc/nodebake/api-servers"
 DIFFERENCE = 10  # seconds between two clocks from which on to warn; API servers reject tokens from 60 seconds on
 _RESOLVERS = ("/run/systemd/resolve/resolv.conf", "/etc/resolv.conf")
@@ -26,7 +29,7 @@ _T = TypeVar("_T")
 class Server:
     name: str
     host: str
-    port: int = PORT
+    port: int = API_PORT
 
     def __str__(self) -> str:
         place = f"{self.host}:{self.port}"
@@ -79,8 +82,9 @@ def _all(ask: Callable[[Server], _T], servers: Iterable[Server]) -> list[_T]:
 
 def _problem(server: Server, authority: Path) -> str | None:
     try:
-        status = _get(server, "/readyz", ssl.create_default_context(cafile=authority))[0]
-    except (OSError, http.client.HTTPException) as error:
+        with _connection(server, ssl.create_default_context(cafile=authority)) as connection:
+            status = connection.ask("GET", "/readyz").status
+    except OSError as error:
         return f"{server}: {reason(error, server.host)}"
     return None if status == 200 else f"{server}: not ready (answers {status})"
 
@@ -93,28 +97,19 @@ def _difference(server: Server, authority: Path) -> float | None:
     try:
         context = ssl.create_default_context(cafile=authority)
         context.verify_flags |= _NO_CHECK_TIME  # a clock that is years off would find every certificate invalid
-        _, date, before, after = _get(server, "/livez", context)
+        with _connection(server, context) as connection:
+            connection.connect()
+            before = time.time()
+            date = connection.ask("GET", "/livez").date
+            after = time.time()
         theirs = parsedate_to_datetime(date).timestamp()
-    except (OSError, http.client.HTTPException, ValueError):
+    except (OSError, ValueError):
         return None
     return max(before - (theirs + 1), 0) or min(after - theirs, 0)
 
 
-def _get(server: Server, path: str, context: ssl.SSLContext) -> tuple[int, str, float, float]:
-    """Send a GET request. Returns (status, Date header, time of the request, time of the answer).
-
-    Both times are in seconds since 1970, by this machine's clock.
-    """
-    with (
-        socket.create_connection((server.host, server.port), _SECONDS) as plain,
-        context.wrap_socket(plain, server_hostname="kubernetes") as encrypted,
-    ):
-        connection = http.client.HTTPConnection(server.host, server.port)
-        connection.sock = encrypted
-        before = time.time()
-        connection.request("GET", path, headers={"Connection": "close"})
-        answer = connection.getresponse()
-        return answer.status, answer.headers.get("Date", ""), before, time.time()
+def _connection(server: Server, context: ssl.SSLContext) -> closing[Connection]:
+    return closing(Connection(f"https://{server.host}:{server.port}", context, _SECONDS, name=NAME))
 
 
 def _has_resolver() -> bool:

@@ -3,36 +3,18 @@
 from __future__ import annotations
 
 import json
-import re
-import shlex
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
-from typing import Any
 
 from . import certificates, confinement, endpoints, etcd, firstboot, objects, servers, units
 from .certificates import Certificate
 from .endpoints import Endpoint
 from .firstboot import FirstBoot, Wait
+from .node import Machine, identity
 from .system import System
 from .units import Unit
 
-_ABOUT = "/etc/nodebake/node.json"
-_ENVIRONMENT = "/etc/nodebake/node.env"
-_INVENTORY = "etc/nodebake/inventory.json"  # on control planes only
 SLOW = 10  # milliseconds; a synchronous write to etcd's disk should take less (etcd.io, FAQ)
-
-
-@dataclass(frozen=True)
-class Machine:
-    """The identity of a machine. Fields that the artifact does not contain are "" or None, as without an artifact."""
-
-    node: str = ""
-    role: str = ""
-    cluster: str = ""
-    arch: str = ""
-    minted: datetime | None = None
-    install_by: datetime | None = None
-    generation: int | None = None
 
 
 @dataclass(frozen=True)
@@ -178,55 +160,6 @@ def _not_installed(first_boot: FirstBoot) -> str:
     if step is None:
         return "first boot has not started" if not first_boot.steps else "first boot has not finished"
     return f"first boot: {step.name}: {step.state}" + (f": {step.text}" if step.state == "failed" else "")
-
-
-def identity(system: System) -> Machine:
-    """Return the machine's identity from its manifest. Values that the manifest lacks come from node.env."""
-    values: dict[str, Any] = {}
-    variables = environment(system)
-    for key, name in (
-        *(("node", "NODE_NAME"), ("role", "ROLE"), ("cluster", "CLUSTER_NAME"), ("arch", "ARCH")),
-        *(("minted", "MINTED"), ("installBy", "INSTALL_BY")),
-    ):
-        values[key] = variables.get(name, "")
-    values |= _object(system.text(_ABOUT))
-    # Some manifests do not contain the generation. On a control plane, the inventory does.
-    generation = values.get("generation")
-    if generation is None and values["role"] == "control-plane":
-        generation = _object(system.text(_INVENTORY)).get("generation")
-    return Machine(
-        node=str(values["node"]),
-        role=str(values["role"]),
-        cluster=str(values["cluster"]),
-        arch=str(values["arch"]),
-        minted=firstboot.moment_of(values["minted"]),
-        install_by=firstboot.moment_of(values["installBy"]),
-        generation=generation if isinstance(generation, int) else None,
-    )
-
-
-def _object(text: str | None) -> dict[str, Any]:
-    try:
-        value = json.loads(text or "{}")
-    except (ValueError, RecursionError):
-        return {}
-    return value if isinstance(value, dict) else {}
-
-
-def environment(system: System) -> dict[str, str]:
-    """Return the variables of this machine's node.env."""
-    return environment_of(system.text(_ENVIRONMENT) or "")
-
-
-def environment_of(text: str) -> dict[str, str]:
-    """Return the variables in the text of a node.env."""
-    variables = {}
-    for name, value in re.findall(r"^(\w+)=(.*)$", text, re.MULTILINE):
-        try:
-            variables[name] = " ".join(shlex.split(value))
-        except ValueError:
-            continue
-    return variables
 
 
 def _plain(value: object) -> str:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
-import urllib.request
 from collections.abc import Sequence
+from contextlib import closing
 from datetime import datetime
-from typing import Any
+from urllib.parse import urlsplit
 
 from . import endpoints
+from .api import STRATEGIC_MERGE, Connection, Json
 from .status import Status
 from .system import System
 
@@ -27,26 +28,25 @@ def set_condition(system: System, node: str, lines: Sequence[str], now: datetime
 
     A machine without a kubelet has no Node, so its warnings are only in its journal.
 
-    Raises OSError if the API server cannot be reached or refuses the request.
+    Raises OSError if the API server cannot be reached, and Refused if it refuses the request.
     """
     access = endpoints.node_access(system, node)
     if access is None:
         return
     url, context = access
+    path = urlsplit(url).path
+    with closing(Connection(url, context, _ANSWER_S)) as connection:
+        conditions = json.loads(connection.ask("GET", path).checked())["status"].get("conditions", ())
+        patch = json.dumps({"status": {"conditions": [_condition(conditions, lines, now)]}}).encode()
+        connection.ask("PATCH", f"{path}/status", patch, {"Content-Type": STRATEGIC_MERGE}).checked()
 
-    def call(method: str, url: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
-        data = None if body is None else json.dumps(body).encode()
-        request = urllib.request.Request(url, data, method=method)  # noqa: S310
-        request.add_header("Content-Type", "application/strategic-merge-patch+json")
-        with urllib.request.urlopen(request, timeout=_ANSWER_S, context=context) as answer:  # noqa: S310
-            content: dict[str, Any] = json.loads(answer.read())
-            return content
 
-    conditions = call("GET", url)["status"].get("conditions", ())
-    before: dict[str, Any] = next((existing for existing in conditions if existing["type"] == CONDITION), {})
+def _condition(conditions: Sequence[Json], lines: Sequence[str], now: datetime) -> Json:
+    """Return the new condition. conditions: all that the Node has now"""
+    before: Json = next((existing for existing in conditions if existing["type"] == CONDITION), {})
     status = "True" if lines else "False"
     time = f"{now:%Y-%m-%dT%H:%M:%SZ}"
-    condition = {
+    return {
         "type": CONDITION,
         "status": status,
         "reason": "SeeMessage" if lines else "NoWarnings",
@@ -54,4 +54,3 @@ def set_condition(system: System, node: str, lines: Sequence[str], now: datetime
         "lastHeartbeatTime": time,
         "lastTransitionTime": before["lastTransitionTime"] if before.get("status") == status else time,
     }
-    call("PATCH", f"{url}/status", {"status": {"conditions": [condition]}})

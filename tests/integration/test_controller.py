@@ -30,8 +30,8 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import NameOID
 
+from recipes.agent.api import MERGE, Api, Json, Refused
 from recipes.agent.controller import credentials, csr_approver, csr_rules, inventory, labels, record, tokens, work
-from recipes.agent.controller.api import MERGE, Api, Json, Refused
 from recipes.agent.controller.mirror import Mirror
 from recipes.checks import pod_security
 from recipes.credentials import store

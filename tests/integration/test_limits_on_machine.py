@@ -25,8 +25,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from recipes.agent import warn
+from recipes.agent.api import Api, Refused
 from recipes.agent.controller import credentials
-from recipes.agent.controller.api import Api, Refused
 from recipes.agent.system import System
 from recipes.render import overlays
 from tests.support import samples

@@ -31,7 +31,8 @@ import pytest
 
 from recipes.agent import cli as program
 from recipes.agent import diagnose, endpoints, firstboot, report, servers, status, units
-from recipes.agent.endpoints import Probe
+from recipes.agent.daemons import DAEMONS, Daemon
+from recipes.agent.node import identity
 from recipes.agent.scrub import HIDDEN, Scrubber
 from recipes.agent.system import System, run
 from recipes.credentials import certificates, store
@@ -267,7 +268,7 @@ def test_status_shows_every_role(make: Callable[[], Cluster], tmp_path: Path, pa
         ]
 
 
-PROBED = {probe.unit for probe in endpoints.PROBES}
+PROBED = {daemon.unit for daemon in DAEMONS}
 # Daemons without a health endpoint, and units that start no daemon.
 UNPROBED = {"containerd.service", "nodebake-images.service", "nodebake-controller.service", "api-vip.service"} | {
     "nodebake-audit.service",
@@ -277,7 +278,7 @@ UNPROBED = {"containerd.service", "nodebake-images.service", "nodebake-controlle
 
 def test_without_node_json_status_reads_node_env(worker: Baked) -> None:
     (worker.root / "etc/nodebake/node.json").unlink()
-    machine = status.identity(worker.system)
+    machine = identity(worker.system)
     assert (machine.node, machine.role, machine.cluster, machine.arch) == ("worker-1", "worker", "ha", "amd64")
     assert machine.minted == artifacts.NOW
 
@@ -486,8 +487,8 @@ def answering(code: int) -> type[http.server.BaseHTTPRequestHandler]:
     return Answer
 
 
-def probed(system: System, port: int, monkeypatch: pytest.MonkeyPatch, tls: str = "") -> str | None:
-    monkeypatch.setattr(endpoints, "PROBES", (Probe("x.service", port, "/healthz", tls),))
+def probed(system: System, port: int, monkeypatch: pytest.MonkeyPatch, tls: Any = "") -> str | None:
+    monkeypatch.setattr(endpoints, "DAEMONS", (Daemon("x.service", port, "/healthz", tls),))
     [probe] = endpoints.ask(system, ["x.service", "other.service"])
     return probe.problem
 
@@ -1012,7 +1013,7 @@ def test_damaged_files_cause_no_traceback(
 def test_malformed_node_json(worker: Baked) -> None:
     for text in ("[]", '"x"', "7", '{"node": [1], "generation": "x", "minted": 5, "installBy": null}', "{"):
         worker.put("etc/nodebake/node.json", text)
-        machine = status.identity(worker.system)
+        machine = identity(worker.system)
         assert machine.generation is None
 
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
+from recipes.agent.api import APPLY, Json, Refused
 from recipes.agent.controller import credentials
-from recipes.agent.controller.api import APPLY, Json, Refused
 from recipes.checks import changes
 from recipes.credentials import certificates, store
 from recipes.credentials.profiles import admin_owner

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import errno
-import http.client
 import random
 import ssl
 import time
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import ModuleType
+from urllib.parse import urlsplit
 
 import pytest
 from cryptography import x509
@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from recipes.agent import api_wait
+from recipes.agent.api import Answer
 
 NOBODY = None
 
@@ -35,36 +36,20 @@ class Server:
         self.pauses: list[float] = []
         self.closed = 0
 
-    def connection(self, host: str, port: int, **_: object) -> Connection:
-        return Connection(self, host, port)
+    def connection(self, url: str, *_: object) -> Server:
+        self._address = urlsplit(url)
+        return self
 
-
-class Connection:
-    def __init__(self, server: Server, host: str, port: int) -> None:
-        self._server, self._host, self._port = server, host, port
-
-    def request(self, method: str, path: str, headers: dict[str, str]) -> None:
-        assert (method, path) == ("GET", self._server.path)
-        self._server.asked.append((self._host, self._port, headers))
-        if self._server.left[0] is NOBODY:
-            self._server.left.pop(0)
+    def ask(self, method: str, path: str, headers: dict[str, str]) -> Answer:
+        assert (method, path) == ("GET", self.path)
+        self.asked.append((self._address.hostname or "", self._address.port or 0, headers))
+        answer = self.left.pop(0)
+        if answer is None:
             raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
-
-    def getresponse(self) -> Answer:
-        status = self._server.left.pop(0)
-        assert status is not None
-        return Answer(200, status) if isinstance(status, str) else Answer(status)
+        return Answer(200, answer.encode()) if isinstance(answer, str) else Answer(answer)
 
     def close(self) -> None:
-        self._server.closed += 1
-
-
-class Answer:
-    def __init__(self, status: int, body: str = "") -> None:
-        self.status, self._body = status, body
-
-    def read(self) -> bytes:
-        return self._body.encode()
+        self.closed += 1
 
 
 @pytest.fixture
@@ -79,7 +64,7 @@ def waits(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ModuleType:
 
 def ask(waits: ModuleType, monkeypatch: pytest.MonkeyPatch, server: Server, *words: str) -> list[float]:
     """Run the program until it ends, and return the pauses between its requests in seconds."""
-    monkeypatch.setattr(http.client, "HTTPSConnection", server.connection)
+    monkeypatch.setattr(waits, "Connection", server.connection)
     monkeypatch.setattr(time, "sleep", server.pauses.append)
     waits.main(list(words))
     assert server.left == []

@@ -31,8 +31,8 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
+from recipes.agent.api import MERGE, Api, Json, Refused
 from recipes.agent.controller import credentials, csr_approver, csr_rules, inventory, record, tokens
-from recipes.agent.controller.api import MERGE, Api, Json, Refused
 from recipes.artifacts import node as nodes
 from recipes.artifacts.payload import BuiltPayload
 from recipes.credentials import store

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from .api import MERGE, METADATA, Api, Json, Refused
+from ..api import MERGE, METADATA, Api, Json, Refused
 from .csr_rules import CLIENT, SERVING, Pin, Request, Verdict, judge
 from .inventory import NAMESPACE, NODES, Inventory
 from .log import say, shown

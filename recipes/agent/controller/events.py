@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from datetime import UTC, datetime
 
-from .api import APPLY, Api, Json, Refused
+from ..api import APPLY, Api, Json, Refused
 from .inventory import NAMESPACE
 from .log import described, say, shown
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from .api import MERGE, Api, Json, Refused
+from ..api import MERGE, Api, Json, Refused
 from .inventory import NODES, STORAGE, Inventory
 from .log import say
 from .mirror import Mirror

@@ -6,6 +6,8 @@ import random
 import sys
 import time
 
+from ..api import Refused
+
 REPEATED = 300.0  # seconds after which a persistent failure is logged again
 
 
@@ -22,7 +24,7 @@ def shown(text: object, limit: int = 200) -> str:
 def described(error: Exception) -> str:
     """Return the message of an exception. If the exception is unexpected, add its type and the line that raised it."""
     text = str(error) or type(error).__name__
-    if isinstance(error, OSError | Expected):
+    if isinstance(error, OSError | Refused | Expected):
         return text
     trace = error.__traceback__
     while trace is not None and trace.tb_next is not None:

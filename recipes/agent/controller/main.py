@@ -15,8 +15,8 @@ from pathlib import Path
 from types import FrameType
 from typing import NoReturn
 
+from ..api import METADATA, METADATA_LIST, Api, Refused
 from . import labels, record, tokens
-from .api import METADATA, METADATA_LIST, Api, Refused
 from .credentials import Authority, Identity
 from .csr_approver import REQUESTS, Approver, Stored, keep
 from .inventory import NODES, Inventory

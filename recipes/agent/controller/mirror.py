@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Generic, NoReturn, TypeVar
 
-from .api import Api, Json, Refused
+from ..api import Api, Json, Refused
 from .log import Trouble, say
 
 Kept = TypeVar("Kept")

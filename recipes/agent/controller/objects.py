@@ -28,8 +28,8 @@ from pathlib import Path
 from typing import Any, NoReturn
 from urllib.parse import quote
 
+from ..api import APPLY, METADATA, Api, Json, Refused, is_unavailable
 from . import record
-from .api import APPLY, METADATA, Api, Json, Refused, is_unavailable
 from .credentials import Authority, Identity, seal, write_private
 from .events import warn
 from .inventory import Artifact, Inventory, read_artifact, signature
@@ -120,7 +120,7 @@ class Applier:
         """Apply the objects that are due. Returns the seconds until the next check."""
         try:
             artifact = self._refresh()
-        except (OSError, Expected):
+        except (OSError, Refused, Expected):
             self._look()  # sets `allowed`: CSRs can be approved by the cluster's inventory, without an artifact
             raise
         allowed, held = self._look()

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from .api import MERGE, Api, Json
+from ..api import MERGE, Api, Json
 from .csr_approver import Stored
 from .csr_rules import BOOTSTRAP, NODE
 from .log import say

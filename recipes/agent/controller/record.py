@@ -20,7 +20,7 @@ import zlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from .api import Api, Json, Refused
+from ..api import Api, Json, Refused
 from .inventory import NAMESPACE, Inventory, parse
 
 NAME = "nodebake-inventory"

@@ -18,8 +18,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
+from ..api import Api, Json, Refused
 from . import record
-from .api import Api, Json, Refused
 from .csr_approver import FIRST_KEY
 from .inventory import NAMESPACE, NODES, Inventory, Kubelet
 from .labels import Seen

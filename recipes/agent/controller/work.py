@@ -10,7 +10,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import NoReturn
 
-from .api import Refused, is_unavailable
+from ..api import Refused, is_unavailable
 from .log import Trouble, described, say
 
 _NOW = float("-inf")

@@ -37,6 +37,11 @@ class Artifact:
         file = self.folder / "medium"
         return Path(file.read_text().strip()) if file.exists() else None
 
+    @property
+    def node_files(self) -> System:
+        """The node files, as a machine that has no other files."""
+        return System(self.folder / "files")
+
     def files(self) -> dict[str, Path]:
         """Return all files and links that belong on the machine's disk: path on the machine -> where it is now."""
         return {**payload_files(self.system, self.release), **files_below(self.folder / "files")}

@@ -7,13 +7,13 @@ architecture and clock.
 from __future__ import annotations
 
 import grp
-import json
 import pwd
 import re
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
-from ..status import environment_of
+from .. import node
+from ..daemons import DAEMONS
 from ..system import System
 from .artifact import Artifact
 from .codes import Refused
@@ -33,16 +33,6 @@ PROGRAMS = {
 _PACKAGES = {"modprobe": "kmod", "mkfs.ext4": "e2fsprogs", "apparmor_parser": "apparmor"}  # on Debian
 _MEMORY = {"control-plane": 1700, "worker": 900}  # MiB
 _LEAST_MEMORY = 400  # MiB
-PORTS = {
-    "etcd.service": (2379, 2380, 2381),
-    "kube-apiserver.service": (6443,),
-    "api-balancer.service": (6443,),
-    "kube-controller-manager.service": (10257,),
-    "kube-scheduler.service": (10259,),
-    "kubelet.service": (10248, 10250),
-    "kube-proxy.service": (10249, 10256),
-    "flanneld.service": (10271,),
-}
 _SEARCH = ("/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin")
 _CONTAINER = "/run/systemd/container"  # a container uses the kernel of its host
 KUBELET = "kubelet.service"
@@ -55,15 +45,14 @@ def check(system: System, artifact: Artifact, *, is_new: bool) -> None:
     is_new: whether the machine has no files of this cluster yet. Otherwise its own services may be running.
     """
     files = artifact.files()
-    settings = environment_of(files["/etc/nodebake/node.env"].read_text())
-    about = json.loads(files["/etc/nodebake/node.json"].read_text())
+    machine = node.identity(artifact.node_files)
     units = artifact.units()
     if not system.exists("/run/systemd/system"):
         raise Refused(84, "systemd is not running", "start this machine from its disk")
     _check_programs(system, units)
-    _check_name(system, settings["NODE_NAME"])
-    _check_memory(system, settings["ROLE"])
-    if settings["SWAP"] == "refuse":
+    _check_name(system, machine.node)
+    _check_memory(system, machine.role)
+    if node.environment(artifact.node_files)["SWAP"] == "refuse":
         _check_swap(system)
     _check_users(files["/etc/sysusers.d/nodebake.conf"].read_text())
     if not system.exists(_CONTAINER):
@@ -73,14 +62,14 @@ def check(system: System, artifact: Artifact, *, is_new: bool) -> None:
             _check_controllers(system)
             _check_apparmor(system)
     if "etcd.service" in units:
-        _check_etcd(system, owner(about))
+        _check_etcd(system, owner(machine))
     if is_new:
         _check_ports(system, units)
 
 
-def owner(about: Mapping[str, str]) -> str:
-    """Return what ETCD_OF contains for a machine. about: its node.json"""
-    return f"{about['clusterId']} {about['node']}\n"
+def owner(machine: node.Machine) -> str:
+    """Return what ETCD_OF contains for a machine."""
+    return f"{machine.cluster_id} {machine.node}\n"
 
 
 def _check_programs(system: System, units: list[str]) -> None:
@@ -99,7 +88,7 @@ def _check_name(system: System, name: str) -> None:
     """A kubelet keeps its certificate, which contains the node's name. So the name cannot change."""
     if not system.exists("/var/lib/kubelet/pki/kubelet-client-current.pem"):
         return
-    installed = json.loads(system.text("/etc/nodebake/node.json") or "{}").get("node", name)
+    installed = node.identity(system).node or name
     if installed != name:
         raise Refused(
             96,
@@ -192,12 +181,12 @@ def _check_etcd(system: System, owner: str) -> None:
 
 def _check_ports(system: System, units: list[str]) -> None:
     listening = set(_listening(system))
-    for unit in units:
-        for port in PORTS.get(unit, ()):
-            if port in listening:
+    for daemon in DAEMONS:
+        for port in (daemon.port, *daemon.other_ports):
+            if daemon.unit in units and port in listening:
                 raise Refused(
                     91,
-                    f"{unit.removesuffix('.service')} needs port {port}, but another program uses it",
+                    f"{daemon.name} needs port {port}, but another program uses it",
                     f"find this program, then stop and disable it: ss -tlnp 'sport = :{port}'",
                 )
 

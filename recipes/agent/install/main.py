@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import fcntl
-import json
 import os
 import shutil
 import sys
@@ -14,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ..firstboot import INSTALLED
-from ..status import environment
+from ..node import environment, identity
 from ..system import System
 from . import cleanup, machine, place, services
 from .artifact import NEXT, Artifact, replace_folder
@@ -84,7 +83,7 @@ def _install(system: System, artifact: Artifact, journal: Journal) -> None:
     place.store_previous(system, artifact)
     system.path(INSTALLED).unlink(missing_ok=True)
     os.sync()  # / and /var may be separate file systems
-    about = json.loads(files["/etc/nodebake/node.json"].read_text())
+    about = identity(artifact.node_files)
     place.write_text(system.path(machine.ETCD_OF), machine.owner(about))
     # Create the users before the units are enabled, because units start as these users after a power failure.
     services.create_users(files["/etc/sysusers.d/nodebake.conf"])

@@ -1,4 +1,9 @@
-"""HTTP client for the Kubernetes API: requests and watches."""
+"""The agent's client for the Kubernetes API.
+
+Connection sends single requests, also to the health endpoints of daemons. Api adds what the controller needs in
+addition: watches, and a client certificate that is renewed. Both are hand-written, because the agent uses only
+Python's standard library.
+"""
 
 from __future__ import annotations
 
@@ -8,15 +13,13 @@ import socket
 import ssl
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple, Protocol
 from urllib.parse import urlencode, urlsplit
-
-from .credentials import Identity
-from .log import Expected
 
 Json = dict[str, Any]
 
 MERGE = "application/merge-patch+json"
+STRATEGIC_MERGE = "application/strategic-merge-patch+json"
 APPLY = "application/apply-patch+yaml"  # JSON is valid YAML
 # Request only the metadata of objects, so that this program never receives the contents of Secrets.
 METADATA = "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io"
@@ -26,9 +29,10 @@ _WATCHED = 540  # seconds after which the API server ends a watch
 # Seconds without data after which a watch counts as broken. The API server sends a bookmark about every minute, so a
 # longer silence means that the connection is dead, even if TCP has not noticed.
 _SILENT = 100.0
+_LARGEST = 16 << 20  # bytes; the API server stores no single object of this size
 
 
-class Refused(Expected):
+class Refused(Exception):
     """The API server returned an error."""
 
     def __init__(self, code: int, message: str) -> None:
@@ -41,10 +45,87 @@ def is_unavailable(error: Exception) -> bool:
     return isinstance(error, OSError) or (isinstance(error, Refused) and error.code in (429, 503))
 
 
+class Answer(NamedTuple):
+    """An HTTP response. date: its header Date, or "" """
+
+    status: int
+    body: bytes = b""
+    date: str = ""
+
+    def checked(self) -> bytes:
+        """Return the body. Raises Refused if the status is an error."""
+        if not 200 <= self.status < 300:
+            raise Refused(self.status, _message(self.body))
+        return self.body
+
+
+class Connection(http.client.HTTPConnection):
+    """A connection for one thread. The first request opens it, and so does the first request after an error."""
+
+    def __init__(self, server: str, context: ssl.SSLContext | None, seconds: float, *, name: str = "") -> None:
+        """Store the settings.
+
+        server: URL with host and port
+        context: for TLS, or None for plain HTTP
+        seconds: time limit for connecting, and for each part of an answer
+        name: the name that the server's certificate must have, if it is not the host
+        """
+        address = urlsplit(server)
+        super().__init__(address.hostname or "", address.port or 443, timeout=seconds)
+        self._tls, self._name = context, name or self.host
+
+    def connect(self) -> None:
+        super().connect()
+        for option, value in ((socket.TCP_KEEPIDLE, 10), (socket.TCP_KEEPINTVL, 5), (socket.TCP_KEEPCNT, 3)):
+            self.sock.setsockopt(socket.IPPROTO_TCP, option, value)
+        self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        if self._tls is not None:
+            self.sock = self._tls.wrap_socket(self.sock, server_hostname=self._name)
+
+    def ask(
+        self,
+        method: str,
+        target: str,
+        data: bytes | None = None,
+        headers: Mapping[str, str] | None = None,
+        *,
+        limit: int | None = _LARGEST,
+    ) -> Answer:
+        """Send a request, and return the answer, whatever its status.
+
+        target: path and query
+        limit: bytes after which the body is cut off, or None
+
+        Raises OSError if the server does not answer.
+        """
+        try:
+            self.request(method, target, data, headers or {})
+            response = self.getresponse()
+            return Answer(response.status, response.read(limit), response.headers.get("Date", ""))
+        except http.client.HTTPException as error:
+            self.close()
+            raise _broken(error) from error
+        except OSError:
+            self.close()
+            raise
+
+
+class ClientCertificate(Protocol):
+    """A certificate that is renewed. file: certificate and key, PEM"""
+
+    file: Path
+
+    def fresh(self) -> int:
+        """Renew the certificate if it is due. Return a number that changes with each renewal."""
+
+    def doubt(self, version: int) -> None:
+        """Report that the API server has rejected this version."""
+
+
 class Api:
     """A client for one thread. It reuses its connection, and reconnects when the connection breaks."""
 
-    def __init__(self, server: str, authority: Path, identity: Identity, answered: float = 30.0) -> None:
+    def __init__(self, server: str, authority: Path, identity: ClientCertificate, answered: float = 30.0) -> None:
         """Check the URL. The first request opens the connection.
 
         server: URL of the API server, https://host:port
@@ -55,11 +136,11 @@ class Api:
         parts = urlsplit(server)
         if parts.scheme != "https" or parts.hostname is None:
             raise ValueError(f"{server} is not an https:// URL")
-        self._host, self._port = parts.hostname, parts.port or 443
+        self._server = server
         self._authority, self._identity, self._answered = authority, identity, answered
         self._version = 0
         self._context: ssl.SSLContext | None = None
-        self._kept: http.client.HTTPSConnection | None = None
+        self._kept: Connection | None = None
 
     def call(
         self,
@@ -89,26 +170,24 @@ class Api:
     def _answer(self, method: str, target: str, data: bytes | None, headers: dict[str, str]) -> bytes:
         reused = self._fresh()
         try:
-            status, answer = self._ask(method, target, data, headers)
+            answer = self._ask(method, target, data, headers)
         except TimeoutError:
             raise
         except OSError:
             if not reused:
                 raise
-            status, answer = self._ask(method, target, data, headers)  # the API server had closed an idle connection
-        if status == 401:  # the certificate may have expired: try once more with a new one
+            answer = self._ask(method, target, data, headers)  # the API server had closed an idle connection
+        if answer.status == 401:  # the certificate may have expired: try once more with a new one
             self._identity.doubt(self._version)
             self._fresh()
-            status, answer = self._ask(method, target, data, headers)
-        if not 200 <= status < 300:
-            raise Refused(status, _message(answer))
-        return answer
+            answer = self._ask(method, target, data, headers)
+        return answer.checked()
 
     def watch(self, path: str, query: Mapping[str, str], accept: str) -> Iterator[tuple[str, Json]]:
         """Yield (type, object) for each event until the API server ends the watch. Raises the same errors as call()."""
         asked = {**query, "watch": "true", "allowWatchBookmarks": "true", "timeoutSeconds": str(_WATCHED)}
         self._fresh()
-        connection = self._connect(_SILENT)
+        connection = Connection(self._server, self._context, _SILENT)
         try:
             connection.request("GET", f"{path}?{urlencode(asked)}", headers={"Accept": accept})
             response = connection.getresponse()
@@ -144,29 +223,11 @@ class Api:
             context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default since Python 3.13
             context.load_cert_chain(self._identity.file)
             self._context, self._version = context, version
-        return self._kept is not None
+        return self._kept is not None and self._kept.sock is not None
 
-    def _ask(self, method: str, target: str, data: bytes | None, headers: dict[str, str]) -> tuple[int, bytes]:
-        if self._kept is None:
-            self._kept = self._connect(self._answered)
-        try:
-            self._kept.request(method, target, body=data, headers=headers)
-            response = self._kept.getresponse()
-            return response.status, response.read()
-        except http.client.HTTPException as error:
-            self.close()
-            raise _broken(error) from error
-        except OSError:
-            self.close()
-            raise
-
-    def _connect(self, timeout: float) -> http.client.HTTPSConnection:
-        connection = http.client.HTTPSConnection(self._host, self._port, timeout=timeout, context=self._context)
-        connection.connect()
-        for option, value in ((socket.TCP_KEEPIDLE, 10), (socket.TCP_KEEPINTVL, 5), (socket.TCP_KEEPCNT, 3)):
-            connection.sock.setsockopt(socket.IPPROTO_TCP, option, value)
-        connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        return connection
+    def _ask(self, method: str, target: str, data: bytes | None, headers: dict[str, str]) -> Answer:
+        self._kept = self._kept or Connection(self._server, self._context, self._answered)
+        return self._kept.ask(method, target, data, headers, limit=None)  # lists grow with the cluster
 
 
 def _broken(error: Exception) -> OSError:

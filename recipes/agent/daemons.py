@@ -1,0 +1,39 @@
+"""The daemons that listen on TCP ports: first boot checks that the ports are free, and status checks their health."""
+
+from __future__ import annotations
+
+from typing import Literal, NamedTuple
+
+API_PORT = 6443
+ETCD_CLIENT_PORT, ETCD_PEER_PORT, ETCD_METRICS_PORT = 2379, 2380, 2381
+
+
+class Daemon(NamedTuple):
+    """A daemon with its health endpoint.
+
+    port, path: of the health endpoint, on the loopback address
+    tls: "" without TLS, "verified" if the cluster's CA signed the certificate, "unverified" if it is self-signed
+    other_ports: all other ports on which the daemon listens
+    """
+
+    unit: str
+    port: int
+    path: str
+    tls: Literal["", "verified", "unverified"] = ""
+    other_ports: tuple[int, ...] = ()
+
+    @property
+    def name(self) -> str:
+        return self.unit.removesuffix(".service")
+
+
+DAEMONS = (
+    Daemon("etcd.service", ETCD_METRICS_PORT, "/health", other_ports=(ETCD_CLIENT_PORT, ETCD_PEER_PORT)),
+    Daemon("kube-apiserver.service", API_PORT, "/readyz", "verified"),
+    Daemon("kube-controller-manager.service", 10257, "/healthz", "unverified"),
+    Daemon("kube-scheduler.service", 10259, "/healthz", "unverified"),
+    Daemon("api-balancer.service", API_PORT, "/readyz", "verified"),
+    Daemon("kubelet.service", 10248, "/healthz", other_ports=(10250,)),
+    Daemon("kube-proxy.service", 10256, "/healthz", other_ports=(10249,)),
+    Daemon("flanneld.service", 10271, "/healthz"),
+)
