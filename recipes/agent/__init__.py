@@ -8,6 +8,7 @@ systemd is not running, or if the installation is incomplete: they report such a
 
     __main__.py      starts one of the programs
     cli.py           command line for administrators
+    apply.py         runs apply and rollback in a unit of their own
     status.py        collects the state of the machine
     certificates.py, confinement.py, endpoints.py, firstboot.py, objects.py, servers.py, units.py
                      the parts of the status

@@ -5,26 +5,19 @@ from __future__ import annotations
 import argparse
 import os
 import signal
-import subprocess
 import sys
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
-from . import endpoints, etcd, node, objects, report, status, warn
+from . import apply, endpoints, etcd, node, objects, report, status, warn
 from .api import Refused
+from .firstboot import FIRST_BOOT
 from .system import System
 
 HEALTHY, UNHEALTHY, USAGE = 0, 1, 2
-FIRST_BOOT = "/opt/nodebake/first-boot"
 NODEBAKE = "/usr/local/bin/nodebake"
-FIRST_BOOT_UNIT = "nodebake-first-boot.service"
-APPLY_UNIT = "nodebake-apply.service"
 _WARNING = "<4>"  # prefix that gives a line the priority "warning" in the journal, see sd-daemon(3)
-LAST_WORDS = [
-    *("journalctl", "--quiet", f"--unit={APPLY_UNIT}", "--invocation=0", "--identifier=first-boot"),
-    *("--output=cat", "--lines=10"),
-]
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -60,7 +53,7 @@ def _run(arguments: Sequence[str]) -> int:
     if options.command == "warn":
         return _warn(system)
     if options.command == "rollback":
-        return _run_unit([NODEBAKE, "install", "--previous"], "Returning to the previous payload")
+        return _change([NODEBAKE, "install", "--previous"], "Returning to the previous payload")
     return _apply(options.folder)
 
 
@@ -186,30 +179,15 @@ def _etcd(system: System, *, repair: bool) -> int:
 def _apply(folder: Path) -> int:
     if not folder.is_dir():
         return _fail(f"cannot read {folder}: no such directory", USAGE)
-    return _run_unit([FIRST_BOOT, "install", "--medium", str(folder.absolute())], "Applying the artifact")
+    return _change([FIRST_BOOT, "install", "--medium", str(folder.absolute())], "Applying the artifact")
 
 
-def _run_unit(program: Sequence[str], title: str) -> int:
-    """Change this machine in a systemd unit of its own, which continues if the administrator's session ends.
-
-    When that unit ends, systemd starts the unit of first boot again, to finish an interrupted update. On an unchanged
-    machine, first boot then does nothing.
-    """
-    command = ["systemd-run", "--quiet", "--collect", "--wait", f"--unit={APPLY_UNIT}"]
-    # Not with OnFailure=: systemd keeps the failed unit while the handler runs, and refuses a new one of the same name.
-    command.append(f"--property=ExecStopPost=-/usr/bin/systemctl start --no-block {FIRST_BOOT_UNIT}")
+def _change(program: Sequence[str], title: str) -> int:
     try:
-        # They may be installing an older artifact, and wait until that is healthy. The first one starts the second one.
-        subprocess.run(["systemctl", "stop", APPLY_UNIT], check=False, stderr=subprocess.DEVNULL)
-        subprocess.run(["systemctl", "stop", FIRST_BOOT_UNIT], check=True)
-        print(f"{title}. To see the log: journalctl --follow --unit {APPLY_UNIT}", flush=True)
-        code = subprocess.run([*command, *program]).returncode
-        if code != 0:
-            subprocess.run(["journalctl", "--sync"])
-            subprocess.run(LAST_WORDS, stdout=sys.stderr)
+        if code := apply.run_in_unit(System(), program, title):
             return code
-    except (OSError, subprocess.CalledProcessError) as error:
-        return _fail(f"cannot run {program[0]}: {error}", UNHEALTHY)
+    except apply.NotStarted as error:
+        return _fail(f"cannot change this machine: {error}", UNHEALTHY)
     applied = objects.wait(System())
     if applied.state:
         print(f"cluster objects: {applied.state}", flush=True)

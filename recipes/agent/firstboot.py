@@ -9,11 +9,16 @@ from datetime import UTC, datetime
 from .system import System
 
 JOURNAL, INSTALLED = "/var/lib/nodebake/journal", "/var/lib/nodebake/installed"
+FIRST_BOOT = "/opt/nodebake/first-boot"
 DISK = "/var/lib/nodebake/etcd-disk"
-STEPS = (
-    *("medium", "verify", "identity", "payload", "machine", "place", "system", "units"),
-    *("health", "clean", "report"),
-)
+# The steps of an installation, with their messages on the console. They begin when the artifact is accepted.
+STEPS = {
+    "place": "putting files in place",
+    "system": "creating folders, loading kernel modules, setting kernel parameters",
+    "units": "starting the services",
+    "health": "waiting until this machine is healthy",
+    "clean": "removing copies of secrets",
+}
 _LINE = re.compile(r"(\S+) ([\w-]+) (begun|done|waiting|refused)(?: (.*))?")
 
 
@@ -66,13 +71,10 @@ def look(system: System) -> FirstBoot:
     events = _events(system.text(JOURNAL, tail=True) or "")
     if not events:
         return FirstBoot(installed, [], [])
-    if installed:  # ignore the events of a later artifact that was refused, because it changed nothing
-        ends = [place for place, event in enumerate(events) if (event.step, event.state) == (STEPS[-1], "done")]
-        events = events[: ends[-1] + 1] if ends else events
-    # Each run starts with the first step again, even if an earlier run has finished it.
-    begins = [place for place, event in enumerate(events) if (event.step, event.state) == (STEPS[0], "begun")]
-    last_run = events[begins[-1] :] if begins else events
     order = [*STEPS, *dict.fromkeys(event.step for event in events if event.step not in STEPS)]
+    # Each run starts with the first step again, even if an earlier run has finished it.
+    begins = [place for place, event in enumerate(events) if (event.step, event.state) == (order[0], "begun")]
+    last_run = events[begins[-1] :] if begins else events
     current = order.index(last_run[-1].step)
     steps = []
     for place, name in enumerate(order):

@@ -31,21 +31,15 @@ from tests.bench import measure, table, watcher
 from tests.bench.measure import Goal
 from tests.conftest import ROOT, Project, copy_project
 from tests.lab import checks, workload
+from tests.lab.scenario import MESSAGES
 
 CLUSTERS = {"single": "one machine", "ha": "3 + 3 machines at once"}  # of tests/lab/clusters
 MINUTES = 10  # time limit for a cluster
-# Step -> the first words of the message in the machine's journal that ends it. After systemd and cloud-init, these are
-# steps of first boot (recipes/agent/firstboot.py), which end when the next one begins.
+# Step -> the first words of the message in the machine's journal that ends it, which is that of the next step.
+_STEPS = ("cloud-init", "medium", "verify", "identity", "payload", "machine", "place", "system")
 MARKS = {
     "systemd": "Journal started",
-    "cloud-init": "first-boot: looking for",
-    "medium": "first-boot: verifying",
-    "verify": "first-boot: checking that",
-    "identity": "first-boot: copying and verifying",
-    "payload": "first-boot: checking programs",
-    "machine": "first-boot: putting files",
-    "place": "first-boot: creating folders",
-    "system": "first-boot: starting",
+    **{step: f"first-boot: {text}" for step, text in zip(_STEPS, MESSAGES, strict=False)},
 }
 API, READY = "units to API ready", "API ready to all Ready"
 # Services that are started by hand, in this order. Nodes become Ready without kube-proxy and the import of images.

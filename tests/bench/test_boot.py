@@ -23,6 +23,7 @@ from recipes.artifacts.seed import FIRST_BOOT
 from recipes.render import overlays
 from tests.bench import boot, watcher
 from tests.bench.boot import Boots, Watch
+from tests.lab.scenario import MESSAGES
 
 
 def journal(*moments: float) -> list[tuple[float, str]]:
@@ -31,13 +32,11 @@ def journal(*moments: float) -> list[tuple[float, str]]:
     return [(0.5, "something else"), *zip(moments, texts, strict=True)]
 
 
-def test_the_marks_are_the_steps_of_first_boot_and_their_messages() -> None:
-    steps = STEPS[: STEPS.index("units")]
-    assert [*boot.MARKS][2:] == [*steps]
+def test_first_boot_prints_the_messages_that_the_lab_waits_for() -> None:
     sources = (overlays.OVERLAYS / "common" / FIRST_BOOT).read_text() + (overlays.AGENT / "install/main.py").read_text()
-    for step, text in zip((*steps, "units"), [*boot.MARKS.values()][1:], strict=True):
-        message = text.removeprefix("first-boot: ")
-        assert re.search(rf"""begin\W+{step}\W+f?"?{message}""", sources), step
+    for message in MESSAGES:
+        assert message in STEPS.values() or re.search(f'say[ (]"{message}', sources), message
+    assert re.findall(r'journal.begin\("(\w+)"\)', sources) == list(STEPS)
 
 
 def test_a_step_ends_with_its_last_machine() -> None:

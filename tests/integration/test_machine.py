@@ -31,7 +31,7 @@ from tests.support.servers import Server
 
 NOW = datetime.now(tz=UTC)
 PROGRAM = Path(__file__).parents[2] / "overlays/common/opt/nodebake/first-boot"
-STATE = "/var/lib/nodebake"
+STATE, RUN = "/var/lib/nodebake", "/run/nodebake"
 FIB_TRIE = """Local:
   +-- 0.0.0.0/0 3 0 5
      |-- {address}
@@ -93,10 +93,10 @@ class Machine:
         return subprocess.run([*command, *filter(None, words)], capture_output=True, text=True, timeout=120)
 
     def files(self) -> set[tuple[str, int, int]]:
-        """Return path, size and modification time of every file, except first boot's state."""
+        """Return path, size and modification time of every file, except those in memory."""
         paths = (path for path in self.root.rglob("*") if not path.is_dir() or path.is_symlink())
         stats = ((f"/{path.relative_to(self.root)}", path.lstat()) for path in paths)
-        return {(name, stat.st_size, stat.st_mtime_ns) for name, stat in stats if not name.startswith(f"{STATE}/")}
+        return {(name, stat.st_size, stat.st_mtime_ns) for name, stat in stats if not name.startswith("/run/")}
 
     @property
     def left(self) -> set[str]:
@@ -199,7 +199,12 @@ def another_address(machine: Machine) -> None:
 
 
 def small_disk(machine: Machine) -> None:
-    machine.program("stat", "echo '2 * 4096'")  # free blocks
+    machine.program("stat", "case $4 in /run/*) echo 99999999 ;; *) echo 1 ;; esac")  # free bytes
+
+
+def no_squashfs(machine: Machine) -> None:
+    machine.write("/proc/filesystems", "\text4\n")
+    machine.program("modprobe", "exit 1")
 
 
 def another_cluster(machine: Machine) -> None:
@@ -229,7 +234,8 @@ REFUSED: list[tuple[int, str, Callable[[Machine], None], str]] = [
     (83, "arm64", nothing, "this machine is amd64, but the artifact is for arm64"),
     (85, "tomorrow", nothing, "is earlier than the build"),
     (86, "last year", nothing, "the artifact has expired: installBy was"),
-    (88, "worker", small_disk, "MiB needed"),
+    (88, "worker", small_disk, "not enough space for /var/lib/nodebake/payloads"),
+    (94, "worker", no_squashfs, "has no module squashfs"),
 ]
 
 
@@ -254,10 +260,7 @@ def test_a_machine_that_does_not_match_is_refused_and_not_changed(
     assert done.returncode == code, done.stdout + done.stderr
     assert message in done.stderr and "\n  -> " in done.stderr
     assert machine.files() == before
-    assert machine.left - {"payloads"} == {"lock", "journal", "first-boot"}
-    assert not machine.path(f"{STATE}/payloads").exists() or machine.payloads == []
-    refusal = done.stderr.splitlines()[0].removeprefix("first-boot: ")
-    assert machine.path(f"{STATE}/journal").read_text().endswith(f" refused {refusal}\n")
+    assert not list(machine.path(RUN).glob("stage.*")), "no copy of the secrets is left"
 
 
 def test_only_root_can_install(machine: Machine) -> None:
@@ -331,7 +334,7 @@ def test_a_payload_is_fetched_and_verified(machine: Machine, served: tuple[Serve
     done = machine.first_boot()
     assert done.returncode == 66, done.stderr
     assert f"cannot fetch the payload from {server.url}{path}: the server answers 404 Not Found" in done.stderr
-    assert machine.files() == before and machine.payloads == [payload[:half]]
+    assert len(machine.files() - before) == 1 and machine.payloads == [payload[:half]]
     server.answers[path] = [servers.body(payload)]
     started(machine.first_boot())
     assert server.requests[-1][1]["Range"] == f"bytes={half}-" and machine.payloads == [payload]
@@ -360,12 +363,24 @@ def test_a_payload_is_copied_only_once(machine: Machine, payload: Path) -> None:
     image.write_bytes(b"damaged")
     done = machine.first_boot()
     assert started(done) and "ignoring the payload on this machine: it is damaged" in done.stdout
-    assert image.read_bytes() == payload.read_bytes()
+    assert image.read_bytes() == payload.read_bytes() and "restart" in machine.left
+
+
+def test_a_damaged_payload_is_not_copied_again_and_again(machine: Machine, tarballs: dict[str, Path]) -> None:
+    with machine.path("/medium/node.tar").open("r+b") as tarball:
+        tarball.seek(512)
+        tarball.write(b"?")
+    assert machine.first_boot().returncode == 65
+    written = machine.path(f"{STATE}/payloads").stat().st_mtime_ns
+    assert machine.first_boot().returncode == 65
+    assert machine.path(f"{STATE}/payloads").stat().st_mtime_ns == written and machine.payloads == []
+    shutil.copy(tarballs["worker"], machine.path("/medium/node.tar"))
+    started(machine.first_boot())
 
 
 def test_a_full_disk_leaves_no_incomplete_payload(machine: Machine) -> None:
-    """tee then prints more than it writes, so the digest is right."""
-    machine.program("tee", 'case $1 in *.part) /usr/bin/tee /dev/null; echo x >"$1" ;; *) /usr/bin/tee "$1" ;; esac')
+    """The disk fills up after first boot has looked at it."""
+    machine.program("dd", 'case $2 in skip=512) printf x; exit 1 ;; *) /usr/bin/dd "$@" ;; esac')
     done = machine.first_boot()
     assert done.returncode == 65 and "or the disk is full" in done.stderr, done.stderr
     assert machine.payloads == []
@@ -406,8 +421,8 @@ def test_an_installed_machine_ignores_isos(machine: Machine, tarballs: dict[str,
 
 
 def test_only_one_run_at_a_time(machine: Machine) -> None:
-    machine.write(f"{STATE}/lock", "")
-    with machine.path(f"{STATE}/lock").open() as lock:
+    machine.write(f"{RUN}/lock", "")
+    with machine.path(f"{RUN}/lock").open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         done = machine.first_boot()
     assert done.returncode == 73 and "first boot is already running" in done.stderr

@@ -654,43 +654,27 @@ def test_before_first_boot(tmp_path: Path) -> None:
 def test_steps_of_first_boot(worker: Baked, well: Callable[..., None]) -> None:
     well({"containerd.service": STARTING})
     worker.journal(
-        *lines("medium begun looking", "medium done /run/x", "verify begun checking", "verify done all is well")
+        *lines("place begun looking", "place done /run/x", "system begun checking", "system done all is well")
     )
     first_boot = firstboot.look(worker.system)
-    assert steps(worker.system)["verify"] == "done"
+    assert steps(worker.system)["system"] == "done"
     assert steps(worker.system)["health"] == "not started"
     assert first_boot.installed is False
-    worker.journal(*lines("medium begun looking", "medium done x", "verify begun checking node.tar"))
+    worker.journal(*lines("place begun looking", "place done x", "system begun loading"))
     current = firstboot.look(worker.system).current
     assert current is not None
-    assert (current.name, current.state, current.text) == ("verify", "in progress", "checking node.tar")
+    assert (current.name, current.state, current.text) == ("system", "in progress", "loading")
     assert current.since == datetime(2026, 12, 1, 10, 0, 2, tzinfo=UTC)
-    assert "first boot: verify: in progress" in status.gather(worker.system).problems
+    assert "first boot: system: in progress" in status.gather(worker.system).problems
 
 
 def test_status_shows_why_first_boot_failed(worker: Baked, well: Callable[..., None]) -> None:
     well()
-    worker.journal(
-        *lines("medium begun looking", "medium done x", "machine begun checking", "machine refused swap is on")
-    )
+    worker.journal(*lines("place begun looking", "place done x", "system begun checking", "system refused swap is on"))
     machine = status.gather(worker.system)
-    assert "first boot: machine: failed: swap is on" in machine.problems
+    assert "first boot: system: failed: swap is on" in machine.problems
     text = "\n".join(report.lines(machine, colour=False))
-    assert re.search(r"machine +failed +since 2026-12-01 10:00:03 UTC \(.*\) +swap is on", text)
-
-
-def test_a_refused_artifact_does_not_change_the_status(worker: Baked, well: Callable[..., None]) -> None:
-    well()
-    worker.install()
-    worker.journal(
-        *lines("medium begun looking", "medium done /run/x", "verify begun checking", "verify done as worker-1"),
-        *lines("report begun worker-1 is up", "report done"),
-        *lines("medium begun looking", "medium done /root", "verify begun checking", "verify refused a signature"),
-    )
-    machine = status.gather(worker.system)
-    assert machine.healthy
-    texts = {step.name: (step.state, step.text) for step in machine.first_boot.steps}
-    assert texts == {"medium": ("done", "/run/x"), "verify": ("done", "as worker-1"), "report": ("done", "")}
+    assert re.search(r"system +failed +since 2026-12-01 10:00:03 UTC \(.*\) +swap is on", text)
 
 
 def test_status_shows_what_first_boot_waits_for_and_since_when(worker: Baked, well: Callable[..., None]) -> None:
@@ -716,20 +700,18 @@ def test_status_shows_what_first_boot_waits_for_and_since_when(worker: Baked, we
 
 def test_a_repeated_run_keeps_finished_steps(worker: Baked) -> None:
     earlier = ["place begun putting", "place done", "system begun loading", "system done", "units begun", "units done"]
-    worker.journal(
-        *lines("medium begun looking", "medium done x", *earlier, "medium begun looking", "payload begun copying")
-    )
+    worker.journal(*lines(*earlier, *earlier[:3]))
     assert steps(worker.system) == {
-        "medium": "done",
-        "payload": "in progress",
-        **dict.fromkeys(["machine", "place", "system", "units", "health", "clean", "report"], "not started"),
+        "place": "done",
+        "system": "in progress",
+        **dict.fromkeys(["units", "health", "clean"], "not started"),
     }
 
 
 def test_all_steps_are_done_after_first_boot(worker: Baked) -> None:
-    worker.journal(*lines("medium begun looking", "medium done", "units done", "report begun up", "report done"))
+    worker.journal(*lines("place begun looking", "place done", "units done", "clean begun removing", "clean done"))
     worker.install()
-    assert steps(worker.system) == dict.fromkeys(["medium", "units", "report"], "done")
+    assert steps(worker.system) == dict.fromkeys(["place", "units", "clean"], "done")
 
 
 @pytest.mark.parametrize(("took", "slow"), [("0.41", False), ("9.99", False), ("10.00", True), ("231.07", True)])
@@ -864,7 +846,7 @@ def test_colours_are_only_used_on_terminals(worker: Baked) -> None:
 
 
 def test_control_characters_from_files_are_not_printed(worker: Baked) -> None:
-    worker.journal(*lines("medium begun looking", "medium refused \x1b]0;owned\x07 \x1b[2J"))
+    worker.journal(*lines("place begun looking", "place refused \x1b]0;owned\x07 \x1b[2J"))
     assert "\x1b" not in nodebake("status", "--root", worker.root, fails=1)
 
 
@@ -897,23 +879,28 @@ def test_a_closed_connection_does_not_end_the_program(worker: Baked) -> None:
     assert signal.getsignal(signal.SIGPIPE) == signal.SIG_IGN
 
 
-def test_apply_starts_first_boot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    first_boot, calls = "/opt/nodebake/first-boot", list[list[str]]()
+def test_apply_starts_first_boot_and_shows_why_it_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    """A second command is refused as long as the first one waits."""
+    calls = list[list[str]]()
 
     def called(command: list[str], **_: object) -> subprocess.CompletedProcess[str]:
         calls.append(list(map(str, command)))
-        return subprocess.CompletedProcess(command, 73)
+        if command[0] == "systemd-run":
+            assert program.main(["rollback"]) == 1 and "another apply" in capfd.readouterr().err
+        return subprocess.CompletedProcess(command, 73, f"output of {command[0]}")
 
+    (tmp_path / "run").mkdir()
     with monkeypatch.context() as patched:
         patched.setattr(subprocess, "run", called)
+        patched.setattr(program, "System", lambda *_: System(tmp_path))
         assert program.main(["apply", str(tmp_path)]) == 73
-    assert ["systemctl", "stop", "nodebake-first-boot.service"] in calls
+    assert capfd.readouterr().err == "output of journalctl\n"
+    assert calls.count(["systemctl", "stop", "nodebake-first-boot.service"]) == 1
     began = next(call for call in calls if call[0] == "systemd-run")
-    assert began[-4:] == [first_boot, "install", "--medium", str(tmp_path)]
-    goes_on = "ExecStopPost=-/usr/bin/systemctl start --no-block nodebake-first-boot.service"
-    assert f"--property={goes_on}" in began, "when it is killed"
-    assert calls[-1][0] == "journalctl" and "--unit=nodebake-apply.service" in calls[-1], "it tells why it failed"
-    assert (overlays.OVERLAYS / "common" / first_boot.lstrip("/")).exists()
+    assert began[-4:] == [firstboot.FIRST_BOOT, "install", "--medium", str(tmp_path)]
+    assert (overlays.OVERLAYS / "common" / firstboot.FIRST_BOOT.lstrip("/")).exists()
     assert nodebake("apply", tmp_path / "gone", fails=2).startswith("nodebake: cannot read")
 
 
@@ -998,7 +985,7 @@ def test_damaged_files_cause_no_traceback(
     plane: Baked, well: Callable[..., None], tmp_path: Path, spoil: Callable[[Path], None]
 ) -> None:
     plane.install()
-    plane.journal(*lines("medium begun x"))
+    plane.journal(*lines("place begun x"))
     paths = [path for path in plane.root.rglob("*") if path.is_file() and not path.is_symlink()]
     for path in paths:
         spoil(path)
@@ -1027,7 +1014,7 @@ def test_unexpected_answers_of_systemd(worker: Baked, well: Callable[..., None])
 @pytest.mark.needs("root")  # to become an ordinary user
 def test_status_lists_what_only_root_can_read(plane: Baked, tmp_path: Path) -> None:
     plane.install()
-    plane.journal(*lines("medium begun x"))
+    plane.journal(*lines("place begun x"))
     for name in ("var/lib/nodebake", "var/lib/kubelet"):
         (plane.root / name).chmod(0o700)
     for folder in (tmp_path, *tmp_path.parents):

@@ -16,6 +16,7 @@ from types import MappingProxyType
 import pytest
 import yaml
 
+from recipes.agent.firstboot import STEPS
 from recipes.clusterfile import validation
 from recipes.lab import rootfs
 from recipes.lab.container import Container
@@ -28,6 +29,11 @@ from tests.lab.virtual import access
 
 CLUSTERS = Path(__file__).parent / "clusters"
 BOOT = 300  # timeout in seconds until a cluster of containers is Ready
+# What first boot prints on the console, in this order. STEPS begin when it has accepted the artifact.
+MESSAGES = (
+    *("looking for this machine's artifact", "verifying ", "checking that this machine is"),
+    *("copying and verifying the payload", "checking programs", *STEPS.values()),
+)
 Baker = Callable[[str], Project]
 
 
@@ -107,6 +113,15 @@ def advised_command(machine: Machine, text: str) -> str:
     pattern = re.compile(f"waiting since .*: etcd is waiting: .*{text}(.*)")
     machine.wait(lambda: pattern.search(machine.console), BOOT, text)
     return str(pattern.findall(machine.console)[-1]).strip()
+
+
+def cut_power_at(machine: Machine, text: str) -> None:
+    """Switch a machine on, and cut its power when its console shows a text, or when first boot is further."""
+    before = len(machine.console)
+    texts = [f"first-boot: {message}" for message in MESSAGES[MESSAGES.index(text) :]] if text in MESSAGES else [text]
+    machine.power_on()
+    machine.wait(lambda: any(shown in machine.console[before:] for shown in texts), BOOT, f"the console shows: {text}")
+    machine.crash()
 
 
 def snapshot(machine: Machine) -> str:

@@ -79,7 +79,7 @@ def build_cluster(project: Project, unit: str, generation: int, pods: int) -> Bu
 
 @pytest.fixture
 def project(tmp_path: Path) -> Project:
-    """A project with two cluster files that have not been result yet."""
+    """A project with two cluster files that have not been built yet."""
     copy = copy_project(tmp_path)
     workload.archive(copy.clusters / "busybox.tar")
     for name in (CLUSTER, "single"):
@@ -167,26 +167,20 @@ def wait_max_pods(lab: Lab, name: str, pods: int) -> None:
 
 
 def assert_refused(machine: Machine, tarball: Path | None, code: int, message: str) -> None:
-    """Assert that `nodebake apply` refuses a tarball and changes nothing but first boot's journal.
+    """Assert that `nodebake apply` refuses a tarball and changes nothing.
 
     tarball: None to try a folder without a tarball
     code: the expected exit code
     message: a part of the expected error message
     """
-    before, units = system_files(machine), running(status(machine))
+    before, units = snapshot(machine), running(status(machine))
     folder = copy_tarball(machine, tarball) if tarball else "/root"
     output = machine.run("nodebake", "apply", folder, check=False, timeout=120)
     assert (output.returncode, message in output.stderr) == (code, True), output.stdout + output.stderr
-    assert system_files(machine) == before
+    assert snapshot(machine) == before
     machine_status = status(machine)
     assert machine_status["healthy"] and running(machine_status) == units
     assert all(step["state"] == "done" for step in machine_status["first_boot"]["steps"])
-
-
-def system_files(machine: Machine) -> list[str]:
-    """Return the lines of snapshot() without the files that every run of first boot writes."""
-    always_written = ("/var/lib/nodebake/journal ", "/var/lib/nodebake/lock ")
-    return [line for line in snapshot(machine).splitlines() if not line.startswith(always_written)]
 
 
 def damaged_copy(tarball: Path, folder: Path) -> Path:

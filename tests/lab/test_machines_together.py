@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 import time
 from collections.abc import Iterator, Sequence
@@ -70,19 +71,38 @@ def test_a_control_plane_is_switched_off_under_load(five: Lab) -> None:
     report_times(clock)
 
 
-@pytest.mark.parametrize("name", ["control-1", "control-3"])
-def test_a_shifted_clock_keeps_tokens_valid(five: Lab, name: str) -> None:
-    """The cluster has no time server. The other control planes follow control-1 if it is on."""
-    planes = [node.name for node in five.cluster.control_planes]
-    five.machine(name).run("date --set '+2 minutes'")
-    clock = Clock()
-    five.wait(lambda: spread([five.machine(plane) for plane in planes]) < 2, 60, "the clocks agree")
-    clock.mark(f"the clocks agree after that of {name} was shifted")
-    report_times(clock)
-    for plane in planes:
-        token = five.kubectl(f"--context=five-{plane}", "create", "token", "default").stdout.strip()
-        for other in planes:
-            five.kubectl(f"--context=five-{other}", f"--token={token}", "auth", "whoami")
+def test_tokens_stay_valid_without_a_control_plane_and_with_a_shifted_clock(five: Lab) -> None:
+    """The cluster has no time server. The control planes follow control-1, and control-2 when control-1 is off."""
+    planes = ("control-2", "control-3")
+    earlier = create_token(five, "control-1")
+    five.machine("control-1").crash()
+    for name in reversed(planes):
+        five.machine(name).run("date --set '+2 minutes'")
+        clock = Clock()
+        for plane in planes:
+            assert is_accepted(five, plane, earlier)
+        five.wait(lambda: spread([five.machine(plane) for plane in planes]) < 5, 180, "the clocks agree")
+        clock.mark(f"the clocks agree after that of {name} was shifted")
+        report_times(clock)
+        for token in [create_token(five, plane) for plane in planes]:
+            assert all(is_accepted(five, plane, token) for plane in planes)
+    assert not is_accepted(five, planes[0], earlier[:-4])
+    server = five.machine("worker-1").run("timedatectl show-timesync --value --property=ServerAddress").stdout.strip()
+    assert server in {str(node.address) for node in five.cluster.control_planes}
+    wait_ready(five, BOOT, None, power_on(five, "control-1"))
+
+
+def create_token(lab: Lab, plane: str) -> str:
+    command = (f"--context=five-{plane}", "create", "token", "default")
+    return lab.wait(lambda: lab.kubectl(*command).stdout.strip(), 60, f"{plane} issues a token")
+
+
+def is_accepted(lab: Lab, plane: str, token: str) -> bool:
+    """Ask an API server about a token. With `kubectl --token`, it would accept the administrator's certificate."""
+    review = json.dumps({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": token}})
+    command = (f"--context=five-{plane}", "create", "--raw=/apis/authentication.k8s.io/v1/tokenreviews", "-f", "-")
+    answer = lab.wait(lambda: lab.kubectl(*command, stdin=review).stdout, 60, f"{plane} answers")
+    return bool(json.loads(answer)["status"].get("authenticated"))
 
 
 def spread(machines: Sequence[Machine]) -> float:

@@ -11,18 +11,20 @@ from contextlib import contextmanager
 
 import pytest
 
+from recipes.agent.firstboot import STEPS
 from recipes.lab.machine import Machine
-from tests.lab.scenario import Baker, power_on, switched_on, wait_settled
+from tests.lab.scenario import Baker, switched_on
 from tests.lab.test_machines import virtual
 from tests.lab.virtual import VirtualMachine
 
 FIRST_BOOT = "sh /var/lib/nodebake/first-boot install"
 STOP = "systemctl stop nodebake-first-boot.service"  # otherwise it would retry during the tests
+FILL = "rm -rf /var/lib/nodebake/payloads; fallocate -l 7G /full; truncate -s -100M /full"
 PORT = "import socket, time; s = socket.create_server(('', 10250)); time.sleep(1000)"
-# Prints a digest of everything that first boot may change, except its own records, and the number of kernel modules.
+# Prints a digest of everything that first boot may change, except its copy of the payload.
 SNAPSHOT = (
     "find /etc /usr /opt /var/lib -xdev -path /var/lib/nodebake -prune -o -path /var/lib/systemd -prune"
-    " -o -path /var/lib/cloud -prune -o ! -type d -printf '%p %s %T@\\n' | sort | sha256sum; cat /proc/modules | wc -l"
+    " -o -path /var/lib/cloud -prune -o ! -type d -printf '%p %s %T@\\n' | sort | sha256sum; grep -cE '^(vxlan|overlay) ' /proc/modules; true"
 )
 
 
@@ -58,11 +60,11 @@ def test_missing_requirements_are_reported_before_the_machine_is_changed(bake: B
         machine = virtual(lab, "only")
         normal_memory, machine.memory = machine.memory, 1536
         begin(machine)
+        with with_defect(machine, FILL, "rm /full"):
+            assert_refused(machine, 88, "not enough space for /var/lib/nodebake")
         assert_refused(machine, 89, "MiB of memory, but the role control-plane needs 1700 MiB")
         with with_defect(machine, "mv /usr/bin/openssl /root", "mv /root/openssl /usr/bin"):
             assert_refused(machine, 69, "the program openssl is missing")
-        with with_defect(machine, "fallocate -l 7G /full || true", "rm /full"):
-            assert_refused(machine, 88, "not enough disk space for /var/lib/nodebake")
         # systemd-timesyncd stores the latest time as this file's modification time. At a restart, systemd does not let
         # the clock go back behind that time.
         set_clock = (
@@ -94,12 +96,15 @@ def test_missing_requirements_are_reported_before_the_machine_is_changed(bake: B
 
         machine.kernel_options = "apparmor=0"
         begin(machine)
-        with with_defect(machine, "mkdir -p /var/lib/etcd/member", "rmdir /var/lib/etcd/member /var/lib/etcd"):
-            assert_refused(machine, 87, "/var/lib/etcd contains data")
-        with with_defect(machine, f"systemd-run --unit taken python3 -c {PORT!r} && sleep 3", "systemctl stop taken"):
-            assert_refused(machine, 91, "kubelet needs port 10250")
         assert_refused(machine, 97, "AppArmor is off in the kernel", "apparmor=0")
+        machine.run("mkdir -p /var/lib/etcd/member && sync")
         machine.crash()
 
         machine.kernel_options = ""
-        wait_settled(lab, power_on(lab))
+        begin(machine)
+        assert_refused(machine, 87, "/var/lib/etcd contains data")
+        machine.run("rm -r /var/lib/etcd")
+        with with_defect(machine, f"systemd-run --unit taken python3 -c {PORT!r} && sleep 3", "systemctl stop taken"):
+            assert_refused(machine, 91, "kubelet needs port 10250")
+        machine.run("systemctl --no-block start nodebake-first-boot.service")
+        machine.wait(lambda: STEPS["health"] in machine.console, 120, "first boot accepts the repaired machine")

@@ -14,20 +14,20 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.firstboot import STEPS
 from recipes.lab.background import ready_nodes
 from recipes.lab.container import Container
-from recipes.lab.host import LabError
 from recipes.lab.lab import Lab
 from recipes.lab.machine import Machine, wait
 from tests.lab import benchmark, checks, workload
 from tests.lab.checks import Clock, check_cluster, get, items, wait_ready
 from tests.lab.scenario import (
     BOOT,
+    MESSAGES,
     Baker,
     Debian12,
     Debian14,
     advised_command,
+    cut_power_at,
     etcdctl,
     lease_holder,
     members,
@@ -248,6 +248,25 @@ def test_a_single_machine(bake: Baker) -> None:
 
 
 @pytest.mark.matrix
+@pytest.mark.parametrize("kind", [Debian12, Container, Debian14], ids=lambda kind: kind.root.suite)
+def test_six_machines_with_the_same_distribution(bake: Baker, kind: type[Container]) -> None:
+    """No package is installed or upgraded, and no program of the payload loads a library of the machine."""
+    with switched_on(bake, "ha", kind) as lab:
+        packages = lab.machine("worker-1").read("/var/lib/dpkg/status")
+        wait_settled(lab, power_on(lab))
+        for machine in lab.machines.values():
+            assert f"VERSION_CODENAME={kind.root.suite}\n" in machine.read("/etc/os-release")
+            assert machine.read("/var/lib/dpkg/status") == packages
+            maps = machine.run(
+                "find /proc/[0-9]*/exe -lname '/opt/nodebake/*' -printf '%h/maps\\n'", check=False
+            ).stdout
+            libraries = [
+                word for word in machine.run("cat", *maps.split(), check=False).stdout.split() if ".so" in word
+            ]
+            assert libraries and [path for path in libraries if not path.startswith("/opt/nodebake/")] == []
+
+
+@pytest.mark.matrix
 def test_workers_start_first_and_the_last_control_plane_much_later(bake: Baker) -> None:
     with switched_on(bake, "ha") as lab:
         clock = power_on(lab, "worker-1", "worker-2", "worker-3")
@@ -400,24 +419,8 @@ Gateway=192.168.10.1
 
 
 def cut_at_each_step(machine: Machine) -> None:
-    for step in STEPS[:-2]:  # a finished machine does not begin again
-        earlier_runs = len(runs_of_first_boot(machine))
-        machine.power_on()
-        machine.wait(
-            lambda: any(f" {step} begun" in run for run in runs_of_first_boot(machine)[earlier_runs:]),  # noqa: B023
-            BOOT,
-            f"first boot begins the step {step}",
-        )
-        machine.crash()
-
-
-def runs_of_first_boot(machine: Machine) -> list[str]:
-    """Return first boot's journal, split into its runs. Each run begins with the step `medium`."""
-    try:
-        journal = machine.read("/var/lib/nodebake/journal")
-    except LabError:  # nothing has run yet
-        return []
-    return [" medium begun" + run for run in journal.split(" medium begun")[1:]]
+    for message in MESSAGES[:-1]:  # a finished machine does not begin again
+        cut_power_at(machine, message)
 
 
 @pytest.mark.matrix

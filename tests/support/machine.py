@@ -13,7 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.firstboot import INSTALLED
+from recipes.agent.firstboot import FIRST_BOOT, INSTALLED
 from recipes.agent.install import cleanup, main
 from recipes.agent.install.artifact import PAYLOADS, Artifact
 from recipes.agent.install.machine import PROGRAMS
@@ -34,6 +34,7 @@ _HOST = {
     "/sys/module/vxlan/refcnt": "0\n",
     "/lib/modules/6.12/modules.dep": "kernel/fs/overlayfs/overlay.ko.xz:\n",
     "/run/systemd/system/x": "",
+    "/run/dbus/system_bus_socket": "",
     "/etc/mine": "kept",
 }
 
@@ -76,6 +77,7 @@ class Machine:
             "/etc/sysusers.d/nodebake.conf": "u etcd 801:801\n",
             "/etc/modules-load.d/nodebake.conf": "overlay\nvxlan\n",
             "/etc/containerd/config.toml": release,
+            FIRST_BOOT: release,
             f"{UNITS}/kubelet.service": release,
             f"{WANTS}/kubelet.service": Path("../kubelet.service"),
             f"{UNITS}/only-{release}.service": release,
@@ -87,7 +89,7 @@ class Machine:
             "/etc/kubernetes/pki/node.key": f"key {release}",
             **(node or {}),
         }
-        stage = f"/var/lib/nodebake/stage.{release}"
+        stage = f"/run/nodebake/stage.{release}"
         if not self.path(f"{PAYLOADS}/{name}").exists():
             for path, content in payload_files.items():
                 self.write(f"{PAYLOADS}/{name}/files{path}", content)
@@ -132,7 +134,7 @@ def without_host(patch: pytest.MonkeyPatch) -> Mock:
     services = Mock()
     patch.setattr(main, "services", services)
     patch.setattr(cleanup, "wipe_own_seed", Mock())
-    patch.setattr(os, "sync", lambda: None)
+    patch.setattr(os, "fsync", lambda descriptor: None)
     return services
 
 

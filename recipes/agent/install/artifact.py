@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
 from .. import units
 from ..system import System
+from . import disk
 
 PAYLOADS = "/opt/nodebake"  # one folder for each payload, and the link `current`
+RUN = "/run/nodebake"  # in memory: locks, and artifacts that are not accepted yet
 NEXT = "/var/lib/nodebake/next"
 
 
@@ -51,22 +52,17 @@ class Artifact:
         return units.enabled("\n".join(self.files()))
 
     def commit(self) -> Artifact:
-        """Store this artifact for the installation. From now on, it continues after any interruption."""
+        """Move this artifact to the disk. From now on, the installation continues after any interruption."""
         following = self.system.path(NEXT)
-        os.sync()
-        replace_folder(following, self.folder)
+        stage = following.with_name("stage.new")
+        shutil.rmtree(stage, ignore_errors=True)
+        stage.mkdir(mode=0o700)
+        for path, source in files_below(self.folder).items():
+            disk.copy(source, stage / path.lstrip("/"))
+        disk.sync(self.system)
+        disk.replace_folder(following, stage)
+        shutil.rmtree(self.folder)
         return Artifact(self.system, following)
-
-
-def replace_folder(folder: Path, new: Path | None = None) -> None:
-    """Replace a folder by another one, or remove it. After any interruption, the folder is complete or missing."""
-    old = folder.with_name(f"stage.{folder.name}")  # the next run of first-boot removes it after an interruption
-    shutil.rmtree(old, ignore_errors=True)
-    if folder.exists():
-        folder.rename(old)
-    if new is not None:
-        new.rename(folder)
-    shutil.rmtree(old, ignore_errors=True)
 
 
 def payload_files(system: System, release: str) -> dict[str, Path]:

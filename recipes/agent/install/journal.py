@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from datetime import UTC, datetime
 
-from ..firstboot import JOURNAL
+from ..firstboot import JOURNAL, STEPS
 from ..system import System
 
 
@@ -18,19 +18,20 @@ class Journal:
     def say(self, text: str) -> None:
         print(f"first-boot: {text}", flush=True)
 
-    def begin(self, step: str, text: str) -> None:
-        """Begin the next step, which ends the last one."""
+    def begin(self, step: str) -> None:
+        """Begin one of STEPS, which ends the last one."""
         self.finish()
         self._step = step
-        self.note("begun", text)
-        self.say(text)
+        self.note("begun", STEPS[step])
+        self.say(STEPS[step])
 
     def finish(self) -> None:
-        if self._step:
-            self.note("done", "")
+        self.note("done", "")
 
     def note(self, state: str, text: str) -> None:
-        """Write a line about the current step, unless the disk is full."""
+        """Write a line about the current step, unless the disk is full. Before the first step, write nothing."""
+        if not self._step:
+            return
         line = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ} {self._step} {state} {text}".rstrip()
         with suppress(OSError), self._path.open("a") as file:
             file.write(f"{line}\n")

@@ -18,7 +18,7 @@ from ..system import System
 from .artifact import Artifact
 from .codes import Refused
 
-# What the operating system has to have: program -> where it is needed. README.md lists it for operators.
+# What the operating system has to have: program -> where it is needed. The runbook lists it for operators.
 PROGRAMS = {
     "systemctl": "",
     "systemd-sysusers": "",
@@ -50,6 +50,8 @@ def check(system: System, artifact: Artifact, *, is_new: bool) -> None:
     if not system.exists("/run/systemd/system"):
         raise Refused(84, "systemd is not running", "start this machine from its disk")
     _check_programs(system, units)
+    if KUBELET in units and not system.exists("/run/dbus/system_bus_socket"):
+        raise Refused(69, "D-Bus is not running", "install it, and restart. On Debian: apt install dbus")
     _check_name(system, machine.node)
     _check_memory(system, machine.role)
     if node.environment(artifact.node_files)["SWAP"] == "refuse":

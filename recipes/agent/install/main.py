@@ -12,15 +12,16 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from ..firstboot import INSTALLED
+from ..firstboot import FIRST_BOOT, INSTALLED
 from ..node import environment, identity
 from ..system import System
-from . import cleanup, machine, place, services
-from .artifact import NEXT, Artifact, replace_folder
+from . import cleanup, disk, machine, place, services
+from .artifact import NEXT, RUN, Artifact
 from .codes import Refused
 from .journal import Journal
 
-_LOCK = "/var/lib/nodebake/lock"
+_LOCK = f"{RUN}/lock"
+_PROGRAM = "/var/lib/nodebake/first-boot"  # nodebake-first-boot.service runs it
 _RESTART = "/var/lib/nodebake/restart"  # exists while services of an earlier artifact may be running
 
 
@@ -30,33 +31,39 @@ def main(arguments: Sequence[str]) -> int:
     system = System()
     journal = Journal(system)
     try:
-        if arguments == ["--previous"]:
-            lock = system.path(_LOCK).open("w")  # first-boot holds it in the other cases
+        _run(system, arguments, journal)
+    except OSError as error:  # a full disk is reported without a file name
+        where = error.filename or "to this machine's disk"
+        refused = Refused(73, f"cannot write {where}: {error.strerror}", "free some disk space: df -h")
+    except Refused as error:
+        refused = error
+    else:
+        return 0
+    journal.note("refused", refused.problem.partition("\n")[0])
+    print(f"first-boot: {refused.problem}\n  -> {refused.remedy}", file=sys.stderr, flush=True)
+    for folder in arguments:
+        shutil.rmtree(folder, ignore_errors=True)
+    return refused.code
+
+
+def _run(system: System, arguments: Sequence[str], journal: Journal) -> None:
+    if not arguments:
+        _install(system, Artifact(system, system.path(NEXT)), journal)
+    elif arguments == ["--previous"]:
+        system.path(RUN).mkdir(mode=0o700, exist_ok=True)
+        with system.path(_LOCK).open("w") as lock:  # first-boot holds it in the other cases
             fcntl.flock(lock, fcntl.LOCK_EX)
-            journal.begin("previous", "returning to the previous payload")
-            artifact = _commit(system, place.rollback(system))
-        elif arguments:
-            artifact = Artifact(system, Path(arguments[0]))
-            if _is_installed(system, artifact, journal):
-                return 0
-            journal.begin("machine", "checking programs, users, kernel and ports")
-            machine.check(system, artifact, is_new=system.exists(machine.ETCD_OF) is False)
-            artifact = _commit(system, artifact)
-        else:
-            artifact = Artifact(system, system.path(NEXT))
-        _install(system, artifact, journal)
-    except Refused as refused:
-        journal.note("refused", refused.problem.partition("\n")[0])
-        print(f"first-boot: {refused.problem}\n  -> {refused.remedy}", file=sys.stderr, flush=True)
-        for folder in arguments:
-            shutil.rmtree(folder, ignore_errors=True)
-        return refused.code
-    return 0
+            journal.say("returning to the previous payload")
+            _install(system, _commit(system, place.rollback(system)), journal)
+    elif not _is_installed(system, artifact := Artifact(system, Path(arguments[0])), journal):
+        journal.say("checking programs, users, kernel and ports")
+        machine.check(system, artifact, is_new=system.exists(machine.ETCD_OF) is False)
+        _install(system, _commit(system, artifact), journal)
 
 
 def _is_installed(system: System, artifact: Artifact, journal: Journal) -> bool:
     """Return whether this artifact is installed and intact. Then remove the copies of its secrets."""
-    if (system.text(INSTALLED) or "").strip() != artifact.digest:
+    if (system.text(INSTALLED) or "").strip() != artifact.digest or system.exists(NEXT) or system.exists(_RESTART):
         return False
     changed = place.differences(system, artifact)
     if changed:
@@ -70,45 +77,43 @@ def _is_installed(system: System, artifact: Artifact, journal: Journal) -> bool:
 
 def _commit(system: System, artifact: Artifact) -> Artifact:
     """Store everything that the installation needs, so that it can continue after any interruption."""
+    place.check_room(system, artifact)
     if (system.text(INSTALLED) or "").strip() not in ("", artifact.digest):
         place.keep_previous(system, artifact)
     if system.exists(machine.ETCD_OF):
         system.path(_RESTART).touch()
+    disk.write_text(system.path(_PROGRAM), artifact.files()[FIRST_BOOT].read_text())
     return artifact.commit()
 
 
 def _install(system: System, artifact: Artifact, journal: Journal) -> None:
     files, units = artifact.files(), artifact.units()
-    journal.begin("place", "putting files in place")
+    journal.begin("place")
     place.store_previous(system, artifact)
     system.path(INSTALLED).unlink(missing_ok=True)
-    os.sync()  # / and /var may be separate file systems
+    disk.sync(system)  # / and /var may be separate file systems
     about = identity(artifact.node_files)
-    place.write_text(system.path(machine.ETCD_OF), machine.owner(about))
+    disk.write_text(system.path(machine.ETCD_OF), machine.owner(about))
     # Create the users before the units are enabled, because units start as these users after a power failure.
     services.create_users(files["/etc/sysusers.d/nodebake.conf"])
     removed = place.put_in_place(system, artifact)
-    settings = environment(system)
-    journal.begin("system", "creating folders, loading kernel modules, setting kernel parameters")
+    journal.begin("system")
     services.stop(removed)
-    services.prepare(system, turn_swap_off=settings["SWAP"] == "off")
+    services.prepare(system, turn_swap_off=environment(system)["SWAP"] == "off")
     if "etcd.service" in units and not system.exists("/var/lib/etcd/member"):
         services.measure_disk(system, journal)
-    journal.begin("units", f"starting {' '.join(unit.removesuffix('.service') for unit in units)}")
+    journal.begin("units")
     services.start(units, restart=bool(system.exists(_RESTART)))
     system.path(_RESTART).unlink(missing_ok=True)
-    journal.begin("health", "waiting until this machine is healthy")
+    journal.begin("health")
     services.wait_until_healthy(system, journal)
-    journal.begin("clean", "removing copies of secrets")
+    journal.begin("clean")
     cleanup.turn_cloud_init_off(system)  # before the seed is removed, because cloud-init must not start without it
     cleanup.remove_copies(system, artifact.medium, journal)
     cleanup.wipe_own_seed(journal)
     place.remove_old_payloads(system)
-    journal.begin(
-        "report",
-        f"{settings['NODE_NAME']} ({settings['ROLE']} of cluster {settings['CLUSTER_NAME']}) is up and healthy",
-    )
     journal.finish()
-    place.write_text(system.path(INSTALLED), f"{artifact.digest}\n")
-    os.sync()
-    replace_folder(artifact.folder)
+    disk.write_text(system.path(INSTALLED), f"{artifact.digest}\n")
+    disk.sync(system)
+    disk.replace_folder(artifact.folder)
+    journal.say(f"{about.node} ({about.role} of cluster {about.cluster}) is up and healthy")

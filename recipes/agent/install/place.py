@@ -9,26 +9,27 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import stat
 import subprocess
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections import Counter
+from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from pathlib import Path
 
 from ..firstboot import INSTALLED
+from ..node import ABOUT, ENVIRONMENT
 from ..system import System
 from ..units import PLACED
-from .artifact import PAYLOADS, Artifact, files_below, payload_files, replace_folder
+from . import disk
+from .artifact import NEXT, PAYLOADS, RUN, Artifact, files_below, payload_files
 from .codes import Refused
 
 PREVIOUS = "/var/lib/nodebake/previous"  # like an artifact's folder; its files are only those of CONFIGURATION
 CURRENT = f"{PAYLOADS}/current"
 _IMAGES = "/var/lib/nodebake/payloads"
-_STAGE = "/var/lib/nodebake/stage"  # first-boot removes folders whose names begin so
+_OVERHEAD = 8192  # bytes that a file may need beyond its size: the rest of its last block, and a folder
 # The node files that go back with the payload. Certificates, keys, tokens and denials stay the newest.
 CONFIGURATION = (
-    *("/etc/nodebake/node.env", "/etc/nodebake/node.json", "/etc/nodebake/node.cdx.json"),
+    *(ENVIRONMENT, ABOUT, "/etc/nodebake/node.cdx.json"),
     *("/etc/nodebake/fetch-payload", "/etc/nodebake/keepalived.conf", "/etc/nodebake/chrony.conf"),
     *("/etc/systemd/system/*", "/etc/kubernetes/kubelet.conf.d/*", "/etc/tmpfiles.d/*"),
 )
@@ -48,53 +49,69 @@ Options=loop,ro,nodev,nosuid
 def differences(system: System, artifact: Artifact) -> list[str]:
     """Return the paths on the machine that are not as the artifact has them, sorted."""
     wanted = artifact.files()
-    changed = {path for path, source in wanted.items() if not _is_same(source, system.path(path))}
+    changed = {path for path, source in wanted.items() if not disk.is_same(source, system.path(path))}
     changed |= {*_placed(system)} - wanted.keys()
-    if not _links_to(system.path(CURRENT), artifact.release):
+    if not disk.links_to(system.path(CURRENT), artifact.release):
         changed.add(CURRENT)
     unit, link, text = _mount_unit(artifact.release)
-    if system.text(unit) != text or not _links_to(system.path(link), f"../{Path(unit).name}"):
+    if system.text(unit) != text or not disk.links_to(system.path(link), f"../{Path(unit).name}"):
         changed.add(unit)
     return sorted(changed)
 
 
-@contextmanager
-def _refused_if_disk_fails() -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:  # a full disk is reported without a file name
-        where = error.filename or "to this machine's disk"
-        raise Refused(73, f"cannot write {where}: {error.strerror}", "free some disk space: df -h") from error
+def check_room(system: System, artifact: Artifact) -> None:
+    """Raise Refused if a file system has no room for the artifact's files beside the present ones."""
+    needed: Counter[int] = Counter()
+    folders: dict[int, Path] = {}
+    for path, source in artifact.files().items():
+        for target in (system.path(path), system.path(NEXT)):
+            folder = next(parent for parent in target.parents if parent.is_dir())
+            device = folder.stat().st_dev
+            folders.setdefault(device, folder)
+            needed[device] += source.lstat().st_size + _OVERHEAD
+    for device, folder in folders.items():
+        if (free := shutil.disk_usage(folder).free) < needed[device]:
+            raise Refused(
+                88,
+                f"not enough space for {folder}: {free >> 10} KiB free, {needed[device] >> 10} KiB needed",
+                f"free some space, or use a larger disk: df -h {folder}",
+            )
 
 
-@_refused_if_disk_fails()
 def put_in_place(system: System, artifact: Artifact) -> list[str]:
     """Write the artifact's files, switch to its payload, and remove what only earlier artifacts had.
 
-    Return the services and timers that were removed, sorted. Raises Refused if the disk is full, or if a folder of
-    others is in the way.
+    Return the services and timers that were removed, sorted. Raises Refused if a folder of others is in the way.
     """
     wanted, before = artifact.files(), _placed(system)
     _write_list(system.path(PLACED), [*before, *wanted])  # an interrupted run leaves files of two artifacts
     removed = sorted({*before} - wanted.keys())
     folders = {str(folder) for path in wanted for folder in Path(path).parents}
     for path in folders.intersection(removed):
-        _remove(system.path(path))
+        disk.remove(system.path(path))
     # Links come last, because they enable units.
-    for path, source in sorted(wanted.items(), key=lambda item: (item[1].is_symlink(), item[0])):
-        if not _is_same(source, system.path(path)):
-            _put(source, system.path(path), removed, system)
+    paths = sorted(wanted, key=lambda path: (wanted[path].is_symlink(), path))
+    changed = [path for path in paths if not disk.is_same(wanted[path], system.path(path))]
+    # Write all files before the first one is replaced. Otherwise a full disk could separate a certificate from its key.
+    for path in paths:
+        disk.temporary(system.path(path)).unlink(missing_ok=True)  # of an interrupted run
+    for path in changed:
+        target = system.path(path)
+        if target.is_dir() and not target.is_symlink():
+            _remove_folder(target, removed, system)
+        disk.copy(wanted[path], disk.temporary(target))
     _mount_at_boot(system, artifact.release)
-    os.sync()
-    _link(system.path(CURRENT), artifact.release)
+    disk.sync(system)
+    for path in changed:
+        disk.temporary(system.path(path)).replace(system.path(path))
+    disk.set_link(system.path(CURRENT), artifact.release)
     for path in removed:
-        _remove(system.path(path))
+        disk.remove(system.path(path))
     _write_list(system.path(PLACED), wanted)
-    os.sync()
+    disk.sync(system)
     return [name for path in removed if (name := _unit_of(path))]
 
 
-@_refused_if_disk_fails()
 def keep_previous(system: System, artifact: Artifact) -> None:
     """Store with an artifact which payload and configuration it replaces. store_previous() puts them in place later.
 
@@ -108,7 +125,7 @@ def keep_previous(system: System, artifact: Artifact) -> None:
         return
     folder = artifact.folder / "previous"
     for path in configuration:
-        _copy(system.path(path), folder / "files" / path.lstrip("/"))
+        disk.copy(system.path(path), folder / "files" / path.lstrip("/"))
     (folder / "release").write_text(f"{release}\n")
     (folder / "digest").write_text(digest)
 
@@ -116,10 +133,9 @@ def keep_previous(system: System, artifact: Artifact) -> None:
 def store_previous(system: System, artifact: Artifact) -> None:
     """Make what keep_previous() has stored the version that rollback() returns to."""
     if (artifact.folder / "previous").exists():
-        replace_folder(system.path(PREVIOUS), artifact.folder / "previous")
+        disk.replace_folder(system.path(PREVIOUS), artifact.folder / "previous")
 
 
-@_refused_if_disk_fails()
 def rollback(system: System) -> Artifact:
     """Return an artifact with the previous payload and configuration, and the newest credentials of this machine.
 
@@ -133,20 +149,20 @@ def rollback(system: System) -> Artifact:
     if not system.path(f"{PAYLOADS}/{previous.release}/files").exists():
         unit = f"opt-nodebake-{previous.release}.mount"
         raise Refused(74, "cannot go back: the previous payload is not mounted", f"systemctl start {unit}")
-    folder = system.path(f"{_STAGE}.rollback")
+    folder = system.path(f"{RUN}/stage.rollback")
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(mode=0o700)  # it gets copies of keys
     for name in ("release", "digest"):
-        _copy(previous.folder / name, folder / name)
+        disk.copy(previous.folder / name, folder / name)
     for path, source in files_below(previous.folder / "files").items():
-        _copy(source, folder / "files" / path.lstrip("/"))
+        disk.copy(source, folder / "files" / path.lstrip("/"))
     for path in _node_files(system, release):
         if not _is_configuration(path) and os.path.lexists(system.path(path)):
-            _copy(system.path(path), folder / "files" / path.lstrip("/"))
+            disk.copy(system.path(path), folder / "files" / path.lstrip("/"))
     # As for `nodebake apply`: if this is interrupted, first boot continues, even if an ISO is attached.
     (folder / "medium").write_text(f"{PREVIOUS}\n")
-    newest = _DENIALS.search(system.text("/etc/nodebake/node.env") or "")
-    settings = folder / "files/etc/nodebake/node.env"
+    newest = _DENIALS.search(system.text(ENVIRONMENT) or "")
+    settings = Artifact(system, folder).node_files.path(ENVIRONMENT)
     if newest:
         settings.write_text(_DENIALS.sub(lambda _: newest[0], settings.read_text()))
     return Artifact(system, folder)
@@ -164,8 +180,8 @@ def remove_old_payloads(system: System) -> None:
         if release in kept:
             continue
         unit, link, _ = _mount_unit(release)
-        _remove(system.path(link))
-        _remove(system.path(unit))
+        disk.remove(system.path(link))
+        disk.remove(system.path(unit))
         if system.live:
             subprocess.run(["umount", "--lazy", f"{PAYLOADS}/{release}"], check=False, capture_output=True)
         system.path(image).unlink()
@@ -192,65 +208,8 @@ def _is_configuration(path: str) -> bool:
     return any(fnmatchcase(path, pattern) for pattern in CONFIGURATION)
 
 
-def write_text(target: Path, text: str) -> None:
-    """Write a file atomically. Create its folder if necessary."""
-    target.parent.mkdir(parents=True, exist_ok=True)
-    _new(target).write_text(text)
-    _new(target).replace(target)
-
-
 def _write_list(target: Path, paths: Iterable[str]) -> None:
-    write_text(target, "".join(f"{path}\n" for path in sorted({*paths})))
-
-
-def _new(target: Path) -> Path:
-    """Return where a file is written before it replaces the target."""
-    return target.with_name(f".{target.name}.new")
-
-
-def _is_same(source: Path, target: Path) -> bool:
-    """Return whether both have the same type, owner, mode and content."""
-    try:
-        wanted, present = source.lstat(), target.lstat()
-    except OSError:
-        return False
-    if stat.S_IFMT(wanted.st_mode) != stat.S_IFMT(present.st_mode) or wanted.st_uid != present.st_uid:
-        return False
-    if source.is_symlink():
-        return source.readlink() == target.readlink()
-    is_alike = (wanted.st_mode, wanted.st_gid, wanted.st_size) == (present.st_mode, present.st_gid, present.st_size)
-    return is_alike and source.read_bytes() == target.read_bytes()
-
-
-def _put(source: Path, target: Path, old: Iterable[str], system: System) -> None:
-    """Replace a file or link atomically. old: paths that only earlier artifacts had"""
-    if target.is_dir() and not target.is_symlink():
-        _remove_folder(target, old, system)
-    _copy(source, _new(target))
-    _new(target).replace(target)
-
-
-def _copy(source: Path, target: Path) -> None:
-    """Copy a file or link with its owner and mode. Create its folder if necessary."""
-    target.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-    target.unlink(missing_ok=True)
-    status = source.lstat()
-    if source.is_symlink():
-        target.symlink_to(source.readlink())
-    else:
-        target.touch(0o600, exist_ok=False)
-        target.write_bytes(source.read_bytes())
-    if os.geteuid() == 0:
-        os.chown(target, status.st_uid, status.st_gid, follow_symlinks=False)
-    if not source.is_symlink():
-        target.chmod(stat.S_IMODE(status.st_mode))
-
-
-def _remove(path: Path) -> None:
-    """Remove a file, and what an interrupted run has left of it. A folder or a file may have replaced it already."""
-    for name in (path, _new(path)):
-        with suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError):
-            name.unlink()
+    disk.write_text(target, "".join(f"{path}\n" for path in sorted({*paths})))
 
 
 def _remove_folder(folder: Path, old: Iterable[str], system: System) -> None:
@@ -270,24 +229,11 @@ def _remove_folder(folder: Path, old: Iterable[str], system: System) -> None:
     folder.rmdir()
 
 
-def _link(link: Path, target: str) -> None:
-    """Create or replace a symbolic link atomically."""
-    if not _links_to(link, target):
-        link.parent.mkdir(parents=True, exist_ok=True)
-        _new(link).unlink(missing_ok=True)
-        _new(link).symlink_to(target)
-        _new(link).replace(link)
-
-
-def _links_to(link: Path, target: str) -> bool:
-    return link.is_symlink() and str(link.readlink()) == target
-
-
 def _mount_at_boot(system: System, release: str) -> None:
     """Let systemd mount a payload at every boot, before the services start."""
     unit, link, text = _mount_unit(release)
-    write_text(system.path(unit), text)
-    _link(system.path(link), f"../{Path(unit).name}")
+    disk.write_text(system.path(unit), text)
+    disk.set_link(system.path(link), f"../{Path(unit).name}")
 
 
 def _mount_unit(release: str) -> tuple[str, str, str]:

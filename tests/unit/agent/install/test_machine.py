@@ -46,6 +46,7 @@ SWAPS = "Filename Type Size\n/dev/vda2 partition 1000\n"
 LISTENING = "  sl  local_address\n   1: 00000000000000000000000000000000:280A 0:0 0A\n"
 REFUSED: dict[str, tuple[int, Callable[[Machine], object], str]] = {
     "program": (69, remove("/usr/sbin/mkfs.ext4"), "apt install e2fsprogs"),
+    "D-Bus": (69, remove("/run/dbus/system_bus_socket"), "apt install dbus"),
     "systemd": (84, lambda machine: machine.path("/run/systemd").rename(machine.path("/run/x")), "is not running"),
     "etcd": (87, etcd_of_another_machine, "/var/lib/etcd contains data of another machine or cluster"),
     "no owner": (87, write("/var/lib/etcd/member/x", ""), "/var/lib/etcd contains data of another machine"),
@@ -73,8 +74,7 @@ def test_a_machine_that_cannot_run_the_artifact_is_refused_and_not_changed(
     error = capsys.readouterr().err
     assert message in error and "\n  -> " in error
     assert machine.state() == before and not artifact.folder.exists()
-    refusal = error.splitlines()[0].removeprefix("first-boot: ")
-    assert machine.path("/var/lib/nodebake/journal").read_text().endswith(f"Z machine refused {refusal}\n")
+    assert not machine.path("/var/lib/nodebake/journal").exists()
 
 
 @pytest.mark.parametrize(

@@ -6,13 +6,15 @@ import shutil
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
 from recipes.agent.firstboot import INSTALLED
 from recipes.agent.install import main, place
-from recipes.agent.install.artifact import NEXT, PAYLOADS, Artifact, replace_folder
+from recipes.agent.install.artifact import NEXT, PAYLOADS, Artifact
+from recipes.agent.install.disk import replace_folder
 from recipes.agent.install.place import CURRENT
 from recipes.agent.units import PLACED
 from tests.support.machine import UNITS, WANTS, Killed, Machine, power_failure
@@ -86,20 +88,43 @@ def test_a_folder_is_replaced_as_a_whole(tmp_path: Path) -> None:
     assert step > 3 and {path.read_text() for path in folder.iterdir()} == {"new"}
 
 
-def test_a_full_disk_is_reported_and_the_next_run_succeeds(
+def test_a_full_disk_is_refused_before_anything_changes(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     machine.install(machine.artifact("a"))
+    artifact = machine.artifact("b")
+    before = machine.state()
+    monkeypatch.setattr(shutil, "disk_usage", lambda folder: SimpleNamespace(free=4096))
+    assert machine.install(artifact) == 88 and ": 4 KiB free" in capsys.readouterr().err
+    assert machine.state() == before
+
+
+@pytest.mark.parametrize("name", ["release", ".node.key.new", ".kubelet.service.new"])
+def test_a_disk_that_fills_up_leaves_all_old_files_in_place(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], name: str
+) -> None:
+    """name: the first file that does not fit"""
+    machine.install(machine.artifact("a"))
+    write_bytes = Path.write_bytes
 
     def write(path: Path, data: bytes) -> int:
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        if path.name == name:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return write_bytes(path, data)
 
     with monkeypatch.context() as full:
         full.setattr(Path, "write_bytes", write)
         assert machine.install(machine.artifact("b")) == 73
     assert "cannot write to this machine's disk: No space left on device\n  -> " in capsys.readouterr().err
-    assert machine.release == "a"
+    assert (machine.release, machine.path(CONFIG).read_text(), machine.path(KEY).read_text()) == ("a", "a", "key a")
     assert machine.install(machine.artifact("b")) == 0 and machine.release == "b"
+
+
+def test_the_installed_artifact_cancels_an_interrupted_one(machine: Machine) -> None:
+    machine.install(machine.artifact("a"))
+    machine.artifact("b").commit()
+    assert machine.install(machine.artifact("a")) == 0
+    assert machine.release == "a" and not machine.path(NEXT).exists()
 
 
 @pytest.mark.parametrize("name", [ENVIRONMENT, f"{WANTS}/kubelet.service"])
@@ -133,6 +158,7 @@ def redirect(link: Path) -> None:
 
 DAMAGES: dict[str, tuple[str, Callable[[Path], object]]] = {
     "content": (CONFIG, partial(Path.write_text, data="x")),
+    "identity": ("/etc/nodebake/node.json", partial(Path.write_text, data="{")),
     "mode": (KEY, partial(Path.chmod, mode=0o644)),
     "link": (f"{WANTS}/kubelet.service", redirect),
     "missing file": (f"{UNITS}/kubelet.service", Path.unlink),
@@ -146,6 +172,7 @@ def test_the_installed_artifact_repairs_what_was_changed(
     machine: Machine, what: str, services: Mock, capsys: pytest.CaptureFixture[str]
 ) -> None:
     name, damage = DAMAGES[what]
+    machine.write("/var/lib/kubelet/pki/kubelet-client-current.pem", "")
     machine.install(machine.artifact("a"))
     before = machine.state()
     damage(machine.path(name))

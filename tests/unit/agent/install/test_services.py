@@ -35,7 +35,7 @@ def test_each_problem_is_reported_with_the_time_at_which_it_was_first_seen(
 
     monkeypatch.setattr(services, "datetime", SimpleNamespace(now=lambda _: now))
     journal = Journal(system)
-    journal.begin("health", "waiting")
+    journal.begin("health")
     services.wait_until_healthy(system, journal, health=lambda _: next(answers), sleep=sleep)
     assert capsys.readouterr().out.splitlines()[1:] == [
         f"first-boot: waiting since 2026-12-01 10:00 UTC: {first}",
