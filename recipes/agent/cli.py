@@ -86,8 +86,8 @@ def _parser() -> argparse.ArgumentParser:
     applied.add_argument("folder", metavar="DIR", type=Path, help="directory that contains node.tar")
     commands.add_parser(
         "rollback",
-        help="return to the payload and the settings before the last apply",
-        description="Return to the payload and the settings before the last apply. Certificates, keys, tokens and"
+        help="return to the previous payload and its settings",
+        description="Return to the previous payload and its settings. Certificates, keys, tokens and"
         " denials stay the newest.",
     )
     confirmed = commands.add_parser(

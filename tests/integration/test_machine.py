@@ -178,7 +178,7 @@ def started(done: subprocess.CompletedProcess[str]) -> str:
 def test_a_verified_artifact_is_handed_to_the_agent(machine: Machine, payload: Path) -> None:
     stage = machine.path(started(machine.first_boot()).removeprefix("install "))
     assert machine.payloads == [payload.read_bytes()]
-    assert {path.name for path in stage.iterdir()} == {"files", "release", "digest", "medium"}
+    assert {path.name for path in stage.iterdir()} == {"files", "release", "digest", "payload", "medium"}
     assert (stage / "medium").read_text() == "/medium\n"
     assert (stage.stat().st_mode & 0o777, machine.path(STATE).stat().st_mode & 0o777) == (0o700, 0o700)
     assert (stage / "files/etc/kubernetes/bootstrap-kubelet.conf").stat().st_mode & 0o777 == 0o600
@@ -411,6 +411,28 @@ def test_an_iso_does_not_replace_an_interrupted_update(machine: Machine, tarball
     stage.rename(machine.path(f"{STATE}/next"))
     machine.attach("cidata", node_tar=tarballs["with a serial"])
     assert started(machine.first_boot("")) == "install"
+
+
+def test_an_interrupted_installation_checks_its_payload_again(
+    machine: Machine, tarballs: dict[str, Path], payload: Path
+) -> None:
+    """The interruption was between the two renames that replace an earlier unfinished installation."""
+    machine.path(started(machine.first_boot()).removeprefix("install ")).rename(machine.path(f"{STATE}/stage.new"))
+    machine.path(f"{STATE}/stage.next").mkdir()
+    assert started(machine.first_boot("")) == "install"
+    next(machine.path(f"{STATE}/payloads").iterdir()).write_text("damaged")
+    machine.attach("cidata", node_tar=tarballs["worker"])
+    assert machine.first_boot("").returncode == 65
+    machine.path(f"{STATE}/next/medium").unlink()  # as if it came from the ISO
+    assert started(machine.first_boot("")) != "install" and machine.payloads == [payload.read_bytes()]
+
+
+def test_a_fingerprint_replaces_a_damaged_key(machine: Machine) -> None:
+    (fingerprint,) = re.findall(r"signed with the key (\w+)", machine.first_boot().stdout)
+    machine.write("/etc/nodebake/signing.pub", "")
+    assert "--fingerprint" in machine.first_boot().stderr
+    assert machine.first_boot("--medium", "/medium", "--fingerprint", "0" * 64).returncode == 67
+    started(machine.first_boot("--medium", "/medium", "--fingerprint", fingerprint))
 
 
 def test_an_installed_machine_ignores_isos(machine: Machine, tarballs: dict[str, Path]) -> None:

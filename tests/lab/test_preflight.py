@@ -24,7 +24,8 @@ PORT = "import socket, time; s = socket.create_server(('', 10250)); time.sleep(1
 # Prints a digest of everything that first boot may change, except its copy of the payload.
 SNAPSHOT = (
     "find /etc /usr /opt /var/lib -xdev -path /var/lib/nodebake -prune -o -path /var/lib/systemd -prune"
-    " -o -path /var/lib/cloud -prune -o ! -type d -printf '%p %s %T@\\n' | sort | sha256sum; grep -cE '^(vxlan|overlay) ' /proc/modules; true"
+    " -o -path /var/lib/cloud -prune -o ! -type d -printf '%p %s %T@\\n' | sort | sha256sum;"
+    " grep -cE '^(vxlan|overlay) ' /proc/modules; true"
 )
 
 

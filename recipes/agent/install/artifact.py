@@ -55,7 +55,8 @@ class Artifact:
         """Move this artifact to the disk. From now on, the installation continues after any interruption."""
         following = self.system.path(NEXT)
         stage = following.with_name("stage.new")
-        shutil.rmtree(stage, ignore_errors=True)
+        for leftover in stage.parent.glob("stage.*"):  # first-boot trusts stage.new if stage.next exists too
+            shutil.rmtree(leftover)
         stage.mkdir(mode=0o700)
         for path, source in files_below(self.folder).items():
             disk.copy(source, stage / path.lstrip("/"))

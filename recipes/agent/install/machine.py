@@ -50,7 +50,7 @@ def check(system: System, artifact: Artifact, *, is_new: bool) -> None:
     if not system.exists("/run/systemd/system"):
         raise Refused(84, "systemd is not running", "start this machine from its disk")
     _check_programs(system, units)
-    if KUBELET in units and not system.exists("/run/dbus/system_bus_socket"):
+    if not system.exists("/run/dbus/system_bus_socket"):
         raise Refused(69, "D-Bus is not running", "install it, and restart. On Debian: apt install dbus")
     _check_name(system, machine.node)
     _check_memory(system, machine.role)
@@ -64,7 +64,7 @@ def check(system: System, artifact: Artifact, *, is_new: bool) -> None:
             _check_controllers(system)
             _check_apparmor(system)
     if "etcd.service" in units:
-        _check_etcd(system, owner(machine))
+        _check_etcd(system, machine)
     if is_new:
         _check_ports(system, units)
 
@@ -171,9 +171,10 @@ def _check_apparmor(system: System) -> None:
         )
 
 
-def _check_etcd(system: System, owner: str) -> None:
+def _check_etcd(system: System, machine: node.Machine) -> None:
     """Refuse data of another machine or cluster, because etcd would start with it."""
-    if system.exists("/var/lib/etcd/member") and system.text(ETCD_OF) != owner:
+    owners = (system.text(ETCD_OF), owner(node.identity(system)))  # one of the two files may be damaged
+    if system.exists("/var/lib/etcd/member") and owner(machine) not in owners:
         raise Refused(
             87,
             "/var/lib/etcd contains data of another machine or cluster",

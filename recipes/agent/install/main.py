@@ -10,6 +10,7 @@ import os
 import shutil
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from ..firstboot import FIRST_BOOT, INSTALLED
@@ -43,18 +44,24 @@ def main(arguments: Sequence[str]) -> int:
     print(f"first-boot: {refused.problem}\n  -> {refused.remedy}", file=sys.stderr, flush=True)
     for folder in arguments:
         shutil.rmtree(folder, ignore_errors=True)
+    # A new machine keeps the payload, because first boot would copy it again every 20 seconds.
+    if system.exists(INSTALLED) and system.exists(place.CURRENT):
+        with suppress(OSError):
+            place.remove_old_payloads(system)
     return refused.code
 
 
 def _run(system: System, arguments: Sequence[str], journal: Journal) -> None:
+    unfinished = Artifact(system, system.path(NEXT))
     if not arguments:
-        _install(system, Artifact(system, system.path(NEXT)), journal)
+        _install(system, unfinished, journal)
     elif arguments == ["--previous"]:
         system.path(RUN).mkdir(mode=0o700, exist_ok=True)
         with system.path(_LOCK).open("w") as lock:  # first-boot holds it in the other cases
             fcntl.flock(lock, fcntl.LOCK_EX)
             journal.say("returning to the previous payload")
-            _install(system, _commit(system, place.rollback(system)), journal)
+            is_repeated = unfinished.medium == Path(place.PREVIOUS)  # a second rollback would go forward again
+            _install(system, unfinished if is_repeated else _commit(system, place.rollback(system)), journal)
     elif not _is_installed(system, artifact := Artifact(system, Path(arguments[0])), journal):
         journal.say("checking programs, users, kernel and ports")
         machine.check(system, artifact, is_new=system.exists(machine.ETCD_OF) is False)
@@ -78,8 +85,7 @@ def _is_installed(system: System, artifact: Artifact, journal: Journal) -> bool:
 def _commit(system: System, artifact: Artifact) -> Artifact:
     """Store everything that the installation needs, so that it can continue after any interruption."""
     place.check_room(system, artifact)
-    if (system.text(INSTALLED) or "").strip() not in ("", artifact.digest):
-        place.keep_previous(system, artifact)
+    place.keep_previous(system, artifact)
     if system.exists(machine.ETCD_OF):
         system.path(_RESTART).touch()
     disk.write_text(system.path(_PROGRAM), artifact.files()[FIRST_BOOT].read_text())
@@ -96,9 +102,8 @@ def _install(system: System, artifact: Artifact, journal: Journal) -> None:
     disk.write_text(system.path(machine.ETCD_OF), machine.owner(about))
     # Create the users before the units are enabled, because units start as these users after a power failure.
     services.create_users(files["/etc/sysusers.d/nodebake.conf"])
-    removed = place.put_in_place(system, artifact)
+    place.put_in_place(system, artifact, services.stop)
     journal.begin("system")
-    services.stop(removed)
     services.prepare(system, turn_swap_off=environment(system)["SWAP"] == "off")
     if "etcd.service" in units and not system.exists("/var/lib/etcd/member"):
         services.measure_disk(system, journal)

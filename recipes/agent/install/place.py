@@ -11,7 +11,7 @@ import re
 import shutil
 import subprocess
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from fnmatch import fnmatchcase
 from pathlib import Path
 
@@ -27,13 +27,17 @@ PREVIOUS = "/var/lib/nodebake/previous"  # like an artifact's folder; its files 
 CURRENT = f"{PAYLOADS}/current"
 _IMAGES = "/var/lib/nodebake/payloads"
 _OVERHEAD = 8192  # bytes that a file may need beyond its size: the rest of its last block, and a folder
-# The node files that go back with the payload. Certificates, keys, tokens and denials stay the newest.
+# Node files that go back with the payload, except for the lines that begin so.
+_NEWEST_LINES = {
+    ENVIRONMENT: ("APISERVER_AUTHORIZATION=",),  # denies machines
+    "/etc/kubernetes/bootstrap-kubelet.conf": ("    token:", "    certificate-authority-data:"),
+}
+# All node files that go back with the payload. Certificates, keys, tokens and denials stay the newest.
 CONFIGURATION = (
-    *(ENVIRONMENT, ABOUT, "/etc/nodebake/node.cdx.json"),
+    *(*_NEWEST_LINES, ABOUT, "/etc/nodebake/node.cdx.json"),
     *("/etc/nodebake/fetch-payload", "/etc/nodebake/keepalived.conf", "/etc/nodebake/chrony.conf"),
     *("/etc/systemd/system/*", "/etc/kubernetes/kubelet.conf.d/*", "/etc/tmpfiles.d/*"),
 )
-_DENIALS = re.compile(r"^APISERVER_AUTHORIZATION=.*$", re.MULTILINE)  # the setting in node.env that denies machines
 _MOUNT = """\
 [Unit]
 Description=Nodebake: payload {release}
@@ -50,7 +54,7 @@ def differences(system: System, artifact: Artifact) -> list[str]:
     """Return the paths on the machine that are not as the artifact has them, sorted."""
     wanted = artifact.files()
     changed = {path for path, source in wanted.items() if not disk.is_same(source, system.path(path))}
-    changed |= {*_placed(system)} - wanted.keys()
+    changed |= {*_placed(system)} ^ wanted.keys()
     if not disk.links_to(system.path(CURRENT), artifact.release):
         changed.add(CURRENT)
     unit, link, text = _mount_unit(artifact.release)
@@ -78,10 +82,12 @@ def check_room(system: System, artifact: Artifact) -> None:
             )
 
 
-def put_in_place(system: System, artifact: Artifact) -> list[str]:
+def put_in_place(system: System, artifact: Artifact, stop: Callable[[list[str]], None]) -> None:
     """Write the artifact's files, switch to its payload, and remove what only earlier artifacts had.
 
-    Return the services and timers that were removed, sorted. Raises Refused if a folder of others is in the way.
+    stop: called with the services and timers that are about to be removed, sorted
+
+    Raises Refused if a folder of others is in the way.
     """
     wanted, before = artifact.files(), _placed(system)
     _write_list(system.path(PLACED), [*before, *wanted])  # an interrupted run leaves files of two artifacts
@@ -105,23 +111,26 @@ def put_in_place(system: System, artifact: Artifact) -> list[str]:
     for path in changed:
         disk.temporary(system.path(path)).replace(system.path(path))
     disk.set_link(system.path(CURRENT), artifact.release)
+    stop([name for path in removed if (name := _unit_of(path))])
     for path in removed:
         disk.remove(system.path(path))
     _write_list(system.path(PLACED), wanted)
     disk.sync(system)
-    return [name for path in removed if (name := _unit_of(path))]
 
 
 def keep_previous(system: System, artifact: Artifact) -> None:
     """Store with an artifact which payload and configuration it replaces. store_previous() puts them in place later.
 
-    Nothing is stored if the machine is not completely installed, or if its configuration lacks a file.
+    Nothing is stored if the payload stays the same, as with renewed certificates. Neither if the machine is not
+    completely installed, or if its configuration lacks a file.
     """
     digest, release = system.text(INSTALLED), _current(system)
-    if digest is None or release is None:
+    if digest is None or release is None or release == artifact.release:
         return
     configuration = [path for path in _node_files(system, release) if _is_configuration(path)]
-    if not all(os.path.lexists(system.path(path)) for path in configuration):
+    if not {ENVIRONMENT, ABOUT} <= {*configuration} or not all(
+        os.path.lexists(system.path(path)) for path in configuration
+    ):
         return
     folder = artifact.folder / "previous"
     for path in configuration:
@@ -141,6 +150,8 @@ def rollback(system: System) -> Artifact:
 
     Raises Refused if there is no previous payload.
     """
+    unfinished = Artifact(system, system.path(NEXT))  # if it exists, only a part of its files may be in place
+    store_previous(system, unfinished)
     previous, release = Artifact(system, system.path(PREVIOUS)), _current(system)
     if release is None or not previous.folder.exists():
         raise Refused(
@@ -156,25 +167,34 @@ def rollback(system: System) -> Artifact:
         disk.copy(previous.folder / name, folder / name)
     for path, source in files_below(previous.folder / "files").items():
         disk.copy(source, folder / "files" / path.lstrip("/"))
-    for path in _node_files(system, release):
-        if not _is_configuration(path) and os.path.lexists(system.path(path)):
-            disk.copy(system.path(path), folder / "files" / path.lstrip("/"))
+    installed = {path: system.path(path) for path in _node_files(system, release)}
+    newest = files_below(unfinished.folder / "files") or installed
+    for path, source in newest.items():
+        target = folder / "files" / path.lstrip("/")
+        if not _is_configuration(path) and os.path.lexists(source):
+            disk.copy(source, target)
+        elif path in _NEWEST_LINES and source.exists() and target.exists():
+            target.write_text(_with_lines(target.read_text(), source.read_text(), _NEWEST_LINES[path]))
     # As for `nodebake apply`: if this is interrupted, first boot continues, even if an ISO is attached.
     (folder / "medium").write_text(f"{PREVIOUS}\n")
-    newest = _DENIALS.search(system.text(ENVIRONMENT) or "")
-    settings = Artifact(system, folder).node_files.path(ENVIRONMENT)
-    if newest:
-        settings.write_text(_DENIALS.sub(lambda _: newest[0], settings.read_text()))
     return Artifact(system, folder)
 
 
+def _with_lines(text: str, other: str, beginnings: Iterable[str]) -> str:
+    """Return the text with those lines of the other text that have one of these beginnings."""
+    lines = text.splitlines(keepends=True)
+    for beginning in beginnings:
+        for new in (line for line in other.splitlines(keepends=True) if line.startswith(beginning)):
+            lines = [new if line.startswith(beginning) else line for line in lines]
+    return "".join(lines)
+
+
 def remove_old_payloads(system: System) -> None:
-    """Remove all payloads except the current and the previous one.
+    """Remove all payloads except the current one, the previous one, and that of an unfinished installation.
 
     Containers may still run from a removed payload. Its disk space is free when the last of them has ended.
     """
-    previous = system.text(f"{PREVIOUS}/release") or ""
-    kept = {_current(system), previous.strip()}
+    kept = {_current(system), *((system.text(f"{folder}/release") or "").strip() for folder in (PREVIOUS, NEXT))}
     for image in system.glob(f"{_IMAGES}/*.img"):
         release = Path(image).stem
         if release in kept:
@@ -196,7 +216,8 @@ def _current(system: System) -> str | None:
 
 
 def _placed(system: System) -> list[str]:
-    return (system.text(PLACED) or "").splitlines()
+    """Return the installed files. Ignore damaged lines, so that the artifact can repair the list too."""
+    return [line for line in (system.text(PLACED) or "").splitlines() if re.fullmatch(r"(/[ -.0-~]+)+", line)]
 
 
 def _node_files(system: System, release: str) -> list[str]:

@@ -46,6 +46,9 @@ def prepare(system: System, *, turn_swap_off: bool) -> None:
             "see the reason: journalctl -b -u systemd-modules-load -u systemd-sysctl",
         )
     run(["systemctl", "--quiet", "try-restart", *_CONFIGURED], seconds=120)
+    # It is not running if nodebake-time.service has set the clock until now.
+    if run(["systemctl", "is-enabled", "systemd-timesyncd"]).code == 0:
+        run(["systemctl", "--no-block", "start", "systemd-timesyncd"])
 
 
 def measure_disk(system: System, journal: Journal) -> None:

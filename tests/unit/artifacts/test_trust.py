@@ -9,7 +9,7 @@ import shutil
 import subprocess
 import tarfile
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -167,7 +167,9 @@ def valid_for(ours: Baked, medium: Path, node: Node, life: Life = LIFE) -> Path:
 def test_a_seed_of_another_machine_is_refused(ours: Baked, system: Path, medium: Path) -> None:
     """Otherwise an old seed would create an account for a former administrator on every machine."""
     worker, other = ours.cluster.workers[:2]
+    card = replace(worker.network.links[0], mac=None)
     for node, code, message in (
+        (worker._replace(network=worker.network._replace(links=(card,))), OTHER_CARD, "the seed names no machine"),
         (other, OTHER_CARD, f"no network card has the MAC address {other.network.links[0].mac}"),
         (worker._replace(serial="CZ1900AA02"), OTHER_SERIAL, "the one with the serial number CZ1900AA02"),
     ):

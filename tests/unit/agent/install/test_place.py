@@ -11,12 +11,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.firstboot import INSTALLED
 from recipes.agent.install import main, place
 from recipes.agent.install.artifact import NEXT, PAYLOADS, Artifact
 from recipes.agent.install.disk import replace_folder
+from recipes.agent.install.machine import ETCD_OF
 from recipes.agent.install.place import CURRENT
 from recipes.agent.units import PLACED
+from recipes.credentials.kubeconfig import Credential, kubeconfig
 from tests.support.machine import UNITS, WANTS, Killed, Machine, power_failure
 
 CONFIG, KEY, ENVIRONMENT = "/etc/containerd/config.toml", "/etc/kubernetes/pki/node.key", "/etc/nodebake/node.env"
@@ -33,41 +34,6 @@ def test_an_artifact_replaces_the_files_of_the_earlier_one(machine: Machine, ser
     services.stop.assert_called_with(["only-a.service"])
     assert machine.path("/etc/mine").read_text() == "kept"
     assert place.differences(machine.system, machine.artifact("b")) == []
-
-
-@pytest.mark.parametrize("then", ["b", "c"])
-def test_an_installation_can_be_interrupted_at_each_step(
-    tmp_path: Path, machine: Machine, monkeypatch: pytest.MonkeyPatch, then: str
-) -> None:
-    """The power fails while b replaces a. Then first boot continues, or an operator applies the artifact c."""
-
-    def copy(name: str) -> Machine:
-        copied = Machine(shutil.copytree(machine.root, tmp_path / name, symlinks=True))
-        monkeypatch.setattr(main, "System", lambda: copied.system)
-        return copied
-
-    assert machine.install(machine.artifact("a")) == 0
-    whole = copy("whole")
-    assert whole.install(whole.artifact(then)) == 0
-    expected = whole.state()
-    machine.artifact("b")
-    for step in range(1000):
-        copied = copy(str(step))
-        try:
-            with power_failure(step):
-                copied.install(copied.artifact("b"))
-        except Killed:
-            assert copied.release in "ab", step
-        else:
-            assert step > 50
-            break
-        if then == "c" and copied.system.text(INSTALLED) == "digest of b\n":
-            break
-        if then == "b" and copied.path(NEXT).exists():
-            assert copied.install() == 0, step
-        else:
-            assert copied.install(copied.artifact(then)) == 0, step
-        assert copied.state() == expected, step
 
 
 def test_a_folder_is_replaced_as_a_whole(tmp_path: Path) -> None:
@@ -92,8 +58,8 @@ def test_a_full_disk_is_refused_before_anything_changes(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     machine.install(machine.artifact("a"))
-    artifact = machine.artifact("b")
     before = machine.state()
+    artifact = machine.artifact("b")
     monkeypatch.setattr(shutil, "disk_usage", lambda folder: SimpleNamespace(free=4096))
     assert machine.install(artifact) == 88 and ": 4 KiB free" in capsys.readouterr().err
     assert machine.state() == before
@@ -237,7 +203,40 @@ def test_an_interrupted_rollback_can_be_repeated(machine: Machine, monkeypatch: 
             patch.setattr(module, step, Mock(side_effect=Killed))
             main.main(["--previous"])
         assert machine.path(f"{NEXT}/medium").exists() == is_committed and machine.release == "b"
-    assert main.main([]) == 0 and machine.release == "a"
+    assert main.main(["--previous"]) == 0 and machine.release == "a"
+
+
+def test_rollback_keeps_the_keys_of_an_interrupted_update(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    for release in "ab":
+        machine.install(machine.artifact(release))
+    with monkeypatch.context() as patch, pytest.raises(Killed):
+        patch.setattr(place, "store_previous", Mock(side_effect=Killed))
+        machine.install(machine.artifact("c"))
+    assert main.main(["--previous"]) == 0
+    assert (machine.release, machine.path(KEY).read_text()) == ("b", "key c")
+
+
+def test_rollback_after_a_renewal_restores_the_api_address_with_the_newest_token(machine: Machine) -> None:
+    name = "/etc/kubernetes/bootstrap-kubelet.conf"
+
+    def config(server: str, token: str) -> str:
+        return kubeconfig({"x": server}, authority=b"", credential=Credential("x", token=token)).decode()
+
+    for release, token in ("a1", "b2", "b3"):
+        artifact = machine.artifact(release, {name: config(release, token)})
+        (artifact.folder / "digest").write_text(token)
+        machine.install(artifact)
+    assert main.main(["--previous"]) == 0
+    assert (machine.release, machine.path(name).read_text()) == ("a", config("a", "3"))
+
+
+@pytest.mark.parametrize("name", [PLACED, ETCD_OF])
+def test_damaged_records_do_not_prevent_an_update(machine: Machine, name: str) -> None:
+    etcd = {f"{WANTS}/etcd.service": ""}
+    machine.install(machine.artifact("a", etcd))
+    machine.write("/var/lib/etcd/member/data", "")
+    machine.write(name, "\0\0\n\n/\n")
+    assert machine.install(machine.artifact("b", etcd)) == 0 and "\0" not in machine.path(name).read_text()
 
 
 def test_rollback_needs_a_previous_payload(machine: Machine, capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,0 +1,51 @@
+"""Interrupt the agent at each of its changes to the disk."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from recipes.agent.firstboot import INSTALLED
+from recipes.agent.install import main
+from recipes.agent.install.artifact import NEXT
+from tests.support.machine import Killed, Machine, power_failure, without_host
+
+
+@pytest.mark.parametrize("then", ["b", "c"])
+def test_an_installation_can_be_interrupted_at_each_step(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, then: str
+) -> None:
+    """The power fails while b replaces a. Then first boot continues, or an operator applies the artifact c."""
+
+    def copy(name: str) -> Machine:
+        copied = Machine(shutil.copytree(machine.root, tmp_path / name, symlinks=True))
+        monkeypatch.setattr(main, "System", lambda: copied.system)
+        return copied
+
+    without_host(monkeypatch)
+    machine = Machine(tmp_path / "machine")
+    monkeypatch.setattr(main, "System", lambda: machine.system)
+    assert machine.install(machine.artifact("a")) == 0
+    whole = copy("whole")
+    assert whole.install(whole.artifact(then)) == 0
+    expected = whole.state()
+    machine.artifact("b")
+    for step in range(1000):
+        copied = copy(str(step))
+        try:
+            with power_failure(step):
+                copied.install(copied.artifact("b"))
+        except Killed:
+            assert copied.release in "ab", step
+        else:
+            assert step > 50
+            break
+        if then == "c" and copied.system.text(INSTALLED) == "digest of b\n":
+            break
+        if then == "b" and copied.path(NEXT).exists():
+            assert copied.install() == 0, step
+        else:
+            assert copied.install(copied.artifact(then)) == 0, step
+        assert copied.state() == expected, step
