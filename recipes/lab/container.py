@@ -8,7 +8,7 @@ import signal
 from pathlib import Path
 from typing import ClassVar
 
-from recipes.lab import cgroups, host, rootfs
+from recipes.lab import cgroups, rootfs
 from recipes.lab.host import PATH, Argument, LabError
 from recipes.lab.machine import Machine
 from recipes.lab.media import Drives
@@ -20,6 +20,9 @@ from recipes.model.cluster import Node
 SHIMS = Path(__file__).parent / "shims"
 # Folders below /var/lib that must not be on overlayfs: etcd's fsync and containerd's overlays need a real file system.
 _WITHOUT_OVERLAY = ("containerd", "kubelet", "etcd")
+# Device files for mounting payloads, see tmpfiles.d(5). All machines share the devices, and each needs up to three.
+# Bind mounts would slow down every start of a service with a sandbox.
+_LOOP_DEVICES = "".join(f"b /dev/loop{number} 0660 - - - 7:{number}\n" for number in range(64))
 
 
 class Container(Machine):
@@ -48,6 +51,8 @@ class Container(Machine):
         if node.serial is not None:
             (folder / "serial").write_text(f"{node.serial}\n")
         shutil.copytree(SHIMS, folder / "upper", symlinks=True, dirs_exist_ok=True)
+        (folder / "upper/etc/tmpfiles.d").mkdir()
+        (folder / "upper/etc/tmpfiles.d/90-lab.conf").write_text(_LOOP_DEVICES)
         for path in (folder / "upper").rglob("*"):
             if path.is_dir():
                 path.chmod(0o755)  # the umask may have removed permissions; files keep the mode they have in Git
@@ -91,7 +96,6 @@ class Container(Machine):
         binds = [f"--bind={self._folder / name}:/var/lib/{name}" for name in _WITHOUT_OVERLAY]
         binds += [f"--bind-ro={self._drives.volumes}:/dev/disk/by-label", "--bind=/dev/kmsg"]
         binds += [f"--bind-ro={self._drives.seed}:/var/lib/cloud/seed/nocloud", "--bind=/dev/loop-control"]
-        binds += [f"--bind=/dev/loop{number}" for number in range(host.LOOP_DEVICES)]
         if self.node.serial is not None:
             binds.append(f"--bind-ro={self._folder / 'serial'}:/run/lab/serial")
         return [

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import stat
 import subprocess
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -49,7 +48,6 @@ MODULES = (
     "squashfs",
 )
 _MIN_INOTIFY_INSTANCES = 8192
-LOOP_DEVICES = 64  # machines mount their payloads with them; each machine needs up to three
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 Argument = str | os.PathLike[str]
@@ -86,9 +84,6 @@ def prepare() -> None:
     limit = Path("/proc/sys/fs/inotify/max_user_instances")  # one limit for root on all machines together
     if int(limit.read_text()) < _MIN_INOTIFY_INSTANCES:
         limit.write_text(str(_MIN_INOTIFY_INSTANCES))
-    for number in range(LOOP_DEVICES):  # a container sees only devices that exist when it starts
-        with suppress(FileExistsError):
-            os.mknod(f"/dev/loop{number}", stat.S_IFBLK | 0o660, os.makedev(7, number))
     with suppress(FileNotFoundError):  # a host whose kernel has no modules may have no modprobe
         subprocess.run(["modprobe", "--all", "--quiet", *MODULES], check=False, capture_output=True)
 

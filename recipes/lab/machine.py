@@ -190,7 +190,8 @@ class Machine(ABC):
     def _cloud_init_result(self) -> str:
         """Return the status of cloud-init as JSON; an empty string before it has finished."""
         status = self.run("cloud-init status --format=json", check=False).stdout
-        return "" if '"status": "not started"' in status or '"status": "running"' in status else status
+        unfinished = ("not started", "not run", "running")  # "not run" on Debian 12
+        return "" if any(f'"status": "{state}"' in status for state in unfinished) else status
 
     @abstractmethod
     def write(self, path: str, text: str) -> None:
