@@ -45,7 +45,7 @@ def prepare(system: System, *, turn_swap_off: bool) -> None:
             "cannot load kernel modules or set kernel parameters",
             "see the reason: journalctl -b -u systemd-modules-load -u systemd-sysctl",
         )
-    run(["systemctl", "--quiet", "try-restart", *_CONFIGURED], seconds=120)
+    run(["systemctl", "--quiet", "--no-block", "try-restart", *_CONFIGURED])
     # It is not running if nodebake-time.service has set the clock until now.
     if run(["systemctl", "is-enabled", "systemd-timesyncd"]).code == 0:
         run(["systemctl", "--no-block", "start", "systemd-timesyncd"])
