@@ -1,6 +1,6 @@
-"""Measure the time from power-on until all nodes are Ready, and compare it with a bare start of the components.
+"""Measure the time from power-on until all nodes are Ready. Compare it with a start by hand, and with kubeadm.
 
-Both are measured on the same machines of the lab, one after the other; README.md describes what is compared.
+All three are measured on the same machines of the lab, one after the other. README.md describes what is compared.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from statistics import median
 
@@ -27,7 +28,7 @@ from recipes.lab.host import LabError
 from recipes.lab.lab import Lab
 from recipes.lab.machine import Machine, wait
 from recipes.util.errors import BakeError
-from tests.bench import measure, table, watcher
+from tests.bench import kubeadm, measure, table, watcher
 from tests.bench.measure import Goal
 from tests.conftest import ROOT, Project, copy_project
 from tests.lab import checks, workload
@@ -48,8 +49,13 @@ WAVES = (
     ("kube-apiserver",),
     ("kube-controller-manager", "kube-scheduler", "nodebake-controller", "kubelet", "flanneld"),
 )
-AGAINST = "its components started by hand"
 _BOOTED = ("running\n", "degraded\n")
+# Replace the payload by plain files, so that only Nodebake pays for decompressing.
+_UNPACK = """
+set -e; cd /opt/nodebake; release=$(readlink current)
+cp -a $release plain; rm /etc/systemd/system/local-fs.target.wants/opt-nodebake-* /etc/systemd/system/opt-nodebake-*
+umount --lazy $release; mv -T plain $release
+"""
 # Remove everything that the cluster wrote on a machine.
 _WIPE = """
 find /var/lib/etcd /var/lib/kubelet /var/lib/containerd /etc/cni/net.d /var/lib/kube-controller-manager /run/flannel \
@@ -62,13 +68,14 @@ test ! -e /var/lib/etcd/member -a ! -e /var/lib/kubelet/pki
 class Boots:
     """The measurements of one cluster, one entry for each round.
 
-    power_on, by_hand: seconds
+    power_on, by_hand, kubeadm: seconds
     processor: processor seconds of all machines, from power-on and by hand
     steps: seconds of each step
     """
 
     power_on: list[float] = field(default_factory=list)
     by_hand: list[float] = field(default_factory=list)
+    kubeadm: list[float] = field(default_factory=list)
     processor: list[tuple[float, float]] = field(default_factory=list)
     steps: list[Mapping[str, float]] = field(default_factory=list)
 
@@ -100,7 +107,7 @@ def measured(project: Project, name: str, rounds: int) -> Boots:
     project.remember(name)
     project.doit(f"cluster={file}")
     cluster = validation.load(file, now=datetime.now(UTC))
-    boots = Boots()
+    boots, built = Boots(), kubeadm.build(project.root / "build" / name, project.root / f"kubeadm-{name}")
     for number in range(rounds):
         measure.warm((project.root / "build" / name / "seeds").iterdir())
         with Lab(project.root / "build" / name, cluster) as lab:
@@ -113,7 +120,9 @@ def measured(project: Project, name: str, rounds: int) -> Boots:
             seconds, least = by_hand(lab)
             boots.by_hand.append(seconds)
             boots.processor.append((work, least))
-        tell(f"{name} {number + 1} of {rounds}: {total:.1f} s from power-on, {boots.by_hand[-1]:.1f} s by hand")
+            boots.kubeadm.append(with_kubeadm(lab, built))
+        times = f"{total:.1f} s from power-on, {seconds:.1f} s by hand, {boots.kubeadm[-1]:.1f} s with kubeadm"
+        print(f"{name} {number + 1} of {rounds}: {times}", file=sys.stderr, flush=True)
     return boots
 
 
@@ -171,6 +180,7 @@ def by_hand(lab: Lab) -> tuple[float, float]:
     Return the seconds until all nodes are Ready, and the processor time until then.
     """
     everyone = list(lab.machines.values())
+    together(everyone, lambda machine: machine.run(_UNPACK, timeout=300))
     together(everyone, switch_on_empty)
     measure.sync_pending()
     time.sleep(3)
@@ -213,9 +223,28 @@ def start(machine: Machine, wave: Sequence[str]) -> None:
     )
 
 
-def together(machines: Sequence[Machine], work: Callable[[Machine], None]) -> None:
+def together(machines: Sequence[Machine], work: Callable[[Machine], object]) -> None:
     with ThreadPoolExecutor(len(machines)) as pool:
         list(pool.map(work, machines))
+
+
+# ---- kubeadm
+
+
+def with_kubeadm(lab: Lab, built: Path) -> float:
+    """Prepare the same machines for kubeadm, and return the seconds from power-on until all nodes are Ready.
+
+    built: from kubeadm.build()
+    """
+    everyone, certificate = list(lab.machines.values()), kubeadm.administrator(lab)
+    together(everyone, switch_on_empty)
+    together(everyone, partial(kubeadm.prepare, lab, built))
+    measure.sync_pending()
+    with watching(lab, certificate) as watch:
+        started = time.time()
+        for machine in everyone:
+            machine.power_on()
+        return watch.wait(node_names(lab))[-1][1] - started
 
 
 # ---- watching
@@ -232,22 +261,25 @@ class Watch:
         return [(line[0], float(line[1])) for line in lines if len(line) == 2]
 
     def wait(self, names: set[str]) -> list[tuple[str, float]]:
-        """In the order in which they came, once these are there."""
-        expected = f"there are {' '.join(sorted(names))}; the watcher says: {self.log}"
+        """Wait until these are Ready. Return all that are Ready, in the order of their times."""
+        expected = f"Ready: {' '.join(sorted(names))}; the watcher says: {self.log}"
         wait(lambda: names <= {name for name, _ in self.seen()}, 60 * MINUTES, expected)
         return self.seen()
 
 
 @contextmanager
-def watching(lab: Lab) -> Iterator[Watch]:
-    """A watcher on the machines' network; it ends when it has seen all nodes Ready, or with the lab."""
+def watching(lab: Lab, certificate: bytes | None = None) -> Iterator[Watch]:
+    """Start a watcher on the machines' network. It ends when it has seen all nodes Ready, or with the lab.
+
+    certificate: with its key (PEM), instead of the administrator's
+    """
     config = yaml.safe_load((lab.build / "admin.conf").read_text())
     user, cluster = config["users"][0]["user"], config["clusters"][0]["cluster"]
     data = (cluster["certificate-authority-data"], user["client-certificate-data"], user["client-key-data"])
     folder = Path(tempfile.mkdtemp(prefix="watcher-", dir=lab.folder))
     paths = [folder / name for name in ("ca", "certificate", "key")]
     for path, text in zip(paths, data, strict=True):
-        path.write_bytes(base64.b64decode(text))
+        path.write_bytes(certificate if certificate and path.name != "ca" else base64.b64decode(text))
     planes = [str(node.address) for node in lab.cluster.control_planes]
     command: list[host.Argument] = [sys.executable, watcher.__file__, *paths, str(len(lab.cluster.kubelets)), *planes]
     with (folder / "log").open("wb") as out:
@@ -260,14 +292,18 @@ def node_names(lab: Lab) -> set[str]:
     return {node.name for node in lab.cluster.kubelets}
 
 
-# ---- telling
+# ---- results
 
 
 def summed_up(boots: Mapping[str, Boots]) -> tuple[list[Goal], dict[str, dict[str, float]]]:
-    """Rows with medians; and medians of the steps, by cluster."""
+    """Return the rows of the table, and the steps of each cluster. All times are medians."""
     goals = [
-        Goal(f"power-on to all Ready, {title}", median(boots[name].power_on), median(boots[name].by_hand), 1.3, AGAINST)
+        Goal(f"power-on to all Ready, {title}", median(boots[name].power_on), median(times), limit, against)
         for name, title in CLUSTERS.items()
+        for times, limit, against in (
+            (boots[name].by_hand, 1.3, "its components started by hand"),
+            (boots[name].kubeadm, 1, "kubeadm on a prepared disk"),
+        )
     ]
     steps = {
         name: {step: median(times[step] for times in boot.steps) for step in boot.steps[0]}
@@ -277,7 +313,7 @@ def summed_up(boots: Mapping[str, Boots]) -> tuple[list[Goal], dict[str, dict[st
 
 
 def processor(boots: Mapping[str, Boots]) -> list[str]:
-    """How much work each is: divided by the processors it is the least time that any order of it could take."""
+    """Return one line for each cluster that compares the processor times."""
     lines = []
     for name, boot in boots.items():
         work, least = (median(round_[side] for round_ in boot.processor) for side in (0, 1))
@@ -297,7 +333,3 @@ def markdown(
     ]
     notes = [f"Medians of {rounds} rounds; {build_host}.", "", *(f"- {line}" for line in work), ""]
     return "\n".join([*table.rows(goals), "", *notes, *head, *lines]) + "\n"
-
-
-def tell(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)
