@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from hypothesis import HealthCheck, settings
 
 from recipes.formats import squashfs
 from recipes.sources import debian
@@ -29,6 +30,15 @@ from tests.support.needs import programs_required, require
 ROOT = Path(__file__).parent.parent
 os.environ["PATH"] = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"  # missing in an ordinary user's PATH
 REMEMBERED = ROOT / "build" / "tests" / "choices.json"
+# By default, Hypothesis fails a test if an example is slow, unless the variable CI is set. That happens on a busy
+# computer, and in a new clone, where Hypothesis first builds its table of Unicode characters.
+settings.register_profile(
+    "untimed",
+    settings(),
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture],
+)
+settings.load_profile("untimed")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

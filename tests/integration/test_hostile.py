@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from recipes.artifacts import disk, tarball
@@ -48,8 +48,7 @@ from tests.unit.formats.test_gpt import partitioned
 from tests.unit.sources.test_images import docker, oci, tar_of
 
 HANGS = 300.0  # seconds; an example that takes longer is in an endless loop, even on a busy machine
-SUPPRESSED = [HealthCheck.function_scoped_fixture, HealthCheck.too_slow]  # too_slow: a busy computer is slow
-few = settings(max_examples=80, deadline=None, suppress_health_check=SUPPRESSED)
+few = settings(max_examples=80)
 
 
 @contextmanager

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 import yaml
-from hypothesis import HealthCheck, example, given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from recipes.artifacts import node, seed
@@ -399,7 +399,7 @@ def test_any_text_in_a_field(name: str, loc: Loc, harmless: dict[str, Harmless])
     before = harmless[name]
     harmless_text = str(loc[-2] if loc[-1] == "[key]" else at(before.tree, loc))
 
-    @settings(max_examples=10, deadline=None, database=None)
+    @settings(max_examples=10, database=None)
     @given(text=hostile(harmless_text))
     def check(text: str) -> None:
         check_text(loc, text, before)
@@ -442,7 +442,7 @@ def as_read(tree: Any) -> Any:
     return tree if isinstance(tree, str) else json.dumps(tree)
 
 
-@settings(max_examples=80, deadline=None, database=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=80, database=None)
 @given(data=st.data())
 def test_any_text_without_quotes(data: st.DataObject, harmless: dict[str, Harmless]) -> None:
     """An accepted text means the same to every YAML reader."""
@@ -517,7 +517,7 @@ def test_templates_quote_text_that_no_rule_has_checked(old: str, harmless: dict[
     """Templates do not depend on the rules of the cluster file: text that they cannot write is an error."""
     before = harmless["shared"]
 
-    @settings(max_examples=3, deadline=None, database=None)
+    @settings(max_examples=3, database=None)
     @given(new=hostile(old))
     def check(new: str) -> None:
         if set(new) & NOT_QUOTED.get(old, set()):

@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from recipes.clusterfile import cached, schema, validation
@@ -202,7 +202,7 @@ def test_without_a_writable_cache_the_file_is_parsed_each_time(build_host: Build
 
 
 @given(data=st.data())
-@settings(deadline=None, max_examples=25, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=25)
 def test_a_damaged_cache_is_ignored(build_host: BuildHost, data: st.DataObject) -> None:
     expected = build_host.load()
     content = bytearray(build_host.cache.read_bytes())

@@ -12,7 +12,7 @@ from types import FrameType
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from recipes.clusterfile import schema as clusterfile
@@ -925,13 +925,13 @@ def check_load(file: Path, data: bytes) -> None:
         assert str(error)
 
 
-@settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=150)
 @given(data=st.one_of(st.binary(max_size=60), st.text(max_size=80).map(lambda text: text.encode("utf-8", "replace"))))
 def test_any_bytes_are_a_cluster_or_a_bake_error(data: bytes, tmp_path: Path) -> None:
     check_load(tmp_path / "c.yaml", data)
 
 
-@settings(max_examples=250, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=250)
 @given(at=st.integers(0, len(VALID)), cut=st.integers(0, 12), piece=PIECES)
 def test_a_damaged_cluster_file_is_a_cluster_or_a_bake_error(at: int, cut: int, piece: str, tmp_path: Path) -> None:
     check_load(tmp_path / "c.yaml", (VALID[:at] + piece + VALID[at + cut :]).encode())
@@ -944,7 +944,7 @@ VALUES = st.recursive(
 )
 
 
-@settings(max_examples=250, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=250)
 @given(values=st.dictionaries(st.sampled_from(sorted(clusterfile.json_schema()["properties"])), VALUES, max_size=6))
 def test_any_values_under_known_keys(values: dict[str, Any], tmp_path: Path) -> None:
     check_load(tmp_path / "c.yaml", json.dumps({"name": "c", **values}).encode())

@@ -182,7 +182,7 @@ def written(value: Any) -> str:
     return str(value)
 
 
-@settings(deadline=None, max_examples=4, phases=[Phase.generate], suppress_health_check=list(HealthCheck))
+@settings(max_examples=4, phases=[Phase.generate], suppress_health_check=list(HealthCheck))
 @given(st.lists(VALUES, min_size=100, max_size=200))
 def test_generated_documents_have_the_value_that_kubectl_gives_them(
     kubectl: Path, tmp_path: Path, values: list[Any]

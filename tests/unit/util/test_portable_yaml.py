@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 import yaml
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from recipes.util import portable_yaml
@@ -22,14 +22,12 @@ LINES = st.lists(LINE.filter(str.strip), min_size=1).map(lambda lines: "\n".join
 PLAIN = LINE | LINES | st.booleans() | st.integers()
 
 
-@settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.dictionaries(st.sampled_from(["a", "b"]), st.lists(PLAIN) | PLAIN))
 def test_the_bytes_do_not_depend_on_libyaml(data: Any) -> None:
     """PyYAML has two emitters, and a build host may lack the faster one."""
     assert portable_yaml.document(data).decode() == yaml.dump(data, Dumper=Slower, sort_keys=False, width=1 << 20)
 
 
-@settings(deadline=None)
 @given(st.text(st.characters(exclude_categories=["Cs"])))
 def test_any_text_survives_writing_and_reading(text: str) -> None:
     assert yaml.safe_load(portable_yaml.document({text: [text]})) == {text: [text]}
