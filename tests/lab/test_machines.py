@@ -109,6 +109,12 @@ def test_a_machine_has_its_own_identity_and_kernel(lab: Lab) -> None:
     assert machine.run("stat -f -c %T /sys/fs/cgroup").stdout == "cgroup2fs\n"
 
 
+def test_a_worker_gets_the_time_from_its_control_plane(lab: Lab) -> None:
+    machine, (plane,) = lab.machine(WORKER), lab.cluster.control_planes
+    machine.wait(lambda: machine.run("test -e /run/systemd/timesync/synchronized"), 60, "a time server has answered")
+    assert f"ServerAddress={plane.address}\n" in machine.run("timedatectl show-timesync").stdout
+
+
 def test_resource_limits_of_pods_are_enforced(lab: Lab) -> None:
     allocate = "busybox dd if=/dev/zero of=/dev/null bs=200M count=1"
     spin = "while :; do :; done"

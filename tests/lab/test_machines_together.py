@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import json
 import random
 import time
-from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 
 import pytest
 
 from recipes.lab.background import ready_nodes
 from recipes.lab.lab import Lab
-from recipes.lab.machine import Machine
 from tests.lab import checks
 from tests.lab.checks import Clock, get, wait_ready
 from tests.lab.scenario import (
@@ -27,6 +24,7 @@ from tests.lab.scenario import (
     wait_settled,
     writing,
 )
+from tests.lab.test_clocks import check_shifted_clock
 from tests.lab.virtual import SlowVirtualMachine
 
 pytestmark = pytest.mark.matrix
@@ -71,45 +69,8 @@ def test_a_control_plane_is_switched_off_under_load(five: Lab) -> None:
     report_times(clock)
 
 
-def test_tokens_stay_valid_without_a_control_plane_and_with_a_shifted_clock(five: Lab) -> None:
-    """The cluster has no time server. The control planes follow control-1, and control-2 when control-1 is off."""
-    planes = ("control-2", "control-3")
-    earlier = create_token(five, "control-1")
-    five.machine("control-1").crash()
-    for name in reversed(planes):
-        five.machine(name).run("date --set '+2 minutes'")
-        clock = Clock()
-        for plane in planes:
-            assert is_accepted(five, plane, earlier)
-        five.wait(lambda: spread([five.machine(plane) for plane in planes]) < 5, 180, "the clocks agree")
-        clock.mark(f"the clocks agree after that of {name} was shifted")
-        report_times(clock)
-        for token in [create_token(five, plane) for plane in planes]:
-            assert all(is_accepted(five, plane, token) for plane in planes)
-    assert not is_accepted(five, planes[0], earlier[:-4])
-    server = five.machine("worker-1").run("timedatectl show-timesync --value --property=ServerAddress").stdout.strip()
-    assert server in {str(node.address) for node in five.cluster.control_planes}
-    wait_ready(five, BOOT, None, power_on(five, "control-1"))
-
-
-def create_token(lab: Lab, plane: str) -> str:
-    command = (f"--context=five-{plane}", "create", "token", "default")
-    return lab.wait(lambda: lab.kubectl(*command).stdout.strip(), 60, f"{plane} issues a token")
-
-
-def is_accepted(lab: Lab, plane: str, token: str) -> bool:
-    """Ask an API server about a token. With `kubectl --token`, it would accept the administrator's certificate."""
-    review = json.dumps({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": token}})
-    command = (f"--context=five-{plane}", "create", "--raw=/apis/authentication.k8s.io/v1/tokenreviews", "-f", "-")
-    answer = lab.wait(lambda: lab.kubectl(*command, stdin=review).stdout, 60, f"{plane} answers")
-    return bool(json.loads(answer)["status"].get("authenticated"))
-
-
-def spread(machines: Sequence[Machine]) -> float:
-    """Return the seconds between the earliest and the latest clock."""
-    with ThreadPoolExecutor() as pool:
-        times = list(pool.map(lambda machine: float(machine.run("date +%s.%N").stdout), machines))
-    return max(times) - min(times)
+def test_control_planes_follow_a_shifted_clock_of_their_leader(five: Lab) -> None:
+    check_shifted_clock(five, "control-1")
 
 
 def test_all_machines_reboot_at_once(five: Lab) -> None:

@@ -94,7 +94,7 @@ def subject(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Subject]:
         held = "/etc/systemd/system/nodebake-first-boot.service.d/held.conf"
         machine.write(held, "[Unit]\nConditionPathExists=/none\n")
         machine.power_on()
-        machine.wait_booted()
+        machine.wait(lambda: machine.read("/var/lib/cloud/instance/boot-finished"), BOOT, "cloud-init has finished")
         for message in MESSAGES:
             machine.run("sh", "-c", KILL_AT, "kill", message, *FIRST_BOOT, timeout=BOOT)
             if message == STEPS["place"]:

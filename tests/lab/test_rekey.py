@@ -80,10 +80,10 @@ def test_rekey_renews_certificates_without_downtime_and_replaces_unused_tokens(l
     generation = int(get(lab, "cm", "nodebake-inventory", "-n", "kube-system")["data"]["generation"])
     containers = checks.containers(lab)
 
-    output = project.doit("rekey", UNUSED, *PLANES, "admin.conf", cluster).stdout
+    output = project.doit("rekey", UNUSED, *PLANES, cluster).stdout
     new = re.search(rf"Secret bootstrap-token-(\w+): is created, unless {UNUSED} is a Node already", output)
     assert new is not None and f"Secret bootstrap-token-{old}: is deleted" in output, output
-    project.doit(*(f"certs:{name}" for name in PLANES), "admin", f"node:{UNUSED}", cluster)
+    project.doit(*(f"certs:{name}" for name in PLANES), f"node:{UNUSED}", cluster)
     sizes = {(build / "certs" / f"{name}.tar").stat().st_size for name in PLANES}
     assert max(sizes) < 100_000
     with writing(lab, "worker-1") as load:

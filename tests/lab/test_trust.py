@@ -110,7 +110,7 @@ def test_a_system_with_the_clusters_key_refuses_foreign_media(project: Project, 
         unpack(project.root / "other.iso", tmp_path / "other-seed"),
     )
     shutil.copy(other_seed / "node.tar", own_seed)
-    contents = {path.name: path if path.suffix == ".gz" else path.read_bytes() for path in own_seed.iterdir()}
+    contents = {path.name: path if path.suffix == ".tar" else path.read_bytes() for path in own_seed.iterdir()}
     machine.insert(seed.write_iso(contents, tmp_path / "mixed.iso", label=seed.LABEL, mtime=1_790_000_000).path)
     machine.power_on()
     machine.wait(lambda: "which this system does not trust" in machine.console, 120, "first boot refuses the artifact")
