@@ -255,6 +255,7 @@ def first_boot(system: Path, *arguments: str | Path) -> subprocess.CompletedProc
     for old, new in (
         ("/etc/nodebake-trust", f"{system}/etc/nodebake-trust"),
         ("STATE=/var", f"STATE={system}/var"),
+        ("RUN=/run", f"RUN={system}/run"),
         ("$(id -u)", "0"),
     ):
         assert old in text
@@ -265,8 +266,8 @@ def first_boot(system: Path, *arguments: str | Path) -> subprocess.CompletedProc
 
 
 def changed(system: Path, before: list[Path]) -> set[str]:
-    """Return the paths that are new in a system, except for first boot's lock, its journal and its own copy."""
-    expected = {"var", "var/lib", *(f"var/lib/nodebake{name}" for name in ("", "/lock", "/journal", "/first-boot"))}
+    """Return the paths that are new in a system, except for first boot's lock in memory."""
+    expected = {"run", "run/nodebake", "run/nodebake/lock"}
     return {str(path.relative_to(system)) for path in {*system.rglob("*")} - {*before}} - expected
 
 
