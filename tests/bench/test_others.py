@@ -36,6 +36,7 @@ def test_certificates_say_the_same(tmp_path: Path) -> None:
             assert ours == theirs, path
 
 
+@pytest.mark.needs("xorriso")
 def test_each_worker_gets_its_own_files(tmp_path: Path) -> None:
     for part in ("root/etc", "seed"):
         (tmp_path / "template" / part).mkdir(parents=True)

@@ -525,6 +525,7 @@ def test_any_bytes_as_a_package(data: bytes, work_dir: Path) -> None:
 # ---- disks and volumes ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.needs("sfdisk")
 @few
 @given(
     changes=st.lists(st.tuples(st.integers(512, 34 * 512), st.binary(min_size=1, max_size=16)), max_size=4),
