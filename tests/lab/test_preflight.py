@@ -19,11 +19,11 @@ from tests.lab.virtual import VirtualMachine
 
 FIRST_BOOT = "sh /var/lib/nodebake/first-boot install"
 STOP = "systemctl stop nodebake-first-boot.service"  # otherwise it would retry during the tests
-FILL = "rm -rf /var/lib/nodebake/payloads; fallocate -l 7G /full; truncate -s -100M /full"
+FILL = "fallocate -l 7G /full; truncate -s -100M /full"
 PORT = "import socket, time; s = socket.create_server(('', 10250)); time.sleep(1000)"
-# Prints a digest of everything that first boot may change, except its copy of the payload.
+# Prints a digest of everything that first boot may change.
 SNAPSHOT = (
-    "find /etc /usr /opt /var/lib -xdev -path /var/lib/nodebake -prune -o -path /var/lib/systemd -prune"
+    "find /etc /usr /opt /var/lib -xdev -path /var/lib/systemd -prune"
     " -o -path /var/lib/cloud -prune -o ! -type d -printf '%p %s %T@\\n' | sort | sha256sum;"
     " grep -cE '^(vxlan|overlay) ' /proc/modules; true"
 )
@@ -61,8 +61,6 @@ def test_missing_requirements_are_reported_before_the_machine_is_changed(bake: B
         machine = virtual(lab, "only")
         normal_memory, machine.memory = machine.memory, 1536
         begin(machine)
-        with with_defect(machine, FILL, "rm /full"):
-            assert_refused(machine, 88, "not enough space for /var/lib/nodebake")
         assert_refused(machine, 89, "MiB of memory, but the role control-plane needs 1700 MiB")
         with with_defect(machine, "mv /usr/bin/openssl /root", "mv /root/openssl /usr/bin"):
             assert_refused(machine, 69, "the program openssl is missing")
@@ -107,5 +105,7 @@ def test_missing_requirements_are_reported_before_the_machine_is_changed(bake: B
         machine.run("rm -r /var/lib/etcd")
         with with_defect(machine, f"systemd-run --unit taken python3 -c {PORT!r} && sleep 3", "systemctl stop taken"):
             assert_refused(machine, 91, "kubelet needs port 10250")
+        with with_defect(machine, FILL, "rm /full"):
+            assert_refused(machine, 88, "not enough space for /var/lib/nodebake")
         machine.run("systemctl --no-block start nodebake-first-boot.service")
         machine.wait(lambda: STEPS["health"] in machine.console, 120, "first boot accepts the repaired machine")

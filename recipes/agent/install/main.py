@@ -1,6 +1,7 @@
 """The steps of an installation. first-boot calls `install FOLDER` for a verified artifact, and `install` to continue.
 
-`install --previous` returns to the previous payload. Exit codes: see codes.py.
+`install --check FOLDER` only checks a new machine. `install --previous` returns to the previous payload.
+Exit codes: see codes.py.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ def main(arguments: Sequence[str]) -> int:
         return 0
     journal.note("refused", refused.problem.partition("\n")[0])
     print(f"first-boot: {refused.problem}\n  -> {refused.remedy}", file=sys.stderr, flush=True)
-    for folder in arguments:
+    for folder in filter(os.path.isabs, arguments):
         shutil.rmtree(folder, ignore_errors=True)
     # A new machine keeps the payload, because first boot would copy it again every 20 seconds.
     if system.exists(INSTALLED) and system.exists(place.CURRENT):
@@ -55,6 +56,8 @@ def _run(system: System, arguments: Sequence[str], journal: Journal) -> None:
     unfinished = Artifact(system, system.path(NEXT))
     if not arguments:
         _install(system, unfinished, journal)
+    elif arguments[0] == "--check":
+        machine.check(system, Artifact(system, Path(arguments[1])), is_new=system.exists(machine.ETCD_OF) is False)
     elif arguments == ["--previous"]:
         system.path(RUN).mkdir(mode=0o700, exist_ok=True)
         with system.path(_LOCK).open("w") as lock:  # first-boot holds it in the other cases
