@@ -246,11 +246,11 @@ def test_a_single_machine(bake: Baker) -> None:
     """At first the agent refuses the machine, which must not leave anything on its disk."""
     with switched_on(bake, "single") as lab:
         machine = lab.machine("only")
-        machine.write("/var/lib/etcd/member/foreign", "")
+        machine.write("/etc/group", machine.read("/etc/group") + "other:x:801:\n")
         clock = power_on(lab)
-        machine.wait(lambda: "contains data of another machine" in machine.console, BOOT, "the agent refuses")
+        machine.wait(lambda: "801 is 'other'" in machine.console, 120, "the agent refuses")
         assert machine.run("find /opt /var/lib/nodebake -mindepth 1").stdout == "/var/lib/nodebake/first-boot\n"
-        machine.run("rm -r /var/lib/etcd && systemctl --no-block restart nodebake-first-boot")
+        machine.run("groupdel other && systemctl --no-block restart nodebake-first-boot")
         wait_settled(lab, clock)
         assert not machine.run("ls -A /run/nodebake/payloads").stdout, "the payload is still in memory"
 
