@@ -14,6 +14,7 @@ PROGRAMS = {
     "controller": "controller.main",
     "install": "install.main",  # for first-boot
     "keep-audit": "audit",
+    "policy-token": "policies",
     "start-etcd": "member.start",
     "wait-for-api": "api_wait",
 }

@@ -6,6 +6,7 @@ from typing import Literal, NamedTuple
 
 API_PORT = 6443
 ETCD_CLIENT_PORT, ETCD_PEER_PORT, ETCD_METRICS_PORT = 2379, 2380, 2381
+NETWORK_POLICIES = "network-policies.service"
 
 
 class Daemon(NamedTuple):
@@ -36,4 +37,5 @@ DAEMONS = (
     Daemon("kubelet.service", 10248, "/healthz", other_ports=(10250,)),
     Daemon("kube-proxy.service", 10256, "/healthz", other_ports=(10249,)),
     Daemon("flanneld.service", 10271, "/healthz"),
+    Daemon(NETWORK_POLICIES, 10272, "/metrics"),
 )

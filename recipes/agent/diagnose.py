@@ -52,6 +52,7 @@ LOGS = (
 # The archive has only the names and sizes of these files, because their contents may be secret.
 LISTED = (
     *("etc/kubernetes/*", "etc/kubernetes/pki/*", "etc/etcd/pki/*", "etc/nodebake/*", "etc/nodebake/objects/*"),
+    "etc/kubernetes/metrics-server/*",
     *("etc/containerd/*", "etc/containerd/certs.d/*/*", "etc/containerd/conf.d/*", "var/lib/kubelet/*"),
     *(
         "var/lib/kubelet/pki/*",

@@ -23,7 +23,7 @@ _SECONDS = 3.0
 _AS_NODE = "etc/kubernetes/kube-proxy.conf"  # kubeconfig with the API server's URL and this machine's Node as user
 _WORSE = ("MemoryPressure", "DiskPressure", "PIDPressure", "NetworkUnavailable")
 REPAIR_ETCD = "sudo nodebake repair-etcd"
-_CERTIFICATE = "var/lib/kubelet/pki/kubelet-client-current.pem"
+CERTIFICATE = "var/lib/kubelet/pki/kubelet-client-current.pem"
 
 
 @dataclass(frozen=True)
@@ -64,15 +64,20 @@ def node_access(system: System, name: str) -> tuple[str, ssl.SSLContext] | None:
     return None if url is None else (url, _node_context(system))
 
 
+def connect_as_node(system: System, seconds: float = _SECONDS) -> closing[Connection]:
+    """Return a connection to the API with the kubelet's certificate. Raises OSError if there is none."""
+    return closing(Connection(_node_url(system, "") or "", _node_context(system), seconds))
+
+
 def _node_url(system: System, name: str) -> str | None:
     config = system.text(_AS_NODE) or ""
     server = re.search(r'^ +server: "(https://[^"]+)"$', config, re.MULTILINE)
-    return f"{server[1]}/api/v1/nodes/{name}" if server and system.exists(_CERTIFICATE) else None
+    return f"{server[1]}/api/v1/nodes/{name}" if server and system.exists(CERTIFICATE) else None
 
 
 def _node_context(system: System) -> ssl.SSLContext:
     context = ssl.create_default_context(cafile=str(system.path(CA)))
-    context.load_cert_chain(system.path(_CERTIFICATE))
+    context.load_cert_chain(system.path(CERTIFICATE))
     return context
 
 

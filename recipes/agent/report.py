@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 
 from .node import Machine
 from .status import Status
+from .units import Unit
 
 _GOOD, _BAD, _SOON, _FAINT = "32", "31", "33", "2"
 
@@ -37,12 +38,13 @@ def lines(status: Status, *, colour: bool, now: datetime | None = None) -> list[
     if status.etcd_write is not None:
         page.listed("etcd's disk, at installation", [[f"{status.etcd_write} ms for a synchronous write"]], "")
     page.listed("cluster objects", [[status.objects]] if status.objects else [], "")
+    page.listed("add-ons", [[addon.key, addon.state] for addon in status.addons], "")
     units = [
         (
             "bad" if unit.problem else "good",
             [
                 unit.name.removesuffix(".service"),
-                unit.state if unit.problem or not unit.state.startswith("inactive") else "idle (last run succeeded)",
+                _state(unit),
                 _since(unit.since, now),
                 unit.result if unit.result not in ("", "success") else "",
                 f"restarts: {unit.restarts}" if unit.restarts else "",
@@ -69,6 +71,12 @@ def lines(status: Status, *, colour: bool, now: datetime | None = None) -> list[
     ]
     page.table("certificates", certificates, {"good": _GOOD, "bad": _BAD, "soon": _SOON})
     return page.said
+
+
+def _state(unit: Unit) -> str:
+    if unit.problem or not unit.state.startswith("inactive"):
+        return unit.state
+    return "idle (last run succeeded)" if unit.since else "skipped"
 
 
 def _headline(machine: Machine) -> str:

@@ -35,7 +35,7 @@ _WORD = re.compile(r"[A-Za-z0-9+/_=-]{10,}")
 
 # Files with this machine's secrets. Secrets that are found in these files are removed wherever else they occur.
 _PLACES = (
-    *("etc/kubernetes/pki/*.key", "etc/etcd/pki/*.key", "etc/kubernetes/*.conf", "etc/kubernetes/encryption.yaml"),
+    *("etc/kubernetes/*/*.key", "etc/etcd/pki/*.key", "etc/kubernetes/*.conf", "etc/kubernetes/encryption.yaml"),
     *(
         "etc/nodebake/objects/*",
         "var/lib/kubelet/pki/*.pem",

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 
-from . import certificates, confinement, endpoints, etcd, firstboot, objects, servers, units
+from . import addons, certificates, confinement, endpoints, etcd, firstboot, objects, servers, units
+from .addons import Addon
 from .certificates import Certificate
 from .endpoints import Endpoint
 from .firstboot import FirstBoot, Wait
@@ -15,6 +16,7 @@ from .system import System
 from .units import Unit
 
 SLOW = 10  # milliseconds; a synchronous write to etcd's disk should take less (etcd.io, FAQ)
+_NEED_CERTIFICATE = ("kubelet", "kube-proxy", "flanneld", "network-policies")
 
 
 @dataclass(frozen=True)
@@ -38,6 +40,7 @@ class Status:
     unseen: list[str]
     etcd_write: float | None = None
     objects: str = ""
+    addons: list[Addon] = field(default_factory=list)
 
     @property
     def healthy(self) -> bool:
@@ -87,8 +90,21 @@ def gather(system: System, now: datetime | None = None) -> Status:
     applied = objects.look(system)
     problems += applied.problems
     warnings += applied.warnings
+    has_api = any(answer.name == "node" and not answer.problem for answer in answers)
+    enabled = addons.ask(system, asked, has_api=has_api) if asked else []
+    warnings += [f"{addon.key}: {addon.state}" for addon in enabled if addon.needs_attention]
     return Status(
-        machine, first_boot, asked, answers, checked, problems, warnings, system.unseen, etcd_write, applied.state
+        machine,
+        first_boot,
+        asked,
+        answers,
+        checked,
+        problems,
+        warnings,
+        system.unseen,
+        etcd_write,
+        applied.state,
+        enabled,
     )
 
 
@@ -121,7 +137,7 @@ def _health(system: System, wanted: list[str]) -> tuple[list[Unit], list[Endpoin
     joining = _joining(system, asked, answers)
     for unit in asked:
         name = unit.name.removesuffix(".service")
-        if joining and unit.problem in (units.STARTING, units.QUEUED) and name in ("kubelet", "kube-proxy", "flanneld"):
+        if joining and unit.problem in (units.STARTING, units.QUEUED) and name in _NEED_CERTIFICATE:
             continue  # these units wait for the kubelet's certificate, which is reported below
         if unit.problem:
             problems.append(f"{name} {unit.problem}")

@@ -83,10 +83,10 @@ def _problem(properties: Mapping[str, str]) -> str | None:
         return "is unknown to systemd. Use: systemctl daemon-reload"
     if active in ("active", "reloading", "refreshing"):
         return None
+    if active == "inactive" and get("ConditionResult") == "no" and _moment(get("ConditionTimestamp", "")):
+        return None  # skipped on purpose
     # A unit that runs periodically is healthy between two runs if its last run succeeded.
     if get("Type") == "oneshot" and get("RemainAfterExit") != "yes":
-        if get("ConditionResult") == "no" and _moment(get("ConditionTimestamp", "")):
-            return None
         ran = _moment(get("InactiveEnterTimestamp", "")) is not None
         if ran and active != "failed" and sub != "auto-restart" and get("Result") == "success":
             return None

@@ -22,8 +22,9 @@ from recipes.formats import seal, targz
 from recipes.model.cluster import Cluster, Node
 from recipes.model.distribution import Fetch
 from recipes.model.files import File
-from recipes.render import objects, overlays, registries
+from recipes.render import addons, objects, overlays, registries
 from recipes.util import compact_json
+from recipes.util.compact_json import Object
 
 HOST_KEY = "/etc/ssh/ssh_host_ed25519_key"
 ABOUT = "/etc/nodebake/node.json"
@@ -52,6 +53,7 @@ def node_files(
     *,
     fetch: Fetch | None = None,
     image: Mapping[str, str] = MappingProxyType({}),
+    definitions: Mapping[str, Sequence[Object]] = MappingProxyType({}),
     generation: int = 0,
 ) -> list[File]:
     """Return the node files of a machine, sorted by path.
@@ -60,6 +62,7 @@ def node_files(
 
     fetch: how the machine gets its payload from a server, or None if the payload comes with its media.
     image: name -> reference of the images in the payload. Only control planes need it, for the cluster's objects.
+    definitions: component -> its CustomResourceDefinitions. Only control planes need them.
     generation: number of the current version of the cluster's objects. Only control planes need it.
     """
     life = secrets.life(node.name)
@@ -84,7 +87,7 @@ def node_files(
         files.append(tokens.bootstrap_kubeconfig(cluster, node, secrets))
         files += registries.registry_credentials(cluster)
     if node.role == "control-plane":
-        files += _control_plane(cluster, secrets, image, generation)
+        files += _control_plane(cluster, secrets, image, definitions, generation)
     if cluster.bake_ssh_host_keys:
         pair = secrets.ssh_host_keys[node.name]
         files += [
@@ -161,14 +164,22 @@ def inventory_document(cluster: Cluster, secrets: store.Secrets, generation: int
     }
 
 
-def _control_plane(cluster: Cluster, secrets: store.Secrets, image: Mapping[str, str], generation: int) -> list[File]:
+def _control_plane(
+    cluster: Cluster,
+    secrets: store.Secrets,
+    image: Mapping[str, str],
+    definitions: Mapping[str, Sequence[Object]],
+    generation: int,
+) -> list[File]:
     kubelet_ca = secrets.authorities["kubelet-serving"].cert_pem
+    others = objects.other_objects(cluster, image)
+    inputs = addons.Inputs(cluster, image, definitions, kubelet_ca, secrets.authorities["front-proxy"].cert_pem)
     documents = {
         "00-rights.yaml": compact_json.json_list(
             objects.rbac_objects(cluster, map(secrets.admin_user, cluster.admins))
         ),
         "10-cluster.yaml": compact_json.json_list(
-            [*objects.kubelet_serving_ca(kubelet_ca), *objects.other_objects(cluster, image)]
+            [*objects.kubelet_serving_ca(kubelet_ca), *addons.objects(inputs, others), *others]
         ),
     }
     applied = [

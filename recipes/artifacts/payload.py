@@ -58,6 +58,8 @@ def programs(cluster: Cluster, role: Role) -> tuple[str, ...]:
         needed.update(_KUBELET)
         if cluster.pod_network == "flannel":
             needed.add("flanneld")
+        if cluster.network_policy:
+            needed.add("netpol")
     if role == "control-plane":
         needed.update(_CONTROL_PLANE)
     if role == "etcd" or (role == "control-plane" and cluster.etcd == "stacked"):

@@ -60,7 +60,8 @@ def payload(
             continue  # written by Nodebake, not fetched
         archived_images = [image for image in images if image.archive.sha256 == file.sha256]
         for image in archived_images:
-            document.add_image(file, image, binaries.get(image.archive.origin.component, ()))
+            programs = binaries.get(image.archive.origin.component, ())
+            document.add_image(file, image, [program for program in programs if program.name == image.name])
         if not archived_images:
             document.add_program(PurePosixPath(file.path).name, file.source, file.origin, file.sha256, file.path)
     for deb in packages:

@@ -12,6 +12,7 @@ from typing import Any, Final
 from recipes.checks import pod_security
 from recipes.formats import kubeyaml
 from recipes.formats.kubeyaml import Manifest
+from recipes.model.addons import STORAGE_CLASS
 from recipes.model.cluster import Cluster
 from recipes.render import operator_objects
 
@@ -54,12 +55,14 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
     }
     classes = _storage_classes(cluster, contents)
     enforcers = _accounts_that_may(contents, "networkpolicies", "watch")
-    enforced = cluster.pod_network != "flannel" or any(
-        (_namespace(item), _pod(item)[1].get("serviceAccountName")) in enforcers
+    enforcing = [
+        item
         for item in _of_kind(contents, "DaemonSet")
-    )
-    balanced = _accounts_that_may(contents, "services/status", "update", "patch")
-    routed = _accounts_that_may(contents, "ingresses/status", "update", "patch")
+        if (_namespace(item), _pod(item)[1].get("serviceAccountName")) in enforcers
+    ]
+    enforced = cluster.network_policy or cluster.pod_network != "flannel" or enforcing
+    balanced = cluster.service_addresses or _accounts_that_may(contents, "services/status", "update", "patch")
+    routed = cluster.ingress or _accounts_that_may(contents, "ingresses/status", "update", "patch")
     for manifest in manifests:
         item, kind, namespace = manifest.content, manifest.content["kind"], _namespace(manifest.content)
         spec = item.get("spec") or {}
@@ -76,17 +79,23 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
                     f"cannot run in this namespace: Pod Security forbids {', '.join(fields[:_SHOWN])}{more}",
                     f"Correct these fields, or use a namespace with the label {_ENFORCE}: privileged",
                 )
+        if cluster.network_policy and item in enforcing:
+            yield (
+                manifest,
+                "may enforce network policies, which the nodes do themselves",
+                "If it does, write networkPolicy: false in the cluster file",
+            )
         if kind == "NetworkPolicy" and not enforced:
             yield (
                 manifest,
                 "has no effect: flannel does not enforce network policies",
-                "Set podNetwork: none and add a pod network that does (Calico, Cilium) to extraObjects",
+                "Remove networkPolicy: false from the cluster file",
             )
         if kind == "Ingress" and not routed:
             yield (
                 manifest,
-                "has no effect: no ingress controller is in extraObjects",
-                "Add one (Traefik, Contour) to extraObjects, or use a Service of type NodePort",
+                "has no effect: there is no ingress controller",
+                "Add ingress: true to the cluster file",
             )
         if kind == "Service" and spec.get("externalIPs"):
             yield (
@@ -97,8 +106,8 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
         if kind == "Service" and spec.get("type") == "LoadBalancer" and not balanced:
             yield (
                 manifest,
-                "gets no address: no controller for the type LoadBalancer is in extraObjects",
-                "Add one (MetalLB, kube-vip) to extraObjects, or use the type NodePort",
+                "gets no address: there is no controller for the type LoadBalancer",
+                "Add serviceAddresses to the cluster file, or use the type NodePort",
             )
         for claim in _claims(item):
             name = claim.get("storageClassName")
@@ -153,7 +162,7 @@ def _storage_classes(cluster: Cluster, contents: Sequence[Mapping[str, Any]]) ->
     """
     if _accounts_that_may(contents, "storageclasses", "create"):
         return None
-    names = set(cluster.storage_classes)
+    names = {*cluster.storage_classes, *(("", STORAGE_CLASS) if cluster.local_storage else ())}
     for item in _of_kind(contents, "StorageClass"):
         names.add(item["metadata"]["name"])
         if (item["metadata"].get("annotations") or {}).get("storageclass.kubernetes.io/is-default-class") == "true":

@@ -10,7 +10,7 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from typing import Final
 from urllib.parse import urlsplit
 
-from recipes.model.cluster import Endpoint
+from recipes.model.cluster import AddressRange, Endpoint
 from recipes.model.files import USERS
 
 # Accounts and groups of Debian (base-passwd, systemd, openssh, cloud images). Nobody may take over an account, and
@@ -134,6 +134,18 @@ def address(text: str) -> IPv4Address:
         raise Malformed(f"{_quote(text)} is not an IPv4 address", remedy) from None
     _refuse_reserved(parsed)
     return parsed
+
+
+def address_range(text: str) -> AddressRange:
+    """Parse FIRST-LAST, a network in CIDR notation, or one address."""
+    if "/" in text:
+        network = subnet(text)
+        return AddressRange(network[0], network[-1])
+    start, dash, end = text.partition("-")
+    first, last = address(start.strip()), address((end if dash else start).strip())
+    if last < first:
+        raise Malformed(f"{first}-{last} ends before it begins", f"Write {last}-{first}.")
+    return AddressRange(first, last)
 
 
 def subnet(text: str) -> IPv4Network:
@@ -286,6 +298,15 @@ def mount_path(text: str) -> str:
         if f"{text}/".startswith(f"{path}/") or path.startswith(f"{text}/"):
             raise Malformed(f"{text} would hide or expose {path} of the machine", "Use a path like /srv/data.")
     return text
+
+
+def mount_path_or_false(value: object) -> str | None:
+    """Parse the path of a volume. Return None for false."""
+    if isinstance(value, str):
+        return mount_path(value)
+    if value is not False:
+        raise Malformed("the value is neither a path nor false", "Write a path like /srv/volumes, or false.")
+    return None
 
 
 def user_name(text: str) -> str:

@@ -21,7 +21,7 @@ from pydantic_core import ErrorDetails, PydanticCustomError
 
 from recipes.clusterfile import fields, locations
 from recipes.clusterfile.locations import Document, YamlValue
-from recipes.model.cluster import Approval, Arch, Endpoint, KeyType, Media, Role
+from recipes.model.cluster import AddressRange, Approval, Arch, Endpoint, KeyType, Media, Role
 from recipes.model.lifetimes import Lifetimes
 from recipes.util.errors import BakeError, BakeErrors
 from recipes.util.portable_yaml import AmbiguousScalar
@@ -76,6 +76,12 @@ LabelValue = Annotated[str, *_text(fields.label_value, maxLength=63)]
 Taint = Annotated[str, *_text(fields.taint, examples=["dedicated=storage:NoSchedule"])]
 Quantity = Annotated[str, *_text(fields.quantity, examples=["100Gi"])]
 MountPath = Annotated[str, *_text(fields.mount_path, examples=["/srv/data"])]
+MountPathOrFalse = Annotated[
+    str | None,
+    PlainValidator(fields.mount_path_or_false),
+    WithJsonSchema({"anyOf": [{"type": "string"}, {"const": False}]}),
+]
+Addresses = Annotated[AddressRange, *_text(fields.address_range, examples=["192.168.10.200-192.168.10.220"])]
 UserName = Annotated[str, *_text(fields.user_name, maxLength=32)]
 SshKey = Annotated[str, *_text(fields.ssh_key)]
 Url = Annotated[str, *_text(fields.url, format="uri")]
@@ -292,6 +298,15 @@ class ClusterFile(Section):
         [], max_length=MAX_ITEMS, description="Registries that your workloads pull from"
     )
     storage_classes: list[DnsName] = Field([], description="StorageClasses for local volumes")
+    network_policy: bool = Field(True, description="Whether nodes enforce NetworkPolicies. Needs podNetwork: flannel")
+    metrics: bool = Field(True, description="Whether the cluster has metrics for kubectl top and autoscaling")
+    local_storage: MountPathOrFalse = Field(
+        "/srv/volumes", description="Folder on each node for the volumes of the default StorageClass, or false"
+    )
+    service_addresses: list[Addresses] = Field(
+        [], max_length=MAX_ITEMS, description="Unused addresses of the nodes' network, for LoadBalancer Services"
+    )
+    ingress: bool = Field(False, description="Whether the cluster has a controller for Ingress and the Gateway API")
     extra_objects: list[Text] = Field([], description="Your own manifests, which the cluster applies")
 
 

@@ -18,7 +18,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any, Final, TypeVar
 from urllib.parse import urlsplit
 
-from recipes.clusterfile import fields, reachability, schema
+from recipes.clusterfile import addon_rules, fields, reachability, schema
 from recipes.clusterfile.locations import Document
 from recipes.clusterfile.reachability import Loc, Machine, first_of_each_entry
 from recipes.clusterfile.schema import MAX_WORKERS, ClusterFile, NetworkSettings, NodeEntry, Pool, RegistryEntry
@@ -109,7 +109,10 @@ class _Rules:
         base_images = tuple(self._base_images())
         objects = [self._file(text, "extraObjects", at) for at, text in enumerate(spec.extra_objects)]
         if not self.errors:  # an error may be the reason why something is out of reach
-            for problem, remedy, loc, fatal in reachability.findings(spec, machines):
+            for problem, remedy, loc, fatal in (
+                *reachability.findings(spec, machines),
+                *addon_rules.findings(spec, machines),
+            ):
                 (self.error if fatal else self.warn)(problem, remedy, *loc)
         if self.errors:
             return None
@@ -124,6 +127,7 @@ class _Rules:
             "node_cidr_mask": spec.networking.node_cidr_mask_size,
             "ntp": tuple(spec.machine_network.ntp),
             "scale": scale_of(sum(machine.node.role == "worker" for machine in machines)),
+            "network_policy": spec.network_policy and spec.pod_network == "flannel",
             "vip": spec.virtual_ip,
             "cert_sans": tuple(dict.fromkeys(spec.api_server.cert_sans)),
             "validity": Lifetimes(spec.validity.ca, spec.validity.leaf, spec.validity.kubelet),

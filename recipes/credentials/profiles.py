@@ -12,6 +12,7 @@ from datetime import datetime, timedelta
 from functools import cache
 from typing import Literal
 
+from recipes.model.addons import METRICS
 from recipes.model.cluster import Cluster, Node, Role
 
 Authority = Literal["kubernetes", "kubelet-serving", "etcd", "front-proxy"]
@@ -20,6 +21,7 @@ Form = Literal["pair", "kubeconfig"]  # <path>.crt and <path>.key, or one kubeco
 
 PKI = "/etc/kubernetes/pki"
 ETCD_PKI = "/etc/etcd/pki"
+METRICS_PKI = "/etc/kubernetes/metrics-server"  # a folder of its own, because a pod mounts it
 
 # The prefix of administrators' user names. A ClusterRoleBinding lists the current user names, so a certificate can be
 # revoked. With a group such as system:masters, one member's rights could not be revoked.
@@ -117,6 +119,7 @@ _API_SERVER = Sans(
     _api_server_names,
 )
 _ETCD = Sans("node name, localhost, 127.0.0.1, node addresses", _etcd_names)
+_METRICS = f"{METRICS.component}.{METRICS.namespace}.svc"
 
 AUTHORITIES: tuple[AuthoritySpec, ...] = (
     AuthoritySpec(
@@ -138,7 +141,7 @@ AUTHORITIES: tuple[AuthoritySpec, ...] = (
     ),
     AuthoritySpec(
         "front-proxy",
-        "the API servers' client certificate for aggregated API servers",
+        "the API servers' client certificate for aggregated API servers, and metrics-server",
         ((f"{PKI}/front-proxy-ca.crt", ("control-plane",)),),
     ),
 )
@@ -231,6 +234,16 @@ PROFILES: tuple[CertificateSpec, ...] = (
         "etcd-member",
         f"{ETCD_PKI}/client",
         client=True,
+    ),
+    CertificateSpec(
+        "metrics-server",
+        "front-proxy",
+        "metrics-server",
+        "the port of metrics-server, for requests of the API servers",
+        "control-plane",
+        f"{METRICS_PKI}/server",
+        server=True,
+        sans=Sans(_METRICS, lambda cluster, node: (_METRICS,)),
     ),
     CertificateSpec(
         "admin",

@@ -115,6 +115,8 @@ def up(build: Path, cluster: Cluster, images: Path | None) -> None:
     }
     for command_line, purpose in commands.items():
         print(f"  {command_line:{max(map(len, commands))}}  {purpose}")
+    if cluster.network_policy:
+        print("The lab's containers do not enforce NetworkPolicies. Real machines do.")
 
 
 def _show_log(folder: Path, process: subprocess.Popen[bytes], machines: Sequence[str]) -> None:

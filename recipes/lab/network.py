@@ -6,7 +6,7 @@ networks, the lab also routes between them and owns their gateways' addresses.
 
 from __future__ import annotations
 
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address, IPv4Network, summarize_address_range
 
 from recipes.lab import packet_filter
 from recipes.lab.host import LabError
@@ -100,7 +100,8 @@ class Switch:
         addresses = [address for node in self._cluster.nodes for address in node.addresses]
         addresses += [*self.addresses.values(), *([self._cluster.vip] if self._cluster.vip else [])]
         subnets = [self._cluster.pod_subnet, self._cluster.service_subnet]
-        return packet_filter.rules([*self._networks, *subnets], addresses, subnets)
+        ranges = [part for pair in self._cluster.service_addresses for part in summarize_address_range(*pair)]
+        return packet_filter.rules([*self._networks, *subnets], addresses, [*subnets, *ranges])
 
     def _gateways(self) -> set[IPv4Address]:
         return {node.network.gateway for node in self._cluster.nodes if node.network.gateway is not None}
@@ -118,7 +119,8 @@ class Switch:
         used |= {str(address) for node in self._cluster.nodes for address in node.network.nameservers}
         used |= {str(self._cluster.vip), *self._cluster.ntp, *self._cluster.dns_upstream}
         for number in range(network.num_addresses - 2, 0, -1):
-            if str(network[number]) not in used:
+            is_for_services = any(addresses.includes(network[number]) for addresses in self._cluster.service_addresses)
+            if str(network[number]) not in used and not is_for_services:
                 return network[number]
         raise LabError(
             f"cannot connect the lab to {network}: the cluster uses every address", remedy="use a larger network"

@@ -88,6 +88,19 @@ class Address(NamedTuple):
         return f"{self.ip}/{self.network.prefixlen}"
 
 
+class AddressRange(NamedTuple):
+    """Consecutive addresses, including the first and the last one."""
+
+    first: IPv4Address
+    last: IPv4Address
+
+    def includes(self, address: IPv4Address) -> bool:
+        return self.first <= address <= self.last
+
+    def __str__(self) -> str:
+        return f"{self.first}-{self.last}"
+
+
 class Network(NamedTuple):
     """A machine's network configuration: links, an optional bond of them, an optional VLAN on top, and addresses."""
 
@@ -219,6 +232,11 @@ class Cluster:
     images: tuple[str, ...]  # the operator's images: absolute paths of archives, or references with a digest
     registries: tuple[Registry, ...]
     storage_classes: tuple[str, ...]  # names; for local volumes, with WaitForFirstConsumer
+    network_policy: bool
+    metrics: bool
+    local_storage: str | None  # folder on each node for provisioned volumes
+    service_addresses: tuple[AddressRange, ...]  # for Services of the type LoadBalancer
+    ingress: bool
     extra_objects: tuple[Path, ...]  # the operator's manifests, as absolute paths on the build host
     warnings: tuple[str, ...] = field(compare=False)  # printed by each build, which continues
 

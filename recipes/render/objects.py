@@ -13,13 +13,12 @@ from typing import Any
 from recipes.model import sizing
 from recipes.model.cluster import Cluster
 from recipes.render import operator_objects
+from recipes.render.resources import LOW_PORTS, RBAC, resource, rule
 from recipes.util import portable_yaml
 from recipes.util.compact_json import Object
 from recipes.util.quoting import word
 
-RBAC = "rbac.authorization.k8s.io"
 TOO_MANY_REQUESTS = "nodebake-too-many-csrs"
-LABELS = {"app.kubernetes.io/managed-by": "nodebake"}
 
 
 def rbac_objects(cluster: Cluster, admins: Iterable[str]) -> list[Object]:
@@ -57,15 +56,15 @@ def kubelet_serving_ca(certificate: bytes) -> list[Object]:
     name, namespace = "kubelet-serving-ca", "kube-system"
     reader = f"nodebake:{name}"
     return [
-        _object("v1", "ConfigMap", name, namespace=namespace, data={"ca.crt": certificate.decode()}),
-        _object(
+        resource("v1", "ConfigMap", name, namespace=namespace, data={"ca.crt": certificate.decode()}),
+        resource(
             f"{RBAC}/v1",
             "Role",
             reader,
             namespace=namespace,
             rules=[{"apiGroups": [""], "resources": ["configmaps"], "resourceNames": [name], "verbs": ["get"]}],
         ),
-        _object(
+        resource(
             f"{RBAC}/v1",
             "RoleBinding",
             reader,
@@ -108,15 +107,6 @@ def encryption_configuration(keys: Mapping[int, bytes]) -> Object:
     }
 
 
-def _object(
-    api: str, kind: str, name: str, *, namespace: str | None = None, labels: Mapping[str, str] = {}, **fields: Any
-) -> Object:
-    metadata: Object = {"name": name, "labels": {**LABELS, **labels}}
-    if namespace is not None:
-        metadata["namespace"] = namespace
-    return {"apiVersion": api, "kind": kind, "metadata": metadata, **fields}
-
-
 _QUIET = ("kube-node-lease", "kube-public")  # namespaces without pods
 
 
@@ -127,9 +117,9 @@ def _namespaces() -> list[Object]:
     """
     level = "pod-security.kubernetes.io/"
     return [
-        _object("v1", "Namespace", "kube-system", labels={f"{level}enforce": "privileged"}),
-        *(_object("v1", "Namespace", name, labels={f"{level}enforce": "restricted"}) for name in _QUIET),
-        _object(
+        resource("v1", "Namespace", "kube-system", labels={f"{level}enforce": "privileged"}),
+        *(resource("v1", "Namespace", name, labels={f"{level}enforce": "restricted"}) for name in _QUIET),
+        resource(
             "v1",
             "Namespace",
             "default",
@@ -139,7 +129,7 @@ def _namespaces() -> list[Object]:
 
 
 def _cluster_binding(name: str, role: str, kind: str, *subjects: str) -> Object:
-    return _object(
+    return resource(
         f"{RBAC}/v1",
         "ClusterRoleBinding",
         f"nodebake:{name}",
@@ -174,13 +164,10 @@ def _controller() -> list[Object]:
     """
     name, namespace = "nodebake:controller", "kube-system"
 
-    def rule(group: str, resources: str, verbs: str, **names: list[str]) -> Object:
-        return {"apiGroups": [group], "resources": resources.split(), "verbs": verbs.split(), **names}
-
     certificates = "certificates.k8s.io"
     signers = [f"kubernetes.io/{signer}" for signer in ("kube-apiserver-client-kubelet", "kubelet-serving")]
     return [
-        _object(
+        resource(
             f"{RBAC}/v1",
             "ClusterRole",
             name,
@@ -193,7 +180,7 @@ def _controller() -> list[Object]:
             ],
         ),
         _cluster_binding("controller", name, "User", name),
-        _object(
+        resource(
             f"{RBAC}/v1",
             "Role",
             name,
@@ -205,7 +192,7 @@ def _controller() -> list[Object]:
                 rule("", "events", "create patch"),
             ],
         ),
-        _object(
+        resource(
             f"{RBAC}/v1",
             "RoleBinding",
             name,
@@ -223,7 +210,7 @@ def _flannel() -> list[Object]:
     as that node.
     """
     return [
-        _object(
+        resource(
             f"{RBAC}/v1",
             "ClusterRole",
             "nodebake:flannel",
@@ -246,8 +233,8 @@ def _request_quota() -> list[Object]:
     remedy = "To delete them: kubectl delete csr --all"
     message = f"request.userInfo.username + ' has too many certificate requests. {remedy}'"
     return [
-        _object("v1", "ConfigMap", name, namespace=namespace),
-        _object(
+        resource("v1", "ConfigMap", name, namespace=namespace),
+        resource(
             admission,
             "ValidatingAdmissionPolicy",
             name,
@@ -258,7 +245,7 @@ def _request_quota() -> list[Object]:
                 "validations": [{"expression": f"!({has_too_many})", "messageExpression": message}],
             },
         ),
-        _object(
+        resource(
             admission,
             "ValidatingAdmissionPolicyBinding",
             name,
@@ -273,7 +260,7 @@ def _request_quota() -> list[Object]:
 
 def _priority_classes() -> list[Object]:
     def priority(name: str, value: int, description: str, **fields: Any) -> Object:
-        return _object("scheduling.k8s.io/v1", "PriorityClass", name, value=value, description=description, **fields)
+        return resource("scheduling.k8s.io/v1", "PriorityClass", name, value=value, description=description, **fields)
 
     return [
         priority("nodebake-high", 1_000_000, "Important workloads. They can displace pods of the other classes."),
@@ -286,7 +273,7 @@ def _priority_classes() -> list[Object]:
 
 def _storage(cluster: Cluster) -> list[Object]:
     classes = [
-        _object(
+        resource(
             "storage.k8s.io/v1",
             "StorageClass",
             name,
@@ -298,7 +285,7 @@ def _storage(cluster: Cluster) -> list[Object]:
         for name in cluster.storage_classes
     ]
     volumes = [
-        _object(
+        resource(
             "v1",
             "PersistentVolume",
             f"{node.name}-{volume.name}",
@@ -331,9 +318,10 @@ def _storage(cluster: Cluster) -> list[Object]:
 def corefile(cluster: Cluster) -> str:
     """Return the configuration of CoreDNS.
 
-    CoreDNS listens on port 1053 in its pod, because port 53 would need a capability. CoreDNS runs plugins in a fixed
-    order, whatever their order in this file. In one server block, `template` would run before `kubernetes`. So names
-    outside of the cluster have a server block of their own.
+    CoreDNS listens on port 53 in its pod too, because NetworkPolicies that allow DNS name the port of the pod.
+
+    CoreDNS runs plugins in a fixed order, whatever their order in this file. In one server block, `template` would run
+    before `kubernetes`. So names outside of the cluster have a server block of their own.
     """
     cluster_zones = [word(cluster.dns_domain), "in-addr.arpa", "ip6.arpa"]
     upstream: list[str] = []
@@ -361,8 +349,8 @@ def corefile(cluster: Cluster) -> str:
         "loadbalance",
     ]
     blocks = [
-        (" ".join(f"{zone}:1053" for zone in cluster_zones), cluster_names),
-        (".:1053", ["errors", *other_names, "loadbalance"]),
+        (" ".join(f"{zone}:53" for zone in cluster_zones), cluster_names),
+        (".:53", ["errors", *other_names, "loadbalance"]),
     ]
     return (
         "\n".join("\n".join([f"{zones} {{", *(f"    {line}" for line in lines), "}"]) for zones, lines in blocks) + "\n"
@@ -375,8 +363,8 @@ def _coredns(cluster: Cluster, image: str) -> list[Object]:
     several = len(cluster.kubelets) > 1
     pods = len(cluster.kubelets) * cluster.max_pods
     objects = [
-        _object("v1", "ServiceAccount", name, namespace=namespace, labels=selector),
-        _object(
+        resource("v1", "ServiceAccount", name, namespace=namespace, labels=selector),
+        resource(
             f"{RBAC}/v1",
             "ClusterRole",
             "nodebake:coredns",
@@ -385,15 +373,15 @@ def _coredns(cluster: Cluster, image: str) -> list[Object]:
                 {"apiGroups": ["discovery.k8s.io"], "resources": ["endpointslices"], "verbs": ["list", "watch"]},
             ],
         ),
-        _object(
+        resource(
             f"{RBAC}/v1",
             "ClusterRoleBinding",
             "nodebake:coredns",
             roleRef={"apiGroup": RBAC, "kind": "ClusterRole", "name": "nodebake:coredns"},
             subjects=[{"kind": "ServiceAccount", "name": name, "namespace": namespace}],
         ),
-        _object("v1", "ConfigMap", name, namespace=namespace, labels=selector, data={"Corefile": corefile(cluster)}),
-        _object(
+        resource("v1", "ConfigMap", name, namespace=namespace, labels=selector, data={"Corefile": corefile(cluster)}),
+        resource(
             "apps/v1",
             "Deployment",
             name,
@@ -407,7 +395,7 @@ def _coredns(cluster: Cluster, image: str) -> list[Object]:
                 "template": {"metadata": {"labels": selector}, "spec": _coredns_pod(image, selector, pods)},
             },
         ),
-        _object(
+        resource(
             "v1",
             "Service",
             "kube-dns",
@@ -426,7 +414,7 @@ def _coredns(cluster: Cluster, image: str) -> list[Object]:
     ]
     if several:  # with a single replica, the budget would block every drain
         objects.append(
-            _object(
+            resource(
                 "policy/v1",
                 "PodDisruptionBudget",
                 name,
@@ -471,6 +459,7 @@ def _coredns_pod(image: str, selector: Mapping[str, str], pods: int) -> Object:
             "runAsUser": 65532,
             "runAsGroup": 65532,
             "seccompProfile": {"type": "RuntimeDefault"},
+            "sysctls": [LOW_PORTS],
         },
         "containers": [
             {
@@ -479,8 +468,8 @@ def _coredns_pod(image: str, selector: Mapping[str, str], pods: int) -> Object:
                 "imagePullPolicy": "IfNotPresent",
                 "args": ["-conf", "/etc/coredns/Corefile"],
                 "ports": [
-                    {"name": "dns", "containerPort": 1053, "protocol": "UDP"},
-                    {"name": "dns-tcp", "containerPort": 1053, "protocol": "TCP"},
+                    {"name": "dns", "containerPort": 53, "protocol": "UDP"},
+                    {"name": "dns-tcp", "containerPort": 53, "protocol": "TCP"},
                     {"name": "metrics", "containerPort": 9153, "protocol": "TCP"},
                     {"name": "liveness", "containerPort": 8080, "protocol": "TCP"},
                     {"name": "readiness", "containerPort": 8181, "protocol": "TCP"},

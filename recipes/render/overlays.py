@@ -14,7 +14,7 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from recipes.model import sizing
+from recipes.model import addons, sizing
 from recipes.model.cluster import Cluster, Node, Role
 from recipes.model.distribution import Fetch
 from recipes.model.files import USERS, File
@@ -181,7 +181,7 @@ def _environment(tree: Path) -> Environment:
         keep_trailing_newline=True,
     )
     environment.filters.update(env=env_value, unit=unit_argument, quoted=quoted, word=word, taint=_taint)
-    environment.globals.update(USERS=USERS, CIPHERS=CIPHERS, vip_role=vip_role)
+    environment.globals.update(USERS=USERS, CIPHERS=CIPHERS, vip_role=vip_role, addons=addons.enabled)
     return environment
 
 

@@ -157,6 +157,8 @@ class _Target:
     @property
     def source(self) -> Source | None:
         """The required source, from `doit source=` or from an earlier run. None if both sources are allowed."""
+        if not self.component.release.sha256:
+            return "modules"
         return self.build_host.source or self.remembered.get("source")
 
     def remembered_digests(self, source: Source) -> Mapping[str, str] | None:
@@ -344,6 +346,7 @@ def _inputs(component: Component, arch: Arch) -> str:
     """
     definition = asdict(component)
     del definition["release"]["checksums"]  # only `doit bump` reads it
+    del definition["definitions"]  # not part of any program
     digest = hashlib.sha256(json.dumps([definition, arch], sort_keys=True).encode())
     for name in ("go.mod", "go.sum"):
         path = MODULES / component.name / name
@@ -464,6 +467,8 @@ def _check_version(component: Component, name: str, program: Path) -> None:
     still succeeds. Raises BakeError if the reported version is wrong.
     """
     arguments = component.modules.version_arguments.get(name, ("--version",)) if component.modules else ()
+    if not arguments:
+        return
     done = subprocess.run([program, *arguments], capture_output=True, text=True, check=False, env={}, timeout=60)
     output = (done.stdout + done.stderr).strip()
     number = component.version.removeprefix("v")

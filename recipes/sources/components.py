@@ -23,7 +23,7 @@ class Release:
         or archive; for an image, the digest of its index
     """
 
-    sha256: Mapping[Arch, Mapping[str, str]] | str
+    sha256: Mapping[Arch, Mapping[str, str]] | str = ""  # empty if the component has no release
     url: str | None = None
     image: str | None = None
     member: str | None = None  # path in the archive or image, usually with {file}
@@ -53,6 +53,7 @@ class Component:
     install: Install
     release: Release
     modules: GoModules | None = None
+    definitions: tuple[str, ...] = ()  # Go module, and its folder with CustomResourceDefinitions
 
     @property
     def files(self) -> tuple[str, ...]:
@@ -80,7 +81,7 @@ def load_components(path: Path = COMPONENTS) -> dict[str, Component]:
 
 
 def _component(name: str, entry: Mapping[str, Any]) -> Component:
-    release = dict(entry["release"])
+    release = dict(entry.get("release", {}) if "modules" in entry else entry["release"])
     if "url" in release:  # a single digest for an architecture is that of the downloaded file or archive
         release["sha256"] = {
             arch: {"": digests} if isinstance(digests, str) else digests for arch, digests in release["sha256"].items()
@@ -99,4 +100,5 @@ def _component(name: str, entry: Mapping[str, Any]) -> Component:
         install=entry["install"],
         release=Release(**release),
         modules=GoModules(**modules) if modules is not None else None,
+        definitions=tuple(entry.get("definitions", ())),
     )

@@ -1,8 +1,9 @@
 # All components: version, place on the machines, and two sources for the same version.
 #
 # version    upstream's version
-# install    bin or cni: directories below /opt/nodebake/current. image: part of a container image.
-# release    Upstream's binaries. Nodebake downloads them unless the cluster uses Go modules.
+# install    bin or cni: directories below /opt/nodebake/current. image: each file becomes a container image.
+# release    Upstream's binaries. Nodebake downloads them unless the cluster uses Go modules. A component without
+#            a release is always built from Go modules.
 #   url        the file itself, or an archive if there is a member
 #   member     path of each file in the archive or image
 #   image      an OCI image, instead of a url
@@ -15,7 +16,8 @@
 #   stamp      Go variables that the linker sets, so that programs report their version
 #   cgo        architectures for which a C compiler is needed
 #   headers    C library to compile and link with, such as libseccomp
-#   version_arguments  arguments that make a program print its version; default: --version
+#   version_arguments  arguments that make a program print its version; default: --version; []: it cannot
+# definitions  a module of the component's go.mod, and its folder with CustomResourceDefinitions
 #
 # Placeholders: {version}; {number}, the version without "v"; {major}; {minor}; {arch}, amd64 or arm64; {file}.
 #
@@ -205,3 +207,71 @@ pause:  # a whole image. If its registry is unreachable, images.py builds one wi
   release:
     image: registry.k8s.io/pause:{version}
     sha256: f548e0e8e3dc1896ca956272154dde3314e8cc4fde0a57577ee9fa1c63f5baf4
+
+# ---- add-ons. Only clusters that use them obtain them: see recipes/model/addons.py.
+
+kube-network-policies:
+  version: v0.8.0
+  install: bin
+  release:
+    image: registry.k8s.io/networking/kube-network-policies:{version}
+    member: bin/{file}
+    sha256: 1098ef1f4597f14550654df8a658128d5654e0523dfec3c0660dccf5cc905263
+  modules:
+    packages:
+      netpol: sigs.k8s.io/kube-network-policies/cmd
+    version_arguments:
+      netpol: []
+
+metrics-server:
+  version: v0.8.1  # v0.9 needs Go 1.27
+  install: image
+  release:
+    image: registry.k8s.io/metrics-server/metrics-server:{version}
+    sha256: b2d2efaf5ac3b366ed0f839d2412a2c4279d4fc2a2a733f12c52133faed36c41
+  modules:
+    packages:
+      metrics-server: sigs.k8s.io/metrics-server/cmd/metrics-server
+    stamp:
+      k8s.io/client-go/pkg/version.gitVersion: "{version}"
+
+local-path-provisioner:
+  version: v0.0.37
+  install: image
+  release:
+    image: rancher/local-path-provisioner:{version}
+    member: usr/bin/{file}
+    sha256: e757967a5ec338f6a9b371c5a9688bedaa8c3578ea3dd4db329ea0084be0a86f
+  modules:
+    packages:
+      local-path-provisioner: github.com/rancher/local-path-provisioner
+    stamp:
+      main.VERSION: "{version}"
+
+metallb:
+  version: v0.16.2
+  install: image
+  modules:
+    packages:
+      metallb-controller: go.universe.tf/metallb/controller
+      metallb-speaker: go.universe.tf/metallb/speaker
+    version_arguments:
+      metallb-controller: []
+      metallb-speaker: []
+  definitions: [go.universe.tf/metallb, config/crd/bases]
+
+traefik:
+  version: v3.6.12  # v3.7 needs a module that is not published
+  install: image
+  release:
+    image: traefik:{version}
+    member: usr/local/bin/{file}
+    sha256: 171c9c3565b29f6c133f1c1b43c5d4e5853415198e9e1078c001f8702ff66aec
+  modules:
+    packages:
+      traefik: github.com/traefik/traefik/v3/cmd/traefik
+    stamp:
+      github.com/traefik/traefik/v3/pkg/version.Version: "{number}"
+    version_arguments:
+      traefik: [version]
+  definitions: [sigs.k8s.io/gateway-api, config/crd/standard]

@@ -72,16 +72,15 @@ def unpacked(
     return _unpacked(_locked(names, scope, arch, build_host, cluster.debian_mirror, strict), build_host)
 
 
-def catatonit(arch: Arch, build_host: BuildHost, mirror: str | None = None) -> Fetched:
-    """Return Debian 13's catatonit, a single static program.
-
-    `catatonit -P` replaces the pause program if upstream's pause image cannot be downloaded.
-    """
-    [package] = _locked(["catatonit"], "only", arch, build_host, mirror, False)
+def static_program(
+    package_name: str, name: str, arch: Arch, build_host: BuildHost, mirror: str | None = None
+) -> Fetched:
+    """Return a statically linked program from /usr/bin of a package of Debian 13."""
+    [package] = _locked([package_name], "only", arch, build_host, mirror, False)
     with _unpacked([package], build_host) as folder:
-        program = folder / "usr/bin/catatonit"
+        program = folder / "usr/bin" / name
         size, sha256 = program.stat().st_size, hash_file(program)
-        return Fetched("catatonit", build_host.cache.add(program, sha256), sha256, size, package.origin)
+        return Fetched(name, build_host.cache.add(program, sha256), sha256, size, package.origin)
 
 
 def _locked(

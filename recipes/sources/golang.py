@@ -244,17 +244,36 @@ def module_at(
     upstream_go_mods = run("list", "-m", "-f", "{{.GoMod}}", *upstream).splitlines()
     lines = [current.partition("\nrequire")[0], "require ("]
     lines += [f"\t{module.replace('@', ' ')}" for module in upstream] + [")\n", "tool (", *packages, ")\n"]
-    if "\nreplace (" in current:
-        # The go.mod of Kubernetes replaces its libraries with directories of its own repository. The same libraries are
-        # published as modules: version v0.X.Y belongs to Kubernetes v1.X.Y.
-        replacements = json.loads(run("mod", "edit", "-json", upstream_go_mods[0]))["Replace"]
-        libraries = [entry["Old"]["Path"] for entry in replacements if entry["New"]["Path"].startswith("./")]
-        library_version = re.sub(r"^v[0-9]+", "v0", version)
-        lines += ["replace (", *(f"\t{name} => {name} {library_version}" for name in libraries), ")\n"]
+    if "\nreplace " in current:  # go ignores the replacements of all modules but the main one
+        replaced = []
+        for entry in json.loads(run("mod", "edit", "-json", upstream_go_mods[0]))["Replace"] or ():
+            old, new = entry["Old"]["Path"], entry["New"]
+            # The go.mod of Kubernetes replaces its libraries with directories of its own repository. The same libraries
+            # are published as modules: version v0.X.Y belongs to Kubernetes v1.X.Y.
+            published = f"{old} {re.sub(r'^v[0-9]+', 'v0', version)}"
+            replaced.append(f"\t{old} => " + (f"{new['Path']} {new['Version']}" if "Version" in new else published))
+        lines += ["replace (", *replaced, ")\n"]
     (folder / "go.mod").write_text("\n".join(lines), encoding="utf-8")
     run("mod", "tidy", "-e")  # -e: go on if a proxy lacks modules that only upstream's tests need
     run("list", "-mod=mod", "-deps", *packages)  # fails with an explanation if any other module is missing
     return {name: (folder / name).read_text(encoding="utf-8") for name in ("go.mod", "go.sum")}
+
+
+def module_folder(main: Path, module: str, scratch: Path, *, title: str) -> Path:
+    """Download one module that a go.mod requires, check it against go.sum, and return its directory.
+
+    main: directory with go.mod and go.sum
+    scratch: an empty directory
+
+    Raises the same errors as find_packages().
+    """
+    go = find_go()
+    environment = _environment(Toolchain(go, "amd64"), scratch)
+    for arguments in (["mod", "download"], ["list", "-m", "-f", "{{.Version}} {{.Dir}}"]):
+        output = _run([str(go.program), *arguments, module], main, environment, title, _DOWNLOADING, lambda: None)
+    version, folder = output.strip().split(" ", 1)
+    _check_sources([(module, version, folder)], main / "go.sum", title)
+    return Path(folder)
 
 
 def _check_sources(modules: Iterable[tuple[str, ...]], sums: Path, title: str) -> None:

@@ -1,8 +1,9 @@
-"""Obtain container images: pause, CoreDNS and the images that the cluster file lists."""
+"""Obtain container images: pause, those of components, and the images that the cluster file lists."""
 
 from __future__ import annotations
 
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
 
 from recipes.credentials.registry_login import credentials
@@ -23,10 +24,10 @@ OURS = "nodebake.local"  # registry name of the images that are built on the bui
 SECTION = "images"  # section of choices.json that holds the source of the pause image
 
 
-def obtain(cluster: Cluster, arch: Arch, build_host: BuildHost, coredns: Fetched) -> list[Image]:
-    """Return all images for one architecture: pause, CoreDNS, then the images of the cluster file in their order.
+def obtain(cluster: Cluster, arch: Arch, build_host: BuildHost, programs: Sequence[Fetched]) -> list[Image]:
+    """Return all images for one architecture: Nodebake's own, then the images of the cluster file in their order.
 
-    coredns: the CoreDNS program
+    programs: files of components, each of which becomes an image
 
     Raises BakeError if an image archive is damaged, has no name or is for an architecture that the cluster lacks.
     Raises BakeError also if two different images have the same name. Downloads raise Unreachable, NotServed or
@@ -34,8 +35,10 @@ def obtain(cluster: Cluster, arch: Arch, build_host: BuildHost, coredns: Fetched
     """
     images = [
         _pause(load_components()["pause"], arch, build_host, cluster.debian_mirror),
-        _coredns(arch, build_host, coredns),
+        *(_with_program(arch, build_host, program) for program in programs),
     ]
+    if cluster.local_storage:
+        images.append(_volume_helper(arch, build_host, cluster.debian_mirror))
     for source in cluster.images:
         if Path(source).is_absolute():
             images += _operators_archive(Path(source), arch, cluster, build_host)
@@ -79,7 +82,7 @@ def _pause(component: Component, arch: Arch, build_host: BuildHost, debian_mirro
             build_host.choices.remember(SECTION, key, "release")
             origin = Origin(component.name, component.version, "release")
             return pack_image(component.name, reference, parts, build_host, origin)
-    program = debian.catatonit(arch, build_host, debian_mirror)
+    program = debian.static_program("catatonit", "catatonit", arch, build_host, debian_mirror)
     config = {"User": "65535:65535", "Entrypoint": ["/pause", "-P"], "WorkingDir": "/"}
     members = [Member("pause", 0o755, source=program.path)]
     reference = f"{OURS}/pause:{component.version}"
@@ -88,25 +91,30 @@ def _pause(component: Component, arch: Arch, build_host: BuildHost, debian_mirro
     return image
 
 
-def _coredns(arch: Arch, build_host: BuildHost, program: Fetched) -> Image:
-    """Build an image that runs CoreDNS as an unprivileged user. The image contains no other program.
-
-    The program has no file capabilities, because its pod listens on a port above 1024.
-    """
-    version = program.origin.version
+def _with_program(arch: Arch, build_host: BuildHost, program: Fetched) -> Image:
+    """Build an image that runs a static program as an unprivileged user. The image contains no other program."""
+    name, version = program.name, program.origin.version
     config = {
         "User": "65532:65532",
-        "Entrypoint": ["/coredns"],
+        "Entrypoint": [f"/{name}"],
         "WorkingDir": "/",
     }
     members = [
-        Member("coredns", 0o755, source=program.path),
+        Member(name, 0o755, source=program.path),
         Member("etc/", 0o755),
         Member("etc/group", 0o644, b"root:x:0:\nnonroot:x:65532:\n"),
         Member("etc/passwd", 0o644, b"root:x:0:0:root:/:/none\nnonroot:x:65532:65532:nonroot:/:/none\n"),
     ]
-    reference = f"{OURS}/coredns:v{version.removeprefix('v')}"
-    return build_image("coredns", reference, arch, members, config, build_host, program.origin)
+    reference = f"{OURS}/{name}:v{version.removeprefix('v')}"
+    return build_image(name, reference, arch, members, config, build_host, program.origin)
+
+
+def _volume_helper(arch: Arch, build_host: BuildHost, debian_mirror: str | None) -> Image:
+    """Build the image that creates and deletes the folders of volumes. BusyBox's shell has mkdir and rm built in."""
+    program = debian.static_program("busybox-static", "busybox", arch, build_host, debian_mirror)
+    members = [Member("bin/", 0o755), Member("bin/sh", 0o755, source=program.path)]
+    # The tag has no version, because Debian's versions may differ between architectures.
+    return build_image("volume-helper", f"{OURS}/volume-helper:1", arch, members, {}, build_host, program.origin)
 
 
 # -- images from the cluster file --------------------------------------------------------------------------------------

@@ -64,6 +64,8 @@ def change_version(name: str, version: str, host: BuildHost) -> Sequence[str]:
 def _new_digests(component: Component, host: BuildHost) -> dict[str, str]:
     """Return current digest in components.yaml -> upstream's digest of the new version."""
     title, release = f"{component.name} {component.version}", component.release
+    if not release.sha256:
+        return {}
     try:
         if release.image is not None:
             return {str(release.sha256): find_index(component.fill(release.image), host)}

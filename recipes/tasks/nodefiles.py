@@ -11,7 +11,7 @@ from recipes.model import distribution
 from recipes.model.cluster import Arch, Node, Role
 from recipes.model.distribution import Fetch
 from recipes.model.files import File
-from recipes.sources import records
+from recipes.sources import definitions, records
 from recipes.tasks import history
 from recipes.tasks.context import Build
 
@@ -24,6 +24,7 @@ def render(build: Build, node: Node, payload: BuiltPayload, *, fetch: Fetch | No
     if node.role != "control-plane":
         return node_recipe.node_files(build.cluster.payload_view, node, build.secrets, payload, fetch=fetch)
     images = {image.name: image.reference for image in records.read_images(build.record("images", node.arch))}
+    binaries = records.read_fetched(build.record("binaries", node.arch))
     return node_recipe.node_files(
         build.cluster.control_plane_view,
         node,
@@ -31,6 +32,7 @@ def render(build: Build, node: Node, payload: BuiltPayload, *, fetch: Fetch | No
         payload,
         fetch=fetch,
         image=images,
+        definitions=definitions.read(binaries),
         generation=history.generation(build),
     )
 

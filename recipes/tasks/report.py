@@ -9,7 +9,7 @@ from pathlib import Path
 
 from recipes.credentials import store
 from recipes.credentials.profiles import admin_owner, expiries, owner_word
-from recipes.model import sizing
+from recipes.model import addons, sizing
 from recipes.model.cluster import SCALES, Cluster, Node
 from recipes.sources.records import read_fetched, read_images
 from recipes.tasks.context import Build
@@ -155,6 +155,7 @@ def cluster(build: Build) -> str:
         ("etcd", f"{cluster.etcd}: {', '.join(members)}"),
         ("API", f"load balancer: {cluster.load_balancer}; endpoint: {endpoint}"),
         ("networks", f"pods {cluster.pod_subnet} ({cluster.pod_network}), Services {cluster.service_subnet}"),
+        ("add-ons", _addons(cluster)),
         ("secret store", _short(build.store_dir)),
         *_size_of(cluster),
         *_distribution(build),
@@ -168,6 +169,15 @@ def cluster(build: Build) -> str:
     lines += ["", table(("COMPONENT", "VERSION", "SOURCE"), _components(build))]
     lines += ["", table(("CREDENTIAL", "OWNER", "EXPIRES"), _credentials(build))]
     return "\n".join(lines)
+
+
+def _addons(cluster: Cluster) -> str:
+    from recipes.render import operator_objects
+    from recipes.render.addons import installed
+
+    kept = installed(cluster, operator_objects.load(cluster.extra_objects))
+    providers = {addon.key: addon.component if addon in kept else "extraObjects" for addon in addons.enabled(cluster)}
+    return ", ".join(f"{key} ({provider})" for key, provider in providers.items()) or "none"
 
 
 def _size_of(cluster: Cluster) -> list[tuple[str, str]]:
@@ -251,7 +261,7 @@ def _components(build: Build) -> list[tuple[str, str, str]]:
     """Return (name, version, source) of each component and image. One row counts all Debian packages."""
     components: set[tuple[str, str, str]] = set()
     for record in sorted((build.paths.folder / "binaries").glob("*.json")):
-        files = read_fetched(record)
+        files = [file for file in read_fetched(record) if not file.name.endswith(".json")]  # only programs
         components |= {(file.origin.component, file.origin.version, file.origin.source) for file in files}
     for record in sorted((build.paths.folder / "images").glob("*.json")):
         images = read_images(record)

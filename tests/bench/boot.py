@@ -35,6 +35,7 @@ from tests.lab import checks, workload
 from tests.lab.scenario import MESSAGES
 
 CLUSTERS = {"single": "one machine", "ha": "3 + 3 machines at once"}  # of tests/lab/clusters
+NO_ADDONS = "networkPolicy: false\nmetrics: false\nlocalStorage: false\n"  # the references do not have them either
 MINUTES = 10  # time limit for a cluster
 # Step -> the first words of the message in the machine's journal that ends it, which is that of the next step.
 _STEPS = ("cloud-init", "medium", "verify", "identity", "payload", "machine", "place", "system")
@@ -103,7 +104,7 @@ def main(rounds: int, build_host: str) -> None:
 
 def measured(project: Project, name: str, rounds: int) -> Boots:
     file = project.clusters / f"{name}.yaml"
-    file.write_text((ROOT / "tests" / "lab" / "clusters" / file.name).read_text())
+    file.write_text((ROOT / "tests" / "lab" / "clusters" / file.name).read_text() + NO_ADDONS)
     project.remember(name)
     project.doit(f"cluster={file}")
     cluster = validation.load(file, now=datetime.now(UTC))

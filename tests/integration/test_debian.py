@@ -346,15 +346,15 @@ def test_a_package_is_unpacked_without_its_dependencies(world: World) -> None:
     world.archive.add("libseccomp-dev", "2.6.0-2")
     world.archive.publish()
     build_host = world.build_host()
-    program = debian.catatonit("amd64", build_host, world.url)
+    program = debian.static_program("catatonit", "catatonit", "amd64", build_host, world.url)
     assert program.path.read_text() == "static\n"
     assert program.sha256 == hashlib.sha256(b"static\n").hexdigest()
     assert program.origin.version == "0.2.1-2"
     shutil.rmtree(world.archive.root)
     program.path.write_text("changed\n")
-    assert debian.catatonit("amd64", build_host, world.url).path.read_text() == "static\n", (
-        "it is unpacked from the verified package again"
-    )
+    assert (
+        debian.static_program("catatonit", "catatonit", "amd64", build_host, world.url).path.read_text() == "static\n"
+    ), "it is unpacked from the verified package again"
 
 
 @needs_apt

@@ -32,9 +32,11 @@ from recipes.model.files import File
 from recipes.render import overlays, registries
 from recipes.util.errors import BakeError, BakeErrors, Location
 from tests.support import artifacts, reading, samples
+from tests.support.artifacts import ADDON_IMAGES
 
 NOW = datetime(2026, 11, 23, 12, tzinfo=UTC)
 IMAGES = {"pause": "registry.k8s.io/pause:3.10.2", "coredns": "registry.k8s.io/coredns/coredns:v1.14.6"}
+IMAGES |= {name: f"nodebake.local/{name}:v1" for name in ADDON_IMAGES.split()}
 BUILT = BuiltPayload(Path("payload.img"), 1, "0" * 64, "0" * 16)
 Loc = tuple[str | int, ...]
 
@@ -56,6 +58,7 @@ SHARED: dict[str, Any] = {
     "payloadServer": "http://q-payloads.test:8080/q",
     "debianMirror": "http://q-debian.test/debian",
     "storageClasses": ["q-class"],
+    "localStorage": "/srv/q-claims",
     "users": [{"name": "q_user", "sshAuthorizedKeys": [samples.SSH_KEY]}],
     "registries": [
         {

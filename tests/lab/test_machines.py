@@ -19,6 +19,7 @@ from recipes.lab import rootfs
 from recipes.lab.container import Container
 from recipes.lab.lab import Lab
 from recipes.lab.machine import Machine
+from recipes.render.resources import resource
 from tests.lab import checks, workload
 from tests.lab.checks import get, wait_ready
 from tests.lab.scenario import BOOT, Baker, power_on, report_times, switched_on, wait_settled
@@ -113,6 +114,25 @@ def test_a_worker_gets_the_time_from_its_control_plane(lab: Lab) -> None:
     machine, (plane,) = lab.machine(WORKER), lab.cluster.control_planes
     machine.wait(lambda: machine.run("test -e /run/systemd/timesync/synchronized"), 60, "a time server has answered")
     assert f"ServerAddress={plane.address}\n" in machine.run("timedatectl show-timesync").stdout
+
+
+def test_metrics_are_verified_in_both_directions(lab: Lab) -> None:
+    lab.wait(lambda: lab.kubectl("top", "node", WORKER), 60, "the node has metrics")
+    lab.wait(lambda: "web-" in lab.kubectl("top", "pods").stdout, 60, "pods have metrics")
+    settings = lab.kubectl("get", "-n=nodebake-metrics", "-oyaml", "deployments,apiservices").stdout
+    assert "caBundle" in settings and "insecure" not in settings
+
+
+def test_a_network_policy_is_enforced(lab: Lab) -> None:
+    """test_policies.py has more cases."""
+    client = checks.wait_pods(lab, "app=on-storage", 3)[0]["metadata"]["name"]
+    url = f"http://{get(lab, 'service', 'web')['spec']['clusterIP']}/"
+    checks.wait_pod_reaches(lab, client, url, [WORKER])
+    checks.apply(lab, resource("networking.k8s.io/v1", "NetworkPolicy", "deny", spec={"podSelector": {}}))
+    probe = ("exec", client, "--", "sh", "-c", f"busybox timeout 10 busybox wget -qO- {url} || echo blocked")
+    lab.wait(lambda: "blocked" in lab.kubectl(*probe).stdout, 30, "the policy is enforced")
+    lab.kubectl("delete", "networkpolicy", "deny")
+    checks.wait_pod_reaches(lab, client, url, [WORKER])
 
 
 def test_resource_limits_of_pods_are_enforced(lab: Lab) -> None:

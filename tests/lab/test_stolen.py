@@ -227,6 +227,8 @@ def check_access_with_certificate(lab: Lab, thief: Thief) -> None:
         ("get", "secret", token or "any", "-n", "kube-system"),
         ("get", "configmap", "nodebake-inventory", "-n", "kube-system"),
         ("create", "token", "default"),
+        ("--as=nodebake:network-policies", "-n=nodebake-storage", "create", "token", "local-path-provisioner"),
+        ("--as=nodebake:network-policies", "--as-group=system:masters", "get", "--raw=/api/v1/secrets"),
         ("delete", "node", "worker-2"),
         ("delete", "pod", "reader-2"),
         ("label", "node", "worker-2", "a=b"),

@@ -137,13 +137,13 @@ def deployment_on_storage(value: str, replicas: int = 3) -> dict[str, Any]:
     }
 
 
-def claim(storage_class: str) -> list[dict[str, Any]]:
-    """Return a claim for a local volume of the cluster file."""
+def claim(storage_class: str | None, name: str = "data") -> list[dict[str, Any]]:
+    """Return a claim for a volume. storage_class: None for the default"""
     return [
         {
             "apiVersion": "v1",
             "kind": "PersistentVolumeClaim",
-            "metadata": {"name": "data"},
+            "metadata": {"name": name},
             "spec": {
                 "accessModes": ["ReadWriteOnce"],
                 "storageClassName": storage_class,
@@ -153,12 +153,12 @@ def claim(storage_class: str) -> list[dict[str, Any]]:
     ]
 
 
-def pod_with_claim(name: str, command: str) -> dict[str, Any]:
+def pod_with_claim(name: str, command: str, claim_name: str = "data") -> dict[str, Any]:
     """Return a pod that runs a command once, with the claimed volume at /data."""
     spec = pod(
         command,
         restartPolicy="Never",
         mounts=[{"name": "data", "mountPath": "/data"}],
-        volumes=[{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}],
+        volumes=[{"name": "data", "persistentVolumeClaim": {"claimName": claim_name}}],
     )
     return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}

@@ -27,17 +27,19 @@ PROGRAMS = (
     "kube-apiserver kube-controller-manager kube-scheduler kube-proxy kubelet kubectl etcd etcdctl etcdutl containerd"
     " containerd-shim-runc-v2 ctr runc crictl flanneld"
 )
+ADDON_IMAGES = "local-path-provisioner metallb-controller metallb-speaker metrics-server traefik volume-helper"
 DEBIAN_PROGRAMS = "chronyd conntrack ethtool haproxy ip keepalived nft python3.13 xtables-nft-multi"
 
 
 class Parts:
     """Fake binaries, images and Debian programs for one architecture."""
 
-    def __init__(self, folder: Path, arch: Arch = "amd64") -> None:
+    def __init__(self, folder: Path, arch: Arch = "amd64", *, addons: bool = False) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self.folder, self.arch = folder, arch
         self.binaries = {
             "kubernetes": [self.binary(name) for name in PROGRAMS.split()],
+            "kube-network-policies": [self.binary("netpol", "kube-network-policies")],
             "cni-plugins": [
                 self.binary(name, "cni-plugins") for name in ("bridge", "host-local", "loopback", "portmap")
             ],
@@ -45,6 +47,7 @@ class Parts:
         self.images = [
             self.image("pause", "nodebake.local/pause:3.10.2"),
             self.image("coredns", "nodebake.local/coredns:v1"),
+            *(self.image(name, f"nodebake.local/{name}:v1") for name in ADDON_IMAGES.split() if addons),
         ]
         self.runtime = self._runtime()
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from recipes.credentials.store import Life
-from recipes.model.cluster import Address, Cluster, Link, Network, Node, Role, User
+from recipes.model.cluster import Address, AddressRange, Cluster, Link, Network, Node, Role, User
 from recipes.model.lifetimes import Lifetimes
 
 SSH_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJ8kC8m7kqD5l0R0vV5mS2x7n0m8Q3Zr1n2b3c4d5e6f admin@host"
@@ -72,10 +72,22 @@ def ha(**changes: Any) -> Cluster:
         images=(),
         registries=(),
         storage_classes=(),
+        network_policy=False,
+        metrics=False,
+        local_storage=None,
+        service_addresses=(),
+        ingress=False,
         extra_objects=(),
         warnings=(),
     )
     return replace(cluster, **changes)
+
+
+def with_addons(**changes: Any) -> Cluster:
+    """Return the cluster ha() with all add-ons."""
+    addresses = AddressRange(IPv4Address("192.168.10.200"), IPv4Address("192.168.10.220"))
+    cluster = ha(network_policy=True, metrics=True, local_storage="/srv/volumes", service_addresses=(addresses,))
+    return replace(cluster, **{"name": "addons", "ingress": True, **changes})
 
 
 def external_etcd() -> Cluster:

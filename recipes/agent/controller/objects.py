@@ -34,11 +34,12 @@ from .credentials import Authority, Identity, seal, write_private
 from .events import warn
 from .inventory import Artifact, Inventory, read_artifact, signature
 from .log import Expected, Trouble, say, shown
+from .prune import ORIGIN, prune
 from .record import Record
 from .work import Pauses
 
 COMMON_NAME = "nodebake:controller"  # the daemon's user name, and the name of the roles and bindings that it needs
-ORIGIN = "nodebake.local/applied"  # annotation: the artifact that an object came from
+_PRUNING = "the removal of add-ons"  # is retried and reported like an object
 _POLL = 5.0  # seconds between two checks of the artifact's files
 _AGAIN = 300.0  # seconds between two checks of the record, even if nothing has changed
 _ANSWERED = 60.0  # seconds to wait for an answer; admission webhooks may take half of this time
@@ -203,11 +204,14 @@ class Applier:
         done: set[str] = set()
         refused: dict[str, str] = {}
         kinds: dict[str, Json] = {}
-        for title, item in artifact.objects.items():
+        for title, item in (*artifact.objects.items(), (_PRUNING, None)):
             if held.applied and (title not in held.refused or self._pauses.left(title) > 0):
                 continue
             try:
-                _apply_once(api, _path(api, item, kinds), item, _origin(artifact))
+                if item is None:
+                    prune(api, artifact)
+                else:
+                    _apply_once(api, _path(api, item, kinds), item, _origin(artifact))
                 done.add(title)
             except Exception as error:  # no error of one object may delay the others
                 if is_unavailable(error):
@@ -216,7 +220,7 @@ class Applier:
                 pause = self._pauses.extend(title)
                 if held.refused.get(title) != reason:
                     say(f"cluster objects: {title} was refused: {reason}; trying again")
-                if pause > _LASTING:
+                if pause > _LASTING and item is not None:
                     metadata = item["metadata"]
                     about = {key: item[key] for key in ("apiVersion", "kind")}
                     about |= {key: metadata[key] for key in ("namespace", "name") if metadata.get(key)}

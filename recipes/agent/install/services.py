@@ -10,10 +10,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from .. import status
+from ..daemons import NETWORK_POLICIES
 from ..firstboot import DISK, etcd_write
 from ..system import System, run
 from .codes import Refused
 from .journal import Journal
+from .place import CURRENT
 
 # Services of the operating system whose configuration the artifact extends. Some of them may not be installed.
 _CONFIGURED = (
@@ -93,6 +95,10 @@ def stop(units: Sequence[str]) -> None:
     """Stop units that the artifact does not have any more."""
     if units:
         run(["systemctl", "--no-block", "stop", *units])
+    if NETWORK_POLICIES in units:  # its rules outlive it, and would drop connections until the next reboot
+        run(["systemctl", "stop", NETWORK_POLICIES], seconds=120)
+        for table in ("kube-network-policies", "nodebake-policies"):
+            run([f"{CURRENT}/bin/nft", "delete", "table", "inet", table])
 
 
 def wait_until_healthy(

@@ -41,6 +41,8 @@ go1.26.8:
       etcd: d09a0ccdc720ec5ccadadc8246e3711090f4749d2dfebb8b1627bf31845932ca
       etcdctl: aaa1bbe308c3ddbedeb4670e41aedd36a34939ad8cf86454c52a4c36e2b87d2f
       etcdutl: cb278c8949a9aa5a6b6e3e2568ff6a3f002835c2860ca9efd88440ed3022ac00
+    kube-network-policies v0.8.0:
+      netpol: d0aca5586a02b48b243bb5b9bb6a435fe21d244a0148707bf1c9801974b45af4
     kubernetes v1.37.1:
       kube-apiserver: e7a5dc09d5f20820eaa1639ace5b5f7a842b6e728564031b60d97c320787ef0b
       kube-controller-manager: 1950e0a827bb74adad669ff356339867876690947b4fb931d51d9d1735f8798d
@@ -48,6 +50,10 @@ go1.26.8:
       kube-scheduler: 2b6980044afaf7c269232221054a00fb56e990f8d9274cba156947120efa5b44
       kubectl: 7150817af0585f7d1dd8458d32184e79cd10e80d727492111a7a517fcfa63142
       kubelet: 0647a073e8a4ccd7c09dec2662a2255952d0bd0bb74319b5d41dfd3ec6e87976
+    local-path-provisioner v0.0.37:
+      local-path-provisioner: bd60d9238b2b50d382c0d322f162ece51dac2204d0eed13f4f0426bcd7a92f39
+    metrics-server v0.8.1:
+      metrics-server: 5c15f04aeefb7e167b10a55f0e1e0019614c03504ebc8b2074e23193ffb359f9
   arm64:
     cni-plugins v1.9.1:
       bandwidth: 5874a41ef8bf6e1cbf740e8da5d521979e3086b939260e208292423880c0b4ef

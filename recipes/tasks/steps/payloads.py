@@ -9,7 +9,7 @@ from functools import cached_property
 from pathlib import Path
 
 from recipes.clusterfile import fields
-from recipes.model import distribution
+from recipes.model import addons, distribution
 from recipes.model.distribution import Repository
 from recipes.model.files import Fetched
 from recipes.render import overlays
@@ -69,6 +69,7 @@ class Payloads(PayloadStep):
             components.setdefault(file.origin.component, []).append(file)
         archive, *packages = records.read_fetched(build.record("packages", self.name(key)))
         images = records.read_images(build.record("images", arch))
+        images = [image for image in images if addons.needs_image(role, image.name)]
         title = payload.title(cluster, role, arch)
         with build.host.cache.temporary_folder() as folder:
             programs = runtime.extract(archive.path, folder / "programs")

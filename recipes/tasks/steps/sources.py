@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
+from recipes.model import addons
 from recipes.model.cluster import Arch
 from recipes.render import overlays
 from recipes.sources import records
@@ -19,7 +20,8 @@ class Binaries(ArchitectureStep):
 
     def inputs(self, key: Arch) -> Mapping[str, object]:
         modules = [path for path in (PACKAGE / "sources" / "modules").rglob("*") if path.is_file()]
-        return {"modules": digest_of_files(modules, PACKAGE), "source": self.build.host.source}
+        unused = addons.unused_components(self.build.cluster)
+        return {"modules": digest_of_files(modules, PACKAGE), "unused": unused, "source": self.build.host.source}
 
     def outputs(self, key: Arch) -> Sequence[Path]:
         return [self.build.paths.record("binaries", key)]
@@ -28,17 +30,20 @@ class Binaries(ArchitectureStep):
         return records.is_complete(self.build.paths.record("binaries", key), self.build.host.choices)
 
     def run(self, key: Arch) -> None:
-        from recipes.sources import binaries, debian
+        from recipes.sources import binaries, debian, definitions
 
         host, mirror = self.build.host, self.build.cluster.debian_mirror
+        unused = addons.unused_components(self.build.cluster)
+        components = [component for name, component in load_components().items() if name not in unused]
         with ExitStack() as stack:
             binaries_by_component = binaries.obtain_all(
-                load_components().values(),
+                components,
                 key,
                 host,
                 headers=lambda: stack.enter_context(debian.headers(key, host, mirror)),
             )
         files = [file for component_files in binaries_by_component.values() for file in component_files]
+        files += [definitions.obtain(component, host) for component in components if component.definitions]
         records.write(self.build.paths.record("binaries", key), files, host.choices)
 
 
@@ -83,6 +88,6 @@ class Images(ArchitectureStep):
 
         host = self.build.host
         binaries = records.read_fetched(self.build.record("binaries", key))
-        coredns = next(file for file in binaries if file.name == "coredns")
-        obtained = images.obtain(self.build.cluster, key, host, coredns)
+        names = {name for entry in load_components().values() if entry.install == "image" for name in entry.files}
+        obtained = images.obtain(self.build.cluster, key, host, [file for file in binaries if file.name in names])
         records.write(self.build.paths.record("images", key), obtained, host.choices)

@@ -4,6 +4,10 @@ machineNetwork: {subnet: 192.168.10.0/24, ntp: [192.168.10.250]}
 swap: "off"
 images: [busybox.tar]
 storageClasses: [local-nvme]
+# No add-ons, because emulated control planes are slow enough without them.
+networkPolicy: false
+metrics: false
+localStorage: false
 nodes:
   - name: only
     role: control-plane

@@ -136,7 +136,9 @@ def test_contents_are_listed_for_built_images_and_unknown_for_others(tmp_path: P
     }
     images = [
         replace(image, archive=replace(image.archive, origin=origin))
-        for image, origin in ((parts.image(name.rpartition("/")[2], name), origin) for name, origin in origins.items())
+        for image, origin in (
+            (parts.image(Path(name).name.partition(":")[0], name), origin) for name, origin in origins.items()
+        )
     ]
     files = [
         File(

@@ -158,6 +158,7 @@ def expected(cluster: Cluster, node: Node) -> set[tuple[str, str]]:
     clients = ("kube-apiserver", "kube-apiserver-kubelet-client", "kube-apiserver-etcd-client", "front-proxy-client")
     plane = {
         *((f"{PKI}/{name}.key", f"{node.name}: {name}") for name in clients),
+        ("/etc/kubernetes/metrics-server/server.key", f"{node.name}: metrics-server"),
         ("/etc/kubernetes/controller-manager.conf", f"{node.name}: kube-controller-manager"),
         ("/etc/kubernetes/scheduler.conf", f"{node.name}: kube-scheduler"),
         (f"{PKI}/kubernetes-ca.key", "kubernetes CA"),

@@ -116,7 +116,7 @@ def warned(folder: Path, *listed: dict[str, Any], pod_network: str = "flannel") 
             [POLICY, *controller("networkpolicies", "watch"), workload("Deployment", account="agent")],
             "NetworkPolicy shop/x has no effect",
         ),
-        "ingress": ([INGRESS], "Ingress shop/x has no effect: no ingress controller"),
+        "ingress": ([INGRESS], "Ingress shop/x has no effect: there is no ingress controller"),
         "no storage class": ([claim(), CLASS], "gets no volume: it names no storage class, and there is no default"),
         "load balancer": ([BALANCED], "Service shop/x gets no address"),
         "external address": (
@@ -178,13 +178,13 @@ def test_many_warnings_of_one_kind_are_abbreviated(tmp_path: Path) -> None:
     policies = [{**POLICY, "metadata": {"name": f"x{i}", "namespace": "shop"}} for i in range(40)]
     lines = warned(tmp_path, BALANCED, *policies)
     assert len(lines) == 7
-    assert lines[-1].startswith("35 more objects have the same problem. Set podNetwork: none")
+    assert lines[-1].startswith("35 more objects have the same problem. Remove networkPolicy: false")
 
 
 def test_a_build_warns_only_after_a_change(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     host = Host(tmp_path)
     host.file("policy.yaml", json.dumps(POLICY))
-    file = host.file("ha.yaml", f"{FILE}extraObjects: [policy.yaml]\n")
+    file = host.file("ha.yaml", f"{FILE}extraObjects: [policy.yaml]\nnetworkPolicy: false\n")
     host.build(file)
     assert f"warning: {tmp_path}/policy.yaml:1: NetworkPolicy shop/x has no effect" in capsys.readouterr().err
     host.build(file)

@@ -91,6 +91,7 @@ def test_a_control_plane_has_only_the_keys_that_its_daemons_read(secrets: Secret
         "/etc/kubernetes/pki/kube-apiserver-kubelet-client.key",
         "/etc/kubernetes/pki/kube-apiserver-etcd-client.key",
         "/etc/kubernetes/pki/front-proxy-client.key",
+        "/etc/kubernetes/metrics-server/server.key",
         "/etc/etcd/pki/server.key",
         "/etc/etcd/pki/peer.key",
         "/etc/etcd/pki/client.key",
@@ -190,6 +191,7 @@ def test_subjects_issuers_and_alternative_names(secrets: Secrets, tmp_path: Path
         ],
         "kube-apiserver-etcd-client": ["subject=CN=kube-apiserver-etcd-client", "issuer=CN=etcd-ca,O=ha"],
         "front-proxy-client": ["subject=CN=front-proxy-client", "issuer=CN=front-proxy-ca,O=ha"],
+        "metrics-server": ["subject=CN=metrics-server", "issuer=CN=front-proxy-ca,O=ha"],
         "kube-controller-manager": ["subject=CN=system:kube-controller-manager", "issuer=CN=kubernetes-ca,O=ha"],
         "kube-scheduler": ["subject=CN=system:kube-scheduler", "issuer=CN=kubernetes-ca,O=ha"],
         "etcd-server": ["subject=CN=etcd-server", "issuer=CN=etcd-ca,O=ha"],
@@ -555,7 +557,7 @@ def test_certificates_of_different_machines_expire_on_different_days(secrets: Se
         }
         for node in cluster.control_planes
     ]
-    assert [len(times) for times in ends] == [9, 9, 9], "each certificate of a machine has its own end"
+    assert [len(times) for times in ends] == [10, 10, 10], "each certificate of a machine has its own end"
     for earlier, later in itertools.pairwise(sorted(ends, key=min)):
         assert min(later) - max(earlier) > timedelta(weeks=2)
     assert max(map(max, ends)) <= secrets.generated + cluster.validity.leaf

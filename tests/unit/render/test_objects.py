@@ -297,7 +297,7 @@ def test_coredns_starts_with_its_configuration(upstream: tuple[str, ...], binari
         "    loop\n", ""
     )
     corefile = tmp_path / "Corefile"
-    corefile.write_text(text)
+    corefile.write_text(text.replace(":53 ", ":1053 "))  # an ordinary user cannot listen on port 53
     log = tmp_path / "log"
     with log.open("wb") as out:
         process = subprocess.Popen([binaries / "coredns", "-conf", corefile], stdout=out, stderr=subprocess.STDOUT)

@@ -83,7 +83,7 @@ class Sources:
 
     def obtain(self, build_host: BuildHost | None = None, **changes: Any) -> dict[str, Image]:
         coredns = self.program("coredns", "v1.14.6")
-        obtained = images.obtain(samples.ha(**changes), "amd64", build_host or self.build_host(), coredns)
+        obtained = images.obtain(samples.ha(**changes), "amd64", build_host or self.build_host(), [coredns])
         return {image.name: image for image in obtained}
 
     def pull(
@@ -115,7 +115,7 @@ class Sources:
 def sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Sources:
     sources = Sources(tmp_path)
     monkeypatch.setattr(images, "pull_image", sources.pull)
-    monkeypatch.setattr(debian, "catatonit", lambda *_: sources.program("catatonit", "0.2.1-2"))
+    monkeypatch.setattr(debian, "static_program", lambda *_: sources.program("catatonit", "0.2.1-2"))
     return sources
 
 

@@ -22,6 +22,10 @@ spec:
         apiVersions: ["*"]
         resources: [leases]
         operations: [CREATE, UPDATE]
+      - apiGroups: [metallb.io]
+        apiVersions: ["*"]
+        resources: [configurationstates, configurationstates/status, servicel2statuses, servicel2statuses/status]
+        operations: [CREATE, UPDATE]
   variables:
     - name: size
       expression: size(bytes('%s'.format([object])))

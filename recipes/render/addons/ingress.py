@@ -1,0 +1,61 @@
+"""Traefik as the controller for Ingress and the Gateway API, behind one LoadBalancer Service."""
+
+from __future__ import annotations
+
+from recipes.model import addons, sizing
+from recipes.render.addons import parts
+from recipes.render.addons.parts import READ, Inputs
+from recipes.render.resources import LOW_PORTS, resource, rule
+from recipes.util.compact_json import Object
+
+_NAME, _HOME = addons.INGRESS.component, addons.INGRESS.namespace
+_GATEWAY = "gateway.networking.k8s.io"
+_WITH_STATUS = ("backendtlspolicies", "gatewayclasses", "gateways", "grpcroutes", "httproutes")
+_PORTS = {"web": 80, "websecure": 443}  # the same in the pod, because Traefik compares them with a Gateway's ports
+
+
+def is_replaced_by(item: Object) -> bool:
+    metadata = item["metadata"]
+    is_traefik = item["kind"] in ("DaemonSet", "Deployment") and f"-{metadata['name']}".endswith(f"-{_NAME}")
+    return is_traefik and metadata.get("namespace") != _HOME
+
+
+def objects(inputs: Inputs) -> list[Object]:
+    rules = [
+        rule("", "configmaps namespaces nodes secrets services", READ),
+        rule("discovery.k8s.io", "endpointslices", READ),
+        rule("networking.k8s.io", "ingressclasses ingresses", READ),
+        rule("networking.k8s.io", "ingresses/status", "update"),
+        rule(_GATEWAY, " ".join([*_WITH_STATUS, "referencegrants"]), READ),
+        rule(_GATEWAY, " ".join(f"{kind}/status" for kind in _WITH_STATUS), "update"),
+    ]
+    arguments = [
+        "--global.checkNewVersion=false",
+        "--ping",
+        *(f"--entryPoints.{name}.address=:{port}" for name, port in _PORTS.items()),
+        # Serve on until the address has moved to another node.
+        *(f"--entryPoints.{name}.transport.lifeCycle.requestAcceptGraceTimeout=5s" for name in _PORTS),
+        "--entryPoints.websecure.http.tls=true",
+        f"--providers.kubernetesIngress.ingressEndpoint.publishedService={_HOME}/{_NAME}",
+        f"--providers.kubernetesGateway.statusAddress.service.namespace={_HOME}",
+        f"--providers.kubernetesGateway.statusAddress.service.name={_NAME}",
+    ]
+    main = parts.container(_NAME, inputs, {"path": "/ping", "port": 8080}, args=arguments)
+    replicas = sizing.ingress_replicas(sum(not node.taints for node in inputs.cluster.kubelets))
+    networks = {frozenset(address.network for address in node.network.addresses) for node in inputs.cluster.kubelets}
+    service = {
+        "type": "LoadBalancer",
+        # Local keeps the addresses of clients. But it needs a replica in the network of the Service's address.
+        "externalTrafficPolicy": "Local" if len(networks) == 1 else "Cluster",
+        "selector": parts.selector(_NAME),
+        "ports": [{"name": name, "port": port} for name, port in _PORTS.items()],
+    }
+    ingress_class = {"controller": "traefik.io/ingress-controller"}
+    return [
+        parts.namespace(_HOME, "restricted"),
+        *parts.account(_NAME, _HOME, rules),
+        *parts.deployment(_HOME, main, replicas, securityContext={"sysctls": [LOW_PORTS]}),
+        resource("v1", "Service", _NAME, namespace=_HOME, spec=service),
+        parts.as_default(resource("networking.k8s.io/v1", "IngressClass", _NAME, spec=ingress_class)),
+        resource(f"{_GATEWAY}/v1", "GatewayClass", _NAME, spec={"controllerName": "traefik.io/gateway-controller"}),
+    ]

@@ -1,0 +1,79 @@
+"""metrics-server, for `kubectl top` and autoscaling. It verifies the kubelets, and the API servers verify it."""
+
+from __future__ import annotations
+
+import base64
+
+from recipes.credentials.profiles import METRICS_PKI
+from recipes.model import addons, sizing
+from recipes.render.addons import parts
+from recipes.render.addons.parts import READ, Inputs
+from recipes.render.resources import RBAC, resource, rule
+from recipes.util.compact_json import Object
+
+_NAME, _HOME, _PORT = addons.METRICS.component, addons.METRICS.namespace, 10250
+_GROUP, _VERSION = "metrics.k8s.io", "v1beta1"
+
+
+def is_replaced_by(item: Object) -> bool:
+    return item["kind"] == "APIService" and str(item["metadata"]["name"]).partition(".")[2] == _GROUP
+
+
+def objects(inputs: Inputs) -> list[Object]:
+    rules = [
+        rule("", "nodes pods", READ),
+        rule("", "nodes/metrics", "get"),
+        rule("authentication.k8s.io", "tokenreviews", "create"),
+        rule("authorization.k8s.io", "subjectaccessreviews", "create"),
+    ]
+    subject = {"kind": "ServiceAccount", "name": _NAME, "namespace": _HOME}
+    client_cas = rule("", "configmaps", READ, resourceNames=["extension-apiserver-authentication"])
+    service = {"selector": parts.selector(_NAME), "ports": [{"name": "https", "port": 443, "targetPort": _PORT}]}
+    api = {
+        "group": _GROUP,
+        "version": _VERSION,
+        "groupPriorityMinimum": 100,
+        "versionPriority": 100,
+        "service": {"namespace": _HOME, "name": _NAME},
+        "caBundle": base64.b64encode(inputs.front_proxy_ca).decode(),
+    }
+    viewers, metrics = {f"{RBAC}/aggregate-to-view": "true"}, [rule(_GROUP, "nodes pods", READ)]
+    return [
+        parts.namespace(_HOME, "privileged"),  # for the host path
+        *parts.account(_NAME, _HOME, rules),
+        *parts.grant(_NAME, subject, [client_cas], "kube-system"),
+        resource(f"{RBAC}/v1", "ClusterRole", "nodebake:view-metrics", labels=viewers, rules=metrics),
+        resource("v1", "ConfigMap", "kubelet-ca", namespace=_HOME, data={"ca.crt": inputs.kubelet_ca.decode()}),
+        *_deployment(inputs),
+        resource("v1", "Service", _NAME, namespace=_HOME, spec=service),
+        resource("apiregistration.k8s.io/v1", "APIService", f"{_VERSION}.{_GROUP}", spec=api),
+    ]
+
+
+def _deployment(inputs: Inputs) -> list[Object]:
+    cluster = inputs.cluster
+    cpu, memory = sizing.metrics_requests(len(cluster.kubelets))
+    main = parts.container(
+        _NAME,
+        inputs,
+        # Do not wait for the first metrics. While the API is unavailable, no namespace can be deleted.
+        {"path": "/livez", "port": _PORT, "scheme": "HTTPS"},
+        security=parts.AS_ROOT,  # only root can read the key, which is renewed with the control plane's other keys
+        args=[
+            f"--secure-port={_PORT}",
+            "--tls-cert-file=/pki/server.crt",
+            "--tls-private-key-file=/pki/server.key",
+            "--tls-min-version=VersionTLS13",
+            "--kubelet-certificate-authority=/kubelet-ca/ca.crt",
+            "--kubelet-preferred-address-types=InternalIP",
+            f"--metric-resolution={15 if cluster.scale <= 1000 else 60}s",
+        ],
+        resources={"requests": {"cpu": f"{cpu}m", "memory": f"{memory}Mi"}},
+        volumeMounts=[{"name": name, "mountPath": f"/{name}", "readOnly": True} for name in ("pki", "kubelet-ca")],
+    )
+    volumes = [
+        {"name": "pki", "hostPath": {"path": METRICS_PKI, "type": "Directory"}},
+        {"name": "kubelet-ca", "configMap": {"name": "kubelet-ca"}},
+    ]
+    replicas = min(2, len(cluster.control_planes))
+    return parts.deployment(_HOME, main, replicas, volumes=volumes, **parts.on_control_planes(cluster))

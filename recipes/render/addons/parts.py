@@ -1,0 +1,143 @@
+"""Parts that several add-ons have: namespace, permissions, and pods with few privileges."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from recipes.model import sizing
+from recipes.model.cluster import Cluster
+from recipes.render.resources import RBAC, resource
+from recipes.util.compact_json import Object
+
+READ = "get list watch"
+NODES = {"apiGroup": RBAC, "kind": "Group", "name": "system:nodes"}
+AS_ROOT = {"runAsNonRoot": False, "runAsUser": 0}  # still without capabilities
+
+
+@dataclass(frozen=True, slots=True)
+class Inputs:
+    """The values that the objects of add-ons contain.
+
+    image: name -> reference of the images in the payload
+    definitions: component -> its CustomResourceDefinitions
+    kubelet_ca, front_proxy_ca: certificates, PEM
+    """
+
+    cluster: Cluster
+    image: Mapping[str, str]
+    definitions: Mapping[str, Sequence[Object]]
+    kubelet_ca: bytes
+    front_proxy_ca: bytes
+
+
+def namespace(name: str, level: str) -> Object:
+    """Return a Namespace with a level of Pod Security."""
+    labels = {f"pod-security.kubernetes.io/{mode}": level for mode in ("audit", "enforce", "warn")}
+    return resource("v1", "Namespace", name, labels=labels)
+
+
+def account(name: str, home: str, everywhere: list[Object], at_home: Sequence[Object] = ()) -> list[Object]:
+    """Return a ServiceAccount in the namespace `home`, with rules for the whole cluster and for this namespace."""
+    subject = {"kind": "ServiceAccount", "name": name, "namespace": home}
+    return [
+        resource("v1", "ServiceAccount", name, namespace=home),
+        *grant(name, subject, everywhere),
+        *(grant(name, subject, list(at_home), home) if at_home else ()),
+    ]
+
+
+def grant(name: str, subject: Object, rules: list[Object], within: str | None = None) -> list[Object]:
+    """Return a role and its binding. within: a namespace, or None for the whole cluster"""
+    kind, name = "Role" if within else "ClusterRole", f"nodebake:{name}"
+    role = {"apiGroup": RBAC, "kind": kind, "name": name}
+    return [
+        resource(f"{RBAC}/v1", kind, name, namespace=within, rules=rules),
+        resource(f"{RBAC}/v1", f"{kind}Binding", name, namespace=within, roleRef=role, subjects=[subject]),
+    ]
+
+
+def default_annotation(item: Object) -> str:
+    """Return the annotation that makes a StorageClass or IngressClass the default."""
+    return f"{item['kind'].lower()}.kubernetes.io/is-default-class"
+
+
+def as_default(item: Object, **annotations: str) -> Object:
+    return {**item, "metadata": {**item["metadata"], "annotations": {default_annotation(item): "true", **annotations}}}
+
+
+def selector(name: str) -> dict[str, str]:
+    return {"app.kubernetes.io/name": name}
+
+
+def container(name: str, inputs: Inputs, health: Object, *, security: Mapping[str, Any] = {}, **fields: Any) -> Object:
+    """Return a container without privileges that runs the image of the same name.
+
+    health: the httpGet of its probes
+    security: changes to its securityContext
+    fields: more fields, which replace the defaults
+    """
+    memory = sizing.controller_memory(len(inputs.cluster.kubelets))
+    return {
+        "name": name,
+        "image": inputs.image[name],
+        "imagePullPolicy": "IfNotPresent",
+        "resources": {"requests": {"cpu": "10m", "memory": f"{memory}Mi"}},
+        "readinessProbe": {"httpGet": health, "periodSeconds": 5, "timeoutSeconds": 5},
+        "livenessProbe": {"httpGet": health, "initialDelaySeconds": 120, "timeoutSeconds": 10, "failureThreshold": 6},
+        "securityContext": {
+            "allowPrivilegeEscalation": False,
+            "capabilities": {"drop": ["ALL"]},
+            "readOnlyRootFilesystem": True,
+            "runAsNonRoot": True,
+            "seccompProfile": {"type": "RuntimeDefault"},
+            **security,
+        },
+        **fields,
+    }
+
+
+def on_control_planes(cluster: Cluster) -> Object:
+    """Return the fields of a pod that runs only on control planes. Kubelets cannot set this label on their Nodes."""
+    keys = sorted({taint.partition("=")[0] for node in cluster.control_planes for taint in node.taints})
+    return {
+        "nodeSelector": {"node-role.kubernetes.io/control-plane": ""},
+        "tolerations": [{"key": key, "operator": "Exists"} for key in keys],
+    }
+
+
+def daemon_set(home: str, main: Object, **pod: Any) -> Object:
+    """Return a DaemonSet with the name and the service account of its container. pod: more fields of its pods"""
+    return resource("apps/v1", "DaemonSet", main["name"], namespace=home, spec=_workload(main, pod))
+
+
+def deployment(home: str, main: Object, replicas: int, **pod: Any) -> list[Object]:
+    """Return a Deployment like daemon_set(). Several replicas run on different nodes, with a disruption budget."""
+    name = main["name"]
+    pods = {"matchLabels": selector(name)}
+    lost = [
+        {"key": f"node.kubernetes.io/{state}", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 30}
+        for state in ("not-ready", "unreachable")
+    ]
+    apart = {"topologyKey": "kubernetes.io/hostname", "labelSelector": pods}
+    pod["tolerations"] = [*pod.get("tolerations", ()), *lost]
+    pod["affinity"] = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [apart]}}
+    # No surge: there may be no further node, and single replicas have no leader election.
+    strategy = {"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}}
+    spec = {**_workload(main, pod), "replicas": replicas, "strategy": strategy}
+    items = [resource("apps/v1", "Deployment", name, namespace=home, spec=spec)]
+    if replicas > 1:
+        budget = {"maxUnavailable": 1, "selector": pods, "unhealthyPodEvictionPolicy": "AlwaysAllow"}
+        items.append(resource("policy/v1", "PodDisruptionBudget", name, namespace=home, spec=budget))
+    return items
+
+
+def _workload(main: Object, pod: Object) -> Object:
+    labels = selector(main["name"])
+    spec = {"serviceAccountName": main["name"], "priorityClassName": "system-cluster-critical", "containers": [main]}
+    return {
+        "revisionHistoryLimit": 3,
+        "selector": {"matchLabels": labels},
+        "template": {"metadata": {"labels": labels}, "spec": {**spec, **pod}},
+    }

@@ -1,0 +1,27 @@
+"""Permissions for network-policies.service on each node. recipes/agent/policies.py explains how it authenticates."""
+
+from __future__ import annotations
+
+from recipes.model import addons
+from recipes.render.addons import parts
+from recipes.render.addons.parts import NODES, Inputs
+from recipes.render.resources import RBAC, rule
+from recipes.util.compact_json import Object
+
+_HOME, _ACCOUNT, _USER = addons.POLICIES.namespace, "network-policies", "nodebake:network-policies"
+
+
+def is_replaced_by(item: Object) -> bool:
+    """Return False: the unit is part of the payload, so only `networkPolicy: false` removes it."""
+    return False
+
+
+def objects(inputs: Inputs) -> list[Object]:
+    reading = [rule("", "namespaces pods", "list watch"), rule("networking.k8s.io", "networkpolicies", "list watch")]
+    request = rule("", "serviceaccounts/token", "create", resourceNames=[_ACCOUNT])
+    return [
+        parts.namespace(_HOME, "restricted"),
+        *parts.account(_ACCOUNT, _HOME, reading),
+        *parts.grant("policy-token", NODES, [rule("", "users", "impersonate", resourceNames=[_USER])]),
+        *parts.grant("policy-token", {"apiGroup": RBAC, "kind": "User", "name": _USER}, [request], _HOME),
+    ]

@@ -1,0 +1,70 @@
+"""local-path-provisioner and the default StorageClass. A volume is a folder on the node of its first pod."""
+
+from __future__ import annotations
+
+import json
+
+from recipes.model import addons
+from recipes.render.addons import parts
+from recipes.render.addons.parts import READ, Inputs
+from recipes.render.resources import resource, rule
+from recipes.util.compact_json import Object
+
+_NAME, _HOME = addons.STORAGE.component, addons.STORAGE.namespace
+
+
+def is_replaced_by(item: Object) -> bool:
+    metadata = item["metadata"]
+    return item["kind"] == "Deployment" and _NAME in metadata["name"] and metadata.get("namespace") != _HOME
+
+
+def objects(inputs: Inputs) -> list[Object]:
+    everywhere = [
+        rule("", "nodes persistentvolumeclaims", READ),
+        rule("", "persistentvolumes", f"{READ} create delete patch update"),
+        rule("", "events", "create patch"),
+        rule("storage.k8s.io", "storageclasses", READ),
+    ]
+    at_home = [rule("", "pods", f"{READ} create delete"), rule("", "configmaps pods/log", READ)]
+    main = parts.container(
+        _NAME,
+        inputs,
+        {"path": "/health", "port": 8080},
+        # Helper pods run on workers. With the provisioner's account, a worker could take over any node.
+        args=["start", f"--namespace={_HOME}", "--service-account-name=default", "--config=/config/config.json"],
+        env=[{"name": "CONFIG_MOUNT_PATH", "value": "/config"}],
+        volumeMounts=[{"name": "config", "mountPath": "/config", "readOnly": True}],
+    )
+    volumes = [{"name": "config", "configMap": {"name": "local-path-config"}}]
+    storage_class = resource(
+        "storage.k8s.io/v1",
+        "StorageClass",
+        addons.STORAGE_CLASS,
+        provisioner="rancher.io/local-path",
+        volumeBindingMode="WaitForFirstConsumer",
+        reclaimPolicy="Delete",
+    )
+    return [
+        parts.namespace(_HOME, "privileged"),  # helper pods mount a host path
+        *parts.account(_NAME, _HOME, everywhere, at_home),
+        resource("v1", "ConfigMap", "local-path-config", namespace=_HOME, data=_configuration(inputs)),
+        *parts.deployment(_HOME, main, 1, volumes=volumes, **parts.on_control_planes(inputs.cluster)),
+        parts.as_default(storage_class, defaultVolumeType="local"),  # the kubelet ignores fsGroup for the type hostPath
+    ]
+
+
+def _configuration(inputs: Inputs) -> dict[str, str]:
+    helper = {
+        "automountServiceAccountToken": False,
+        "priorityClassName": "system-node-critical",  # it must be able to free a full disk
+        "tolerations": [{"operator": "Exists"}],
+        "containers": [{"name": "helper-pod", "image": inputs.image["volume-helper"]}],
+    }
+    folders = [{"node": "DEFAULT_PATH_FOR_NON_LISTED_NODES", "paths": [f"{inputs.cluster.local_storage}/claims"]}]
+    return {
+        "config.json": json.dumps({"nodePathMap": folders}),
+        "helperPod.yaml": json.dumps(resource("v1", "Pod", "helper", spec=helper)),
+        # Pods may have any user. On the node, only root can enter the folder above.
+        "setup": 'mkdir -p "$VOL_DIR" && chmod a=rwx "$VOL_DIR"\n',
+        "teardown": 'rm -rf -- "$VOL_DIR"\n',
+    }

@@ -1,0 +1,27 @@
+"""Building blocks for the Kubernetes objects that Nodebake generates."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from recipes.util.compact_json import Object
+
+RBAC = "rbac.authorization.k8s.io"
+LABELS = {"app.kubernetes.io/managed-by": "nodebake"}
+LOW_PORTS = {"name": "net.ipv4.ip_unprivileged_port_start", "value": "0"}  # a pod's sysctl that replaces a capability
+
+
+def resource(
+    api: str, kind: str, name: str, *, namespace: str | None = None, labels: Mapping[str, str] = {}, **fields: Any
+) -> Object:
+    """Return an object with Nodebake's labels. fields: those beside `metadata`, such as spec"""
+    metadata: Object = {"name": name, "labels": {**LABELS, **labels}}
+    if namespace is not None:
+        metadata["namespace"] = namespace
+    return {"apiVersion": api, "kind": kind, "metadata": metadata, **fields}
+
+
+def rule(group: str, resources: str, verbs: str, **names: list[str]) -> Object:
+    """Return a rule of a role. resources, verbs: separated by spaces"""
+    return {"apiGroups": [group], "resources": resources.split(), "verbs": verbs.split(), **names}

@@ -1,0 +1,58 @@
+"""Obtain the CustomResourceDefinitions of a component from its Go modules, so that they match its programs."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterable
+
+import yaml
+
+from recipes.model.files import Fetched, Origin
+from recipes.sources import golang
+from recipes.sources.binaries import MODULES
+from recipes.sources.build_host import BuildHost
+from recipes.sources.components import Component
+from recipes.util.compact_json import Object, json_list
+from recipes.util.errors import BakeError
+from recipes.util.hashing import hash_file
+from recipes.util.portable_yaml import LOADER
+
+NAME = "definitions.json"
+_SECTION = "definitions"  # of choices.json
+
+
+def obtain(component: Component, build_host: BuildHost) -> Fetched:
+    """Return a cached file with the definitions, as a Kubernetes List in JSON.
+
+    Raises BakeError if Go is missing or the module does not match go.sum, and Unreachable if the download fails.
+    """
+    main, cache = MODULES / component.name, build_host.cache
+    key = " ".join([*component.definitions, hash_file(main / "go.sum")])
+    sha256 = build_host.choices.get(_SECTION, key)
+    if sha256 is None or cache.find(sha256) is None:
+        module, below = component.definitions
+        with cache.temporary_folder() as scratch:
+            files = sorted((golang.module_folder(main, module, scratch, title=component.name) / below).glob("*.yaml"))
+            items = [item for file in files for item in yaml.load_all(file.read_bytes(), Loader=LOADER)]
+            for item in items:
+                item.pop("status", None)  # the API server writes it
+            (scratch / NAME).write_bytes(json_list(items))
+            sha256 = hash_file(scratch / NAME)
+            cache.add(scratch / NAME, sha256)
+        build_host.choices.remember(_SECTION, key, sha256)
+    path = cache.path(sha256)
+    return Fetched(NAME, path, sha256, path.stat().st_size, Origin(component.name, component.version, "modules"))
+
+
+def read(files: Iterable[Fetched]) -> dict[str, list[Object]]:
+    """Return the definitions among the files of components, by component. Raises BakeError if a file has changed."""
+    by_component = {}
+    for file in files:
+        if file.name == NAME:
+            data = file.path.read_bytes()
+            if hashlib.sha256(data).hexdigest() != file.sha256:
+                remedy = "remove the file, and run doit again"
+                raise BakeError("cannot use this file: it has changed in the cache", where=file.path, remedy=remedy)
+            by_component[file.origin.component] = json.loads(data)["items"]
+    return by_component

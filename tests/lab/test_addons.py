@@ -1,0 +1,162 @@
+"""Use the add-ons like an application does, in containers. The tests share one cluster, and the last ones change it.
+
+Network policies and metrics need a kernel of their own: see test_machines.py and test_policies.py.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from recipes.lab import host
+from recipes.lab.lab import Lab
+from recipes.model import addons
+from recipes.render.resources import resource
+from tests.lab import checks, workload
+from tests.lab.checks import apply, get, items
+from tests.lab.scenario import BOOT, Baker, power_on, report, switched_on
+from tests.lab.test_apply import copy_tarball, status
+
+pytestmark = pytest.mark.matrix  # compiling Traefik takes ten minutes
+
+WORKERS = ("worker-1", "worker-2")
+# Arguments: an address, and for HTTPS a host name and a CA file. Prints the body.
+CLIENT = """
+import http.client, socket, ssl, sys
+address, *tls = sys.argv[1:]
+client = http.client.HTTPConnection(tls[0] if tls else address)
+client.sock = socket.create_connection((address, 443 if tls else 80), timeout=1)
+if tls:
+    client.sock = ssl.create_default_context(cafile=tls[1]).wrap_socket(client.sock, server_hostname=tls[0])
+client.request("GET", "/")
+print(client.getresponse().read().decode())
+"""
+
+
+@pytest.fixture(scope="module")
+def lab(bake: Baker) -> Iterator[Lab]:
+    with switched_on(bake, "addons") as lab:
+        checks.wait_ready(lab, BOOT, None, power_on(lab))
+        checks.wait_installed(lab, BOOT)
+        apply(lab, *workload.web())
+        checks.wait_pods(lab, "app=web", len(WORKERS))
+        yield lab
+
+
+def wait_answer(lab: Lab, *arguments: str | Path) -> str:
+    """Send requests from the machines' switch, which is not part of the cluster. Return the name of the pod's node."""
+
+    def answer() -> str:
+        body = lab.namespaces.run([sys.executable, "-c", CLIENT, *arguments]).stdout.strip()
+        return body if body in WORKERS else ""
+
+    return lab.wait(answer, 120, f"{arguments[0]} answers")
+
+
+def wait_field(lab: Lab, name: str, path: str = ".status.loadBalancer.ingress[0].ip", *options: str) -> str:
+    command = ("get", name, f"--output=jsonpath={{{path}}}", *options)
+    return lab.wait(lambda: lab.kubectl(*command).stdout, 120, f"{name} has {path}")
+
+
+def states(lab: Lab, name: str) -> dict[str, str]:
+    return {addon["key"]: addon["state"] for addon in status(lab.machine(name))["addons"]}
+
+
+def update(lab: Lab, *names: str) -> None:
+    for machine in map(lab.machine, names):
+        machine.run("nodebake", "apply", copy_tarball(machine, lab.build / f"nodes/{machine.name}.tar"), timeout=BOOT)
+
+
+def test_status_info_and_the_bill_of_materials_list_the_addons(lab: Lab, bake: Baker) -> None:
+    expected = {
+        "metrics": "metrics-server: 1 of 1 pods ready",
+        "localStorage": "local-path-provisioner: 1 of 1 pods ready",
+        "serviceAddresses": "metallb-controller: 1 of 1 pods ready, metallb-speaker: 3 of 3 pods ready",
+        "ingress": "traefik: 2 of 2 pods ready",
+    }
+    lab.wait(lambda: states(lab, "worker-1").items() >= expected.items(), 180, "the add-ons are ready")
+    assert "not running on this machine" in states(lab, "worker-1")["networkPolicy"]
+    info = bake("addons").doit("info", f"cluster={lab.cluster.file}").stdout
+    materials = lab.machine("control-1").read("/opt/nodebake/current/payload.cdx.json")
+    for addon in addons.ALL:
+        assert f"{addon.key} ({addon.component})" in info and addon.component in materials
+
+
+@pytest.mark.parametrize("kind", ["ingress", "gateway"])
+def test_an_application_answers_with_tls(lab: Lab, tmp_path: Path, kind: str) -> None:
+    name, certificate, key = f"{kind}.example.internal", tmp_path / "crt", tmp_path / "key"
+    subject = ["-subj", f"/CN={name}", "-addext", f"subjectAltName=DNS:{name}"]
+    host.run(
+        ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", *subject, "-keyout", key, "-out", certificate]
+    )
+    lab.kubectl("create", "secret", "tls", kind, f"--cert={certificate}", f"--key={key}")
+    if kind == "ingress":
+        lab.kubectl("create", "ingress", "web", f"--rule={name}/*=web:80,tls={kind}")
+        address = wait_field(lab, "ingress/web")
+    else:
+        api = "gateway.networking.k8s.io/v1"
+        listener = {"name": "tls", "port": 443, "protocol": "HTTPS", "tls": {"certificateRefs": [{"name": kind}]}}
+        route = {
+            "parentRefs": [{"name": "web"}],
+            "hostnames": [name],
+            "rules": [{"backendRefs": [{"name": "web", "port": 80}]}],
+        }
+        gateway = resource(api, "Gateway", "web", spec={"gatewayClassName": "traefik", "listeners": [listener]})
+        apply(lab, gateway, resource(api, "HTTPRoute", "web", spec=route))
+        address = wait_field(lab, "gateway/web", ".status.addresses[0].value")
+    assert address == "192.168.10.200" and wait_answer(lab, address, name, certificate)
+
+
+def test_an_address_moves_when_its_node_dies(lab: Lab) -> None:
+    spec = {"type": "LoadBalancer", "externalTrafficPolicy": "Local", "selector": {"app": "web"}}
+    apply(lab, resource("v1", "Service", "outside", spec={**spec, "ports": [{"port": 80, "targetPort": 8080}]}))
+    address = wait_field(lab, "service/outside")
+    first = wait_answer(lab, address)  # with the policy Local, the node that announces the address also answers
+    started = time.monotonic()
+    lab.machine(first).crash()
+    assert wait_answer(lab, address) != first
+    report(f"{address} answers again {time.monotonic() - started:.1f} s after {first} lost its power")
+    lab.machine(first).power_on()
+    lab.wait(lambda: status(lab.machine(first)), BOOT, "the machine is healthy again")
+    checks.check_no_image_was_pulled(lab)
+    checks.check_nothing_was_sent_outside(lab)
+
+
+def test_data_survives_its_pod_and_an_update(lab: Lab, bake: Baker) -> None:
+    apply(lab, *workload.claim(None), workload.pod_with_claim("writer", "echo kept >/data/file"))
+    checks.wait_phase(lab, "writer", "Succeeded", 180)
+    machine = lab.machine(get(lab, "pod", "writer")["spec"]["nodeName"])
+    lab.kubectl("delete", "pod", "writer")
+    lab.cluster.file.write_text(f"{lab.cluster.file.read_text()}networkPolicy: false\n")  # changes the payload
+    bake("addons").doit(f"cluster={lab.cluster.file}", f"node:{machine.name}")
+    update(lab, machine.name)
+    assert "networkPolicy" not in states(lab, machine.name)
+    apply(lab, workload.pod_with_claim("reader", "busybox cat /data/file"))
+    checks.wait_phase(lab, "reader", "Succeeded")
+    assert lab.kubectl("logs", "reader").stdout == machine.run("cat /srv/volumes/claims/*/file").stdout == "kept\n"
+    lab.kubectl("delete", "pod/reader", "pvc/data")
+    machine.wait(lambda: not machine.run("ls /srv/volumes/claims").stdout, 120, "the volume's folder is deleted")
+
+
+def test_removed_addons_disappear_and_the_operators_objects_stay(lab: Lab, bake: Baker) -> None:
+    file = lab.cluster.file
+    mine = resource("networking.k8s.io/v1", "IngressClass", "traefik", spec=get(lab, "ingressclass", "traefik")["spec"])
+    file.with_name("mine.json").write_text(json.dumps(mine))
+    lines = [
+        line for line in file.read_text().splitlines() if not line.startswith(tuple(addon.key for addon in addons.ALL))
+    ]
+    off = ["networkPolicy: false", "metrics: false", "localStorage: false"]
+    file.write_text("\n".join([*lines, *off, "extraObjects: [mine.json]"]))
+    kept = ("ingressclass/traefik", "gateway/web", "ingress/web")
+    before = [item["metadata"]["uid"] for item in items(lab, *kept)]
+    bake("addons").doit(f"cluster={file}", "node:control-1")
+    update(lab, "control-1")
+    kinds = "apiservices,clusterroles,clusterrolebindings,roles,rolebindings,gatewayclasses,storageclasses,namespaces"
+    lab.wait(lambda: not items(lab, kinds, "-A", "-l", "nodebake.local/addon"), 240, "the add-ons are deleted")
+    assert [item["metadata"]["uid"] for item in items(lab, *kept)] == before
+    assert states(lab, "control-1") == {} and status(lab.machine("control-1"))["objects"].endswith("is applied")

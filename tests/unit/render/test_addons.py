@@ -1,0 +1,106 @@
+"""The objects of the add-ons. tests/lab/test_addons.py runs them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from recipes.agent.controller import prune
+from recipes.checks import closure, pod_security
+from recipes.model.addons import ALL, needs_image
+from recipes.model.cluster import Cluster
+from recipes.render import addons, operator_objects
+from recipes.render.addons.parts import as_default
+from recipes.render.resources import resource
+from recipes.util.compact_json import Object
+from recipes.util.errors import BakeErrors
+from tests.support import artifacts, samples
+
+CLUSTER = samples.with_addons()
+DEFINITION = resource("apiextensions.k8s.io/v1", "CustomResourceDefinition", "ipaddresspools.metallb.io")
+
+
+def objects(*others: Object, cluster: Cluster = CLUSTER, kinds: str = "") -> list[Object]:
+    images = {name: name for name in artifacts.ADDON_IMAGES.split()}
+    items = addons.objects(addons.Inputs(cluster, images, {"metallb": [DEFINITION]}, b"kubelets", b"proxy"), others)
+    return [item for item in items if not kinds or item["kind"] in kinds.split()]
+
+
+def test_a_cluster_without_addons_has_none_of_their_objects() -> None:
+    assert objects(cluster=samples.ha()) == []
+
+
+def test_workloads_are_valid_and_allowed_in_their_namespaces() -> None:
+    labels = {item["metadata"]["name"]: item["metadata"]["labels"] for item in objects(kinds="Namespace")}
+    for item in objects(kinds="DaemonSet Deployment"):
+        assert operator_objects.schema_error(item) is None
+        level = labels[item["metadata"]["namespace"]]["pod-security.kubernetes.io/enforce"]
+        assert level == "privileged" or not pod_security.forbidden({}, item["spec"]["template"]["spec"], level)
+
+
+def test_workers_have_exactly_the_images_that_may_run_there() -> None:
+    for pod in (item["spec"]["template"]["spec"] for item in objects(kinds="DaemonSet Deployment")):
+        assert needs_image("worker", pod["containers"][0]["image"]) == ("nodeSelector" not in pod)
+
+
+def test_the_controller_can_delete_everything_but_definitions() -> None:
+    for item in objects():
+        metadata, is_kept = item["metadata"], item["kind"] == DEFINITION["kind"]
+        is_inside = metadata.get("namespace") in [addon.namespace for addon in ALL]
+        assert (prune.LABEL not in metadata["labels"]) == is_kept
+        assert is_kept or is_inside or item["kind"] in prune.KINDS[item["apiVersion"]]
+
+
+@pytest.mark.parametrize(
+    ("key", "other"),
+    [
+        ("metrics", resource("apiregistration.k8s.io/v1", "APIService", "v1beta1.metrics.k8s.io")),
+        ("localStorage", resource("apps/v1", "Deployment", "local-path-provisioner", namespace="local-path-storage")),
+        ("serviceAddresses", resource("apps/v1", "DaemonSet", "speaker", namespace="metallb-system")),
+        ("ingress", resource("apps/v1", "DaemonSet", "release-traefik")),
+    ],
+)
+def test_the_operators_version_replaces_the_whole_addon(key: str, other: Object) -> None:
+    remaining = {item["metadata"]["labels"].get(prune.LABEL) for item in objects(other)}
+    assert {addon.key for addon in ALL} - remaining == {key}
+
+
+def test_the_operators_object_replaces_only_the_one_with_its_name() -> None:
+    remaining = objects(resource("apps/v1", "Deployment", "traefik", namespace="nodebake-ingress"))
+    assert [item["kind"] for item in objects() if item not in remaining] == ["Deployment"]
+
+
+@pytest.mark.parametrize("kind", ["IngressClass", "StorageClass"])
+def test_the_operators_default_class_is_the_only_default(kind: str) -> None:
+    other = resource("storage.k8s.io/v1", kind, "mine")
+    assert "is-default-class" in str(objects(other, kinds=kind))
+    assert "is-default-class" not in str(objects(as_default(other), kinds=kind))
+
+
+def test_only_nodes_in_the_network_of_an_address_announce_it() -> None:
+    far = samples.node("far", "worker", 30)
+    far = far._replace(network=far.network._replace(addresses=(samples.address("192.168.20.30/24"),)))
+    [advertisement] = objects(cluster=samples.with_addons(nodes=(*CLUSTER.nodes, far)), kinds="L2Advertisement")
+    names = advertisement["spec"]["nodeSelectors"][0]["matchExpressions"][0]["values"]
+    assert names == [node.name for node in CLUSTER.nodes]
+
+
+@pytest.mark.parametrize(("workers", "replicas", "memory"), [(1, 1, "200Mi"), (3, 2, "200Mi"), (950, 10, "2000Mi")])
+def test_addons_grow_with_the_cluster(workers: int, replicas: int, memory: str) -> None:
+    cluster = samples.with_addons(nodes=(*CLUSTER.control_planes, *[CLUSTER.workers[0]] * workers))
+    specs = {item["metadata"]["name"]: item["spec"] for item in objects(cluster=cluster, kinds="Deployment")}
+    assert specs["traefik"]["replicas"] == replicas
+    assert specs["metrics-server"]["template"]["spec"]["containers"][0]["resources"]["requests"]["memory"] == memory
+
+
+def test_a_missing_helper_image_fails_the_build(tmp_path: Path) -> None:
+    parts, node = artifacts.Parts(tmp_path, addons=True), CLUSTER.control_planes[0]
+    built = artifacts.fake_payload(tmp_path, CLUSTER, node, parts)
+    files = artifacts.node_files(CLUSTER, node, parts, artifacts.secrets(tmp_path, CLUSTER), built)
+    parts.images = [image for image in parts.images if image.name != "volume-helper"]
+    checked = closure.check_payload(parts.payload(CLUSTER, node), CLUSTER, node.role, node.arch, parts.images)
+    with pytest.raises(BakeErrors) as caught:
+        closure.check_machine(checked, CLUSTER, node, files)
+    [error] = caught.value.errors
+    assert "volume-helper:v1, which is not in the artifact" in error.what
