@@ -52,8 +52,13 @@ go1.26.8:
       kubelet: 0647a073e8a4ccd7c09dec2662a2255952d0bd0bb74319b5d41dfd3ec6e87976
     local-path-provisioner v0.0.37:
       local-path-provisioner: bd60d9238b2b50d382c0d322f162ece51dac2204d0eed13f4f0426bcd7a92f39
+    metallb v0.16.2:
+      metallb-controller: 6d41979c0d73eb30272d60934ffa829b5ca508bd44d3ab79b8ad1748e35e1c35
+      metallb-speaker: d15111d2d2916abb088cc9b0bf5c885bf8a983f7a615482c1bd74b24c9e0dc11
     metrics-server v0.8.1:
       metrics-server: 5c15f04aeefb7e167b10a55f0e1e0019614c03504ebc8b2074e23193ffb359f9
+    traefik v3.6.12:
+      traefik: d19cbf3ad64ce0729fcf4680f97cd0e35027f4399f248ce117a0ef00103cddc8
   arm64:
     cni-plugins v1.9.1:
       bandwidth: 5874a41ef8bf6e1cbf740e8da5d521979e3086b939260e208292423880c0b4ef
