@@ -82,7 +82,7 @@ def test_status_info_and_the_bill_of_materials_list_the_addons(lab: Lab, bake: B
     lab.wait(lambda: states(lab, "worker-1").items() >= expected.items(), 180, "the add-ons are ready")
     assert "not running on this machine" in states(lab, "worker-1")["networkPolicy"]
     info = bake("addons").doit("info", f"cluster={lab.cluster.file}").stdout
-    materials = lab.machine("control-1").read("/opt/nodebake/current/payload.cdx.json")
+    materials = lab.machine("control-1").run("cat /opt/nodebake/current/payload.cdx.json").stdout
     for addon in addons.ALL:
         assert f"{addon.key} ({addon.component})" in info and addon.component in materials
 
