@@ -33,7 +33,7 @@ def test_a_worker_on_arm64_joins_a_control_plane_on_amd64(bake: Baker) -> None:
         worker.write_disk(build / "disks" / "worker.raw.gz")
         clock = Clock()
         worker.power_on()
-        lab.wait(lambda: get(lab, "node", "worker"), 2 * BOOT, "the kubelet has registered")
+        worker.wait(lambda: get(lab, "node", "worker"), 2 * BOOT, "the kubelet has registered")
         clock.mark("registered")
         wait_ready(lab, BOOT, {"worker"}, clock)
         lab.wait(lambda: runs_dns(lab), BOOT, "CoreDNS runs there")

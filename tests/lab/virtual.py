@@ -127,13 +127,13 @@ class VirtualMachine(Machine):
     def _boot(self) -> list[Argument]:
         self._namespaces.run(self._ssh("-O", "exit"), check=False)  # close the SSH connection to the previous boot
         firmware = self._qemu / "usr/share"
-        cards: list[Argument] = []
+        cards: list[Argument] = []  # without boot ROMs, which QEMU for arm64 does not bring
         for number, mac in enumerate(self.other_cards):
             cards += ["-netdev", f"hubport,id=hub{number},hubid={number}"]
-            cards += ["-device", f"virtio-net-pci,netdev=hub{number},mac={mac}"]
+            cards += ["-device", f"virtio-net-pci,netdev=hub{number},mac={mac},romfile="]
         for number, (port, mac) in enumerate(self._switch.create_taps(self.node)):
             cards += ["-netdev", f"tap,id=net{number},ifname={port},script=no,downscript=no"]
-            cards += ["-device", f"virtio-net-pci,netdev=net{number},mac={mac}"]
+            cards += ["-device", f"virtio-net-pci,netdev=net{number},mac={mac},romfile="]
         drives: list[Argument] = ["-device", "virtio-scsi-pci"]
         for number, iso in enumerate(self._drives):
             medium = f",format=raw,file={iso}" if iso else ""
