@@ -2,6 +2,7 @@
 
 `python -m tests.bench [ROUNDS]`: build the sample cluster, and compare the time with the least work.
 `python -m tests.bench boot [ROUNDS]`: boot clusters in the lab.
+`python -m tests.bench addons`: compare builds with and without the default add-ons.
 `python -m tests.bench scale`: build clusters of up to 5,000 machines.
 `python -m tests.bench phases`: measure where a full build spends its time.
 `python -m tests.bench others [ROUNDS]`: compare the build with shell scripts that do the same work.
@@ -21,7 +22,7 @@ from statistics import median
 
 from recipes.sources import records
 from recipes.util.workers import CORES
-from tests.bench import boot, crowd, flood, images, measure, others, phases, scale
+from tests.bench import addons, boot, crowd, flood, images, measure, others, phases, scale
 from tests.bench.measure import Floor, Goal, Run
 from tests.bench.table import Result, written
 from tests.conftest import REMEMBERED, ROOT, Project, copy_project
@@ -35,6 +36,9 @@ IMPORTS = [sys.executable, "-c", "import doit, jinja2, pydantic"]
 def main() -> None:
     if sys.argv[1:2] == ["boot"]:
         boot.main(int(sys.argv[2]) if len(sys.argv) > 2 else 3, build_host())
+        return
+    if sys.argv[1:2] == ["addons"]:
+        addons.main(build_host())
         return
     if sys.argv[1:2] == ["scale"]:
         scale.main(build_host())
