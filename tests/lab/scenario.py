@@ -50,9 +50,15 @@ class Debian14(Container):
 
 
 @pytest.fixture(scope="session")
-def bake(tmp_path_factory: pytest.TempPathFactory) -> Baker:
+def lab_project(tmp_path_factory: pytest.TempPathFactory) -> Project:
+    """The copy of the project in which all clusters are baked."""
+    return copy_project(tmp_path_factory.mktemp("clusters"))
+
+
+@pytest.fixture(scope="session")
+def bake(lab_project: Project) -> Baker:
     """A function that bakes a cluster file of tests/lab/clusters, given its name, and returns the project."""
-    project = copy_project(tmp_path_factory.mktemp("clusters"))
+    project = lab_project
     workload.archive(project.clusters / "busybox.tar")
 
     def baked(name: str) -> Project:

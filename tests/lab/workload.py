@@ -8,6 +8,7 @@ import json
 import subprocess
 import tarfile
 import tempfile
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -27,13 +28,24 @@ def archive(target: Path, name: str = IMAGE) -> Path:
         subprocess.run(["apt-get", "-q", "download", "busybox-static"], cwd=folder, check=True, capture_output=True)
         (package,) = Path(folder).glob("*.deb")
         subprocess.run(["dpkg-deb", "-x", package, folder], check=True)
-        program = next(Path(folder).glob("**/bin/busybox"))
-        layer = _tar({"bin/busybox": program.read_bytes(), "tmp/": None}, {"bin/sh": "busybox"})
+        shell = Path(folder, "sh")
+        shell.symlink_to("busybox")
+        files = {"bin/busybox": next(Path(folder).glob("**/bin/busybox")), "bin/sh": shell}
+        return write_image(target, name, files, Entrypoint=["/bin/busybox"])
+
+
+def write_image(target: Path, name: str, files: Mapping[str, Path], **settings: object) -> Path:
+    """Write an OCI archive of an image with one layer, and return its path.
+
+    files: path in the image -> file, link or folder on this host
+    settings: fields of the image's configuration, such as Entrypoint
+    """
+    layer = _tar({"tmp/": None}, files)
     config = _json(
         {
             "architecture": "amd64",
             "os": "linux",
-            "config": {"Entrypoint": ["/bin/busybox"], "Env": ["PATH=/bin", f"IMAGE={name}"]},
+            "config": {"Env": ["PATH=/bin", f"IMAGE={name}"], **settings},
             "rootfs": {"type": "layers", "diff_ids": [_digest(layer)]},
         }
     )
@@ -54,7 +66,7 @@ def archive(target: Path, name: str = IMAGE) -> Path:
     return target
 
 
-def _tar(files: dict[str, bytes | None], links: dict[str, str] | None = None) -> bytes:
+def _tar(files: dict[str, bytes | None], copies: Mapping[str, Path] | None = None) -> bytes:
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w") as tar:
         for name, data in files.items():
@@ -63,11 +75,14 @@ def _tar(files: dict[str, bytes | None], links: dict[str, str] | None = None) ->
                 (tarfile.REGTYPE, 0o755, len(data)) if data is not None else (tarfile.DIRTYPE, 0o1777, 0)
             )
             tar.addfile(info, io.BytesIO(data or b""))
-        for name, target in (links or {}).items():
-            info = tarfile.TarInfo(name)
-            info.type, info.linkname = tarfile.SYMTYPE, target
-            tar.addfile(info)
+        for name, source in (copies or {}).items():
+            tar.add(source, name, filter=_without_time)
     return out.getvalue()
+
+
+def _without_time(member: tarfile.TarInfo) -> tarfile.TarInfo:
+    member.mtime = 0
+    return member
 
 
 def _digest(data: bytes) -> str:

@@ -5,7 +5,6 @@ The CNCF's registry is built from its Go module at the first use.
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import subprocess
@@ -21,13 +20,9 @@ from urllib.parse import parse_qs, urlsplit
 import requests
 import yaml
 
-from recipes.sources.golang import find_go
-from recipes.util.locks import locked
+from tests.support import upstream
 from tests.support.servers import answering
 
-BUILD = Path(__file__).parents[2] / "build" / "tests" / "registry"
-MODULE = "github.com/distribution/distribution/v3@v3.1.2"
-SUM = "h1:/Bv2YIqqSR00HiO49FT93hovy6r9IlrzwUDsJjCN5qg="  # from go.sum; the module's own go.sum pins its dependencies
 USER, PASSWORD = "admin", "geheim-4711"
 HTPASSWD = f"{USER}:$2b$05$abcdefghijklmnopqrstuuI9Ve74svfU50aEQdy91gepBOB8Ceywa\n"  # bcrypt of the password
 
@@ -52,7 +47,7 @@ def cncf(
     with (
         (folder / "log").open("wb") as log,
         subprocess.Popen(
-            [obtain(), "serve", folder / "config.yml"],
+            [upstream.program("distribution", "registry"), "serve", folder / "config.yml"],
             stdout=log,
             stderr=log,
             env={**os.environ, "OTEL_TRACES_EXPORTER": "none"},
@@ -65,33 +60,6 @@ def cncf(
             yield address[1]
         finally:
             process.terminate()
-
-
-def obtain() -> Path:
-    """Return the path of the CNCF's registry program. The first call builds it."""
-    go = str(find_go().program)
-    program = BUILD / MODULE.rpartition("@")[2]
-    BUILD.mkdir(parents=True, exist_ok=True)
-    with locked(BUILD / "lock"):
-        if not program.exists():
-            output = subprocess.run([go, "mod", "download", "-json", MODULE], check=True, capture_output=True).stdout
-            module = json.loads(output)
-            assert module["Sum"] == SUM, f"{MODULE} is not as pinned: {module['Sum']}"
-            temporary = program.with_suffix(".part")
-            command = [
-                go,
-                "build",
-                "-C",
-                module["Dir"],
-                "-trimpath",
-                "-buildvcs=false",
-                "-o",
-                temporary,
-                "./cmd/registry",
-            ]
-            subprocess.run(command, check=True, env={**os.environ, "CGO_ENABLED": "0"})
-            temporary.rename(program)
-    return program
 
 
 @dataclass

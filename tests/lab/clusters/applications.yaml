@@ -1,0 +1,6 @@
+# A default cluster. The tests add `images` and `extraObjects`.
+name: applications
+machineNetwork: {subnet: 192.168.10.0/24}
+nodes:
+  - {name: control-1, role: control-plane, address: 192.168.10.11, mac: "52:54:00:00:10:0b"}
+  - {name: worker-1, role: worker, address: 192.168.10.21, mac: "52:54:00:00:10:15"}

@@ -1,0 +1,66 @@
+"""Download the sources of other projects as Go modules, and build their programs for tests."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import shutil
+import subprocess
+import tempfile
+from pathlib import Path
+
+from recipes.sources.golang import find_go
+from recipes.util.locks import locked
+
+_ROOT = Path(__file__).parents[2]
+_PROGRAMS = _ROOT / "build" / "tests" / "programs"
+# name -> module, and its digest in the format of go.sum. The module's own go.sum pins its dependencies.
+_MODULES = {
+    "cert-manager": ("cert-manager/cert-manager@v1.21.3", "s5xNJPfWSiBWLAxMmXw8runfcXMVVWM4kcMpZ1OODbY="),
+    # The modules of later releases do not contain the programs.
+    "cert-manager 1.11": ("cert-manager/cert-manager@v1.11.5", "K2LurvwIE4hIhODQZnkOW6ljYe3lVMAliS/to+gI05o="),
+    "distribution": ("distribution/distribution/v3@v3.1.2", "/Bv2YIqqSR00HiO49FT93hovy6r9IlrzwUDsJjCN5qg="),
+    "katib": ("kubeflow/katib@v0.19.0", "uexj303nRkGtTFtTkY4McCt6J0TCtnerX3i3E7TRA5M="),
+    "kube-prometheus": ("prometheus-operator/kube-prometheus@v0.18.0", "NHWLvZ1soAeLRC5BICwlga2p2Y33ICK4FXc4nxQ65T0="),
+    "podinfo": (
+        "stefanprodan/podinfo@v1.8.1-0.20250910200901-e86405a8674e",  # release 6.9.2
+        "ikpMMm5HbQT/1DehrPM+Lpwk3WAw/1Hg540eR+jsXus=",
+    ),
+}
+
+
+def sources(name: str) -> Path:
+    """Return the read-only folder with a project's sources. The first call downloads them."""
+    path, digest = _MODULES[name]
+    module = json.loads(_go(_ROOT, "mod", "download", "-json", f"github.com/{path}"))
+    assert module["Sum"] == f"h1:{digest}", f"{path} is not as pinned: {module['Sum']}"
+    return Path(module["Dir"])
+
+
+def program(name: str, command: str) -> Path:
+    """Return the program cmd/COMMAND of a project. The first call builds it."""
+    return _build(f"{command}-{_MODULES[name][0].rpartition('@')[2]}", sources(name), f"./cmd/{command}")
+
+
+def kubernetes_program(main: Path) -> Path:
+    """Return the program of one Go file that imports packages of the pinned Kubernetes. The first call builds it."""
+    with tempfile.TemporaryDirectory() as temporary:
+        module = shutil.copytree(_ROOT / "recipes/sources/modules/kubernetes", Path(temporary) / "module")
+        shutil.copy(main, module)
+        digest = hashlib.sha256(main.read_bytes() + (module / "go.sum").read_bytes()).hexdigest()
+        return _build(f"{main.stem}-{digest[:12]}", module, "-mod=mod", ".")
+
+
+def _build(name: str, module: Path, *arguments: str) -> Path:
+    target, partial = _PROGRAMS / name, _PROGRAMS / f"{name}.part"
+    with locked(_PROGRAMS / f"{name}.lock"):
+        if not target.exists():
+            _go(module, "build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w", f"-o={partial}", *arguments)
+            partial.rename(target)
+    return target
+
+
+def _go(folder: Path, *arguments: str) -> bytes:
+    environment = {**os.environ, "CGO_ENABLED": "0", "GOGC": "400"}  # GOGC: more memory, less time
+    return subprocess.check_output([find_go().program, *arguments], cwd=folder, env=environment)
