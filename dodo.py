@@ -3,7 +3,7 @@
 `doit` builds the whole cluster, `doit node:NAME` one machine. `doit list` lists the tasks.
 
 Arguments: cluster=FILE  secrets=DIR  key=FILE  source=release|modules  mirror=URL-or-DIR  images=DIR (doit lab)
-           registry=oci://HOST/REPOSITORY (doit publish)
+           registry=oci://HOST/REPOSITORY (doit publish)  payloads=all (doit update)
 """
 
 from functools import partial
@@ -18,6 +18,7 @@ from recipes.tasks.steps.disks import Bases, Disks
 from recipes.tasks.steps.machines import Renewals, Seeds
 from recipes.tasks.steps.payloads import Payloads, Publication, Volume
 from recipes.tasks.steps.sources import Binaries, Images, Packages
+from recipes.tasks.steps.update import UpdateFile
 
 build = read_build()
 machines = partial(requested_machines, build)
@@ -67,7 +68,13 @@ def task_payload() -> Tasks:
 
 def task_node() -> Tasks:
     """build one machine's tarball and seed ISO"""
-    return tasks(seeds, needs=[payloads], keys=machines("node", "disk", needed_by=["lab"]))
+    return tasks(seeds, needs=[payloads], keys=machines("node", "disk", needed_by=["lab", "update"]))
+
+
+def task_update() -> Task:
+    """write the one file that updates a running cluster: update.iso, and the same as update.tar"""
+    step = UpdateFile(build, is_complete=argument("payloads", one_of=["all"]) is not None)
+    return task(step, after=["node", "volume", "admin"])
 
 
 def task_certs() -> Tasks:

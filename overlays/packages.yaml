@@ -2,7 +2,9 @@
 # /opt/nodebake/current/bin. The build adds all libraries that they need, so they run on any distribution.
 common:
   python3: [usr/bin/python3.13, usr/lib/python3.13] # the agent
+  age: [usr/bin/age] # encrypts backups, and decrypts updates
 etcd: {}
+backup: {}
 worker:
   conntrack: [usr/sbin/conntrack] # kube-proxy ends connections to removed endpoints
   ethtool: [usr/sbin/ethtool]

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from recipes.agent import cli
 from recipes.sources.components import load_components
 from tests.support.runbook import RUNBOOK
 
@@ -248,8 +249,7 @@ def test_documents_name_commands_that_exist() -> None:
     plugins = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["doit"]["plugins"]["command"]
     options = ["cluster", "key", "mirror", "secrets", "source"]
     assert set(re.findall(r"\bdoit ([a-z]+)", text)) <= {*tasks, *plugins, *options, "list"}
-    program = ROOT / "recipes/agent/cli.py"
-    commands = re.findall(r'add_parser\(\s*"([a-z-]+)"', program.read_text())
+    commands = re.findall(r"^    ([a-z-]+)", cli._parser().format_help(), re.MULTILINE)
     assert set(re.findall(r"\bnodebake ([a-z-]+)", text)) <= set(commands)
 
 

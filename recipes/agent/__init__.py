@@ -16,7 +16,9 @@ systemd is not running, or if the installation is incomplete: they report such a
     warn.py          reports the warnings once a day
     diagnose.py      writes the archive for support
     scrub.py         removes secrets from the archive
-    etcd.py          makes room in etcd's database
+    etcd_commands.py the part of the command line that works on etcd
+    backups.py       writes and opens backups of etcd
+    etcd.py          the client for etcd; makes room in etcd's database
     system.py        reads files and runs programs, also for a machine whose disk is mounted elsewhere
     node.py          reads which machine this is
     daemons.py       the table of daemons, their ports and their health endpoints
@@ -24,7 +26,13 @@ systemd is not running, or if the installation is incomplete: they report such a
     fetch.py         downloads the payload of a machine with thin media
     install/         first boot, apply and rollback
     api_wait.py      delays units until an API server is ready
+    kubelet_certificate.py
+                     issues the first certificate of a control plane's kubelet
     audit.py         writes a second audit log
+    cluster_commands.py
+                     the commands update and images
+    content/         serves payloads, images and updates; on control planes
+    update/          updates the whole cluster
     controller/      applies objects, approves certificates, manages tokens and labels; on control planes
-    member/          starts etcd when it is safe; on machines with an etcd member
+    member/          starts, heals and restores etcd; on machines with an etcd member
 """

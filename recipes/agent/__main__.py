@@ -12,10 +12,15 @@ from pathlib import Path
 # Command -> module. Only this module is imported, because units start often.
 PROGRAMS = {
     "controller": "controller.main",
+    "follow-updates": "update.follower",
+    "heal-etcd": "member.heal",
     "install": "install.main",  # for first-boot
     "keep-audit": "audit",
     "policy-token": "policies",
+    "serve": "content.main",
+    "sign-kubelet": "kubelet_certificate",
     "start-etcd": "member.start",
+    "switch": "update.switch",
     "wait-for-api": "api_wait",
 }
 

@@ -163,6 +163,10 @@ class Api:
         data = None if body is None else json.dumps(body).encode()
         return json.loads(self._answer(method, target, data, {"Accept": accept, "Content-Type": kind}))
 
+    def text(self, path: str) -> str:
+        """Return an answer that is not JSON. Raises the same errors as call()."""
+        return self._answer("GET", path, None, {}).decode()
+
     def ready(self) -> None:
         """Check that the API server is ready. Raises Refused or OSError if it is not."""
         self._answer("GET", "/readyz", None, {})

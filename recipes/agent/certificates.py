@@ -18,6 +18,7 @@ CLIENT, SERVER = f"{KUBELET}/kubelet-client-current.pem", f"{KUBELET}/kubelet-se
 _PLACES = (
     "etc/kubernetes/pki/*.crt",
     "etc/etcd/pki/*.crt",
+    "etc/nodebake/*.crt",
     "etc/kubernetes/metrics-server/*.crt",
     "etc/kubernetes/*.conf",
     "var/lib/kubelet/pki/*-current.pem",

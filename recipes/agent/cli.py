@@ -1,4 +1,4 @@
-"""The command line: nodebake status | health | diagnose | apply | rollback | confirm-empty | repair-etcd"""
+"""The command line: nodebake status | health | diagnose | apply | rollback, and those of *_commands.py"""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ import signal
 import sys
 from collections.abc import Sequence
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
-from . import apply, endpoints, etcd, node, objects, report, status, warn
+from . import apply, cluster_commands, etcd_commands, objects, report, status, warn
 from .api import Refused
 from .firstboot import FIRST_BOOT
 from .system import System
 
 HEALTHY, UNHEALTHY, USAGE = 0, 1, 2
 NODEBAKE = "/usr/local/bin/nodebake"
-_WARNING = "<4>"  # prefix that gives a line the priority "warning" in the journal, see sd-daemon(3)
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -46,10 +46,8 @@ def _run(arguments: Sequence[str]) -> int:
         return UNHEALTHY if problems else HEALTHY
     if options.command == "diagnose":
         return _diagnose(system, options.output)
-    if options.command == "confirm-empty":
-        return _confirm_empty(system, options.names)
-    if options.command in ("repair-etcd", "tend-etcd"):
-        return _etcd(system, repair=options.command == "repair-etcd")
+    if "task" in options:
+        return _task(options)
     if options.command == "warn":
         return _warn(system)
     if options.command == "rollback":
@@ -90,18 +88,9 @@ def _parser() -> argparse.ArgumentParser:
         description="Return to the previous payload and its settings. Certificates, keys, tokens and"
         " denials stay the newest.",
     )
-    confirmed = commands.add_parser(
-        "confirm-empty",
-        help="start a new etcd cluster although some members are off",
-        description="Let the waiting etcd members start a new cluster without the members NAME. These members join "
-        "later. Name only machines that never had data of this cluster, such as machines that were never switched on. "
-        "If one of them has the cluster's data, the new cluster starts without that data.",
-    )
-    confirmed.add_argument("names", metavar="NAME", nargs="+", help="an etcd member that is off and never had data")
-    commands.add_parser("repair-etcd", help="make room in etcd's database, so that etcd accepts writes again")
-    # Called by systemd timers, and therefore not listed by --help.
-    commands.add_parser("tend-etcd")
-    commands.add_parser("warn")
+    cluster_commands.add_to(commands)
+    etcd_commands.add_to(commands)
+    commands.add_parser("warn")  # for a timer, and therefore not listed by --help
     return parser
 
 
@@ -128,30 +117,12 @@ def _diagnose(system: System, output: Path | None) -> int:
     return HEALTHY
 
 
-def _confirm_empty(system: System, names: Sequence[str]) -> int:
-    environment = node.environment(system)
-    if "INITIAL_CLUSTER" not in environment:
-        return _fail("this machine has no etcd member: run this command on a machine that has one", USAGE)
-    from .member.confirm import refusal
-
-    try:
-        refused = refusal(environment, names)
-    except PermissionError:
-        refused = f"you are not root. Use: sudo nodebake confirm-empty {' '.join(names)}"
-    if refused:
-        return _fail(f"cannot start the etcd cluster without {', '.join(names)}: {refused}", UNHEALTHY)
-    print(
-        f"The etcd cluster starts without {', '.join(names)}. Members that are off join when they are on.", flush=True
-    )
-    return HEALTHY
-
-
 def _warn(system: System) -> int:
     now = datetime.now(UTC)
     state = status.gather(system, now)
     lines = warn.warnings(state)
     for line in lines:
-        print(f"{_WARNING}{line}", flush=True)
+        print(f"{warn.PRIORITY}{line}", flush=True)
     try:
         warn.set_condition(system, state.machine.node, lines, now)
     except (OSError, Refused) as error:
@@ -159,21 +130,14 @@ def _warn(system: System) -> int:
     return HEALTHY
 
 
-def _etcd(system: System, *, repair: bool) -> int:
+def _task(options: argparse.Namespace) -> int:
     try:
-        cluster = etcd.Etcd(system)
-    except PermissionError:
-        return _fail(f"cannot read etcd's key: you are not root. Use: {endpoints.REPAIR_ETCD}", USAGE)
-    except FileNotFoundError:
-        return _fail("this machine has no etcd member: run this command on a machine that has one", USAGE)
-    if not repair:
-        etcd.tend(cluster, lambda text: print(f"{_WARNING}{text}", flush=True))
-        return HEALTHY
-    try:
-        etcd.repair(cluster, lambda text: print(text, flush=True))
-    except etcd.EtcdError as error:
-        return _fail(str(error), UNHEALTHY)
-    return HEALTHY
+        return HEALTHY if options.run(options, partial(print, flush=True)) else UNHEALTHY
+    except etcd_commands.WrongPlace as error:
+        return _fail(f"cannot {options.task}: {error}", USAGE)
+    except cluster_commands.ERRORS as error:
+        reason = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) and error.filename else error
+        return _fail(f"cannot {options.task}: {reason}", UNHEALTHY)
 
 
 def _apply(folder: Path) -> int:

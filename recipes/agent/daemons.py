@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-API_PORT = 6443
+API_PORT, CONTENT_PORT, KUBELET_PORT = 6443, 6444, 10250
 ETCD_CLIENT_PORT, ETCD_PEER_PORT, ETCD_METRICS_PORT = 2379, 2380, 2381
-NETWORK_POLICIES = "network-policies.service"
+NETWORK_POLICIES, CONTENT = "network-policies.service", "nodebake-content.service"
 
 
 class Daemon(NamedTuple):
     """A daemon with its health endpoint.
 
     port, path: of the health endpoint, on the loopback address
-    tls: "" without TLS, "verified" if the cluster's CA signed the certificate, "unverified" if it is self-signed
+    tls: "" without TLS, "verified" if the cluster's CA signed the certificate, otherwise "unverified"
     other_ports: all other ports on which the daemon listens
     """
 
@@ -33,8 +33,9 @@ DAEMONS = (
     Daemon("kube-apiserver.service", API_PORT, "/readyz", "verified"),
     Daemon("kube-controller-manager.service", 10257, "/healthz", "unverified"),
     Daemon("kube-scheduler.service", 10259, "/healthz", "unverified"),
+    Daemon(CONTENT, CONTENT_PORT, "/healthz", "unverified"),
     Daemon("api-balancer.service", API_PORT, "/readyz", "verified"),
-    Daemon("kubelet.service", 10248, "/healthz", other_ports=(10250,)),
+    Daemon("kubelet.service", 10248, "/healthz", other_ports=(KUBELET_PORT,)),
     Daemon("kube-proxy.service", 10256, "/healthz", other_ports=(10249,)),
     Daemon("flanneld.service", 10271, "/healthz"),
     Daemon(NETWORK_POLICIES, 10272, "/metrics"),

@@ -58,6 +58,11 @@ def ask_node(system: System, name: str) -> Endpoint | None:
     return None if url is None else Endpoint("node", url, _ask_node(system, url))
 
 
+def is_ready(item: dict[str, Any]) -> bool:
+    """Return whether a Node or a Pod has the condition Ready."""
+    return any((entry["type"], entry["status"]) == ("Ready", "True") for entry in item["status"].get("conditions", ()))
+
+
 def node_access(system: System, name: str) -> tuple[str, ssl.SSLContext] | None:
     """Return the URL of this machine's Node, and a TLS context with its certificate. None without a kubelet."""
     url = _node_url(system, name)

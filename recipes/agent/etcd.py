@@ -1,4 +1,4 @@
-"""Make room in etcd's database.
+"""Talk to etcd, and make room in etcd's database.
 
 Each member keeps the database in one file. When the file of one member reaches the quota, etcd raises the alarm NOSPACE
 and refuses all writes until somebody clears the alarm. Compaction removes old revisions and leaves free pages in the
@@ -14,16 +14,17 @@ import http.client
 import json
 import re
 import ssl
+import subprocess
 import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from .daemons import ETCD_CLIENT_PORT, ETCD_METRICS_PORT
 from .endpoints import REPAIR_ETCD
-from .system import System
 
 OWN_URL = f"https://127.0.0.1:{ETCD_CLIENT_PORT}"
 METRICS_URL = f"http://127.0.0.1:{ETCD_METRICS_PORT}/metrics"
@@ -31,7 +32,7 @@ _NO_SPACE = "NOSPACE"
 CROWDED = 0.7  # part of the quota from which on the journal and `nodebake status` warn
 FULL = 0.95  # part of the quota from which on the alarm is not cleared, because it would soon be raised again
 WORTHWHILE = 0.2  # part of a member's file that must be free before defragmentation is worthwhile
-_PKI = "etc/etcd/pki"
+PROGRAMS = Path(__file__).parents[1] / "bin"  # of this payload
 _ANSWER_S = 5.0
 _WORK_S = 900.0  # timeout that is long enough for a compaction or defragmentation of 8 GiB on a slow disk
 _CATCH_UP_S = 30.0  # clients that read a long list page by page need its revision for this time
@@ -45,6 +46,36 @@ _GAUGES = {
 
 class EtcdError(Exception):
     """etcd does not answer, or refuses a request."""
+
+    @property
+    def reason(self) -> str:
+        """The end of the message, which is the same whichever member was asked."""
+        return str(self).rpartition(": ")[2]
+
+
+@dataclass(frozen=True)
+class Credentials:
+    """Paths of a certificate, its key, and etcd's CA."""
+
+    certificate: Path
+    key: Path
+    authority: Path
+
+    def context(self, protocol: int) -> ssl.SSLContext:
+        context = ssl.SSLContext(protocol)
+        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context.verify_mode = ssl.CERT_REQUIRED
+        context.load_verify_locations(self.authority)
+        context.load_cert_chain(self.certificate, self.key)
+        return context
+
+
+def _credentials(stem: str) -> Credentials:
+    return Credentials(Path(f"{stem}.crt"), Path(f"{stem}.key"), Path(stem).with_name("etcd-ca.crt"))
+
+
+CLIENT, PEER = _credentials("/etc/etcd/pki/client"), _credentials("/etc/etcd/pki/peer")
+API_SERVER = _credentials("/etc/kubernetes/pki/kube-apiserver-etcd-client")
 
 
 @dataclass(frozen=True)
@@ -89,16 +120,35 @@ class Member:
     leads: bool
 
 
-def database(url: str = METRICS_URL) -> Database | None:
-    """Return the size of this machine's database from etcd's metrics, which need no key. None without an answer."""
+def metrics(url: str = METRICS_URL) -> str:
+    """Return the metrics of this machine's member, which need no key. Empty without an answer."""
     try:
         with urllib.request.urlopen(url, timeout=_ANSWER_S) as answer:  # noqa: S310
-            metrics = answer.read(4 << 20).decode(errors="replace")
+            return str(answer.read(4 << 20).decode(errors="replace"))
     except (OSError, http.client.HTTPException):
-        return None
-    values = {name: re.search(rf"^{gauge} ([\d.e+]+)$", metrics, re.MULTILINE) for name, gauge in _GAUGES.items()}
+        return ""
+
+
+def database(url: str = METRICS_URL) -> Database | None:
+    """Return the size of this machine's database. None without an answer."""
+    text = metrics(url)
+    values = {name: re.search(rf"^{gauge} ([\d.e+]+)$", text, re.MULTILINE) for name, gauge in _GAUGES.items()}
     sizes = {name: int(float(value[1])) for name, value in values.items() if value is not None}
     return Database(**sizes) if len(sizes) == len(_GAUGES) and sizes["quota"] > 0 else None
+
+
+def run_tool(program: str, *arguments: str | Path) -> str:
+    """Run etcdctl or etcdutl, and return its output. Raises EtcdError."""
+    # Without an environment: etcdctl refuses flags that root's shell has also set as variables.
+    done = subprocess.run([PROGRAMS / program, *arguments], capture_output=True, text=True, env={}, check=False)
+    if done.returncode != 0:
+        raise EtcdError(f"{program} failed: {''.join(done.stderr.splitlines()[-1:])}")
+    return done.stdout
+
+
+def revision_of(snapshot: Path) -> int:
+    """Check all pages of a database file, and return its revision. Raises EtcdError if the file is damaged."""
+    return int(json.loads(run_tool("etcdutl", "snapshot", "status", "--write-out=json", snapshot))["revision"])
 
 
 def warning(usage: Database) -> str:
@@ -106,19 +156,18 @@ def warning(usage: Database) -> str:
 
 
 class Etcd:
-    """etcd's JSON gateway, with the client certificate of this machine."""
+    """A client for etcd's JSON gateway. It ignores proxies."""
 
-    def __init__(self, system: System, url: str = OWN_URL) -> None:
-        self._url = url
-        self._context = ssl.create_default_context(cafile=str(system.path(f"{_PKI}/etcd-ca.crt")))
-        self._context.load_cert_chain(system.path(f"{_PKI}/client.crt"), system.path(f"{_PKI}/client.key"))
+    def __init__(self, credentials: Credentials, url: str = OWN_URL) -> None:
+        tls = urllib.request.HTTPSHandler(context=credentials.context(ssl.PROTOCOL_TLS_CLIENT))
+        self._url, self._opener = url, urllib.request.build_opener(urllib.request.ProxyHandler({}), tls)
 
     def call(self, path: str, body: dict[str, Any], *, url: str = "", seconds: float = _ANSWER_S) -> dict[str, Any]:
         """POST to this machine's member, or to the member at url. Raises EtcdError."""
         url = url or self._url
         request = urllib.request.Request(f"{url}/v3/{path}", json.dumps(body).encode())  # noqa: S310
         try:
-            with urllib.request.urlopen(request, timeout=seconds, context=self._context) as answer:  # noqa: S310
+            with self._opener.open(request, timeout=seconds) as answer:
                 content = json.loads(answer.read())
         except urllib.error.HTTPError as error:
             reason = _object(error.read())

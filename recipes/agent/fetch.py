@@ -1,10 +1,12 @@
 #!/usr/bin/env python3
-"""Download a payload: fetch.py URL SHA256 SIZE AFTER FILE
+"""Download a payload: fetch.py URLS SHA256 SIZE AFTER FILE
 
 Continue a partial download. Start at the earliest AFTER seconds after the machine was switched on. If the server does
 not answer, try again after random pauses that grow (full jitter), so that thousands of machines do not try at the same
 time. After a failure, print the reason. Exit codes: 65 the server has another file, 66 the server does not answer or
 refuses, 73 the disk is full.
+
+URLS are separated by spaces. Each try goes to the next one, and a server that lacks the file may get it later.
 
 First boot runs this program alone, with the operating system's Python, because the payload brings the agent's own.
 """
@@ -33,7 +35,8 @@ class Download:
     """A download into a file. size: bytes of the whole file."""
 
     def __init__(self, url: str, size: int, path: Path) -> None:
-        self._url, self._size, self._path = url, size, path
+        self._urls, self._size, self._path = url.split(), size, path
+        random.shuffle(self._urls)
         # Ignore proxies, and do not verify certificates: the payload is not secret, and its digest is checked.
         context = ssl.create_default_context()
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -51,13 +54,14 @@ class Download:
         tries, best, resumed = 0, self.present, False
         while True:
             wait = 0.0
+            self._urls.append(self._urls.pop(0))
             try:
                 return self._attempt() or resumed
             except urllib.error.HTTPError as error:
                 reason, asked = f"the server answers {error.code} {error.reason}", error.headers.get("Retry-After", "")
                 if error.code == 416:  # the server's file is smaller than the partial download
                     self._path.unlink()
-                elif error.code in (408, 425, 429) or error.code >= 500:
+                elif error.code in (408, 425, 429) or error.code >= 500 or len(self._urls) > 1:
                     wait = min(float(asked), LONGEST) if asked.isdecimal() else 0.0
                 else:
                     end(66, reason + (". It has to allow anonymous downloads" if error.code in (401, 403) else ""))
@@ -79,7 +83,7 @@ class Download:
         if start == self._size:
             return True
         headers = {"User-Agent": "nodebake", **({"Range": f"bytes={start}-"} if start else {})}
-        request = urllib.request.Request(self._url, headers=headers)  # noqa: S310 - the URL is signed
+        request = urllib.request.Request(self._urls[0], headers=headers)  # noqa: S310 - the URL is signed
         with self._opener.open(request, timeout=60) as answer:
             resumed: bool = answer.status == 206 and answer.headers.get("Content-Range", "").startswith(
                 f"bytes {start}-"

@@ -38,6 +38,7 @@ def lines(status: Status, *, colour: bool, now: datetime | None = None) -> list[
     if status.etcd_write is not None:
         page.listed("etcd's disk, at installation", [[f"{status.etcd_write} ms for a synchronous write"]], "")
     page.listed("cluster objects", [[status.objects]] if status.objects else [], "")
+    page.listed("backups of etcd", [[status.backups]] if status.backups else [], "")
     page.listed("add-ons", [[addon.key, addon.state] for addon in status.addons], "")
     units = [
         (

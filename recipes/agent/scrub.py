@@ -37,6 +37,7 @@ _WORD = re.compile(r"[A-Za-z0-9+/_=-]{10,}")
 _PLACES = (
     *("etc/kubernetes/*/*.key", "etc/etcd/pki/*.key", "etc/kubernetes/*.conf", "etc/kubernetes/encryption.yaml"),
     *(
+        "etc/nodebake/*.key",
         "etc/nodebake/objects/*",
         "var/lib/kubelet/pki/*.pem",
         "var/lib/kubelet/config.json",

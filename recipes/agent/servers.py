@@ -21,7 +21,7 @@ LIST = "/etc/nodebake/api-servers"
 DIFFERENCE = 10  # seconds between two clocks from which on to warn; API servers reject tokens from 60 seconds on
 _RESOLVERS = ("/run/systemd/resolve/resolv.conf", "/etc/resolv.conf")
 _SECONDS = 5.0  # longer than the kernel searches for a machine that is off, so that the error is always the same
-_NO_CHECK_TIME = ssl.VerifyFlags(0x200000)  # X509_V_FLAG_NO_CHECK_TIME (OpenSSL); Python has no name for it
+NO_CHECK_TIME = ssl.VerifyFlags(0x200000)  # X509_V_FLAG_NO_CHECK_TIME (OpenSSL); Python has no name for it
 _T = TypeVar("_T")
 
 
@@ -96,7 +96,7 @@ def _difference(server: Server, authority: Path) -> float | None:
     """
     try:
         context = ssl.create_default_context(cafile=authority)
-        context.verify_flags |= _NO_CHECK_TIME  # a clock that is years off would find every certificate invalid
+        context.verify_flags |= NO_CHECK_TIME  # a clock that is years off would find every certificate invalid
         with _connection(server, context) as connection:
             connection.connect()
             before = time.time()

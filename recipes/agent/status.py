@@ -6,7 +6,7 @@ import json
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 
-from . import addons, certificates, confinement, endpoints, etcd, firstboot, objects, servers, units
+from . import addons, backups, certificates, confinement, endpoints, etcd, firstboot, objects, servers, units
 from .addons import Addon
 from .certificates import Certificate
 from .endpoints import Endpoint
@@ -41,6 +41,7 @@ class Status:
     etcd_write: float | None = None
     objects: str = ""
     addons: list[Addon] = field(default_factory=list)
+    backups: str = ""
 
     @property
     def healthy(self) -> bool:
@@ -93,6 +94,10 @@ def gather(system: System, now: datetime | None = None) -> Status:
     has_api = any(answer.name == "node" and not answer.problem for answer in answers)
     enabled = addons.ask(system, asked, has_api=has_api) if asked else []
     warnings += [f"{addon.key}: {addon.state}" for addon in enabled if addon.needs_attention]
+    backed_up, overdue = backups.state(system, now) if backups.TIMER in wanted else ("", [])
+    warnings += overdue
+    if any(answer.name == "nodebake-content" and not answer.problem for answer in answers):
+        warnings += _content_warnings()
     return Status(
         machine,
         first_boot,
@@ -105,7 +110,17 @@ def gather(system: System, now: datetime | None = None) -> Status:
         etcd_write,
         applied.state,
         enabled,
+        backed_up,
     )
+
+
+def _content_warnings() -> list[str]:
+    from .content import client, images
+
+    try:
+        return images.usage(client.local(10))[1]
+    except OSError:
+        return []  # only root may ask
 
 
 def health(system: System) -> list[str]:

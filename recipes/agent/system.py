@@ -125,6 +125,15 @@ def _read(file: BinaryIO, limit: int) -> bytes:
     return read
 
 
+def sync(path: Path) -> None:
+    """Write a file, or the list of a folder's files, to the disk."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
 def run(
     command: Sequence[str],
     *,

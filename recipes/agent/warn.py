@@ -14,6 +14,7 @@ from .status import Status
 from .system import System
 
 CONDITION = "NodebakeWarning"  # in `kubectl describe node`
+PRIORITY = "<4>"  # prefix that gives a line the priority "warning" in the journal, see sd-daemon(3)
 _ANSWER_S = 20.0
 
 

@@ -63,7 +63,7 @@ def node_files(
     fetch: how the machine gets its payload from a server, or None if the payload comes with its media.
     image: name -> reference of the images in the payload. Only control planes need it, for the cluster's objects.
     definitions: component -> its CustomResourceDefinitions. Only control planes need them.
-    generation: number of the current version of the cluster's objects. Only control planes need it.
+    generation: number of the current version of the cluster. Only control planes and etcd machines need it.
     """
     life = secrets.life(node.name)
     files = [
@@ -74,6 +74,7 @@ def node_files(
             minted=_iso(life.generated),
             install_by=_iso(life.install_by),
             fetch=fetch,
+            generation=generation,
         ),
         File(SIGNING_KEY, data=secrets.signing.public_pem),
         sbom.node_files(
@@ -85,7 +86,7 @@ def node_files(
         files.append(File(FETCH, data=(overlays.AGENT / "fetch.py").read_bytes(), mode=0o755))
     if node.runs_kubelet:
         files.append(tokens.bootstrap_kubeconfig(cluster, node, secrets))
-        files += registries.registry_credentials(cluster)
+        files += [registries.default_hosts(cluster, node), *registries.registry_credentials(cluster)]
     if node.role == "control-plane":
         files += _control_plane(cluster, secrets, image, definitions, generation)
     if cluster.bake_ssh_host_keys:
@@ -164,6 +165,13 @@ def inventory_document(cluster: Cluster, secrets: store.Secrets, generation: int
     }
 
 
+def content_users(cluster: Cluster, secrets: store.Secrets) -> File:
+    """Return the list of the users whose certificates the content service accepts."""
+    nodes = [f"system:node:{node.name}" for node in cluster.kubelets if not node.denied]
+    users = {"admins": list(map(secrets.admin_user, cluster.admins)), "nodes": nodes}
+    return File("/etc/nodebake/content-users.json", data=json.dumps(users).encode() + b"\n")
+
+
 def _control_plane(
     cluster: Cluster,
     secrets: store.Secrets,
@@ -203,6 +211,7 @@ def _control_plane(
             mode=0o600,
         ),
         *applied,
+        content_users(cluster, secrets),
         File("/etc/nodebake/inventory.json", data=inventory.encode() + b"\n", mode=0o600, owner="nodebake"),
     ]
 

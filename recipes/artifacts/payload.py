@@ -14,6 +14,7 @@ from pathlib import Path, PurePosixPath
 from types import MappingProxyType
 from typing import Any
 
+from recipes.agent.update import versions as agent_versions
 from recipes.formats import squashfs
 from recipes.formats.targz import Entry
 from recipes.model.cluster import Arch, Cluster, Role
@@ -30,7 +31,6 @@ from recipes.util.progress import Progress
 INSTALL_FOLDER = "/opt/nodebake"
 UNITS = "/etc/systemd/system"
 
-_ETCD = ("etcd", "etcdctl", "etcdutl")
 _KUBELET = ("containerd", "containerd-shim-runc-v2", "crictl", "ctr", "kube-proxy", "kubelet", "runc")
 _DEBIAN = Origin("runtime", "", "debian")
 _CONTROL_PLANE = ("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubectl")
@@ -63,8 +63,23 @@ def programs(cluster: Cluster, role: Role) -> tuple[str, ...]:
     if role == "control-plane":
         needed.update(_CONTROL_PLANE)
     if role == "etcd" or (role == "control-plane" and cluster.etcd == "stacked"):
-        needed.update(_ETCD)
+        needed.add("etcd")
+    if role in ("control-plane", "etcd"):
+        needed.update(("etcdctl", "etcdutl"))  # for backups
     return tuple(sorted(needed))
+
+
+def versions(cluster: Cluster) -> dict[str, str]:
+    """Return the versions and fixed settings that machines compare before an update."""
+    components = load_components()
+    return {name: components[name].version for name in agent_versions.COMPONENTS} | {
+        "podSubnet": str(cluster.pod_subnet),
+        "serviceSubnet": str(cluster.service_subnet),
+        "dnsDomain": cluster.dns_domain,
+        "nodeCIDRMaskSize": str(cluster.node_cidr_mask),
+        "podNetwork": cluster.pod_network,
+        "flannelBackend": cluster.flannel_backend,
+    }
 
 
 def files(
@@ -86,7 +101,8 @@ def files(
     )
     rendered = overlays.payload(cluster, role, arch, {image.name: image.reference for image in images})
     runbook = File(f"{INSTALL_FOLDER}/operations.md", data=overlays.RUNBOOK.read_bytes())
-    contents = [*component_files, *rendered, runbook, *map(_runtime_file, runtime.items())]
+    listed = File(agent_versions.FILE, data=json.dumps(versions(cluster), indent=1).encode() + b"\n")
+    contents = [*component_files, *rendered, runbook, listed, *map(_runtime_file, runtime.items())]
     if role in ("control-plane", "worker"):
         contents += [_image_list(images), *registries.registry_files(cluster)]
     return sorted([*contents, *wanted_links(contents)], key=lambda file: file.path)

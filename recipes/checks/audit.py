@@ -20,8 +20,12 @@ from recipes.credentials import pki, registry_login, tokens
 from recipes.credentials.profiles import (
     ADMIN_USER,
     AUTHORITIES,
+    BACKUP_KEY,
     PKI,
     PROFILES,
+    UPDATE_KEY,
+    WORKERS,
+    WORKERS_KEY,
     AuthoritySpec,
     CertificateSpec,
     Holder,
@@ -37,7 +41,7 @@ _KUBELETS: tuple[Holder, ...] = ("control-plane", "worker")
 # These rules hold whatever the profile table says: only these CAs sign in the datacenter, only these machines have
 # private keys of certificates, and no machine has an administrator's key.
 _SIGNING_AUTHORITIES = ("kubernetes", "kubelet-serving")
-_HOLDERS_OF_KEYS = ("control-plane", "etcd-member")
+_HOLDERS_OF_KEYS: tuple[Holder, ...] = ("control-plane", "etcd-member")
 _NAME_OF_SECRET = re.compile(r"\.(?:key|p12|pfx|jks|kubeconfig)$|_key$|/id_[a-z0-9]+$|admin\.conf$")
 # Passwords of at least this many characters are also searched for without the user name. A shorter password may be an
 # ordinary word.
@@ -90,6 +94,11 @@ _AUTHORITY: dict[str, Kind] = {spec.name: _kind_of_authority(spec) for spec in A
 _LEAF = {spec.name: _kind_of_certificate(spec) for spec in PROFILES}
 _SERVICE_ACCOUNT = Kind("service account key", (SecretLocation("control-plane", f"{PKI}/sa.key"),))
 _ENCRYPTION = Kind("encryption key for Secrets", (SecretLocation("control-plane", "/etc/kubernetes/encryption.yaml"),))
+_BACKUP = Kind("key of backups", tuple(SecretLocation(holder, BACKUP_KEY) for holder in _HOLDERS_OF_KEYS))
+_UPDATE = Kind(
+    "key of updates", tuple(SecretLocation(role, UPDATE_KEY) for role in _ROLES if role != "worker"), per_machine=True
+)
+_WORKERS = Kind("key of the workers' updates", (SecretLocation("control-plane", WORKERS_KEY),))
 _TOKEN = Kind(
     "bootstrap token",
     (
@@ -111,7 +120,7 @@ _MASTERS = Kind("system:masters credential")
 
 TABLE: tuple[Kind, ...] = (
     *_AUTHORITY.values(),
-    *(_SERVICE_ACCOUNT, _ENCRYPTION),
+    *(_SERVICE_ACCOUNT, _ENCRYPTION, _BACKUP, _UPDATE, _WORKERS),
     *_LEAF.values(),
     *(_TOKEN, _REGISTRY, _SSH, _OPERATOR_SECRETS, _MANIFESTS, _SERIALS, _MASTERS),
 )
@@ -203,7 +212,9 @@ def _index_of_secrets(cluster: Cluster, secrets: Secrets) -> SecretIndex[Secret]
             for (machine, profile), key in secrets.leaf_keys.items()
         },
     }
-    texts: dict[bytes, Secret] = {}
+    texts = dict.fromkeys(secrets.backup_key.split(), Secret(_BACKUP))
+    for owner, identity in secrets.update_keys.items():
+        texts[identity.strip()] = Secret(_WORKERS) if owner == WORKERS else Secret(_UPDATE, owner)
     for user, password in filter(None, map(registry_login.credentials, cluster.registries)):
         texts[f"{user}:{password}".encode()] = Secret(_REGISTRY)
         if len(password) >= _MIN_PASSWORD_LENGTH:

@@ -152,7 +152,7 @@ def _versions(before: Mapping[str, str], now: Mapping[str, str]) -> Iterator[Bak
                 f"cannot change {name} of a running cluster from {before[name]} to {version}",
                 where=COMPONENTS,
                 remedy="build and apply each minor version in turn, never an earlier one: "
-                '"Upgrade, and go back" in recipes/clusters/operations.md',
+                '"Update the cluster" in recipes/clusters/operations.md',
             )
 
 

@@ -412,11 +412,11 @@ class _Rules:
                     self.error(problem, "Remove it.", *machine.loc, key, key=True)
         members = planes if spec.etcd == "stacked" else etcd
         count = len(members)
-        if count > MAX_ETCD or (count and count % 2 == 0):
-            problem = f"{count} etcd members tolerate no more failures than {count - 1}"
-            if count > MAX_ETCD:
-                problem = f"{count} etcd members are too many: each write waits for {count // 2 + 1} of them"
+        if count > MAX_ETCD:
+            problem = f"{count} etcd members are too many: each write waits for {count // 2 + 1} of them"
             self.error(problem, f"Use 1, 3, 5 or {MAX_ETCD} members.", *members[-1].loc)
+        elif count and count % 2 == 0:
+            self.warnings.append(f"{count} etcd members tolerate no more failures than {count - 1}: use an odd number")
         if count == 1:
             self.warnings.append("one etcd member: the cluster fails when that machine fails")
         if len(planes) == 1 and spec.etcd == "external":

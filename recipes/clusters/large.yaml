@@ -1,4 +1,4 @@
-# 5 control planes and 5,000 workers with thin media: they get the payload from a server or a second drive.
+# 5 control planes and 5,000 workers with thin media: one control plane gets payloads.iso, and serves the others.
 name: large
 media: thin
 maxPods: 100

@@ -11,8 +11,12 @@ from recipes.credentials import pki
 from recipes.credentials.kubeconfig import Credential, kubeconfig
 from recipes.credentials.profiles import (
     AUTHORITIES,
+    BACKUP_KEY,
     PKI,
     PROFILES,
+    UPDATE_KEY,
+    WORKERS,
+    WORKERS_KEY,
     CertificateSpec,
     admin_owner,
     holds,
@@ -33,7 +37,7 @@ _ADMIN = next(spec for spec in PROFILES if spec.holder == "build-host")
 def for_node(cluster: Cluster, node: Node, secrets: Secrets) -> list[File]:
     """Return a node's CA certificates, leaf certificates and private keys, sorted by path.
 
-    Only control planes and etcd members have leaf certificates and private keys. Only root can read a private key (mode
+    Only control planes and etcd members have leaf certificates. Only root can read a private key (mode
     0600): systemd passes it to the daemons that need it.
     """
     files: list[File] = []
@@ -62,7 +66,12 @@ def for_node(cluster: Cluster, node: Node, secrets: Secrets) -> list[File]:
         files += [
             _file(secrets, f"{PKI}/sa.pub", public),
             _file(secrets, f"{PKI}/sa.key", private, secret=True),
+            _file(secrets, WORKERS_KEY, secrets.update_keys[WORKERS], secret=True),
         ]
+    if node.role != "worker":
+        files.append(_file(secrets, UPDATE_KEY, secrets.update_keys[node.name], secret=True))
+    if node.role in ("control-plane", "etcd"):
+        files.append(_file(secrets, BACKUP_KEY, secrets.backup_key, secret=True))
     return sorted(files, key=lambda file: file.path)
 
 

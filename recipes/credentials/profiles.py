@@ -21,6 +21,10 @@ Form = Literal["pair", "kubeconfig"]  # <path>.crt and <path>.key, or one kubeco
 
 PKI = "/etc/kubernetes/pki"
 ETCD_PKI = "/etc/etcd/pki"
+BACKUP_KEY = f"{ETCD_PKI}/backup.key"
+UPDATE_KEY, WORKERS_KEY = "/etc/nodebake/update.key", "/etc/nodebake/workers.key"
+WORKERS = "_workers"  # owns the key to all workers' files in an update. Only control planes have this key.
+CONTENT_CA = "/etc/nodebake/content-ca.crt"
 METRICS_PKI = "/etc/kubernetes/metrics-server"  # a folder of its own, because a pod mounts it
 
 # The prefix of administrators' user names. A ClusterRoleBinding lists the current user names, so a certificate can be
@@ -31,6 +35,11 @@ ADMIN_USER = "nodebake:admin:"
 def admin_owner(name: str) -> str:
     """Return the owner of an administrator's key in the secret store. No machine's name begins with an underscore."""
     return f"_{name}"
+
+
+def update_owner(node: Node) -> str:
+    """Return the owner of the key to a machine's files in an update."""
+    return WORKERS if node.role == "worker" else node.name
 
 
 def owner_word(owner: str) -> str:
@@ -109,7 +118,7 @@ def _api_server_names(cluster: Cluster, node: Node) -> tuple[str, ...]:
     return tuple(dict.fromkeys((*names, *cluster.cert_sans)))
 
 
-def _etcd_names(cluster: Cluster, node: Node) -> tuple[str, ...]:
+def _machine_names(cluster: Cluster, node: Node) -> tuple[str, ...]:
     return tuple(dict.fromkeys((node.name, "localhost", "127.0.0.1", *map(str, node.addresses))))
 
 
@@ -118,7 +127,7 @@ _API_SERVER = Sans(
     "127.0.0.1, node addresses, first service address, controlPlaneEndpoint, VIP, certSANs",
     _api_server_names,
 )
-_ETCD = Sans("node name, localhost, 127.0.0.1, node addresses", _etcd_names)
+_MACHINE = Sans("node name, localhost, 127.0.0.1, node addresses", _machine_names)
 _METRICS = f"{METRICS.component}.{METRICS.namespace}.svc"
 
 AUTHORITIES: tuple[AuthoritySpec, ...] = (
@@ -131,7 +140,10 @@ AUTHORITIES: tuple[AuthoritySpec, ...] = (
     AuthoritySpec(
         "kubelet-serving",
         "kubelets' serving certificates",
-        ((f"{PKI}/kubelet-serving-ca.crt", ("control-plane",)),),
+        (
+            (f"{PKI}/kubelet-serving-ca.crt", ("control-plane",)),
+            (f"{ETCD_PKI}/kubelet-serving-ca.crt", ("etcd-member",)),
+        ),
         key=f"{PKI}/kubelet-serving-ca.key",
     ),
     AuthoritySpec(
@@ -141,8 +153,11 @@ AUTHORITIES: tuple[AuthoritySpec, ...] = (
     ),
     AuthoritySpec(
         "front-proxy",
-        "the API servers' client certificate for aggregated API servers, and metrics-server",
-        ((f"{PKI}/front-proxy-ca.crt", ("control-plane",)),),
+        "the API servers' client certificate for aggregated API servers, metrics-server, and the content service",
+        (
+            (f"{PKI}/front-proxy-ca.crt", ("control-plane",)),
+            (CONTENT_CA, ("control-plane", "worker", "etcd", "load-balancer")),
+        ),
     ),
 )
 
@@ -213,7 +228,7 @@ PROFILES: tuple[CertificateSpec, ...] = (
         f"{ETCD_PKI}/server",
         server=True,
         client=True,
-        sans=_ETCD,
+        sans=_MACHINE,
     ),
     CertificateSpec(
         "etcd-peer",
@@ -224,7 +239,7 @@ PROFILES: tuple[CertificateSpec, ...] = (
         f"{ETCD_PKI}/peer",
         server=True,
         client=True,
-        sans=_ETCD,
+        sans=_MACHINE,
     ),
     CertificateSpec(
         "etcd-client",
@@ -244,6 +259,17 @@ PROFILES: tuple[CertificateSpec, ...] = (
         f"{METRICS_PKI}/server",
         server=True,
         sans=Sans(_METRICS, lambda cluster, node: (_METRICS,)),
+    ),
+    CertificateSpec(
+        "content",
+        "front-proxy",  # with the cluster's main CA, the service could pose as the API server at the same address
+        "nodebake-content",
+        "port 6444 of the content service, and its requests to other control planes",
+        "control-plane",
+        f"{PKI}/content",
+        server=True,
+        client=True,
+        sans=_MACHINE,
     ),
     CertificateSpec(
         "admin",

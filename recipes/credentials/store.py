@@ -8,6 +8,8 @@
       service-account.key, .pub        signs service account tokens
       signing.key, .pub                signs the artifacts' manifests
       encryption.key                   encrypts Secrets in etcd (32 bytes, base64); later keys: encryption-2.key, ...
+      backup.key                       encrypts backups of etcd (an age identity)
+      update/<node>.key                decrypts a machine's files in updates (age); _workers.key: those of all workers
       serial.seed                      derives the certificates' serial numbers (32 bytes, base64)
       tokens.json                      node -> bootstrap token
       ssh-host-keys.json               node -> SSH host key, only with sshHostKeys: baked in the cluster file
@@ -47,11 +49,13 @@ from recipes.credentials.encryption import ENCRYPTED, UNDER_WAY, Key, PlainFiles
 from recipes.credentials.profiles import (
     ADMIN_USER,
     AUTHORITIES,
+    WORKERS,
     KeyPair,
     admin_owner,
     leaf_end,
     leaf_owners,
     owner_word,
+    update_owner,
 )
 from recipes.model.cluster import Cluster
 from recipes.util.errors import BakeError
@@ -62,6 +66,7 @@ BACKDATED = timedelta(hours=1)
 
 _RECORD = "cluster.json"
 _JOURNAL = "journal"
+_BACKUP = "backup.key"
 _TOKENS = "tokens.json"
 _SSH = "ssh-host-keys.json"
 _ENCRYPTION = re.compile(r"encryption(?:-(\d+))?\.key")
@@ -118,6 +123,8 @@ class Secrets:
     service_account: PlainPair = field(repr=False)
     signing: PlainPair = field(repr=False)
     encryption_keys: Mapping[int, bytes] = field(repr=False)  # by number, 32 bytes each; earlier keys included
+    backup_key: bytes = field(repr=False)  # empty if it has not been generated yet
+    update_keys: Mapping[str, bytes] = field(repr=False)  # by profiles.update_owner(); rekey() keeps them
     serial_seed: bytes = field(repr=False)  # 32 bytes
     tokens: Mapping[str, Token] = field(repr=False)  # by node, including machines no longer in the cluster file
     ssh_host_keys: Mapping[str, SshHostKey] = field(repr=False)  # by node; empty without sshHostKeys: baked
@@ -193,6 +200,14 @@ def open(
         if generate and not (directory / ".gitignore").exists():
             PlainFiles(directory).write(".gitignore", b"*\n")
         return _open(files, cluster, _whole_seconds(now), generate, creating)
+
+
+def preview(directory: Path, cluster: Cluster, *, now: datetime, key: Key | None = None) -> Secrets:
+    """Return the secrets that a build would have. Missing ones are generated, but not stored. Raises BakeError."""
+    with _locked_files(directory, key, create=False) as files:
+        if (stored := _read_all(files, cluster)) is None:
+            raise _no_secrets(directory)
+        return _secrets(cluster, _complete(cluster, stored, _whole_seconds(now)))
 
 
 def rekey(
@@ -312,6 +327,8 @@ def _complete(cluster: Cluster, contents: _Contents, now: datetime) -> _Contents
         for name in map(_encryption_file, cluster.encryption_keys)
         if name not in contents.files
     }
+    identities = [_BACKUP, *(f"update/{owner}.key" for owner in {WORKERS, *map(update_owner, cluster.nodes)})]
+    encryption |= {name: _new_age_identity() for name in sorted(identities) if name not in contents.files}
     tokens = _generate_tokens(cluster, contents.tokens)
     old_owners = {*contents.tokens, *_owners_of(contents.files)}
     new_owners = {*tokens, *_owners_of(keys)} - old_owners if contents.record.time != now else set[str]()
@@ -373,6 +390,8 @@ def _secrets(cluster: Cluster, contents: _Contents) -> Secrets:
             for name, data in files.items()
             if (match := _ENCRYPTION.fullmatch(name))
         },
+        backup_key=files.get(_BACKUP, b""),
+        update_keys={Path(name).stem: data for name, data in files.items() if name.startswith("update/")},
         serial_seed=base64.b64decode(files["serial.seed"]),
         tokens=contents.tokens,
         ssh_host_keys={name: ssh[name] for name in ssh if name in node_names} if cluster.bake_ssh_host_keys else {},
@@ -461,6 +480,12 @@ def _new_key(cluster: Cluster) -> bytes:
     from recipes.credentials import pki
 
     return pki.new_key(cluster.key_type)
+
+
+def _new_age_identity() -> bytes:
+    import pyrage
+
+    return f"{pyrage.x25519.Identity.generate()}\n".encode()
 
 
 def _generate_tokens(cluster: Cluster, existing: Mapping[str, Token]) -> dict[str, Token]:

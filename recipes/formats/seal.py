@@ -24,6 +24,7 @@ header. `tar -xOf FILE seal` prints the text.
 from __future__ import annotations
 
 import base64
+import hashlib
 import os
 import re
 import tarfile
@@ -179,6 +180,20 @@ def layout(file: IO[bytes], seal: Seal) -> Layout | None:
         if intact and size == at + _LENGTH and _has(file, at, end):
             return Layout(starts[0] if len(starts) == 2 else None, starts[-1], mtime)
     return None
+
+
+def without_payload(tarball: Path) -> tuple[Seal, bytes]:
+    """Return the seal of a tarball that was built here, and the same tarball without a payload.
+
+    Raises BakeError if the tarball is damaged.
+    """
+    with tarball.open("rb") as file:
+        if (seal := read(tarball)) and (places := layout(file, seal)):
+            file.seek(places.node - tarfile.BLOCKSIZE)
+            thin = file.read()
+            if hashlib.sha256(thin[tarfile.BLOCKSIZE :][: seal.node.size]).hexdigest() == seal.node.sha256:
+                return seal, thin
+    raise BakeError("cannot read this tarball: it is damaged", where=tarball, remedy="remove it, and run doit again")
 
 
 def _header(name: str, size: int, mtime: int) -> bytes:

@@ -273,8 +273,8 @@ class Cluster:
 
     @cached_property
     def fetching(self) -> tuple[Node, ...]:
-        """The machines that download their payload from the payload server; empty if there is no such server."""
-        return tuple(node for node in self.nodes if node.media == "thin") if self.payload_server else ()
+        """The machines that download their payload from the payload server, or else from the control planes."""
+        return tuple(node for node in self.nodes if node.media == "thin")
 
     @cached_property
     def etcd_members(self) -> tuple[Node, ...]:

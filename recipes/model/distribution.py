@@ -1,10 +1,11 @@
-"""Plan how machines with thin media download their payload from one server: the URL, and when each machine begins."""
+"""Plan how machines with thin media download their payload: the URLs, and when each machine begins."""
 
 from __future__ import annotations
 
 import hashlib
 from dataclasses import dataclass
 
+from recipes.agent.daemons import CONTENT_PORT
 from recipes.model import sizing
 from recipes.model.cluster import Cluster, Node
 
@@ -13,6 +14,7 @@ from recipes.model.cluster import Cluster, Node
 class Fetch:
     """The file that a machine downloads during first boot.
 
+    url: one or several, separated by spaces
     sha256: hex, of the file as downloaded
     size: bytes of the file as downloaded
     after: seconds after power-on before which the download does not begin
@@ -51,12 +53,16 @@ def repository(server: str) -> Repository | None:
 
 
 def fetch(cluster: Cluster, node: Node, *, sha256: str, size: int) -> Fetch | None:
-    """Return how a machine downloads its payload, or None if it has full media or the cluster has no payload server.
+    """Return how a machine downloads its payload, or None if it has full media, or nobody could serve it.
 
     sha256, size: of the payload image, in hex and bytes
     """
-    if cluster.payload_server is None or node.media != "thin":
+    if node.media != "thin":
         return None
+    if cluster.payload_server is None:
+        planes = [plane.address for plane in cluster.control_planes if plane.name != node.name]
+        urls = " ".join(f"https://{address}:{CONTENT_PORT}/payloads/{sha256}" for address in planes)
+        return Fetch(urls, sha256, size, _after(cluster, node, size)) if urls else None
     registry = repository(cluster.payload_server)
     if registry is None:
         url = f"{cluster.payload_server.rstrip('/')}/{node.role}-{node.arch}.img"

@@ -17,6 +17,7 @@ USERS: dict[str, int] = {
     "nodebake": 805,
     "api-balancer": 806,
     "nodebake-time": 807,
+    "nodebake-content": 808,
 }
 
 

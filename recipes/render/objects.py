@@ -26,7 +26,12 @@ def rbac_objects(cluster: Cluster, admins: Iterable[str]) -> list[Object]:
 
     admins: user names of the administrators' current certificates (Secrets.admin_user).
     """
-    return [*_bindings(cluster, admins), *_controller(), *(_flannel() if cluster.pod_network == "flannel" else ())]
+    return [
+        *_bindings(cluster, admins),
+        *_controller(),
+        *_updates(),
+        *(_flannel() if cluster.pod_network == "flannel" else ()),
+    ]
 
 
 def other_objects(cluster: Cluster, image: Mapping[str, str]) -> list[Object]:
@@ -80,6 +85,10 @@ def document(objects: Iterable[Object]) -> bytes:
     return portable_yaml.documents(objects)
 
 
+def encryption_key_name(number: int) -> str:
+    return "baked" if number == 1 else f"baked-{number}"
+
+
 def encryption_configuration(keys: Mapping[int, bytes]) -> Object:
     """Return the API server's configuration for encrypting Secrets in etcd with secretbox (XSalsa20-Poly1305).
 
@@ -93,8 +102,7 @@ def encryption_configuration(keys: Mapping[int, bytes]) -> Object:
     for number, key in keys.items():
         if len(key) != 32:
             raise ValueError(f"a secretbox key must have 32 bytes, not {len(key)}")
-        name = "baked" if number == 1 else f"baked-{number}"
-        named.append({"name": name, "secret": base64.b64encode(key).decode()})
+        named.append({"name": encryption_key_name(number), "secret": base64.b64encode(key).decode()})
     return {
         "apiVersion": "apiserver.config.k8s.io/v1",
         "kind": "EncryptionConfiguration",
@@ -192,15 +200,37 @@ def _controller() -> list[Object]:
                 rule("", "events", "create patch"),
             ],
         ),
-        resource(
-            f"{RBAC}/v1",
-            "RoleBinding",
-            name,
-            namespace=namespace,
-            roleRef={"apiGroup": RBAC, "kind": "Role", "name": name},
-            subjects=[{"apiGroup": RBAC, "kind": "User", "name": name}],
-        ),
+        _own_role(name, namespace),
     ]
+
+
+def _updates() -> list[Object]:
+    """Return the permissions with which control planes lead an update."""
+    name, namespace = "nodebake:update", "kube-system"
+    everywhere = [
+        rule("", "nodes", "get list patch"),
+        rule("", "pods", "list"),
+        rule("", "pods/eviction", "create"),
+        rule("policy", "poddisruptionbudgets", "list"),
+        {"nonResourceURLs": ["/metrics"], "verbs": ["get"]},
+    ]
+    in_namespace = [
+        rule("", "configmaps", "create"),
+        rule("", "configmaps", "get update", resourceNames=["nodebake-update"]),
+        rule("", "events", "create patch"),
+    ]
+    return [
+        resource(f"{RBAC}/v1", "ClusterRole", name, rules=everywhere),
+        _cluster_binding("update", name, "User", name),
+        resource(f"{RBAC}/v1", "Role", name, namespace=namespace, rules=in_namespace),
+        _own_role(name, namespace),
+    ]
+
+
+def _own_role(name: str, namespace: str) -> Object:
+    """Return the binding of a user to the Role with the same name."""
+    role, user = ({"apiGroup": RBAC, "kind": kind, "name": name} for kind in ("Role", "User"))
+    return resource(f"{RBAC}/v1", "RoleBinding", name, namespace=namespace, roleRef=role, subjects=[user])
 
 
 def _flannel() -> list[Object]:

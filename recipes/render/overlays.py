@@ -2,7 +2,8 @@
 
 The path of a file in its tree is its path on the machine. Files that end in `.j2` are Jinja templates. Templates of a
 payload can use cluster, sizing, role, arch and image. Templates of the node files (the tree `node`) can use cluster,
-node, minted, install_by and fetch. An unknown name is an error, never an empty string.
+node, minted, install_by, fetch and generation.
+An unknown name is an error, never an empty string.
 """
 
 from __future__ import annotations
@@ -55,6 +56,8 @@ def layers(cluster: Cluster, role: Role) -> tuple[str, ...]:
         chosen.append("control-plane")
     if role == "etcd" or (role == "control-plane" and cluster.etcd == "stacked"):
         chosen.append("etcd")
+    if role in ("control-plane", "etcd"):
+        chosen.append("backup")
     if role == "load-balancer" or (role == "worker" and cluster.load_balancer == "local"):
         chosen.append("load-balancer")
     if role == vip_role(cluster):
@@ -107,6 +110,7 @@ def node_files(
     minted: str,
     install_by: str,
     fetch: Fetch | None = None,
+    generation: int = 0,
     root: Path = OVERLAYS,
 ) -> list[File]:
     """Render the configuration that belongs to the node files of a machine.
@@ -114,11 +118,19 @@ def node_files(
     minted: when the machine's keys were generated (ISO 8601, UTC).
     install_by: until when the machine may join (ISO 8601, UTC).
     fetch: how the machine gets its payload from a server, or None if the payload comes with its media.
+    generation: number of the build's version of the cluster. Only etcd members need it.
     Raises BakeError like render().
     """
     return render(
         root / IDENTITY,
-        {"cluster": cluster, "node": node, "minted": minted, "install_by": install_by, "fetch": fetch},
+        {
+            "cluster": cluster,
+            "node": node,
+            "minted": minted,
+            "install_by": install_by,
+            "fetch": fetch,
+            "generation": generation,
+        },
     )
 
 

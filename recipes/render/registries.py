@@ -8,8 +8,10 @@ import shlex
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from recipes.agent.daemons import CONTENT_PORT
+from recipes.credentials.profiles import CONTENT_CA
 from recipes.credentials.registry_login import credentials
-from recipes.model.cluster import Cluster
+from recipes.model.cluster import Cluster, Node
 from recipes.model.files import File
 from recipes.sources.oci.reference import server_of
 from recipes.util.compact_json import canonical_json
@@ -34,6 +36,7 @@ def registry_files(cluster: Cluster) -> list[File]:
         # containerd tries the registry itself after all mirrors. Its settings are top-level keys, so they have to come
         # before the first TOML table.
         lines = [f"server = {quoted(f'https://{server}')}", *([f"ca = {quoted(ca)}"] if ca else [])]
+        lines += _control_planes(cluster, 0)
         for url in registry.mirrors:
             lines += ["", f"[host.{quoted(url)}]", '  capabilities = ["pull", "resolve"]']
             if re.search(r"/v2(/|$)", urlsplit(url).path):  # a proxy project: containerd must not append /v2
@@ -41,6 +44,26 @@ def registry_files(cluster: Cluster) -> list[File]:
             lines += [f"  ca = {quoted(ca)}"] if ca else []
         files.append(File(f"{folder}/hosts.toml", data="\n".join([*lines, ""]).encode()))
     return files
+
+
+def default_hosts(cluster: Cluster, node: Node) -> File:
+    """Return containerd's hosts.toml for all other registries. Neighbours begin with different control planes."""
+    lines = [
+        "# Ask the control planes first, for images from `nodebake images add`.",
+        *_control_planes(cluster, int(node.address)),
+    ]
+    return File(f"{_CERTS}/_default/hosts.toml", data="\n".join([*lines, ""]).encode())
+
+
+def _control_planes(cluster: Cluster, first: int) -> list[str]:
+    planes, lines = cluster.control_planes, []
+    for number in range(first, first + len(planes)):
+        lines += [
+            *("", f'[host."https://{planes[number % len(planes)].address}:{CONTENT_PORT}"]'),
+            *('  capabilities = ["pull", "resolve"]', f'  ca = "{CONTENT_CA}"', '  dial_timeout = "2s"'),
+            '  client = "/var/lib/kubelet/pki/kubelet-client-current.pem"',
+        ]
+    return lines
 
 
 def registry_credentials(cluster: Cluster) -> list[File]:

@@ -1,4 +1,4 @@
-"""Implement `doit info`, `rekey`, `verify`, `bump`, `encrypt` and `decrypt`, and print the result of a build."""
+"""Implement the commands that run no tasks, such as `doit info`, and print the result of a build."""
 
 from __future__ import annotations
 
@@ -21,6 +21,18 @@ def info(build: Build, names: Sequence[str]) -> None:
         print(report.cluster(build))
     for node in [build.cluster.node(name.removeprefix("node:")) for name in names]:
         print(report.machine(build, node))
+
+
+def diff(build: Build, files: Sequence[str]) -> None:
+    """Print what would change on the machines, since the last build or since another cluster file."""
+    from recipes.clusterfile import validation
+    from recipes.tasks.diff import describe
+
+    if len(files) > 1:
+        raise BakeError("cannot compare with several files", remedy="run doit diff OLD-FILE cluster=NEW-FILE")
+    build = replace(build, generates=False)
+    print(*describe(build, validation.load(Path(files[0]), now=build.now) if files else None), sep="\n")
+    history.check_changes(build)
 
 
 def rekey(build: Build, names: Sequence[str]) -> None:
@@ -94,10 +106,12 @@ def finish(build: Build, selected: Sequence[str]) -> None:
 
     selected: names of doit tasks, such as node, node:worker-3 or disk
     """
-    if "lab" in selected or {"node", "disk", "certs"} & {name.partition(":")[0] for name in selected}:
+    if "lab" in selected or {"node", "disk", "certs", "update"} & {name.partition(":")[0] for name in selected}:
         history.remember(build)
     for kind, describe in (("node", report.summary), ("disk", report.disks), ("certs", report.renewals)):
         names = {name for task in selected for part, _, name in [task.partition(":")] if part == kind}
         if names:
             nodes = [node for node in build.cluster.nodes if kind in selected or node.name in names]
             print(describe(build, nodes))
+    if "update" in selected:
+        print(report.update(build))

@@ -55,7 +55,7 @@ COMMIT_INTERVAL = 2.0  # seconds between two commits of the state; SIGKILL loses
 PARALLEL: dict[str, str] = {}  # the `meta` of tasks that may run in parallel; compared by identity
 MIN_PARALLEL_TASKS = 20  # fewer are finished before a pool of processes has started
 # The remaining commands of doit serve only to debug doit itself.
-COMMANDS = ("bump", "clean", "decrypt", "encrypt", "help", "info", "list", "rekey", "verify")
+COMMANDS = ("bump", "clean", "decrypt", "diff", "encrypt", "help", "info", "list", "rekey", "verify")
 
 # Machines and tasks live until the process ends, so garbage collection would scan thousands of them and free nothing.
 # gc.freeze() also keeps them out of the last collection, which Python runs at exit.
@@ -504,6 +504,13 @@ class Bump(_ExclusiveCommand):
 
     doc_purpose = "change the version of a component, with its digests, Go modules and pins"
     doc_usage = "COMPONENT VERSION"
+
+
+class Diff(_ExclusiveCommand):
+    """`doit diff [FILE]`: show what an update would change."""
+
+    doc_purpose = "show what would change on the machines since the last build, or since another cluster file"
+    doc_usage = "[FILE]"
 
 
 class Verify(_ExclusiveCommand):

@@ -21,7 +21,7 @@ def render(build: Build, node: Node, payload: BuiltPayload, *, fetch: Fetch | No
 
     fetch: the download of its payload; None if the machine does not use the payload server
     """
-    if node.role != "control-plane":
+    if node.role not in ("control-plane", "etcd"):
         return node_recipe.node_files(build.cluster.payload_view, node, build.secrets, payload, fetch=fetch)
     images = {image.name: image.reference for image in records.read_images(build.record("images", node.arch))}
     binaries = records.read_fetched(build.record("binaries", node.arch))

@@ -72,6 +72,11 @@ class Paths:
         return {name: self.folder / f"{name}.conf" for name in self.cluster.admins}
 
     @property
+    def updates(self) -> tuple[Path, Path]:
+        """The file that updates a running cluster: as an ISO, and as a tar archive."""
+        return self.folder / "update.iso", self.folder / "update.tar"
+
+    @property
     def known_hosts(self) -> Path:
         return self.folder / "known_hosts"
 
@@ -93,6 +98,7 @@ class Paths:
             *self.folder.glob("*.conf"),
             self.known_hosts,
             self.trust,
+            *self.updates,
             *self.folder.glob(".verify-*"),
         )
         in_folders = [path for folder in folders if folder.is_dir() for path in sorted(folder.iterdir())]

@@ -30,7 +30,9 @@ def _remove_temporary_files(build: Build) -> None:
     folders = [folder for folder in build.paths.folder.iterdir() if folder.is_dir()]
     in_folders = [Path(entry) for folder in folders for entry in os.scandir(folder) if entry.name.startswith(".")]
     others = [
-        path for file in (*admin_files(build), build.paths.schema) for path in file.parent.glob(f".{file.name}.*")
+        path
+        for file in (*admin_files(build), *build.paths.updates, build.paths.schema)
+        for path in file.parent.glob(f".{file.name}.*")
     ]
     for path in [*in_folders, *others]:
         path.unlink()
@@ -62,7 +64,7 @@ def _warnings(build: Build) -> list[str]:
         has_date = isinstance(build.cluster.install_by, datetime)
         remedy = "write a later installBy in the cluster file" if has_date else "run doit rekey NODE ..."
         warnings.append(
-            f"installBy has passed for {abbreviate(expired)}. Their artifacts can renew running machines (nodebake "
-            f"apply), but cannot install machines. To install them, {remedy}"
+            f"installBy has passed for {abbreviate(expired)}. Their artifacts can renew running machines and repair "
+            f"control planes, but cannot install other machines or a new cluster. To install them, {remedy}"
         )
     return warnings

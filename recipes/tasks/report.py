@@ -70,6 +70,16 @@ def disks(build: Build, nodes: Sequence[Node]) -> str:
     return "\n".join(lines)
 
 
+def update(build: Build) -> str:
+    """Describe the update file, and how to use it."""
+    iso, tar = build.paths.updates
+    return (
+        f"\nWrote {_short(iso)} ({_size(iso)}), and the same as {tar.name}. Its secrets are encrypted.\n"
+        "Next, on any one control plane: sudo nodebake update FILE-or-DEVICE\n"
+        f"The ISOs in {_short(build.paths.seeds)} are new too. Use them for machines that you install from now on."
+    )
+
+
 def renewals(build: Build, nodes: Sequence[Node]) -> str:
     """Describe the tarballs with new certificates: sizes, expiry dates, and how to apply them."""
 
@@ -211,9 +221,10 @@ def _distribution(build: Build) -> list[tuple[str, str]]:
     window = sizing.fetch_window_s(len(downloads), built.get(("worker", build.cluster.fetching[-1].arch), 0))
     start = f"workers start within {sizing.duration(window)}" if window else "all machines start at once"
     servers = f"{sizing.servers(total)} server{'s' if sizing.servers(total) > 1 else ''}"
+    source = build.cluster.payload_server or "the control planes"
     slow, fast = (sizing.duration(sizing.transfer_s(total, gigabits)) for gigabits in (1, 10))
     return [
-        ("payloads from", f"{build.cluster.payload_server}: {amount(total, 'bytes')} to {len(downloads):,} machines"),
+        ("payloads from", f"{source}: {amount(total, 'bytes')} to {len(downloads):,} machines"),
         ("", f"{slow} at 1 Gbit/s, {fast} at 10 Gbit/s; to finish within an hour: {servers} with 1 Gbit/s; {start}"),
     ]
 
@@ -296,8 +307,12 @@ def _next_steps(build: Build) -> list[str]:
     if any(node.media == "thin" for node in build.cluster.nodes):
         server, volume = build.cluster.payload_server or "", _short(build.paths.volume)
         upload = "doit publish" if server.startswith("oci") else f"copy {_short(build.paths.volume.parent)} there"
-        download = f", or download their payload from {server} ({upload})" if server else ""
-        steps.append(f"Machines with thin media also need {volume}, the same for all{download}.")
+        steps.append(
+            f"Machines with thin media also need {volume}, the same for all, or download their payload "
+            f"from {server} ({upload})."
+            if server
+            else f"Attach {volume} to one control plane too. It serves the machines with thin media."
+        )
     steps += [
         "Switch the machines on, in any order.",
         f"Check the nodes: kubectl --kubeconfig {_short(build.paths.kubeconfigs[build.cluster.admins[0]])} get nodes",

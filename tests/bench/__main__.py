@@ -22,7 +22,7 @@ from statistics import median
 
 from recipes.sources import records
 from recipes.util.workers import CORES
-from tests.bench import addons, boot, crowd, flood, images, measure, others, phases, scale
+from tests.bench import addons, boot, content, crowd, flood, images, measure, others, phases, scale
 from tests.bench.measure import Floor, Goal, Run
 from tests.bench.table import Result, written
 from tests.conftest import REMEMBERED, ROOT, Project, copy_project
@@ -39,6 +39,9 @@ def main() -> None:
         return
     if sys.argv[1:2] == ["addons"]:
         addons.main(build_host())
+        return
+    if sys.argv[1:2] == ["content"]:
+        content.main(build_host())
         return
     if sys.argv[1:2] == ["scale"]:
         scale.main(build_host())

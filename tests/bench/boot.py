@@ -50,6 +50,7 @@ WAVES = (
     ("kube-apiserver",),
     ("kube-controller-manager", "kube-scheduler", "nodebake-controller", "kubelet", "flanneld"),
 )
+_UNNEEDED = ("nodebake-content", "nodebake-heal", "nodebake-update")  # only Nodebake pays for starting these
 _BOOTED = ("running\n", "degraded\n")
 # Replace the payload by plain files, so that only Nodebake pays for decompressing.
 _UNPACK = """
@@ -199,7 +200,7 @@ def by_hand(lab: Lab) -> tuple[float, float]:
 
 def switch_on_empty(machine: Machine) -> None:
     """Restart a machine without any service of the cluster, and remove the cluster's data."""
-    names = " ".join(f"{name}.service" for name in [*sum(WAVES, ()), "kube-proxy"])
+    names = " ".join(f"{name}.service" for name in [*sum(WAVES, ()), "kube-proxy", *_UNNEEDED])
     # The kubelet's unit starts nodebake-images.service.
     machine.run(
         "mkdir -p /etc/systemd/system/nodebake-images.service.d; systemctl disable nodebake-images.timer 2>/dev/null"

@@ -805,7 +805,7 @@ def test_the_closure_check_finds_programs_for_another_architecture(parts: Parts,
 
 
 def test_a_failed_closure_check_keeps_the_old_payload(rebaking: Project) -> None:
-    unit = rebaking.root / "overlays/worker/etc/systemd/system/kubelet.service"
+    unit = rebaking.root / "overlays/worker/etc/systemd/system/kubelet.service.j2"
     unit.write_text(unit.read_text().replace("[Service]\n", "[Service]\nExecStartPre=/usr/bin/no-such-program\n"))
     before = sha256(ha(rebaking) / "payloads" / "worker-amd64.img")
     errors = rebaking.doit("node:worker-1", fails=True).stdout
@@ -881,6 +881,8 @@ def secrets_of(folder: Path) -> dict[str, bytes]:
             # In a P-256 key (PKCS #8), 48 base64 characters are the same in all keys. The secret follows them.
             patterns[name] = data.splitlines()[1][44:]
             patterns[f"{name}, base64 in base64"] = base64.b64encode(data)[104:122]
+        elif data.startswith(b"AGE-SECRET-KEY-"):
+            patterns[name] = data.strip()
         else:
             raw = base64.b64decode(data)
             patterns |= {name: data.strip(), f"{name}, hex": raw.hex().encode()}
@@ -945,17 +947,19 @@ def test_machines_have_only_their_own_secrets(baked: Project) -> None:
         assert not [name for name in held if name.startswith((*never, *others))]
 
 
-def test_load_balancers_have_no_key_and_etcd_machines_no_token(thin: Thin) -> None:
+def test_load_balancers_have_no_certificate_and_etcd_machines_no_token(thin: Thin) -> None:
     for cluster, names in (("balanced", ("balancer-1", "balancer-2")), ("external-etcd", ("balancer-1", "balancer-2"))):
         secrets = secrets_of(store.default_directory(thin.file(cluster)))
         for name in names:
             content = b"\0".join(node_files(thin.node(cluster, name)).values())
-            assert seen_in(content, secrets) == [] and b"PRIVATE KEY" not in content
+            assert seen_in(content, secrets) == [f"update/{name}.key"] and b"PRIVATE KEY" not in content
     secrets = secrets_of(store.default_directory(thin.file("external-etcd")))
     for number in (1, 2, 3):
         content = b"\0".join(node_files(thin.node("external-etcd", f"etcd-{number}")).values())
         held = seen_in(content, secrets)
-        assert held and all(name.startswith(f"keys/etcd-{number}/") for name in held)
+        assert held and all(
+            name.startswith((f"keys/etcd-{number}/", f"update/etcd-{number}.key", "backup.key")) for name in held
+        )
 
 
 def test_a_build_fails_if_an_artifact_would_leak_a_secret(rebaking: Project) -> None:

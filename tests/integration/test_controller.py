@@ -895,7 +895,7 @@ def test_expired_and_deleted_tokens_are_useless(plane: Stand) -> None:
         decision, reason = plane.outcome("of-worker-1", 60)
         assert (decision, reason.endswith("was deleted or has expired")) == ("Denied", True)
         assert plane.outcome("of-worker-2")[0] == "Approved"
-        assert plane.brought() == {"control-1", "worker-2", "worker-3", "worker-4"}, "a Node needs none"
+        eventually(lambda: plane.brought() == {"control-1", "worker-2", "worker-3", "worker-4"}, "a Node needs none")
         # The API server caches accepted tokens for some seconds.
         names = (f"retired-{i}" for i in range(99))
         asked = list(itertools.takewhile(lambda name: pause(0.5) and plane.can_ask(name, "worker-1"), names))

@@ -242,7 +242,7 @@ def many(project: Project) -> BuildHost:
 def test_list_describes_each_task_and_generates_no_keys(tmp_path: Path) -> None:
     project = copy_project(tmp_path / "fresh")
     lines = project.doit("list").stdout.splitlines()
-    assert [line.split()[0] for line in lines] == sorted([*KINDS, "lab", "lab:down"])
+    assert [line.split()[0] for line in lines] == sorted([*KINDS, "lab", "lab:down", "update"])
     assert all(len(line.split()) > 3 for line in lines), "each line has a description"
     assert not list(project.clusters.glob("*.secrets"))
 
@@ -385,7 +385,7 @@ def test_rekeying_a_worker_rebuilds_it_and_the_control_planes(small: BuildHost) 
 def test_a_renewal_has_only_the_node_files(small: BuildHost) -> None:
     before = small.times()
     output = small.doit("rekey", "control-1", "admin.conf")
-    assert re.search(r"control-1 +10, until 20\d\d-\d\d-\d\d +[a-z0-9]{6} -> [a-z0-9]{6}", output), output
+    assert re.search(r"control-1 +11, until 20\d\d-\d\d-\d\d +[a-z0-9]{6} -> [a-z0-9]{6}", output), output
     assert re.search(r"admin\.conf +1, until 20\d\d-\d\d-\d\d", output), output
     admin = (small.build / "admin.conf").read_bytes()
     output = small.doit("certs:control-1", "certs:worker-1")

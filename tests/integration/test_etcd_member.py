@@ -2,21 +2,14 @@
 
 from __future__ import annotations
 
-import json
 import os
 import random
-import re
-import shutil
 import socket
 import ssl
-import subprocess
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack, suppress
-from dataclasses import asdict, dataclass, field, replace
-from functools import partial
-from pathlib import Path
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 
 import pytest
 
@@ -30,16 +23,13 @@ from recipes.agent.member.decide import (
     Running,
     Start,
     Wait,
-    _member_id,
     _token,
     decide,
+    member_id,
 )
-from recipes.agent.member.peers import Credentials
-from recipes.model.cluster import Cluster
-from tests.support import runbook, samples
+from tests.support import samples
 from tests.support.layout import Layout, on_loopback
-from tests.support.layout import Running as Process
-from tests.support.plane import eventually
+from tests.support.members import credentials
 
 SILENT = "does not answer"
 INVALID = "sends an invalid answer"
@@ -81,7 +71,7 @@ class World:
             return machine.empty
         token = machine.token
         members = (
-            Listed(_member_id(url, token), other, url, other in self.started[token]) for other, url in self.urls.items()
+            Listed(member_id(url, token), other, url, other in self.started[token]) for other, url in self.urls.items()
         )
         return Running(token, tuple(members))
 
@@ -189,6 +179,8 @@ WITHOUT_C1, WITHOUT_C2, WITHOUT_C3 = (Agreement({**FULL.numbers, url: ""}, 1) fo
     [
         (Empty("c1"), (Empty("c2"), Empty("c3")), Agree(FULL)),
         (Empty("c1"), (Empty("c2", WITHOUT_C3), SILENT), Agree(WITHOUT_C3)),
+        # Only this member has seen a kubelet of the cluster.
+        (Empty("c1", objection="seen"), (Empty("c2", FULL), Empty("c3", FULL)), None),
         # The agreement was made without this machine's disk, or with another disk.
         (Empty("new"), (Empty("c2", FULL), SILENT), None),
         (Empty("c1", FULL), (Empty("new"), SILENT), None),
@@ -236,11 +228,6 @@ def planes(tmp_path_factory: pytest.TempPathFactory) -> list[Layout]:
     first, second, _ = cluster.control_planes
     folders = ((here / "1", first), (here / "2", second), (elsewhere / "2", second))
     return [Layout(folder, cluster, node) for folder, node in folders]
-
-
-def credentials(machine: Layout, name: str = "peer") -> Credentials:
-    pki = machine.path("/etc/etcd/pki")
-    return Credentials(pki / f"{name}.crt", pki / f"{name}.key", pki / "etcd-ca.crt")
 
 
 class Server:
@@ -323,260 +310,3 @@ def test_only_members_of_this_cluster_get_an_answer(planes: list[Layout]) -> Non
     finally:
         listener.shutdown()
         listener.server_close()
-
-
-# ---- the real programs
-
-
-class Members:
-    """A cluster's etcd members. Each has its own folder and loopback address."""
-
-    def __init__(self, folder: Path, cluster: Cluster, binaries: Path) -> None:
-        self.machines = {
-            node.name: Layout(folder / node.name, cluster, node, binaries) for node in cluster.etcd_members
-        }
-        self.running: dict[str, Process] = {}
-        self._stacks: dict[str, ExitStack] = {}
-
-    def on(self, *names: str) -> None:
-        for name in names or self.machines:
-            stack = ExitStack()
-            self.running[name] = stack.enter_context(self.machines[name].running("etcd.service"))
-            self._stacks[name] = stack
-
-    def off(self, *names: str) -> None:
-        """Kill members, like a power failure."""
-        for name in names or list(self._stacks):
-            self._stacks.pop(name).close()
-
-    def lose_disk(self, *names: str) -> None:
-        for name in names:
-            shutil.rmtree(self.machines[name].path("/var/lib/etcd"))
-            self.machines[name].path("/var/lib/etcd").mkdir(mode=0o700)
-
-    def agree(self, *names: str) -> None:
-        """Store on these machines an agreement to start a cluster without the others."""
-        numbers = {
-            f"https://{machine.node.address}:2380": name if name in names else ""
-            for name, machine in self.machines.items()
-        }
-        for name in names:
-            folder = self.machines[name].path("/var/lib/etcd/member")
-            folder.mkdir(parents=True)
-            (folder / "beginning.json").write_text(json.dumps(asdict(Empty(name, Agreement(numbers, 1)))))
-
-    def ready(self, *names: str) -> None:
-        for name in names or self.machines:
-            eventually(partial(self.is_ready, name), f"{name} is ready", 60)
-
-    def is_ready(self, name: str) -> bool:
-        """Return whether a member serves clients.
-
-        If it ended because the others had no leader yet, start it again, as systemd does.
-        """
-        running = self.running[name]
-        assert "panic" not in running.said
-        if running.process.poll() is not None:
-            assert "incompatible with current running cluster" in running.said, running.said[-4000:]
-            self.off(name)
-            self.on(name)
-        return "ready to serve client requests" in running.said
-
-    def waits(self, name: str, text: str) -> str:
-        """Wait for this text in a member's output. Return the line, from this text on."""
-        said = self.running[name].until(re.escape(text))
-        assert "starting an etcd server" not in said
-        return said[said.rindex(text) :].splitlines()[0]
-
-    def ctl(self, name: str, words: str) -> str:
-        machine, pki = self.machines[name], self.machines[name].path("/etc/etcd/pki")
-        flags = [f"--endpoints=https://{machine.node.address}:2379", f"--cacert={pki}/etcd-ca.crt"]
-        flags += [f"--cert={pki}/client.crt", f"--key={pki}/client.key"]
-        command = [f"{machine.binaries}/etcdctl", *flags, *words.split()]
-        return subprocess.run(command, check=True, capture_output=True, text=True).stdout
-
-    def nodebake(self, name: str, *words: str) -> subprocess.CompletedProcess[str]:
-        program = self.machines[name].path("/usr/local/bin/nodebake")
-        return subprocess.run([program, *words], capture_output=True, text=True)
-
-    def follow(self, name: str, text: str) -> None:
-        """Run the commands that a waiting member prints. If one fails, run the next ones, as the runbook says."""
-        self.waits(name, text)
-        eventually(partial(self.is_added, name), f"the commands that {name} prints make it a member", 120)
-
-    def is_added(self, name: str) -> bool:
-        said = self.running[name].said
-        if "starting an etcd server" in said:  # etcd can finish what etcdctl has given up
-            return True
-        host, commands = re.findall(r"On (\S+), as root \(sudo -i\): (.*)", said)[-1]
-        machine = self.machines[host]
-        line = f". {machine.path('/etc/profile.d/nodebake-etcd.sh')}; {commands}"
-        path = {"PATH": f"{machine.binaries}:{os.environ['PATH']}"}
-        return subprocess.run(["bash", "-c", line], env=path).returncode == 0
-
-    def clusters(self) -> set[str]:
-        """Return the IDs of the clusters that the members serve."""
-        answers = (json.loads(self.ctl(name, "member list -w json")) for name in self._stacks)
-        return {str(answer["header"]["cluster_id"]) for answer in answers}
-
-
-PLANES = ("control-1", "control-2", "control-3")
-
-
-@pytest.fixture
-def members(tmp_path: Path, binaries: Path) -> Iterator[Members]:
-    cluster_members = Members(tmp_path, on_loopback(samples.ha(), os.getpid() + 11), binaries)
-    yield cluster_members
-    cluster_members.off()
-
-
-def test_three_empty_members_start_one_cluster_despite_power_cuts(members: Members) -> None:
-    pauses = random.Random(1)  # noqa: S311
-    for _ in range(6):
-        members.on()
-        for name in pauses.sample(PLANES, 3):
-            time.sleep(pauses.uniform(0, 1))
-            members.off(name)
-    members.on()
-    members.ready()
-    assert len(members.clusters()) == 1
-
-
-def test_five_members_with_different_agreements_start_one_cluster(tmp_path: Path, binaries: Path) -> None:
-    nodes = [samples.node(f"etcd-{number}", "etcd", 30 + number) for number in range(1, 6)]
-    cluster = samples.external_etcd()
-    cluster = replace(cluster, nodes=(*nodes, *cluster.control_planes))
-    members = Members(tmp_path, on_loopback(cluster, os.getpid() + 14), binaries)
-    for names in (("etcd-1", "etcd-2"), ("etcd-3", "etcd-4"), ("etcd-5",)):
-        members.agree(*names)
-    try:
-        members.on()
-        members.ready()
-        assert len(members.clusters()) == 1
-    finally:
-        members.off()
-
-
-def test_members_wait_for_a_missing_member_until_it_is_confirmed_to_be_empty(members: Members) -> None:
-    members.on("control-1")
-    members.waits("control-1", "control-2 does not answer; control-3 does not answer. Switch on more etcd machines")
-    early = members.nodebake("control-1", "confirm-empty", "control-2", "control-3")
-    assert early.returncode == 1 and "Switch on more etcd machines" in early.stderr
-    members.on("control-2")
-    command = members.waits("control-2", "sudo nodebake confirm-empty control-3").split()[1:]
-    for wrong, why in (("control-1", "control-1 is on"), ("control-4", "control-4 is not an etcd member")):
-        refused = members.nodebake("control-2", "confirm-empty", wrong)
-        assert refused.returncode == 1 and why in refused.stderr
-    assert members.nodebake("control-2", *command[1:]).returncode == 0
-    members.ready("control-1", "control-2")
-    members.ctl("control-1", "put key value")
-    refused = members.nodebake("control-2", *command[1:])
-    assert refused.returncode == 1 and "control-2 runs etcd" in refused.stderr
-    members.on("control-3")
-    members.ready("control-3")
-    assert members.ctl("control-3", "get key") == "key\nvalue\n"
-    assert len(members.clusters()) == 1
-
-
-def test_two_members_that_lost_their_disks_start_no_second_cluster(members: Members) -> None:
-    members.on()
-    members.ready()
-    members.ctl("control-1", "put key precious")
-    assert "precious" in members.ctl("control-3", "get key")
-    members.off()
-    members.lose_disk("control-1", "control-2")
-    members.on("control-1", "control-2")
-    members.waits("control-1", "control-3 does not answer")
-    members.on("control-3")
-    for name in ("control-1", "control-2"):
-        advice = members.waits(name, f"{name} has lost its etcd data, and only 1 of 3 members run")
-        assert "Restore a backup" in advice
-    assert members.running["control-3"].process.poll() is None
-    (log,) = members.machines["control-3"].path("/var/lib/etcd/member/wal").glob("*.wal")
-    assert b"precious" in log.read_bytes()
-
-
-def test_a_member_that_lost_its_disk_does_not_join_one_with_old_data(members: Members) -> None:
-    """control-2 was switched off before control-3 first ran. So its old data says that control-3 is a new member."""
-    members.agree(*PLANES)  # the state after a power failure before the start
-    members.on("control-1", "control-2")
-    members.ready("control-1", "control-2")
-    members.off("control-2")
-    members.on("control-3")
-    members.ready("control-3")
-    members.ctl("control-1", "put key precious")
-    members.off()
-    members.lose_disk("control-3")
-    members.on("control-2", "control-3")
-    members.waits("control-3", "only 1 of 3 members run")
-    members.on("control-1")
-    members.ready("control-1", "control-2")
-    members.follow("control-3", "control-3 has lost its etcd data. On ")
-    members.ready("control-3")
-    assert members.ctl("control-3", "get key") == "key\nprecious\n"
-
-
-def test_the_printed_commands_replace_a_member_that_lost_its_disk(members: Members) -> None:
-    members.on()
-    members.ready()
-    members.ctl("control-1", "put key value")
-    members.off("control-3")
-    members.lose_disk("control-3")
-    members.on("control-3")
-    members.follow("control-3", "control-3 has lost its etcd data. On control-1")
-    members.ready("control-3")
-    assert members.ctl("control-3", "get key") == "key\nvalue\n"
-
-
-@pytest.mark.parametrize("kept", ["a backup", "a member's database"])
-def test_a_backup_restored_on_one_member_reaches_all(members: Members, tmp_path: Path, kept: str) -> None:
-    """Two members lost their disks. The third one is restored, and they join it without a command."""
-    members.on()
-    members.ready()
-    members.ctl("control-1", "put key value")
-    first, file = members.machines["control-1"], tmp_path / "etcd.db"
-    if kept == "a backup":
-        members.ctl("control-1", f"snapshot save {file}")
-        members.ctl("control-1", "put key wrong")
-    for running in members.running.values():
-        running.process.terminate()  # as `systemctl stop` does
-        running.process.wait()
-    members.off()
-    if kept != "a backup":
-        shutil.copyfile(first.path("/var/lib/etcd/member/snap/db"), file)
-    restore, _ = runbook.commands("Restore etcd from a backup")
-    lines = re.sub(r"^ *systemctl .*$", "", first.moved(restore), flags=re.MULTILINE)
-    if kept != "a backup":
-        lines = lines.replace("snapshot restore", "snapshot restore --skip-hash-check")
-    path = {"PATH": f"{first.binaries}:{os.environ['PATH']}"}
-    done = subprocess.run(["bash", "-c", lines], cwd=tmp_path, env=path, capture_output=True, text=True)
-    assert done.returncode == 0 and "restored snapshot" in done.stderr, done.stderr
-    members.lose_disk("control-2", "control-3")
-    members.on()
-    members.ready()
-    for name in members.machines:
-        assert members.ctl(name, "get key") == "key\nvalue\n"
-    assert len(members.clusters()) == 1
-
-
-def test_the_printed_commands_add_members(tmp_path: Path, binaries: Path) -> None:
-    """The new members are a majority in the cluster file, but the first member has started without them."""
-    cluster = on_loopback(samples.ha(), os.getpid() + 12)
-    alone = Members(tmp_path, replace(cluster, nodes=cluster.nodes[:1]), binaries)
-    alone.on()
-    alone.ready()
-    alone.ctl("control-1", "put key value")
-    alone.off()
-    members = Members(tmp_path, cluster, binaries)
-    try:
-        members.on("control-2", "control-3")
-        members.waits("control-2", "control-1 does not answer")
-        members.on("control-1")
-        members.ready("control-1")
-        for name in ("control-2", "control-3"):
-            members.follow(name, f"{name} is not yet a member of the etcd cluster. On control-1")
-            members.ready(name)
-        assert members.ctl("control-3", "get key") == "key\nvalue\n"
-        assert len(members.clusters()) == 1
-    finally:
-        members.off()

@@ -15,9 +15,9 @@ import pytest
 
 from recipes.agent import endpoints, etcd
 from recipes.agent.etcd import Database, Etcd, EtcdError
-from recipes.agent.system import System
 from tests.support import samples
 from tests.support.layout import Layout, on_loopback
+from tests.support.members import credentials
 
 QUOTA = 24 << 20
 KEY = base64.b64encode(b"/large/").decode()
@@ -30,8 +30,8 @@ numbers = itertools.count()
 class Recorder(Etcd):
     """An etcd client that records the calls that change a member, and the member's URL."""
 
-    def __init__(self, system: System, url: str) -> None:
-        super().__init__(system, url)
+    def __init__(self, machine: Layout, url: str) -> None:
+        super().__init__(credentials(machine, "client"), url)
         self.changes: list[tuple[str, str]] = []
 
     def call(self, path: str, body: dict[str, Any], *, url: str = "", seconds: float = 5) -> dict[str, Any]:
@@ -54,7 +54,7 @@ def members(folder: Path, binaries: Path, count: int) -> Iterator[list[Recorder]
             text = unit.read_text().replace(f",https://{machine.localhost}:2379", "")
             unit.write_text(text.replace(machine.localhost, str(node.address)))
             running.append(stack.enter_context(machine.running("etcd.service", f"--quota-backend-bytes={QUOTA}")))
-            clients.append(Recorder(System(machine.root), url))
+            clients.append(Recorder(machine, url))
         for member in running:
             member.until("ready to serve client requests")
         yield clients

@@ -258,7 +258,8 @@ def renamed(secrets: store.Secrets, before: Cluster, after: Cluster) -> store.Se
     names = {old.name: new.name for old, new in zip(before.nodes, after.nodes, strict=True)}
     keys = {(names.get(owner, owner), profile): key for (owner, profile), key in secrets.leaf_keys.items()}
     tokens = {names.get(owner, owner): token for owner, token in secrets.tokens.items()}
-    return replace(secrets, leaf_keys=keys, tokens=tokens)
+    update_keys = {names.get(owner, owner): key for owner, key in secrets.update_keys.items()}
+    return replace(secrets, update_keys=update_keys, leaf_keys=keys, tokens=tokens)
 
 
 def contents(cluster: Cluster, secrets: store.Secrets) -> dict[str, Any]:

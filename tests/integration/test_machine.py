@@ -124,10 +124,13 @@ def tarballs(tmp_path_factory: pytest.TempPathFactory, parts: artifacts.Parts) -
     folder = tmp_path_factory.mktemp("tarballs")
     cluster = samples.ha()
     worker = cluster.workers[0]
+    with pytest.MonkeyPatch.context() as patch:  # without a server to fetch from, like a cluster's only control plane
+        patch.setattr("recipes.model.distribution.fetch", lambda *arguments, **options: None)
+        thin = bake(folder / "now", cluster, worker._replace(media="thin"), parts)
     arm_parts = artifacts.Parts(folder / "parts", "arm64")
     return {
         "worker": bake(folder / "now", cluster, worker, parts),
-        "thin": bake(folder / "now", cluster, worker._replace(media="thin"), parts),
+        "thin": thin,
         "tomorrow": bake(folder / "tomorrow", cluster, worker, parts, NOW + timedelta(days=1)),
         "last year": bake(folder / "past", cluster, worker, parts, NOW - timedelta(days=365)),
         "with a serial": bake(folder / "serial", cluster, worker._replace(serial="CZ1900AA01"), parts),

@@ -272,6 +272,8 @@ PROBED = {daemon.unit for daemon in DAEMONS}
 # Daemons without a health endpoint, and units that start no daemon.
 UNPROBED = {"containerd.service", "nodebake-images.service", "nodebake-controller.service", "api-vip.service"} | {
     "nodebake-audit.service",
+    "nodebake-heal.service",
+    "nodebake-update.service",
     "nodebake-time.service",
 }
 

@@ -108,18 +108,18 @@ def complaints(text: str) -> list[str]:
 
 @every_machine
 def test_units_of_a_role(cluster: Cluster, node: Node) -> None:
-    expected = {"nodebake-warn"}
+    expected = {"nodebake-warn", "nodebake-update"}
     if node.runs_kubelet:
         expected |= {"containerd", "nodebake-images", "kubelet", "kube-proxy"}
         if cluster.pod_network == "flannel":
             expected.add("flanneld")
     if node.role == "control-plane":
         expected |= {"kube-apiserver", "kube-controller-manager", "kube-scheduler", "nodebake-controller"}
-        expected.add("nodebake-audit")
+        expected |= {"nodebake-audit", "nodebake-content", "nodebake-backup"}
         if not cluster.ntp:
             expected.add("nodebake-time")
     if node.runs_etcd:
-        expected |= {"etcd", "nodebake-etcd"}
+        expected |= {"etcd", "nodebake-etcd", "nodebake-heal", "nodebake-backup"}
     if node.role == "load-balancer" or (node.role == "worker" and cluster.load_balancer == "local"):
         expected.add("api-balancer")
     if cluster.vip and node.role == ("load-balancer" if cluster.load_balancer == "nodes" else "control-plane"):
@@ -318,7 +318,8 @@ def test_another_worker_changes_no_other_payload(cluster: Cluster) -> None:
     for role, _ in cluster.payloads:
         assert payload(more, role) == payload(cluster, role)
     for node in cluster.nodes:
-        assert node_files(more, node) == node_files(cluster, node)
+        changed = [file.path for file in node_files(more, node) if file not in node_files(cluster, node)]
+        assert changed == (["/etc/etcd/roster.json"] if node.runs_etcd else [])
 
 
 def test_probes_grow_with_the_workers_in_steps() -> None:

@@ -6,6 +6,7 @@ import base64
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
@@ -188,12 +189,13 @@ def writing(lab: Lab, name: str) -> Iterator[Load]:
     program = (Path(__file__).parent / "writer.py").read_text()
     paths = [f"/run/writer/{file}" for file in ("ca", "crt", "key")]
     process = machine.start("python3", "-c", program, "https://127.0.0.1:6443", *paths)
+    reading = ThreadPoolExecutor(1).submit(process.communicate)  # a full pipe would stop the writer
     try:
         yield load
     finally:
         machine.run("pkill -f run/writer/[k]ey", check=False)
         machine.run("rm -rf /run/writer")
-        output, _ = process.communicate(timeout=30)
+        output, _ = reading.result(timeout=30)
     for line in output.splitlines():
         moment, number, outcome = line.split(" ", 2)
         if outcome == "ok":

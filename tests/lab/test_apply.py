@@ -27,7 +27,6 @@ from tests.lab.checks import get, items, wait_ready
 from tests.lab.scenario import (
     BOOT,
     CLUSTERS,
-    advised_command,
     etcdctl,
     members,
     power_on,
@@ -277,7 +276,7 @@ def test_nodes_follow_the_api_to_another_address(project: Project) -> None:
 
 
 @pytest.mark.matrix
-def test_one_control_plane_becomes_three(project: Project) -> None:
+def test_one_control_plane_becomes_three_and_then_two(project: Project) -> None:
     """Two new control planes are a majority. They must join the existing etcd cluster, not start an empty one."""
     file, build = project.clusters / "single.yaml", project.root / "build/single"
     project.doit(f"cluster={file}")
@@ -289,15 +288,17 @@ def test_one_control_plane_becomes_three(project: Project) -> None:
         checks.wait_machine_installed(first, BOOT)
         lab.kubectl("create", "configmap", "before")
         project.doit(f"cluster={file}")
-        first.run("nodebake", "apply", copy_tarball(first, build / "nodes/only.tar"), timeout=BOOT)
-        for name in ("control-2", "control-3"):
-            clock, machine = power_on(lab, name), lab.machine(name)
-            command = advised_command(machine, "not yet a member of the etcd cluster. On .*, as root .sudo -i.: ")
-            etcdctl(first, command.removeprefix("etcdctl "))
-            wait_ready(lab, BOOT, {name}, clock)
-            checks.wait_machine_installed(machine, BOOT)
-            report_times(clock)
+        clock = power_on(lab, "control-2", "control-3")
+        wait_ready(lab, BOOT, None, clock)
+        checks.wait_installed(lab, BOOT)
+        report_times(clock)
         for machine in lab.machines.values():
             etcdctl(machine, "endpoint health --cluster")
             assert "default/before" in etcdctl(machine, "get --keys-only --prefix /registry/configmaps/default/before")
         assert {(state, name) for _, state, name in members(first)} == {("started", name) for name in lab.machines}
+
+        lab.machine("control-3").crash()
+        file.write_text(file.read_text().partition("  - {name: control-3")[0])
+        project.doit(f"cluster={file}", "node:only")
+        first.run("nodebake", "apply", copy_tarball(first, build / "nodes/only.tar"), timeout=BOOT)
+        lab.wait(lambda: {name for *_, name in members(first)} == {"only", "control-2"}, 60, "control-3 is removed")

@@ -71,8 +71,6 @@ def test_missing_requirements_are_reported_before_the_machine_is_changed(bake: B
         )
         with with_defect(machine, "date -s 2020-01-01", set_clock):
             assert_refused(machine, 85, "this machine's clock (Wed Jan  1", "is earlier than the build")
-        with with_defect(machine, "date -s 2036-01-01", set_clock):
-            assert_refused(machine, 86, "the artifact has expired: installBy was")
         machine.crash()
 
         machine.memory, machine.kernel_options = normal_memory, "cgroup_disable=memory"

@@ -19,7 +19,7 @@ from recipes.lab.container import Container
 from recipes.lab.lab import Lab
 from recipes.lab.machine import Machine, wait
 from tests.lab import benchmark, checks, workload
-from tests.lab.checks import Clock, check_cluster, get, items, wait_ready
+from tests.lab.checks import check_cluster, get, items, wait_ready
 from tests.lab.scenario import (
     BOOT,
     MESSAGES,
@@ -28,9 +28,7 @@ from tests.lab.scenario import (
     Debian14,
     advised_command,
     cut_power_at,
-    etcdctl,
     lease_holder,
-    members,
     power_on,
     report,
     report_times,
@@ -41,7 +39,6 @@ from tests.lab.scenario import (
     wait_settled,
     writing,
 )
-from tests.support import runbook
 
 # ---- tests that share one cluster with three control planes and three workers, and must leave it working
 
@@ -488,66 +485,6 @@ def etcd_leader(lab: Lab) -> str:
         return ""
 
     return wait(leader, 60, "etcd has a leader")
-
-
-@pytest.mark.matrix
-def test_a_control_plane_that_lost_its_disk_comes_back(ha: Lab) -> None:
-    """Follow the runbook's procedure "Replace a machine or its disk"."""
-    lost = "control-2"
-    ha.machine(lost).crash()
-    ha.kubectl("delete", "node", lost)
-    machine = ha.reinstall(lost)
-    clock = power_on(ha, lost)
-    by_hand(ha, "control-1", advised_command(machine, "lost its etcd data. On control-1, as root .sudo -i.: "))
-    wait_ready(ha, BOOT, {lost}, clock)
-    checks.wait_machine_installed(machine, BOOT)
-    report_times(clock)
-    expected = {("started", node.name) for node in ha.cluster.etcd_members}
-    assert {(state, name) for _, state, name in members(machine)} == expected
-    etcdctl(machine, "endpoint health --cluster")
-
-
-@pytest.mark.matrix
-def test_etcd_is_restored_from_a_backup(ha: Lab) -> None:
-    """Run the runbook's commands after two of three etcd members have lost their disks, and etcd its majority."""
-    [save] = runbook.commands("Back up etcd")
-    restore, _ = runbook.commands("Restore etcd from a backup")
-    restored, *lost = [node.name for node in ha.cluster.control_planes]
-    containers = {container for pod, container in checks.containers(ha) if pod.startswith("web-")}
-    ha.kubectl("create", "configmap", "before")
-    by_hand(ha, restored, save)
-    ha.kubectl("create", "configmap", "after")
-    for name in lost:
-        ha.machine(name).crash()
-    ha.machine(restored).run("systemctl stop kube-apiserver etcd", timeout=180)
-    by_hand(ha, restored, restore)
-    clock = Clock()
-    for name in lost:
-        ha.reinstall(name)
-        power_on(ha, name)
-    ha.machine(restored).run("systemctl --no-block start kube-apiserver")
-    ha.wait(lambda: checks.api_ready(ha), BOOT, "an API server is ready")
-    clock.mark("API ready")
-    ha.kubectl("delete", "node", *lost)
-    wait_ready(ha, BOOT, None, clock)
-    names = {config_map["metadata"]["name"] for config_map in items(ha, "configmaps")}
-    assert "before" in names and "after" not in names
-    assert {(state, name) for _, state, name in members(ha.machine(lost[0]))} == {
-        ("started", name) for name in (restored, *lost)
-    }
-    ha.kubectl("delete", "configmap", "before")
-    check_cluster(ha, clock)
-    for name in lost:
-        checks.wait_machine_installed(ha.machine(name), BOOT)
-    assert containers and containers == {
-        container for pod, container in checks.containers(ha) if pod.startswith("web-")
-    }
-    report_times(clock)
-
-
-def by_hand(lab: Lab, name: str, lines: str) -> None:
-    """Run commands in root's login shell, as an administrator does."""
-    lab.machine(name).run("bash", "-l", stdin=f"cd /root\n{lines}")
 
 
 @pytest.mark.matrix

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 import time
@@ -18,6 +19,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
+from recipes.artifacts.node import content_users
 from recipes.credentials import certificates, store, tokens
 from recipes.model.cluster import Cluster, Node, Role
 from recipes.model.files import File
@@ -65,7 +67,7 @@ class Layout:
         secrets = store.open(root.parent / "secrets", named, now=datetime.now(tz=UTC))
         files = [
             *payload(cluster, node.role),
-            *node_files(cluster, node),
+            *overlays.node_files(cluster, node, minted=MINTED, install_by=secrets.install_by.isoformat()),
             *certificates.for_node(named, next(other for other in named.nodes if other.name == node.name), secrets),
         ]
         if node.runs_kubelet:
@@ -74,9 +76,15 @@ class Layout:
             keys = {number: secrets.encryption_keys[number] for number in cluster.encryption_keys}
             encryption = objects.document([objects.encryption_configuration(keys)])
             files.append(File("/etc/kubernetes/encryption.yaml", data=encryption, mode=0o600))
+            files.append(content_users(cluster, secrets))
         for file in files:
             if file.data is not None:
                 self._put(file)
+        for program in ("age", "etcdctl", "etcdutl") if binaries else ():  # the agent runs these
+            link = self.path(f"{_BIN}{program}")
+            link.parent.mkdir(exist_ok=True)
+            link.unlink(missing_ok=True)
+            link.symlink_to(shutil.which(program, path=f"{binaries}:{os.environ['PATH']}") or program)
         # There is no payload with a Python of its own.
         command = f'#!/bin/sh\nexec {sys.executable} -BI {self.path(overlays.CURRENT)}/agent "$@"\n'
         self.path("/usr/local/bin/nodebake").write_text(command)
@@ -123,7 +131,7 @@ class Layout:
         text = self.path(f"/etc/systemd/system/{unit}").read_text().replace("\\\n", " ")
         (line,) = re.findall(r"^ExecStart=(.*)$", text, re.MULTILINE)
         line = line.replace("%d/", f"{self.root}/run/credentials/{unit}/")
-        env = self.environment
+        line, env = line.replace("$EMULATION", ""), self.environment  # systemd drops an empty $WORD
         words = [re.sub(r"\$\{(\w+)\}", lambda match: env[match[1]], word) for word in shlex.split(line)]
         assert "%" not in "".join(words)
         if self.binaries is not None:

@@ -19,6 +19,7 @@ import pytest
 
 PACKAGES = {  # program -> Debian package
     "aarch64-linux-gnu-gcc": "gcc-aarch64-linux-gnu libc6-dev-arm64-cross",
+    "age": "age",
     "apt-ftparchive": "apt-utils",
     "bsdtar": "libarchive-tools",
     "fsck.vfat": "dosfstools",
@@ -33,6 +34,7 @@ PACKAGES = {  # program -> Debian package
     "openssl": "openssl",
     "sfdisk": "fdisk",
     "sgdisk": "gdisk",
+    "skopeo": "skopeo",
     "systemd-analyze": "systemd",
     "systemd-sysusers": "systemd",
     "systemd-tmpfiles": "systemd",

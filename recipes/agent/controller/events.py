@@ -19,13 +19,22 @@ def warn(api: Api, about: Json, reason: str, message: str) -> None:
     reason: a few words in CamelCase
     """
     identity = "/".join([*(str(about.get(key, "")) for key in ("apiVersion", "kind", "namespace", "name")), reason])
+    _write(api, identity, "Warning", about, reason, message)
+
+
+def note(api: Api, about: Json, reason: str, message: str, *, is_warning: bool) -> None:
+    """Write a new Event, like warn()."""
+    _write(api, datetime.now(UTC).isoformat(), "Warning" if is_warning else "Normal", about, reason, message)
+
+
+def _write(api: Api, identity: str, kind: str, about: Json, reason: str, message: str) -> None:
     name = f"nodebake.{hashlib.sha256(identity.encode()).hexdigest()[:16]}"
     event = {
         "apiVersion": "v1",
         "kind": "Event",
         "metadata": {"name": name, "namespace": NAMESPACE},
         "involvedObject": about,
-        "type": "Warning",
+        "type": kind,
         "reason": reason,
         "message": shown(message, _LONGEST - 3),
         "eventTime": datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ"),

@@ -1,6 +1,7 @@
 """The steps of an installation. first-boot calls `install FOLDER` for a verified artifact, and `install` to continue.
 
-`install --check FOLDER` only checks a new machine. `install --previous` returns to the previous payload.
+`install --check FOLDER` only checks the machine. `install --previous` returns to the previous payload.
+`install --saved FOLDER` restores what place.save() has copied.
 Exit codes: see codes.py.
 """
 
@@ -10,14 +11,15 @@ import fcntl
 import os
 import shutil
 import sys
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from ..daemons import CONTENT
 from ..firstboot import FIRST_BOOT, INSTALLED
 from ..node import environment, identity
 from ..system import System
-from . import cleanup, disk, machine, place, services
+from . import cleanup, disk, machine, place, services, share
 from .artifact import NEXT, RUN, Artifact
 from .codes import Refused
 from .journal import Journal
@@ -59,16 +61,27 @@ def _run(system: System, arguments: Sequence[str], journal: Journal) -> None:
     elif arguments[0] == "--check":
         machine.check(system, Artifact(system, Path(arguments[1])), is_new=system.exists(machine.ETCD_OF) is False)
     elif arguments == ["--previous"]:
-        system.path(RUN).mkdir(mode=0o700, exist_ok=True)
-        with system.path(_LOCK).open("w") as lock:  # first-boot holds it in the other cases
-            fcntl.flock(lock, fcntl.LOCK_EX)
+        with _locked(system):
             journal.say("returning to the previous payload")
             is_repeated = unfinished.medium == Path(place.PREVIOUS)  # a second rollback would go forward again
             _install(system, unfinished if is_repeated else _commit(system, place.rollback(system)), journal)
+    elif arguments[0] == "--saved":
+        with _locked(system):
+            if not _is_installed(system, artifact := place.staged_copy(system, Path(arguments[1])), journal):
+                _install(system, _commit(system, artifact, is_undo=True), journal)
     elif not _is_installed(system, artifact := Artifact(system, Path(arguments[0])), journal):
         journal.say("checking programs, users, kernel and ports")
         machine.check(system, artifact, is_new=system.exists(machine.ETCD_OF) is False)
         _install(system, _commit(system, artifact), journal)
+
+
+@contextmanager
+def _locked(system: System) -> Iterator[None]:
+    """Take the lock that first-boot holds if it has started this program."""
+    system.path(RUN).mkdir(mode=0o700, exist_ok=True)
+    with system.path(_LOCK).open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
 
 
 def _is_installed(system: System, artifact: Artifact, journal: Journal) -> bool:
@@ -85,10 +98,11 @@ def _is_installed(system: System, artifact: Artifact, journal: Journal) -> bool:
     return True
 
 
-def _commit(system: System, artifact: Artifact) -> Artifact:
+def _commit(system: System, artifact: Artifact, *, is_undo: bool = False) -> Artifact:
     """Store everything that the installation needs, so that it can continue after any interruption."""
     place.check_room(system, artifact)
-    place.keep_previous(system, artifact)
+    if not is_undo:  # `nodebake rollback` must not return to a payload that has failed
+        place.keep_previous(system, artifact)
     if system.exists(machine.ETCD_OF):
         system.path(_RESTART).touch()
     disk.write_text(system.path(_PROGRAM), artifact.files()[FIRST_BOOT].read_text())
@@ -113,6 +127,8 @@ def _install(system: System, artifact: Artifact, journal: Journal) -> None:
     journal.begin("units")
     services.start(units, restart=bool(system.exists(_RESTART)))
     system.path(_RESTART).unlink(missing_ok=True)
+    if CONTENT in units and artifact.medium is None:  # an installed machine ignores installation media
+        share.share_payloads(system, journal)
     journal.begin("health")
     services.wait_until_healthy(system, journal)
     journal.begin("clean")

@@ -25,7 +25,7 @@ from .codes import Refused
 
 PREVIOUS = "/var/lib/nodebake/previous"  # like an artifact's folder; its files are only those of CONFIGURATION
 CURRENT = f"{PAYLOADS}/current"
-_IMAGES = "/var/lib/nodebake/payloads"
+IMAGES = "/var/lib/nodebake/payloads"
 _OVERHEAD = 8192  # bytes that a file may need beyond its size: the rest of its last block, and a folder
 # Node files that go back with the payload, except for the lines that begin so.
 _NEWEST_LINES = {
@@ -180,6 +180,30 @@ def rollback(system: System) -> Artifact:
     return Artifact(system, folder)
 
 
+def save(system: System, folder: Path) -> None:
+    """Copy what is installed into a folder, as an artifact that restores it exactly."""
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(mode=0o700)
+    release = system.path(CURRENT).readlink().name
+    for path in _node_files(system, release):
+        if os.path.lexists(system.path(path)):
+            disk.copy(system.path(path), folder / "files" / path.lstrip("/"))
+    disk.copy(system.path(INSTALLED), folder / "digest")
+    (folder / "release").write_text(f"{release}\n")
+    (folder / "medium").write_text(f"{folder}\n")  # see rollback()
+    disk.sync(system)
+
+
+def staged_copy(system: System, saved: Path) -> Artifact:
+    """Return a copy of a folder from save(), which an installation may consume."""
+    folder = system.path(f"{RUN}/stage.saved")
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(mode=0o700)
+    for path, source in files_below(saved).items():
+        disk.copy(source, folder / path.lstrip("/"))
+    return Artifact(system, folder)
+
+
 def _with_lines(text: str, other: str, beginnings: Iterable[str]) -> str:
     """Return the text with those lines of the other text that have one of these beginnings."""
     lines = text.splitlines(keepends=True)
@@ -195,7 +219,7 @@ def remove_old_payloads(system: System) -> None:
     Containers may still run from a removed payload. Its disk space is free when the last of them has ended.
     """
     kept = {_current(system), *((system.text(f"{folder}/release") or "").strip() for folder in (PREVIOUS, NEXT))}
-    for image in system.glob(f"{_IMAGES}/*.img"):
+    for image in system.glob(f"{IMAGES}/*.img"):
         release = Path(image).stem
         if release in kept:
             continue
@@ -261,7 +285,7 @@ def _mount_unit(release: str) -> tuple[str, str, str]:
     """Return the path of the unit that mounts a payload, the path of the link that enables it, and its text."""
     name = f"opt-nodebake-{release}.mount"  # systemd requires this name for the folder, see systemd.mount(5)
     folder = "/etc/systemd/system"
-    text = _MOUNT.format(release=release, images=_IMAGES, payloads=PAYLOADS)
+    text = _MOUNT.format(release=release, images=IMAGES, payloads=PAYLOADS)
     return f"{folder}/{name}", f"{folder}/local-fs.target.wants/{name}", text
 
 

@@ -5,10 +5,9 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 
-_MEMBER = "etcdctl --command-timeout=30s member"  # the default of 5 seconds can be too short on a busy machine
-_RESTORE = '"Restore etcd from a backup" in /opt/nodebake/operations.md'
+NEW_CLUSTER = "+new"  # confirms that the cluster may begin without data; no machine has this name
 
 
 @dataclass(frozen=True)
@@ -17,10 +16,12 @@ class Agreement:
 
     numbers: peer URL of each initial member -> its number, or "" if an operator confirmed that the member is empty
     attempt: 1, or one more than in the earlier agreements that no majority can store any more
+    is_confirmed: an operator has overruled all objections
     """
 
     numbers: Mapping[str, str]
     attempt: int
+    is_confirmed: bool = False
 
 
 @dataclass(frozen=True)
@@ -29,10 +30,14 @@ class Empty:
 
     number: random, generated once for each disk
     agreement: the last agreement that the member stored
+    objection: why the member doubts that the cluster is new. It is stored, because the evidence may be switched off.
+    members: peer URLs in the member's roster
     """
 
     number: str
     agreement: Agreement | None = None
+    objection: str = ""
+    members: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -40,12 +45,14 @@ class Listed:
     """A member in the member list of a cluster.
 
     started: True if the member has published its client URLs, which means that it has had data
+    learner: True if the member copies the data, and does not vote yet
     """
 
     id: int
     name: str
     url: str
     started: bool
+    learner: bool = False
 
 
 @dataclass(frozen=True)
@@ -58,6 +65,10 @@ class Running:
 
     cluster: str
     members: tuple[Listed, ...]
+
+    @property
+    def voters(self) -> list[Listed]:
+        return [member for member in self.members if not member.learner]
 
 
 Answer = Empty | Running | str  # str: why there is no valid answer, such as "does not answer"
@@ -74,9 +85,25 @@ class Start:
 
 @dataclass(frozen=True)
 class Agree:
-    """Store this agreement, then ask again."""
+    """Store this agreement, then ask again.
+
+    is_proposal: no member has the agreement yet, so first search for evidence of an earlier cluster
+    """
 
     agreement: Agreement
+    is_proposal: bool = field(default=False, compare=False)
+
+
+@dataclass(frozen=True)
+class Enrol:
+    """Remove this machine's earlier member from the running cluster, or add this member as a learner. Then ask again.
+
+    voters: peer URLs of running members that can make the change
+    predecessor: ID of the earlier member, if there is one
+    """
+
+    voters: tuple[str, ...]
+    predecessor: int | None
 
 
 @dataclass(frozen=True)
@@ -91,23 +118,27 @@ class Wait:
 
 def decide(
     name: str, members: Mapping[str, str], state: Empty, answers: Mapping[str, Answer], confirmed: Collection[str] = ()
-) -> Start | Agree | Wait:
+) -> Start | Agree | Enrol | Wait:
     """Return the next step of an empty member.
 
     name: name of this member
     members: name -> peer URL, for all initial members
     state: stored state of this member
     answers: name -> answer, for all other initial members
-    confirmed: names of the members that an operator confirmed to be empty
+    confirmed: names of the members that an operator confirmed to be empty, and NEW_CLUSTER
     """
     running = {other: answer for other, answer in answers.items() if isinstance(answer, Running)}
     empty = {name: state, **{other: answer for other, answer in answers.items() if isinstance(answer, Empty)}}
     if running:
         off = [other for other, answer in answers.items() if isinstance(answer, str)]
-        return _join(name, members, state, running, len(empty), off)
+        return _join(name, members, state, running, off)
+    is_confirmed = NEW_CLUSTER in confirmed
     agreements = [answer.agreement for answer in empty.values() if answer.agreement]
     if possible := [agreement for agreement in agreements if _can_begin(agreement, members, empty)]:
-        return _agree(name, members, empty, possible)
+        step = _agree(name, members, empty, possible)
+        if isinstance(step, Agree) and state.objection and not (step.agreement.is_confirmed or is_confirmed):
+            return _objecting(state.objection, [])
+        return step
     silent = [other for other in members if other not in empty]
     reasons = "; ".join(f"{other} {answers[other]}" for other in silent)
     if 2 * len(empty) <= len(members):
@@ -117,8 +148,18 @@ def decide(
             f"{reasons}. Switch on {_and(silent)}: etcd then starts by itself. Only if {_and(silent)} never had data "
             f"of this cluster, start without: sudo nodebake confirm-empty {' '.join(silent)}"
         )
+    if (objection := max(answer.objection for answer in empty.values())) and not is_confirmed:
+        return _objecting(objection, silent)
     numbers = {url: empty[other].number if other in empty else "" for other, url in members.items()}
-    return Agree(Agreement(numbers, max((agreement.attempt for agreement in agreements), default=0) + 1))
+    attempt = max((agreement.attempt for agreement in agreements), default=0) + 1
+    return Agree(Agreement(numbers, attempt, is_confirmed), is_proposal=True)
+
+
+def _objecting(objection: str, silent: Sequence[str]) -> Wait:
+    return Wait(
+        f"no member has data, but {objection}. Restore a backup: sudo nodebake restore FILE. Only to begin again "
+        f"with an empty cluster: {' '.join(('sudo nodebake confirm-new', *silent))}"
+    )
 
 
 def _agree(
@@ -164,42 +205,42 @@ def _can_store(member: Empty, url: str, agreement: Agreement) -> bool:
 
 
 def _join(
-    name: str, members: Mapping[str, str], state: Empty, running: Mapping[str, Running], empty: int, off: Sequence[str]
-) -> Start | Wait:
+    name: str, members: Mapping[str, str], state: Empty, running: Mapping[str, Running], off: Sequence[str]
+) -> Start | Enrol | Wait:
     """Return how this member joins the running cluster, or what it has to wait for.
 
     running: name -> answer, for the members that run etcd
-    empty: number of members without data, including this one
     off: names of the members that do not answer
     """
     url, host = members[name], min(running)
     if len({answer.cluster for answer in running.values()}) > 1:
         return Wait(
-            f"{_and(sorted(running))} run different etcd clusters. Keep the one with your data. On each machine of the "
-            "other, as root: systemctl stop etcd && mv /var/lib/etcd/member /var/lib/etcd/other && systemctl start etcd"
+            f"{_and(sorted(running))} run different etcd clusters. After a restore, wait a minute. Otherwise, as root "
+            "on each machine whose data you do not need: "
+            "systemctl stop etcd && mv /var/lib/etcd/member /var/lib/etcd/other && systemctl start etcd"
         )
     entries = {next((member for member in answer.members if member.url == url), None) for answer in running.values()}
     if len(entries) > 1:
         return Wait("the list of etcd members is changing")
     listed, current = entries.pop(), running[host].members
+    voters = {member.url for member in running[host].voters}
+    active = tuple(members[other] for other in running if members[other] in voters)
+    off = [other for other in off if members[other] in voters]
+    too_few = f"{name} has no etcd data, and only {len(active)} of {len(voters)} members run. " + (
+        f"Switch on {_and(off)}. If their data is lost, on {host}: sudo nodebake confirm-empty {' '.join(off)}"
+        if off
+        else f"The cluster continues with the newest data that is left. On {host}: journalctl -u nodebake-heal"
+    )
     if listed is None or listed.started:
-        what = f"{name} has lost its etcd data" if listed else f"{name} is not yet a member of the etcd cluster"
-        if 2 * len(running) > len(current):
-            remove = f"{_MEMBER} remove {listed.id:x} && " if listed else ""
-            return Wait(f"{what}. On {host}, as root (sudo -i): {remove}{_MEMBER} add {name} --peer-urls={url}")
-        what += f", and only {len(running)} of {len(current)} members run"
-        if 2 * (len(current) - empty) > len(current):
-            return Wait(f"{what}. Switch on the others")
-        return Wait(f"{what}, and too many members have no data. Restore a backup: {_RESTORE}")
-    if state.agreement and listed.id == _member_id(url, _token(state.agreement)):
+        unknown = voters - set(members.values())  # of another build; etcd refuses the change if they are needed and off
+        if active and 2 * (len(active) + len(unknown)) > len(voters):
+            return Enrol(active, listed.id if listed else None)
+        return Wait(too_few)
+    if state.agreement and listed.id == member_id(url, _token(state.agreement)):
         return Start(_flag(members), "new", _token(state.agreement))  # the others may need this member for a majority
     # A running member may have been off while this member had data. Only a majority or all members can rule that out.
-    off = [other for other in off if members[other] in {member.url for member in current}]
-    if off and 2 * len(running) < len(current):
-        return Wait(
-            f"only {len(running)} of {len(current)} members run, and {name} may have lost its data. Switch on "
-            f"{_and(off)}; if that is impossible, restore a backup: {_RESTORE}"
-        )
+    if off and 2 * len(active) < len(voters):
+        return Wait(too_few)
     names = {name if member.url == url else member.name or f"{member.id:x}": member.url for member in current}
     return Start(_flag(names), "existing")
 
@@ -212,7 +253,7 @@ def _token(agreement: Agreement) -> str:
     return hashlib.sha256(json.dumps(asdict(agreement), sort_keys=True).encode()).hexdigest()
 
 
-def _member_id(url: str, token: str) -> int:
+def member_id(url: str, token: str) -> int:
     """Return the ID that etcd gives an initial member (computeMemberID in etcd's membership/member.go, v3.7)."""
     return int.from_bytes(hashlib.sha1(f"{url}{token}".encode(), usedforsecurity=False).digest()[:8], "big")
 

@@ -9,13 +9,16 @@ import socketserver
 import ssl
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass
-from pathlib import Path
+from contextlib import closing
+from dataclasses import asdict, replace
 from typing import Any
 from urllib.parse import urlsplit
 
+from ..api import Connection
+from ..daemons import ETCD_CLIENT_PORT, ETCD_PEER_PORT
+from ..etcd import Credentials, Etcd, EtcdError
 from .decide import Agreement, Answer, Empty, Listed, Running
 
 _COMMON_NAME = "etcd-peer"  # in every member's certificate
@@ -23,23 +26,6 @@ _SECONDS = 3.0  # timeout of a request or an answer
 _LARGEST = 1 << 16  # maximum bytes of a request or an answer
 _CONNECTIONS = 256  # maximum number of open connections; further connections are closed
 _REQUEST = b"GET /members HTTP/1.0\r\nHost: etcd\r\n\r\n"  # etcd answers this request even without a majority
-
-
-@dataclass(frozen=True)
-class Credentials:
-    """Paths of this member's certificate and key for the peer port, and of the CA of all members."""
-
-    certificate: Path
-    key: Path
-    authority: Path
-
-    def context(self, protocol: int) -> ssl.SSLContext:
-        context = ssl.SSLContext(protocol)
-        context.minimum_version = ssl.TLSVersion.TLSv1_2
-        context.verify_mode = ssl.CERT_REQUIRED
-        context.load_verify_locations(self.authority)
-        context.load_cert_chain(self.certificate, self.key)
-        return context
 
 
 def ask(members: Mapping[str, str], credentials: Credentials) -> dict[str, Answer]:
@@ -52,6 +38,45 @@ def ask(members: Mapping[str, str], credentials: Credentials) -> dict[str, Answe
     context = credentials.context(ssl.PROTOCOL_TLS_CLIENT)
     with ThreadPoolExecutor(len(members)) as pool:
         return dict(zip(members, pool.map(lambda url: _ask(url, context), members.values()), strict=True))
+
+
+def survey(urls: Iterable[str], credentials: Credentials) -> dict[str, Answer]:
+    """Ask these members, and all members that they know. Returns peer URL -> answer."""
+    answers: dict[str, Answer] = {}
+    wanted = set(urls)
+    while new := wanted - answers.keys():
+        answers |= ask({url: url for url in new}, credentials)
+        for answer in answers.values():
+            if isinstance(answer, Running):
+                wanted.update(member.url for member in answer.members)
+            elif isinstance(answer, Empty):
+                wanted.update(answer.members)
+    return answers
+
+
+def revision(url: str, credentials: Credentials) -> int:
+    """Return the revision of a running member, even without a majority. Raises EtcdError or OSError.
+
+    The request is that of etcd's corruption check (etcdserver/corrupt.go, v3.7). It reads the whole database.
+    """
+    with closing(Connection(url, credentials.context(ssl.PROTOCOL_TLS_CLIENT), 600)) as connection:
+        answer = connection.ask("GET", "/members/hashkv", b"{}")
+    if answer.status != 200:
+        raise EtcdError(f"{url} does not report its revision")
+    return int(json.loads(answer.body)["header"]["revision"])
+
+
+def newest(urls: Sequence[str], credentials: Credentials) -> str:
+    """Return the first of these peer URLs whose member has the newest data. Raises EtcdError or OSError."""
+    revisions = {url: revision(url, credentials) for url in urls}
+    if max(revisions.values()) <= 1:  # a learner that has not copied anything yet
+        raise EtcdError("the remaining members have no data either. Restore a backup: sudo nodebake restore FILE")
+    return max(urls, key=revisions.__getitem__)
+
+
+def client(url: str, credentials: Credentials) -> Etcd:
+    """Return a client for the member with this peer URL."""
+    return Etcd(credentials, f"https://{urlsplit(url).hostname}:{ETCD_CLIENT_PORT}")
 
 
 def _ask(url: str, context: ssl.SSLContext) -> Answer:
@@ -91,6 +116,12 @@ def _is_member(connection: ssl.SSLSocket) -> bool:
     return ("commonName", _COMMON_NAME) in [pair for group in subject for pair in group]
 
 
+def _sender(connection: ssl.SSLSocket) -> dict[str, str]:
+    """Return name -> peer URL of the other side. Its certificate lists name, localhost, loopback and main address."""
+    names: Any = (connection.getpeercert() or {})["subjectAltName"]
+    return {names[0][1]: f"https://{names[3][1]}:{ETCD_PEER_PORT}"}
+
+
 def read(answer: bytes) -> Empty | Running:
     """Parse the HTTP response of etcd or of a waiting member.
 
@@ -108,7 +139,13 @@ def read(answer: bytes) -> Empty | Running:
 
 def _listed(member: dict[str, Any]) -> Listed:
     [url] = member["peerURLs"]  # each member of a Nodebake cluster has exactly one
-    return Listed(int(member["id"]), str(member.get("name", "")), str(url), bool(member.get("clientURLs")))
+    return Listed(
+        int(member["id"]),
+        str(member.get("name", "")),
+        str(url),
+        bool(member.get("clientURLs")),
+        bool(member.get("isLearner")),
+    )
 
 
 def empty(content: dict[str, Any]) -> Empty:
@@ -116,18 +153,21 @@ def empty(content: dict[str, Any]) -> Empty:
     number, agreement = content["number"], content["agreement"]
     if not number or not isinstance(number, str):
         raise ValueError
+    state = Empty(number, None, str(content.get("objection", "")), tuple(map(str, content.get("members", ()))))
     if agreement is None:
-        return Empty(number)
+        return state
     numbers, attempt = agreement["numbers"], agreement["attempt"]
     if not isinstance(attempt, int) or not all(isinstance(text, str) for text in numbers.values()):
         raise ValueError
-    return Empty(number, Agreement(numbers, attempt))
+    return replace(state, agreement=Agreement(numbers, attempt, bool(agreement.get("is_confirmed"))))
 
 
 class Listener(socketserver.ThreadingTCPServer):
     """Send this member's state to every member that asks.
 
     The HTTP status is 503, so that a running etcd treats this member as unavailable.
+
+    callers: name -> peer URL of the members that have asked. The roster of an old ISO may lack them.
     """
 
     allow_reuse_address = True
@@ -135,6 +175,7 @@ class Listener(socketserver.ThreadingTCPServer):
 
     def __init__(self, url: str, credentials: Credentials, state: Empty) -> None:
         self.state = state
+        self.callers: dict[str, str] = {}
         self._context = credentials.context(ssl.PROTOCOL_TLS_SERVER)
         self._free = threading.BoundedSemaphore(_CONNECTIONS)
         super().__init__((urlsplit(url).hostname or "", urlsplit(url).port or 0), socketserver.BaseRequestHandler)
@@ -156,6 +197,7 @@ class Listener(socketserver.ThreadingTCPServer):
         request.settimeout(_SECONDS)
         with self._context.wrap_socket(request, server_side=True) as connection:
             if _is_member(connection) and connection.recv(_LARGEST):
+                self.callers = self.callers | _sender(connection)
                 body = json.dumps(asdict(self.state)).encode()
                 head = f"HTTP/1.0 503 Service Unavailable\r\nContent-Length: {len(body)}\r\n\r\n"
                 connection.sendall(head.encode() + body)

@@ -9,14 +9,17 @@ import socket
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, replace
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import NoReturn
 
-from .decide import Agree, Empty, Start, decide
-from .peers import Credentials, Listener, ask, empty
+from .. import backups
+from ..etcd import Credentials, EtcdError
+from . import data, evidence, lineage, peers, roster
+from .decide import NEW_CLUSTER, Agree, Empty, Enrol, Running, Start, Wait, decide
 
-# Both files are in etcd's data folder `member`, so that they are deleted together with the data.
-_STATE, _CONFIRMED = "beginning.json", "confirmed-empty"
+_LISTEN_S = 0.25  # a running etcd calls each of its members ten times in a second
+CONFIRMED = data.FOLDER / "confirmed"  # words for the parameter `confirmed` of decide()
 
 
 def main(command: Sequence[str]) -> NoReturn:
@@ -25,29 +28,63 @@ def main(command: Sequence[str]) -> NoReturn:
     command: etcd's command line, each flag as --name=value
     """
     flags = dict(word.removeprefix("--").split("=", 1) for word in command[1:] if "=" in word)
-    name, folder = flags["name"], Path(flags["data-dir"]) / "member"
-    members = members_of(flags["initial-cluster"])
-    if any((folder / "wal").glob("*.wal")):  # etcd itself uses this test to decide whether it has data
-        _start(command, Start(flags["initial-cluster"], "existing"))
-    while (folder / "snap/db").exists() and not (folder / _STATE).exists():
-        _report(f"{folder}/wal is missing, but there is a database. Restore {folder}/wal, or move {folder} away")
+    name, machines = flags["name"], roster.read()
+    credentials = Credentials(*(Path(flags[f"peer-{kind}-file"]) for kind in ("cert", "key", "trusted-ca")))
+    data.claim()
+    data.switch()
+    _replace_data(name, machines, credentials)
+    while not data.exists() and data.DATABASE.exists() and not data.BEGINNING.exists():
+        _report(f"{data.FOLDER}/wal is missing, but there is a database. Restore wal, or move {data.FOLDER} away")
         time.sleep(60)
-    state = _load(folder)
-    files = (flags[f"peer-{kind}"] for kind in ("cert-file", "key-file", "trusted-ca-file"))
-    credentials = Credentials(*map(Path, files))
-    listener = Listener(flags["listen-peer-urls"], credentials, state)
+    step = Start(flags["initial-cluster"], "existing") if data.exists() else _wait(name, machines, credentials)
+    _report("")
+    more = [f"--initial-cluster={step.cluster}", f"--initial-cluster-state={step.state}"]
+    more += [f"--initial-cluster-token={step.token}"] if step.token else []
+    os.execv(command[0], [*command, *more])  # noqa: S606
+
+
+def _replace_data(name: str, machines: roster.Roster, credentials: Credentials) -> None:
+    """Set outdated data aside before any client can read it, or rescue the data if that was decided."""
+    mine = lineage.remembered()
+    if mine and (
+        reason := lineage.why_outdated(mine, peers.survey(machines.members.values(), credentials), credentials)
+    ):
+        print(f"joining again without data: {reason}", flush=True)
+        data.stage_empty()
+    elif data.take_rescue():
+        try:
+            data.stage_restored(data.DATABASE, name, machines.members[name], after=0)
+        except (EtcdError, OSError) as error:
+            print(f"cannot continue with the data of this member: {error}", flush=True)
+    data.switch()
+
+
+def _wait(name: str, machines: roster.Roster, credentials: Credentials) -> Start:
+    """Talk to the other members until this empty member may start."""
+    members = machines.members
+    state = _save(replace(_load(), members=tuple(members.values())))
+    listener = peers.Listener(members[name], credentials, state)
     last = reported = ""
+    time.sleep(_LISTEN_S)
     while True:
-        confirmed = _take_confirmed(folder)
-        answers = ask({other: url for other, url in members.items() if other != name}, credentials)
-        step = decide(name, members, state, answers, confirmed)
+        confirmed = _take_confirmed()
+        answers = peers.ask({other: url for other, url in members.items() if other != name}, credentials)
+        callers = {other: url for other, url in listener.callers.items() if other not in members}
+        later = {
+            other: answer for other, answer in peers.ask(callers, credentials).items() if isinstance(answer, Running)
+        }
+        everybody = members | {other: callers[other] for other in later}
+        listener.state = state = replace(state, members=tuple(everybody.values()))
+        step = decide(name, everybody, state, answers | later, confirmed)
         if isinstance(step, Start):
-            _start(command, step)
+            return step
         if isinstance(step, Agree):
-            state = replace(state, agreement=step.agreement)
-            _save(folder, state)
-            listener.state = state  # only after saving, because the other members rely on the state on the disk
+            objection = _objection(machines) if step.is_proposal and NEW_CLUSTER not in confirmed else ""
+            state = replace(state, objection=objection) if objection else replace(state, agreement=step.agreement)
+            listener.state = _save(state)  # only after saving, because the other members rely on the state on the disk
             continue
+        if isinstance(step, Enrol):
+            step = _enrol(step, name, machines, credentials)
         if step.why == last != reported:  # ignore a short wait: a member does not answer while it is starting etcd
             _report(step.why)
             reported = step.why
@@ -55,30 +92,36 @@ def main(command: Sequence[str]) -> NoReturn:
         time.sleep(1)
 
 
-def members_of(initial_cluster: str) -> dict[str, str]:
-    """Return name -> peer URL, from etcd's flag --initial-cluster."""
-    return dict(member.split("=", 1) for member in initial_cluster.split(","))
+def _objection(machines: roster.Roster) -> str:
+    """Return a reason to doubt that the cluster is new, or ""."""
+    if node := evidence.find_node(machines.kubelets):
+        return f"{node} has been a node of this cluster"
+    if any(Path(backups.FOLDER).glob("*.age")):
+        return f"there are backups in {backups.FOLDER}"
+    return "installBy has passed" if datetime.now(UTC) >= machines.install_by else ""
 
 
-def confirm(folder: Path, names: Sequence[str]) -> None:
-    """Store a confirmation that other members are empty. The waiting member reads it before it next asks them."""
-    _write(folder / _CONFIRMED, " ".join(names))
-
-
-def _take_confirmed(folder: Path) -> list[str]:
+def _enrol(step: Enrol, name: str, machines: roster.Roster, credentials: Credentials) -> Wait:
+    etcd, url = peers.client(secrets.choice(step.voters), credentials), machines.members[name]
     try:
-        names = (folder / _CONFIRMED).read_text().split()
-        (folder / _CONFIRMED).unlink()
+        if url not in roster.newest_members(etcd, machines).values():
+            return Wait(f"{name} was removed from the cluster file. Switch it off, or give it the newest artifact")
+        if step.predecessor is None:
+            etcd.call("cluster/member/add", {"peerURLs": [url], "isLearner": True})
+        else:
+            etcd.call("cluster/member/remove", {"ID": str(step.predecessor)})
+    except EtcdError as error:
+        return Wait(f"cannot join the etcd cluster yet: {error.reason}. Switch on all other etcd machines")
+    return Wait(f"{name} is joining the etcd cluster")
+
+
+def _take_confirmed() -> list[str]:
+    try:
+        words = CONFIRMED.read_text().split()
+        CONFIRMED.unlink()
     except FileNotFoundError:
         return []
-    return names
-
-
-def _start(command: Sequence[str], step: Start) -> NoReturn:
-    _report("")
-    flags = [f"--initial-cluster={step.cluster}", f"--initial-cluster-state={step.state}"]
-    flags += [f"--initial-cluster-token={step.token}"] if step.token else []
-    os.execv(command[0], [*command, *flags])  # noqa: S606
+    return words
 
 
 def _report(text: str) -> None:
@@ -90,35 +133,15 @@ def _report(text: str) -> None:
             systemd.sendto(f"STATUS={text}".encode(), address.replace("@", "\0", 1) if address[0] == "@" else address)
 
 
-def _load(folder: Path) -> Empty:
-    """Return the state that this member stored earlier. If there is none, create a state and store it."""
+def _load() -> Empty:
+    """Return the state that this member stored earlier, or a new state."""
     try:
-        return empty(json.loads((folder / _STATE).read_text()))
+        return peers.empty(json.loads(data.BEGINNING.read_text()))
     except (OSError, ValueError, LookupError, TypeError, AttributeError):
-        state = Empty(secrets.token_hex(16))
-        _save(folder, state)
-        return state
+        return Empty(secrets.token_hex(16))
 
 
-def _save(folder: Path, state: Empty) -> None:
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    _write(folder / _STATE, json.dumps(asdict(state)))
-    _sync(folder.parent)
-
-
-def _write(path: Path, text: str) -> None:
-    """Replace a file atomically. After a power failure it has either the old content or the new content."""
-    new = path.with_name(f"{path.name}.new")
-    with new.open("w") as file:
-        os.fchmod(file.fileno(), 0o644)  # root writes files that the user etcd reads; others cannot open the folder
-        file.write(text)
-        file.flush()
-        os.fsync(file.fileno())
-    new.replace(path)
-    _sync(path.parent)
-
-
-def _sync(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY)
-    os.fsync(descriptor)
-    os.close(descriptor)
+def _save(state: Empty) -> Empty:
+    data.FOLDER.mkdir(mode=0o700, exist_ok=True)
+    data.write(data.BEGINNING, json.dumps(asdict(state)))
+    return state

@@ -93,6 +93,8 @@ go1.26.8:
       etcdutl: 8a9607c9e3231d5587d150706093eba18875fd3a1c41c2eac68b2ef53dacb7f3
     flannel v0.28.7:
       flanneld: 56f829eff10eb0275f4ade4edcebbd9288faffa1a32c0d999265df1f96e168df
+    kube-network-policies v0.8.0:
+      netpol: e765e9eaa44b63b2805e8f1dcd39b7b860ba6ba9f09b796864bc0025a7df40ca
     kubernetes v1.37.1:
       kube-apiserver: c5f0af52bba2d6b191414bbb552e80a35ff695e92a256adb0b835c8b1ca91847
       kube-controller-manager: 1ac4e30e8019d130dcb6b4bf6014f4b936c97289305aff6a6dab23b236c66ca8

@@ -24,7 +24,7 @@ class _NodeFilesStep(MachineStep):
         return {
             "node": key,
             "common": inputs.common_node_files(build),
-            "control plane": self._inputs_of_control_planes if key.role == "control-plane" else None,
+            "control plane": self._inputs_of_control_planes if key.role in ("control-plane", "etcd") else None,
             "cluster id": build.secrets.cluster_id,
             "life": build.secrets.life(key.name),
             "token": token.id if token else None,
@@ -35,7 +35,7 @@ class _NodeFilesStep(MachineStep):
 
     @cached_property
     def _inputs_of_control_planes(self) -> str:
-        """Digest of further inputs. Control planes know every machine, and bring the cluster's objects."""
+        """Digest of further inputs. Control planes and etcd machines know all machines and the generation."""
         build = self.build
         return digest(
             {

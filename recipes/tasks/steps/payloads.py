@@ -60,7 +60,7 @@ class Payloads(PayloadStep):
         from recipes.artifacts import payload, sbom
         from recipes.checks import closure
         from recipes.sources import runtime
-        from recipes.tasks import nodefiles
+        from recipes.tasks import diff, nodefiles
 
         build, (role, arch) = self.build, key
         cluster, paths = build.cluster, build.paths
@@ -96,7 +96,7 @@ class Payloads(PayloadStep):
                 title=title,
                 mtime=build.mtime,
                 progress=build.host.progress,
-                beside={"closure": checked_payload.as_record()},
+                beside={"closure": checked_payload.as_record(), "outline": diff.outline(cluster, role, arch)},
             )
         for path in (paths.payload(*key), paths.payload_record(*key)):
             records.remember(path, build.host.choices)

@@ -236,7 +236,8 @@ def test_the_url_from_which_a_machine_downloads(server: str, url: str) -> None:
     download = distribution.fetch(cluster, thin, sha256=SHA256, size=1)
     assert download is not None and (download.url, download.sha256, download.size) == (url, SHA256, 1)
     assert distribution.fetch(cluster, cluster.workers[0], sha256=SHA256, size=1) is None
-    assert distribution.fetch(CLUSTER, thin, sha256=SHA256, size=1) is None
+    default = distribution.fetch(CLUSTER, thin, sha256=SHA256, size=1)
+    assert default and default.url.split() == [f"https://192.168.10.1{n}:6444/payloads/{SHA256}" for n in (1, 2, 3)]
 
 
 @pytest.mark.parametrize(

@@ -96,7 +96,9 @@ def values(stored: store.Secrets) -> dict[str, bytes]:
     secrets |= {f"{owner}: {profile}": pki.private_number(key) for (owner, profile), key in stored.leaf_keys.items()}
     secrets |= {f"{owner}: token": token.secret.encode() for owner, token in stored.tokens.items()}
     secrets |= {f"{owner}: ssh": ssh_number(key.private) for owner, key in stored.ssh_host_keys.items()}
+    secrets |= {f"{owner}: update": key.strip() for owner, key in stored.update_keys.items()}
     return secrets | {
+        "backup": stored.backup_key.strip(),
         "service account": pki.private_number(stored.service_account.private_pem),
         "signing": pki.private_number(stored.signing.private_pem),
         "encryption": stored.encryption_keys[1],
@@ -157,7 +159,8 @@ def expected(cluster: Cluster, node: Node) -> set[tuple[str, str]]:
     member = {(f"/etc/etcd/pki/{name}.key", f"{node.name}: etcd-{name}") for name in ("server", "peer", "client")}
     clients = ("kube-apiserver", "kube-apiserver-kubelet-client", "kube-apiserver-etcd-client", "front-proxy-client")
     plane = {
-        *((f"{PKI}/{name}.key", f"{node.name}: {name}") for name in clients),
+        *((f"{PKI}/{name}.key", f"{node.name}: {name}") for name in (*clients, "content")),
+        ("/etc/nodebake/workers.key", "_workers: update"),
         ("/etc/kubernetes/metrics-server/server.key", f"{node.name}: metrics-server"),
         ("/etc/kubernetes/controller-manager.conf", f"{node.name}: kube-controller-manager"),
         ("/etc/kubernetes/scheduler.conf", f"{node.name}: kube-scheduler"),
@@ -169,6 +172,9 @@ def expected(cluster: Cluster, node: Node) -> set[tuple[str, str]]:
     }
     if node.role == "worker":
         return host | joins | pulls
+    host.add(("/etc/nodebake/update.key", f"{node.name}: update"))
+    if node.role != "load-balancer":
+        host.add(("/etc/etcd/pki/backup.key", "backup"))
     if node.role == "control-plane":
         return host | joins | pulls | plane | (member if node.runs_etcd else set())
     return host | (member if node.role == "etcd" else set())

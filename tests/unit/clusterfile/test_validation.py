@@ -582,16 +582,15 @@ def test_rules_between_keys(name: str, tmp_path: Path) -> None:
     assert remedy in advice
 
 
-@pytest.mark.parametrize(("planes", "problem"), [
-    (2, "2 etcd members tolerate no more failures than 1"),
-    (4, "4 etcd members tolerate no more failures than 3"),
-    (6, "6 etcd members tolerate no more failures than 5"),
-    (9, "9 etcd members are too many: each write waits for 5"),
-])  # fmt: skip
-def test_etcd_members_are_one_three_five_or_seven(planes: int, problem: str, tmp_path: Path) -> None:
-    ((line, _, message, remedy),) = errors(tmp_path, cluster(planes=planes))
-    assert line == 3 + planes
-    assert problem in message
+@pytest.mark.parametrize("planes", [2, 4, 6])
+def test_an_even_number_of_etcd_members_is_a_warning(planes: int, tmp_path: Path) -> None:
+    warnings = load(tmp_path, cluster(planes=planes)).warnings
+    assert f"{planes} etcd members tolerate no more failures than {planes - 1}: use an odd number" in warnings
+
+
+def test_there_are_at_most_seven_etcd_members(tmp_path: Path) -> None:
+    ((line, _, message, remedy),) = errors(tmp_path, cluster(planes=9))
+    assert line == 12 and "9 etcd members are too many: each write waits for 5" in message
     assert remedy == "Use 1, 3, 5 or 7 members."
 
 

@@ -82,8 +82,12 @@ def openssl(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
 
 def test_a_control_plane_has_only_the_keys_that_its_daemons_read(secrets: Secrets) -> None:
     files = by_path(samples.ha(), PLANE, secrets)
-    private = {path for path, file in files.items() if b"PRIVATE" in data(file)}
+    private = {path for path, file in files.items() if b"PRIVATE" in data(file) or b"AGE-SECRET" in data(file)}
     assert private == {
+        "/etc/etcd/pki/backup.key",
+        "/etc/nodebake/update.key",
+        "/etc/nodebake/workers.key",
+        "/etc/kubernetes/pki/content.key",
         "/etc/kubernetes/pki/kubernetes-ca.key",
         "/etc/kubernetes/pki/kubelet-serving-ca.key",
         "/etc/kubernetes/pki/sa.key",
@@ -114,13 +118,14 @@ def test_the_keys_of_the_etcd_and_front_proxy_cas_stay_on_the_build_host(secrets
         assert secrets.authorities[name].key_pem not in everything
 
 
-def test_workers_and_load_balancers_have_no_private_key(tmp_path: Path) -> None:
+def test_workers_and_load_balancers_have_no_certificate(tmp_path: Path) -> None:
     cluster = samples.balanced()
     secrets = store.open(tmp_path / "s", cluster, now=NOW)
     for node in (*cluster.workers, *cluster.with_role("load-balancer")):
         files = by_path(cluster, node, secrets)
-        assert list(files) == ["/etc/kubernetes/pki/kubernetes-ca.crt"]
-        assert data(*files.values()) == secrets.authorities["kubernetes"].cert_pem
+        keys = [] if node.role == "worker" else ["/etc/nodebake/update.key"]
+        assert list(files) == ["/etc/kubernetes/pki/kubernetes-ca.crt", "/etc/nodebake/content-ca.crt", *keys]
+        assert data(files["/etc/kubernetes/pki/kubernetes-ca.crt"]) == secrets.authorities["kubernetes"].cert_pem
         assert not [owner for owner, _ in secrets.leaf_keys if owner == node.name]
 
 
@@ -129,9 +134,10 @@ def test_external_etcd_machines_have_three_certificates(tmp_path: Path) -> None:
     secrets = store.open(tmp_path / "s", cluster, now=NOW)
     member = by_path(cluster, cluster.etcd_members[0], secrets)
     pki_files = [f"/etc/etcd/pki/{name}.{half}" for name in ("client", "peer", "server") for half in ("crt", "key")]
-    assert list(member) == sorted(["/etc/etcd/pki/etcd-ca.crt", *pki_files])
+    pki_files += [f"/etc/etcd/pki/{name}" for name in ("etcd-ca.crt", "kubelet-serving-ca.crt", "backup.key")]
+    assert list(member) == [*sorted(pki_files), "/etc/nodebake/content-ca.crt", "/etc/nodebake/update.key"]
     plane = by_path(cluster, cluster.control_planes[0], secrets)
-    assert not [path for path in plane if path.startswith("/etc/etcd")]
+    assert [path for path in plane if path.startswith("/etc/etcd")] == ["/etc/etcd/pki/backup.key"]
     assert "/etc/kubernetes/pki/etcd-ca.crt" in plane
 
 
@@ -184,6 +190,7 @@ def test_subjects_issuers_and_alternative_names(secrets: Secrets, tmp_path: Path
         )
         subjects[name] = printed.stdout.split("\n")[:2]
     assert subjects == {
+        "content": ["subject=CN=nodebake-content", "issuer=CN=front-proxy-ca,O=ha"],
         "kube-apiserver": ["subject=CN=kube-apiserver", "issuer=CN=kubernetes-ca,O=ha"],
         "kube-apiserver-kubelet-client": [
             "subject=CN=kube-apiserver-kubelet-client",
@@ -448,7 +455,7 @@ def test_only_the_front_proxy_ca_signs_the_front_proxy_client(
             accepted.add(client)
         except Refused:
             pass
-    assert accepted == {"front-proxy-client"}
+    assert accepted == {"front-proxy-client", "content"}  # --requestheader-allowed-names admits only the first
 
 
 def test_clusters_with_the_same_name_do_not_trust_each_other(
@@ -557,7 +564,7 @@ def test_certificates_of_different_machines_expire_on_different_days(secrets: Se
         }
         for node in cluster.control_planes
     ]
-    assert [len(times) for times in ends] == [10, 10, 10], "each certificate of a machine has its own end"
+    assert [len(times) for times in ends] == [11, 11, 11], "each certificate of a machine has its own end"
     for earlier, later in itertools.pairwise(sorted(ends, key=min)):
         assert min(later) - max(earlier) > timedelta(weeks=2)
     assert max(map(max, ends)) <= secrets.generated + cluster.validity.leaf
@@ -578,7 +585,7 @@ def test_expiries_match_the_certificates(secrets: Secrets) -> None:
     issued |= {f"{name}-ca": pki.load_certificate(pair.cert_pem) for name, pair in secrets.authorities.items()}
     assert listed == {name: certificate.not_valid_after_utc for name, certificate in issued.items()}
     worker = expiries(cluster, cluster.workers[0], secrets)
-    assert [name for name, _ in worker] == ["kubernetes-ca"]
+    assert [name for name, _ in worker] == ["kubernetes-ca", "front-proxy-ca"]
     build_host = expiries(cluster, None, secrets)
     assert [name for name, _ in build_host] == [
         "kubernetes-ca",

@@ -121,7 +121,8 @@ def test_a_new_machine_gets_secrets_in_the_encrypted_store(directory: Path, iden
     assert (directory / ENCRYPTED).read_bytes() == before, "nothing was generated"
     second = store.open(directory, LARGER, now=NOW, key=Key(identity))
     assert second.tokens.items() > first.tokens.items()
-    assert replace(second, tokens=first.tokens, leaf_keys=first.leaf_keys) == first
+    assert second.update_keys.items() > first.update_keys.items()
+    assert replace(second, tokens=first.tokens, update_keys=first.update_keys, leaf_keys=first.leaf_keys) == first
     assert store.open(directory, LARGER, now=NOW, key=Key(identity)) == second
     assert set(files(directory)) == {*PLAIN, ENCRYPTED}
 

@@ -99,7 +99,11 @@ def test_new_machines_get_secrets_and_the_others_keep_theirs(directory: Path) ->
     assert second.tokens.items() > first.tokens.items()
     assert second.tokens.keys() - first.tokens.keys() == {"ca", "worker-4"}
     assert second.leaf_keys.items() > first.leaf_keys.items()
-    assert replace(second, tokens=first.tokens, leaf_keys=first.leaf_keys, later={}) == first
+    assert second.update_keys.items() > first.update_keys.items()
+    assert (
+        replace(second, tokens=first.tokens, update_keys=first.update_keys, leaf_keys=first.leaf_keys, later={})
+        == first
+    )
     # The time to join begins when the secrets are generated.
     start = first.generated + timedelta(days=1)
     assert set(second.later) == {"ca", "worker-4"}

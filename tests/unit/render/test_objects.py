@@ -103,6 +103,7 @@ def test_bindings_follow_the_approval_setting() -> None:
         ("nodebake:flannel", "system:nodes"),
         ("nodebake:coredns", "coredns"),
         ("nodebake:controller", "nodebake:controller"),
+        ("nodebake:update", "nodebake:update"),
     }
     assert bound(samples.ha()) == always
     assert bound(samples.ha(approval="group")) == always | {

@@ -149,10 +149,10 @@ def test_taints() -> None:
 
 def test_layers() -> None:
     ha, apart, balanced = samples.ha(), samples.external_etcd(), samples.balanced()
-    assert overlays.layers(ha, "control-plane") == ("common", "worker", "control-plane", "etcd")
+    assert overlays.layers(ha, "control-plane") == ("common", "worker", "control-plane", "etcd", "backup")
     assert overlays.layers(ha, "worker") == ("common", "worker", "load-balancer")
-    assert overlays.layers(apart, "etcd") == ("common", "etcd")
-    assert overlays.layers(apart, "control-plane") == ("common", "worker", "control-plane")
+    assert overlays.layers(apart, "etcd") == ("common", "etcd", "backup")
+    assert overlays.layers(apart, "control-plane") == ("common", "worker", "control-plane", "backup")
     assert overlays.layers(balanced, "worker") == ("common", "worker")
     assert overlays.layers(balanced, "load-balancer") == ("common", "load-balancer", "virtual-address")
     held = replace(ha, vip=IPv4Address("192.168.10.9"))

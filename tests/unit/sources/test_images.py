@@ -458,7 +458,10 @@ def test_registries_are_written_to_hosts_toml(tmp_path: Path) -> None:
     files = {file.path: file for file in registries.registry_files(cluster)}
     folder = "/etc/containerd/certs.d/harbor.test.invalid:5000"
     assert files[f"{folder}/ca.crt"].data == ca.read_bytes()
+    planes = tomllib.loads((registries.default_hosts(cluster, cluster.workers[0]).data or b"").decode())["host"]
+    assert planes.keys() == {f"https://{plane.address}:6444" for plane in cluster.control_planes}
     assert tomllib.loads((files[f"{folder}/hosts.toml"].data or b"").decode()) == {
+        "host": planes,
         "server": "https://harbor.test.invalid:5000",
         "ca": f"{folder}/ca.crt",
     }
@@ -466,11 +469,12 @@ def test_registries_are_written_to_hosts_toml(tmp_path: Path) -> None:
     assert tomllib.loads(hub) == {
         "server": "https://registry-1.docker.io",
         "host": {
+            **planes,
             "https://one.test.invalid": {"capabilities": ["pull", "resolve"]},
             "https://two.test.invalid/v2/hub": {"capabilities": ["pull", "resolve"], "override_path": True},
         },
     }
-    assert hub.index("one.test") < hub.index("two.test")  # containerd asks them in this order
+    assert hub.index(":6444") < hub.index("one.test") < hub.index("two.test")  # containerd asks them in this order
     assert not any(b"hunter2" in (file.data or b"") or file.mode != 0o644 for file in files.values())
     [config] = registries.registry_credentials(cluster)
     assert (config.path, config.mode, config.owner) == ("/var/lib/kubelet/config.json", 0o600, "root")

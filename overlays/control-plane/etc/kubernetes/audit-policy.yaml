@@ -37,6 +37,13 @@ rules:
         resources: [events]
       - group: coordination.k8s.io
         resources: [leases]
+  # Control planes read the orders of the last update every few seconds.
+  - level: None
+    users: [nodebake:update]
+    verbs: [get]
+    resources:
+      - group: ""
+        resources: [configmaps, nodes]
   # Access to containers, pods and kubelets. The API server calls some of these requests "get".
   - level: Metadata
     userGroups: [system:authenticated]

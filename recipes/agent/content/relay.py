@@ -1,0 +1,103 @@
+"""Pass the orders of an update to the machines, and their reports to the coordinator. All state is in memory."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import time
+from dataclasses import asdict, replace
+from pathlib import Path
+
+from ..update import manifest
+from ..update.manifest import Manifest, Target
+from ..update.messages import Orders, Report, poll_interval
+from .server import Rank, Request, Route
+from .store import Rejected, Store
+
+_FRESH_S = 20  # older orders are withheld, because this control plane may be cut off from the others
+
+
+class Relay:
+    """The relay.
+
+    key: the file with the key to the workers' node files
+    machines: how many machines poll
+    """
+
+    def __init__(self, store: Store, key: Path, machines: int) -> None:
+        self._store, self._key, self._interval = store, key, poll_interval(machines)
+        self._current: tuple[Orders, Manifest] | None = None
+        self._since = self._refreshed = -float(_FRESH_S)  # monotonic: since when, and when last, orders have come
+        self._reports: dict[str, tuple[float, Report]] = {}
+        self.routes = [
+            Route("PUT /update/orders", Rank.CONTROL_PLANE, self._put_orders),
+            Route("GET /update/reports", Rank.CONTROL_PLANE, self._get_reports),
+            Route(r"POST /update/reports/([\w.-]+)", Rank.ANYBODY, self._exchange),
+            Route(r"GET /update/manifest/([\w.-]+)", Rank.ANYBODY, self._get_manifest),
+            Route(r"GET /update/files/([\w.-]+)", Rank.ANYBODY, self._get_files),
+        ]
+
+    def _put_orders(self, request: Request) -> None:
+        orders, now = Orders.parse(json.loads(request.content())), time.monotonic()
+        if self._current and self._current[0].manifest == orders.manifest:
+            self._current = orders, self._current[1]
+        else:
+            self._current = orders, manifest.parse(self._store.path(orders.manifest).read_bytes())
+            self._since, self._reports = now, {}
+        self._refreshed = now
+        request.answer()
+
+    def _get_reports(self, request: Request) -> None:
+        """Send a report for every machine of the update. Reports that are old or missing are replaced."""
+        if self._current is None:
+            raise Rejected(503, "this control plane has no orders yet")
+        (orders, update), now, reports = self._current, time.monotonic(), {}
+        for name, target in update.machines.items():
+            received, report = self._reports.get(name, (self._since, Report()))
+            silence = now - received - 3 * self._interval_of(target) - 10
+            if silence > (0 if name in self._reports else self._interval):
+                report = Report(phase="lost" if silence > orders.timeout else "off")
+            elif report.ticket != orders.ticket:
+                report = Report()
+            reports[name] = asdict(report)
+        request.answer_json(reports)
+
+    def _exchange(self, request: Request, name: str) -> None:
+        report, orders = Report.parse(json.loads(request.content(8192))), None
+        target = self._target(request, name)
+        if self._current and target:
+            report = replace(report, is_final=report.is_final and target.role != "worker")
+            self._reports[name] = time.monotonic(), report
+            if time.monotonic() - self._refreshed < _FRESH_S:
+                turns = self._current[0].turns
+                orders = asdict(replace(self._current[0], turns={name: turns[name]} if name in turns else {}))
+        request.answer_json({"interval": self._interval_of(target), "orders": orders})
+
+    def _get_manifest(self, request: Request, name: str) -> None:
+        if self._current is None or self._target(request, name) is None:
+            raise Rejected(403, f"this control plane has no update for {name}")
+        request.answer_file(self._store.path(self._current[0].manifest))
+
+    def _get_files(self, request: Request, name: str) -> None:
+        """Send a machine's node tarball. A worker has no key, so its tarball is decrypted here."""
+        if self._current is None or (target := self._target(request, name)) is None:
+            raise Rejected(403, f"only {name} may read its files")
+        with self._store.path(self._current[1].files).open("rb") as file:
+            file.seek(target.offset)
+            encrypted = file.read(target.size)
+        try:
+            request.answer(200, manifest.decrypt(encrypted, self._key) if target.role == "worker" else encrypted)
+        except manifest.UpdateError as error:
+            raise Rejected(500, str(error)) from error
+
+    def _interval_of(self, target: Target | None) -> float:
+        """Only workers report less often in a large cluster. The gates need recent reports of all other machines."""
+        return self._interval if target is None or target.role == "worker" else poll_interval(0)
+
+    def _target(self, request: Request, name: str) -> Target | None:
+        """Return a machine's part of the update, if the request proves that it comes from this machine."""
+        target = self._current[1].machines.get(name) if self._current else None
+        if target is None or target.role == "worker":
+            return target if request.user == f"system:node:{name}" else None
+        token = request.headers.get("Authorization", "").removeprefix("Bearer ")
+        return target if hashlib.sha256(token.encode()).hexdigest() == target.token_digest else None

@@ -1,0 +1,169 @@
+"""Implement `nodebake update FILE`, `pause`, `continue` and `back` on a control plane.
+
+All functions raise UpdateError, EtcdError, Refused or OSError.
+"""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+import time
+from argparse import Namespace
+from collections import deque
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from .. import backups, node
+from ..api import Refused
+from ..content.client import Client
+from ..content.store import parse_entries
+from ..system import System
+from . import coordinator, preflight, progress, switch, versions
+from .carried import Carried
+from .manifest import Manifest, UpdateError, title
+from .messages import PAUSED, Orders, Report
+from .record import Record
+from .turns import abbreviate
+
+Say = Callable[[str], None]
+_NOT_STARTED = "checked, but not started"
+
+
+def run(options: Namespace, content: Client, say: Say) -> bool:
+    """Run the command. Return whether it has succeeded."""
+    with tempfile.TemporaryDirectory(dir="/run") as folder:
+        record = Record(Path(folder))
+        try:
+            earlier = record.read()
+        except (Refused, OSError) as error:
+            raise UpdateError(
+                "the API server does not answer, or etcd has no majority. See: nodebake status"
+            ) from error
+        if options.file in ("pause", "continue", "back"):
+            say(_change(record, partial(_steer, options.file, content)).message)
+            return True
+        with Path(options.file).open("rb") as file:
+            carried = Carried(file)
+            _check_order(carried.manifest, earlier)
+            warnings = preflight.check_cluster(record.api, carried.manifest)
+            _distribute(carried, content, say)
+        started = _start(carried, record, content, options, warnings, say)
+    return started is None or progress.follow(started, say)
+
+
+def _change(record: Record, change: Callable[[Orders | None], Orders]) -> Orders:
+    while not record.write(orders := change(record.read())):
+        time.sleep(0.2)
+    return orders
+
+
+def _steer(word: str, content: Client, orders: Orders | None) -> Orders:
+    if orders is None or orders.mode == "prepare":
+        raise UpdateError("no update has been started. Start one: sudo nodebake update FILE")
+    if word == "pause":
+        return replace(orders, halt=PAUSED, message="pausing: no further machine gets its turn")
+    again = replace(orders, attempt=orders.attempt + 1, halt="", is_tried=False, is_finished=False)
+    if word == "continue":
+        return replace(again, message="continuing")
+    if "finish" in orders.turns.values() or any(
+        report.is_final for report in coordinator.reports(content, orders).values()
+    ):
+        raise UpdateError('a new minor version has stored data. See "Update the cluster" in the runbook')
+    return replace(again, mode="back", message="going back to the previous payloads")
+
+
+def _check_order(update: Manifest, earlier: Orders | None) -> None:
+    if earlier is not None and earlier.is_running:
+        raise UpdateError(f"the {title(earlier.serial)} is running. Wait for it, or first: sudo nodebake update pause")
+    machine, latest = node.identity(System()), earlier.serial if earlier and earlier.mode != "prepare" else 0
+    if update.serial < max(latest, switch.load().serial) or update.generation < (machine.generation or 0):
+        raise UpdateError("the file is older than what the cluster has had. Build it again: doit update")
+    if machine.node not in update.machines:
+        raise UpdateError(f"the file does not list {machine.node}. Run this command on a control plane that stays")
+
+
+def _distribute(carried: Carried, content: Client, say: Say) -> None:
+    update, entries = carried.manifest, parse_entries(content.send("GET", "/entries"))
+    if update.sizes.keys() - {digest for entry in entries.values() for digest in entry.blobs} - set(update.included):
+        raise UpdateError("the file needs payloads of an earlier one. Bring that first, or: doit update payloads=all")
+    say(f"verifying the {title(update.serial)}: {sum(update.sizes[digest] for digest in update.included) / 1e6:.0f} MB")
+    for digest in update.included:
+        deque(carried.parts(digest), maxlen=0)
+    say("copying it to the control planes")
+    for digest in update.included:
+        content.send("PUT", f"/blobs/{digest}", carried.parts(digest))
+    content.send("PUT", f"/blobs/{carried.digest}", carried.signed)
+    content.call("PUT", "/entries/update/offered?spread=yes", [carried.digest, *update.sizes])
+
+
+def _start(
+    carried: Carried, record: Record, content: Client, options: Namespace, warnings: list[str], say: Say
+) -> Orders | None:
+    """Let the machines prepare, show the plan, and start. Return the orders, or None after a dry run."""
+    update, name = carried.manifest, node.identity(System()).node
+    offer = Orders(carried.digest, update.serial, time.time(), options.wave, options.timeout, leader=name)
+    while True:
+        _check_order(update, earlier := record.read())
+        if record.write(offer):
+            break
+
+    def ours(orders: Orders | None) -> Orders:
+        if orders is None or (orders.started, orders.mode) != (offer.started, "prepare"):
+            raise UpdateError("another administrator has brought a file meanwhile. See: nodebake update")
+        return orders
+
+    try:
+        reports = _wait_prepared(lambda: coordinator.reports(content, ours(record.read())), say)
+        preflight.check_machines(update, reports)
+        say("\n".join([*_plan(update, reports, options.wave), *(f"warning: {warning}" for warning in warnings)]))
+        if options.dry_run:
+            say("The checks have passed. No machine was switched.")
+            return None
+        if not options.yes and not _confirmed():
+            raise UpdateError("it was not confirmed. Answer y, or add --yes")
+        say(f"etcd is backed up in {backups.create(node.environment(System()), lambda text: None)}")
+        content.call("PUT", "/entries/update/started?spread=yes", [carried.digest, *update.sizes])
+        return _change(record, lambda orders: replace(ours(orders), mode="forward", message="starting"))
+    finally:  # unless it has started: machines that are still off follow the earlier update again
+        withdrawn = (
+            earlier
+            if earlier and earlier.mode != "prepare"
+            else replace(offer, halt=_NOT_STARTED, message=_NOT_STARTED)
+        )
+        with suppress(UpdateError, Refused, OSError):
+            _change(record, lambda orders: replace(withdrawn, leader=ours(orders).leader))
+
+
+def _confirmed() -> bool:
+    print("Start? [y/N] ", end="", flush=True)
+    return sys.stdin.readline().strip().lower() in ("y", "yes")
+
+
+def _wait_prepared(read: Callable[[], dict[str, Report]], say: Say) -> dict[str, Report]:
+    printed = ""
+    while True:
+        reports = read()
+        busy = [name for name, report in reports.items() if report.phase in ("preparing", "switching")]
+        if not busy:
+            return reports
+        line = f"fetching and checking: {abbreviate(busy)} {max(reports[name].reason for name in busy)}".rstrip()
+        if line != printed:
+            say(printed := line)
+        time.sleep(2)
+
+
+def _plan(update: Manifest, reports: Mapping[str, Report], wave: int) -> list[str]:
+    old, new = versions.installed(), update.versions
+    lines = [f"{name}: {old[name]} -> {new[name]}" for name in versions.COMPONENTS if old[name] != new[name]]
+    changing = [name for name, report in reports.items() if report.phase in ("ready", "emulating")]
+    groups = {
+        "one at a time": [name for name in changing if update.machines[name].role != "worker"],
+        f"then one alone, and {wave}% at a time": [name for name in changing if update.machines[name].role == "worker"],
+        "drained first": [name for name in changing if reports[name].needs_drain],
+        "off, and updated when they are on": [name for name in reports if reports[name].phase in ("off", "lost")],
+        "unchanged": [name for name in reports if reports[name].phase in ("done", "skipped")],
+    }
+    return lines + [f"{text}: {abbreviate(names)}" for text, names in groups.items() if names]

@@ -1,0 +1,70 @@
+"""Lead an update. Every control plane runs this, and one takes over when the orders have not changed for a while."""
+
+from __future__ import annotations
+
+import random
+import time
+from dataclasses import asdict, replace
+
+from ..content.client import Client
+from ..controller import events
+from . import manifest, nodes, turns
+from .messages import RUNTIME, Orders, Report
+from .record import ABOUT, Record
+
+_TAKEOVER_S = 30
+_ROUND_S = 8  # the leader writes at least this often during turns, so that nobody takes over while it drains
+
+
+def reports(content: Client, orders: Orders) -> dict[str, Report]:
+    """Give orders to this control plane's content service. Return the reports of all machines. Raises OSError."""
+    content.call("PUT", "/update/orders", asdict(orders))
+    return {name: Report(**fields) for name, fields in content.call("GET", "/update/reports").items()}
+
+
+class Coordinator:
+    def __init__(self, name: str, content: Client) -> None:
+        self._name, self._content, self._record = name, content, Record(RUNTIME)
+        self._last: Orders | None = None
+        self._changed = 0.0  # monotonic time at which the orders last changed
+        self._roles: dict[str, str] = {}
+
+    def reconcile(self) -> bool:
+        """Make one step. Return whether an update is running. Raises Refused, UpdateError or OSError."""
+        if (orders := self._record.read()) is None:
+            return False
+        if self._last is None or self._last.manifest != orders.manifest:
+            update = manifest.verify(self._content.send("GET", f"/blobs/{orders.manifest}"))
+            self._roles = {name: target.role for name, target in update.machines.items()}
+        if orders != self._last:
+            self._last, self._changed = orders, time.monotonic()
+        current = reports(self._content, orders)
+        may_lead = orders.leader == self._name or time.monotonic() - self._changed > _TAKEOVER_S
+        if may_lead and self._name in self._roles and current.keys() == self._roles.keys():
+            self._lead(orders, current)
+        return orders.is_running
+
+    def _lead(self, orders: Orders, current: dict[str, Report]) -> None:
+        api, following = self._record.api, turns.advance(orders, self._roles, current)
+        if orders.leader != self._name:
+            if following != orders or orders.turns:
+                self._record.write(replace(orders, leader=self._name))
+            return
+        # Nodes change only while the stored orders name them. So the next leader completes whatever is interrupted.
+        end = time.monotonic() + _ROUND_S
+        for name, turn in random.sample(list(orders.turns.items()), len(orders.turns)):
+            if time.monotonic() > end:
+                following = replace(following, turns={**following.turns, name: turn})
+            elif name not in following.turns:
+                state = "back" if (orders.mode, current[name].phase) == ("back", "done") else current[name].phase
+                nodes.mark(api, name, f"{state}: {manifest.title(orders.serial)}", cordon=False)
+            elif turn != "drain":
+                nodes.mark(api, name, "switching")
+            elif waiting := nodes.drain(api, name) or turns.obstacle([name], self._roles, current):
+                following = replace(following, message=f"draining {name}: {waiting}")
+            else:
+                following = replace(following, turns={**following.turns, name: "switch"})
+        is_due = following != orders or (orders.turns and time.monotonic() - self._changed > _ROUND_S)
+        if is_due and self._record.write(following) and following.message != orders.message:
+            print(following.message, flush=True)
+            events.note(api, ABOUT, "Update", following.message, is_warning=following.halt != orders.halt)

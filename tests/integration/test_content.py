@@ -1,0 +1,242 @@
+"""Test the content service and the update file: who gets what, and that copies outlive a control plane."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tarfile
+from collections.abc import Iterator
+from dataclasses import asdict
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pyrage
+import pytest
+
+from recipes.agent import fetch
+from recipes.agent.content import images
+from recipes.agent.content.client import Unavailable
+from recipes.agent.content.store import Rejected, Store
+from recipes.agent.update import manifest
+from recipes.agent.update.carried import Carried
+from recipes.agent.update.messages import Orders, Report
+from recipes.artifacts import seed
+from recipes.artifacts.update import LABEL, Update
+from recipes.checks.audit import Audit
+from recipes.credentials import store
+from recipes.credentials.profiles import CONTENT_CA, WORKERS
+from recipes.model.files import File
+from tests.lab.workload import write_image
+from tests.support import artifacts, samples
+from tests.support.content import administrator, certificate, client, serving
+from tests.support.layout import Layout, on_loopback
+from tests.support.plane import eventually
+
+NODE, MANIFEST = "system:node:worker-1", "/v2/team/app/manifests/1?ns=ghcr.io"
+
+
+@pytest.fixture(scope="module")
+def planes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Layout]]:
+    """Three control planes. The service of the first one runs."""
+    folder, cluster = tmp_path_factory.mktemp("content"), on_loopback(samples.ha(), os.getpid() + 21)
+    machines = [Layout(folder / node.name, cluster, node, folder) for node in cluster.control_planes]
+    with serving(machines[0]):
+        yield machines
+
+
+@pytest.fixture
+def archive(tmp_path: Path) -> Path:
+    (tmp_path / "data").write_bytes(os.urandom(3 << 20))
+    return write_image(tmp_path / "app.tar", "ghcr.io/team/app:1", {"data": tmp_path / "data"})
+
+
+def test_images_are_copied_and_stay_removed(planes: list[Layout], archive: Path) -> None:
+    first, second, third = planes
+    with pytest.raises(Unavailable, match="only this control plane has a copy"):
+        images.add(client(first), archive, print)
+    with serving(second):
+        images.add(client(second), archive, print)
+    digest = json.loads(client(first, NODE).send("GET", MANIFEST))["layers"][0]["digest"]
+    assert len(client(first, NODE).send("GET", f"/v2/team/app/blobs/{digest}")) > 3 << 20
+    for user, path in ((NODE, MANIFEST.replace("ghcr", "quay")), ("", f"/payloads/{digest[7:]}")):
+        with pytest.raises(Unavailable, match="not have"):
+            client(first, user).send("GET", path)
+    with serving(third):
+        images.remove(client(first), "ghcr.io/team/app:1")
+    with serving(second):
+        eventually(lambda: not list(second.root.rglob(digest[7:])), "the control plane that was off deletes its copy")
+    with pytest.raises(Unavailable, match="not have"):
+        client(first, NODE).send("GET", MANIFEST)
+
+
+@pytest.mark.needs("skopeo")
+def test_a_real_client_pushes_and_pulls(planes: list[Layout], archive: Path, tmp_path: Path) -> None:
+    first, second, _ = planes
+    shutil.copy(first.path(CONTENT_CA), tmp_path / "ca.crt")
+    shutil.copy(certificate(first, administrator(first)), tmp_path / "client.cert")
+    shutil.copy(tmp_path / "client.cert", tmp_path / "client.key")
+    copy = ["skopeo", "--insecure-policy", "copy", f"--src-cert-dir={tmp_path}", f"--dest-cert-dir={tmp_path}"]
+    saved = tmp_path / "saved.tar"
+    with serving(second):
+        subprocess.run([*copy, f"oci-archive:{archive}", f"docker://{first.node.address}:6444/app:2"], check=True)
+        subprocess.run(
+            [*copy, f"docker://{second.node.address}:6444/app:2", f"docker-archive:{saved}:app:3"], check=True
+        )
+        images.add(client(first), saved, print)
+    subprocess.run([*copy, f"docker://{first.node.address}:6444/app:3", f"dir:{tmp_path}/pulled"], check=True)
+    assert any((tmp_path / "data").read_bytes() in file.read_bytes() for file in (tmp_path / "pulled").iterdir())
+    client(first, NODE).send("HEAD", "/v2/library/app/manifests/2?ns=docker.io")
+
+
+@pytest.mark.parametrize(
+    ("user", "line"),
+    [
+        ("", f"GET {MANIFEST}"),
+        ("system:node:denied-or-removed", f"GET {MANIFEST}"),
+        (NODE, "POST /v2/app/blobs/uploads/"),
+        (NODE, f"PUT {MANIFEST}"),
+        (NODE, f"DELETE {MANIFEST}"),
+        (NODE, "PUT /update/orders"),
+        ("nodebake:admin:admin:former", "POST /v2/app/blobs/uploads/"),
+        ("nodebake-content", "GET /entries"),  # the right name from the wrong CA
+    ],
+)
+def test_requests_need_the_right_certificate(planes: list[Layout], user: str, line: str) -> None:
+    method, path = line.split()
+    with pytest.raises(Unavailable, match="needs the certificate"):
+        client(planes[0], user).send(method, path)
+
+
+def test_an_untrusted_client_cannot_send_large_headers(planes: list[Layout]) -> None:
+    client(planes[0], "", "x" * 1000).send("GET", "/healthz")
+    with pytest.raises(Unavailable, match="does not answer"):
+        client(planes[0], "", "x" * 60000).send("GET", "/healthz")
+
+
+def test_damaged_archives_are_refused(planes: list[Layout], archive: Path) -> None:
+    content = archive.read_bytes()
+    for damaged in (b"", content[: 1 << 20], content[: 1 << 20] + bytes(8) + content[(1 << 20) + 8 :]):
+        archive.write_bytes(damaged)
+        with pytest.raises(Unavailable, match="is damaged, or not an image archive"):
+            images.add(client(planes[0]), archive, print)
+
+
+def test_a_full_store_refuses_images_but_not_updates(tmp_path: Path) -> None:
+    files, digest = Store(tmp_path, limit=10), hashlib.sha256(bytes(11)).hexdigest()
+    with pytest.raises(Rejected, match="is full"):
+        files.add(digest, [bytes(6), bytes(5)], is_image=True)
+    assert files.used() == 0
+    files.add(digest, [bytes(11)])
+    os.utime(files.path(digest), (0, 0))
+    files.put("update", digest, [digest])
+    files.collect()
+    assert files.used() == 11
+
+
+def test_a_download_continues_at_whichever_control_plane_answers(planes: list[Layout], tmp_path: Path) -> None:
+    content, part = os.urandom(1 << 20), tmp_path / "part"
+    digest = hashlib.sha256(content).hexdigest()
+    client(planes[0]).send("PUT", f"/blobs/{digest}", content)
+    client(planes[0]).call("PUT", "/entries/volume/worker", [digest])
+    part.write_bytes(content[:1000])
+    urls = " ".join(f"https://{plane.node.address}:6444/payloads/{digest}" for plane in planes[:2])
+    done = subprocess.run(
+        [sys.executable, "-I", fetch.__file__, urls, digest, str(len(content)), "0", part], capture_output=True
+    )
+    assert part.read_bytes() == content and b"starting again" not in done.stderr
+
+
+# ---- the update file
+
+
+@pytest.fixture(scope="module")
+def secrets(planes: list[Layout]) -> store.Secrets:
+    return store.open(planes[0].root.parent / "secrets", planes[0].cluster, now=datetime.now(UTC))
+
+
+@pytest.fixture(scope="module")
+def file(planes: list[Layout], secrets: store.Secrets) -> Path:
+    cluster, folder = planes[0].cluster, planes[0].root.parent
+    update, parts = Update(cluster, secrets), artifacts.Parts(folder / "parts", addons=True)
+    for node in cluster.nodes:
+        tarball = artifacts.bake(folder, cluster, node, parts, secrets)[1]
+        update.add(node, tarball, artifacts.fake_payload(folder, cluster, node, parts))
+    update.write(folder / "update.tar", serial=7, generation=1, without=())
+    (folder / "signing.pub").write_bytes(secrets.signing.public_pem)
+    return folder / "update.tar"
+
+
+def read(content: bytes, key: Path) -> tuple[Carried, dict[str, bytes]]:
+    carried = Carried(io.BytesIO(content), key)
+    return carried, {digest: b"".join(carried.parts(digest)) for digest in carried.manifest.included}
+
+
+def test_the_iso_and_the_tar_archive_have_the_same_content(file: Path) -> None:
+    iso = seed.write_iso({file.name: file}, file.with_suffix(".iso"), label=LABEL, mtime=7).path
+    carried, blobs = read(iso.read_bytes(), file.with_name("signing.pub"))
+    with tarfile.open(file) as tar:
+        assert [part.read() for member in tar if (part := tar.extractfile(member))] == [carried.signed, *blobs.values()]
+
+
+def test_changed_and_foreign_files_are_refused(file: Path, secrets: store.Secrets, tmp_path: Path) -> None:
+    content = file.read_bytes()
+    with tarfile.open(file) as tar:
+        places = [member.offset_data + step for member in tar for step in (0, member.size // 2, member.size - 1)]
+    for at in (0, *places):
+        for wrong in (content[:at], content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :]):
+            with pytest.raises(manifest.UpdateError):
+                read(wrong, file.with_name("signing.pub"))
+    (tmp_path / "other.pub").write_bytes(secrets.service_account.public_pem)
+    with pytest.raises(manifest.UpdateError, match="for another cluster"):
+        read(content, tmp_path / "other.pub")
+
+
+def test_only_one_key_opens_the_files_of_a_machine(planes: list[Layout], file: Path, secrets: store.Secrets) -> None:
+    Audit(planes[0].cluster, secrets).payload([File("/update", data=file.read_bytes())], "the update")
+    carried, blobs = read(file.read_bytes(), file.with_name("signing.pub"))
+    targets, encrypted = carried.manifest.machines, blobs[carried.manifest.files]
+    assert sum(target.size for target in targets.values()) == len(encrypted)
+    for name, target in targets.items():
+        part = encrypted[target.offset :][: target.size]
+        keys = {
+            owner: pyrage.x25519.Identity.from_str(key.decode().strip()) for owner, key in secrets.update_keys.items()
+        }
+        assert b"Nodebake seal" in pyrage.decrypt(part, [keys.pop(WORKERS if target.role == "worker" else name)])
+        with pytest.raises(pyrage.DecryptError):
+            pyrage.decrypt(part, list(keys.values()))
+
+
+@pytest.mark.needs("age")
+def test_a_machine_gets_only_its_own_files_and_reports_only_for_itself(
+    planes: list[Layout], file: Path, secrets: store.Secrets
+) -> None:
+    carried, blobs = read(file.read_bytes(), file.with_name("signing.pub"))
+    root, orders = client(planes[0]), Orders(carried.digest, 7, 1.0, 10, 60)
+    for digest, content in {carried.digest: carried.signed, **blobs}.items():
+        root.send("PUT", f"/blobs/{digest}", content)
+    root.call("PUT", "/update/orders", asdict(orders))
+    clients = {
+        "worker-1": client(planes[0], NODE),
+        "control-2": client(planes[0], "", manifest.token(secrets.update_keys["control-2"])),
+        "finder": client(planes[0], "", carried.manifest.machines["control-1"].token_digest),
+        "nobody": client(planes[0], ""),
+    }
+    for owner, machine in clients.items():
+        for name in carried.manifest.machines:
+            answer = machine.call("POST", f"/update/reports/{name}", asdict(Report(orders.ticket, "failed", "a\x1bb")))
+            assert bool(answer["orders"]) == (name == owner)
+            if name != owner:
+                with pytest.raises(Unavailable, match=f"only {name} may read"):
+                    machine.send("GET", f"/update/files/{name}")
+    tarball = clients["worker-1"].send("GET", "/update/files/worker-1")
+    assert hashlib.sha256(tarball).hexdigest() == carried.manifest.machines["worker-1"].tarball
+    assert clients["control-2"].send("GET", "/update/files/control-2").startswith(b"age-encryption.org")
+    reasons = {
+        name: report["reason"] for name, report in root.call("GET", "/update/reports").items() if report["reason"]
+    }
+    assert reasons == {"worker-1": "a b", "control-2": "a b"}

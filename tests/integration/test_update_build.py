@@ -1,0 +1,33 @@
+"""Test `doit diff` and `doit update` with the sample cluster."""
+
+from __future__ import annotations
+
+import shutil
+import tarfile
+
+from tests.conftest import Project
+
+
+def test_diff_names_machines_and_files_and_changes_no_secret(rebaking: Project) -> None:
+    file, store = rebaking.clusters / "ha.yaml", rebaking.clusters / "ha.yaml.secrets"
+    assert rebaking.doit("diff").stdout == "No machine changes.\n"
+    earlier, record = shutil.copy(file, file.with_name("earlier.yaml")), (store / "cluster.json").read_bytes()
+    file.write_text(file.read_text() + "denied: [worker-3]\nadmins: [alice]\n")
+    output = rebaking.doit("diff").stdout
+    assert output.startswith("control-1, control-2, control-3:\n  + /etc/kubernetes/authorization.yaml\n")
+    assert "payload: the same" in output and "drain: no" in output and "Unchanged: worker-1, worker-2" in output
+    assert rebaking.doit("diff", str(earlier)).stdout == output
+    assert (store / "cluster.json").read_bytes() == record
+
+
+def test_an_update_has_only_the_payloads_that_the_one_before_lacked(rebaking: Project) -> None:
+    def payloads(*words: str) -> list[str]:
+        rebaking.doit("update", *words)
+        with tarfile.open(rebaking.root / "build/ha/update.tar") as tar:
+            return sorted(tar.getnames()[2:])
+
+    both = ["control-plane-amd64.img", "worker-amd64.img"]
+    assert payloads() == payloads() == both
+    rebaking.doit("rekey", "control-1")
+    assert payloads() == []
+    assert payloads("payloads=all") == both

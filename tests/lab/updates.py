@@ -1,0 +1,60 @@
+"""Helpers for tests of `nodebake update`."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+from recipes.lab.lab import Lab
+from recipes.lab.machine import Machine, wait
+from tests.conftest import Project
+from tests.lab.scenario import BOOT
+
+WHOLE = 5 * BOOT  # timeout in seconds for an update of all machines
+
+
+def build(lab: Lab, project: Project, *lines: str) -> Path:
+    """Set top-level keys of the cluster file, and run `doit update`. Return the ISO."""
+    file, keys = lab.cluster.file, tuple(line.partition(" ")[0] for line in lines)
+    kept = [line for line in file.read_text().splitlines() if not line.startswith(keys)]
+    file.write_text("\n".join([*kept, *lines, ""]))
+    project.doit(f"cluster={file}", "update")
+    return lab.build / "update.iso"
+
+
+def carry(machine: Machine, file: Path) -> str:
+    """Copy a file to a container, and return its path there."""
+    shutil.copyfile(file, f"/proc/{machine.pid}/root/root/{file.name}")
+    return f"/root/{file.name}"
+
+
+def progress(machine: Machine) -> dict[str, Any]:
+    return dict(json.loads(machine.run("nodebake update --json").stdout))
+
+
+def wait_message(machine: Machine, beginning: str) -> dict[str, Any]:
+    """Wait until the message of an update begins with a text. Return the progress."""
+
+    def matching() -> dict[str, Any]:
+        current = progress(machine)
+        return current if current.get("message", "").startswith(beginning) else {}
+
+    return wait(matching, WHOLE, f"the update says: {beginning}", 2)
+
+
+def releases(lab: Lab) -> dict[str, str]:
+    """Return the name of the payload of each machine that is on."""
+    machines = [machine for machine in lab.machines.values() if machine.is_on]
+    return {machine.name: machine.run("readlink /opt/nodebake/current").stdout.strip() for machine in machines}
+
+
+def built_releases(lab: Lab) -> dict[str, str]:
+    records = {node.name: lab.build / f"payloads/{node.role}-{node.arch}.json" for node in lab.cluster.nodes}
+    return {name: json.loads(record.read_text())["release"] for name, record in records.items()}
+
+
+def assert_refused(machine: Machine, words: str, reason: str) -> None:
+    done = machine.run(f"nodebake update {words}", check=False, timeout=BOOT)
+    assert done.returncode == 1 and reason in done.stderr and done.stderr.count("\n") == 1, done.stdout + done.stderr

@@ -1,0 +1,41 @@
+"""Run the content services of a cluster's control planes on loopback addresses."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from recipes.agent.content.client import Client, trust
+from recipes.agent.controller.credentials import Authority, mint
+from recipes.credentials.profiles import CONTENT_CA, PKI
+from tests.support.layout import Layout, Running
+
+
+@contextmanager
+def serving(machine: Layout) -> Iterator[Running]:
+    with machine.running("nodebake-content.service", f"--address={machine.node.address}") as service:
+        service.until("serving")
+        yield service
+        assert "Traceback" not in service.said, service.said
+
+
+def administrator(machine: Layout) -> str:
+    return str(json.loads(machine.path("/etc/nodebake/content-users.json").read_text())["admins"][0])
+
+
+def certificate(machine: Layout, user: str) -> Path:
+    """Return a file with a client certificate of the cluster's main CA, and its key."""
+    authority = Authority(*(machine.path(f"{PKI}/kubernetes-ca.{kind}") for kind in ("crt", "key")))
+    file, now = machine.path(f"{user}.pem"), datetime.now(UTC)
+    file.write_bytes(mint(authority, user, None, now - timedelta(hours=1), now + timedelta(hours=1)))
+    return file
+
+
+def client(machine: Layout, user: str = "root", token: str = "") -> Client:
+    """Return a client. user: "root" of a control plane, "" for none, or the name in a certificate"""
+    pair = [machine.path(f"{PKI}/content.{kind}") for kind in ("crt", "key")]
+    files = pair if user == "root" else [certificate(machine, user)] if user else []
+    return Client(str(machine.node.address), trust(*files, authority=machine.path(CONTENT_CA)), 60, token)
