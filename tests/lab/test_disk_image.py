@@ -6,8 +6,8 @@ import json
 
 import pytest
 
+from recipes.lab.container import Container
 from recipes.lab.lab import Lab
-from tests.lab.checks import wait_ready
 from tests.lab.scenario import BOOT, Baker, power_on, switched_on, wait_settled
 from tests.lab.virtual import VirtualMachine
 
@@ -17,17 +17,17 @@ SIZE = 12 << 30  # size of the machine's disk in bytes
 
 def written(lab: Lab, *, secure_boot: bool) -> VirtualMachine:
     """Write the disk image to the machine's disk, remove the ISO from the drive, and return the machine."""
-    machine = lab.machine("only")
+    machine = lab.machine("worker-1")
     assert isinstance(machine, VirtualMachine)
     machine.eject("cidata")
-    machine.write_disk(lab.build / "disks" / "only.raw.gz", SIZE, secure_boot=secure_boot)
+    machine.write_disk(lab.build / "disks" / "worker-1.raw.gz", SIZE, secure_boot=secure_boot)
     return machine
 
 
 @pytest.mark.parametrize("secure_boot", [True, False], ids=["secure boot", "any boot loader"])
 def test_from_a_disk_image_to_a_service_that_answers(bake: Baker, secure_boot: bool) -> None:
-    bake("single").doit("cluster=recipes/clusters/single.yaml", "disk:only")
-    with switched_on(bake, "single", VirtualMachine) as lab:
+    bake("worker").doit("cluster=recipes/clusters/worker.yaml", "disk:worker-1")
+    with switched_on(bake, "worker", VirtualMachine, {"control-1": Container}) as lab:
         machine = written(lab, secure_boot=secure_boot)
         wait_settled(lab, power_on(lab))
 
@@ -50,6 +50,6 @@ def test_from_a_disk_image_to_a_service_that_answers(bake: Baker, secure_boot: b
         before, booted = machine.run(itself).stdout, machine.read("/proc/sys/kernel/random/boot_id")
         machine.shutdown()
         machine.power_on()
-        wait_ready(lab, BOOT)
+        machine.wait(lambda: machine.run("nodebake status"), BOOT, "the machine is healthy again")
         assert machine.run(itself).stdout == before
         assert machine.read("/proc/sys/kernel/random/boot_id") != booted
