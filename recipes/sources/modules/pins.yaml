@@ -102,6 +102,13 @@ go1.26.8:
       kube-scheduler: 00fc6206ac306ec26a5dc3040ee4b769819d48ccfdef1df81f376ce20a439741
       kubectl: 26cfe667f110717f3cf58797507bb6aa4bdc5f2ede82c9f90e346b7f89e8f821
       kubelet: b9569f8aa79ede16eacad361b73909122d5b08a24e1a0b0160ba73c4948dd3b0
+    local-path-provisioner v0.0.37:
+      local-path-provisioner: 80de4627e958ac1d01ebec8493dd9fd1bf578c405e58e979451f601e5016dec6
+    metallb v0.16.2:
+      metallb-controller: f6032cf181a4186a20ee37c6a481326056bd36236e56c2ce40d8f3911370260c
+      metallb-speaker: 548116ea6ba03109e626c57c7bb7568e38def902d614a7a70b600a4800986f48
+    metrics-server v0.8.1:
+      metrics-server: c2c4c067b4456e2a98f20905288bcc269e5791c2bc837b5726de98cb7c2538c6
 
 go1.26.8 gcc 12.2.0 (9dea8d35b853):
   amd64:

@@ -186,7 +186,7 @@ def test_both_sources_have_the_same_version() -> None:
             assert required[module] == component.version, package
 
 
-NOT_PINNED = pytest.mark.xfail(strict=True, reason="the add-ons have not been compiled for arm64 yet")
+NOT_PINNED = pytest.mark.xfail(strict=True, reason="Traefik has not been compiled for arm64 yet")
 
 
 @pytest.mark.parametrize(
