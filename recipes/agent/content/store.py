@@ -85,7 +85,7 @@ class Store:
         return total
 
     def append(self, upload: Path, parts: Iterable[bytes], *, is_image: bool) -> None:
-        """Append to an upload. Raises Rejected if there is no room. After any error, the upload is deleted."""
+        """Append to an upload. Raises Rejected if the store is full. After any error, the upload is deleted."""
         room = self.limit - self.used()
         try:
             with upload.open("ab") as file:
@@ -132,7 +132,7 @@ class Store:
             if not self.is_later(name, entry):
                 return
             if not all(self.path(digest).exists() for digest in entry.blobs):
-                raise Rejected(503, "a blob was deleted meanwhile. Try again")
+                raise Rejected(503, "a blob was deleted during the upload. Try again")
             before, entries = self.entries.get(name), {**self.entries, name: entry}
             write_text(self._index, json.dumps(entries))
             sync(self._index.parent)

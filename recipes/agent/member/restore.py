@@ -47,7 +47,7 @@ def restore(name: str, file: Path, say: Callable[[str], None], *, replace: bool)
             raise EtcdError("the backup is in place, but not all members serve it yet. On each one: nodebake status")
         time.sleep(1)
     if (mine := lineage.position(peers.client(members[name], PEER))) and mine.member != member:
-        raise EtcdError("the cluster has continued with another member's data meanwhile. Try again with --replace")
+        raise EtcdError("the cluster has recovered from another member's data instead. Try again with --replace")
     say("The backup is restored. Other etcd machines join by themselves when they are on.")
 
 

@@ -112,7 +112,7 @@ def _start(
 
     def ours(orders: Orders | None) -> Orders:
         if orders is None or (orders.started, orders.mode) != (offer.started, "prepare"):
-            raise UpdateError("another administrator has brought a file meanwhile. See: nodebake update")
+            raise UpdateError("another administrator has submitted another file. See: nodebake update")
         return orders
 
     try:

@@ -56,7 +56,7 @@ class Record:
         return orders
 
     def write(self, orders: Orders) -> bool:
-        """Replace what read() has returned last. Return False if it was changed meanwhile."""
+        """Store the orders. Return False if the ConfigMap has changed since the last read()."""
         text = json.dumps(asdict(replace(orders, sequence=max(time.time_ns(), self._sequence + 1))))
         data = {"message": orders.message, "orders": text, "seal": seal(AUTHORITY, text.encode())}
         method, path = ("PUT", f"{CONFIG_MAPS}/{_NAME}") if self._metadata else ("POST", CONFIG_MAPS)

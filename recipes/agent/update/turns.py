@@ -81,7 +81,7 @@ def _give_turns(orders: Orders, roles: Mapping[str, str], reports: Mapping[str, 
         if roles[name] != "worker" and report.phase in ("failed", "refused"):
             return replace(orders, halt=f"stopped at {name}: {report.reason}")
         if roles[name] != "worker" and report.phase == "skipped":  # it may be older than the next kubelet
-            return replace(orders, halt=f"stopped at {name}: it was changed meanwhile. Bring the newest file again")
+            return replace(orders, halt=f"stopped at {name}: it was changed by hand. Update with the newest file")
     if reason := obstacle(chosen, roles, reports):
         return replace(orders, message=reason)
     busy = named("worker", "preparing", "switching")
