@@ -7,6 +7,7 @@ from typing import Literal, NamedTuple
 API_PORT, CONTENT_PORT, KUBELET_PORT = 6443, 6444, 10250
 ETCD_CLIENT_PORT, ETCD_PEER_PORT, ETCD_METRICS_PORT = 2379, 2380, 2381
 NETWORK_POLICIES, CONTENT = "network-policies.service", "nodebake-content.service"
+CONTROLLER = "nodebake-controller.service"
 
 
 class Daemon(NamedTuple):

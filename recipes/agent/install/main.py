@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from ..daemons import CONTENT
+from ..daemons import CONTENT, CONTROLLER
 from ..firstboot import FIRST_BOOT, INSTALLED
 from ..node import environment, identity
 from ..system import System
@@ -120,6 +120,10 @@ def _install(system: System, artifact: Artifact, journal: Journal) -> None:
     # Create the users before the units are enabled, because units start as these users after a power failure.
     services.create_users(files["/etc/sysusers.d/nodebake.conf"])
     place.put_in_place(system, artifact, services.stop)
+    if CONTROLLER in units and system.exists(_RESTART):
+        # It would apply the new objects now. A definition that an API server accepts just before it stops stays
+        # unusable for minutes.
+        services.stop([CONTROLLER])
     journal.begin("system")
     services.prepare(system, turn_swap_off=environment(system)["SWAP"] == "off")
     if "etcd.service" in units and not system.exists("/var/lib/etcd/member"):

@@ -92,7 +92,7 @@ def start(units: Sequence[str], *, restart: bool) -> None:
 
 
 def stop(units: Sequence[str]) -> None:
-    """Stop units that the artifact does not have any more."""
+    """Stop units, such as those that the artifact does not have any more."""
     if units:
         run(["systemctl", "--no-block", "stop", *units])
     if NETWORK_POLICIES in units:  # its rules outlive it, and would drop connections until the next reboot
