@@ -109,6 +109,8 @@ go1.26.8:
       metallb-speaker: 548116ea6ba03109e626c57c7bb7568e38def902d614a7a70b600a4800986f48
     metrics-server v0.8.1:
       metrics-server: c2c4c067b4456e2a98f20905288bcc269e5791c2bc837b5726de98cb7c2538c6
+    traefik v3.6.12:
+      traefik: 92450f1e3885a08c1517f442fc57f2185890e2f1a4b4aa6aa0b767f47a419b28
 
 go1.26.8 gcc 12.2.0 (9dea8d35b853):
   amd64:

@@ -186,14 +186,8 @@ def test_both_sources_have_the_same_version() -> None:
             assert required[module] == component.version, package
 
 
-NOT_PINNED = pytest.mark.xfail(strict=True, reason="Traefik has not been compiled for arm64 yet")
-
-
-@pytest.mark.parametrize(
-    ("wanted", "is_addon"),
-    [("amd64", False), ("arm64", False), ("amd64", True), pytest.param("arm64", True, marks=NOT_PINNED)],
-)
-def test_every_component_has_pins_for_both_architectures(wanted: str, is_addon: bool) -> None:
+@pytest.mark.parametrize("wanted", ["amd64", "arm64"])
+def test_every_component_has_pins_for_both_architectures(wanted: str) -> None:
     components = [component for component in load_components().values() if component.modules]
     files_of = {f"{component.name} {component.version}": sorted(component.files) for component in components}
     pinned = set()
@@ -202,8 +196,7 @@ def test_every_component_has_pins_for_both_architectures(wanted: str, is_addon: 
             for label, files in labels.items():
                 assert sorted(files) == files_of.get(label), f"pins.yaml has wrong files for {label}"
                 pinned.add((label, arch))
-    optional = [addon.component for addon in addons.ALL]
-    missing = {(label, wanted) for label in files_of if (label.split()[0] in optional) == is_addon} - pinned
+    missing = {(label, wanted) for label in files_of} - pinned
     assert not missing, "run doit bump COMPONENT VERSION for each of these: it compiles them and writes pins.yaml"
 
 
