@@ -3,7 +3,7 @@
 `doit` builds the whole cluster, `doit node:NAME` one machine. `doit list` lists the tasks.
 
 Arguments: cluster=FILE  secrets=DIR  key=FILE  source=release|modules  mirror=URL-or-DIR  images=DIR (doit lab)
-           registry=oci://HOST/REPOSITORY (doit publish)  payloads=all (doit update)
+           registry=oci://HOST/REPOSITORY (doit publish)  include=all (doit update)  round=0|1|2
 """
 
 from functools import partial
@@ -73,7 +73,7 @@ def task_node() -> Tasks:
 
 def task_update() -> Task:
     """write the one file that updates a running cluster: update.iso, and the same as update.tar"""
-    step = UpdateFile(build, is_complete=argument("payloads", one_of=["all"]) is not None)
+    step = UpdateFile(build, is_complete=argument("include", one_of=["all"]) is not None)
     return task(step, after=["node", "volume", "admin"])
 
 

@@ -15,7 +15,7 @@ import pytest
 
 from recipes.agent import cli
 from recipes.sources.components import load_components
-from tests.support.runbook import RUNBOOK
+from tests.support.runbook import RUNBOOK, steps
 
 ROOT = Path(__file__).parent.parent
 BIN = Path(sys.executable).parent
@@ -236,14 +236,14 @@ def source_text() -> str:
 
 def test_messages_name_procedures_that_exist() -> None:
     named = re.findall(r'"([^"\n]+)" in (/?[\w/.-]+\.md)', source_text())
-    assert len(named) >= 4
+    assert len(named) >= 3
     for title, document in named:
         path = document.replace("/opt/nodebake/", "recipes/clusters/")  # the copy on the machines
         assert re.search(rf"^##+ {re.escape(title)}$", (ROOT / path).read_text(), re.MULTILINE), title
 
 
 def test_documents_name_commands_that_exist() -> None:
-    documents = [ROOT / "README.md", RUNBOOK, RUNBOOK.with_name("README.md")]
+    documents = [ROOT / "README.md", *RUNBOOK.iterdir(), RUNBOOK.with_name("README.md")]
     text = "\n".join(path.read_text() for path in documents)
     tasks = re.findall(r"^def task_([a-z]+)", (ROOT / "dodo.py").read_text(), re.MULTILINE)
     plugins = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["doit"]["plugins"]["command"]
@@ -254,12 +254,22 @@ def test_documents_name_commands_that_exist() -> None:
 
 
 def test_the_runbook_quotes_messages_as_they_are() -> None:
-    """After you reword a message, correct recipes/clusters/operations.md too."""
+    """After you reword a message, correct recipes/clusters/runbook/README.md too."""
     foreign = {"incompatible with current running cluster", "database space exceeded"}  # of etcd
-    tables = RUNBOOK.read_text().partition("\n## Find your symptom\n")[2].partition("\n## ")[0]
+    tables = (RUNBOOK / "README.md").read_text().partition("\n## Find your symptom\n")[2].partition("\n## ")[0]
     symptoms = [line.split(" | ")[0] for line in tables.splitlines() if line.startswith("| ")]
     quoted = {text for symptom in symptoms for text in re.findall(r"`([^`]+)`", symptom)}
     quoted = {text for text in quoted - foreign if not text.startswith(("kubectl", "journalctl"))}
     sources = source_text()
     assert len(quoted) >= 20
     assert {text for text in quoted if text not in sources} == set()
+
+
+def test_each_procedure_of_the_runbook_is_listed_and_has_a_test_in_the_lab() -> None:
+    index, tests = (
+        (RUNBOOK / "README.md").read_text(),
+        "".join(path.read_text() for path in ROOT.glob("tests/lab/*.py")),
+    )
+    pages = [page.stem for page in RUNBOOK.glob("[a-z]*.md")]
+    assert pages and [page for page in pages if f"({page}.md)" not in index] == []
+    assert [page for page in pages if steps(page) and f'"{page}"' not in tests] == []

@@ -163,6 +163,15 @@ class Api:
         data = None if body is None else json.dumps(body).encode()
         return json.loads(self._answer(method, target, data, {"Accept": accept, "Content-Type": kind}))
 
+    def items(self, path: str, *, accept: str = "application/json", **query: str) -> Iterator[Json]:
+        """Yield the objects of a list, which is read in pages. Raises the same errors as call()."""
+        while True:
+            page = self.call("GET", path, query={**query, "limit": "500"}, accept=accept)
+            yield from page["items"] or ()
+            if not (following := page["metadata"].get("continue")):
+                return
+            query["continue"] = following
+
     def text(self, path: str) -> str:
         """Return an answer that is not JSON. Raises the same errors as call()."""
         return self._answer("GET", path, None, {}).decode()

@@ -59,7 +59,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="nodebake",
         description="Show, diagnose and update this machine of a Nodebake cluster.",
-        epilog="If something fails, read the runbook: less /opt/nodebake/operations.md",
+        epilog="If something fails, read the runbook: less /opt/nodebake/runbook/README.md",
     )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     shown = commands.add_parser(

@@ -15,6 +15,7 @@ from pathlib import Path, PurePosixPath
 from types import MappingProxyType
 from typing import Any
 
+from recipes.agent.update import keys
 from recipes.artifacts import sbom
 from recipes.artifacts.payload import BuiltPayload, title
 from recipes.credentials import certificates, store, tokens
@@ -179,9 +180,9 @@ def _control_plane(
     definitions: Mapping[str, Sequence[Object]],
     generation: int,
 ) -> list[File]:
-    kubelet_ca = secrets.authorities["kubelet-serving"].cert_pem
+    kubelet_ca = secrets.trusted["kubelet-serving"]
     others = objects.other_objects(cluster, image)
-    inputs = addons.Inputs(cluster, image, definitions, kubelet_ca, secrets.authorities["front-proxy"].cert_pem)
+    inputs = addons.Inputs(cluster, image, definitions, kubelet_ca, secrets.trusted["front-proxy"])
     documents = {
         "00-rights.yaml": compact_json.json_list(
             objects.rbac_objects(cluster, map(secrets.admin_user, cluster.admins))
@@ -202,14 +203,14 @@ def _control_plane(
     # and the objects come from the same artifact.
     digests = {PurePosixPath(file.path).name: targz.entry_of(file).sha256 for file in applied}
     document = {**inventory_document(cluster, secrets, generation), "objects": digests}
-    keys = {number: secrets.encryption_keys[number] for number in cluster.encryption_keys}
     inventory = json.dumps(document, sort_keys=True, separators=(",", ":"))
     return [
         File(
             "/etc/kubernetes/encryption.yaml",
-            data=objects.document([objects.encryption_configuration(keys)]),
+            data=objects.document([objects.encryption_configuration(secrets.encryption_keys)]),
             mode=0o600,
         ),
+        File(keys.FILE, data=json.dumps(secrets.keys._asdict()).encode() + b"\n"),
         *applied,
         content_users(cluster, secrets),
         File("/etc/nodebake/inventory.json", data=inventory.encode() + b"\n", mode=0o600, owner="nodebake"),

@@ -100,9 +100,8 @@ def files(
         cluster, role, arch, binaries, images if role in ("control-plane", "worker") else ()
     )
     rendered = overlays.payload(cluster, role, arch, {image.name: image.reference for image in images})
-    runbook = File(f"{INSTALL_FOLDER}/operations.md", data=overlays.RUNBOOK.read_bytes())
     listed = File(agent_versions.FILE, data=json.dumps(versions(cluster), indent=1).encode() + b"\n")
-    contents = [*component_files, *rendered, runbook, listed, *map(_runtime_file, runtime.items())]
+    contents = [*component_files, *rendered, *runbook(), listed, *map(_runtime_file, runtime.items())]
     if role in ("control-plane", "worker"):
         contents += [_image_list(images), *registries.registry_files(cluster)]
     return sorted([*contents, *wanted_links(contents)], key=lambda file: file.path)
@@ -171,6 +170,12 @@ def read_record(target: Path, *keys: str) -> list[Any]:
 def title(cluster: Cluster, role: Role, arch: Arch) -> str:
     """Return the title of a payload, such as "ha/worker-amd64"."""
     return f"{cluster.name}/{role}-{arch}"
+
+
+def runbook() -> list[File]:
+    """Return the pages of the runbook, for machines that have no network."""
+    pages = sorted(overlays.RUNBOOK.glob("*.md"))
+    return [File(f"{INSTALL_FOLDER}/runbook/{page.name}", data=page.read_bytes()) for page in pages]
 
 
 def wanted_links(contents: Iterable[File]) -> list[File]:

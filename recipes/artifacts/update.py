@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import io
 import tarfile
-from collections.abc import Collection
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -17,7 +17,6 @@ from recipes.credentials import store
 from recipes.credentials.profiles import update_owner
 from recipes.formats import seal
 from recipes.model.cluster import Cluster, Node
-from recipes.render.objects import encryption_key_name
 from recipes.util import filecopy
 from recipes.util.atomic import atomic_write
 
@@ -27,8 +26,8 @@ LABEL = "nodebake-update"
 class Update:
     """An update, to which machines are added one after the other."""
 
-    def __init__(self, cluster: Cluster, secrets: store.Secrets) -> None:
-        self._cluster, self._secrets, self._files = cluster, secrets, io.BytesIO()
+    def __init__(self, cluster: Cluster, secrets: store.Secrets, generation: int) -> None:
+        self._cluster, self._secrets, self._generation, self._files = cluster, secrets, generation, io.BytesIO()
         self._machines: dict[str, manifest.Target] = {}
         self.payloads: dict[str, payload.BuiltPayload] = {}  # by digest
 
@@ -56,24 +55,21 @@ class Update:
             token_digest="" if node.role == "worker" else _digest(manifest.token(key).encode()),
         )
 
-    def write(self, target: Path, *, serial: int, generation: int, without: Collection[str]) -> None:
+    def write(self, target: Path, *, serial: int, without: Collection[str], earlier: Sequence[Update] = ()) -> None:
         """Write the tar archive. It contains no readable secret.
 
         without: digests of payloads that the cluster has already
+        earlier: the rounds of a key rotation that come before this update, with the same payloads
         """
-        files = self._files.getvalue()
+        blobs = {"node-files.age": self._files.getvalue()}
+        for number, update in enumerate(earlier, 1):
+            blobs[f"round-{number}.age"] = update._files.getvalue()
+        manifests = {f"round-{number}": update._signed(serial) for number, update in enumerate(earlier, 1)}
         included = [image for digest, image in self.payloads.items() if digest not in without]
-        signed = manifest.Manifest(
-            serial=serial,
-            generation=generation,
-            versions=payload.versions(self._cluster),
-            encryption_keys=list(map(encryption_key_name, self._cluster.encryption_keys)),
-            files=_digest(files),
-            sizes={_digest(files): len(files), **{digest: image.size for digest, image in self.payloads.items()}},
-            included=[_digest(files), *(image.sha256 for image in included)],
-            machines=self._machines,
-        ).signed(partial(store.sign, self._secrets))
-        members: dict[str, bytes | Path] = {carried.MANIFEST: signed, "node-files.age": files}
+        sizes = {_digest(blob): len(blob) for blob in (blobs | manifests).values()}
+        sizes |= {image.sha256: image.size for image in included}
+        signed = self._signed(serial, sizes, list(map(_digest, manifests.values())))
+        members: dict[str, bytes | Path] = {carried.MANIFEST: signed, **blobs, **manifests}
         members |= {image.path.name: image.path for image in included}
         with atomic_write(target, mode=0o644) as out:
             for name, content in members.items():
@@ -90,6 +86,20 @@ class Update:
                         filecopy.copy_range(source, out, header.size)
                 out.write(bytes(-header.size % tarfile.BLOCKSIZE))
             out.write(bytes(2 * tarfile.BLOCKSIZE))
+
+    def _signed(self, serial: int, included: Mapping[str, int] = {}, earlier: Sequence[str] = ()) -> bytes:
+        """Return the manifest. included: digest -> bytes of the blobs that follow it in the file"""
+        return manifest.Manifest(
+            serial=serial,
+            generation=self._generation,
+            versions=payload.versions(self._cluster),
+            keys=self._secrets.keys,
+            earlier=list(earlier),
+            files=_digest(self._files.getvalue()),
+            sizes={**included, **{digest: image.size for digest, image in self.payloads.items()}},
+            included=list(included),
+            machines=self._machines,
+        ).signed(partial(store.sign, self._secrets))
 
 
 def _digest(data: bytes) -> str:

@@ -13,6 +13,7 @@ import base64
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 
 from recipes.artifacts import node
 from recipes.checks.secretscan import SecretIndex
@@ -23,6 +24,7 @@ from recipes.credentials.profiles import (
     BACKUP_KEY,
     PKI,
     PROFILES,
+    SEAL_KEY,
     UPDATE_KEY,
     WORKERS,
     WORKERS_KEY,
@@ -99,6 +101,7 @@ _UPDATE = Kind(
     "key of updates", tuple(SecretLocation(role, UPDATE_KEY) for role in _ROLES if role != "worker"), per_machine=True
 )
 _WORKERS = Kind("key of the workers' updates", (SecretLocation("control-plane", WORKERS_KEY),))
+_SEAL = Kind("key of the control planes' ConfigMaps", (SecretLocation("control-plane", SEAL_KEY),))
 _TOKEN = Kind(
     "bootstrap token",
     (
@@ -120,7 +123,7 @@ _MASTERS = Kind("system:masters credential")
 
 TABLE: tuple[Kind, ...] = (
     *_AUTHORITY.values(),
-    *(_SERVICE_ACCOUNT, _ENCRYPTION, _BACKUP, _UPDATE, _WORKERS),
+    *(_SERVICE_ACCOUNT, _ENCRYPTION, _BACKUP, _UPDATE, _WORKERS, _SEAL),
     *_LEAF.values(),
     *(_TOKEN, _REGISTRY, _SSH, _OPERATOR_SECRETS, _MANIFESTS, _SERIALS, _MASTERS),
 )
@@ -136,7 +139,8 @@ class Audit:
     """
 
     def __init__(self, cluster: Cluster, secrets: Secrets) -> None:
-        self._index = _index_of_secrets(cluster, secrets)
+        # Most node files are the same on thousands of machines.
+        self._search = lru_cache(maxsize=128)(_index_of_secrets(cluster, secrets).search)
         self._joining = frozenset(node.name for node in cluster.kubelets if not node.denied)
 
     def payload(self, files: Iterable[File], name: str) -> None:
@@ -177,7 +181,7 @@ class Audit:
                 yield file.path, f"this file contains a secret: set its owner to {location.owner} and its mode to 0600"
         if file.data is None:
             return
-        findings = self._index.search(file.data)
+        findings = self._search(file.data)
         forbidden = sorted(str(item) for item in findings.secrets if not self._is_allowed(item, locations, machine))
         if forbidden:
             more = f", and {len(forbidden) - 1} more secrets" if len(forbidden) > 1 else ""
@@ -212,7 +216,7 @@ def _index_of_secrets(cluster: Cluster, secrets: Secrets) -> SecretIndex[Secret]
             for (machine, profile), key in secrets.leaf_keys.items()
         },
     }
-    texts = dict.fromkeys(secrets.backup_key.split(), Secret(_BACKUP))
+    texts = dict.fromkeys(secrets.backup_key.split(), Secret(_BACKUP)) | {secrets.seal_key: Secret(_SEAL)}
     for owner, identity in secrets.update_keys.items():
         texts[identity.strip()] = Secret(_WORKERS) if owner == WORKERS else Secret(_UPDATE, owner)
     for user, password in filter(None, map(registry_login.credentials, cluster.registries)):

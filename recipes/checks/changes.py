@@ -121,7 +121,6 @@ def restricted_values(
             "podNetwork": cluster.pod_network,
             "flannelBackend": cluster.flannel_backend,
             "etcd": cluster.etcd,
-            "encryptionKeys": list(cluster.encryption_keys),
         },
         {node.name: f"{node.role} {node.address}{' etcd' if node.runs_etcd else ''}" for node in cluster.nodes},
         earlier | {name: fields for name, fields in current.items() if fields},
@@ -152,7 +151,7 @@ def _versions(before: Mapping[str, str], now: Mapping[str, str]) -> Iterator[Bak
                 f"cannot change {name} of a running cluster from {before[name]} to {version}",
                 where=COMPONENTS,
                 remedy="build and apply each minor version in turn, never an earlier one: "
-                '"Update the cluster" in recipes/clusters/operations.md',
+                "recipes/clusters/runbook/update-the-cluster.md",
             )
 
 
@@ -171,16 +170,10 @@ class _Comparison:
             old = before.get(name, value)
             if old == value:
                 continue
-            if name == "encryptionKeys":
-                if value[0] in old and old[0] in value:  # every API server can decrypt what the others write
-                    continue
-                remedy = 'follow "Replace the encryption key of Secrets" in recipes/clusters/operations.md'
-            else:
-                remedy = f"restore the value {old}, or follow {PROCEDURES}"
             yield BakeError(
                 f"cannot change {name.rpartition('.')[2]} of a running cluster from {old} to {value}",
                 where=self._file[1].place(*name.split(".")),
-                remedy=remedy,
+                remedy=f"restore the value {old}, or follow {PROCEDURES}",
             )
 
     def machines(self, before: Mapping[str, str], now: Mapping[str, str]) -> Iterator[BakeError]:

@@ -10,7 +10,7 @@ import posixpath
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path, PurePosixPath
 from typing import Any
 
@@ -51,7 +51,7 @@ _NOT_SEARCHED = (
     *("/etc/nodebake/objects", "/etc/nodebake/inventory.json", "/etc/ssh"),
     *("/etc/nodebake/node.json", "/etc/nodebake/node.cdx.json"),
     # These also name paths on machines of other roles.
-    *("/opt/nodebake/operations.md", f"{CURRENT}/agent/"),
+    *("/opt/nodebake/runbook/", f"{CURRENT}/agent/"),
 )
 _OBJECTS = "/etc/nodebake/objects"
 _UNITS = "/etc/systemd/system"
@@ -85,6 +85,15 @@ def system_list(key: str) -> frozenset[str]:
 
 def requirements_of(file: File, cluster: Cluster) -> Iterator[Requirement]:
     """Yield a requirement for everything that a file refers to."""
+    yield from _cached_requirements(file, tuple(f"{registry.host}/" for registry in cluster.registries))
+
+
+@lru_cache(maxsize=128)  # most node files are the same on thousands of machines
+def _cached_requirements(file: File, pullable: tuple[str, ...]) -> tuple[Requirement, ...]:
+    return tuple(_requirements(file, pullable))
+
+
+def _requirements(file: File, pullable: tuple[str, ...]) -> Iterator[Requirement]:
     if file.link is not None:
         target = posixpath.normpath(posixpath.join(posixpath.dirname(file.path), file.link))
         yield Requirement(f"this link points to {file.link}, which is not in the artifact", file.path, (target,))
@@ -96,7 +105,6 @@ def requirements_of(file: File, cluster: Cluster) -> Iterator[Requirement]:
             yield from _commands(file, (file.data or b"").decode())
         if str(PurePosixPath(file.path).parent) == _UNITS or re.search(r"\.(service|timer|path)\.d/", file.path):
             yield from _unit(file, text)
-    pullable = tuple(f"{registry.host}/" for registry in cluster.registries)
     for kind, reference, always_pulled in _images(file):
         name = containerd_name(reference)
         if name.startswith(pullable):

@@ -271,9 +271,6 @@ class ClusterFile(Section):
     )
     key_type: KeyType = Field("ecdsa-p256", description="Type of generated keys")
     validity: ValidityEntry = Field(default_factory=ValidityEntry.defaults, description="Lifetimes of certificates")
-    encryption_keys: list[Annotated[int, Field(ge=1, le=999)]] = Field(
-        [1], min_length=1, description="Numbers of the keys for Secrets in etcd: the first encrypts, all decrypt"
-    )
     approval: Approval = Field(
         "inventory",
         description="Who gets a certificate. inventory: machines in this file; group: everybody with a valid token",

@@ -164,7 +164,6 @@ class _Rules:
             "images": spec.images,
             "extraObjects": spec.extra_objects,
             "storageClasses": spec.storage_classes,
-            "encryptionKeys": spec.encryption_keys,
         }
         for key, values in lists.items():
             for at, value in _duplicates(values):

@@ -7,13 +7,16 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from recipes.agent.update.keys import SERVICE_ACCOUNT
 from recipes.credentials import pki
 from recipes.credentials.kubeconfig import Credential, kubeconfig
 from recipes.credentials.profiles import (
     AUTHORITIES,
+    BACKDATED,
     BACKUP_KEY,
     PKI,
     PROFILES,
+    SEAL_KEY,
     UPDATE_KEY,
     WORKERS,
     WORKERS_KEY,
@@ -24,7 +27,7 @@ from recipes.credentials.profiles import (
     profile_table,
     profiles_of,
 )
-from recipes.credentials.store import BACKDATED, Secrets
+from recipes.credentials.store import Secrets
 from recipes.model.cluster import Cluster, Node
 from recipes.model.files import File, Origin
 
@@ -45,27 +48,31 @@ def for_node(cluster: Cluster, node: Node, secrets: Secrets) -> list[File]:
         pair = secrets.authorities[authority.name]
         for path, holders in authority.certificates:
             if any(holds(node, holder) for holder in holders):
-                files.append(_file(secrets, path, pair.cert_pem))
+                files.append(_file(secrets, path, secrets.trusted[authority.name]))
         if authority.key is not None and node.role == "control-plane":
             files.append(_file(secrets, authority.key, pair.key_pem, secret=True))
+            # kube-controller-manager refuses to sign with a file that has two certificates.
+            files.append(_file(secrets, f"{PKI}/{authority.name}-signer.crt", pair.cert_pem))
     for spec in profiles_of(node):
         key = secrets.leaf_keys[node.name, spec.name]
         certificate = _issue(cluster, node.name, spec, secrets, spec.sans.names(cluster, node) if spec.sans else ())
+        if spec.name == "kube-apiserver":
+            certificate += secrets.chain
         if spec.form == "pair":
             files.append(_file(secrets, f"{spec.path}.crt", certificate))
             files.append(_file(secrets, f"{spec.path}.key", key, secret=True))
         else:
             config = kubeconfig(
                 {cluster.name: _OWN_API_SERVER},
-                authority=secrets.authorities["kubernetes"].cert_pem,
+                authority=secrets.trusted["kubernetes"],
                 credential=Credential(spec.common_name, certificate, key),
             )
             files.append(_file(secrets, f"{spec.path}.conf", config, secret=True))
     if node.role == "control-plane":
-        private, public = secrets.service_account
         files += [
-            _file(secrets, f"{PKI}/sa.pub", public),
-            _file(secrets, f"{PKI}/sa.key", private, secret=True),
+            _file(secrets, f"{PKI}/sa.pub", secrets.trusted[SERVICE_ACCOUNT]),
+            _file(secrets, f"{PKI}/sa.key", secrets.service_account.private_pem, secret=True),
+            _file(secrets, SEAL_KEY, secrets.seal_key, secret=True),
             _file(secrets, WORKERS_KEY, secrets.update_keys[WORKERS], secret=True),
         ]
     if node.role != "worker":
@@ -87,7 +94,7 @@ def admin_conf(cluster: Cluster, secrets: Secrets, name: str) -> bytes:
         servers[f"{cluster.name}-{node.name}"] = f"https://{node.address}:6443"
     return kubeconfig(
         servers,
-        authority=secrets.authorities["kubernetes"].cert_pem,
+        authority=secrets.trusted["kubernetes"],
         credential=Credential(
             f"{cluster.name}-{name}",
             _issue(cluster, owner, replace(_ADMIN, common_name=secrets.admin_user(name)), secrets),

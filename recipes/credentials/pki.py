@@ -88,22 +88,35 @@ def private_number(key_pem: bytes) -> bytes:
     return key.private_numbers().private_value.to_bytes((key.key_size + 7) // 8, "big").lstrip(b"\0")
 
 
-def authority(subject: Subject, key_pem: bytes, *, start: datetime, end: datetime, serial_seed: bytes) -> bytes:
-    """Return a self-signed CA certificate in PEM. The CA may sign leaf certificates, but no other CA."""
+def authority(
+    subject: Subject,
+    key_pem: bytes,
+    *,
+    start: datetime,
+    end: datetime,
+    serial_seed: bytes,
+    signs_successor: bool = False,
+    predecessor: KeyPair | None = None,
+) -> bytes:
+    """Return a CA certificate in PEM.
+
+    signs_successor: the CA may sign another CA. Otherwise it may sign only leaf certificates.
+    predecessor: the CA that signs the certificate ("new with old" in RFC 4210, section 4.4). None means self-signed.
+    """
     key = load_key(key_pem)
+    signer = load_key(predecessor.key_pem) if predecessor else key
     builder = (
         _builder(subject, key, start, end)
-        .issuer_name(_name(subject))
-        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .issuer_name(load_certificate(predecessor.cert_pem).subject if predecessor else _name(subject))
+        .add_extension(x509.BasicConstraints(ca=True, path_length=None if signs_successor else 0), critical=True)
         .add_extension(_usage(signs_certificates=True), critical=True)
-        .add_extension(
-            x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(
-                x509.SubjectKeyIdentifier.from_public_key(key.public_key())
-            ),
-            critical=False,
-        )
+        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False)
     )
-    return _sign(builder, key, serial_seed)
+    return _sign(builder, signer, serial_seed)
+
+
+def can_sign_successor(pem: bytes) -> bool:
+    return load_certificate(pem).extensions.get_extension_for_class(x509.BasicConstraints).value.path_length is None
 
 
 def leaf(

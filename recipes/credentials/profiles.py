@@ -19,10 +19,14 @@ Authority = Literal["kubernetes", "kubelet-serving", "etcd", "front-proxy"]
 Holder = Literal["control-plane", "worker", "load-balancer", "etcd", "etcd-member", "build-host"]
 Form = Literal["pair", "kubeconfig"]  # <path>.crt and <path>.key, or one kubeconfig file at <path>.conf
 
+# A certificate's notBefore is this much earlier than its key's generation, because a machine's clock may be slow.
+BACKDATED = timedelta(hours=1)
+
 PKI = "/etc/kubernetes/pki"
 ETCD_PKI = "/etc/etcd/pki"
 BACKUP_KEY = f"{ETCD_PKI}/backup.key"
 UPDATE_KEY, WORKERS_KEY = "/etc/nodebake/update.key", "/etc/nodebake/workers.key"
+SEAL_KEY = "/etc/nodebake/seal.key"
 WORKERS = "_workers"  # owns the key to all workers' files in an update. Only control planes have this key.
 CONTENT_CA = "/etc/nodebake/content-ca.crt"
 METRICS_PKI = "/etc/kubernetes/metrics-server"  # a folder of its own, because a pod mounts it

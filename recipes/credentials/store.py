@@ -3,11 +3,12 @@
     <cluster file>.secrets/            0700, files 0600, ignored by git
       cluster.json                     id, time of generation, key type, owners whose secrets were generated later, and
                                        the SHA-256 of every key and certificate below
-      ca/<name>.crt, .key              the CAs
+      ca/<name>.crt, .key              the CAs; ca/cross-signed.crt: the main CA, signed by the one before it
       keys/<node>/<profile>.key        private keys of the machines' certificates (keys/_<name>: an administrator's)
       service-account.key, .pub        signs service account tokens
       signing.key, .pub                signs the artifacts' manifests
-      encryption.key                   encrypts Secrets in etcd (32 bytes, base64); later keys: encryption-2.key, ...
+      encryption.key                   encrypts Secrets in etcd (32 bytes, base64)
+      retired/<id>/                    the files above that one rotation has replaced (rotation.py)
       backup.key                       encrypts backups of etcd (an age identity)
       update/<node>.key                decrypts a machine's files in updates (age); _workers.key: those of all workers
       serial.seed                      derives the certificates' serial numbers (32 bytes, base64)
@@ -33,7 +34,6 @@ import base64
 import hashlib
 import hmac
 import json
-import re
 import secrets
 import shlex
 import uuid
@@ -43,8 +43,9 @@ from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict
 
+from recipes.agent.update.keys import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys
 from recipes.credentials.encryption import ENCRYPTED, UNDER_WAY, Key, PlainFiles, open_files, prepare
 from recipes.credentials.profiles import (
     ADMIN_USER,
@@ -61,15 +62,11 @@ from recipes.model.cluster import Cluster
 from recipes.util.errors import BakeError
 from recipes.util.locks import locked
 
-# A certificate's notBefore is this much earlier than its key's generation, because a machine's clock may be slow.
-BACKDATED = timedelta(hours=1)
-
 _RECORD = "cluster.json"
 _JOURNAL = "journal"
 _BACKUP = "backup.key"
 _TOKENS = "tokens.json"
 _SSH = "ssh-host-keys.json"
-_ENCRYPTION = re.compile(r"encryption(?:-(\d+))?\.key")
 _LETTERS = "abcdefghijklmnopqrstuvwxyz0123456789"
 
 
@@ -122,7 +119,11 @@ class Secrets:
     leaf_keys: Mapping[tuple[str, str], bytes] = field(repr=False)  # (owner, profile) -> PEM; profiles.leaf_owners
     service_account: PlainPair = field(repr=False)
     signing: PlainPair = field(repr=False)
-    encryption_keys: Mapping[int, bytes] = field(repr=False)  # by number, 32 bytes each; earlier keys included
+    encryption_keys: Mapping[int, bytes] = field(repr=False)  # by number, 32 bytes each; the first one encrypts
+    trusted: Mapping[str, bytes] = field(repr=False)  # by CA, and SERVICE_ACCOUNT: accepted certificates or keys, PEM
+    chain: bytes = field(repr=False)  # leads from the main CA to its predecessors, for pods that have read one of them
+    keys: Keys  # the state of the shared keys above
+    previous: Secrets | None = field(repr=False)  # with the shared keys from before the last rotation
     backup_key: bytes = field(repr=False)  # empty if it has not been generated yet
     update_keys: Mapping[str, bytes] = field(repr=False)  # by profiles.update_owner(); rekey() keeps them
     serial_seed: bytes = field(repr=False)  # 32 bytes
@@ -139,9 +140,23 @@ class Secrets:
         key = self.leaf_keys[admin_owner(name), "admin"]
         return f"{ADMIN_USER}{name}:{hmac.digest(self.serial_seed, key, 'sha256').hex()[:12]}"
 
+    @property
+    def seal_key(self) -> bytes:
+        """The key with which control planes recognize each other's ConfigMaps. No rotation changes it."""
+        return hmac.digest(self.serial_seed, b"nodebake seal", "sha256").hex().encode()
+
     @cached_property
     def _first(self) -> Life:
         return Life(self.generated, self.install_by)
+
+
+class _Rotation(TypedDict):
+    """One replacement of shared keys. endBefore: when the CAs from before it expire"""
+
+    id: str
+    kinds: list[str]
+    time: str
+    endBefore: str
 
 
 @dataclass(frozen=True)
@@ -155,6 +170,7 @@ class _Record:
     authoritiesEnd: str
     files: dict[str, str]  # path in the store -> SHA-256 in hex
     later: dict[str, str] = field(default_factory=dict)  # owner -> time when its secrets were generated or replaced
+    rotations: list[_Rotation] = field(default_factory=list)
 
     @property
     def time(self) -> datetime:
@@ -211,17 +227,24 @@ def preview(directory: Path, cluster: Cluster, *, now: datetime, key: Key | None
 
 
 def rekey(
-    directory: Path, cluster: Cluster, owners: Collection[str], *, now: datetime, key: Key | None = None
+    directory: Path,
+    cluster: Cluster,
+    owners: Collection[str],
+    *,
+    now: datetime,
+    kinds: Collection[str] = (),
+    key: Key | None = None,
 ) -> Secrets:
     """Replace all secrets that belong to these owners alone: keys, bootstrap tokens and SSH host keys.
 
     owners: names of machines, or results of profiles.admin_owner().
     now: the start of the new certificates' lifetime and of the time to join.
+    kinds: shared keys that are replaced too, from keys.KINDS.
 
     The change is atomic. Raises BakeError in the same cases as open().
     """
     with _locked_files(directory, key, create=False) as files:
-        return _rekey(files, cluster, owners, _whole_seconds(now))
+        return _rekey(files, cluster, owners, kinds, _whole_seconds(now))
 
 
 @contextmanager
@@ -304,6 +327,8 @@ def _open(files: PlainFiles, cluster: Cluster, now: datetime, generate: bool, cr
 
 def _new_cluster(cluster: Cluster, now: datetime) -> _Contents:
     """Generate the secrets that belong to the cluster as a whole. Raises BakeError if installBy has passed."""
+    from recipes.credentials import shared
+
     if (install_by := _life(cluster, now).install_by) <= now:
         raise BakeError(
             f"installBy has passed: no machine could join this cluster after {install_by:%Y-%m-%d %H:%M} UTC",
@@ -312,7 +337,7 @@ def _new_cluster(cluster: Cluster, now: datetime) -> _Contents:
         )
     end = now + cluster.validity.ca
     record = _Record(cluster.name, str(uuid.uuid4()), now.isoformat(), cluster.key_type, end.isoformat(), {})
-    return _Contents(record, _generate_cluster_secrets(cluster, now), {}, {})
+    return _Contents(record, shared.first(cluster, now), {}, {})
 
 
 def _complete(cluster: Cluster, contents: _Contents, now: datetime) -> _Contents:
@@ -322,35 +347,52 @@ def _complete(cluster: Cluster, contents: _Contents, now: datetime) -> _Contents
         for owner, spec in leaf_owners(cluster)
         if (name := _key_file(owner, spec.name)) not in contents.files
     }
-    encryption = {
-        name: _base64_line(secrets.token_bytes(32))
-        for name in map(_encryption_file, cluster.encryption_keys)
-        if name not in contents.files
-    }
     identities = [_BACKUP, *(f"update/{owner}.key" for owner in {WORKERS, *map(update_owner, cluster.nodes)})]
-    encryption |= {name: _new_age_identity() for name in sorted(identities) if name not in contents.files}
+    age_keys = {name: _new_age_identity() for name in sorted(identities) if name not in contents.files}
     tokens = _generate_tokens(cluster, contents.tokens)
     old_owners = {*contents.tokens, *_owners_of(contents.files)}
     new_owners = {*tokens, *_owners_of(keys)} - old_owners if contents.record.time != now else set[str]()
     later = {**contents.record.later, **dict.fromkeys(sorted(new_owners), now.isoformat())}
     return _Contents(
         replace(contents.record, later=later),
-        {**contents.files, **keys, **encryption},
+        {**contents.files, **keys, **age_keys},
         {**contents.tokens, **tokens},
         {**contents.ssh, **_generate_ssh_host_keys(cluster, contents.ssh)},
     )
 
 
-def _rekey(files: PlainFiles, cluster: Cluster, owners: Collection[str], now: datetime) -> Secrets:
+def _rekey(
+    files: PlainFiles, cluster: Cluster, owners: Collection[str], kinds: Collection[str], now: datetime
+) -> Secrets:
     stored = _read_all(files, cluster)
     if stored is None:
         raise _no_secrets(files.directory)
-    _check_authorities(files.directory, cluster, stored.record, now)
-    kept = _without(stored, owners)
+    _check_authorities(files.directory, cluster, stored.record, now, are_kept=CA not in kinds)
+    kept = _without(_rotated(cluster, stored, kinds, now) if kinds else stored, owners)
     record = replace(kept.record, later={**kept.record.later, **dict.fromkeys(owners, now.isoformat())})
     complete = _complete(cluster, replace(kept, record=record), now)
     _commit(files, stored, complete)
     return _secrets(cluster, complete)
+
+
+def _rotated(cluster: Cluster, contents: _Contents, kinds: Collection[str], now: datetime) -> _Contents:
+    from recipes.credentials import shared
+
+    record, new = contents.record, shared.generate(cluster, kinds, contents.files, now)
+    rotation = _Rotation(id=_random_word(12), kinds=list(kinds), time=now.isoformat(), endBefore=record.authoritiesEnd)
+    retired = {f"retired/{rotation['id']}/{name}": data for name, data in contents.files.items() if name in new}
+    end = now + cluster.validity.ca if CA in kinds else record.end
+    record = replace(record, rotations=[*record.rotations, rotation], authoritiesEnd=end.isoformat())
+    tokens = {} if CA in kinds else contents.tokens  # a machine with an old ISO would join, and trust only the old CAs
+    return replace(contents, record=record, files={**contents.files, **retired, **new}, tokens=tokens)
+
+
+def _before_last_rotation(contents: _Contents) -> _Contents:
+    *earlier, last = contents.record.rotations
+    folder = f"retired/{last['id']}/"
+    retired = {name.removeprefix(folder): data for name, data in contents.files.items() if name.startswith(folder)}
+    record = replace(contents.record, rotations=earlier, authoritiesEnd=last["endBefore"])
+    return replace(contents, record=record, files={**contents.files, **retired})
 
 
 def _without_former_administrators(contents: _Contents, cluster: Cluster) -> _Contents:
@@ -374,22 +416,33 @@ def _secrets(cluster: Cluster, contents: _Contents) -> Secrets:
     record, files, ssh = contents.record, contents.files, contents.ssh
     node_names = {node.name for node in cluster.nodes}
     keys = {(owner, spec.name): _key_file(owner, spec.name) for owner, spec in leaf_owners(cluster)}
+    authorities: dict[str, KeyPair] = {
+        spec.name: KeyPair(files[f"ca/{spec.name}.crt"], files[f"ca/{spec.name}.key"]) for spec in AUTHORITIES
+    }
+    number = 1 + sum(ENCRYPTION in rotation["kinds"] for rotation in record.rotations)
+    encryption_keys, chain, state, previous = {number: base64.b64decode(files["encryption.key"])}, b"", Keys(), None
+    if record.rotations:
+        previous = _secrets(cluster, _before_last_rotation(contents))
+        state = Keys([rotation["id"] for rotation in record.rotations], record.rotations[-1]["kinds"])
+        encryption_keys |= previous.encryption_keys
+        chain = (files["ca/cross-signed.crt"] if CA in state.kinds else b"") + previous.chain
     return Secrets(
         cluster_id=record.id,
         generated=record.time,
         install_by=_life(cluster, record.time).install_by,
         authorities_end=record.end,
-        authorities={
-            spec.name: KeyPair(files[f"ca/{spec.name}.crt"], files[f"ca/{spec.name}.key"]) for spec in AUTHORITIES
-        },
+        authorities=authorities,
         leaf_keys={key: files[name] for key, name in keys.items() if name in files},
         service_account=PlainPair(files["service-account.key"], files["service-account.pub"]),
         signing=PlainPair(files["signing.key"], files["signing.pub"]),
-        encryption_keys={
-            int(match[1] or 1): base64.b64decode(data)
-            for name, data in files.items()
-            if (match := _ENCRYPTION.fullmatch(name))
+        encryption_keys=encryption_keys,
+        trusted={
+            **{name: pair.cert_pem for name, pair in authorities.items()},
+            SERVICE_ACCOUNT: files["service-account.pub"],
         },
+        chain=chain,
+        keys=state,
+        previous=previous,
         backup_key=files.get(_BACKUP, b""),
         update_keys={Path(name).stem: data for name, data in files.items() if name.startswith("update/")},
         serial_seed=base64.b64decode(files["serial.seed"]),
@@ -403,10 +456,6 @@ def _life(cluster: Cluster, generated: datetime) -> Life:
     """Return the times of secrets that were generated at the time `generated`."""
     by = cluster.install_by
     return Life(generated, generated + by if isinstance(by, timedelta) else _whole_seconds(by))
-
-
-def _encryption_file(number: int) -> str:
-    return "encryption.key" if number == 1 else f"encryption-{number}.key"
 
 
 def _key_file(owner: str, profile: str) -> str:
@@ -439,13 +488,17 @@ def _check_lifetimes(directory: Path, cluster: Cluster, contents: _Contents, now
         )
 
 
-def _check_authorities(directory: Path, cluster: Cluster, record: _Record, now: datetime) -> None:
-    if record.time + cluster.validity.ca != record.end:
-        days = (record.end - record.time).days
+def _check_authorities(
+    directory: Path, cluster: Cluster, record: _Record, now: datetime, *, are_kept: bool = True
+) -> None:
+    times = [record.minted, *(rotation["time"] for rotation in record.rotations if CA in rotation["kinds"])]
+    lifetime = record.end - datetime.fromisoformat(times[-1])
+    if are_kept and lifetime != cluster.validity.ca:
+        days = lifetime.days
         raise BakeError(
             f"validity.ca must stay {days}d, got {cluster.validity.ca.days}d: the CA certificates exist already",
             where=cluster.file,
-            remedy=f"write ca: {days}d below validity",
+            remedy=f"write ca: {days}d below validity, or replace the CAs: doit rekey ca",
         )
     if record.end <= now:
         raise BakeError(
@@ -456,24 +509,6 @@ def _check_authorities(directory: Path, cluster: Cluster, record: _Record, now: 
 
 
 # --- generating
-
-
-def _generate_cluster_secrets(cluster: Cluster, now: datetime) -> dict[str, bytes]:
-    """Generate the keys and CA certificates of the cluster as a whole: path in the store -> bytes."""
-    from recipes.credentials import pki
-
-    seed = secrets.token_bytes(32)
-    files = {"serial.seed": _base64_line(seed), "encryption.key": _base64_line(secrets.token_bytes(32))}
-    for spec in AUTHORITIES:
-        key = pki.new_key(cluster.key_type)
-        subject = pki.Subject(spec.common_name, organization=cluster.name)
-        start, end = now - BACKDATED, now + cluster.validity.ca
-        files[f"ca/{spec.name}.key"] = key
-        files[f"ca/{spec.name}.crt"] = pki.authority(subject, key, start=start, end=end, serial_seed=seed)
-    for name, key in (("service-account", pki.new_key(cluster.key_type)), ("signing", pki.new_key("ecdsa-p256"))):
-        files[f"{name}.key"] = key
-        files[f"{name}.pub"] = pki.public_pem(key)
-    return files
 
 
 def _new_key(cluster: Cluster) -> bytes:
@@ -516,10 +551,6 @@ def _ssh_host_key(node: str) -> SshHostKey:
 
 def _random_word(count: int) -> str:
     return "".join(secrets.choice(_LETTERS) for _ in range(count))
-
-
-def _base64_line(data: bytes) -> bytes:
-    return base64.b64encode(data) + b"\n"
 
 
 # --- reading
@@ -667,7 +698,7 @@ def _apply_journal(files: PlainFiles) -> None:
             files.remove(name)
         else:
             files.write(name, text.encode())
-    files.sync([*changes, "keys/_", _RECORD])
+    files.sync([*changes, *(str(folder) for name in changes for folder in Path(name).parents[:-1])])
     files.remove(_JOURNAL)
     files.commit()
 

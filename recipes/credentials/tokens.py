@@ -24,7 +24,7 @@ def bootstrap_kubeconfig(cluster: Cluster, node: Node, secrets: Secrets) -> File
     endpoint = "127.0.0.1:6443" if node.role == "control-plane" else str(cluster.balancer_endpoint)
     data = kubeconfig(
         {cluster.name: f"https://{endpoint}"},
-        authority=secrets.authorities["kubernetes"].cert_pem,
+        authority=secrets.trusted["kubernetes"],
         credential=Credential("kubelet-bootstrap", token=secrets.tokens[node.name].bearer),
     )
     origin = Origin("bootstrap token", secrets.life(node.name).generated.date().isoformat(), "baked")

@@ -220,7 +220,6 @@ class Cluster:
     key_type: KeyType
     validity: Lifetimes
     install_by: datetime | timedelta  # a time in UTC, or a period after secrets are generated
-    encryption_keys: tuple[int, ...]  # numbers of the keys for Secrets in etcd: the first encrypts, all decrypt
     approval: Approval
     swap: Literal["refuse", "off"]
     bake_ssh_host_keys: bool
@@ -317,7 +316,6 @@ class Cluster:
             base_images=(),
             extra_objects=(),
             storage_classes=(),
-            encryption_keys=(),
             warnings=(),
         )
 

@@ -85,7 +85,7 @@ def document(objects: Iterable[Object]) -> bytes:
     return portable_yaml.documents(objects)
 
 
-def encryption_key_name(number: int) -> str:
+def _encryption_key_name(number: int) -> str:
     return "baked" if number == 1 else f"baked-{number}"
 
 
@@ -102,7 +102,7 @@ def encryption_configuration(keys: Mapping[int, bytes]) -> Object:
     for number, key in keys.items():
         if len(key) != 32:
             raise ValueError(f"a secretbox key must have 32 bytes, not {len(key)}")
-        named.append({"name": encryption_key_name(number), "secret": base64.b64encode(key).decode()})
+        named.append({"name": _encryption_key_name(number), "secret": base64.b64encode(key).decode()})
     return {
         "apiVersion": "apiserver.config.k8s.io/v1",
         "kind": "EncryptionConfiguration",

@@ -30,7 +30,7 @@ IDENTITY = "node"  # the only tree whose templates can use `node`
 TRUST = "trust"  # files for the OS image; in no payload
 CURRENT = "/opt/nodebake/current"  # where a machine has the contents of its payload
 AGENT = OVERLAYS.parent / "recipes" / "agent"
-RUNBOOK = OVERLAYS.parent / "recipes" / "clusters" / "operations.md"  # copied to machines, which may be offline
+RUNBOOK = OVERLAYS.parent / "recipes" / "clusters" / "runbook"  # copied to machines, which may be offline
 SNIPPETS = "snippets"  # parts that several templates include; never copied to a machine
 
 # TLS 1.2 cipher suites with forward secrecy and authenticated encryption. Go programs cannot choose those of TLS 1.3.

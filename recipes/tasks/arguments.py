@@ -20,7 +20,7 @@ from recipes.tasks.fingerprint import PACKAGE, source_code
 from recipes.util.progress import for_this_terminal
 from recipes.util.statefile import StateFile
 
-ARGUMENTS = ("cluster", "secrets", "key", "source", "mirror", "images", "registry", "payloads")
+ARGUMENTS = ("cluster", "secrets", "key", "source", "mirror", "images", "registry", "include", "round")
 
 
 def read_build() -> Build:
@@ -29,7 +29,7 @@ def read_build() -> Build:
     now = datetime.now(UTC)
     file = Path(argument("cluster") or PACKAGE / "clusters" / "ha.yaml")
     store_dir = Path(argument("secrets") or store.default_directory(file))
-    key = argument("key")
+    key, number = argument("key"), argument("round", one_of=["0", "1", "2"])
     host = BuildHost(
         build=BUILD.absolute(),
         mirror=argument("mirror"),
@@ -39,7 +39,14 @@ def read_build() -> Build:
     )
     cluster = cached.load(file, now=now, code=source_code(host.build), store=store_dir)
     atexit.register(_return_to_user, store_dir)
-    return Build(cluster, host, store_dir, now, key=Key(Path(key).expanduser() if key else None))
+    return Build(
+        cluster,
+        host,
+        store_dir,
+        now,
+        key=Key(Path(key).expanduser() if key else None),
+        round=int(number) if number else None,
+    )
 
 
 def requested_machines(build: Build, *kinds: str, needed_by: Collection[str] = ()) -> list[Node] | None:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from recipes.agent.update.keys import KINDS
 from recipes.credentials import encryption, store
 from recipes.credentials.profiles import admin_owner
 from recipes.model.cluster import Cluster
@@ -36,15 +37,16 @@ def diff(build: Build, files: Sequence[str]) -> None:
 
 
 def rekey(build: Build, names: Sequence[str]) -> None:
-    """Generate new keys, tokens and dates for machines or administrators."""
+    """Generate new keys, tokens and dates for machines or administrators, or new keys for the whole cluster."""
     if not names:
         raise BakeError(
-            "cannot rekey: no machine or administrator is named",
-            remedy="run doit rekey NODE ..., or doit rekey admin.conf",
+            "cannot rekey: no machine, administrator or key is named",
+            remedy=f"run doit rekey NODE ..., doit rekey admin.conf, or doit rekey {' '.join(KINDS)}",
         )
-    owners = dict.fromkeys(_owner(build.cluster, name.removeprefix("node:")) for name in names)
+    kinds = [kind for kind in KINDS if kind in names]
+    owners = dict.fromkeys(_owner(build.cluster, name.removeprefix("node:")) for name in names if name not in kinds)
     before = replace(build, generates=False).secrets
-    store.rekey(build.store_dir, build.cluster, owners, now=build.now, key=build.key)
+    store.rekey(build.store_dir, build.cluster, owners, now=build.now, kinds=kinds, key=build.key)
     print(report.rekeyed(replace(build, generates=False), list(owners), before))
 
 

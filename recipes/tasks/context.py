@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from recipes.credentials import store
+from recipes.credentials import rotation, store
 from recipes.credentials.encryption import Key
 from recipes.model.cluster import Cluster
 from recipes.sources import records
@@ -31,6 +31,7 @@ class Build:
     now: current time with time zone; new certificates and tokens are valid from then on
     key: opens the secret store if it is encrypted
     generates: whether missing secrets are generated; False to look at a cluster without changing it
+    round: build with the keys of this round of the last key rotation; 0 for the keys from before it
     """
 
     cluster: Cluster
@@ -39,6 +40,7 @@ class Build:
     now: datetime
     key: Key = field(default_factory=Key, repr=False)
     generates: bool = True
+    round: int | None = None
 
     @cached_property
     def paths(self) -> Paths:
@@ -54,9 +56,16 @@ class Build:
 
         Raises BakeError if the store is damaged or belongs to another cluster.
         """
-        return store.open(
+        secrets = store.open(
             self.store_dir, self.cluster, now=self.now, generate=self.generates, key=self.key, creating=self._create
         )
+        return secrets if self.round is None else rotation.in_round(secrets, self.round)
+
+    def with_secrets(self, secrets: store.Secrets) -> Build:
+        """Return the same build with the secrets of another round of a key rotation."""
+        other = replace(self)
+        other.secrets = secrets
+        return other
 
     def _create(self) -> None:
         self.ownership.create()

@@ -41,7 +41,7 @@ class Machine(NamedTuple):
 def outline(cluster: Cluster, role: Role, arch: Arch) -> Listing:
     """Return what a payload is made of, without building it. Debian's packages have no versions here."""
     files = overlays.payload(cluster.payload_view, role, arch, defaultdict(lambda: _PLACEHOLDER))
-    files += [*payload.wanted_links(files), File("/opt/nodebake/operations.md", data=overlays.RUNBOOK.read_bytes())]
+    files += [*payload.wanted_links(files), *payload.runbook()]
     listing = payload.versions(cluster) | {f"package {name}": "" for name in overlays.packages(cluster, role)}
     if role in ("control-plane", "worker"):
         files += registries.registry_files(cluster)
@@ -117,7 +117,7 @@ def _planned(build: Build, cluster: Cluster) -> dict[str, Machine]:
     """Render all machines, with the last build's payloads and generation, so that only real changes show."""
     secrets, generation = (
         store.preview(build.store_dir, cluster, now=build.now, key=build.key),
-        build.ownership.last().number,
+        build.ownership.last().number + build.secrets.keys.number,
     )
     images: dict[str, str] = defaultdict(lambda: _PLACEHOLDER)
     images |= {

@@ -481,8 +481,8 @@ class _ExclusiveCommand(_Command):
 class Rekey(_ExclusiveCommand):
     """`doit rekey NODE ...`: generate new keys, tokens and dates in the secret store, for the next build."""
 
-    doc_purpose = "generate new keys, tokens and dates for machines or administrators"
-    doc_usage = "NODE ..."
+    doc_purpose = "generate new keys, tokens and dates for machines, administrators or the whole cluster"
+    doc_usage = "NODE|ADMIN.conf|ca|service-account|encryption ..."
 
 
 class Encrypt(_ExclusiveCommand):

@@ -20,8 +20,13 @@ if TYPE_CHECKING:
 def generation(build: Build) -> int:
     """Return the generation of the data that control planes bring into the cluster: 1, 2 ...
 
-    The number increases whenever this data changes. The secret store keeps the number, so it never decreases.
+    The number increases whenever this data changes. The secret store keeps the number, so it never decreases. Each
+    round of a key rotation counts as a change.
     """
+    return _changes(build) + build.secrets.keys.number
+
+
+def _changes(build: Build) -> int:
     current = digest(
         {
             "code": build.code,

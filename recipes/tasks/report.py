@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from pathlib import Path
 
+from recipes.agent.update.keys import CA
 from recipes.credentials import store
 from recipes.credentials.profiles import admin_owner, expiries, owner_word
 from recipes.model import addons, sizing
@@ -76,7 +77,7 @@ def update(build: Build) -> str:
     return (
         f"\nWrote {_short(iso)} ({_size(iso)}), and the same as {tar.name}. Its secrets are encrypted.\n"
         "Next, on any one control plane: sudo nodebake update FILE-or-DEVICE\n"
-        f"The ISOs in {_short(build.paths.seeds)} are new too. Use them for machines that you install from now on."
+        f"The ISOs in {_short(build.paths.seeds)} are new too. Use them for machines that you install after the update."
     )
 
 
@@ -129,24 +130,23 @@ def rekeyed(build: Build, owners: Sequence[str], before: store.Secrets) -> str:
             changes += [f"Secret bootstrap-token-{old}: is deleted" for old in token_ids[:-1]]
             if not node.denied:
                 changes.append(f"Secret bootstrap-token-{token_ids[-1]}: is created, unless {owner} is a Node already")
-    steps = ["Run doit"]
+    kinds = build.secrets.keys.kinds if build.secrets.keys != before.keys else ()
+    rows += [(kind, f"until {_day(build.secrets.authorities_end)}" if kind == CA else "-", "-", "-") for kind in kinds]
+    steps = [
+        "Run doit update, or doit if the cluster is not installed yet",
+        "On any one control plane: sudo nodebake update FILE",
+    ]
     if changes:
-        control_planes = " ".join(f"certs:{node.name}" for node in build.cluster.control_planes)
         changes.append("ConfigMap nodebake-inventory: gets the next generation")
-        steps.append(
-            f"If the cluster is running: run doit {control_planes}, then nodebake apply DIR on one\n"
-            "     control plane at a time. The first one changes these objects:"
-            + "".join(f"\n       {change}" for change in changes)
-        )
-    if machines:
-        steps.append(
-            f"{abbreviate(machines)}: install with the new seed, or renew the certificates of a running machine "
-            "(doit certs:NODE)"
-        )
+        steps[-1] += ". It changes these objects:" + "".join(f"\n       {change}" for change in changes)
+    if kinds:
+        steps.append("Only after the update has finished: replace all ISOs, and the administrators' kubeconfigs")
+    elif machines:
+        steps.append(f"{abbreviate(machines)}: use the new ISO for an installation")
     lines = [table(("NEW KEYS FOR", "CERTIFICATES", "TOKEN", "INSTALL BY"), rows), "", "Next:"]
     lines += [f"  {number}. {step}" for number, step in enumerate(steps, 1)]
     lines.append(f"Back up {_short(build.store_dir)} again.")
-    if machines:
+    if machines and CA not in kinds:
         lines.append("The machines' old certificates stay valid until they expire.")
     if len(machines) < len(owners):
         lines.append("The administrators' old certificates lose their rights in step 2.")
@@ -174,7 +174,7 @@ def cluster(build: Build) -> str:
         return "\n".join([*facts(*pairs), "", "Nothing is built yet. Run doit"])
     # Two administrators who build from copies of one secret store can compare this line.
     number, digest = build.ownership.last()
-    pairs.append(("generation", f"{number} ({(digest or 'restored')[:8]})"))
+    pairs.append(("generation", f"{number + build.secrets.keys.number} ({(digest or 'restored')[:8]})"))
     lines = [*facts(*pairs), "", _install_by(build, cluster.nodes), _signing_key(build)]
     lines += ["", table(("COMPONENT", "VERSION", "SOURCE"), _components(build))]
     lines += ["", table(("CREDENTIAL", "OWNER", "EXPIRES"), _credentials(build))]

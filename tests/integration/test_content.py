@@ -162,11 +162,11 @@ def secrets(planes: list[Layout]) -> store.Secrets:
 @pytest.fixture(scope="module")
 def file(planes: list[Layout], secrets: store.Secrets) -> Path:
     cluster, folder = planes[0].cluster, planes[0].root.parent
-    update, parts = Update(cluster, secrets), artifacts.Parts(folder / "parts", addons=True)
+    update, parts = Update(cluster, secrets, 1), artifacts.Parts(folder / "parts", addons=True)
     for node in cluster.nodes:
         tarball = artifacts.bake(folder, cluster, node, parts, secrets)[1]
         update.add(node, tarball, artifacts.fake_payload(folder, cluster, node, parts))
-    update.write(folder / "update.tar", serial=7, generation=1, without=())
+    update.write(folder / "update.tar", serial=7, without=())
     (folder / "signing.pub").write_bytes(secrets.signing.public_pem)
     return folder / "update.tar"
 

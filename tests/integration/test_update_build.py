@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import shutil
 import tarfile
+from itertools import pairwise
 
+from recipes.agent.update.carried import Carried
 from tests.conftest import Project
 
 
@@ -30,4 +32,24 @@ def test_an_update_has_only_the_payloads_that_the_one_before_lacked(rebaking: Pr
     assert payloads() == payloads() == both
     rebaking.doit("rekey", "control-1")
     assert payloads() == []
-    assert payloads("payloads=all") == both
+    assert payloads("include=all") == both
+
+
+def test_an_update_has_the_rounds_that_the_one_before_lacked(rebaking: Project) -> None:
+    def rounds(*words: str) -> list[int]:
+        rebaking.doit("update", *words)
+        with (rebaking.root / "build/ha/update.iso").open("rb") as file:
+            manifests = Carried(file, rebaking.clusters / "ha.yaml.secrets/signing.pub").rounds().values()
+        assert all(before.generation < after.generation for before, after in pairwise(manifests))
+        return [manifest.keys.number for manifest in manifests]
+
+    kubeconfig = rebaking.root / "build/ha/admin.conf"
+    before = kubeconfig.read_bytes()
+    rebaking.doit("rekey", "ca")
+    assert rounds() == rounds() == [1, 2, 3]
+    assert kubeconfig.read_bytes() != before
+    rebaking.doit("admin", "round=0")
+    assert kubeconfig.read_bytes() == before
+    rebaking.doit("rekey", "encryption")
+    assert rounds() == [4, 5, 6]
+    assert rounds("include=all") == [1, 2, 3, 4, 5, 6]

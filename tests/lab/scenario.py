@@ -174,8 +174,11 @@ class Load:
 
 
 @contextmanager
-def writing(lab: Lab, name: str) -> Iterator[Load]:
-    """Write to the API from this machine until the block ends. The results are complete after the block."""
+def writing(lab: Lab, name: str, token: str = "") -> Iterator[Load]:
+    """Write to the API from this machine until the block ends. The results are complete after the block.
+
+    token: a file on the machine with a token, which is used instead of the administrator's certificate
+    """
     machine, load = lab.machine(name), Load(set(), [])
     config = yaml.safe_load((lab.build / "admin.conf").read_text())
     user, cluster = config["users"][0]["user"], config["clusters"][0]["cluster"]
@@ -187,13 +190,13 @@ def writing(lab: Lab, name: str) -> Iterator[Load]:
     ):
         machine.run(f"umask 077; cat >/run/writer/{file}", stdin=base64.b64decode(value).decode())
     program = (Path(__file__).parent / "writer.py").read_text()
-    paths = [f"/run/writer/{file}" for file in ("ca", "crt", "key")]
+    paths = ["/run/writer/ca", *([token] if token else ["/run/writer/crt", "/run/writer/key"])]
     process = machine.start("python3", "-c", program, "https://127.0.0.1:6443", *paths)
     reading = ThreadPoolExecutor(1).submit(process.communicate)  # a full pipe would stop the writer
     try:
         yield load
     finally:
-        machine.run("pkill -f run/writer/[k]ey", check=False)
+        machine.run("pkill -f run/writer/[c]a", check=False)
         machine.run("rm -rf /run/writer")
         output, _ = reading.result(timeout=30)
     for line in output.splitlines():

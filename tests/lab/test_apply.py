@@ -23,14 +23,11 @@ from recipes.lab.lab import Lab
 from recipes.lab.machine import Machine
 from tests.conftest import Project, copy_project
 from tests.lab import checks, workload
-from tests.lab.checks import get, items, wait_ready
+from tests.lab.checks import get, items
 from tests.lab.scenario import (
     BOOT,
     CLUSTERS,
-    etcdctl,
-    members,
     power_on,
-    report_times,
     snapshot,
     wait_settled,
 )
@@ -273,32 +270,3 @@ def test_nodes_follow_the_api_to_another_address(project: Project) -> None:
         assert f"server: https://{new_address}:6443" in worker.run("cat /var/lib/kubelet/kubeconfig").stdout
         assert worker.run("readlink /var/lib/kubelet/pki/kubelet-client-current.pem").stdout == certificate
         checks.check_cluster(lab)
-
-
-@pytest.mark.matrix
-def test_one_control_plane_becomes_three_and_then_two(project: Project) -> None:
-    """Two new control planes are a majority. They must join the existing etcd cluster, not start an empty one."""
-    file, build = project.clusters / "single.yaml", project.root / "build/single"
-    project.doit(f"cluster={file}")
-    later = 'role: control-plane, address: 192.168.10.1{0}, mac: "52:54:00:00:10:0{0}"'
-    file.write_text(file.read_text() + "".join(f"  - {{name: control-{n}, {later.format(n)}}}\n" for n in (2, 3)))
-    with Lab(build, validation.load(file, now=datetime.now(UTC))) as lab:
-        first = lab.machine("only")
-        wait_ready(lab, BOOT, {"only"}, power_on(lab, "only"))
-        checks.wait_machine_installed(first, BOOT)
-        lab.kubectl("create", "configmap", "before")
-        project.doit(f"cluster={file}")
-        clock = power_on(lab, "control-2", "control-3")
-        wait_ready(lab, BOOT, None, clock)
-        checks.wait_installed(lab, BOOT)
-        report_times(clock)
-        for machine in lab.machines.values():
-            etcdctl(machine, "endpoint health --cluster")
-            assert "default/before" in etcdctl(machine, "get --keys-only --prefix /registry/configmaps/default/before")
-        assert {(state, name) for _, state, name in members(first)} == {("started", name) for name in lab.machines}
-
-        lab.machine("control-3").crash()
-        file.write_text(file.read_text().partition("  - {name: control-3")[0])
-        project.doit(f"cluster={file}", "node:only")
-        first.run("nodebake", "apply", copy_tarball(first, build / "nodes/only.tar"), timeout=BOOT)
-        lab.wait(lambda: {name for *_, name in members(first)} == {"only", "control-2"}, 60, "control-3 is removed")

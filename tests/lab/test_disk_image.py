@@ -3,32 +3,28 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 
 import pytest
 
 from recipes.lab.container import Container
-from recipes.lab.lab import Lab
+from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, power_on, switched_on, wait_settled
+from tests.lab.test_machines import virtual
 from tests.lab.virtual import VirtualMachine
 
 pytestmark = pytest.mark.matrix
 SIZE = 12 << 30  # size of the machine's disk in bytes
 
 
-def written(lab: Lab, *, secure_boot: bool) -> VirtualMachine:
-    """Write the disk image to the machine's disk, remove the ISO from the drive, and return the machine."""
-    machine = lab.machine("worker-1")
-    assert isinstance(machine, VirtualMachine)
-    machine.eject("cidata")
-    machine.write_disk(lab.build / "disks" / "worker-1.raw.gz", SIZE, secure_boot=secure_boot)
-    return machine
-
-
 @pytest.mark.parametrize("secure_boot", [True, False], ids=["secure boot", "any boot loader"])
-def test_from_a_disk_image_to_a_service_that_answers(bake: Baker, secure_boot: bool) -> None:
-    bake("worker").doit("cluster=recipes/clusters/worker.yaml", "disk:worker-1")
+def test_from_a_disk_image_to_a_service_that_answers(bake: Baker, secure_boot: bool, tmp_path: Path) -> None:
     with switched_on(bake, "worker", VirtualMachine, {"control-1": Container}) as lab:
-        machine = written(lab, secure_boot=secure_boot)
+        machine, disk = virtual(lab, "worker-1"), tmp_path / "disk.raw"
+        words = {"NAME": machine.name, "FILE": str(lab.build / "disks/worker-1.raw.gz"), "DEVICE": str(disk)}
+        Operator(lab, bake("worker")).follow("write-a-disk-image", machine.name, {3: None}, **words)
+        machine.eject("cidata")
+        machine.boot_from(disk, SIZE, secure_boot=secure_boot)
         wait_settled(lab, power_on(lab))
 
         assert ("Secure boot enabled" in machine.run("dmesg").stdout) == secure_boot

@@ -11,11 +11,12 @@ import pytest
 
 from recipes.agent import backups
 from recipes.lab.lab import Lab
+from tests.conftest import Project
 from tests.lab import checks, workload
 from tests.lab.checks import Clock
+from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, advised_command, etcdctl, power_on, report_times, switched_on
 from tests.lab.test_apply import status
-from tests.support import runbook
 
 pytestmark = pytest.mark.matrix
 
@@ -73,7 +74,9 @@ def test_members_with_empty_disks_heal(lab: Lab, lost: int) -> None:
     assert web_containers(lab) == containers != set()
 
 
-def test_a_backup_brings_the_cluster_back_after_all_members_lost_their_disks(lab: Lab, tmp_path: Path) -> None:
+def test_a_backup_brings_the_cluster_back_after_all_members_lost_their_disks(
+    lab: Lab, lab_project: Project, tmp_path: Path
+) -> None:
     lab.kubectl("create", "secret", "generic", "before", "--from-literal=key=value")
     plane, containers = lab.machine("control-1"), web_containers(lab)
     plane.run("systemctl start nodebake-backup")
@@ -84,17 +87,17 @@ def test_a_backup_brings_the_cluster_back_after_all_members_lost_their_disks(lab
     machine = lab.machine(etcd_machines(lab)[1])
     assert "nodebake restore" in advised_command(machine, "has been a node of this cluster")
     shutil.copyfile(tmp_path / "backup", f"/proc/{machine.pid}/root/root/backup")
-    clock, [restore] = Clock(), runbook.commands("Restore etcd from a backup")
-    machine.run(restore.replace("FILE", "/root/backup"), timeout=BOOT)
+    clock, done = Clock(), dict.fromkeys((1, 2, 4))
+    Operator(lab, lab_project).follow("restore-etcd-from-a-backup", machine.name, done, FILE="/root/backup")
     clock.mark("restored")
     wait_healed(lab, clock)
     assert [secret["data"] for secret in checks.items(lab, "secrets")] == [{"key": "dmFsdWU="}]
     assert web_containers(lab) == containers != set()
 
 
-def test_a_running_cluster_goes_back_to_a_backup(lab: Lab) -> None:
-    machine, [back_up] = lab.machine(etcd_machines(lab)[2]), runbook.commands("Back up etcd")
-    machine.run(back_up)
+def test_a_running_cluster_goes_back_to_a_backup(lab: Lab, lab_project: Project) -> None:
+    machine = lab.machine(etcd_machines(lab)[2])
+    Operator(lab, lab_project).follow("back-up-etcd", machine.name, {2: None})
     lab.kubectl("delete", "daemonset/web", "--cascade=foreground")
     clock = Clock()
     machine.run(f"nodebake restore --replace $(ls {backups.FOLDER}/*.age | tail -1)", timeout=BOOT)

@@ -20,6 +20,7 @@ from recipes.lab.lab import Lab
 from recipes.lab.machine import Machine, wait
 from tests.lab import benchmark, checks, workload
 from tests.lab.checks import check_cluster, get, items, wait_ready
+from tests.lab.operators import Operator
 from tests.lab.scenario import (
     BOOT,
     MESSAGES,
@@ -402,7 +403,9 @@ def test_a_tarball_can_be_installed_without_cloud_init(bake: Baker) -> None:
         machine.wait(
             lambda: "192.168.10.11/" in machine.run("ip -o -4 address").stdout, 60, "the machine has its address"
         )
-        output = machine.run("sh /root/medium/first-boot install --medium /root/medium", timeout=BOOT).stdout
+        output = Operator(lab, bake(lab.cluster.name)).follow(
+            "install-without-cloud-init", machine.name, {1: None, 2: None}, DIR="/root/medium"
+        )
         assert "is up and healthy" in output and "removed /root/medium/node.tar" in output
         assert not (medium / "node.tar").exists()
         wait_ready(lab, BOOT, None, clock)

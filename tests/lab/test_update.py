@@ -13,11 +13,11 @@ from recipes.lab.lab import Lab
 from recipes.render.resources import resource
 from tests.conftest import Project
 from tests.lab import checks, workload
-from tests.lab.checks import Clock, get, items
+from tests.lab.checks import get, items
+from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, power_on, report_times, switched_on
 from tests.lab.test_apply import damaged_copy, wait_max_pods
 from tests.lab.updates import WHOLE, assert_refused, build, built_releases, carry, progress, releases, wait_message
-from tests.support import runbook
 
 pytestmark = pytest.mark.matrix
 
@@ -38,7 +38,7 @@ def test_each_role_is_updated_and_goes_back(bake: Baker, lab_project: Project) -
         checks.wait_installed(lab, BOOT)
         plane, before, original = lab.machine("control-1"), releases(lab), lab.cluster.file.read_text()
         workload.archive(lab_project.clusters / "new.tar", "lab.local/new:1")
-        page = lab_project.clusters / "operations.md"  # it is in every payload
+        page = lab_project.clusters / "runbook/README.md"  # it is in every payload
         page.write_text(page.read_text() + "\n")
         file = carry(plane, build(lab, lab_project, "maxPods: 90", "images: [busybox.tar, new.tar]"))
         lab.cluster.file.write_text(original)
@@ -66,10 +66,12 @@ def lab(bake: Baker) -> Iterator[Lab]:
         yield lab
 
 
-def test_an_added_image_starts_on_every_worker_after_its_control_plane_is_lost(lab: Lab, tmp_path: Path) -> None:
+def test_an_added_image_starts_on_every_worker_after_its_control_plane_is_lost(
+    lab: Lab, lab_project: Project, tmp_path: Path
+) -> None:
     plane, image = lab.machine("control-1"), "ghcr.io/team/app:1"
-    [add] = runbook.commands("Add container images")[:1]
-    plane.run(add.replace("FILE", carry(plane, workload.archive(tmp_path / "app.tar", image))))
+    archive = carry(plane, workload.archive(tmp_path / "app.tar", image))
+    Operator(lab, lab_project).follow("add-container-images", FILE=archive)
     plane.crash()
     run_image(lab, image, "worker-1", "worker-2", "worker-3")
     plane = lab.reinstall("control-1")  # its payload comes from the others too
@@ -130,24 +132,6 @@ def test_a_kubelet_that_cannot_start_stops_the_update_at_the_first_worker(lab: L
     assert releases(lab) == before and checks.containers(lab) == containers
     lab.machine("worker-1").run("nodebake status")
     assert_refused(plane, "/root/first.iso", "older")
-
-
-def test_certificates_are_renewed_and_an_administrators_access_ends(
-    lab: Lab, lab_project: Project, tmp_path: Path
-) -> None:
-    planes, stolen = (
-        [lab.machine(node.name) for node in lab.cluster.control_planes],
-        shutil.copy(lab.admin_conf, tmp_path),
-    )
-    before = {plane.read("/etc/etcd/pki/peer.crt") for plane in planes}
-    lab_project.doit("rekey", *(plane.name for plane in planes), "admin.conf", f"cluster={lab.cluster.file}")
-    file, clock = carry(planes[2], build(lab, lab_project)), Clock()
-    planes[2].run(runbook.commands("Update the cluster")[1].replace("FILE", file), stdin="y\n", timeout=WHOLE)
-    clock.mark("three control planes renewed")
-    report_times(clock)
-    assert before.isdisjoint(plane.read("/etc/etcd/pki/peer.crt") for plane in planes)
-    assert "Forbidden" in lab.kubectl("get", "nodes", f"--kubeconfig={stolen}", check=False).stderr
-    checks.wait_ready(lab, 30)
 
 
 def test_a_cluster_without_a_majority_refuses_an_update(lab: Lab) -> None:

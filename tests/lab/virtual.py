@@ -103,14 +103,16 @@ class VirtualMachine(Machine):
         return ["env", *environment, *loader, root / "usr/bin" / program]
 
     def write_disk(self, image: Path, size: int = 12 << 30, *, secure_boot: bool = False) -> None:
-        """Write a disk image to the machine's disk, as an operator does. From now on, UEFI firmware boots the machine.
+        """Write a .raw.gz file to a new disk, and call boot_from() with that disk."""
+        disk = self._folder / "disk.raw"
+        script = 'set -o pipefail; gzip -dc "$1" | dd "of=$2" bs=1M conv=sparse status=none'
+        host.run(["bash", "-c", script, "write_disk", image, disk])
+        self.boot_from(disk, size, secure_boot=secure_boot)
 
-        image: a .raw.gz file
-        size: of the disk, in bytes
-        """
-        self._disk = self._folder / "disk.raw"
-        script = 'set -o pipefail; gzip -dc "$1" | dd "of=$2" bs=1M conv=sparse status=none; truncate -s "$3" "$2"'
-        host.run(["bash", "-e", "-c", script, "write_disk", image, self._disk, str(size)])
+    def boot_from(self, disk: Path, size: int, *, secure_boot: bool) -> None:
+        """Enlarge a raw image to `size` bytes, and make it the machine's disk. From now on, UEFI firmware boots it."""
+        self._disk = disk
+        os.truncate(disk, size)
         files = rootfs.obtain(rootfs.FIRMWARE[self.node.arch]) / "usr/share"
         code, variables = _FIRMWARE[self.node.arch, secure_boot]
         writable_variables = self._folder / "firmware.fd"

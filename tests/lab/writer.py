@@ -1,6 +1,6 @@
 """Create ConfigMaps one after the other, and print the result of each write. This program runs on a lab machine.
 
-Arguments: URL of the API, CA certificate, client certificate, client key (PEM files)
+Arguments: URL of the API, CA certificate, and either client certificate and key (PEM files) or a file with a token
 
 It prints a line for each write: seconds since 1970, the write's number, and "ok" or the error. A write is acknowledged
 if the API server answers 201.
@@ -13,26 +13,31 @@ import json
 import ssl
 import sys
 import time
+from pathlib import Path
 from urllib.parse import urlsplit
 
 PATH = "/api/v1/namespaces/default/configmaps"
 
 
-def main(url: str, authority: str, certificate: str, key: str) -> None:
+def main(url: str, authority: str, credential: str, key: str = "") -> None:
     context = ssl.create_default_context(cafile=authority)
-    context.load_cert_chain(certificate, key)
+    if key:
+        context.load_cert_chain(credential, key)
+    headers, reread = {"Content-Type": "application/json"}, 0.0
     address = urlsplit(url)
     connection: http.client.HTTPSConnection | None = None
     number = 0
     while True:
         number += 1
+        if not key and time.monotonic() > reread:  # as seldom as Kubernetes' own client library
+            headers["Authorization"], reread = f"Bearer {Path(credential).read_text()}", time.monotonic() + 60
         body = json.dumps({"metadata": {"name": f"write-{number}", "labels": {"app": "writer"}}, "data": {}})
         try:
             if connection is None:
                 connection = http.client.HTTPSConnection(
                     str(address.hostname), address.port, timeout=5, context=context
                 )
-            connection.request("POST", PATH, body, {"Content-Type": "application/json"})
+            connection.request("POST", PATH, body, headers)
             answer = connection.getresponse()
             answer.read()
             result = "ok" if answer.status == 201 else f"HTTP {answer.status}"

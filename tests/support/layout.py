@@ -73,8 +73,7 @@ class Layout:
         if node.runs_kubelet:
             files.append(tokens.bootstrap_kubeconfig(cluster, node, secrets))
         if node.role == "control-plane":
-            keys = {number: secrets.encryption_keys[number] for number in cluster.encryption_keys}
-            encryption = objects.document([objects.encryption_configuration(keys)])
+            encryption = objects.document([objects.encryption_configuration(secrets.encryption_keys)])
             files.append(File("/etc/kubernetes/encryption.yaml", data=encryption, mode=0o600))
             files.append(content_users(cluster, secrets))
         for file in files:

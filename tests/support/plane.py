@@ -36,6 +36,7 @@ from recipes.agent.controller import credentials, csr_approver, csr_rules, inven
 from recipes.artifacts import node as nodes
 from recipes.artifacts.payload import BuiltPayload
 from recipes.credentials import store
+from recipes.credentials.profiles import SEAL_KEY
 from recipes.model.cluster import Cluster, Node
 from recipes.render import overlays
 from tests.support.layout import IMAGES, Layout, Running
@@ -139,7 +140,7 @@ class Stand:
         _, *words = self.machine.command("nodebake-controller.service")
         command = [sys.executable, "-BI", str(overlays.AGENT), *words]  # with this environment's package cryptography
         command += [f"--authority-key={self.authority.key}", f"--runtime={runtime}", f"--artifact={artifact}"]
-        command += [f"--node={node}", "--retire-after=1", *more]
+        command += [f"--seal-key={self.machine.path(SEAL_KEY)}", f"--node={node}", "--retire-after=1", *more]
         with log.open("wb") as out:
             process = subprocess.Popen(command, stdout=out, stderr=subprocess.STDOUT, env={**os.environ, **environment})
         running = Running(process, log)
@@ -319,7 +320,7 @@ class Stand:
         return {names[item["metadata"]["name"].removeprefix("bootstrap-token-")] for item in listed}
 
     def seal(self, data: bytes) -> str:
-        return credentials.seal(self.authority, data)
+        return credentials.seal(self.machine.path(SEAL_KEY), data)
 
     def record(self) -> record.Record | None:
         return record.get(self.admin, self.seal)

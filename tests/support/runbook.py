@@ -1,17 +1,37 @@
-"""Read commands from the operator's runbook, so that tests run them exactly as documented."""
+"""Read the steps of the runbook's pages, so that tests run them exactly as documented."""
 
 from __future__ import annotations
 
 import re
 from pathlib import Path
+from typing import NamedTuple
 
-RUNBOOK = Path(__file__).parents[2] / "recipes" / "clusters" / "operations.md"
+RUNBOOK = Path(__file__).parents[2] / "recipes" / "clusters" / "runbook"
 
 
-def commands(title: str) -> list[str]:
-    """Return the shell blocks of the procedure with this title."""
-    section = re.search(
-        rf"^### {re.escape(title)}\n(.*?)(?=^#{{1,3}} |\Z)", RUNBOOK.read_text(), re.MULTILINE | re.DOTALL
-    )
-    assert section, f"{RUNBOOK} has no procedure {title!r}"
-    return re.findall(r"^ *```sh$(.*?)^ *```$", section[1], re.MULTILINE | re.DOTALL)
+class Step(NamedTuple):
+    """A numbered step.
+
+    text: in one line
+    commands: its shell block, or "" if there is nothing to type
+    promised: what the commands print, according to the text
+    """
+
+    number: int
+    text: str
+    commands: str
+    promised: list[str]
+
+
+def steps(page: str) -> list[Step]:
+    """Return the steps of a page. page: the name of its file, without .md"""
+    parsed = []
+    for number, body in re.findall(
+        r"^(\d+)\. (.*\n(?:   .*\n|\n)*)", (RUNBOOK / f"{page}.md").read_text(), re.MULTILINE
+    ):
+        prose, _, block = body.partition("```sh\n")
+        text = " ".join(prose.split())
+        parsed.append(
+            Step(int(number), text, block.partition("```")[0], re.findall(r"(?:prints|ends with) `(.*?)`", text))
+        )
+    return parsed

@@ -60,7 +60,6 @@ def ha(**changes: Any) -> Cluster:
         key_type="ecdsa-p256",
         validity=Lifetimes(),
         install_by=timedelta(days=90),
-        encryption_keys=(1,),
         approval="inventory",
         swap="refuse",
         bake_ssh_host_keys=False,

@@ -73,10 +73,11 @@ class Identity:
 
 def mint(authority: Authority, common_name: str, organization: str | None, start: datetime, end: datetime) -> bytes:
     """Generate a P-256 key and issue a client certificate for it. Returns both as one PEM."""
-    issuer = x509.load_pem_x509_certificate(authority.certificate.read_bytes())
     issuer_key = load_pem_private_key(authority.key.read_bytes(), password=None)
     if not isinstance(issuer_key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
         raise TypeError(f"{authority.key} is neither an ECDSA nor an RSA key")
+    trusted = x509.load_pem_x509_certificates(authority.certificate.read_bytes())  # two while the CA is replaced
+    issuer = next((entry for entry in trusted if entry.public_key() == issuer_key.public_key()), trusted[0])
     key = ec.generate_private_key(ec.SECP256R1())
     names = [x509.NameAttribute(NameOID.COMMON_NAME, common_name)]
     if organization is not None:
@@ -101,20 +102,9 @@ def mint(authority: Authority, common_name: str, organization: str | None, start
     return certificate.public_bytes(Encoding.PEM) + private
 
 
-def seal(authority: Authority, data: bytes) -> str:
-    """Return an HMAC of data, which proves that a control plane wrote the data.
-
-    The HMAC's key is derived from the CA's private key, which no other machine of the cluster has. The same data always
-    gives the same HMAC.
-    """
-    key = load_pem_private_key(authority.key.read_bytes(), password=None)
-    if isinstance(key, ec.EllipticCurvePrivateKey):
-        number = key.private_numbers().private_value
-    elif isinstance(key, rsa.RSAPrivateKey):
-        number = key.private_numbers().d
-    else:
-        raise TypeError(f"{authority.key} is neither an ECDSA nor an RSA key")
-    return hmac.digest(f"nodebake seal {number:x}".encode(), data, "sha256").hex()
+def seal(key: Path, data: bytes) -> str:
+    """Return an HMAC of data, which proves that a control plane wrote the data. key: a file of all control planes"""
+    return hmac.digest(key.read_bytes(), data, "sha256").hex()
 
 
 def write_private(path: Path, data: bytes) -> None:

@@ -38,6 +38,7 @@ def main(arguments: Sequence[str]) -> NoReturn:
     place = Place(
         server=options.server,
         authority=Authority(options.authority, options.authority_key),
+        seal_key=options.seal_key,
         artifact=options.artifact,
         runtime=runtime,
         node=options.node,
@@ -66,6 +67,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--server", required=True, help="this machine's API server, https://host:port")
     add("--authority", type=Path, required=True, help="certificate of the cluster's CA, PEM")
     add("--authority-key", type=Path, default=folder_of("CREDENTIALS_DIRECTORY") / "kubernetes-ca.key")
+    add("--seal-key", type=Path, default=folder_of("CREDENTIALS_DIRECTORY") / "seal.key")
     add("--artifact", type=Path, required=True, help="folder with inventory.json and objects/")
     add("--runtime", type=Path, default=folder_of("RUNTIME_DIRECTORY"), help="folder in memory, for certificates")
     add("--node", default=os.environ.get("NODE_NAME", socket.gethostname()), help="this machine's name")

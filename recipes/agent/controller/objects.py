@@ -55,6 +55,7 @@ class Place:
 
     server: URL of the API server
     authority: the cluster's CA
+    seal_key: see credentials.seal()
     artifact: folder of the installed artifact, /etc/nodebake
     runtime: folder in memory, for certificates and for the report to `nodebake status`
     node: name of this machine
@@ -62,6 +63,7 @@ class Place:
 
     server: str
     authority: Authority
+    seal_key: Path
     artifact: Path
     runtime: Path
     node: str
@@ -74,7 +76,7 @@ class Applier:
         identity: the daemon's regular client certificate, with few permissions
         changed: called after another artifact was read
         """
-        self.seal: record.Seal = partial(seal, place.authority)
+        self.seal: record.Seal = partial(seal, place.seal_key)
         self.allowed = threading.Event()  # set once the daemon's regular certificate has its permissions
         self._place, self._changed = place, changed
         self._api = Api(place.server, place.authority.certificate, identity)

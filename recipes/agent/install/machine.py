@@ -11,10 +11,12 @@ import pwd
 import re
 import shutil
 from collections.abc import Iterator
+from pathlib import Path
 
 from .. import node
 from ..daemons import DAEMONS
 from ..system import System
+from ..update import keys
 from .artifact import Artifact
 from .codes import Refused
 
@@ -65,6 +67,8 @@ def check(system: System, artifact: Artifact, *, is_new: bool) -> None:
             _check_apparmor(system)
     if "etcd.service" in units:
         _check_etcd(system, machine)
+    if keys.FILE in files:
+        _check_keys(system, files[keys.FILE])
     if is_new:
         _check_ports(system, units)
 
@@ -168,6 +172,19 @@ def _check_apparmor(system: System) -> None:
             97,
             "AppArmor is off in the kernel: containers would run unconfined",
             f"remove apparmor=, lsm= and security= from the kernel's command line ({line}), and restart",
+        )
+
+
+def _check_keys(system: System, file: Path) -> None:
+    try:
+        installed = keys.read(system.path(keys.FILE))
+    except (OSError, ValueError, TypeError):
+        return  # a new machine, or one that the artifact repairs
+    if keys.read(file).refusal(installed):
+        raise Refused(
+            67,
+            "the artifact is from another round of replacing the cluster's keys, and would lock machines out",
+            "use an update, or build for the cluster's round: /opt/nodebake/runbook/replace-the-clusters-keys.md",
         )
 
 

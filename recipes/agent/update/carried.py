@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from .manifest import SIGNING_KEY, UpdateError, verify
+from .manifest import SIGNING_KEY, Manifest, UpdateError, parse, verify
 
 MANIFEST = "nodebake-update"
 _SECTOR, _SEARCHED, _LARGEST = 2048, 1 << 20, 16 << 20  # bytes
@@ -32,6 +32,11 @@ class Carried:
         for digest in self.manifest.included:
             start += size + -size % tarfile.BLOCKSIZE + tarfile.BLOCKSIZE
             self._starts[digest], size = start, self.manifest.sizes[digest]
+
+    def rounds(self) -> dict[str, Manifest]:
+        """Return digest -> manifest of all rounds, in their order. Raises UpdateError if one is damaged."""
+        earlier = {digest: parse(b"".join(self.parts(digest))) for digest in self.manifest.earlier}
+        return {**earlier, self.digest: self.manifest}
 
     def parts(self, digest: str) -> Iterator[bytes]:
         """Yield the parts of a blob. Raises UpdateError after the last one if the blob is damaged."""

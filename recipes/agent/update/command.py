@@ -21,7 +21,7 @@ from ..api import Refused
 from ..content.client import Client
 from ..content.store import parse_entries
 from ..system import System
-from . import coordinator, preflight, progress, switch, versions
+from . import coordinator, keys, preflight, progress, switch, versions
 from .carried import Carried
 from .manifest import Manifest, UpdateError, title
 from .messages import PAUSED, Orders, Report
@@ -48,9 +48,10 @@ def run(options: Namespace, content: Client, say: Say) -> bool:
         with Path(options.file).open("rb") as file:
             carried = Carried(file)
             _check_order(carried.manifest, earlier)
-            warnings = preflight.check_cluster(record.api, carried.manifest)
+            rounds = _remaining_rounds(carried, earlier)
+            warnings = preflight.check_cluster(record.api, carried.manifest, has_new_keys=len(rounds) > 1)
             _distribute(carried, content, say)
-        started = _start(carried, record, content, options, warnings, say)
+        started = _start(rounds, record, content, options, warnings, say)
     return started is None or progress.follow(started, say)
 
 
@@ -68,6 +69,8 @@ def _steer(word: str, content: Client, orders: Orders | None) -> Orders:
     again = replace(orders, attempt=orders.attempt + 1, halt="", is_tried=False, is_finished=False)
     if word == "continue":
         return replace(again, message="continuing")
+    if orders.round > 1 or keys.step_of(orders.keys) == "use":
+        raise UpdateError("the new keys are in use. Bring a corrected file: doit update include=all")
     if "finish" in orders.turns.values() or any(
         report.is_final for report in coordinator.reports(content, orders).values()
     ):
@@ -85,10 +88,32 @@ def _check_order(update: Manifest, earlier: Orders | None) -> None:
         raise UpdateError(f"the file does not list {machine.node}. Run this command on a control plane that stays")
 
 
+def _state_of_keys(earlier: Orders | None) -> tuple[int, int]:
+    """Return Keys.number of the last round that any machine may have begun, and of the last one that has ended."""
+    installed = keys.read()
+    if earlier is None:
+        return installed.number, installed.number if installed.step == "retire" else 0
+    return max(installed.number, earlier.keys), earlier.keys_done
+
+
+def _remaining_rounds(carried: Carried, earlier: Orders | None) -> dict[str, Manifest]:
+    """Return the file's rounds from the one that the cluster has begun last."""
+    begun, done = _state_of_keys(earlier)
+    rounds = {digest: update for digest, update in carried.rounds().items() if update.keys.number >= begun}
+    if not rounds:
+        raise UpdateError(keys.OUTDATED)
+    first = next(iter(rounds.values())).keys
+    if first.number > begun > done:
+        raise UpdateError(keys.UNFINISHED)
+    if reason := first.refusal(keys.read()):
+        raise UpdateError(reason)
+    return rounds
+
+
 def _distribute(carried: Carried, content: Client, say: Say) -> None:
     update, entries = carried.manifest, parse_entries(content.send("GET", "/entries"))
     if update.sizes.keys() - {digest for entry in entries.values() for digest in entry.blobs} - set(update.included):
-        raise UpdateError("the file needs payloads of an earlier one. Bring that first, or: doit update payloads=all")
+        raise UpdateError("the file needs payloads of an earlier one. Bring that first, or: doit update include=all")
     say(f"verifying the {title(update.serial)}: {sum(update.sizes[digest] for digest in update.included) / 1e6:.0f} MB")
     for digest in update.included:
         deque(carried.parts(digest), maxlen=0)
@@ -100,14 +125,17 @@ def _distribute(carried: Carried, content: Client, say: Say) -> None:
 
 
 def _start(
-    carried: Carried, record: Record, content: Client, options: Namespace, warnings: list[str], say: Say
+    rounds: Mapping[str, Manifest], record: Record, content: Client, options: Namespace, warnings: list[str], say: Say
 ) -> Orders | None:
     """Let the machines prepare, show the plan, and start. Return the orders, or None after a dry run."""
-    update, name = carried.manifest, node.identity(System()).node
-    offer = Orders(carried.digest, update.serial, time.time(), options.wave, options.timeout, leader=name)
+    first, last = next(iter(rounds)), list(rounds)[-1]
+    update = rounds[first]
+    offer = Orders(first, update.serial, time.time(), options.wave, options.timeout)
+    offer = replace(offer, rounds=list(rounds), leader=node.identity(System()).node)
     while True:
         _check_order(update, earlier := record.read())
-        if record.write(offer):
+        begun, done = _state_of_keys(earlier)
+        if record.write(offer := replace(offer, keys=begun, keys_done=done)):
             break
 
     def ours(orders: Orders | None) -> Orders:
@@ -118,15 +146,18 @@ def _start(
     try:
         reports = _wait_prepared(lambda: coordinator.reports(content, ours(record.read())), say)
         preflight.check_machines(update, reports)
-        say("\n".join([*_plan(update, reports, options.wave), *(f"warning: {warning}" for warning in warnings)]))
+        plan = [*_plan_of_keys(list(rounds.values())), *_plan(update, reports, options.wave)]
+        say("\n".join([*plan, *(f"warning: {warning}" for warning in warnings)]))
         if options.dry_run:
             say("The checks have passed. No machine was switched.")
             return None
         if not options.yes and not _confirmed():
             raise UpdateError("it was not confirmed. Answer y, or add --yes")
         say(f"etcd is backed up in {backups.create(node.environment(System()), lambda text: None)}")
-        content.call("PUT", "/entries/update/started?spread=yes", [carried.digest, *update.sizes])
-        return _change(record, lambda orders: replace(ours(orders), mode="forward", message="starting"))
+        content.call("PUT", "/entries/update/started?spread=yes", [last, *rounds[last].sizes])
+        return _change(
+            record, lambda orders: replace(ours(orders), mode="forward", keys=update.keys.number, message="starting")
+        )
     finally:  # unless it has started: machines that are still off follow the earlier update again
         withdrawn = (
             earlier
@@ -155,10 +186,15 @@ def _wait_prepared(read: Callable[[], dict[str, Report]], say: Say) -> dict[str,
         time.sleep(2)
 
 
+def _plan_of_keys(rounds: list[Manifest]) -> list[str]:
+    kinds = dict.fromkeys(kind for update in rounds[:-1] for kind in update.keys.kinds)
+    return [f"new keys: {', '.join(kinds)}. That takes {len(rounds)} rounds, and this is the first:"] if kinds else []
+
+
 def _plan(update: Manifest, reports: Mapping[str, Report], wave: int) -> list[str]:
     old, new = versions.installed(), update.versions
     lines = [f"{name}: {old[name]} -> {new[name]}" for name in versions.COMPONENTS if old[name] != new[name]]
-    changing = [name for name, report in reports.items() if report.phase in ("ready", "emulating")]
+    changing = [name for name, report in reports.items() if report.phase in ("ready", "emulating", "stale")]
     groups = {
         "one at a time": [name for name in changing if update.machines[name].role != "worker"],
         f"then one alone, and {wave}% at a time": [name for name in changing if update.machines[name].role == "worker"],

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import random
 import time
+from collections.abc import Iterator
 from dataclasses import asdict, replace
 
 from ..content.client import Client
 from ..controller import events
-from . import manifest, nodes, turns
+from . import manifest, nodes, rounds, turns
+from .keys import Keys
 from .messages import RUNTIME, Orders, Report
 from .record import ABOUT, Record
 
 _TAKEOVER_S = 30
-_ROUND_S = 8  # the leader writes at least this often during turns, so that nobody takes over while it drains
+_STEP_S = 8  # the leader writes at least this often during turns, so that nobody takes over while it drains
 
 
 def reports(content: Client, orders: Orders) -> dict[str, Report]:
@@ -28,6 +30,8 @@ class Coordinator:
         self._last: Orders | None = None
         self._changed = 0.0  # monotonic time at which the orders last changed
         self._roles: dict[str, str] = {}
+        self._keys = Keys()
+        self._finishing: tuple[str, Iterator[str]] | None = None  # the rest of rounds.finish(), with its ticket
 
     def reconcile(self) -> bool:
         """Make one step. Return whether an update is running. Raises Refused, UpdateError or OSError."""
@@ -36,12 +40,15 @@ class Coordinator:
         if self._last is None or self._last.manifest != orders.manifest:
             update = manifest.verify(self._content.send("GET", f"/blobs/{orders.manifest}"))
             self._roles = {name: target.role for name, target in update.machines.items()}
+            self._keys = update.keys
         if orders != self._last:
             self._last, self._changed = orders, time.monotonic()
         current = reports(self._content, orders)
         may_lead = orders.leader == self._name or time.monotonic() - self._changed > _TAKEOVER_S
         if may_lead and self._name in self._roles and current.keys() == self._roles.keys():
             self._lead(orders, current)
+        else:
+            self._finishing = None
         return orders.is_running
 
     def _lead(self, orders: Orders, current: dict[str, Report]) -> None:
@@ -51,7 +58,7 @@ class Coordinator:
                 self._record.write(replace(orders, leader=self._name))
             return
         # Nodes change only while the stored orders name them. So the next leader completes whatever is interrupted.
-        end = time.monotonic() + _ROUND_S
+        end = time.monotonic() + _STEP_S
         for name, turn in random.sample(list(orders.turns.items()), len(orders.turns)):
             if time.monotonic() > end:
                 following = replace(following, turns={**following.turns, name: turn})
@@ -64,7 +71,22 @@ class Coordinator:
                 following = replace(following, message=f"draining {name}: {waiting}")
             else:
                 following = replace(following, turns={**following.turns, name: "switch"})
-        is_due = following != orders or (orders.turns and time.monotonic() - self._changed > _ROUND_S)
+        is_ending = following.is_finished and not orders.is_finished and orders.mode == "forward"
+        if not is_ending:
+            self._finishing = None
+        elif waiting := rounds.missing_nodes(api, self._keys, current) or self._finish_round(orders.ticket, end):
+            following = replace(following, is_finished=False, message=waiting)
+        else:
+            following = turns.next_round(following, time.time())
+        is_due = following != orders or ((orders.turns or is_ending) and time.monotonic() - self._changed > _STEP_S)
         if is_due and self._record.write(following) and following.message != orders.message:
-            print(following.message, flush=True)
-            events.note(api, ABOUT, "Update", following.message, is_warning=following.halt != orders.halt)
+            print(following.summary, flush=True)
+            events.note(api, ABOUT, "Update", following.summary, is_warning=following.halt != orders.halt)
+
+    def _finish_round(self, ticket: str, end: float) -> str | None:
+        """Continue the work that follows a round, until the monotonic time `end`. Return what is left, if anything."""
+        begun, self._finishing = self._finishing, None  # after an error, the work has to begin again
+        work = begun[1] if begun and begun[0] == ticket else rounds.finish(self._keys)
+        waiting = next((message for message in work if time.monotonic() > end), None)
+        self._finishing = ticket, work
+        return waiting

@@ -144,6 +144,8 @@ class _Follower:
         following = replace(last, ticket=orders.ticket, timeout=orders.timeout)
         if (report.phase, turn) == ("emulating", "finish"):
             switch.begin(replace(following, action="finish"))
+        elif (report.phase, turn) == ("stale", "renew"):
+            switch.begin(replace(following, action="renew", renewed=update.keys.number))
         elif report.phase == "ready" and turn in ("switch", "finish") and orders.mode == "back":
             switch.begin(replace(following, action="back"))
         elif report.phase == "ready" and turn in ("switch", "finish"):
@@ -175,8 +177,14 @@ class _Follower:
                 else Report(phase="done")
             )
         if is_updated:
-            return Report(phase="emulating" if switch.emulated() else "done", is_final=is_final)
-        if Path(INSTALLED).stat().st_mtime > orders.started and (last.phase, last.digest) != ("failed", digest):
+            is_renewed = (last.action, last.phase, last.renewed) == ("renew", "done", update.keys.number)
+            is_stale = update.keys.needs_renewal and JOINED.exists() and not is_renewed
+            return Report(
+                phase="emulating" if switch.emulated() else "stale" if is_stale else "done", is_final=is_final
+            )
+        is_reverted = (last.phase, last.digest) == ("failed", digest)
+        is_from_last_round = (last.serial, last.target) == (update.serial, digest)
+        if Path(INSTALLED).stat().st_mtime > orders.started and not (is_reverted or is_from_last_round):
             return Report(phase="skipped")
         phase: Phase = "ready" if self._is_prepared(orders.ticket, update, planes) else "preparing"
         return Report(phase=phase, needs_drain=versions.needs_drain(role, now, update.versions))

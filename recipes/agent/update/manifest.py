@@ -17,10 +17,11 @@ from typing import NamedTuple
 
 from ..etcd import PROGRAMS
 from ..system import run
+from .keys import Keys
 
 KEY = "/etc/nodebake/update.key"  # of this machine; workers have none
 SIGNING_KEY = Path("/etc/nodebake/signing.pub")
-_FORMAT = b"Nodebake update 1\n"  # signed too, so that nothing else with this key's signature is a manifest
+_FORMAT = b"Nodebake update 2\n"  # signed too, so that nothing else with this key's signature is a manifest
 
 
 class UpdateError(Exception):
@@ -53,16 +54,18 @@ class Manifest:
 
     serial: when it was built, in seconds since 1970; it increases with each update
     versions: see versions.py
-    encryption_keys: names of the keys for Secrets; the first one encrypts
+    keys: the state of the shared keys in the machines' files
+    earlier: digests of the manifests of the rounds before this one, which are blobs. Only the last round has them.
     files: digest of the blob with all encrypted tarballs
-    sizes: digest -> bytes, of that blob and of all payloads
+    sizes: digest -> bytes, of all blobs and payloads
     included: digests of the blobs in the file, in their order. Earlier updates have brought the others.
     """
 
     serial: int
     generation: int
     versions: Mapping[str, str]
-    encryption_keys: list[str]
+    keys: Keys
+    earlier: list[str]
     files: str
     sizes: Mapping[str, int]
     included: list[str]
@@ -81,6 +84,7 @@ def parse(signed: bytes) -> Manifest:
     """Parse a manifest whose signature is known to be valid. Fields of later versions are ignored."""
     fields = json.loads(signed.split(b"\n", 2)[2])
     fields["machines"] = {name: Target(*values[: len(Target._fields)]) for name, values in fields["machines"].items()}
+    fields["keys"] = Keys(*fields["keys"][: len(Keys._fields)])
     return Manifest(**{name: fields[name] for name in Manifest.__dataclass_fields__})
 
 

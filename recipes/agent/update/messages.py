@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, get_args
@@ -13,13 +13,14 @@ RUNTIME = Path("/run/nodebake-update")
 SEEN = RUNTIME / "orders.json"  # the last orders that this machine has received, for `nodebake update`
 PAUSED = "paused"
 
-Turn = Literal["drain", "switch", "finish"]
+Turn = Literal["drain", "switch", "finish", "renew"]
 Phase = Literal[
     "preparing",
     "refused",  # it cannot install its artifact, and has changed nothing
     "ready",
     "switching",
     "emulating",  # a control plane that runs the new Kubernetes with the behaviour of the old one
+    "stale",  # a node whose kubelet and pods have credentials from the keys that are being replaced
     "done",
     "failed",  # it did not become healthy
     "skipped",  # it was installed or changed by hand after the update began
@@ -38,9 +39,11 @@ class Orders:
     """The orders for all machines.
 
     manifest, serial: digest and serial of the manifest
-    started: when the file was given to the cluster, in seconds since 1970
+    started: when this round began, in seconds since 1970
     wave: percent of the workers that switch at the same time
     timeout: seconds in which a machine has to become healthy
+    rounds: digests of the manifests of all rounds, this one included
+    keys, keys_done: Keys.number of the last round that has begun, and of the last one that has ended
     attempt: increases with `continue` and `back`, after which machines that failed try again
     halt: why no further machine gets its turn, or ""
     is_tried: whether one worker has had its turn alone
@@ -55,6 +58,9 @@ class Orders:
     wave: int
     timeout: int
     mode: Literal["prepare", "forward", "back"] = "prepare"
+    rounds: Sequence[str] = ()
+    keys: int = 0
+    keys_done: int = 0
     attempt: int = 0
     turns: Mapping[str, Turn] = field(default_factory=dict)
     halt: str = ""
@@ -73,6 +79,17 @@ class Orders:
     def ticket(self) -> str:
         """The name of this attempt. A report about another attempt says nothing about this one."""
         return f"{self.started}/{self.attempt}"
+
+    @property
+    def round(self) -> int:
+        """The number of this round, from 1."""
+        return self.rounds.index(self.manifest) + 1 if self.rounds else 1
+
+    @property
+    def summary(self) -> str:
+        """The message, with the round if there are several."""
+        has_rounds = len(self.rounds) > 1 and self.mode == "forward" and not self.is_finished
+        return f"round {self.round} of {len(self.rounds)}: {self.message}" if has_rounds else self.message
 
     @property
     def is_running(self) -> bool:

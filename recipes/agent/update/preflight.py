@@ -5,30 +5,30 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
-from pathlib import Path
 
 from .. import certificates, endpoints
 from ..api import Api, Json
+from ..controller.inventory import ROLE
 from ..system import System
 from . import versions
 from .manifest import Manifest, UpdateError
 from .messages import Report
 from .turns import abbreviate
 
-_ENCRYPTION = Path("/etc/kubernetes/encryption.yaml")
 
-
-def check_cluster(api: Api, update: Manifest) -> list[str]:
+def check_cluster(api: Api, update: Manifest, *, has_new_keys: bool) -> list[str]:
     """Return warnings. Raises UpdateError if the update must not start, and Refused or OSError."""
     installed, new = versions.installed(), update.versions["kubernetes"]
     if reason := versions.refusal("control-plane", installed, update.versions):
         raise UpdateError(reason)
-    keys = re.findall(r"\bname\W+(baked[-\d]*)", _ENCRYPTION.read_text())
-    if keys[0] not in update.encryption_keys or update.encryption_keys[0] not in keys:
-        raise UpdateError('a step of "Replace the encryption key of Secrets" is missing. See the runbook')
     old, not_ready = [], []
-    for node in _items(api, "/api/v1/nodes"):
+    for node in api.items("/api/v1/nodes"):
         name, kubelet = node["metadata"]["name"], node["status"]["nodeInfo"]["kubeletVersion"]
+        is_plane = f"{ROLE}control-plane" in node["metadata"].get("labels", ())
+        if has_new_keys and is_plane and name not in update.machines and endpoints.is_ready(node):
+            raise UpdateError(
+                f"{name} is not in the file, and would go on signing with the old keys. Switch it off first"
+            )
         if name in update.machines and re.match(r"v\d+\.\d+\.", kubelet):
             old += [name] if versions.distance(kubelet, new) > versions.KUBELET_SKEW else []
             not_ready += [] if endpoints.is_ready(node) else [name]
@@ -67,23 +67,14 @@ def removed_apis(metrics: str, version: str) -> list[str]:
 
 
 def _drain_warnings(api: Api) -> Iterator[str]:
-    budgets = _items(api, "/apis/policy/v1/poddisruptionbudgets")
+    budgets = api.items("/apis/policy/v1/poddisruptionbudgets")
     if tight := [
         _name(item) for item in budgets if item["status"]["expectedPods"] and not item["status"]["disruptionsAllowed"]
     ]:
         yield f"drains will wait for disruption budgets that allow nothing now: {abbreviate(tight)}"
-    pods = _items(api, "/api/v1/pods", fieldSelector="status.phase=Running")
+    pods = api.items("/api/v1/pods", fieldSelector="status.phase=Running")
     if bare := [_name(pod) for pod in pods if not pod["metadata"].get("ownerReferences")]:
         yield f"drains will delete pods that nothing starts again: {abbreviate(bare)}"
-
-
-def _items(api: Api, path: str, **query: str) -> Iterator[Json]:
-    while True:
-        page = api.call("GET", path, query={**query, "limit": "500"})
-        yield from page["items"]
-        if not (following := page["metadata"].get("continue")):
-            return
-        query["continue"] = following
 
 
 def _name(item: Json) -> str:

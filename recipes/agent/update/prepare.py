@@ -17,7 +17,7 @@ from ..firstboot import FIRST_BOOT
 from ..install.artifact import PAYLOADS
 from ..install.place import IMAGES
 from ..system import System, run, sync
-from . import manifest, switch, versions
+from . import keys, manifest, switch, versions
 from .manifest import Manifest, Target, UpdateError
 from .switch import ARTIFACT, FOLDER
 
@@ -78,6 +78,8 @@ def _check(machine: node.Machine, target: Target, update: Manifest) -> None:
         )
     if update.serial < switch.load().serial or update.generation < (machine.generation or 0):
         raise UpdateError("it has had a later build. Build the file again: doit update")
+    if machine.role == "control-plane" and (reason := update.keys.refusal(keys.read())):
+        raise UpdateError(reason)
     old = versions.installed()
     if reason := versions.refusal(
         machine.role, old | {"kubernetes": switch.emulated() or old["kubernetes"]}, update.versions

@@ -35,7 +35,14 @@ def document(orders: Orders | None) -> Json:
         else "preparing"
     )
     about = {"serial": orders.serial, "direction": orders.mode, "leader": orders.leader, "message": orders.message}
-    return {"state": state, **about, "machines": orders.counts, "age": round(time.time() - SEEN.stat().st_mtime)}
+    rounds = {"round": orders.round, "rounds": len(orders.rounds)}
+    return {
+        "state": state,
+        **about,
+        **rounds,
+        "machines": orders.counts,
+        "age": round(time.time() - SEEN.stat().st_mtime),
+    }
 
 
 def lines(orders: Orders | None) -> list[str]:
@@ -44,7 +51,7 @@ def lines(orders: Orders | None) -> list[str]:
         return ["This machine knows of no update. To start one, on a control plane: sudo nodebake update FILE"]
     age, counts = document(orders)["age"], ", ".join(f"{count} {phase}" for phase, count in orders.counts.items())
     return [
-        f"{title(orders.serial)}: {orders.message}",
+        f"{title(orders.serial)}: {orders.summary}",
         *([f"machines: {counts}"] if counts else []),
         *([_REMEDY] if orders.halt and orders.mode != "prepare" else []),
         *(
@@ -69,11 +76,12 @@ def follow(started: Orders, say: Callable[[str], None]) -> bool:
             return (
                 not orders.halt and orders.mode == "forward" and orders.counts.keys().isdisjoint(("refused", "failed"))
             )
-        left = sum(orders.counts.get(phase, 0) for phase in ("preparing", "ready", "switching"))
+        left = sum(orders.counts.get(phase, 0) for phase in ("preparing", "ready", "switching", "stale"))
+        left += (len(orders.rounds) - orders.round) * sum(orders.counts.values())
         first = max(left, first or 0)
-        if orders.message != printed:
+        if orders.summary != printed and orders.counts:
             minutes = (
                 f", about {(time.monotonic() - begun) / (first - left) * left / 60:.0f} min" if 0 < left < first else ""
             )
-            say(f"{orders.message} ({left} to go{minutes})")
-            printed = orders.message
+            say(f"{orders.summary} ({left} to go{minutes})")
+            printed = orders.summary

@@ -20,6 +20,7 @@ from ..kubelet_certificate import AUTHORITY
 from . import progress
 from .messages import Orders
 
+_SEAL_KEY = Path("/etc/nodebake/seal.key")
 _NAME = "nodebake-update"
 ABOUT = {"apiVersion": "v1", "kind": "ConfigMap", "namespace": "kube-system", "name": _NAME}  # for Events
 
@@ -47,7 +48,7 @@ class Record:
             stored = {}
         self._metadata = stored.get("metadata", {})
         text, sealed = (stored.get("data", {}).get(key, "").encode() for key in ("orders", "seal"))
-        if not text.startswith(b"{") or not hmac.compare_digest(sealed, seal(AUTHORITY, text).encode()):
+        if not text.startswith(b"{") or not hmac.compare_digest(sealed, seal(_SEAL_KEY, text).encode()):
             return None
         orders = Orders.parse(json.loads(text))
         if orders.sequence < self._sequence:  # replayed, or from a backup of etcd
@@ -58,7 +59,7 @@ class Record:
     def write(self, orders: Orders) -> bool:
         """Store the orders. Return False if the ConfigMap has changed since the last read()."""
         text = json.dumps(asdict(replace(orders, sequence=max(time.time_ns(), self._sequence + 1))))
-        data = {"message": orders.message, "orders": text, "seal": seal(AUTHORITY, text.encode())}
+        data = {"message": orders.summary, "orders": text, "seal": seal(_SEAL_KEY, text.encode())}
         method, path = ("PUT", f"{CONFIG_MAPS}/{_NAME}") if self._metadata else ("POST", CONFIG_MAPS)
         try:
             self.api.call(method, path, {"metadata": {**self._metadata, "name": _NAME}, "data": data})

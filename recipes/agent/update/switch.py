@@ -23,7 +23,7 @@ from ..firstboot import FIRST_BOOT, INSTALLED
 from ..install import disk, place
 from ..install.artifact import PAYLOADS
 from ..system import System, run
-from . import versions
+from . import renewal, versions
 from .manifest import UpdateError
 
 FOLDER = Path("/var/lib/nodebake/update")
@@ -55,10 +55,11 @@ class Switch:
     ticket, timeout: those of the orders
     serial, target, new: of the last update that this machine has begun: serial, digest of the node files, versions
     old, old_release: versions and payload before that update
+    renewed: Keys.number of the last round in which this node has begun to renew its credentials
     emulated, release, digest, pods: the state before this switch: see emulated(), current() and _pods()
     """
 
-    action: Literal["forward", "finish", "back"] = "forward"
+    action: Literal["forward", "finish", "renew", "back"] = "forward"
     phase: Literal["saving", "switching", "reverting", "done", "failed"] = "done"
     reason: str = ""
     ticket: str = ""
@@ -68,6 +69,7 @@ class Switch:
     new: versions.Versions = field(default_factory=dict)
     old: versions.Versions = field(default_factory=dict)
     old_release: str = ""
+    renewed: int = 0
     emulated: str = ""
     release: str = ""
     digest: str = ""
@@ -153,6 +155,8 @@ def _change(system: System, switch: Switch) -> None:
     elif switch.action == "finish":
         _emulate("")
         run(["systemctl", "restart", *_EMULATING], seconds=switch.timeout)
+    elif switch.action == "renew":
+        renewal.renew(system, switch.pods, switch.timeout)
     else:
         release, digest = current()
         if release == switch.release or not digest:  # otherwise first boot has completed it after a power failure

@@ -14,10 +14,18 @@ _STAGES = (
     ("load-balancer", "ready"),
     ("control-plane", "ready"),
     ("control-plane", "emulating"),
+    ("control-plane", "stale"),
     ("worker", "ready"),
+    ("worker", "stale"),
 )
-_SETTLED = ("ready", "emulating", "done")
-_DOING = {"drain": "draining", "switch": "switching", "finish": "activating the new Kubernetes on"}
+_SETTLED = ("ready", "emulating", "stale", "done")
+_FURTHER_TURNS: Mapping[str, Turn] = {"emulating": "finish", "stale": "renew"}  # by phase
+_DOING = {
+    "drain": "draining",
+    "switch": "switching",
+    "finish": "activating the new Kubernetes on",
+    "renew": "renewing certificates and tokens on",
+}
 
 
 def advance(orders: Orders, roles: Mapping[str, str], reports: Mapping[str, Report]) -> Orders:
@@ -29,13 +37,22 @@ def advance(orders: Orders, roles: Mapping[str, str], reports: Mapping[str, Repo
     orders = replace(orders, counts=dict(sorted(phases.items())))
     if orders.mode == "prepare":
         return orders
-    if orders.turns:  # the next turns wait for one more round, in which the coordinator releases these machines
+    if orders.turns:  # the next turns wait for one more step, in which the coordinator releases these machines
         orders = _end_turns(orders, roles, reports)
     elif not orders.halt:
         orders = _give_turns(orders, roles, reports)
     groups = {text: [name for name in orders.turns if orders.turns[name] == turn] for turn, text in _DOING.items()}
     doing = [f"{text} {abbreviate(names)}" for text, names in groups.items() if names]
     return replace(orders, message="; ".join(filter(None, [orders.halt, *doing])) or orders.message)
+
+
+def next_round(orders: Orders, now: float) -> Orders:
+    """Return the orders after a finished round. now: seconds since 1970"""
+    orders = replace(orders, keys_done=orders.keys)
+    if orders.round >= len(orders.rounds):
+        return orders
+    begun = replace(orders, manifest=orders.rounds[orders.round], keys=orders.keys + 1, started=now)
+    return replace(begun, is_tried=False, is_finished=False, counts={}, message="starting")
 
 
 def obstacle(chosen: Collection[str], roles: Mapping[str, str], reports: Mapping[str, Report]) -> str | None:
@@ -57,7 +74,7 @@ def _end_turns(orders: Orders, roles: Mapping[str, str], reports: Mapping[str, R
         if report.phase in ("failed", "refused", "lost"):
             halt = f"stopped at {name}: {report.reason or 'it does not answer any more'}"
             del turns[name]
-        elif report.phase in ("done", "skipped") or (report.phase == "emulating" and turn != "finish"):
+        elif report.phase in ("done", "skipped") or _FURTHER_TURNS.get(report.phase, turn) != turn:
             del turns[name]
         elif orders.halt == PAUSED and roles[name] == "worker":
             del turns[name]  # otherwise a stolen worker could keep its turn, and block the update that denies it
@@ -95,8 +112,8 @@ def _give_turns(orders: Orders, roles: Mapping[str, str], reports: Mapping[str, 
 
 
 def _turn(report: Report, *, can_drain: bool) -> Turn:
-    if report.phase == "emulating":
-        return "finish"
+    if report.phase in _FURTHER_TURNS:
+        return _FURTHER_TURNS[report.phase]
     return "drain" if report.needs_drain and can_drain else "switch"
 
 

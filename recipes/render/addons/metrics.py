@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import hashlib
 
 from recipes.credentials.profiles import METRICS_PKI
 from recipes.model import addons, sizing
@@ -68,6 +69,8 @@ def _deployment(inputs: Inputs) -> list[Object]:
             "--kubelet-preferred-address-types=InternalIP",
             f"--metric-resolution={15 if cluster.scale <= 1000 else 60}s",
         ],
+        # The program reads the CA once. This variable replaces its pods when the CA changes.
+        env=[{"name": "KUBELET_CA_SHA256", "value": hashlib.sha256(inputs.kubelet_ca).hexdigest()}],
         resources={"requests": {"cpu": f"{cpu}m", "memory": f"{memory}Mi"}},
         volumeMounts=[{"name": name, "mountPath": f"/{name}", "readOnly": True} for name in ("pki", "kubelet-ca")],
     )

@@ -24,6 +24,7 @@ class AdminFiles(ClusterStep):
             "overlays": digest_of_overlays(overlays.TRUST),
             "cluster": build.cluster,
             "cluster id": build.secrets.cluster_id,
+            "shared keys": build.secrets.keys,
             "admins": inputs.admins(build),
             "host keys": host_keys,
             "mtime": build.mtime,

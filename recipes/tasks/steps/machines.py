@@ -26,6 +26,7 @@ class _NodeFilesStep(MachineStep):
             "common": inputs.common_node_files(build),
             "control plane": self._inputs_of_control_planes if key.role in ("control-plane", "etcd") else None,
             "cluster id": build.secrets.cluster_id,
+            "shared keys": build.secrets.keys,
             "life": build.secrets.life(key.name),
             "token": token.id if token else None,
             "registry passwords": inputs.registry_passwords(build) if key.runs_kubelet else (),

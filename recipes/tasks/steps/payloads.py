@@ -21,7 +21,6 @@ from recipes.tasks.inputs import digest_of_overlays
 from recipes.tasks.steps.step import ClusterStep, PayloadKey, PayloadStep
 from recipes.util import atomic
 from recipes.util.errors import BakeError
-from recipes.util.hashing import hash_file
 
 
 class Payloads(PayloadStep):
@@ -30,7 +29,7 @@ class Payloads(PayloadStep):
         return {
             "overlays": digest_of_overlays(*overlays.layers(build.cluster, key.role)),
             "agent": digest_of_files(overlays.agent_modules(), overlays.AGENT),
-            "runbook": hash_file(overlays.RUNBOOK),
+            "runbook": digest_of_files(overlays.RUNBOOK.glob("*.md"), overlays.RUNBOOK),
             "cluster": build.cluster.payload_view,
             "cluster id": build.secrets.cluster_id,
             "registry CAs": inputs.registry_cas(build),

@@ -4,18 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
+from recipes.model.cluster import Node
 from recipes.tasks import history
 from recipes.tasks.context import Build
 from recipes.tasks.fingerprint import digest
 from recipes.tasks.steps.step import ClusterStep
+from recipes.util.errors import BakeError
 from recipes.util.statefile import StateFile
+
+if TYPE_CHECKING:
+    from recipes.artifacts.update import Update
+
+_NOTHING: dict[str, Any] = {"serial": 0, "payloads": [], "keys": 0}  # what a cluster has had before its first update
 
 
 class UpdateFile(ClusterStep):
     """Writes update.tar and update.iso.
 
-    is_complete: also include the payloads that the update before this one had
+    is_complete: also include the payloads and the rounds of key rotations that earlier updates had
     """
 
     def __init__(self, build: Build, *, is_complete: bool) -> None:
@@ -31,29 +39,51 @@ class UpdateFile(ClusterStep):
     def run(self, key: None) -> None:
         from recipes.agent.update.manifest import title
         from recipes.artifacts import seed, update
-        from recipes.tasks.nodefiles import built_payload
+        from recipes.credentials import rotation
+        from recipes.tasks.nodefiles import NodeFiles
 
-        build, (iso, tar) = self.build, self.build.paths.updates
-        images = {kind: built_payload(build, *kind) for kind in build.cluster.payloads}
-        content, machines = (
-            update.Update(build.cluster, build.secrets),
-            [node for node in build.cluster.nodes if not node.denied],
-        )
-        for node in machines:
-            content.add(node, build.paths.tarball(node), images[node.role, node.arch])
+        build, (iso, tar), files = self.build, self.build.paths.updates, NodeFiles(self.build)
+        if build.round is not None:
+            raise BakeError("cannot write an update for one round: the file has all of them", remedy="leave out round=")
+        content = update.Update(build.cluster, build.secrets, history.generation(build))
+        for node in _machines(build):
+            content.add(node, build.paths.tarball(node), files.payload_of(node))
         record, identity = StateFile(build.store_dir / "last-update.json"), digest({"tarballs": content.tarballs})
-        last = record.get("last", "update") or {"identity": "", "serial": 0, "payloads": []}
-        # Building the same update again must not drop payloads: the first file may never have left the build host.
-        base = last["base"] if last["identity"] == identity else {name: last[name] for name in ("serial", "payloads")}
+        last = {"identity": "", **_NOTHING, **(record.get("last", "update") or {})}
+        # Building the same update again must not drop anything: the first file may never have left the build host.
+        base = last["base"] if last["identity"] == identity else {name: last[name] for name in _NOTHING}
+        delivered = _NOTHING if self._is_complete else base
         serial = max(int(build.now.timestamp()), last["serial"] + 1)
-        without = set[str]() if self._is_complete else content.payloads.keys() & base["payloads"]
-        content.write(tar, serial=serial, generation=history.generation(build), without=without)
+        without = content.payloads.keys() & delivered["payloads"]
+        rounds = rotation.rounds(build.secrets)[delivered["keys"] + 1 : -1]
+        earlier = [_round(build.with_secrets(secrets)) for secrets in rounds if secrets.authorities_end > build.now]
+        content.write(tar, serial=serial, without=without, earlier=earlier)
         seed.write_iso({tar.name: tar}, iso, label=update.LABEL, mtime=serial)
-        record.remember(
-            "last", "update", {"identity": identity, "serial": serial, "payloads": [*content.payloads], "base": base}
-        )
+        brought = {"serial": serial, "payloads": [*content.payloads], "keys": build.secrets.keys.number}
+        record.remember("last", "update", {"identity": identity, **brought, "base": base})
         if without:
             build.host.progress.warn(
                 f"the file leaves out {len(without)} payloads that the {title(base['serial'])} had. If that update "
-                "never reached the cluster: doit update payloads=all"
+                "never reached the cluster: doit update include=all"
             )
+
+
+def _round(build: Build) -> Update:
+    """Return an update with the files that the machines have in one round of a key rotation."""
+    from recipes.artifacts import node, update
+    from recipes.tasks.nodefiles import NodeFiles
+
+    content, files = update.Update(build.cluster, build.secrets, history.generation(build)), NodeFiles(build)
+    machines, tarball = _machines(build), build.paths.nodes / ".round.tar"  # prepare_build() removes a leftover
+    with build.host.progress.step(f"files that {build.secrets.keys.step} keys", len(machines), "machines") as advance:
+        for done, machine in enumerate(machines, 1):
+            packed, payload = node.pack(files.checked(machine), mtime=build.mtime), files.payload_of(machine)
+            node.write(packed, tarball, build.secrets, mtime=build.mtime, payload=payload, full=False)
+            content.add(machine, tarball, payload)
+            advance(done)
+    tarball.unlink()
+    return content
+
+
+def _machines(build: Build) -> list[Node]:
+    return [node for node in build.cluster.nodes if not node.denied]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import hashlib
 import json
 import tarfile
@@ -49,15 +48,6 @@ def test_a_worker_has_no_long_lived_secret(cluster: Cluster, minted: store.Secre
     assert not [path for path, file in files.items() if b"PRIVATE KEY" in (file.data or b"")]
     for forbidden in ("encryption.yaml", "90-tokens.yaml", "inventory.json"):
         assert not [path for path in files if path.endswith(forbidden)]
-
-
-def test_encryption_keys_have_the_order_of_the_cluster_file(cluster: Cluster, tmp_path: Path) -> None:
-    rotated = replace(cluster, encryption_keys=(2, 1))
-    minted = artifacts.secrets(tmp_path, rotated)
-    text = (node_files(rotated, "control-1", minted)["/etc/kubernetes/encryption.yaml"].data or b"").decode()
-    positions = [text.index(base64.b64encode(minted.encryption_keys[number]).decode()) for number in (2, 1)]
-    assert positions == sorted(positions)
-    assert rotated.payload_view == cluster.payload_view, "payloads and workers need no new build"
 
 
 def test_a_control_plane_has_all_files_to_start_the_cluster(cluster: Cluster, minted: store.Secrets) -> None:

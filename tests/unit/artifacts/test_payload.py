@@ -57,8 +57,8 @@ def test_every_machine_has_the_runbook(parts: artifacts.Parts) -> None:
     """An operator at a machine may have no network, and no copy of the project."""
     cluster = samples.external_etcd()
     for node in (cluster.workers[0], cluster.etcd_members[0], cluster.control_planes[0]):
-        [copy] = [file for file in parts.payload(cluster, node) if file.path == "/opt/nodebake/operations.md"]
-        assert copy.data == RUNBOOK.read_bytes()
+        files = {file.path: file.data for file in parts.payload(cluster, node)}
+        assert all(files[f"/opt/nodebake/runbook/{page.name}"] == page.read_bytes() for page in RUNBOOK.iterdir())
 
 
 def test_without_flannel_there_is_no_flanneld(parts: artifacts.Parts) -> None:

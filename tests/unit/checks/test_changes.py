@@ -19,7 +19,7 @@ machineNetwork: {subnet: 192.168.10.0/24, interface: eno1}
 networking: {podSubnet: 10.244.0.0/16, serviceSubnet: 10.96.0.0/16, dnsDomain: cluster.local, nodeCIDRMaskSize: 24}
 podNetwork: flannel
 flannelBackend: vxlan
-encryptionKeys: [1]
+maxPods: 100
 storageClasses: [local]
 extraObjects: [more.yaml]
 nodes:
@@ -84,14 +84,12 @@ def refused(host: Host, text: str = CLUSTER, manifest: str = MANIFEST) -> list[t
         ("Size: 24", "Size: 25", "c.yaml:3:113", "nodeCIDRMaskSize .* from 24 to 25"),
         ("podNetwork: flannel", "podNetwork: none", "c.yaml:4:13", "podNetwork .* from flannel to none"),
         ("vxlan", "host-gw", "c.yaml:5:17", "flannelBackend .* from vxlan to host-gw"),
-        ("Keys: [1]", "Keys: [2]", "c.yaml:6:17", r"encryptionKeys .* from \[1\] to \[2\]"),
-        ("Keys: [1]", "Keys: [2, 1]", "c.yaml:6:17", r"encryptionKeys .* from \[1\] to \[2, 1\]"),
         ("168.10.12", "168.10.14", "c.yaml:11:46", "address of p2 .* from 192.168.10.12 to 192.168.10.14"),
         ("w1, role: worker", "w1, role: worker, taints: []", "", ""),
         ("168.10.21", "168.10.22", "", ""),
         ("firstAddress: 192.168.10.31", "firstAddress: 192.168.10.41", "", ""),
         ("name: p3", "name: p4", "", ""),
-        ("Keys: [1]", "Keys: [1, 2]", "", ""),
+        ("maxPods: 100", "maxPods: 90", "", ""),
         ("/srv/data", "/srv/other", "c.yaml:13:63", "spec.local of PersistentVolume w1-data"),
     ],
 )
@@ -124,11 +122,6 @@ def test_roles_and_all_etcd_members_cannot_change(host: Host) -> None:
     [(where, message, remedy)] = refused(host, CLUSTER.replace("name: p", "name: q"))
     assert (where, "data is on p1, p2, p3" in message) == ("c.yaml:10:12", True)
     assert "Changing a running cluster" in remedy
-
-
-def test_encryption_keys_can_be_replaced_step_by_step(host: Host) -> None:
-    for keys in ("[1]", "[1, 2]", "[2, 1]", "[2]"):
-        bake(host, CLUSTER.replace("Keys: [1]", f"Keys: {keys}"))
 
 
 @pytest.mark.parametrize(

@@ -326,7 +326,6 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
     ),
     "administrator twice": ("admins: [alice, bob, alice]", 8, 22, "admins contains alice twice", "Remove"),
     "administrator and machine": ("admins: [alice, p1]", 8, 17, "p1 is both an administrator and a machine", "another"),
-    "encryption key twice": ("encryptionKeys: [1, 2, 1]", 8, 24, "encryptionKeys contains 1 twice", "Remove"),
     "user without a password file": (
         "registries: [{host: r.x, username: u}]",
         8,

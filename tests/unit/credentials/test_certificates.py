@@ -100,6 +100,7 @@ def test_a_control_plane_has_only_the_keys_that_its_daemons_read(secrets: Secret
         "/etc/etcd/pki/peer.key",
         "/etc/etcd/pki/client.key",
     }
+    private.add(profiles.SEAL_KEY)
     configs = {path for path in files if path.endswith(".conf")}
     assert configs == {"/etc/kubernetes/controller-manager.conf", "/etc/kubernetes/scheduler.conf"}
     assert {(files[path].owner, files[path].mode) for path in private | configs} == {("root", 0o600)}
@@ -257,7 +258,10 @@ def test_extensions(key_type: KeyType, enciphers: bool, tmp_path: Path) -> None:
         authority = x509.load_pem_x509_certificate(pair.cert_pem).extensions
         constraints = authority.get_extension_for_class(x509.BasicConstraints)
         assert constraints.critical
-        assert (constraints.value.ca, constraints.value.path_length) == (True, 0)
+        assert (constraints.value.ca, constraints.value.path_length) == (
+            True,
+            None if pair is secrets.authorities["kubernetes"] else 0,
+        )
         usage = authority.get_extension_for_class(x509.KeyUsage)
         assert usage.critical
         assert usage.value.key_cert_sign

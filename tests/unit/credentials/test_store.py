@@ -9,7 +9,7 @@ import shutil
 import subprocess
 import sys
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -296,19 +296,6 @@ def test_ssh_host_keys_are_generated_once_on_request(directory: Path) -> None:
     shown = subprocess.run(["ssh-keygen", "-y", "-f", str(private)], check=True, capture_output=True, text=True)
     assert keys["worker-1"].public.split()[:2] == shown.stdout.split()[:2]
     assert keys["worker-1"].public.endswith(" root@worker-1")
-
-
-def test_encryption_keys_are_generated_by_number_and_kept(directory: Path) -> None:
-    def keys(*numbers: int) -> Mapping[int, bytes]:
-        return store.open(directory, replace(samples.ha(), encryption_keys=numbers), now=NOW).encryption_keys
-
-    [first] = keys(1).values()
-    both = keys(2, 1)
-    assert both[1] == first != both[2] and len(both[2]) == 32
-    assert keys(2) == both, "backups of etcd may still need the old key"
-    (directory / "encryption-2.key").unlink()
-    with pytest.raises(BakeError, match=r"encryption-2\.key in the secret store is missing"):
-        keys(2)
 
 
 def test_openssl_verifies_the_signature(directory: Path, tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from recipes.agent.install import machine as checks
 from recipes.agent.install.codes import CODES, Refused
+from recipes.agent.update import keys
 from tests.support.machine import WANTS, Machine
 
 ROLE = "NODE_NAME=worker-1\nROLE={role}\nSWAP={swap}\n"
@@ -101,3 +102,13 @@ def test_checks_depend_on_what_the_machine_runs(machine: Machine) -> None:
     machine.path("/lib/modules/6.12/modules.dep").unlink()
     machine.path("/sys/module/apparmor/parameters/enabled").unlink()
     checks.check(machine.system, machine.artifact("b", swap), is_new=False)
+
+
+def test_a_control_plane_skips_no_round_of_a_key_rotation(machine: Machine) -> None:
+    artifact = machine.artifact("a", {**ETCD, keys.FILE: '{"rotations": ["first"]}'})
+    for accepted in ("damaged", '{"rotations": ["first"], "step": "use"}'):
+        machine.write(keys.FILE, accepted)
+        checks.check(machine.system, artifact, is_new=False)
+    machine.write(keys.FILE, "{}")
+    with pytest.raises(Refused, match="another round"):
+        checks.check(machine.system, artifact, is_new=False)

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from recipes.agent.update.messages import Orders, Phase, Report
-from recipes.agent.update.turns import advance
+from recipes.agent.update.turns import advance, next_round
 
 WORKERS = [f"w{number}" for number in range(6)]
 ROLES = dict.fromkeys(WORKERS, "worker") | {
@@ -97,3 +97,18 @@ def test_a_control_plane_that_was_reinstalled_meanwhile_stops_the_update() -> No
 
 def test_the_only_node_is_not_drained() -> None:
     assert advance(ORDERS, {"c": "control-plane"}, {"c": replace(READY, needs_drain=True)}).turns == {"c": "switch"}
+
+
+def test_credentials_are_renewed_only_when_all_control_planes_sign_with_the_new_keys() -> None:
+    groups, orders = run(
+        becomes={"c1": "stale", "c2": "stale"}, **dict.fromkeys(WORKERS, Report(phase="stale")), orders=ORDERS
+    )
+    assert groups[2:] == ["c1", "c2", "c1", "c2", "w0", "w1 w2 w3", "w4 w5"] and orders.is_finished
+
+
+def test_each_round_is_a_whole_update() -> None:
+    first = run(replace(ORDERS, rounds=["digest", "second"], keys=2))[1]
+    second = next_round(first, 2.0)
+    assert (second.summary, second.keys, second.is_running) == ("round 2 of 2: starting", 3, True)
+    groups, last = run(second)
+    assert groups == run()[0] and second.ticket != first.ticket and next_round(last, 3.0) == replace(last, keys_done=3)

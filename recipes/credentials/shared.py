@@ -1,0 +1,66 @@
+"""Generate the keys that a whole cluster shares, as files of the secret store: path -> content."""
+
+from __future__ import annotations
+
+import base64
+import secrets
+from collections.abc import Collection, Mapping
+from datetime import datetime
+from functools import partial
+
+from recipes.agent.update.keys import CA, ENCRYPTION, KINDS, SERVICE_ACCOUNT
+from recipes.credentials import pki
+from recipes.credentials.profiles import AUTHORITIES, BACKDATED, KeyPair
+from recipes.model.cluster import Cluster, KeyType
+from recipes.util.errors import BakeError
+
+
+def first(cluster: Cluster, now: datetime) -> dict[str, bytes]:
+    """Return the keys of a new cluster."""
+    permanent = {"serial.seed": _random_line(), **_pair("signing", "ecdsa-p256")}
+    return permanent | generate(cluster, KINDS, permanent, now)
+
+
+def generate(cluster: Cluster, kinds: Collection[str], present: Mapping[str, bytes], now: datetime) -> dict[str, bytes]:
+    """Return new keys of these kinds. Raises BakeError if the CA among the present files cannot be replaced."""
+    return {
+        **(_authorities(cluster, present, now) if CA in kinds else {}),
+        **(_pair("service-account", cluster.key_type) if SERVICE_ACCOUNT in kinds else {}),
+        **({"encryption.key": _random_line()} if ENCRYPTION in kinds else {}),
+    }
+
+
+def _authorities(cluster: Cluster, present: Mapping[str, bytes], now: datetime) -> dict[str, bytes]:
+    seed, old = base64.b64decode(present["serial.seed"]), _main_authority(present)
+    issue = partial(pki.authority, start=now - BACKDATED, end=now + cluster.validity.ca, serial_seed=seed)
+    # Some clients choose among CAs by name alone.
+    organization = f"{cluster.name[:55]} {secrets.token_hex(4)}" if old else cluster.name
+    files = {}
+    for spec in AUTHORITIES:
+        subject, key = pki.Subject(spec.common_name, organization), pki.new_key(cluster.key_type)
+        is_main = spec.name == "kubernetes"
+        files[f"ca/{spec.name}.key"] = key
+        files[f"ca/{spec.name}.crt"] = issue(subject, key, signs_successor=is_main)
+        if is_main and old:
+            files["ca/cross-signed.crt"] = issue(subject, key, signs_successor=True, predecessor=old)
+    return files
+
+
+def _main_authority(files: Mapping[str, bytes]) -> KeyPair | None:
+    if (certificate := files.get("ca/kubernetes.crt")) is None:
+        return None
+    if not pki.can_sign_successor(certificate):
+        raise BakeError(
+            "cannot replace the CAs: an earlier Nodebake generated them, and running pods would reject the new ones",
+            remedy="create a new cluster with a new secret store",
+        )
+    return KeyPair(certificate, files["ca/kubernetes.key"])
+
+
+def _pair(name: str, key_type: KeyType) -> dict[str, bytes]:
+    key = pki.new_key(key_type)
+    return {f"{name}.key": key, f"{name}.pub": pki.public_pem(key)}
+
+
+def _random_line() -> bytes:
+    return base64.b64encode(secrets.token_bytes(32)) + b"\n"
