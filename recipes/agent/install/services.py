@@ -23,7 +23,8 @@ _CONFIGURED = (
     *("systemd-timesyncd", "chrony", "chronyd"),
 )
 _RECORD = 2300  # bytes that etcd's log writes at a time
-_SLOWEST_CHECK = 15  # seconds
+_LONGEST_PAUSE_S = 15
+_PAUSE_PER_CHECK = 12  # a pause is at least this many times as long as the check before it
 
 
 def create_users(configuration: Path) -> None:
@@ -111,11 +112,12 @@ def wait_until_healthy(
     """Wait until this machine is healthy, however long that takes.
 
     Whenever the problems change, report them all, each with the time at which it was first seen. A check takes 0.3 s of
-    processor time, and more on a small machine. So the checks become less frequent while nothing changes.
+    processor time, which the starting services need. So the checks become less frequent while nothing changes, and
+    while the machine is so busy that they take longer.
     """
     since: dict[str, datetime] = {}
     last: list[str] = []
-    pauses = itertools.count(1)
+    pauses, started = itertools.count(1), time.monotonic()
     while problems := health(system):
         if problems != last:
             now = datetime.now(UTC)
@@ -124,7 +126,8 @@ def wait_until_healthy(
                 journal.say(f"waiting since {first:%Y-%m-%d %H:%M} UTC: {problem}")
                 journal.note("waiting", problem)
             last, pauses = problems, itertools.count(1)
-        sleep(min(next(pauses), _SLOWEST_CHECK))
+        sleep(min(max(next(pauses), _PAUSE_PER_CHECK * (time.monotonic() - started)), _LONGEST_PAUSE_S))
+        started = time.monotonic()
 
 
 def _systemctl(*arguments: str) -> None:

@@ -34,6 +34,7 @@ def test_each_problem_is_reported_with_the_time_at_which_it_was_first_seen(
         pauses.append(seconds)
 
     monkeypatch.setattr(services, "datetime", SimpleNamespace(now=lambda _: now))
+    monkeypatch.setattr(services, "time", SimpleNamespace(monotonic=lambda: 0))
     journal = Journal(system)
     journal.begin("health")
     services.wait_until_healthy(system, journal, health=lambda _: next(answers), sleep=sleep)
@@ -45,6 +46,23 @@ def test_each_problem_is_reported_with_the_time_at_which_it_was_first_seen(
     ]
     assert pauses == [1, 2, 3, 1, 1]
     assert (system.text(JOURNAL) or "").endswith(f" health waiting {second}\n")
+
+
+def test_a_busy_machine_is_checked_less_often(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
+    durations, clock = [0.05, 0.5, 60, 0.05], [0.0]
+    pauses: list[float] = []
+
+    def health(_: System) -> list[str]:
+        clock[0] += durations.pop(0)
+        return [f"{len(durations)} units are starting"] if durations else []
+
+    def sleep(seconds: float) -> None:
+        clock[0] += seconds
+        pauses.append(seconds)
+
+    monkeypatch.setattr(services, "time", SimpleNamespace(monotonic=lambda: clock[0]))
+    services.wait_until_healthy(system, Journal(system), health=health, sleep=sleep)
+    assert pauses == pytest.approx([1, 6, 15])
 
 
 @pytest.mark.parametrize(("seconds", "message"), [(0.02, "WARNING: etcd's disk is slow: a synchronous write"), (0, "")])
