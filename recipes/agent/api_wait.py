@@ -38,9 +38,9 @@ SILENT = 10  # seconds until the first reason is printed; other machines may sta
 REPEAT = 60  # seconds between two reasons
 REFUSED = 60  # seconds until the remedy is printed; every token is refused until a control plane has created its Secret
 UNKNOWN = (
-    "The API server does not know this machine's token. If this machine is new: apply the latest artifacts to the "
-    "control planes (nodebake apply). If it was a Node before: kubectl delete node NAME. If installBy has passed, run "
-    "this on the build host first, and apply the new artifacts: doit rekey NAME && doit"
+    "The API server does not know this machine's token. If this machine is new, update the cluster: doit update. "
+    "If it was a Node before: kubectl delete node NAME. If installBy has passed, update the cluster and use a new ISO: "
+    "doit rekey NAME && doit update"
 )
 
 

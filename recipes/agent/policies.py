@@ -18,7 +18,7 @@ from .system import System
 
 _FOLDER = "/run/secrets/kubernetes.io/serviceaccount"
 _REQUEST = "/api/v1/namespaces/nodebake-policies/serviceaccounts/network-policies/token"
-_REMEDY = ". The cluster may have networkPolicy: false. Apply the latest artifacts here and on the control planes"
+_REMEDY = ". The cluster may have networkPolicy: false. Bring all machines to the same build: doit update"
 
 
 def main(arguments: Sequence[str]) -> None:

@@ -121,7 +121,7 @@ def judge(request: Request, inventory: Inventory, now: datetime) -> Verdict:
         return Verdict(
             "wait",
             f"{whose} is not in the inventory of generation {inventory.generation}. If this machine is yours, add it to"
-            " the cluster file, run doit, and apply the artifacts to the control planes",
+            " the cluster file, and update the cluster: doit update",
         )
     flaw = (
         (_flaw_of_token(request, kubelet, now) if token_id is not None else _flaw_of_node(request))

@@ -74,7 +74,7 @@ def _steer(word: str, content: Client, orders: Orders | None) -> Orders:
     if "finish" in orders.turns.values() or any(
         report.is_final for report in coordinator.reports(content, orders).values()
     ):
-        raise UpdateError('a new minor version has stored data. See "Update the cluster" in the runbook')
+        raise UpdateError("a new minor version has stored data. See /opt/nodebake/runbook/update-the-cluster.md")
     return replace(again, mode="back", message="going back to the previous payloads")
 
 
