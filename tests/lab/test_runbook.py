@@ -117,6 +117,13 @@ def test_renew_certificates(operator: Operator, lab: Lab) -> None:
     assert set(before).isdisjoint(serials(lab.machine("control-1")))
 
 
+def test_the_controller_has_waited_for_the_restart_of_the_api_server(lab: Lab) -> None:
+    """A CustomResourceDefinition that an API server accepts just before it stops is unusable for five minutes."""
+    times = "systemctl show --value -p InactiveExitTimestampMonotonic kube-apiserver nodebake-controller"
+    api_server, controller = map(int, lab.machine("control-1").run(times).stdout.split())
+    assert api_server < controller
+
+
 def test_revoke_a_kubeconfig(operator: Operator, lab: Lab, tmp_path: Path) -> None:
     stolen = shutil.copy(lab.admin_conf, tmp_path)
     operator.follow("revoke-a-kubeconfig", NAME="admin")

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from .. import status
-from ..daemons import NETWORK_POLICIES
+from ..daemons import CONTROLLER, NETWORK_POLICIES
 from ..firstboot import DISK, etcd_write
 from ..system import System, run
 from .codes import Refused
@@ -87,9 +87,11 @@ def start(units: Sequence[str], *, restart: bool) -> None:
 
     restart: stop running units first. systemctl requests one restart after the other, and systemd stops a unit at once
         unless a unit that is ordered after it is already stopping. In reverse alphabetical order, the API server stops
-        before etcd, which it needs.
+        before etcd, which it needs. The controller comes last, so that it waits for the new API server instead of
+        giving its objects to the old one.
     """
-    _systemctl("--no-block", "restart" if restart else "start", *sorted(units, reverse=True))
+    ordered = sorted(units, key=lambda unit: (unit != CONTROLLER, unit), reverse=True)
+    _systemctl("--no-block", "restart" if restart else "start", *ordered)
 
 
 def stop(units: Sequence[str]) -> None:
