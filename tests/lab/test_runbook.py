@@ -156,7 +156,7 @@ def test_bring_back_a_worker_whose_certificate_has_expired(operator: Operator, l
     page = "bring-back-a-machine-that-was-off-for-months"
     operator.follow(page, by_hand={4: lambda: apply(operator, "worker-1")}, NAME="worker-1")
     checks.wait_ready(lab, 60, {"worker-1"})
-    assert worker.read(file) != expired
+    assert worker.run("cat", file).stdout != expired
 
 
 def test_return_to_the_previous_payload(operator: Operator, lab: Lab) -> None:
