@@ -366,7 +366,7 @@ def test_rekeying_a_worker_rebuilds_it_and_the_control_planes(small: BuildHost) 
         rf"worker-2 +- +{old.decode()[:6]} -> [a-z0-9]{{6}} +20\d\d-\d\d-\d\d",
         rf"Secret bootstrap-token-{old.decode()[:6]}: is deleted",
         r"Secret bootstrap-token-[a-z0-9]{6}: is created, unless worker-2 is a Node already",
-        r"doit certs:control-1, then nodebake apply DIR",
+        r"Run doit update, .*\n  2. On any one control plane: sudo nodebake update FILE",
     ):
         assert re.search(line, output), output
     assert small.times() == before
@@ -408,7 +408,7 @@ def test_a_machine_with_full_media_has_a_small_renewal(apart: BuildHost) -> None
 
 
 def test_wrong_names_for_rekey_are_reported(small: BuildHost) -> None:
-    assert "ERROR: cannot rekey: no machine or administrator is named\n  -> run doit rekey NODE" in small.doit(
+    assert "ERROR: cannot rekey: no machine, administrator or key is named\n  -> run doit rekey NODE" in small.doit(
         "rekey", fails=True
     )
     assert "no node worker-9" in small.doit("rekey", "worker-1", "worker-9", fails=True)
