@@ -91,7 +91,8 @@ def test_baked_certificates_follow_rfc_5280(kind: str, key_type: KeyType, tmp_pa
         for authority in AUTHORITIES
         for _, holders in authority.certificates
     )
-    assert len(checked) == leaves + copies + 1
+    signers = len(cluster.control_planes) * sum(authority.key is not None for authority in AUTHORITIES)
+    assert len(checked) == leaves + copies + signers + 1
     assert {place: problems for place, pem in checked.items() if (problems := findings(pem))} == {}
 
 
