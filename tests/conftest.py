@@ -1,6 +1,6 @@
 """Shared fixtures: copies of this project in temporary folders, in which whole clusters are baked from real components.
 
-All copies use this project's cache of components (build/downloads), because filling it takes ten minutes of compiling.
+All copies use this project's cache of components (build/downloads), because filling it takes half an hour.
 build/tests/choices.json records which versions are in the cache, as a cluster's secret store does.
 """
 
