@@ -85,6 +85,8 @@ def switched_on(
     other_kinds: the classes of machines that differ from `kind`, by name
     """
     project = bake(name)
+    # These machines are new. `doit update` would leave out the payloads that an earlier test has brought to other ones.
+    (project.clusters / f"{name}.yaml.secrets" / "last-update.json").unlink(missing_ok=True)
     cluster = validation.load(project.clusters / f"{name}.yaml", now=datetime.now(UTC))
     with Lab(project.root / "build" / name, cluster, kind) as lab:
         for node in cluster.nodes:
