@@ -81,9 +81,12 @@ def test_a_real_client_pushes_and_pulls(planes: list[Layout], archive: Path, tmp
     shutil.copy(certificate(first, administrator(first)), tmp_path / "client.cert")
     shutil.copy(tmp_path / "client.cert", tmp_path / "client.key")
     copy = ["skopeo", "--insecure-policy", "copy", f"--src-cert-dir={tmp_path}", f"--dest-cert-dir={tmp_path}"]
-    saved = tmp_path / "saved.tar"
+    saved, unpacked = tmp_path / "saved.tar", tmp_path / "unpacked"
+    # skopeo would give the archive's files to their owner, which only root can do.
+    unpacked.mkdir()
+    subprocess.run(["tar", "-xf", archive, "-C", unpacked], check=True)
     with serving(second):
-        subprocess.run([*copy, f"oci-archive:{archive}", f"docker://{first.node.address}:6444/app:2"], check=True)
+        subprocess.run([*copy, f"oci:{unpacked}", f"docker://{first.node.address}:6444/app:2"], check=True)
         subprocess.run(
             [*copy, f"docker://{second.node.address}:6444/app:2", f"docker-archive:{saved}:app:3"], check=True
         )
