@@ -24,7 +24,6 @@ import pycdlib.headervd
 import pycdlib.pycdlib
 import pycdlib.utils
 
-from recipes.artifacts.node import HOST_KEY
 from recipes.credentials.store import Life
 from recipes.model.cluster import BOND, Cluster, Link, Network, Node, vlan_device
 from recipes.render import overlays
@@ -38,6 +37,13 @@ CLOUD_INIT_FILES = ("user-data", "meta-data", "network-config")  # the files of 
 FIRST_BOOT = "opt/nodebake/first-boot"  # path in the overlay "common"
 _PROGRAM = "/var/lib/nodebake/first-boot"
 _UNIT = "nodebake-first-boot.service"
+_WANTS = "/etc/systemd/system/multi-user.target.wants"
+# cloud-init marks a module as done before the module runs, so a power cut can keep the mark and lose the module's work.
+# This script runs at every boot. It removes all marks until this seed's runcmd has enabled first boot.
+_REPEAT_AFTER_POWER_CUT = f"""\
+cd /var/lib/cloud/instance/sem || exit 0
+test -e config_scripts_user && test -e {_WANTS}/{_UNIT} || rm -f config_*
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,9 +62,9 @@ def user_data(cluster: Cluster, node: Node) -> bytes:
         {"path": f"{units}/{_UNIT}", "permissions": "0644", "content": _common_overlay(f"{units}/{_UNIT}")},
     ]
     commands = [
+        ["sync"],  # an enabled unit proves that all of cloud-init's files are on the disk
         ["systemctl", "enable", _UNIT],  # this also makes systemd load the new unit file
-        # Write the program and the unit to the disk before they run, so that a power cut cannot lose them.
-        ["sync"],
+        ["sync", _WANTS],
         # cloud-init marks runcmd as done before the commands run, and does not repeat them after a power cut. So a unit
         # does the work: systemd starts it again at every boot until it has succeeded.
         ["systemctl", "start", "--no-block", _UNIT],
@@ -69,7 +75,7 @@ def user_data(cluster: Cluster, node: Node) -> bytes:
         files.append({"path": "/etc/systemd/timesyncd.conf.d/50-cluster.conf", "permissions": "0644", "content": text})
         commands.insert(0, ["systemctl", "try-restart", "systemd-timesyncd.service"])
     config: dict[str, Any] = {
-        "bootcmd": [["sh", "-c", _repeat_lost_modules(cluster)]],
+        "bootcmd": [["sh", "-c", _REPEAT_AFTER_POWER_CUT]],
         "hostname": node.name,
         "preserve_hostname": False,
         "manage_etc_hosts": "localhost",  # resolves its own name without DNS; other machines are contacted by address
@@ -99,27 +105,6 @@ def user_data(cluster: Cluster, node: Node) -> bytes:
         "runcmd": commands,
     }
     return b"#cloud-config\n" + portable_yaml.document(config)
-
-
-def _repeat_lost_modules(cluster: Cluster) -> str:
-    """Return a shell script that makes cloud-init repeat modules whose files were lost in a power cut.
-
-    cloud-init marks a module as done before the files that the module wrote have reached the disk. The script runs at
-    every boot. If one of these files is missing or empty, the script removes the mark.
-    """
-    names = [user.name for user in cluster.users]
-    files_by_modules: dict[str, tuple[str, ...]] = {
-        "write_files runcmd scripts_user": (_PROGRAM, f"/etc/systemd/system/{_UNIT}"),
-        "ssh": (HOST_KEY,),
-    }
-    if names:
-        keys = (f"/home/{name}/.ssh/authorized_keys" for name in names)
-        files_by_modules["users_groups"] = ("/etc/sudoers.d/90-cloud-init-users", *keys)
-    commands = ["cd /var/lib/cloud/instance/sem || exit 0"]
-    for modules, paths in files_by_modules.items():
-        all_written = " && ".join(f"test -s {quoting.word(path)}" for path in paths)
-        commands.append(f"{{ {all_written}; }} || rm -f {' '.join(f'config_{module}' for module in modules.split())}")
-    return "\n".join(commands)
 
 
 def _common_overlay(path: str) -> str:

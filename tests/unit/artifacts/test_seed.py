@@ -198,32 +198,26 @@ def test_user_data_has_the_users_and_first_boot() -> None:
     assert "ExecStart=/bin/sh /var/lib/nodebake/first-boot install" in unit
     assert program["permissions"] == "0755" and program["content"].startswith("#!/bin/sh\n")
     assert config["runcmd"][-1] == ["systemctl", "start", "--no-block", "nodebake-first-boot.service"]
-    assert config["runcmd"][-2] == ["sync"], "write the files to the disk before first boot relies on them"
+    assert config["runcmd"][:2] == [["sync"], ["systemctl", "enable", "nodebake-first-boot.service"]]
 
 
-def test_modules_whose_files_were_lost_in_a_power_cut_run_again(tmp_path: Path) -> None:
-    ((shell, option, again),) = user_data(samples.ha())["bootcmd"]
-    modules_of = {
-        "/var/lib/nodebake/first-boot": {"write_files", "runcmd", "scripts_user"},
-        "/etc/systemd/system/nodebake-first-boot.service": {"write_files", "runcmd", "scripts_user"},
-        "/etc/ssh/ssh_host_ed25519_key": {"ssh"},
-        "/etc/sudoers.d/90-cloud-init-users": {"users_groups"},
-        "/home/admin/.ssh/authorized_keys": {"users_groups"},
-    }
-    done = tmp_path / "var/lib/cloud/instance/sem"
-    done.mkdir(parents=True)
-    for path in modules_of:
-        (tmp_path / path[1:]).parent.mkdir(parents=True, exist_ok=True)
-    for emptied in (None, *modules_of):
-        for path in modules_of:
-            (tmp_path / path[1:]).write_text("" if path == emptied else "whole")
-        modules = {"locale", *(module for names in modules_of.values() for module in names)}
-        for module in modules:
-            (done / f"config_{module}").touch()
-        below = re.sub(r"(?<= )/", f"{tmp_path}/", again)
-        subprocess.run([shell, "-eu", option, below], check=True)
-        left = {path.name.removeprefix("config_") for path in done.iterdir()}
-        assert modules - left == modules_of.get(emptied or "", set()), emptied
+@pytest.mark.parametrize("is_enabled", [False, True])
+@pytest.mark.parametrize("last_module", ["write_files", "runcmd", "scripts_user"])
+def test_cloud_init_repeats_its_modules_until_it_has_enabled_first_boot(
+    tmp_path: Path, last_module: str, is_enabled: bool
+) -> None:
+    """Before scripts_user has run, only an earlier seed can have enabled the unit."""
+    ((shell, option, script),) = user_data(samples.ha())["bootcmd"]
+    marks, units = tmp_path / "var/lib/cloud/instance/sem", tmp_path / "etc/systemd/system"
+    marks.mkdir(parents=True)
+    for module in ("ssh", "users_groups", last_module):
+        (marks / f"config_{module}").touch()
+    (units / "multi-user.target.wants").mkdir(parents=True)
+    (units / "nodebake-first-boot.service").write_text("[Unit]\n")
+    if is_enabled:
+        (units / "multi-user.target.wants/nodebake-first-boot.service").symlink_to("../nodebake-first-boot.service")
+    subprocess.run([shell, "-eu", option, re.sub(r"(?<= )/", f"{tmp_path}/", script)], check=True)
+    assert len([*marks.iterdir()]) == (3 if is_enabled and last_module == "scripts_user" else 0)
 
 
 def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
