@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from recipes.agent.firstboot import STEPS
-from recipes.lab.lab import Lab
 from tests.lab.scenario import BOOT, MESSAGES, Baker, cut_power_at, power_on, switched_on, wait_settled
 from tests.lab.test_machines import virtual
 from tests.lab.virtual import VirtualMachine
@@ -35,12 +34,15 @@ def test_the_clock_is_set_and_swap_is_turned_off(bake: Baker) -> None:
         machine.clock = "2020-01-01T00:00:00"
         machine.eject("cidata")
         machine.disks.append(lab.build / "seeds" / "only.iso")
+        (time_server,) = lab.cluster.ntp
+        # The address exists from the start, because the lab counts requests for unknown addresses as stray packets.
+        lab.namespaces.run(["ip", "address", "add", f"{time_server}/24", "dev", "lab"])
         power_on(lab)
         machine.wait(lambda: "is earlier than the build" in machine.console, BOOT, "first boot reports the wrong clock")
         machine.run("fallocate -l 64M /swap && chmod 600 /swap && mkswap -q /swap && swapon /swap")
         machine.run("echo '/swap none swap sw 0 0' >>/etc/fstab && sync")
         assert "/swap" in machine.read("/proc/swaps")
-        serve_time(lab, *lab.cluster.ntp)
+        lab.namespaces.start(["python3", Path(__file__).with_name("timeserver.py"), time_server])
         machine.wait(lambda: abs(float(machine.run("date +%s").stdout) - time.time()) < 5, 120, "the clock is right")
         machine.wait(lambda: STEPS["units"] in machine.console, BOOT, "first boot has changed the machine")
         assert "/swap" not in machine.read("/proc/swaps")
@@ -48,8 +50,3 @@ def test_the_clock_is_set_and_swap_is_turned_off(bake: Baker) -> None:
         wait_settled(lab, power_on(lab))
         assert "/swap" not in machine.read("/proc/swaps")
         assert "NTPSynchronized=yes" in machine.run("timedatectl show").stdout
-
-
-def serve_time(lab: Lab, address: str) -> None:
-    lab.namespaces.run(["ip", "address", "add", f"{address}/24", "dev", "lab"])
-    lab.namespaces.start(["python3", Path(__file__).with_name("timeserver.py"), address])
