@@ -229,6 +229,9 @@ def test_a_full_disk_does_not_delete_images_of_the_artifact(lab: Lab, tmp_path: 
     lab.wait(
         lambda: not checks.condition(get(lab, "node", WORKER), "DiskPressure"), 180, "the disk has free space again"
     )
+    # After so many evictions, the DaemonSet would wait up to 15 minutes before it replaces the next pod that ends.
+    lab.kubectl("delete", "daemonset", "web")
+    checks.apply(lab, *workload.web())
     checks.wait_pods(lab, "app=web", 1)
 
 
