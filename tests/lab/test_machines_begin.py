@@ -17,7 +17,7 @@ pytestmark = pytest.mark.matrix
 
 def test_power_is_cut_at_each_step(bake: Baker) -> None:
     """Kill QEMU at each step. Data that the machine has not flushed is lost."""
-    with switched_on(bake, "single", VirtualMachine) as lab:
+    with switched_on(bake, "lean", VirtualMachine) as lab:
         for message in ("running 'init-local'", "running 'modules:final'", *MESSAGES[:-1]):
             cut_power_at(lab.machine("only"), message)
         wait_settled(lab, power_on(lab))
