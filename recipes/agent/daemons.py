@@ -7,7 +7,7 @@ from typing import Literal, NamedTuple
 API_PORT, CONTENT_PORT, KUBELET_PORT = 6443, 6444, 10250
 ETCD_CLIENT_PORT, ETCD_PEER_PORT, ETCD_METRICS_PORT = 2379, 2380, 2381
 NETWORK_POLICIES, CONTENT = "network-policies.service", "nodebake-content.service"
-CONTROLLER = "nodebake-controller.service"
+BALANCER, CONTROLLER = "api-balancer.service", "nodebake-controller.service"
 
 
 class Daemon(NamedTuple):
@@ -35,7 +35,7 @@ DAEMONS = (
     Daemon("kube-controller-manager.service", 10257, "/healthz", "unverified"),
     Daemon("kube-scheduler.service", 10259, "/healthz", "unverified"),
     Daemon(CONTENT, CONTENT_PORT, "/healthz", "unverified"),
-    Daemon("api-balancer.service", API_PORT, "/readyz", "verified"),
+    Daemon(BALANCER, API_PORT, "/readyz", "verified"),
     Daemon("kubelet.service", 10248, "/healthz", other_ports=(KUBELET_PORT,)),
     Daemon("kube-proxy.service", 10256, "/healthz", other_ports=(10249,)),
     Daemon("flanneld.service", 10271, "/healthz"),

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from recipes.agent import units
+from recipes.agent.daemons import BALANCER
 from recipes.agent.update import versions
 from recipes.artifacts import node as node_recipe
 from recipes.artifacts import payload
@@ -86,7 +87,8 @@ def _changes(old: Machine | None, new: Machine | None) -> Iterator[str]:
             yield f"{'+' if name in after else '-'} {name}"
         else:
             yield f"~ {name}" if name.startswith("/") else f"~ {name}: {before[name]} -> {after[name]}"
-    services = [unit.removesuffix(".service") for unit in units.enabled("\n".join(after)) if unit.endswith(".service")]
+    restarted = [unit for unit in units.enabled("\n".join(after)) if unit != BALANCER or old.payload != new.payload]
+    services = [unit.removesuffix(".service") for unit in restarted if unit.endswith(".service")]
     yield f"payload: {'the same' if old.payload == new.payload else 'new'}"
     yield f"restarts: {', '.join(services)}"
     yield "drain: yes, its pods move" if versions.needs_drain(new.role, before, after) else "drain: no"

@@ -22,6 +22,15 @@ def test_diff_names_machines_and_files_and_changes_no_secret(rebaking: Project) 
     assert (store / "cluster.json").read_bytes() == record
 
 
+def test_diff_says_that_the_load_balancer_restarts_only_with_a_new_payload(rebaking: Project) -> None:
+    file = rebaking.clusters / "ha.yaml"
+    file.write_text(file.read_text().replace("52:54:00:00:10:15", "52:54:00:00:99:15"))
+    output = rebaking.doit("diff").stdout
+    assert "worker-1:" in output and "kube-proxy" in output and "api-balancer" not in output
+    file.write_text(file.read_text() + "maxPods: 90\n")
+    assert "restarts: api-balancer" in rebaking.doit("diff").stdout
+
+
 def test_an_update_has_only_the_payloads_that_the_one_before_lacked(rebaking: Project) -> None:
     def payloads(*words: str) -> list[str]:
         rebaking.doit("update", *words)

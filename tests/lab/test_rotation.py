@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 import shutil
 import time
 from collections.abc import Iterator
@@ -117,8 +118,8 @@ def test_each_role_gets_new_cas_although_a_worker_is_off_and_the_file_is_replace
 
 def test_the_api_has_answered_and_containers_have_kept_running(lab: Lab, rotation: Rotation) -> None:
     load = rotation.load
-    assert load.acknowledged <= stored_writes(lab) and len(load.failed) < len(load.acknowledged) / 100
-    assert not [error for _, error in load.failed if "401" in error or "CERTIFICATE" in error]
+    assert load.acknowledged <= stored_writes(lab) and len(load.failed) < len(load.acknowledged) / 1000
+    assert not [error for _, error in load.failed if re.search("401|CERTIFICATE|ConnectionRefused", error)]
     assert all(pod.startswith("metrics-server") for pod, _ in rotation.containers - checks.containers(lab))
 
 

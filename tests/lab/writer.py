@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import select
 import ssl
 import sys
 import time
@@ -33,6 +34,9 @@ def main(url: str, authority: str, credential: str, key: str = "") -> None:
             headers["Authorization"], reread = f"Bearer {Path(credential).read_text()}", time.monotonic() + 60
         body = json.dumps({"metadata": {"name": f"write-{number}", "labels": {"app": "writer"}}, "data": {}})
         try:
+            # Like Kubernetes' own client library, do not reuse a connection that was closed between two requests.
+            if connection is not None and connection.sock and select.select([connection.sock], [], [], 0)[0]:
+                connection.close()
             if connection is None:
                 connection = http.client.HTTPSConnection(
                     str(address.hostname), address.port, timeout=5, context=context

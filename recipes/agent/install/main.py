@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from ..daemons import CONTENT, CONTROLLER
+from ..daemons import BALANCER, CONTENT, CONTROLLER
 from ..firstboot import FIRST_BOOT, INSTALLED
 from ..node import environment, identity
 from ..system import System
@@ -26,7 +26,8 @@ from .journal import Journal
 
 _LOCK = f"{RUN}/lock"
 _PROGRAM = "/var/lib/nodebake/first-boot"  # nodebake-first-boot.service runs it
-_RESTART = "/var/lib/nodebake/restart"  # exists while services of an earlier artifact may be running
+# Exists while services of an earlier artifact may be running. It lists those for which a reload is enough.
+_RESTART = "/var/lib/nodebake/restart"
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -104,9 +105,16 @@ def _commit(system: System, artifact: Artifact, *, is_undo: bool = False) -> Art
     if not is_undo:  # `nodebake rollback` must not return to a payload that has failed
         place.keep_previous(system, artifact)
     if system.exists(machine.ETCD_OF):
-        system.path(_RESTART).touch()
+        disk.write_text(system.path(_RESTART), BALANCER if _can_reload_balancer(system, artifact) else "")
     disk.write_text(system.path(_PROGRAM), artifact.files()[FIRST_BOOT].read_text())
     return artifact.commit()
+
+
+def _can_reload_balancer(system: System, artifact: Artifact) -> bool:
+    """Return whether HAProxy already runs with the artifact's payload and unit. A reload keeps clients connected."""
+    if BALANCER not in artifact.units() or system.exists(_RESTART):
+        return False
+    return not any(path == place.CURRENT or BALANCER in path for path in place.differences(system, artifact))
 
 
 def _install(system: System, artifact: Artifact, journal: Journal) -> None:
@@ -129,7 +137,8 @@ def _install(system: System, artifact: Artifact, journal: Journal) -> None:
     if "etcd.service" in units and not system.exists("/var/lib/etcd/member"):
         services.measure_disk(system, journal)
     journal.begin("units")
-    services.start(units, restart=bool(system.exists(_RESTART)))
+    reloaded = [unit for unit in (system.text(_RESTART) or "").split() if services.reload(unit)]
+    services.start([unit for unit in units if unit not in reloaded], restart=bool(system.exists(_RESTART)))
     system.path(_RESTART).unlink(missing_ok=True)
     if CONTENT in units and artifact.medium is None:  # an installed machine ignores installation media
         share.share_payloads(system, journal)

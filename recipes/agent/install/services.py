@@ -94,6 +94,11 @@ def start(units: Sequence[str], *, restart: bool) -> None:
     _systemctl("--no-block", "restart" if restart else "start", *ordered)
 
 
+def reload(unit: str) -> bool:
+    """Let a unit read its configuration again. Return False if it is not running, or rejects the configuration."""
+    return run(["systemctl", "reload", unit], seconds=120).code == 0
+
+
 def stop(units: Sequence[str]) -> None:
     """Stop units, such as those that the artifact does not have any more."""
     if units:

@@ -11,6 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from recipes.agent.daemons import BALANCER
 from recipes.agent.install import main, place
 from recipes.agent.install.artifact import NEXT, PAYLOADS, Artifact
 from recipes.agent.install.disk import replace_folder
@@ -147,6 +148,26 @@ def test_the_installed_artifact_repairs_what_was_changed(
     assert f"repairing what was changed since the installation: {name}\n" in capsys.readouterr().out
     assert machine.state() == before
     assert services.start.call_args.kwargs == {"restart": True}
+
+
+@pytest.mark.parametrize(
+    ("case", "is_restarted"),
+    [("new key", False), ("new payload", True), ("repaired unit", True), ("interrupted", True), ("rejected", True)],
+)
+def test_the_load_balancer_is_restarted_only_if_a_reload_is_not_enough(
+    machine: Machine, services: Mock, case: str, is_restarted: bool
+) -> None:
+    files = {f"{UNITS}/{BALANCER}": "unit", f"{WANTS}/{BALANCER}": "link"}
+    assert machine.install(machine.artifact("a", files)) == 0
+    services.reload.return_value = case != "rejected"
+    if case == "repaired unit":
+        machine.write(f"{UNITS}/{BALANCER}", "changed")
+    if case == "interrupted":
+        machine.write("/var/lib/nodebake/restart", "")
+    assert machine.install(machine.artifact("b" if case == "new payload" else "a", {**files, KEY: "new"})) == 0
+    (restarted,) = services.start.call_args.args
+    assert "kubelet.service" in restarted and (BALANCER in restarted) == is_restarted
+    assert is_restarted or services.reload.call_args.args == (BALANCER,)
 
 
 def test_an_unchanged_machine_is_left_alone(machine: Machine, services: Mock) -> None:
