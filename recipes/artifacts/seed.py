@@ -63,7 +63,7 @@ def user_data(cluster: Cluster, node: Node) -> bytes:
     ]
     commands = [
         ["sync"],  # an enabled unit proves that all of cloud-init's files are on the disk
-        ["systemctl", "enable", _UNIT],  # this also makes systemd load the new unit file
+        ["systemctl", "enable", "--no-reload", _UNIT],  # systemd loads a new unit when the unit is started
         ["sync", _WANTS],
         # cloud-init marks runcmd as done before the commands run, and does not repeat them after a power cut. So a unit
         # does the work: systemd starts it again at every boot until it has succeeded.

@@ -198,7 +198,7 @@ def test_user_data_has_the_users_and_first_boot() -> None:
     assert "ExecStart=/bin/sh /var/lib/nodebake/first-boot install" in unit
     assert program["permissions"] == "0755" and program["content"].startswith("#!/bin/sh\n")
     assert config["runcmd"][-1] == ["systemctl", "start", "--no-block", "nodebake-first-boot.service"]
-    assert config["runcmd"][:2] == [["sync"], ["systemctl", "enable", "nodebake-first-boot.service"]]
+    assert config["runcmd"][:2] == [["sync"], ["systemctl", "enable", "--no-reload", "nodebake-first-boot.service"]]
 
 
 @pytest.mark.parametrize("is_enabled", [False, True])
