@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import cache
 from io import BytesIO, FileIO
 from itertools import chain
 from pathlib import Path
@@ -25,7 +26,7 @@ import pycdlib.pycdlib
 import pycdlib.utils
 
 from recipes.credentials.store import Life
-from recipes.model.cluster import BOND, Cluster, Link, Network, Node, vlan_device
+from recipes.model.cluster import BOND, Cluster, Link, Network, Node, User, vlan_device
 from recipes.render import overlays
 from recipes.util import filecopy, portable_yaml, quoting
 from recipes.util.atomic import atomic_write
@@ -54,8 +55,17 @@ class Seed:
     size: int
 
 
-def user_data(cluster: Cluster, node: Node) -> bytes:
-    """Return the #cloud-config document: users, SSH, host name and time servers, and first boot as a systemd unit."""
+def user_data(cluster: Cluster) -> bytes:
+    """Return the #cloud-config document: users, SSH, time servers, and first boot as a systemd unit.
+
+    All machines get the same document, so a build renders it and searches it for secrets only once. The host name is in
+    meta-data.
+    """
+    return _user_data(cluster.users, cluster.ntp, cluster.bake_ssh_host_keys)
+
+
+@cache
+def _user_data(users: tuple[User, ...], ntp: tuple[str, ...], bake_ssh_host_keys: bool) -> bytes:
     units = "/etc/systemd/system"
     files = [
         {"path": _PROGRAM, "permissions": "0755", "content": _common_overlay(FIRST_BOOT)},
@@ -69,14 +79,13 @@ def user_data(cluster: Cluster, node: Node) -> bytes:
         # does the work: systemd starts it again at every boot until it has succeeded.
         ["systemctl", "start", "--no-block", _UNIT],
     ]
-    if cluster.ntp:
+    if ntp:
         # Do not use cloud-init's ntp module: without an NTP client it calls apt, and then waits for a network.
-        text = f"[Time]\nNTP={' '.join(map(quoting.word, cluster.ntp))}\nFallbackNTP=\n"
+        text = f"[Time]\nNTP={' '.join(map(quoting.word, ntp))}\nFallbackNTP=\n"
         files.append({"path": "/etc/systemd/timesyncd.conf.d/50-cluster.conf", "permissions": "0644", "content": text})
         commands.insert(0, ["systemctl", "try-restart", "systemd-timesyncd.service"])
     config: dict[str, Any] = {
         "bootcmd": [["sh", "-c", _REPEAT_AFTER_POWER_CUT]],
-        "hostname": node.name,
         "preserve_hostname": False,
         "manage_etc_hosts": "localhost",  # resolves its own name without DNS; other machines are contacted by address
         "locale": "false",  # a text, because Debian 12's cloud-init accepts no boolean here
@@ -89,13 +98,13 @@ def user_data(cluster: Cluster, node: Node) -> bytes:
                 "sudo": "ALL=(ALL) NOPASSWD:ALL",
                 "ssh_authorized_keys": list(user.ssh_authorized_keys),
             }
-            for user in cluster.users
+            for user in users
         ],
         "disable_root": True,
         "ssh_pwauth": False,
         # cloud-init deletes host keys that came with the OS image, generates new ones and prints the public keys on the
         # console. With `sshHostKeys: baked` the host keys come with the node tarball instead, and must not be deleted.
-        "ssh_deletekeys": not cluster.bake_ssh_host_keys,
+        "ssh_deletekeys": not bake_ssh_host_keys,
         "ssh_genkeytypes": ["ed25519"],
         "ssh": {"emit_keys_to_console": True},
         "package_update": False,
@@ -159,7 +168,7 @@ def documents(
     sign: returns the signature over its argument. Systems that have the cluster's public key check this signature
     before cloud-init reads the files. It also covers the machine and the time for which the files are valid.
     """
-    user, network = user_data(cluster, node), network_config(cluster, node)
+    user, network = user_data(cluster), network_config(cluster, node)
     signed_files = {
         "user-data": user,
         "meta-data": meta_data(node, hashlib.sha256(sha256.encode() + user + network).hexdigest()),

@@ -77,7 +77,7 @@ def prepare(lab: Lab, built: Path, machine: Machine) -> None:
     action = "init" if node == cluster.control_planes[0] else "join"
     machine.run("/opt/kubeadm/script", "prepare", action, timeout=600)
     machine.crash()
-    user_data = yaml.safe_load(seed.user_data(cluster, node)) | {"runcmd": [["/opt/kubeadm/script", action]]}
+    user_data = yaml.safe_load(seed.user_data(cluster)) | {"runcmd": [["/opt/kubeadm/script", action]]}
     del user_data["write_files"], user_data["bootcmd"]
     documents: dict[str, bytes | Path] = {
         "user-data": f"#cloud-config\n{yaml.safe_dump(user_data)}".encode(),

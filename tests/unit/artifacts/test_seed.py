@@ -179,7 +179,7 @@ def test_the_payload_volume_contains_all_payloads(tmp_path: Path) -> None:
 
 
 def user_data(cluster: Cluster) -> dict[str, Any]:
-    text = seed.user_data(cluster, cluster.workers[0])
+    text = seed.user_data(cluster)
     assert text.startswith(b"#cloud-config\n")
     config = yaml.safe_load(text)
     assert isinstance(config, dict)
@@ -188,7 +188,7 @@ def user_data(cluster: Cluster) -> dict[str, Any]:
 
 def test_user_data_has_the_users_and_first_boot() -> None:
     config = user_data(samples.ha())
-    assert config["hostname"] == "worker-1" and config["ssh_pwauth"] is False
+    assert config["preserve_hostname"] is False and config["ssh_pwauth"] is False
     assert config["users"][0]["ssh_authorized_keys"] == [samples.SSH_KEY]
     assert config["users"][0]["lock_passwd"] is True
     assert config["ssh_deletekeys"] is True and config["ssh"]["emit_keys_to_console"] is True
@@ -244,7 +244,7 @@ def test_user_data_contains_no_secret(tmp_path: Path) -> None:
     minted = artifacts.secrets(tmp_path, cluster)
     text = b"".join(
         [
-            seed.user_data(cluster, cluster.control_planes[0]),
+            seed.user_data(cluster),
             seed.meta_data(cluster.control_planes[0], "ab" * 32),
             seed.network_config(cluster, cluster.control_planes[0]),
         ]
