@@ -10,14 +10,14 @@ import pytest
 from recipes.agent.firstboot import STEPS
 from tests.lab.scenario import BOOT, MESSAGES, Baker, cut_power_at, power_on, switched_on, wait_settled
 from tests.lab.test_machines import virtual
-from tests.lab.virtual import VirtualMachine
+from tests.lab.virtual import SlowVirtualMachine, VirtualMachine
 
 pytestmark = pytest.mark.matrix
 
 
 def test_power_is_cut_at_each_step(bake: Baker) -> None:
     """Kill QEMU at each step. Data that the machine has not flushed is lost."""
-    with switched_on(bake, "lean", VirtualMachine) as lab:
+    with switched_on(bake, "lean", SlowVirtualMachine) as lab:
         for message in ("running 'init-local'", "running 'modules:final'", *MESSAGES[:-1]):
             cut_power_at(lab.machine("only"), message)
         wait_settled(lab, power_on(lab))

@@ -33,8 +33,9 @@ USER = "admin"
 DRIVES = 3  # CD drives
 MEMORY = {"control-plane": 3072, "worker": 1536, "etcd": 1024, "load-balancer": 1024}  # MiB
 # The arm64 processor has no pointer authentication, which would take QEMU more time than everything else.
+# The amd64 processor is x86-64-v2. With all features that QEMU can emulate, a boot takes a quarter more time.
 _EMULATED: Mapping[Arch, Sequence[str]] = {
-    "amd64": ("qemu-system-x86_64", "-machine", "q35", "-cpu", "max"),
+    "amd64": ("qemu-system-x86_64", "-machine", "q35", "-cpu", "Westmere"),
     "arm64": ("qemu-system-aarch64", "-machine", "virt", "-cpu", "cortex-a76"),
 }
 # (architecture, whether Secure Boot is on) -> UEFI firmware and its initial variables, below /usr/share
@@ -76,6 +77,7 @@ class VirtualMachine(Machine):
 
     timeout_factor, poll_interval = 4, 2
     slowdown: ClassVar[int] = 1  # seconds of the host for each second of the machine's clock
+    processors: ClassVar[int] = 2
     root: ClassVar[Root] = rootfs.VIRTUAL  # the definition of its operating system
 
     def __init__(self, node: Node, folder: Path, namespaces: Namespaces, switch: Switch) -> None:
@@ -153,7 +155,7 @@ class VirtualMachine(Machine):
         return [
             *self._qemu_command(program),
             *("-L", firmware / "qemu", "-L", firmware / "seabios", "-nodefaults", "-no-user-config"),
-            *(*machine_type, "-smp", "2", "-m", str(self.memory)),
+            *(*machine_type, "-smp", str(self.processors), "-m", str(self.memory)),
             *("-accel", "tcg,thread=multi,tb-size=512"),
             *("-display", "none", "-serial", "stdio", "-qmp", f"unix:{self._monitor},server=on,wait=off"),
             *("-rtc", f"base={self.clock}", "-device", "virtio-rng-pci", *serial),
@@ -269,11 +271,12 @@ class VirtualMachine(Machine):
 class SlowVirtualMachine(VirtualMachine):
     """A virtual machine whose clock runs at a fifth of the real speed.
 
-    It is for labs with more machines than the host has cores. At full speed, the API server and etcd would exceed their
-    start-up timeouts of a minute. power_on() sets each machine's clock so that all machines have about the same time.
+    It is for labs with more work than the host's cores can emulate. At full speed, the API server and etcd would exceed
+    their timeouts. power_on() sets each machine's clock so that all machines have about the same time.
     """
 
     slowdown = 5
+    processors = 1  # emulating two takes a quarter more processor time
     timeout_factor = VirtualMachine.timeout_factor * slowdown
 
     def __init__(self, *arguments: Any) -> None:
