@@ -35,7 +35,6 @@ def test_the_clock_is_set_and_swap_is_turned_off(bake: Baker) -> None:
         machine.eject("cidata")
         machine.disks.append(lab.build / "seeds" / "only.iso")
         (time_server,) = lab.cluster.ntp
-        # The address exists from the start, because the lab counts requests for unknown addresses as stray packets.
         lab.namespaces.run(["ip", "address", "add", f"{time_server}/24", "dev", "lab"])
         power_on(lab)
         machine.wait(lambda: "is earlier than the build" in machine.console, BOOT, "first boot reports the wrong clock")
