@@ -99,6 +99,7 @@ class Switch:
     def _rules(self) -> str:
         addresses = [address for node in self._cluster.nodes for address in node.addresses]
         addresses += [*self.addresses.values(), *([self._cluster.vip] if self._cluster.vip else [])]
+        addresses += [IPv4Address(server) for server in self._cluster.ntp if server.replace(".", "").isdecimal()]
         subnets = [self._cluster.pod_subnet, self._cluster.service_subnet]
         ranges = [part for pair in self._cluster.service_addresses for part in summarize_address_range(*pair)]
         return packet_filter.rules([*self._networks, *subnets], addresses, [*subnets, *ranges])

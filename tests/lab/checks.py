@@ -234,10 +234,7 @@ HARMLESS = {"igmp", "llmnr", "mld", "neighbour solicitation"}
 
 
 def check_nothing_was_sent_outside(lab: Lab) -> None:
-    time_servers = {("arp", server) for server in lab.cluster.ntp}  # on the machines' network, but not machines
-    strays = [
-        stray for stray in lab.strays() if stray.kind not in HARMLESS and (stray.kind, stray.to) not in time_servers
-    ]
+    strays = [stray for stray in lab.strays() if stray.kind not in HARMLESS]
     assert strays == [], strays
 
 
