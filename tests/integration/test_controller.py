@@ -935,7 +935,8 @@ def test_a_denied_machine_loses_its_token_and_gets_no_certificate(plane: Stand) 
         running.until(
             rf"token {plane.secrets.tokens['worker-1'].id} of worker-1: deleted, because the machine is denied"
         )
-    assert plane.brought() == {"control-1", "worker-2", "worker-3", "worker-4"}
+        others = {"control-1", "worker-2", "worker-3", "worker-4"}
+        eventually(lambda: plane.brought() == others, "all other machines have a token")
 
 
 def test_a_machine_that_was_rekeyed_loses_its_old_token(plane: Stand) -> None:
