@@ -22,33 +22,39 @@ class Drives:
     """The drives of one container.
 
     folder/by-label has an ISO file for each volume, named by its label.
+    folder/by-label/.contents has a folder with the files of each volume, for shims/usr/local/sbin/mount.
     folder/seed has the files of the volume "cidata", for cloud-init's data source NoCloud.
 
-    Both folders are mounted read-only in the container, which sees changes at once.
+    These folders are mounted read-only in the container, which sees changes at once.
     """
 
     def __init__(self, folder: Path) -> None:
         self.volumes, self.seed = folder / "by-label", folder / "seed"
-        self.volumes.mkdir(parents=True)
+        self._contents = self.volumes / ".contents"
+        self._contents.mkdir(mode=0o700, parents=True)  # a seed contains secrets
         self.seed.mkdir()
 
     def insert(self, iso: Path) -> None:
-        volume = self.volumes / label(iso)
-        volume.unlink(missing_ok=True)
+        """Insert an ISO file, instead of any volume with the same label. A damaged volume cannot be mounted."""
+        name = label(iso)
+        if (self.volumes / name).exists():
+            self.eject(name)
+        # Unpack the volume now, because mounting a real one takes no time.
+        contents = self._contents / name
+        contents.mkdir()
+        result = host.run(["bsdtar", "--extract", f"--file={iso}", f"--directory={contents}"], check=False)
+        if name == "cidata":
+            host.run(["bsdtar", "--extract", f"--file={iso}", f"--directory={self.seed}", *_DOCUMENTS])
+        if result.returncode != 0:
+            shutil.rmtree(contents)
         try:
-            os.link(iso, volume)  # a hard link is safe, because the machine cannot write to the file
+            os.link(iso, self.volumes / name)  # a hard link is safe, because the machine cannot write to the file
         except OSError:
-            shutil.copyfile(iso, volume)
-        if volume.name == "cidata":
-            self._replace_seed(volume)
+            shutil.copyfile(iso, self.volumes / name)
 
     def eject(self, name: str) -> None:
         (self.volumes / name).unlink()
+        shutil.rmtree(self._contents / name, ignore_errors=True)  # a damaged volume has no contents
         if name == "cidata":
-            self._replace_seed(None)
-
-    def _replace_seed(self, iso: Path | None) -> None:
-        for document in self.seed.iterdir():
-            document.unlink()
-        if iso is not None:
-            host.run(["bsdtar", "--extract", f"--file={iso}", f"--directory={self.seed}", *_DOCUMENTS])
+            for document in self.seed.iterdir():
+                document.unlink()

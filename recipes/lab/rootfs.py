@@ -69,8 +69,7 @@ class Root:
 
 
 # Containers use systemd-networkd without netplan: netplan matches a card's permanent MAC address, and a veth has none.
-# libarchive-tools replaces the kernel's ISO 9660 driver, see shims/usr/local/sbin/mount.
-CONTAINER = Root((*_MACHINE, "libarchive-tools"), _MACHINE_OPTIONS)
+CONTAINER = Root(_MACHINE, _MACHINE_OPTIONS)
 # The same as Debian's cloud images: with netplan, the cloud kernel, and the tools that grow the disk at first boot.
 VIRTUAL = Root(
     (
