@@ -18,10 +18,9 @@ from .journal import Journal
 from .place import CURRENT
 
 # Services of the operating system whose configuration the artifact extends. Some of them may not be installed.
-_CONFIGURED = (
-    *("systemd-journald", "systemd-logind", "systemd-resolved", "ssh", "sshd"),
-    *("systemd-timesyncd", "chrony", "chronyd"),
-)
+_RESTARTED = ("systemd-journald", "systemd-resolved", "systemd-timesyncd", "chrony", "chronyd")
+_RELOADED = ("systemd-logind", "ssh", "sshd")
+_STARTED_FIRST = ("kube-apiserver.service", "etcd.service")
 _RECORD = 2300  # bytes that etcd's log writes at a time
 _LONGEST_PAUSE_S = 15
 _PAUSE_PER_CHECK = 12  # a pause is at least this many times as long as the check before it
@@ -48,7 +47,8 @@ def prepare(system: System, *, turn_swap_off: bool) -> None:
             "cannot load kernel modules or set kernel parameters",
             "see the reason: journalctl -b -u systemd-modules-load -u systemd-sysctl",
         )
-    run(["systemctl", "--quiet", "--no-block", "try-restart", *_CONFIGURED])
+    run(["systemctl", "--quiet", "--no-block", "try-restart", *_RESTARTED])
+    run(["systemctl", "--quiet", "--no-block", "try-reload-or-restart", *_RELOADED])
     # It is not running if nodebake-time.service has set the clock until now.
     if run(["systemctl", "is-enabled", "systemd-timesyncd"]).code == 0:
         run(["systemctl", "--no-block", "start", "systemd-timesyncd"])
@@ -85,12 +85,18 @@ def measure_disk(system: System, journal: Journal) -> None:
 def start(units: Sequence[str], *, restart: bool) -> None:
     """Start all units, but do not wait until they are ready: they may need other machines, which may still be off.
 
+    Everything else waits for the API server and etcd, so these two get the processors first. The API server is
+    requested alone: together with etcd, systemd would not load it until etcd is ready.
+
     restart: stop running units first. systemctl requests one restart after the other, and systemd stops a unit at once
         unless a unit that is ordered after it is already stopping. In reverse alphabetical order, the API server stops
         before etcd, which it needs. The controller comes last, so that it waits for the new API server instead of
         giving its objects to the old one.
     """
     ordered = sorted(units, key=lambda unit: (unit != CONTROLLER, unit), reverse=True)
+    for unit in _STARTED_FIRST:
+        if unit in units and not restart:
+            _systemctl("--no-block", "start", unit)
     _systemctl("--no-block", "restart" if restart else "start", *ordered)
 
 

@@ -87,3 +87,20 @@ def test_a_slow_disk_causes_only_a_warning(
     assert message in (output := capsys.readouterr().out) and bool(message) == bool(output)
     assert float(system.text(DISK) or "") == seconds * 1000 and clock < 1.6
     assert [path.name for path in system.path("/var/lib/nodebake").iterdir()] == ["etcd-disk"]
+
+
+@pytest.mark.parametrize(
+    ("units", "restart", "requests"),
+    [
+        ("etcd kube-apiserver kubelet", False, ["kube-apiserver", "etcd", "kubelet kube-apiserver etcd"]),
+        ("etcd kube-apiserver kubelet", True, ["kubelet kube-apiserver etcd"]),
+        ("containerd kubelet", False, ["kubelet containerd"]),
+    ],
+)
+def test_a_new_control_plane_starts_the_api_server_and_etcd_first(
+    monkeypatch: pytest.MonkeyPatch, units: str, restart: bool, requests: list[str]
+) -> None:
+    calls: list[tuple[str, ...]] = []
+    monkeypatch.setattr(services, "_systemctl", lambda *arguments: calls.append(arguments))
+    services.start([f"{unit}.service" for unit in units.split()], restart=restart)
+    assert [" ".join(call[2:]).replace(".service", "") for call in calls] == requests
