@@ -2,9 +2,10 @@
 
 Without an argument, wait until the API server of this machine is ready.
 
-token: Wait until an API server accepts this machine's bootstrap token. Return immediately if the kubelet already has a
-valid certificate. A kubelet that starts too early retries more and more slowly, and its Node becomes Ready about 15
-seconds later than necessary. If the token is refused for a minute, print a remedy once.
+token: Wait until this machine's bootstrap token can read the Lease of kube-controller-manager, which signs the
+kubelet's certificate. Return immediately if the kubelet already has a valid certificate. A kubelet that starts too
+early retries more and more slowly, and its Node becomes Ready up to 20 seconds later than necessary. If the token is
+refused for a minute, print a remedy once.
 
 subnet: Wait until this machine's Node has a subnet of the pod network, because flanneld exits without one. The request
 uses the kubelet's certificate, so first wait until the kubelet has joined, which can take hours.
@@ -34,9 +35,11 @@ BOOTSTRAP = Path("/etc/kubernetes/bootstrap-kubelet.conf")
 FLANNELD = Path("/etc/kubernetes/flanneld.conf")
 JOINED = Path("/var/lib/kubelet/pki/kubelet-client-current.pem")
 AUTHORITY = "/etc/kubernetes/pki/kubernetes-ca.crt"
+SIGNER_LEASE = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-controller-manager"
 SILENT = 10  # seconds until the first reason is printed; other machines may start a moment later
 REPEAT = 60  # seconds between two reasons
 REFUSED = 60  # seconds until the remedy is printed; every token is refused until a control plane has created its Secret
+NO_SIGNER = "kube-controller-manager has not started on any control plane"
 UNKNOWN = (
     "The API server does not know this machine's token. If this machine is new, update the cluster: doit update. "
     "If it was a Node before: kubectl delete node NAME. If installBy has passed, update the cluster and use a new ISO: "
@@ -57,9 +60,10 @@ def main(words: list[str]) -> None:
         config = dict(re.findall(r'^\s+(server|token): "([^"]*)"$', file.read_text(), re.MULTILINE))
         server, first, last, growth = config["server"], 0.25, 5.0, 1.2  # thousands of machines ask a few API servers
         if words == ["token"]:
-            headers = {"Authorization": f"Bearer {config['token']}"}
+            path, headers = SIGNER_LEASE, {"Authorization": f"Bearer {config['token']}"}
         else:
             path = f"/api/v1/nodes/{os.environ['NODE_NAME']}"
+            first, growth = 0.1, 1.1  # a machine that has just joined gets its subnet within seconds
             if not JOINED.exists():
                 print(
                     "waiting until the kubelet has joined the cluster. Its log: journalctl --unit kubelet", flush=True
@@ -81,7 +85,8 @@ def main(words: list[str]) -> None:
                 return
             answered = True  # the API server is not ready, or does not know the token or the Node's subnet yet
             if answer.status not in (HTTPStatus.OK, HTTPStatus.UNAUTHORIZED) and report.due():
-                report.say(f"{server} answers {answer.status}")
+                no_signer = path == SIGNER_LEASE and answer.status == HTTPStatus.NOT_FOUND
+                report.say(NO_SIGNER if no_signer else f"{server} answers {answer.status}")
             if words == ["token"] and answer.status == HTTPStatus.UNAUTHORIZED:
                 refused = refused or time.monotonic()
                 if time.monotonic() - refused > REFUSED:

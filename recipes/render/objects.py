@@ -28,6 +28,7 @@ def rbac_objects(cluster: Cluster, admins: Iterable[str]) -> list[Object]:
     """
     return [
         *_bindings(cluster, admins),
+        *_joining(),
         *_controller(),
         *_updates(),
         *(_flannel() if cluster.pod_network == "flannel" else ()),
@@ -163,6 +164,17 @@ def _bindings(cluster: Cluster, admins: Iterable[str]) -> list[Object]:
     # With another approval, apply these bindings without subjects. This revokes what `approval: group` granted before.
     # If they were left out, the old bindings would stay in the cluster.
     return bindings + [binding if cluster.approval == "group" else {**binding, "subjects": []} for binding in approvals]
+
+
+def _joining() -> list[Object]:
+    """Return the permission with which a new worker sees that kube-controller-manager has started (api_wait.py)."""
+    name, namespace = "nodebake:joining", "kube-system"
+    rules = [rule("coordination.k8s.io", "leases", "get", resourceNames=["kube-controller-manager"])]
+    tokens = {"apiGroup": RBAC, "kind": "Group", "name": "system:bootstrappers"}
+    return [
+        resource(f"{RBAC}/v1", "Role", name, namespace=namespace, rules=rules),
+        {**_own_role(name, namespace), "subjects": [tokens]},
+    ]
 
 
 def _controller() -> list[Object]:

@@ -30,6 +30,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import NameOID
 
+from recipes.agent import api_wait
 from recipes.agent.api import MERGE, Api, Json, Refused
 from recipes.agent.controller import credentials, csr_approver, csr_rules, inventory, labels, record, tokens, work
 from recipes.agent.controller.mirror import Mirror
@@ -782,6 +783,16 @@ def test_a_machine_joins(plane: Stand) -> None:
                 rf"(?m)^request {name} of system:{who}: approved: the client certificate of worker-1 matches the"
                 " inventory$"
             )
+
+
+def test_a_token_can_read_only_the_lease_of_the_controller_manager(plane: Stand) -> None:
+    token = {"user": "system:bootstrap:abcdef", "groups": ["system:bootstrappers"]}
+    leases = {"group": "coordination.k8s.io", "namespace": "kube-system", "resource": "leases"}
+    signer = api_wait.SIGNER_LEASE.rpartition("/")[2]
+    for verb, name, allowed in (("get", signer, True), ("update", signer, False), ("get", "kube-scheduler", False)):
+        review = {"spec": {**token, "resourceAttributes": {**leases, "verb": verb, "name": name}}}
+        answer = plane.admin.call("POST", "/apis/authorization.k8s.io/v1/subjectaccessreviews", review)
+        assert answer["status"]["allowed"] is allowed
 
 
 def test_pods_can_verify_kubelets(plane: Stand, tmp_path: Path) -> None:

@@ -31,7 +31,7 @@ class Server:
 
     def __init__(self, *answers: int | str | None) -> None:
         self.left = list(answers)
-        self.path = "/readyz"
+        self.path = api_wait.SIGNER_LEASE
         self.asked: list[tuple[str, int, dict[str, str]]] = []
         self.pauses: list[float] = []
         self.closed = 0
@@ -77,6 +77,7 @@ def bootstrap(waits: ModuleType, server: str) -> None:
 
 def test_the_own_api_server_is_polled_often(waits: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     server = Server(*[NOBODY] * 99, 403, *[500] * 99, 200)
+    server.path = "/readyz"
     pauses = ask(waits, monkeypatch, server)
     assert server.asked[-1] == ("127.0.0.1", 6443, {})
     assert pauses[:2] == pauses[99:101] == pytest.approx([0.1, 0.105])
@@ -126,6 +127,16 @@ def test_an_unknown_token_is_reported_once(
     server.left = [*[401] * 60, 200]
     ask(waits, monkeypatch, server, "token")
     assert capsys.readouterr().out.count("does not know this machine's token") == 1
+
+
+def test_a_kubelet_waits_until_its_certificate_can_be_signed(
+    waits: ModuleType, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    bootstrap(waits, "https://192.168.10.9:6443")
+    server = Server(*[404] * 20, 200)
+    monkeypatch.setattr(time, "monotonic", lambda: 1 + sum(server.pauses))
+    ask(waits, monkeypatch, server, "token")
+    assert capsys.readouterr().out.count("kube-controller-manager has not started") == 1
 
 
 def test_the_reason_for_a_long_wait_is_printed(
@@ -188,7 +199,7 @@ def test_flanneld_waits_for_the_kubelet_and_the_pod_subnet(waits: ModuleType, mo
                 waits.JOINED.write_text("here")
 
     server.pauses = Pauses()
-    assert ask(waits, monkeypatch, server, "subnet") == [0.2, 0.2, 0.2, 0.2, 0.25, 0.25, 0.3]
+    assert ask(waits, monkeypatch, server, "subnet") == pytest.approx([0.2, 0.2, 0.2, 0.2, 0.1, 0.1, 0.11])
     assert loaded == [waits.JOINED]
 
 

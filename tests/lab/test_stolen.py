@@ -177,6 +177,7 @@ def check_access_with_token(thief: Thief) -> None:
         ("get", "nodes"),
         ("get", "pods", "-A"),
         ("get", "services", "-A"),
+        ("get", "leases", "-n", "kube-system"),
         ("create", "token", "default"),
         ("create", "serviceaccount", "mine"),
         ("get", "--raw", "/metrics"),
