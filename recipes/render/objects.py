@@ -170,10 +170,9 @@ def _joining() -> list[Object]:
     """Return the permission with which a new worker sees that kube-controller-manager has started (api_wait.py)."""
     name, namespace = "nodebake:joining", "kube-system"
     rules = [rule("coordination.k8s.io", "leases", "get", resourceNames=["kube-controller-manager"])]
-    tokens = {"apiGroup": RBAC, "kind": "Group", "name": "system:bootstrappers"}
     return [
         resource(f"{RBAC}/v1", "Role", name, namespace=namespace, rules=rules),
-        {**_own_role(name, namespace), "subjects": [tokens]},
+        _role_binding(name, namespace, "Group", "system:bootstrappers"),
     ]
 
 
@@ -212,7 +211,7 @@ def _controller() -> list[Object]:
                 rule("", "events", "create patch"),
             ],
         ),
-        _own_role(name, namespace),
+        _role_binding(name, namespace, "User", name),
     ]
 
 
@@ -235,14 +234,15 @@ def _updates() -> list[Object]:
         resource(f"{RBAC}/v1", "ClusterRole", name, rules=everywhere),
         _cluster_binding("update", name, "User", name),
         resource(f"{RBAC}/v1", "Role", name, namespace=namespace, rules=in_namespace),
-        _own_role(name, namespace),
+        _role_binding(name, namespace, "User", name),
     ]
 
 
-def _own_role(name: str, namespace: str) -> Object:
-    """Return the binding of a user to the Role with the same name."""
-    role, user = ({"apiGroup": RBAC, "kind": kind, "name": name} for kind in ("Role", "User"))
-    return resource(f"{RBAC}/v1", "RoleBinding", name, namespace=namespace, roleRef=role, subjects=[user])
+def _role_binding(name: str, namespace: str, kind: str, subject: str) -> Object:
+    """Return the binding of a user or group to the Role with this name."""
+    role = {"apiGroup": RBAC, "kind": "Role", "name": name}
+    subjects = [{"apiGroup": RBAC, "kind": kind, "name": subject}]
+    return resource(f"{RBAC}/v1", "RoleBinding", name, namespace=namespace, roleRef=role, subjects=subjects)
 
 
 def _flannel() -> list[Object]:

@@ -170,7 +170,7 @@ def waited_for(machine: Machine) -> str:
 
 
 def check_access_with_token(thief: Thief) -> None:
-    """Assert that the token only allows to request the certificate of this worker."""
+    """Assert that the token cannot read the cluster's data, and gets only the certificate of this worker."""
     for words in (
         ("get", "secrets", "-A"),
         ("get", "configmaps", "-n", "kube-system"),
