@@ -22,9 +22,14 @@ from recipes.tasks.steps.update import UpdateFile
 
 build = read_build()
 machines = partial(requested_machines, build)
-binaries, packages, images = Binaries(build), Packages(build), Images(build)
-payloads, seeds, bases = Payloads(build), Seeds(build), Bases(build)
-publication, lab = Publication(build, argument("registry")), LabCommands(build, argument("images"))
+binaries = Binaries(build)
+packages = Packages(build)
+images = Images(build)
+payloads = Payloads(build)
+seeds = Seeds(build)
+bases = Bases(build)
+publication = Publication(build, argument("registry"))
+lab = LabCommands(build, argument("images"))
 
 DOIT_CONFIG = {
     **doit_plugin.CONFIG,

@@ -72,7 +72,8 @@ class Connection(http.client.HTTPConnection):
         """
         address = urlsplit(server)
         super().__init__(address.hostname or "", address.port or 443, timeout=seconds)
-        self._tls, self._name = context, name or self.host
+        self._tls = context
+        self._name = name or self.host
 
     def connect(self) -> None:
         super().connect()
@@ -137,7 +138,9 @@ class Api:
         if parts.scheme != "https" or parts.hostname is None:
             raise ValueError(f"{server} is not an https:// URL")
         self._server = server
-        self._authority, self._identity, self._answered = authority, identity, answered
+        self._authority = authority
+        self._identity = identity
+        self._answered = answered
         self._version = 0
         self._context: ssl.SSLContext | None = None
         self._kept: Connection | None = None
@@ -235,7 +238,8 @@ class Api:
             context = ssl.create_default_context(cafile=self._authority)
             context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default since Python 3.13
             context.load_cert_chain(self._identity.file)
-            self._context, self._version = context, version
+            self._context = context
+            self._version = version
         return self._kept is not None and self._kept.sock is not None
 
     def _ask(self, method: str, target: str, data: bytes | None, headers: dict[str, str]) -> Answer:

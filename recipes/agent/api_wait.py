@@ -48,22 +48,31 @@ UNKNOWN = (
 
 
 def main(words: list[str]) -> None:
-    server, path, headers = f"https://127.0.0.1:{API_PORT}", "/readyz", {}
+    server = f"https://127.0.0.1:{API_PORT}"
+    path = "/readyz"
+    headers = {}
     # First and longest pause between two requests in seconds, and the factor by which the pause grows. Short pauses are
     # harmless here, because only this machine sends such requests to its own API server.
-    first, last, growth = 0.1, 1.0, 1.05
+    first = 0.1
+    last = 1.0
+    growth = 1.05
     if words == ["token"] and joined():
         return
     context = ssl.create_default_context(cafile=AUTHORITY)
     if words:
         file = BOOTSTRAP if words == ["token"] else FLANNELD
         config = dict(re.findall(r'^\s+(server|token): "([^"]*)"$', file.read_text(), re.MULTILINE))
-        server, first, last, growth = config["server"], 0.25, 5.0, 1.2  # thousands of machines ask a few API servers
+        server = config["server"]
+        first = 0.25
+        last = 5.0
+        growth = 1.2  # thousands of machines ask a few API servers
         if words == ["token"]:
-            path, headers = SIGNER_LEASE, {"Authorization": f"Bearer {config['token']}"}
+            path = SIGNER_LEASE
+            headers = {"Authorization": f"Bearer {config['token']}"}
         else:
             path = f"/api/v1/nodes/{os.environ['NODE_NAME']}"
-            first, growth = 0.1, 1.1  # a machine that has just joined gets its subnet within seconds
+            first = 0.1
+            growth = 1.1  # a machine that has just joined gets its subnet within seconds
             if not JOINED.exists():
                 print(
                     "waiting until the kubelet has joined the cluster. Its log: journalctl --unit kubelet", flush=True
@@ -74,7 +83,8 @@ def main(words: list[str]) -> None:
     address = urlsplit(server)
     connection = Connection(server, context, 5)
     own_balancer = os.environ.get("ROLE") == "worker" and address.hostname == "127.0.0.1"
-    pause, answered = first, False
+    pause = first
+    answered = False
     refused: float | None = None  # monotonic time of the first refusal; infinity after the remedy was printed
     report = Report()
     while True:
@@ -113,7 +123,8 @@ class Report:
     """Print why the program waits: first after SILENT seconds, then every REPEAT seconds if the reason has changed."""
 
     def __init__(self) -> None:
-        self._printed, self._next = "", time.monotonic() + SILENT
+        self._printed = ""
+        self._next = time.monotonic() + SILENT
 
     def due(self) -> bool:
         return time.monotonic() >= self._next

@@ -39,7 +39,8 @@ class Copy:
     """The second log: the current FILE, and the rotated files FILE.1 (newest) to FILE.4 (oldest)."""
 
     def __init__(self, path: Path, size: int) -> None:
-        self._path, self._size = path, size
+        self._path = path
+        self._size = size
         self._used: Counter[str] = Counter()
         self.last = ""  # time of the last line
         self._file = path.open("ab+")
@@ -51,7 +52,8 @@ class Copy:
 
     def add(self, source: str, line: bytes) -> None:
         share = self._size // SHARE
-        before, self._used[source] = self._used[source], self._used[source] + len(line)
+        before = self._used[source]
+        self._used[source] = self._used[source] + len(line)
         if self._used[source] > share:
             if before <= share:
                 print(
@@ -85,7 +87,9 @@ def follow(path: Path, idle: Callable[[], None]) -> Iterator[bytes]:
         while not path.exists():  # before the first request
             time.sleep(_POLL_S)
         with path.open("rb") as file:
-            number, line, replaced = path.stat().st_ino, b"", False
+            number = path.stat().st_ino
+            line = b""
+            replaced = False
             while True:
                 line += file.readline()
                 if line.endswith(b"\n"):

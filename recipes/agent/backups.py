@@ -112,7 +112,8 @@ def _source(etcd: Etcd, urls: list[str]) -> tuple[str, int]:
 @contextmanager
 def _workspace() -> Iterator[Path]:
     """Wait for other backups and restores, and yield an empty folder that only this user can open."""
-    folder, lock = Path(FOLDER, ".work"), Path(FOLDER, ".lock")
+    folder = Path(FOLDER, ".work")
+    lock = Path(FOLDER, ".lock")
     folder.parent.mkdir(mode=0o755, exist_ok=True)
     lock.touch(0o600)
     with lock.open() as file:

@@ -14,7 +14,8 @@ from .system import System, run
 WARNED = timedelta(days=90)  # warn so long before a certificate from the artifact expires: nothing renews it
 ROTATED = 0.1  # warn if a smaller part of the lifetime is left: a kubelet normally renews its certificates much earlier
 KUBELET = "/var/lib/kubelet/pki"
-CLIENT, SERVER = f"{KUBELET}/kubelet-client-current.pem", f"{KUBELET}/kubelet-server-current.pem"
+CLIENT = f"{KUBELET}/kubelet-client-current.pem"
+SERVER = f"{KUBELET}/kubelet-server-current.pem"
 _PLACES = (
     "etc/kubernetes/pki/*.crt",
     "etc/etcd/pki/*.crt",

@@ -16,7 +16,9 @@ from .api import Refused
 from .firstboot import FIRST_BOOT
 from .system import System
 
-HEALTHY, UNHEALTHY, USAGE = 0, 1, 2
+HEALTHY = 0
+UNHEALTHY = 1
+USAGE = 2
 NODEBAKE = "/usr/local/bin/nodebake"
 
 

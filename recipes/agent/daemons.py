@@ -4,10 +4,16 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-API_PORT, CONTENT_PORT, KUBELET_PORT = 6443, 6444, 10250
-ETCD_CLIENT_PORT, ETCD_PEER_PORT, ETCD_METRICS_PORT = 2379, 2380, 2381
-NETWORK_POLICIES, CONTENT = "network-policies.service", "nodebake-content.service"
-BALANCER, CONTROLLER = "api-balancer.service", "nodebake-controller.service"
+API_PORT = 6443
+CONTENT_PORT = 6444
+KUBELET_PORT = 10250
+ETCD_CLIENT_PORT = 2379
+ETCD_PEER_PORT = 2380
+ETCD_METRICS_PORT = 2381
+NETWORK_POLICIES = "network-policies.service"
+CONTENT = "nodebake-content.service"
+BALANCER = "api-balancer.service"
+CONTROLLER = "nodebake-controller.service"
 
 
 class Daemon(NamedTuple):

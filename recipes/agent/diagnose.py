@@ -28,41 +28,81 @@ _MOST = 4 << 20  # maximum bytes of any other file, and of a program's output
 
 # Paths without the leading slash. Which of these files exist depends on the machine's role and configuration.
 FILES = (
-    *("etc/nodebake/node.env", "etc/nodebake/node.json", "etc/nodebake/files", "etc/nodebake/images"),
+    "etc/nodebake/node.env",
+    "etc/nodebake/node.json",
+    "etc/nodebake/files",
+    "etc/nodebake/images",
     "etc/nodebake/inventory.json",
-    *("etc/nodebake/haproxy.cfg", "etc/nodebake/keepalived.conf"),
+    "etc/nodebake/haproxy.cfg",
+    "etc/nodebake/keepalived.conf",
     *(f"etc/kubernetes/{name}.yaml" for name in ("admission", "audit-policy", "authentication", "authorization")),
     *(f"etc/kubernetes/{name}.yaml" for name in ("kube-proxy", "kubelet", "scheduler")),
-    *("etc/kubernetes/kubelet.conf.d/*.conf", "etc/kubernetes/kube-proxy.conf", "etc/kubernetes/flanneld.conf"),
-    *("etc/kubernetes/flannel-net-conf.json", "etc/kubernetes/resolv.conf", "run/flannel/subnet.env"),
-    *("etc/containerd/config.toml", "etc/crictl.yaml", "etc/cni/net.d/*", "var/lib/containerd/nodebake-images"),
-    *("etc/sysctl.d/9?-*.conf", "etc/modules-load.d/nodebake.conf", "etc/tmpfiles.d/nodebake*.conf"),
-    *("etc/sysusers.d/nodebake.conf", "etc/systemd/journald.conf.d/*.conf", "etc/systemd/timesyncd.conf.d/*.conf"),
-    *("etc/systemd/logind.conf.d/*.conf", "etc/systemd/resolved.conf.d/*.conf"),
-    *("etc/systemd/network/*", "run/systemd/network/*", "etc/netplan/*.yaml", "etc/network/interfaces"),
-    *("etc/network/interfaces.d/*", "etc/hosts", "etc/hostname", "etc/resolv.conf", "etc/fstab"),
-    *("etc/os-release", "proc/cmdline", "proc/meminfo", "proc/pressure/*", "proc/sys/kernel/tainted"),
-    *("var/lib/nodebake/journal", "var/lib/nodebake/installed", "var/lib/nodebake/etcd-disk"),
-    *("run/cloud-init/status.json", "run/cloud-init/result.json", "var/lib/cloud/data/*.json"),
+    "etc/kubernetes/kubelet.conf.d/*.conf",
+    "etc/kubernetes/kube-proxy.conf",
+    "etc/kubernetes/flanneld.conf",
+    "etc/kubernetes/flannel-net-conf.json",
+    "etc/kubernetes/resolv.conf",
+    "run/flannel/subnet.env",
+    "etc/containerd/config.toml",
+    "etc/crictl.yaml",
+    "etc/cni/net.d/*",
+    "var/lib/containerd/nodebake-images",
+    "etc/sysctl.d/9?-*.conf",
+    "etc/modules-load.d/nodebake.conf",
+    "etc/tmpfiles.d/nodebake*.conf",
+    "etc/sysusers.d/nodebake.conf",
+    "etc/systemd/journald.conf.d/*.conf",
+    "etc/systemd/timesyncd.conf.d/*.conf",
+    "etc/systemd/logind.conf.d/*.conf",
+    "etc/systemd/resolved.conf.d/*.conf",
+    "etc/systemd/network/*",
+    "run/systemd/network/*",
+    "etc/netplan/*.yaml",
+    "etc/network/interfaces",
+    "etc/network/interfaces.d/*",
+    "etc/hosts",
+    "etc/hostname",
+    "etc/resolv.conf",
+    "etc/fstab",
+    "etc/os-release",
+    "proc/cmdline",
+    "proc/meminfo",
+    "proc/pressure/*",
+    "proc/sys/kernel/tainted",
+    "var/lib/nodebake/journal",
+    "var/lib/nodebake/installed",
+    "var/lib/nodebake/etcd-disk",
+    "run/cloud-init/status.json",
+    "run/cloud-init/result.json",
+    "var/lib/cloud/data/*.json",
 )
 LOGS = (
-    *("var/log/cloud-init.log", "var/log/cloud-init-output.log", "var/log/dpkg.log", "var/log/apt/*.log"),
+    "var/log/cloud-init.log",
+    "var/log/cloud-init-output.log",
+    "var/log/dpkg.log",
+    "var/log/apt/*.log",
     "var/log/pods/kube-system_*/*/*.log",
 )
 # The archive has only the names and sizes of these files, because their contents may be secret.
 LISTED = (
-    *("etc/kubernetes/*", "etc/kubernetes/pki/*", "etc/etcd/pki/*", "etc/nodebake/*", "etc/nodebake/objects/*"),
+    "etc/kubernetes/*",
+    "etc/kubernetes/pki/*",
+    "etc/etcd/pki/*",
+    "etc/nodebake/*",
+    "etc/nodebake/objects/*",
     "etc/kubernetes/metrics-server/*",
-    *("etc/containerd/*", "etc/containerd/certs.d/*/*", "etc/containerd/conf.d/*", "var/lib/kubelet/*"),
-    *(
-        "var/lib/kubelet/pki/*",
-        "var/lib/etcd/member/*/*",
-        "var/lib/nodebake/*",
-        "var/lib/nodebake/payloads/*",
-        "opt/nodebake/*",
-        "opt/nodebake/*/*",
-    ),
-    *("opt/nodebake/current/*/*", "var/log/pods/*"),
+    "etc/containerd/*",
+    "etc/containerd/certs.d/*/*",
+    "etc/containerd/conf.d/*",
+    "var/lib/kubelet/*",
+    "var/lib/kubelet/pki/*",
+    "var/lib/etcd/member/*/*",
+    "var/lib/nodebake/*",
+    "var/lib/nodebake/payloads/*",
+    "opt/nodebake/*",
+    "opt/nodebake/*/*",
+    "opt/nodebake/current/*/*",
+    "var/log/pods/*",
 )
 COMMANDS: dict[str, list[str]] = {
     "system/uname": ["uname", "-a"],
@@ -73,7 +113,9 @@ COMMANDS: dict[str, list[str]] = {
     "system/memory": ["free", "-m"],
     "system/modules": ["lsmod"],
     "system/sysctl": [
-        *("sysctl", "-a", "--pattern"),
+        "sysctl",
+        "-a",
+        "--pattern",
         r"^(fs\.|vm\.|kernel\.(panic|pid_max|keys|threads)|net\.(bridge|core|netfilter)\.|net\.ipv4\.(conf|ip_|neigh))",
     ],
     "system/packages": ["dpkg-query", "--show", "--showformat=${db:Status-Abbrev} ${Package} ${Version}\n"],
@@ -156,12 +198,17 @@ def write(system: System, target: Path | None) -> Diagnosis:
 class _Archive:
     def __init__(self, tar: tarfile.TarFile, name: str, scrubber: Scrubber) -> None:
         self.missing: list[str] = []
-        self._tar, self._name, self._scrubber, self._now = tar, name, scrubber, int(time.time())
+        self._tar = tar
+        self._name = name
+        self._scrubber = scrubber
+        self._now = int(time.time())
 
     def add(self, name: str, text: str) -> None:
         data = self._scrubber.scrub(text).encode(errors="replace")
         info = tarfile.TarInfo(f"{self._name}/{name.lstrip('/')}")
-        info.size, info.mode, info.mtime = len(data), 0o600, self._now
+        info.size = len(data)
+        info.mode = 0o600
+        info.mtime = self._now
         self._tar.addfile(info, io.BytesIO(data))
 
     def lacks(self, line: str) -> None:

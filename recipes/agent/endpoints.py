@@ -144,5 +144,6 @@ def _trust(system: System, daemon: Daemon) -> ssl.SSLContext | None:
     if daemon.tls == "verified":
         return ssl.create_default_context(cafile=str(system.path(CA)))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # not verified: the connection is local and carries no secret
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     return context

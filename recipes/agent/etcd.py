@@ -74,7 +74,8 @@ def _credentials(stem: str) -> Credentials:
     return Credentials(Path(f"{stem}.crt"), Path(f"{stem}.key"), Path(stem).with_name("etcd-ca.crt"))
 
 
-CLIENT, PEER = _credentials("/etc/etcd/pki/client"), _credentials("/etc/etcd/pki/peer")
+CLIENT = _credentials("/etc/etcd/pki/client")
+PEER = _credentials("/etc/etcd/pki/peer")
 API_SERVER = _credentials("/etc/kubernetes/pki/kube-apiserver-etcd-client")
 
 
@@ -160,7 +161,8 @@ class Etcd:
 
     def __init__(self, credentials: Credentials, url: str = OWN_URL) -> None:
         tls = urllib.request.HTTPSHandler(context=credentials.context(ssl.PROTOCOL_TLS_CLIENT))
-        self._url, self._opener = url, urllib.request.build_opener(urllib.request.ProxyHandler({}), tls)
+        self._url = url
+        self._opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), tls)
 
     def call(self, path: str, body: dict[str, Any], *, url: str = "", seconds: float = _ANSWER_S) -> dict[str, Any]:
         """POST to this machine's member, or to the member at url. Raises EtcdError."""
@@ -184,7 +186,8 @@ class Etcd:
         return [self._member(member) for member in listed if not member.get("isLearner")]
 
     def _member(self, listed: dict[str, Any]) -> Member:
-        identifier, name = listed["ID"], listed.get("name", "")
+        identifier = listed["ID"]
+        name = listed.get("name", "")
         url = next(iter(listed.get("clientURLs", ())), "")
         try:
             if not url:
@@ -209,7 +212,9 @@ class Etcd:
 def tend(etcd: Etcd, say: Callable[[str], None]) -> None:
     """Warn if the database of this machine's member is crowded. On the leader's machine also make room."""
     try:
-        members, own_id, full = etcd.members(), etcd.own_id(), bool(etcd.no_space())
+        members = etcd.members()
+        own_id = etcd.own_id()
+        full = bool(etcd.no_space())
     except EtcdError:
         return  # etcd is starting or has no majority, which `nodebake status` reports
     mine = next((member for member in members if member.id == own_id and member.database), None)
@@ -228,7 +233,8 @@ def tend(etcd: Etcd, say: Callable[[str], None]) -> None:
 
 def repair(etcd: Etcd, say: Callable[[str], None]) -> None:
     """Make as much room as possible, and clear the alarm. Raises EtcdError."""
-    own_id, leader = etcd.own_id(), _leader(etcd.members())
+    own_id = etcd.own_id()
+    leader = _leader(etcd.members())
     if leader.id != own_id:
         say("making this machine's member the leader")
         etcd.call("maintenance/transfer-leadership", {"targetID": own_id}, url=leader.url)

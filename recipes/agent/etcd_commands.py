@@ -50,7 +50,8 @@ def _run(options: argparse.Namespace, say: Say) -> bool:
     """Run one of the commands. Raises WrongPlace, EtcdError or OSError."""
     from .member import confirm, restore
 
-    command, environment = options.command, node.environment(System())
+    command = options.command
+    environment = node.environment(System())
     try:
         Path(backups.KEY if command == "backup" else etcd.PEER.key).open("rb").close()
     except PermissionError:

@@ -35,11 +35,14 @@ class Download:
     """A download into a file. size: bytes of the whole file."""
 
     def __init__(self, url: str, size: int, path: Path) -> None:
-        self._urls, self._size, self._path = url.split(), size, path
+        self._urls = url.split()
+        self._size = size
+        self._path = path
         random.shuffle(self._urls)
         # Ignore proxies, and do not verify certificates: the payload is not secret, and its digest is checked.
         context = ssl.create_default_context()
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
         self._opener = urllib.request.build_opener(
             urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
         )
@@ -51,14 +54,17 @@ class Download:
 
     def complete(self) -> bool:
         """Download what is missing. Return whether the file has parts of an earlier answer, which may not match."""
-        tries, best, resumed = 0, self.present, False
+        tries = 0
+        best = self.present
+        resumed = False
         while True:
             wait = 0.0
             self._urls.append(self._urls.pop(0))
             try:
                 return self._attempt() or resumed
             except urllib.error.HTTPError as error:
-                reason, asked = f"the server answers {error.code} {error.reason}", error.headers.get("Retry-After", "")
+                reason = f"the server answers {error.code} {error.reason}"
+                asked = error.headers.get("Retry-After", "")
                 if error.code == 416:  # the server's file is smaller than the partial download
                     self._path.unlink()
                 elif error.code in (408, 425, 429) or error.code >= 500 or len(self._urls) > 1:

@@ -8,7 +8,8 @@ from datetime import UTC, datetime
 
 from .system import System
 
-JOURNAL, INSTALLED = "/var/lib/nodebake/journal", "/var/lib/nodebake/installed"
+JOURNAL = "/var/lib/nodebake/journal"
+INSTALLED = "/var/lib/nodebake/installed"
 FIRST_BOOT = "/opt/nodebake/first-boot"
 DISK = "/var/lib/nodebake/etcd-disk"
 # The steps of an installation, with their messages on the console. They begin when the artifact is accepted.

@@ -28,8 +28,10 @@ def main(arguments: Sequence[str]) -> None:
         if present.not_valid_before_utc <= datetime.now(UTC) < present.not_valid_after_utc:
             return
     api_wait.main([])  # a kubelet that starts before its API server retries more and more slowly
-    now, user = datetime.now(UTC), f"system:node:{os.environ['NODE_NAME']}"
-    start, end = now - timedelta(minutes=5), now + timedelta(hours=int(arguments[0]))
+    now = datetime.now(UTC)
+    user = f"system:node:{os.environ['NODE_NAME']}"
+    start = now - timedelta(minutes=5)
+    end = now + timedelta(hours=int(arguments[0]))
     file = api_wait.JOINED.with_name(f"kubelet-client-{now:%Y-%m-%d-%H-%M-%S}.pem")
     file.parent.mkdir(parents=True, exist_ok=True)
     write_private(file, mint(AUTHORITY, user, "system:nodes", start, end))

@@ -33,7 +33,8 @@ class Machine:
 
 def identity(system: System) -> Machine:
     """Return the machine's identity from node.json. If that file is missing or damaged, use node.env."""
-    about, variables = _object(system.text(ABOUT)), environment(system)
+    about = _object(system.text(ABOUT))
+    variables = environment(system)
 
     def value(key: str, variable: str) -> str:
         return str(about.get(key, variables.get(variable, "")))

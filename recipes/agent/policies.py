@@ -23,7 +23,9 @@ _REMEDY = ". The cluster may have networkPolicy: false. Bring all machines to th
 
 def main(arguments: Sequence[str]) -> None:
     """Try until an API server answers. That may take hours, because control planes may still be off."""
-    system, report, pause = System(), Report(), 0.5
+    system = System()
+    report = Report()
+    pause = 0.5
     while not system.exists(endpoints.CERTIFICATE):
         time.sleep(1)
     while True:

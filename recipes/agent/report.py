@@ -11,7 +11,10 @@ from .node import Machine
 from .status import Status
 from .units import Unit
 
-_GOOD, _BAD, _SOON, _FAINT = "32", "31", "33", "2"
+_GOOD = "32"
+_BAD = "31"
+_SOON = "33"
+_FAINT = "2"
 
 
 def may_colour() -> bool:

@@ -35,15 +35,18 @@ _WORD = re.compile(r"[A-Za-z0-9+/_=-]{10,}")
 
 # Files with this machine's secrets. Secrets that are found in these files are removed wherever else they occur.
 _PLACES = (
-    *("etc/kubernetes/*/*.key", "etc/etcd/pki/*.key", "etc/kubernetes/*.conf", "etc/kubernetes/encryption.yaml"),
-    *(
-        "etc/nodebake/*.key",
-        "etc/nodebake/objects/*",
-        "var/lib/kubelet/pki/*.pem",
-        "var/lib/kubelet/config.json",
-        "var/lib/kubelet/*.conf",
-    ),
-    *("var/lib/kubelet/kubeconfig", "etc/ssh/ssh_host_*_key", "run/nodebake-controller/*"),
+    "etc/kubernetes/*/*.key",
+    "etc/etcd/pki/*.key",
+    "etc/kubernetes/*.conf",
+    "etc/kubernetes/encryption.yaml",
+    "etc/nodebake/*.key",
+    "etc/nodebake/objects/*",
+    "var/lib/kubelet/pki/*.pem",
+    "var/lib/kubelet/config.json",
+    "var/lib/kubelet/*.conf",
+    "var/lib/kubelet/kubeconfig",
+    "etc/ssh/ssh_host_*_key",
+    "run/nodebake-controller/*",
 )
 
 

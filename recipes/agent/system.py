@@ -72,7 +72,8 @@ class System:
         limit: maximum number of bytes
         tail: return the end of a longer file instead of its beginning
         """
-        path, name = self.path(name), f"/{name.lstrip('/')}"
+        path = self.path(name)
+        name = f"/{name.lstrip('/')}"
         try:
             if not path.resolve().is_relative_to(self.root.resolve()):
                 self.cannot_see(name, f"the link points outside of {self.root}")

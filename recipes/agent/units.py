@@ -12,7 +12,8 @@ from .system import System, run
 PLACED = "/etc/nodebake/files"  # lists all files that the artifact has put on the machine's disk
 _WANTED = re.compile(r"^/etc/systemd/system/[\w.-]+\.target\.wants/(\S+)$", re.MULTILINE)
 FIRST_BOOT = "nodebake-first-boot.service"
-STARTING, QUEUED = "is starting", "is queued to start"
+STARTING = "is starting"
+QUEUED = "is queued to start"
 _PROPERTIES = (
     "Id,LoadState,ActiveState,SubState,Type,RemainAfterExit,Result,NRestarts,"
     "StateChangeTimestamp,InactiveEnterTimestamp,ConditionResult,ConditionTimestamp,Job,StatusText"
@@ -76,7 +77,8 @@ def _unit(properties: Mapping[str, str]) -> Unit:
 
 def _problem(properties: Mapping[str, str]) -> str | None:
     get = properties.get
-    active, sub = get("ActiveState", ""), get("SubState", "")
+    active = get("ActiveState", "")
+    sub = get("SubState", "")
     if get("LoadState") == "masked":
         return "is masked"
     if get("LoadState") != "loaded":

@@ -237,7 +237,9 @@ def _install(system: Sequence[Fetched], arch: Arch, folder: Path, tarball: Path,
         f"--architectures={arch}",
         f"--include={','.join(deb.origin.component for deb in system)}",
         *(f"--customize-hook={hook}" for hook in _HOOKS),
-        *(apt.SUITE, str(tarball), f"deb [trusted=yes] copy:{archive} ./"),  # trusted: checked against the lock file
+        apt.SUITE,
+        str(tarball),
+        f"deb [trusted=yes] copy:{archive} ./",  # trusted: checked against the lock file
     ]
     environment = {**os.environ, "SOURCE_DATE_EPOCH": str(mtime), "LC_ALL": "C.UTF-8", "TZ": "UTC"}
     result = subprocess.run(command, capture_output=True, text=True, errors="replace", env=environment)
@@ -261,9 +263,26 @@ def _make_file_system(tools: Path, tarball: Path, disk: int, at: int, size: int,
     loader = next(tools.glob("usr/lib/*/ld-linux-*.so.*"))
     guid = _guid(arch, "file system")
     command: list[str | Path] = [
-        *(loader, "--library-path", loader.parent, tools / "usr/sbin/mke2fs", "-q", "-F", "-t", "ext4", "-b", "4096"),
-        *("-L", "root", "-U", str(guid), "-E", f"offset={at},hash_seed={guid},root_owner=0:0,nodiscard"),
-        *("-d", tarball, f"/dev/fd/{disk}", str(size // 4096)),
+        loader,
+        "--library-path",
+        loader.parent,
+        tools / "usr/sbin/mke2fs",
+        "-q",
+        "-F",
+        "-t",
+        "ext4",
+        "-b",
+        "4096",
+        "-L",
+        "root",
+        "-U",
+        str(guid),
+        "-E",
+        f"offset={at},hash_seed={guid},root_owner=0:0,nodiscard",
+        "-d",
+        tarball,
+        f"/dev/fd/{disk}",
+        str(size // 4096),
     ]
     environment = {
         **os.environ,

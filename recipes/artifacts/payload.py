@@ -199,7 +199,8 @@ def wanted_links(contents: Iterable[File]) -> list[File]:
 
 def install_section(text: str) -> dict[str, tuple[str, ...]]:
     """Return the settings in a unit's [Install] section, such as {"WantedBy": ("multi-user.target",)}."""
-    section, settings = "", dict[str, tuple[str, ...]]()
+    section = ""
+    settings = dict[str, tuple[str, ...]]()
     for line in text.splitlines():
         line = line.strip()
         if line.startswith("["):

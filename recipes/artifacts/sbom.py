@@ -78,7 +78,8 @@ def node_files(title: str, payload_title: str, sha256: str, created: datetime) -
     created: when the machine's keys were generated.
     """
     # The prefixes are necessary, because a machine and a payload may have the same title.
-    machine_ref, payload_ref = f"machine:{title}", f"payload:{payload_title}"
+    machine_ref = f"machine:{title}"
+    payload_ref = f"payload:{payload_title}"
     entry = {
         "type": "application",
         "bom-ref": payload_ref,
@@ -148,7 +149,8 @@ class _Document:
         """Add a program and the Go modules in it, and return the program's reference."""
         build_info = gobuildinfo.read(program)
         module = build_info.module_of(build_info.package) if build_info is not None else None
-        url, fields = purl("generic", f"{origin.component}/{name}", origin.version), Entry()
+        url = purl("generic", f"{origin.component}/{name}", origin.version)
+        fields = Entry()
         if origin.source == "release" and origin.component in self._known:
             url, fields = self._from_release(self._known[origin.component], name) or (url, fields)
         elif build_info is not None and module is not None:

@@ -168,7 +168,8 @@ def documents(
     sign: returns the signature over its argument. Systems that have the cluster's public key check this signature
     before cloud-init reads the files. It also covers the machine and the time for which the files are valid.
     """
-    user, network = user_data(cluster), network_config(cluster, node)
+    user = user_data(cluster)
+    network = network_config(cluster, node)
     signed_files = {
         "user-data": user,
         "meta-data": meta_data(node, hashlib.sha256(sha256.encode() + user + network).hexdigest()),

@@ -27,7 +27,10 @@ class Update:
     """An update, to which machines are added one after the other."""
 
     def __init__(self, cluster: Cluster, secrets: store.Secrets, generation: int) -> None:
-        self._cluster, self._secrets, self._generation, self._files = cluster, secrets, generation, io.BytesIO()
+        self._cluster = cluster
+        self._secrets = secrets
+        self._generation = generation
+        self._files = io.BytesIO()
         self._machines: dict[str, manifest.Target] = {}
         self.payloads: dict[str, payload.BuiltPayload] = {}  # by digest
 
@@ -74,10 +77,8 @@ class Update:
         with atomic_write(target, mode=0o644) as out:
             for name, content in members.items():
                 header = tarfile.TarInfo(name)
-                header.mtime, header.size = (
-                    serial,
-                    len(content) if isinstance(content, bytes) else content.stat().st_size,
-                )
+                header.mtime = serial
+                header.size = len(content) if isinstance(content, bytes) else content.stat().st_size
                 out.write(header.tobuf(tarfile.GNU_FORMAT))  # always one block, also above 8 GiB
                 if isinstance(content, bytes):
                     out.write(content)

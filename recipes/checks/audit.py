@@ -123,9 +123,20 @@ _MASTERS = Kind("system:masters credential")
 
 TABLE: tuple[Kind, ...] = (
     *_AUTHORITY.values(),
-    *(_SERVICE_ACCOUNT, _ENCRYPTION, _BACKUP, _UPDATE, _WORKERS, _SEAL),
+    _SERVICE_ACCOUNT,
+    _ENCRYPTION,
+    _BACKUP,
+    _UPDATE,
+    _WORKERS,
+    _SEAL,
     *_LEAF.values(),
-    *(_TOKEN, _REGISTRY, _SSH, _OPERATOR_SECRETS, _MANIFESTS, _SERIALS, _MASTERS),
+    _TOKEN,
+    _REGISTRY,
+    _SSH,
+    _OPERATOR_SECRETS,
+    _MANIFESTS,
+    _SERIALS,
+    _MASTERS,
 )
 _LOCATIONS = tuple((kind, location) for kind in TABLE for location in kind.locations)
 _PATHS = frozenset(location.path for _, location in _LOCATIONS)

@@ -77,8 +77,15 @@ _CONTENT: Final = ("data", "binaryData", "stringData")  # of a ConfigMap or Secr
 # The fields of a PersistentVolume that do not say where the data is.
 _NOT_A_SOURCE: Final = frozenset(
     (
-        *("accessModes", "capacity", "claimRef", "mountOptions", "nodeAffinity", "persistentVolumeReclaimPolicy"),
-        *("storageClassName", "volumeAttributesClassName", "volumeMode"),
+        "accessModes",
+        "capacity",
+        "claimRef",
+        "mountOptions",
+        "nodeAffinity",
+        "persistentVolumeReclaimPolicy",
+        "storageClassName",
+        "volumeAttributesClassName",
+        "volumeMode",
     )
 )
 
@@ -181,14 +188,16 @@ class _Comparison:
         for name, machine in now.items():
             if (old := before.get(name, machine)) == machine:
                 continue
-            (old_role, old_address, *_), (role, address, *etcd) = old.split(), machine.split()
+            (old_role, old_address, *_) = old.split()
+            (role, address, *etcd) = machine.split()
             if role != old_role:
                 what = f"cannot change the role of {name} in a running cluster from {old_role} to {role}"
                 yield BakeError(what, where=self._place(name, "role"), remedy=remedy)
             elif address != old_address and (etcd or role == "control-plane"):
                 what = f"cannot change the address of {name} in a running cluster from {old_address} to {address}"
                 yield BakeError(what, where=self._place(name, "address"), remedy=remedy)
-        old_members, members = _etcd_members(before), _etcd_members(now)
+        old_members = _etcd_members(before)
+        members = _etcd_members(now)
         if old_members and not set(old_members) & set(members):
             yield BakeError(
                 f"cannot replace all etcd members at once: the cluster's data is on {', '.join(old_members)}",
@@ -247,7 +256,8 @@ def immutable(item: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     """Yield each field that cannot change, and its value."""
     if item["apiVersion"].rpartition("/")[0] not in operator_objects.OWN_GROUPS:
         return  # a custom resource, whose kind may have the same name
-    kind, spec = item["kind"], item.get("spec") or {}
+    kind = item["kind"]
+    spec = item.get("spec") or {}
     if kind == "Job" and "ttlSecondsAfterFinished" in spec:
         return  # the cluster deletes it, and the next one may differ
     for path, default in IMMUTABLE.get(kind, {}).items():

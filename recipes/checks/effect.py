@@ -64,7 +64,9 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
     balanced = cluster.service_addresses or _accounts_that_may(contents, "services/status", "update", "patch")
     routed = cluster.ingress or _accounts_that_may(contents, "ingresses/status", "update", "patch")
     for manifest in manifests:
-        item, kind, namespace = manifest.content, manifest.content["kind"], _namespace(manifest.content)
+        item = manifest.content
+        kind = manifest.content["kind"]
+        namespace = _namespace(manifest.content)
         spec = item.get("spec") or {}
         labels = namespace_labels.get(namespace, {})
         level = labels.get(_ENFORCE, "baseline")

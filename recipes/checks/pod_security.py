@@ -9,15 +9,33 @@ from typing import Any, Final
 _APPARMOR: Final = "container.apparmor.security.beta.kubernetes.io/"
 _PROFILES: Final = ("RuntimeDefault", "Localhost")
 _CAPABILITIES: Final = (
-    *("AUDIT_WRITE", "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "MKNOD", "NET_BIND_SERVICE"),
-    *("SETFCAP", "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT"),
+    "AUDIT_WRITE",
+    "CHOWN",
+    "DAC_OVERRIDE",
+    "FOWNER",
+    "FSETID",
+    "KILL",
+    "MKNOD",
+    "NET_BIND_SERVICE",
+    "SETFCAP",
+    "SETGID",
+    "SETPCAP",
+    "SETUID",
+    "SYS_CHROOT",
 )
 _SYSCTLS: Final = (
     "kernel.shm_rmid_forced",
     *(f"net.ipv4.ip_{name}" for name in ("local_port_range", "unprivileged_port_start", "local_reserved_ports")),
-    *("net.ipv4.ping_group_range", "net.ipv4.tcp_syncookies", "net.ipv4.tcp_keepalive_time"),
-    *("net.ipv4.tcp_fin_timeout", "net.ipv4.tcp_keepalive_intvl", "net.ipv4.tcp_keepalive_probes"),
-    *("net.ipv4.tcp_rmem", "net.ipv4.tcp_wmem", "net.ipv4.tcp_slow_start_after_idle", "net.ipv4.tcp_notsent_lowat"),
+    "net.ipv4.ping_group_range",
+    "net.ipv4.tcp_syncookies",
+    "net.ipv4.tcp_keepalive_time",
+    "net.ipv4.tcp_fin_timeout",
+    "net.ipv4.tcp_keepalive_intvl",
+    "net.ipv4.tcp_keepalive_probes",
+    "net.ipv4.tcp_rmem",
+    "net.ipv4.tcp_wmem",
+    "net.ipv4.tcp_slow_start_after_idle",
+    "net.ipv4.tcp_notsent_lowat",
 )
 # Pod Security Standards, level baseline, of Kubernetes 1.37 (k8s.io/pod-security-admission, policy/check_*.go):
 # field -> permitted values. A field that is absent is permitted.
@@ -25,7 +43,11 @@ _COMMON_RULES: Final[dict[str, Container[Any]]] = {  # fields that pods and cont
     "securityContext.appArmorProfile.type": _PROFILES,
     "securityContext.seccompProfile.type": _PROFILES,
     "securityContext.seLinuxOptions.type": (
-        *("", "container_t", "container_init_t", "container_kvm_t", "container_engine_t"),
+        "",
+        "container_t",
+        "container_init_t",
+        "container_kvm_t",
+        "container_engine_t",
     ),
     "securityContext.seLinuxOptions.user": ("",),
     "securityContext.seLinuxOptions.role": ("",),
@@ -57,9 +79,26 @@ _RESTRICTED_BOTH: Final[dict[str, Container[Any]]] = {
     "securityContext.runAsUser": range(1, 1 << 63),
 }
 _RESTRICTED_VOLUMES: Final = (
-    *("awsElasticBlockStore", "azureDisk", "azureFile", "cephfs", "cinder", "fc", "flexVolume", "flocker"),
-    *("gcePersistentDisk", "gitRepo", "glusterfs", "iscsi", "nfs", "photonPersistentDisk", "portworxVolume"),
-    *("quobyte", "rbd", "scaleIO", "storageos", "vsphereVolume"),
+    "awsElasticBlockStore",
+    "azureDisk",
+    "azureFile",
+    "cephfs",
+    "cinder",
+    "fc",
+    "flexVolume",
+    "flocker",
+    "gcePersistentDisk",
+    "gitRepo",
+    "glusterfs",
+    "iscsi",
+    "nfs",
+    "photonPersistentDisk",
+    "portworxVolume",
+    "quobyte",
+    "rbd",
+    "scaleIO",
+    "storageos",
+    "vsphereVolume",
 )
 _RESTRICTED_POD: Final = {**_POD_RULES, **_RESTRICTED_BOTH, **{f"volumes.{kind}": () for kind in _RESTRICTED_VOLUMES}}
 _RESTRICTED_CONTAINER: Final = {

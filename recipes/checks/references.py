@@ -26,8 +26,19 @@ from recipes.util.portable_yaml import LOADER
 SYSTEM = Path(__file__).with_name("system.yaml")
 
 _UNIT_LIST = (
-    *("After", "BindsTo", "OnFailure", "OnSuccess", "PartOf", "RequiredBy", "Requires", "Requisite", "Sockets"),
-    *("Unit", "Upholds", "WantedBy", "Wants"),
+    "After",
+    "BindsTo",
+    "OnFailure",
+    "OnSuccess",
+    "PartOf",
+    "RequiredBy",
+    "Requires",
+    "Requisite",
+    "Sockets",
+    "Unit",
+    "Upholds",
+    "WantedBy",
+    "Wants",
 )
 _TOP_FOLDERS = "bin|dev|etc|home|lib|mnt|opt|proc|root|run|sbin|srv|sys|tmp|usr|var"
 # An absolute path below one of the top-level directories. The lookbehind excludes the tail of a URL or variable.
@@ -48,10 +59,14 @@ _REFERENCE = re.compile(
 _VERSION = re.compile(r"v?\d+\.\d|latest$")
 _COMMENT = re.compile(r"^\s*#.*", re.MULTILINE)
 _NOT_SEARCHED = (
-    *("/etc/nodebake/objects", "/etc/nodebake/inventory.json", "/etc/ssh"),
-    *("/etc/nodebake/node.json", "/etc/nodebake/node.cdx.json"),
+    "/etc/nodebake/objects",
+    "/etc/nodebake/inventory.json",
+    "/etc/ssh",
+    "/etc/nodebake/node.json",
+    "/etc/nodebake/node.cdx.json",
     # These also name paths on machines of other roles.
-    *("/opt/nodebake/runbook/", f"{CURRENT}/agent/"),
+    "/opt/nodebake/runbook/",
+    f"{CURRENT}/agent/",
 )
 _OBJECTS = "/etc/nodebake/objects"
 _UNITS = "/etc/systemd/system"

@@ -38,7 +38,8 @@ class _Reader:
         """Read a list of commands. In a substitution, stop after its closing parenthesis."""
         depth = 0
         cases: list[str] = []  # position in each enclosing case: "head" (before `in`), "pattern" or "body"
-        command, redirected = True, False
+        command = True
+        redirected = False
         while self.at < len(self.text):
             char = self.text[self.at]
             if char in " \t" or self.text.startswith("\\\n", self.at):
@@ -69,9 +70,11 @@ class _Reader:
             elif char == ")":
                 self.at += 1
                 if cases and cases[-1] == "pattern":
-                    cases[-1], command = "body", True
+                    cases[-1] = "body"
+                    command = True
                 elif depth:
-                    depth, command = depth - 1, False
+                    depth = depth - 1
+                    command = False
                 elif substitution:
                     return
             else:

@@ -55,7 +55,8 @@ def _addresses(spec: ClusterFile, machines: Sequence[Machine]) -> Iterator[Findi
     networks = sorted({address.network for node in nodes for address in node.network.addresses})
     used = list(_used_addresses(spec, machines))
     for at, addresses in enumerate(spec.service_addresses):
-        place, (first, last) = ("serviceAddresses", at), addresses
+        place = ("serviceAddresses", at)
+        (first, last) = addresses
         if not any(network[0] < first and last < network[-1] for network in networks):
             remedy = f"Use host addresses of {' or '.join(map(str, networks[:5]))}."
             yield Finding(f"{addresses} is not within a network of the nodes", remedy, place)

@@ -65,7 +65,8 @@ def _key(path: Path, code: str) -> bytes:
 def _read(cache: Path, key: bytes, now: datetime) -> Cluster | None:
     with suppress(Exception):  # whatever is wrong with the cache, the cluster file can be parsed again
         content = cache.read_bytes()
-        digest, body = content[:32], content[32:]
+        digest = content[:32]
+        body = content[32:]
         if digest == _digest(key, body):
             cluster, signatures, written = _Unpickler(io.BytesIO(body)).load()
             # A valid cluster stays valid as time passes: an installBy that was not too far ahead comes closer.

@@ -17,18 +17,84 @@ from recipes.model.files import USERS
 # useradd refuses the name of a group.
 _SYSTEM_USERS: Final = frozenset(
     (
-        *("daemon", "bin", "sys", "sync", "games", "man", "lp", "mail", "news", "uucp", "proxy", "www-data", "backup"),
-        *("list", "irc", "_apt", "nobody", "sshd", "messagebus", "polkitd", "haproxy", "keepalived_script"),
-        *("systemd-network", "systemd-resolve", "systemd-timesync", *USERS),
-        *("adm", "tty", "disk", "kmem", "dialout", "fax", "voice", "cdrom", "floppy", "tape", "sudo", "audio", "dip"),
-        *("operator", "src", "shadow", "utmp", "video", "sasl", "plugdev", "staff", "users", "nogroup"),
-        *("systemd-journal", "input", "kvm", "render", "sgx", "netdev", "crontab", "_ssh"),
+        "daemon",
+        "bin",
+        "sys",
+        "sync",
+        "games",
+        "man",
+        "lp",
+        "mail",
+        "news",
+        "uucp",
+        "proxy",
+        "www-data",
+        "backup",
+        "list",
+        "irc",
+        "_apt",
+        "nobody",
+        "sshd",
+        "messagebus",
+        "polkitd",
+        "haproxy",
+        "keepalived_script",
+        "systemd-network",
+        "systemd-resolve",
+        "systemd-timesync",
+        *USERS,
+        "adm",
+        "tty",
+        "disk",
+        "kmem",
+        "dialout",
+        "fax",
+        "voice",
+        "cdrom",
+        "floppy",
+        "tape",
+        "sudo",
+        "audio",
+        "dip",
+        "operator",
+        "src",
+        "shadow",
+        "utmp",
+        "video",
+        "sasl",
+        "plugdev",
+        "staff",
+        "users",
+        "nogroup",
+        "systemd-journal",
+        "input",
+        "kvm",
+        "render",
+        "sgx",
+        "netdev",
+        "crontab",
+        "_ssh",
     )
 )
 # A volume here, or in a directory above, would hide, fill or expose files that the machine needs.
 _SYSTEM_PATHS: Final = (
-    *("/bin", "/boot", "/dev", "/etc", "/home", "/lib", "/lib32", "/lib64", "/libx32", "/opt/nodebake", "/proc"),
-    *("/root", "/run", "/sbin", "/sys", "/tmp", "/usr"),  # noqa: S108 - nothing is written there
+    "/bin",
+    "/boot",
+    "/dev",
+    "/etc",
+    "/home",
+    "/lib",
+    "/lib32",
+    "/lib64",
+    "/libx32",
+    "/opt/nodebake",
+    "/proc",
+    "/root",
+    "/run",
+    "/sbin",
+    "/sys",
+    "/tmp",  # noqa: S108 - nothing is written there
+    "/usr",
     *(f"/var/{name}" for name in ("backups", "cache", "local", "lock", "log", "mail", "opt", "run", "spool", "tmp")),
     *(f"/var/lib/{name}" for name in ("apt", "cloud", "cni", "containerd", "dbus", "dpkg", "etcd", "kubelet")),
     *(f"/var/lib/{name}" for name in ("kube-controller-manager", "nodebake", "polkit-1", "private", "sudo", "systemd")),
@@ -53,8 +119,13 @@ _REPOSITORY: Final = rf"{_COMPONENT}(/{_COMPONENT})*"
 _DIGEST: Final = "@sha256:[0-9a-f]{64}"
 _IMAGE_NAME: Final = rf"([^/@]+)/{_REPOSITORY}(:[A-Za-z0-9_][A-Za-z0-9_.-]{{0,127}})?({_DIGEST})?"
 _SSH_KEYS: Final = (
-    *("ssh-ed25519", "ssh-rsa", "ecdsa-sha2-nistp256", "ecdsa-sha2-nistp384", "ecdsa-sha2-nistp521"),
-    *("sk-ssh-ed25519@openssh.com", "sk-ecdsa-sha2-nistp256@openssh.com"),
+    "ssh-ed25519",
+    "ssh-rsa",
+    "ecdsa-sha2-nistp256",
+    "ecdsa-sha2-nistp384",
+    "ecdsa-sha2-nistp521",
+    "sk-ssh-ed25519@openssh.com",
+    "sk-ecdsa-sha2-nistp256@openssh.com",
 )
 
 
@@ -142,7 +213,8 @@ def address_range(text: str) -> AddressRange:
         network = subnet(text)
         return AddressRange(network[0], network[-1])
     start, dash, end = text.partition("-")
-    first, last = address(start.strip()), address((end if dash else start).strip())
+    first = address(start.strip())
+    last = address((end if dash else start).strip())
     if last < first:
         raise Malformed(f"{first}-{last} ends before it begins", f"Write {last}-{first}.")
     return AddressRange(first, last)

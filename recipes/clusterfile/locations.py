@@ -136,7 +136,8 @@ class _Parser:
             return None
         if isinstance(event, yaml.AliasEvent) or event.anchor or event.tag:
             raise self._error(event, "YAML anchors, aliases and tags are not allowed", "Write the value out.")
-        line, column = event.start_mark.line + 1, event.start_mark.column + 1
+        line = event.start_mark.line + 1
+        column = event.start_mark.column + 1
         if isinstance(event, yaml.ScalarEvent):
             raw = event.value
             if invisible := _NOT_IN_VALUE.search(raw):
@@ -163,17 +164,18 @@ class _Parser:
     def _check_key(self, key: YamlValue, siblings: Mapping[str | int, YamlValue]) -> None:
         if isinstance(key.value, str) and key.raw not in siblings and key.raw != "<<":
             return
-        problem, remedy = (
-            f"the key {key.raw} needs quotes: some YAML readers do not read it as text",
-            f'Write "{key.raw}".',
-        )
+        problem = f"the key {key.raw} needs quotes: some YAML readers do not read it as text"
+        remedy = f'Write "{key.raw}".'
         if isinstance(key.value, dict | list):
-            problem, remedy = "a list or mapping cannot be a key", "Write a word as the key."
+            problem = "a list or mapping cannot be a key"
+            remedy = "Write a word as the key."
         elif key.raw == "<<":
-            problem, remedy = "YAML merge keys are not allowed", "Write the keys out."
+            problem = "YAML merge keys are not allowed"
+            remedy = "Write the keys out."
         elif key.raw in siblings:
             first = siblings[key.raw].key or key
-            problem, remedy = f"duplicate key {key.raw}: the first is in line {first.line}", "Remove one of them."
+            problem = f"duplicate key {key.raw}: the first is in line {first.line}"
+            remedy = "Remove one of them."
         raise BakeError(problem, where=Location(self._file, key.line, key.column), remedy=remedy)
 
     def _error(self, event: Any, problem: str, remedy: str) -> BakeError:

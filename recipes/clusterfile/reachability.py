@@ -152,7 +152,8 @@ def _find_misplaced(spec: ClusterFile, names: Mapping[IPv4Address, str], server:
 
     names: address -> name of the machine that has it.
     """
-    host, loc = server.hosts[0], server.loc
+    host = server.hosts[0]
+    loc = server.loc
     title = f"the {server.kind} {host}"
     if network_name := _cluster_network(spec, host):
         loop = ". CoreDNS would forward to itself" if loc[0] == "dnsUpstream" else ""
@@ -175,10 +176,13 @@ def _find_unreachable(server: _Server) -> Finding | None:
     cut_off = [machine for machine in server.machines if not any(_reaches(machine.node, host) for host in server.hosts)]
     if not cut_off:
         return None
-    name, host = cut_off[0].node.name, server.hosts[0]
-    missing, remedy = "gateway", f"Add a gateway, or use an address in {_network(cut_off[0])}."
+    name = cut_off[0].node.name
+    host = server.hosts[0]
+    missing = "gateway"
+    remedy = f"Add a gateway, or use an address in {_network(cut_off[0])}."
     if isinstance(host, str):
-        missing, remedy = "nameservers", "Add nameservers: to machineNetwork, or use an address instead of the name."
+        missing = "nameservers"
+        remedy = "Add nameservers: to machineNetwork, or use an address instead of the name."
     problem = f"{name} cannot reach the {server.kind} {host}: {name} has no {missing}"
     fatal = server.fatal == "one" or (server.fatal == "all" and len(cut_off) == len(server.machines))
     return Finding(problem, remedy, server.loc, fatal)

@@ -357,7 +357,8 @@ _TYPES: Final = {
 
 def _explain(document: Document, detail: ErrorDetails) -> BakeError:
     """Return pydantic's error in the terms of the cluster file."""
-    kind, context = detail["type"], detail.get("ctx", {})
+    kind = detail["type"]
+    context = detail.get("ctx", {})
     loc = tuple(step for step in detail["loc"] if step != "[key]")
     is_key = kind == "extra_forbidden" or loc != detail["loc"]
     names = [step for step in loc if isinstance(step, str)]
@@ -368,20 +369,26 @@ def _explain(document: Document, detail: ErrorDetails) -> BakeError:
         problem = f"this entry of {names[-2]} has no {name}" if len(names) > 1 else f"the cluster file has no {name}"
         remedy = f"Add {name}:; {REFERENCE} has an example."
     elif kind == "extra_forbidden":
-        problem, remedy = f"unknown key {name}", _nearest_key(loc)
+        problem = f"unknown key {name}"
+        remedy = _nearest_key(loc)
     elif isinstance(malformed := context.get("error"), fields.Malformed):
-        problem, remedy = f"{names[-2 if is_key else -1]}: {malformed.problem}", malformed.remedy
+        problem = f"{names[-2 if is_key else -1]}: {malformed.problem}"
+        remedy = malformed.remedy
     elif isinstance(node.value, AmbiguousScalar) and node.value.meaning == "nothing":
-        problem, remedy = f"{name} has no value", "Give it a value, or remove the key."
+        problem = f"{name} has no value"
+        remedy = "Give it a value, or remove the key."
     elif kind == "too_short":
-        problem, remedy = f"{name} is an empty list", "Add at least one item."
+        problem = f"{name} is an empty list"
+        remedy = "Add at least one item."
     elif kind == "too_long":
         problem = f"{name} must have at most {context['max_length']} items, got {len(node.children)}"
         remedy = "Remove those that you do not need."
     elif kind == "greater_than_equal":
-        problem, remedy = f"{name} must be at least {context['ge']}, got {raw}", f"Write {context['ge']} or more."
+        problem = f"{name} must be at least {context['ge']}, got {raw}"
+        remedy = f"Write {context['ge']} or more."
     elif kind == "less_than_equal":
-        problem, remedy = f"{name} must be at most {context['le']}, got {raw}", f"Write {context['le']} or less."
+        problem = f"{name} must be at most {context['le']}, got {raw}"
+        remedy = f"Write {context['le']} or less."
     elif kind == "literal_error":
         expected = context["expected"].replace("'", "")
         close = difflib.get_close_matches(raw, re.split(", | or ", expected), n=1)
@@ -389,7 +396,8 @@ def _explain(document: Document, detail: ErrorDetails) -> BakeError:
         remedy = f"Did you mean {close[0]}?" if close else "Write one of these words."
     else:
         expected, remedy = _TYPES.get(kind, ("something else", f"See {REFERENCE}."))
-        problem, remedy = f"{name} must be {expected}, got {_describe(node, raw)}", remedy.format(raw)
+        problem = f"{name} must be {expected}, got {_describe(node, raw)}"
+        remedy = remedy.format(raw)
     return BakeError(problem, where=document.place(*loc, key=is_key), remedy=remedy)
 
 

@@ -142,7 +142,8 @@ class _Rules:
         return Cluster(**{field.name: settings[field.name] for field in dataclasses.fields(Cluster)})
 
     def _check_lifetimes(self) -> None:
-        validity, install_by = self.spec.validity, self.spec.install_by
+        validity = self.spec.validity
+        install_by = self.spec.install_by
         for key, lifetime in (("leaf", validity.leaf), ("kubelet", validity.kubelet)):
             if lifetime > validity.ca:
                 problem = (
@@ -186,7 +187,8 @@ class _Rules:
 
     def _expand(self, entry: NodeEntry | Pool, loc: Loc, taints: Sequence[str]) -> Iterator[Machine]:
         """Yield the machines of one entry, or nothing if they have no valid addresses."""
-        spec, shared = self.spec, self.spec.machine_network
+        spec = self.spec
+        shared = self.spec.machine_network
         for at, _ in _duplicates([(taint.partition("=")[0], taint.rpartition(":")[2]) for taint in taints]):
             self.error(f"duplicate taint {taints[at]}", "Remove one of them.", *loc, "taints", at)
         subnet = entry.subnet or shared.subnet
@@ -197,12 +199,19 @@ class _Rules:
         links, bond = self._links(entry, loc)
         if isinstance(entry, Pool):
             names = [f"{entry.name}-{number}" for number in range(1, entry.count + 1)]
-            first, macs, serials, extra, denied = entry.first_address, entry.macs, entry.serials, [], False
+            first = entry.first_address
+            macs = entry.macs
+            serials = entry.serials
+            extra = []
+            denied = False
             if not self._check_pool(entry, loc, subnet):
                 return
         else:
-            names, first, denied = [entry.name], entry.address, entry.denied
-            macs, serials = [entry.mac] if entry.mac else None, [entry.serial] if entry.serial else None
+            names = [entry.name]
+            first = entry.address
+            denied = entry.denied
+            macs = [entry.mac] if entry.mac else None
+            serials = [entry.serial] if entry.serial else None
             extra = [Address.from_interface(interface) for interface in entry.extra_addresses]
             self._check_host(f"{entry.name}'s address", first, subnet, *loc, "address")
         for at, address in enumerate(extra):
@@ -300,7 +309,8 @@ class _Rules:
         where: Loc = ("machineNetwork",) if inherited else loc
         bond = entry.bond
         if source.links:
-            key, links = "links", tuple([Link(link.name, link.mac) for link in source.links])
+            key = "links"
+            links = tuple([Link(link.name, link.mac) for link in source.links])
             bond = bond or (shared.bond if inherited or len(links) > 1 else None)
             if len(links) > 1 and not bond:
                 self.error(f"{entry.name} has {len(links)} links but no bond", "Add bond: 802.3ad.", *where, key)
@@ -310,7 +320,8 @@ class _Rules:
             for at, name in _duplicates([link.name for link in links]):
                 self.error(f"two links have the name {name}", "Change one of them.", *where, key, at, "name")
         else:
-            key, card = "interface", entry.interface or shared.interface or ""
+            key = "interface"
+            card = entry.interface or shared.interface or ""
             is_pattern = bool(re.search("[*?]", card))
             if not card and not has_mac:
                 remedy = f"Add {mac}:, or interface: eno1, or interface: e* for machines with a single card."
@@ -329,8 +340,10 @@ class _Rules:
     # Rules for all machines
 
     def _check_networks(self, machines: Sequence[Machine]) -> None:
-        spec, shared = self.spec, self.spec.machine_network
-        pods, services = spec.networking.pod_subnet, spec.networking.service_subnet
+        spec = self.spec
+        shared = self.spec.machine_network
+        pods = spec.networking.pod_subnet
+        services = spec.networking.service_subnet
         networks: dict[IPv4Network, Loc] = {}
         if shared.subnet:
             networks[shared.subnet] = ("machineNetwork", "subnet")
@@ -432,7 +445,8 @@ class _Rules:
         self._check_load_balancer(planes, balancers)
 
     def _check_load_balancer(self, planes: Sequence[Machine], balancers: Sequence[Machine]) -> None:
-        spec, virtual_ip = self.spec, self.spec.virtual_ip
+        spec = self.spec
+        virtual_ip = self.spec.virtual_ip
         if spec.load_balancer == "nodes" and not balancers:
             problem = "loadBalancer is nodes, but no machine has the role load-balancer"
             self.error(problem, "Add two machines with this role, or write loadBalancer: local.", "loadBalancer")
@@ -468,7 +482,9 @@ class _Rules:
 
     def _check_sizes(self, nodes: int) -> None:
         """Check that the pod network has room for every node, and that each node has room for its pods."""
-        spec, pods, mask = self.spec, self.spec.networking.pod_subnet, self.spec.networking.node_cidr_mask_size
+        spec = self.spec
+        pods = self.spec.networking.pod_subnet
+        mask = self.spec.networking.node_cidr_mask_size
         parts = int(2 ** (mask - pods.prefixlen))  # 0 if the pod network is smaller than the part of one node
         if parts > 2**16:
             problem = f"podSubnet {pods} has more than the 65,536 networks of /{mask} that Kubernetes can handle"
@@ -484,7 +500,8 @@ class _Rules:
 
     def _add_warnings(self, nodes: int) -> None:
         """Warn of what most clusters need, and of sizes that Kubernetes is not tested with."""
-        spec, total = self.spec, nodes * self.spec.max_pods
+        spec = self.spec
+        total = nodes * self.spec.max_pods
         if self.machine_count > 1 and not spec.machine_network.ntp:
             problem = "no time server. The control planes keep each other's clocks together, but not the real time"
             self.warn(problem, "Add ntp: [ADDRESS] to machineNetwork.", "machineNetwork")
@@ -498,7 +515,8 @@ class _Rules:
             tested = f"{TESTED_PODS:,} pods and {TESTED_CONTAINERS:,} containers"
             self.warnings.append(f"{nodes} nodes have room for {total:,} pods: Kubernetes is tested with {tested}")
         if spec.pod_network == "flannel" and nodes > FLANNEL_NODES:
-            events, megabytes = sizing.watch_events(nodes), sizing.watch_bytes(nodes) / 1e6
+            events = sizing.watch_events(nodes)
+            megabytes = sizing.watch_bytes(nodes) / 1e6
             self.warnings.append(
                 f"flannel on {nodes} nodes: each node watches all others, and has a route and a neighbour for each."
                 f" While nothing changes, the API servers send {events:,.0f} events a second for this, or"

@@ -95,7 +95,8 @@ class Key:
     def _identities(self, where: Path) -> list[Any]:
         import pyrage
 
-        content, identities = self._content(where), list[Any]()
+        content = self._content(where)
+        identities = list[Any]()
         try:
             if content.startswith(b"-----BEGIN"):
                 return [pyrage.ssh.Identity.from_buffer(content)]
@@ -224,7 +225,8 @@ class EncryptedFiles(PlainFiles):
         files: name -> content, for a new encrypted file. If None, the existing file is read.
         """
         super().__init__(directory)
-        self._key, self._path = key, directory / ENCRYPTED
+        self._key = key
+        self._path = directory / ENCRYPTED
         self._changed = files is not None
         self.files = _unpack(key.decrypt(super().read(ENCRYPTED), self._path)) if files is None else files
 
@@ -329,7 +331,8 @@ def decrypt(directory: Path, key: Key) -> None:
     """Replace the encrypted file with plain files. Raises BakeError if the store is not encrypted."""
     prepare(directory)
     with locked(directory / ".lock"):
-        files, plain = open_files(directory, key), PlainFiles(directory)
+        files = open_files(directory, key)
+        plain = PlainFiles(directory)
         if not isinstance(files, EncryptedFiles):
             raise BakeError("the secret store is not encrypted: there is nothing to do", where=directory)
         for name in files.names():
@@ -408,7 +411,8 @@ def _pack(files: dict[str, bytes]) -> bytes:
     with tarfile.open(fileobj=out, mode="w") as tar:
         for name, data in sorted(files.items()):
             info = tarfile.TarInfo(name)
-            info.size, info.mode = len(data), 0o600
+            info.size = len(data)
+            info.mode = 0o600
             tar.addfile(info, io.BytesIO(data))
     return out.getvalue()
 

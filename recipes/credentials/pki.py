@@ -123,7 +123,8 @@ def leaf(
     subject: Subject, key_pem: bytes, issuer: KeyPair, *, start: datetime, end: datetime, serial_seed: bytes
 ) -> bytes:
     """Return a leaf certificate in PEM, signed by issuer. It expires no later than the issuer's certificate."""
-    key, issuer_key = load_key(key_pem), load_key(issuer.key_pem)
+    key = load_key(key_pem)
+    issuer_key = load_key(issuer.key_pem)
     issuer_certificate = load_certificate(issuer.cert_pem)
     purposes = [
         *([ExtendedKeyUsageOID.SERVER_AUTH] if subject.server else []),

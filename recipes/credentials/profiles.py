@@ -25,7 +25,8 @@ BACKDATED = timedelta(hours=1)
 PKI = "/etc/kubernetes/pki"
 ETCD_PKI = "/etc/etcd/pki"
 BACKUP_KEY = f"{ETCD_PKI}/backup.key"
-UPDATE_KEY, WORKERS_KEY = "/etc/nodebake/update.key", "/etc/nodebake/workers.key"
+UPDATE_KEY = "/etc/nodebake/update.key"
+WORKERS_KEY = "/etc/nodebake/workers.key"
 SEAL_KEY = "/etc/nodebake/seal.key"
 WORKERS = "_workers"  # owns the key to all workers' files in an update. Only control planes have this key.
 CONTENT_CA = "/etc/nodebake/content-ca.crt"

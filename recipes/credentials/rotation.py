@@ -22,7 +22,8 @@ def rounds(secrets: Secrets) -> list[Secrets]:
     """Return the secrets of each round since the cluster's first keys. The list ends with these secrets."""
     if (old := secrets.previous) is None:
         return [secrets]
-    new_keys, old_keys = secrets.trusted, old.trusted
+    new_keys = secrets.trusted
+    old_keys = old.trusted
     both = {name: pem if pem == old_keys[name] else pem + old_keys[name] for name, pem in new_keys.items()}
     readable = {**old.encryption_keys, **secrets.encryption_keys}
     return [

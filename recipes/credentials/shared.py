@@ -31,13 +31,15 @@ def generate(cluster: Cluster, kinds: Collection[str], present: Mapping[str, byt
 
 
 def _authorities(cluster: Cluster, present: Mapping[str, bytes], now: datetime) -> dict[str, bytes]:
-    seed, old = base64.b64decode(present["serial.seed"]), _main_authority(present)
+    seed = base64.b64decode(present["serial.seed"])
+    old = _main_authority(present)
     issue = partial(pki.authority, start=now - BACKDATED, end=now + cluster.validity.ca, serial_seed=seed)
     # Some clients choose among CAs by name alone.
     organization = f"{cluster.name[:55]} {secrets.token_hex(4)}" if old else cluster.name
     files = {}
     for spec in AUTHORITIES:
-        subject, key = pki.Subject(spec.common_name, organization), pki.new_key(cluster.key_type)
+        subject = pki.Subject(spec.common_name, organization)
+        key = pki.new_key(cluster.key_type)
         is_main = spec.name == "kubernetes"
         files[f"ca/{spec.name}.key"] = key
         files[f"ca/{spec.name}.crt"] = issue(subject, key, signs_successor=is_main)

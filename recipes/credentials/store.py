@@ -378,7 +378,8 @@ def _rekey(
 def _rotated(cluster: Cluster, contents: _Contents, kinds: Collection[str], now: datetime) -> _Contents:
     from recipes.credentials import shared
 
-    record, new = contents.record, shared.generate(cluster, kinds, contents.files, now)
+    record = contents.record
+    new = shared.generate(cluster, kinds, contents.files, now)
     rotation = _Rotation(id=_random_word(12), kinds=list(kinds), time=now.isoformat(), endBefore=record.authoritiesEnd)
     retired = {f"retired/{rotation['id']}/{name}": data for name, data in contents.files.items() if name in new}
     end = now + cluster.validity.ca if CA in kinds else record.end
@@ -413,14 +414,19 @@ def _without(contents: _Contents, owners: Collection[str]) -> _Contents:
 
 
 def _secrets(cluster: Cluster, contents: _Contents) -> Secrets:
-    record, files, ssh = contents.record, contents.files, contents.ssh
+    record = contents.record
+    files = contents.files
+    ssh = contents.ssh
     node_names = {node.name for node in cluster.nodes}
     keys = {(owner, spec.name): _key_file(owner, spec.name) for owner, spec in leaf_owners(cluster)}
     authorities: dict[str, KeyPair] = {
         spec.name: KeyPair(files[f"ca/{spec.name}.crt"], files[f"ca/{spec.name}.key"]) for spec in AUTHORITIES
     }
     number = 1 + sum(ENCRYPTION in rotation["kinds"] for rotation in record.rotations)
-    encryption_keys, chain, state, previous = {number: base64.b64decode(files["encryption.key"])}, b"", Keys(), None
+    encryption_keys = {number: base64.b64decode(files["encryption.key"])}
+    chain = b""
+    state = Keys()
+    previous = None
     if record.rotations:
         previous = _secrets(cluster, _before_last_rotation(contents))
         state = Keys([rotation["id"] for rotation in record.rotations], record.rotations[-1]["kinds"])
@@ -469,7 +475,8 @@ def _owners_of(files: Iterable[str]) -> set[str]:
 
 def _check_lifetimes(directory: Path, cluster: Cluster, contents: _Contents, now: datetime) -> None:
     """Raise BakeError if a certificate has expired, or if the cluster file changes the lifetime of the CAs."""
-    record, owners = contents.record, _owners_of(contents.files)
+    record = contents.record
+    owners = _owners_of(contents.files)
     _check_authorities(directory, cluster, record, now)
     expired: dict[str, datetime] = {}
     for owner, spec in leaf_owners(cluster):

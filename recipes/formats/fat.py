@@ -15,7 +15,9 @@ LEAST = 34 << 20  # bytes; FAT32 needs at least 65,525 clusters
 _RESERVED = 32  # sectors before the first file allocation table
 _SHORT = re.compile(r"([A-Z0-9_~-]{1,8})(?:\.([A-Z0-9_~-]{1,3}))?")
 _END = 0x0FFFFFFF
-_FOLDER, _FILE, _LABEL = 0x10, 0x20, 0x08
+_FOLDER = 0x10
+_FILE = 0x20
+_LABEL = 0x08
 _DATE = (2000 - 1980) << 9 | 1 << 5 | 1  # 2000-01-01; each entry needs a valid date
 
 
@@ -72,8 +74,32 @@ def image(files: Mapping[str, bytes], size: int, label: str, serial: int) -> byt
     root = folder("", 0)
     boot = struct.pack(
         "<3s8sHBHBHHBHHHIIIHHIHH12xBBBI11s8s",
-        *(b"\xeb\x58\x90", b"NODEBAKE", SECTOR, 1, _RESERVED, 2, 0, 0, 0xF8, 0, 63, 255, 0, total, per_table),
-        *(0, 0, root, 1, 6, 0x80, 0, 0x29, serial, label.ljust(11).encode(), b"FAT32   "),
+        b"\xeb\x58\x90",
+        b"NODEBAKE",
+        SECTOR,
+        1,
+        _RESERVED,
+        2,
+        0,
+        0,
+        0xF8,
+        0,
+        63,
+        255,
+        0,
+        total,
+        per_table,
+        0,
+        0,
+        root,
+        1,
+        6,
+        0x80,
+        0,
+        0x29,
+        serial,
+        label.ljust(11).encode(),
+        b"FAT32   ",
     ).ljust(510, b"\0")
     free = struct.pack("<4s480x4sII12x4s", b"RRaA", b"rrAa", 0xFFFFFFFF, 0xFFFFFFFF, b"\x00\x00\x55\xaa")
     for copy in (0, 6):

@@ -97,9 +97,19 @@ class Table:
     def _header(self, own_sector: int, other_sector: int, entries: int, sectors: int) -> bytes:
         def packed(crc: int) -> bytes:
             return _HEADER.pack(
-                *(_SIGNATURE, b"\x00\x00\x01\x00", _HEADER.size, crc, own_sector, other_sector),
-                *(FIRST, sectors - LAST - 1),
-                *(self.guid.bytes_le, entries, ENTRIES, _ENTRY.size, binascii.crc32(self._entries())),
+                _SIGNATURE,
+                b"\x00\x00\x01\x00",
+                _HEADER.size,
+                crc,
+                own_sector,
+                other_sector,
+                FIRST,
+                sectors - LAST - 1,
+                self.guid.bytes_le,
+                entries,
+                ENTRIES,
+                _ENTRY.size,
+                binascii.crc32(self._entries()),
             )
 
         return packed(binascii.crc32(packed(0))).ljust(SECTOR, b"\0")
@@ -108,7 +118,8 @@ class Table:
 def read(image: Path) -> Table:
     """Return the partition table of a raw disk image. Raises BakeError if the table is missing or damaged."""
     with image.open("rb") as file:
-        mbr, head = file.read(SECTOR), file.read(SECTOR)
+        mbr = file.read(SECTOR)
+        head = file.read(SECTOR)
         if len(head) < SECTOR or not head.startswith(_SIGNATURE):
             raise BakeError(
                 "not a raw disk image with a GUID partition table (GPT) and sectors of 512 bytes",
@@ -130,7 +141,8 @@ def read(image: Path) -> Table:
         kind, unique_guid, start, last, attributes, name = _ENTRY.unpack_from(entries, (number - 1) * size)
         if any(kind):
             label = name.decode("utf-16-le", "replace").partition("\0")[0]
-            kind, unique_guid = UUID(bytes_le=kind), UUID(bytes_le=unique_guid)
+            kind = UUID(bytes_le=kind)
+            unique_guid = UUID(bytes_le=unique_guid)
             partitions[number] = Partition(kind, unique_guid, start, last - start + 1, attributes, label)
     if len(entries) < count * size or any(part.start < 2 or part.length < 1 for part in partitions.values()):
         raise BakeError("the partition table is damaged", where=image, remedy=_REMEDY)

@@ -59,7 +59,9 @@ class _Malformed(Exception):
 
     def __init__(self, what: str, line: int, column: int) -> None:
         super().__init__(what)
-        self.what, self.line, self.column = what, line, column
+        self.what = what
+        self.line = line
+        self.column = column
 
 
 def read(file: Path) -> tuple[list[Manifest], list[str]]:
@@ -117,7 +119,8 @@ def _documents(text: str) -> Iterator[tuple[int, str | dict[str, Any]]]:
     for number, line in enumerate(text[start:].split("\n"), first):
         if line.startswith("---"):
             yield first, "\n".join(lines)
-            lines, first = [], number
+            lines = []
+            first = number
             line = line if _SEPARATOR.match(line) else ""  # ---# is a separator to kubectl, and text to YAML
         lines.append(line.removesuffix("\r"))
     yield first, "\n".join(lines)

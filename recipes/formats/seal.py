@@ -38,7 +38,9 @@ from recipes.util import filecopy
 from recipes.util.atomic import atomic_write
 from recipes.util.errors import BakeError
 
-PAYLOAD, NODE, SEAL = "payload.img", "node-files.tar.gz", "seal"
+PAYLOAD = "payload.img"
+NODE = "node-files.tar.gz"
+SEAL = "seal"
 TEXT = 1024  # bytes
 # First boot refuses node files that unpack to more than LARGEST_RATIO times their size plus ALWAYS_ALLOWED bytes.
 LARGEST_RATIO = 64
@@ -170,7 +172,9 @@ def layout(file: IO[bytes], seal: Seal) -> Layout | None:
     end = _header(SEAL, TEXT, mtime)
     both = [(PAYLOAD, seal.payload.size), (NODE, seal.node.size)]
     for members in (both, both[1:]):
-        starts, at, intact = [], 0, True
+        starts = []
+        at = 0
+        intact = True
         for name, length in members:
             starts.append(at + tarfile.BLOCKSIZE)
             intact = intact and _has(file, at, _header(name, length, mtime))

@@ -41,10 +41,30 @@ def write(
     loader = next(tools.glob("usr/lib/*/ld-linux-*.so.*"))
     with atomic_write(target, mode=0o644) as out:
         command: list[str | Path] = [
-            *(loader, "--library-path", loader.parent, tools / "usr/bin/mksquashfs", "-", f"/dev/fd/{out.fileno()}"),
-            *("-tar", "-noappend", "-no-xattrs", "-no-progress", "-quiet", "-mem", _MEMORY, *_COMPRESSION),
-            *("-mkfs-time", str(mtime), "-root-time", str(mtime), "-root-mode", "0755", "-root-uid", "0"),
-            *("-root-gid", "0"),
+            loader,
+            "--library-path",
+            loader.parent,
+            tools / "usr/bin/mksquashfs",
+            "-",
+            f"/dev/fd/{out.fileno()}",
+            "-tar",
+            "-noappend",
+            "-no-xattrs",
+            "-no-progress",
+            "-quiet",
+            "-mem",
+            _MEMORY,
+            *_COMPRESSION,
+            "-mkfs-time",
+            str(mtime),
+            "-root-time",
+            str(mtime),
+            "-root-mode",
+            "0755",
+            "-root-uid",
+            "0",
+            "-root-gid",
+            "0",
         ]
         environment = {"LC_ALL": "C.UTF-8", "TZ": "UTC", "PATH": os.defpath}
         with subprocess.Popen(

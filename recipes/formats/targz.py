@@ -65,7 +65,9 @@ class PlainStream:
     """Writes bytes as they are."""
 
     def __init__(self, out: IO[bytes], advance: Advance = lambda _: None) -> None:
-        self._out, self._advance, self._size = out, advance, 0
+        self._out = out
+        self._advance = advance
+        self._size = 0
         self._buffer = memoryview(bytearray(filecopy.CHUNK))
 
     def put(self, data: bytes | memoryview) -> None:
@@ -144,7 +146,8 @@ class GzipStream:
         if self._pool is None:
             self._pool = ThreadPoolExecutor(self._cores)
         self._waiting.append(self._pool.submit(compress, self._block))
-        self._block, self._filled = bytearray(BLOCK), 0
+        self._block = bytearray(BLOCK)
+        self._filled = 0
         if len(self._waiting) > self._cores + 1:
             self._out.write(self._waiting.popleft().result())
         self._advance(self._size)
@@ -159,7 +162,8 @@ def add(files: Iterable[File], out: Stream, *, mtime: int, with_folders: bool = 
 
     Raises BakeError if a source is missing or has changed, if a path is invalid, or if two files have the same path.
     """
-    entries, folders = [], {"/"}
+    entries = []
+    folders = {"/"}
     for file in _checked(files):
         if with_folders:
             for folder in sorted({str(folder) for folder in PurePosixPath(file.path).parents} - folders):
@@ -175,7 +179,8 @@ def pack(files: Iterable[File], *, mtime: int) -> tuple[bytes, int]:
 
     Raises BakeError like add().
     """
-    out, unpacked = BytesIO(), 0
+    out = BytesIO()
+    unpacked = 0
 
     def count(size: int) -> None:
         nonlocal unpacked
@@ -205,7 +210,11 @@ def header(
 ) -> bytes:
     """Return the header of a tar entry."""
     info = tarfile.TarInfo(path.lstrip("/"))
-    info.type, info.mode, info.size, info.linkname, info.mtime = kind, mode, size, link, mtime
+    info.type = kind
+    info.mode = mode
+    info.size = size
+    info.linkname = link
+    info.mtime = mtime
     info.uid = info.gid = USERS[owner]
     info.uname = info.gname = owner
     # GNU format rather than pax: GNU tar, bsdtar, busybox and Python all read its long names and sizes over 8 GiB.
@@ -244,7 +253,8 @@ def _stream(file: File, out: Stream, mtime: int) -> Entry:
         ) from error
     with source:
         stat = os.fstat(source.fileno())
-        sha256, digest = known_sha256(stat), hashlib.sha256()
+        sha256 = known_sha256(stat)
+        digest = hashlib.sha256()
         out.put(header(file.path, tarfile.REGTYPE, file.mode, mtime=mtime, owner=file.owner, size=stat.st_size))
         missing = out.copy(source, stat.st_size, digest.update if sha256 is None else lambda _: None)
     sha256 = sha256 or digest.hexdigest()

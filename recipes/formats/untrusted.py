@@ -28,7 +28,7 @@ MOST = 100_000  # members in an archive
 LARGEST_HEADER = 1 << 16  # bytes of a long name or an extended header
 LARGEST_DOCUMENT = 4 << 20  # bytes; the manifest size that the OCI distribution specification expects to be supported
 
-_IN_MEMORY = (*(tarfile.GNUTYPE_LONGNAME, tarfile.GNUTYPE_LONGLINK), tarfile.XHDTYPE, tarfile.XGLTYPE, b"X")
+_IN_MEMORY = (tarfile.GNUTYPE_LONGNAME, tarfile.GNUTYPE_LONGLINK, tarfile.XHDTYPE, tarfile.XGLTYPE, b"X")
 
 
 class InvalidArchive(Exception):
@@ -82,7 +82,8 @@ class _Bounded(io.RawIOBase):
 
     def __init__(self, file: IO[bytes], limit: int) -> None:
         super().__init__()
-        self._file, self._limit = file, limit
+        self._file = file
+        self._limit = limit
 
     def read(self, size: int | None = -1, /) -> bytes:
         remaining = self._limit - self._file.tell()

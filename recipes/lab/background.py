@@ -124,7 +124,8 @@ def _show_log(folder: Path, process: subprocess.Popen[bytes], machines: Sequence
     with (folder / "log").open(errors="replace") as log_file, progress.Display(machines) as display:
         rest = ""
         while True:
-            has_ended, is_ready = process.poll() is not None, (folder / "ready").exists()
+            has_ended = process.poll() is not None
+            is_ready = (folder / "ready").exists()
             *lines, rest = (rest + log_file.read()).split("\n")
             for line in lines:
                 display.show(line)

@@ -18,7 +18,9 @@ from recipes.lab.lab import Lab
 from recipes.model.cluster import Cluster
 
 _DEVICE = "nb-lab-"  # the name of the lab's folder follows; both have 15 characters, the kernel's limit
-_HOST, _LAB = "169.254.78.1", "169.254.78.2"  # link-local addresses of the two ends
+# Link-local addresses of the two ends.
+_HOST = "169.254.78.1"
+_LAB = "169.254.78.2"
 # The host may connect to machines, but no machine to the host. Machines have no route back to the host, so they see the
 # lab's own address instead.
 _RULES = f"""

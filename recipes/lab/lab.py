@@ -39,7 +39,9 @@ class Lab:
     """
 
     def __init__(self, build: Path, cluster: Cluster, kind: type[Machine] = Container) -> None:
-        self.build, self.cluster, self._kind = build.resolve(), cluster, kind
+        self.build = build.resolve()
+        self.cluster = cluster
+        self._kind = kind
         self.machines: dict[str, Machine] = {}  # by name; only those that machine() has created
 
     def __enter__(self) -> Lab:

@@ -64,8 +64,11 @@ class Machine(ABC):
     poll_interval: ClassVar[float] = 0.2  # seconds between two checks in wait(); each one costs the machine CPU time
 
     def __init__(self, node: Node, folder: Path, namespaces: Namespaces, switch: Switch) -> None:
-        self.node, self.name = node, node.name
-        self._folder, self._namespaces, self._switch = folder, namespaces, switch
+        self.node = node
+        self.name = node.name
+        self._folder = folder
+        self._namespaces = namespaces
+        self._switch = switch
         self._console = folder / "console.log"
         self._process: subprocess.Popen[bytes] | None = None
         folder.mkdir()

@@ -29,7 +29,8 @@ class Drives:
     """
 
     def __init__(self, folder: Path) -> None:
-        self.volumes, self.seed = folder / "by-label", folder / "seed"
+        self.volumes = folder / "by-label"
+        self.seed = folder / "seed"
         self._contents = self.volumes / ".contents"
         self._contents.mkdir(mode=0o700, parents=True)  # a seed contains secrets
         self.seed.mkdir()

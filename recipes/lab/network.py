@@ -19,7 +19,8 @@ _BRIDGE = "lab"
 
 class Switch:
     def __init__(self, cluster: Cluster, namespaces: Namespaces) -> None:
-        self._cluster, self._namespaces = cluster, namespaces
+        self._cluster = cluster
+        self._namespaces = namespaces
         self._numbers = {node.name: number for number, node in enumerate(cluster.nodes)}
         self._mtu = str(max(1500, *(node.network.mtu or 0 for node in cluster.nodes)))
         self._networks = sorted({interface.network for node in cluster.nodes for interface in node.network.addresses})

@@ -120,9 +120,11 @@ def _elements(nft_set: dict[str, Any]) -> Iterator[tuple[list[Any], int]]:
 
 
 def _stray(name: str, key: list[Any], packets: int, machines: Mapping[str, str], gateways: set[str]) -> Stray:
-    machine, to = machines[key[0]], str(key[1])
+    machine = machines[key[0]]
+    to = str(key[1])
     if name in ("ports4", "ports6"):
-        protocol, port = {6: "tcp", 17: "udp"}[key[2]], int(key[3])
+        protocol = {6: "tcp", 17: "udp"}[key[2]]
+        port = int(key[3])
         return Stray(machine, _PORTS.get(port, protocol), to, port, packets)
     if name == "kinds6":
         return Stray(machine, _KINDS6.get(key[2], f"icmpv6 type {key[2]}"), to, None, packets)

@@ -140,7 +140,10 @@ def mirrors() -> list[str]:
     """Return the URLs of the archives that this host's APT is configured to use, Debian's own first."""
     lines = host.run(
         [
-            *("apt-get", "indextargets", "--format", "$(ORIGIN)|$(LABEL)|$(COMPONENT)|$(REPO_URI)"),
+            "apt-get",
+            "indextargets",
+            "--format",
+            "$(ORIGIN)|$(LABEL)|$(COMPONENT)|$(REPO_URI)",
             "Created-By: Packages",
         ]
     ).stdout.splitlines()

@@ -59,7 +59,8 @@ def kubelet_serving_ca(certificate: bytes) -> list[Object]:
 
     certificate: PEM.
     """
-    name, namespace = "kubelet-serving-ca", "kube-system"
+    name = "kubelet-serving-ca"
+    namespace = "kube-system"
     reader = f"nodebake:{name}"
     return [
         resource("v1", "ConfigMap", name, namespace=namespace, data={"ca.crt": certificate.decode()}),
@@ -168,7 +169,8 @@ def _bindings(cluster: Cluster, admins: Iterable[str]) -> list[Object]:
 
 def _joining() -> list[Object]:
     """Return the permission with which a new worker sees that kube-controller-manager has started (api_wait.py)."""
-    name, namespace = "nodebake:joining", "kube-system"
+    name = "nodebake:joining"
+    namespace = "kube-system"
     rules = [rule("coordination.k8s.io", "leases", "get", resourceNames=["kube-controller-manager"])]
     return [
         resource(f"{RBAC}/v1", "Role", name, namespace=namespace, rules=rules),
@@ -181,7 +183,8 @@ def _controller() -> list[Object]:
 
     To apply objects, nodebake-controller uses a temporary certificate with more permissions (see its objects.py).
     """
-    name, namespace = "nodebake:controller", "kube-system"
+    name = "nodebake:controller"
+    namespace = "kube-system"
 
     certificates = "certificates.k8s.io"
     signers = [f"kubernetes.io/{signer}" for signer in ("kube-apiserver-client-kubelet", "kubelet-serving")]
@@ -217,7 +220,8 @@ def _controller() -> list[Object]:
 
 def _updates() -> list[Object]:
     """Return the permissions with which control planes lead an update."""
-    name, namespace = "nodebake:update", "kube-system"
+    name = "nodebake:update"
+    namespace = "kube-system"
     everywhere = [
         rule("", "nodes", "get list patch"),
         rule("", "pods", "list"),
@@ -268,7 +272,9 @@ def _request_quota() -> list[Object]:
     nodebake-controller lists these machines in the ConfigMap (see quota.py of nodebake-controller). Without the
     ConfigMap the policy rejects nothing, so that machines can always join.
     """
-    name, namespace, admission = TOO_MANY_REQUESTS, "kube-system", "admissionregistration.k8s.io/v1"
+    name = TOO_MANY_REQUESTS
+    namespace = "kube-system"
+    admission = "admissionregistration.k8s.io/v1"
     requests = ["certificatesigningrequests", "podcertificaterequests"]
     requests_rule = {"apiGroups": ["certificates.k8s.io"], "apiVersions": ["*"], "resources": requests}
     has_too_many = "has(params.data) && request.userInfo.username.replace(':', '.') in params.data"
@@ -400,7 +406,8 @@ def corefile(cluster: Cluster) -> str:
 
 
 def _coredns(cluster: Cluster, image: str) -> list[Object]:
-    name, namespace = "coredns", "kube-system"
+    name = "coredns"
+    namespace = "kube-system"
     selector = {"k8s-app": "kube-dns"}
     several = len(cluster.kubelets) > 1
     pods = len(cluster.kubelets) * cluster.max_pods

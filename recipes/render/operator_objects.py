@@ -23,9 +23,24 @@ _KIND = re.compile(r"[A-Za-z][A-Za-z0-9]{0,62}")
 SCHEMAS = "1.37"  # version of the schemas that objects are validated against
 # API groups of Kubernetes itself. An unknown kind in one of them is a mistake. In other groups it may come from a CRD.
 _OF_K8S_IO = (
-    *("admissionregistration", "apiextensions", "apiregistration", "authentication", "authorization", "certificates"),
-    *("coordination", "discovery", "events", "flowcontrol.apiserver", "internal.apiserver", "networking", "node"),
-    *("rbac.authorization", "resource", "scheduling", "storage", "storagemigration"),
+    "admissionregistration",
+    "apiextensions",
+    "apiregistration",
+    "authentication",
+    "authorization",
+    "certificates",
+    "coordination",
+    "discovery",
+    "events",
+    "flowcontrol.apiserver",
+    "internal.apiserver",
+    "networking",
+    "node",
+    "rbac.authorization",
+    "resource",
+    "scheduling",
+    "storage",
+    "storagemigration",
 )
 OWN_GROUPS = frozenset(
     ("", "apps", "autoscaling", "batch", "extensions", "policy", *(f"{group}.k8s.io" for group in _OF_K8S_IO))

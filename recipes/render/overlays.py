@@ -203,7 +203,8 @@ def _render(environment: Environment, tree: Path, name: str, context: Mapping[st
     try:
         return environment.get_template(name).render(**context)
     except (TemplateError, ValueError) as error:
-        line, trace = getattr(error, "lineno", None), error.__traceback__
+        line = getattr(error, "lineno", None)
+        trace = error.__traceback__
         while trace is not None:  # find the line in the innermost template
             if trace.tb_frame.f_code.co_filename.endswith(".j2"):
                 line = trace.tb_lineno

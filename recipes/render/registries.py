@@ -56,11 +56,15 @@ def default_hosts(cluster: Cluster, node: Node) -> File:
 
 
 def _control_planes(cluster: Cluster, first: int) -> list[str]:
-    planes, lines = cluster.control_planes, []
+    planes = cluster.control_planes
+    lines = []
     for number in range(first, first + len(planes)):
         lines += [
-            *("", f'[host."https://{planes[number % len(planes)].address}:{CONTENT_PORT}"]'),
-            *('  capabilities = ["pull", "resolve"]', f'  ca = "{CONTENT_CA}"', '  dial_timeout = "2s"'),
+            "",
+            f'[host."https://{planes[number % len(planes)].address}:{CONTENT_PORT}"]',
+            '  capabilities = ["pull", "resolve"]',
+            f'  ca = "{CONTENT_CA}"',
+            '  dial_timeout = "2s"',
             '  client = "/var/lib/kubelet/pki/kubelet-client-current.pem"',
         ]
     return lines

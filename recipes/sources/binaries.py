@@ -263,7 +263,8 @@ class _ModuleBuild:
         self.component = target.component
         go = find_go()
         compiler = find_c_compiler(target.arch) if target.arch in recipe.cgo else None
-        identity, directory = [go.version], None
+        identity = [go.version]
+        directory = None
         if compiler is not None:
             identity.append(compiler.identity)
             if recipe.headers is not None:
@@ -294,7 +295,9 @@ class _ModuleBuild:
 
         Raises BakeError if the build fails or if the files differ.
         """
-        title, identity, progress = self._target.title, self._identity, self._build_host.progress
+        title = self._target.title
+        identity = self._identity
+        progress = self._build_host.progress
         lock = self._build_host.cache.root / "locks" / f"{self.component.name}-{self._target.arch}"
         with locked(lock, lambda: progress.note(f"{title}: waiting for another build that compiles it")):
             if files := self.from_cache():

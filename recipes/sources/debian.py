@@ -79,7 +79,8 @@ def static_program(
     [package] = _locked([package_name], "only", arch, build_host, mirror, False)
     with _unpacked([package], build_host) as folder:
         program = folder / "usr/bin" / name
-        size, sha256 = program.stat().st_size, hash_file(program)
+        size = program.stat().st_size
+        sha256 = hash_file(program)
         return Fetched(name, build_host.cache.add(program, sha256), sha256, size, package.origin)
 
 
@@ -109,7 +110,8 @@ def _locked(
                         remedy="set `debianMirror:` to a mirror that has them, or allow other versions with"
                         " `packages: current`",
                     )
-                before, debs = debs, archive.resolve(wanted, scope)
+                before = debs
+                debs = archive.resolve(wanted, scope)
                 missing = [deb for deb in debs if cache.find(deb.sha256) is None]
                 if unavailable := archive.download(missing, cache):
                     raise NotServed(

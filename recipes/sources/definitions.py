@@ -27,7 +27,8 @@ def obtain(component: Component, build_host: BuildHost) -> Fetched:
 
     Raises BakeError if Go is missing or the module does not match go.sum, and Unreachable if the download fails.
     """
-    main, cache = MODULES / component.name, build_host.cache
+    main = MODULES / component.name
+    cache = build_host.cache
     key = " ".join([*component.definitions, hash_file(main / "go.sum")])
     sha256 = build_host.choices.get(_SECTION, key)
     if sha256 is None or cache.find(sha256) is None:

@@ -171,7 +171,8 @@ class _Download:
         http = HttpClient(
             f"download {self.title}", self.url, self.build_host, remedies if self.build_host.mirror else None
         )
-        best_size, attempts = 0, 0
+        best_size = 0
+        attempts = 0
         with closing(http):
             while True:
                 try:
@@ -192,7 +193,8 @@ class _Download:
                 return actual
 
     def _attempt(self, http: HttpClient) -> str:
-        digest, offset = HASHES[self.algorithm](), 0
+        digest = HASHES[self.algorithm]()
+        offset = 0
         range_headers: dict[str, str] = {}
         validator = self._load_validator()
         if validator:
@@ -210,7 +212,8 @@ class _Download:
                     raise TemporaryError("the server sent another part of the file than requested")
                 self.resumed = True
             else:
-                digest, offset = HASHES[self.algorithm](), 0
+                digest = HASHES[self.algorithm]()
+                offset = 0
                 self._discard()
                 self._save_validator(response)
             self._receive(http, response, digest, offset)
@@ -297,7 +300,8 @@ def _copy(source: Path, target: Path, algorithm: str, title: str, build_host: Bu
 
 
 def _digest_of(path: Path, algorithm: str) -> tuple[hashlib._Hash, int]:
-    digest, size = HASHES[algorithm](), 0
+    digest = HASHES[algorithm]()
+    size = 0
     with path.open("rb") as file:
         while chunk := file.read(CHUNK):
             digest.update(chunk)

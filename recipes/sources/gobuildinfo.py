@@ -60,7 +60,8 @@ def _read(data: mmap.mmap) -> BuildInfo | None:
         return None
     go, rest = _text(section[32:])
     module_list, _ = _text(rest)
-    package, modules = "", list[Module]()
+    package = ""
+    modules = list[Module]()
     for line in module_list[_GUARD:-_GUARD].decode().splitlines():
         kind, *fields = line.split("\t")
         if kind == "path":
@@ -99,6 +100,7 @@ def _text(data: bytes) -> tuple[bytes, bytes]:
     while True:
         byte = data[position]
         length |= (byte & 0x7F) << shift
-        shift, position = shift + 7, position + 1
+        shift = shift + 7
+        position = position + 1
         if byte < 0x80:
             return data[position : position + length], data[position + length :]

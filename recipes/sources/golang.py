@@ -27,8 +27,17 @@ TRIPLETS: dict[Arch, str] = {"amd64": "x86_64-linux-gnu", "arm64": "aarch64-linu
 # The only Go settings that are taken from the user: where modules come from, and where the caches are. Other settings
 # could change the bytes of the programs.
 USER_SETTINGS = (
-    *("GOPROXY", "GONOPROXY", "GOPRIVATE", "GOSUMDB", "GONOSUMDB", "GOINSECURE", "GOAUTH", "GOVCS"),
-    *("GOPATH", "GOMODCACHE", "GOCACHE"),
+    "GOPROXY",
+    "GONOPROXY",
+    "GOPRIVATE",
+    "GOSUMDB",
+    "GONOSUMDB",
+    "GOINSECURE",
+    "GOAUTH",
+    "GOVCS",
+    "GOPATH",
+    "GOMODCACHE",
+    "GOCACHE",
 )
 # Template for `go list`. Each package gives one line with these fields: import path, "true" if the package has to be
 # compiled, then the path, version and directory of its module. Packages of the standard library have no module.
@@ -44,8 +53,16 @@ STRAY = re.compile(
 )
 # Files of the C toolchain whose code a static link copies into the binary.
 STATIC_PARTS = (
-    *("libc.a", "libpthread.a", "libresolv.a", "libgcc.a", "libgcc_eh.a"),
-    *("crt1.o", "crti.o", "crtbeginT.o", "crtend.o", "crtn.o"),
+    "libc.a",
+    "libpthread.a",
+    "libresolv.a",
+    "libgcc.a",
+    "libgcc_eh.a",
+    "crt1.o",
+    "crti.o",
+    "crtbeginT.o",
+    "crtend.o",
+    "crtn.o",
 )
 
 
@@ -100,7 +117,8 @@ def find_c_compiler(arch: Arch) -> CCompiler:
     Raises BakeError if the compiler is missing or if the test fails.
     """
     if arch == native_arch():
-        program, packages = "gcc", "gcc libc6-dev"
+        program = "gcc"
+        packages = "gcc libc6-dev"
     else:
         program = f"{TRIPLETS[arch]}-gcc"
         packages = f"gcc-{TRIPLETS[arch].replace('_', '-')} libc6-dev-{arch}-cross"
@@ -230,7 +248,8 @@ def module_at(
     downloaded: called for each module that go downloads
     """
     go = find_go()
-    folder, environment = scratch / "module", _environment(Toolchain(go, "amd64"), scratch)
+    folder = scratch / "module"
+    environment = _environment(Toolchain(go, "amd64"), scratch)
     folder.mkdir()
     required = re.findall(r"^(?:require)?\s+(\S+) v\S+(?: // indirect)?$", current, re.MULTILINE)
     modules = {
@@ -247,7 +266,8 @@ def module_at(
     if "\nreplace " in current:  # go ignores the replacements of all modules but the main one
         replaced = []
         for entry in json.loads(run("mod", "edit", "-json", upstream_go_mods[0]))["Replace"] or ():
-            old, new = entry["Old"]["Path"], entry["New"]
+            old = entry["Old"]["Path"]
+            new = entry["New"]
             # The go.mod of Kubernetes replaces its libraries with directories of its own repository. The same libraries
             # are published as modules: version v0.X.Y belongs to Kubernetes v1.X.Y.
             published = f"{old} {re.sub(r'^v[0-9]+', 'v0', version)}"
@@ -393,9 +413,11 @@ def _cgo(compiler: CCompiler, arch: Arch, scratch: Path, headers: Path | None) -
         '#!/bin/sh\ncase $1 in --libs) for name; do :; done; echo "-l${name#lib}" ;; esac\n', encoding="ascii"
     )
     script.chmod(0o755)
-    compile_flags, link_flags = "-g0 -O2", "-O2"
+    compile_flags = "-g0 -O2"
+    link_flags = "-O2"
     if headers is not None:
-        include, libraries = headers.absolute() / "usr/include", headers.absolute() / "usr/lib" / TRIPLETS[arch]
+        include = headers.absolute() / "usr/include"
+        libraries = headers.absolute() / "usr/lib" / TRIPLETS[arch]
         pc_files = sorted((libraries / "pkgconfig").glob("*.pc"))
         digest = hashlib.sha256(b"".join(path.read_bytes() for path in pc_files)).hexdigest()[:16]
         compile_flags += f" {_quoted(f'-I{include}')} -DLIBRARIES_{digest}"

@@ -93,7 +93,8 @@ def _pause(component: Component, arch: Arch, build_host: BuildHost, debian_mirro
 
 def _with_program(arch: Arch, build_host: BuildHost, program: Fetched) -> Image:
     """Build an image that runs a static program as an unprivileged user. The image contains no other program."""
-    name, version = program.name, program.origin.version
+    name = program.name
+    version = program.origin.version
     config = {
         "User": "65532:65532",
         "Entrypoint": [f"/{name}"],

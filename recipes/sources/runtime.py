@@ -81,7 +81,8 @@ def _build(
             files |= compile_modules(files, temporary / ".compiled", tools)
         archive = temporary / "runtime.tar"
         _pack(files, archive)
-        sha256, size = hash_file(archive), archive.stat().st_size
+        sha256 = hash_file(archive)
+        size = archive.stat().st_size
         host.cache.add(archive, sha256)
     return {"sha256": sha256, "size": size, "packages": packages}
 
@@ -116,8 +117,20 @@ def compile_modules(files: Mapping[str, Path], folder: Path, tools: Path) -> dic
             shutil.copyfile(path, folder / name)
     loader = next(tools.glob("usr/lib/*/ld-linux-*.so.*"))
     command: list[str | Path] = [
-        *(loader, "--library-path", loader.parent, tools / "usr/bin" / PYTHON, "-I", "-m", "compileall"),
-        *("-q", "-j1", "--invalidation-mode", "unchecked-hash", "-s", folder, folder),
+        loader,
+        "--library-path",
+        loader.parent,
+        tools / "usr/bin" / PYTHON,
+        "-I",
+        "-m",
+        "compileall",
+        "-q",
+        "-j1",
+        "--invalidation-mode",
+        "unchecked-hash",
+        "-s",
+        folder,
+        folder,
     ]
     environment = {"PYTHONHASHSEED": "0", "LC_ALL": "C.UTF-8", "PATH": os.defpath}
     done = subprocess.run(command, capture_output=True, text=True, env=environment)

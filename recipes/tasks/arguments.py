@@ -29,7 +29,8 @@ def read_build() -> Build:
     now = datetime.now(UTC)
     file = Path(argument("cluster") or PACKAGE / "clusters" / "ha.yaml")
     store_dir = Path(argument("secrets") or store.default_directory(file))
-    key, number = argument("key"), argument("round", one_of=["0", "1", "2"])
+    key = argument("key")
+    number = argument("round", one_of=["0", "1", "2"])
     host = BuildHost(
         build=BUILD.absolute(),
         mirror=argument("mirror"),

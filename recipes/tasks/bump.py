@@ -63,7 +63,8 @@ def change_version(name: str, version: str, host: BuildHost) -> Sequence[str]:
 
 def _new_digests(component: Component, host: BuildHost) -> dict[str, str]:
     """Return current digest in components.yaml -> upstream's digest of the new version."""
-    title, release = f"{component.name} {component.version}", component.release
+    title = f"{component.name} {component.version}"
+    release = component.release
     if not release.sha256:
         return {}
     try:

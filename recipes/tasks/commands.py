@@ -64,7 +64,8 @@ def verify(build: Build, names: Sequence[str]) -> None:
 
     if not names:
         raise BakeError("cannot verify: no file is named", remedy="run doit verify FILE ...")
-    verifier, errors = Verifier(replace(build, generates=False)), list[BakeError]()
+    verifier = Verifier(replace(build, generates=False))
+    errors = list[BakeError]()
     for name in names:
         try:
             print(f"{name}: {verifier.verify(Path(name))}", flush=True)

@@ -63,7 +63,8 @@ def describe(build: Build, other: Cluster | None) -> Iterator[str]:
     """
     if not any(build.paths.nodes.glob("*.tar")):
         raise BakeError("cannot compare: this cluster has not been built here", remedy="run doit, then change the file")
-    old, new = _planned(build, other) if other else _built(build), _planned(build, build.cluster)
+    old = _planned(build, other) if other else _built(build)
+    new = _planned(build, build.cluster)
     groups: dict[tuple[str, ...], list[str]] = {}
     for name in {**new, **old}:
         groups.setdefault(tuple(_changes(old.get(name), new.get(name))), []).append(name)
@@ -81,7 +82,8 @@ def _changes(old: Machine | None, new: Machine | None) -> Iterator[str]:
         return
     if old == new:
         return
-    before, after = old.payload | old.node_files, new.payload | new.node_files
+    before = old.payload | old.node_files
+    after = new.payload | new.node_files
     for name in sorted({name for name, _ in before.items() ^ after.items()}):
         if name not in before or name not in after:
             yield f"{'+' if name in after else '-'} {name}"
@@ -95,7 +97,8 @@ def _changes(old: Machine | None, new: Machine | None) -> Iterator[str]:
 
 
 def _built(build: Build) -> dict[str, Machine]:
-    machines, outlines = {}, {}
+    machines = {}
+    outlines = {}
     for record in build.paths.volume.parent.glob("*.img"):
         release, listing = payload.read_record(record, "release", "outline")
         outlines[release] = listing
@@ -117,10 +120,8 @@ def _built(build: Build) -> dict[str, Machine]:
 
 def _planned(build: Build, cluster: Cluster) -> dict[str, Machine]:
     """Render all machines, with the last build's payloads and generation, so that only real changes show."""
-    secrets, generation = (
-        store.preview(build.store_dir, cluster, now=build.now, key=build.key),
-        build.ownership.last().number + build.secrets.keys.number,
-    )
+    secrets = store.preview(build.store_dir, cluster, now=build.now, key=build.key)
+    generation = build.ownership.last().number + build.secrets.keys.number
     images: dict[str, str] = defaultdict(lambda: _PLACEHOLDER)
     images |= {
         image.name: image.reference

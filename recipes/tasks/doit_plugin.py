@@ -205,7 +205,8 @@ class Runner(DoitRunner):  # type: ignore[misc]
         if parallel_tasks < MIN_PARALLEL_TASKS or CORES == 1:
             super().run_tasks(task_dispatcher)
             return
-        ready, node = task_dispatcher.generator, None
+        ready = task_dispatcher.generator
+        node = None
         with WorkerPool(self._execute_in_worker) as pool:
             self._nodes = {}
             while not self._stop_running:
@@ -387,7 +388,8 @@ class _UpToDate:
     )
 
     def __init__(self, step: Step[Any], key: Any) -> None:
-        self._step, self._key = step, key
+        self._step = step
+        self._key = key
 
     def __call__(self, task: Any, values: dict[str, Any]) -> bool:
         inputs = self._step.inputs(self._key)

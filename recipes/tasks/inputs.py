@@ -24,7 +24,8 @@ def machines(build: Build) -> str:
 
     The build host's paths are left out: a moved project builds the same artifacts.
     """
-    cluster, secrets = build.cluster, build.secrets
+    cluster = build.cluster
+    secrets = build.secrets
     registries = tuple(replace(registry, ca=None, password_file=None) for registry in cluster.registries)
     file = Path(cluster.file.name)
     view = replace(cluster.control_plane_view, file=file, images=(), extra_objects=(), registries=registries)

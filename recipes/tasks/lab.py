@@ -14,7 +14,8 @@ class LabCommands:
     """
 
     def __init__(self, build: Build, images: str | None) -> None:
-        self._build, self._images = build, Path(images) if images else None
+        self._build = build
+        self._images = Path(images) if images else None
 
     def check(self) -> None:
         """Raise LabError if this host cannot boot the cluster."""

@@ -82,7 +82,8 @@ class Ownership:
 
     def last(self) -> Generation:
         """Return the last build's generation. Raises BakeError if the secret store was used before and has none."""
-        in_store, number_of_artifacts = self._last_in_store(), self._number_of_artifacts()
+        in_store = self._last_in_store()
+        number_of_artifacts = self._number_of_artifacts()
         if self._count.get("generation", "objects") is None:
             raise BakeError(
                 f"cannot determine the generation of this build: {COUNT} does not contain the last one. Control planes "

@@ -112,7 +112,9 @@ def rekeyed(build: Build, owners: Sequence[str], before: store.Secrets) -> str:
     owners: names of machines, or profiles.admin_owner() of administrators
     before: the secrets before the command, to name the old tokens
     """
-    rows, changes, machines = [], list[str](), list[str]()
+    rows = []
+    changes = list[str]()
+    machines = list[str]()
     for owner in owners:
         node = next((node for node in build.cluster.nodes if node.name == owner), None)
         days = [day for name, day in _expiries(build, node or owner) if not name.endswith("-ca")]
@@ -195,7 +197,8 @@ def _size_of(cluster: Cluster) -> list[tuple[str, str]]:
 
     "Sizes" in recipes/clusters/README.md explains the values.
     """
-    size, nodes = sizing.for_cluster(cluster), len(cluster.kubelets)
+    size = sizing.for_cluster(cluster)
+    nodes = len(cluster.kubelets)
     lines = [
         ("sized for", f"up to {size.workers:,} workers; each API server handles {size.requests:,} requests at a time"),
         ("heartbeats", f"{sizing.heartbeats(nodes):,.1f} writes/s from {nodes:,} nodes"),
@@ -305,7 +308,8 @@ def _signing_key(build: Build) -> str:
 def _next_steps(build: Build) -> list[str]:
     steps = [f"Give each machine its own ISO from {_short(build.paths.seeds)} (virtual media, USB stick or CD)."]
     if any(node.media == "thin" for node in build.cluster.nodes):
-        server, volume = build.cluster.payload_server or "", _short(build.paths.volume)
+        server = build.cluster.payload_server or ""
+        volume = _short(build.paths.volume)
         upload = "doit publish" if server.startswith("oci") else f"copy {_short(build.paths.volume.parent)} there"
         steps.append(
             f"Machines with thin media also need {volume}, the same for all, or download their payload "
@@ -364,7 +368,8 @@ def _expiries(build: Build, holder: Node | str) -> list[tuple[str, str]]:
 
     holder: a machine, or profiles.admin_owner()
     """
-    secrets, node = build.secrets, holder if isinstance(holder, Node) else None
+    secrets = build.secrets
+    node = holder if isinstance(holder, Node) else None
     generated = secrets.life(holder.name if isinstance(holder, Node) else holder).generated
     dates = expiries(build.cluster, node, generated=generated, authorities_end=secrets.authorities_end)
     return [(name, _day(date)) for name, date in dates]

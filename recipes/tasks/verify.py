@@ -32,7 +32,9 @@ from recipes.util.errors import BakeError
 from recipes.util.hashing import hash_file
 
 _COPY_AGAIN = "do not use it. Copy it again, or build it again"
-_GZIP, _SQUASHFS, _TAR = b"\x1f\x8b", b"hsqs", b"ustar"
+_GZIP = b"\x1f\x8b"
+_SQUASHFS = b"hsqs"
+_TAR = b"ustar"
 
 
 class Verifier:

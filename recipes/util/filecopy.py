@@ -19,7 +19,9 @@ def keep_alike(source: IO[bytes] | FileIO, out: IO[bytes], length: int) -> int:
     move both positions there. Return the number of equal bytes.
     """
     out.flush()
-    start, to, kept = source.tell(), out.tell(), 0
+    start = source.tell()
+    to = out.tell()
+    kept = 0
     while data := os.pread(source.fileno(), min(PIECE, length - kept), start + kept):
         if data != os.pread(out.fileno(), len(data), to + kept):
             break
@@ -37,7 +39,9 @@ def copy_range(source: IO[bytes] | FileIO, out: IO[bytes], length: int) -> None:
     copies them. Raises BakeError if `source` ends early.
     """
     out.flush()
-    start, to, copied = source.tell(), out.tell(), 0
+    start = source.tell()
+    to = out.tell()
+    copied = 0
     while copied < length:
         try:
             count = os.copy_file_range(

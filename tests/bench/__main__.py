@@ -117,7 +117,8 @@ def rebakes(project: Project, rounds: int) -> tuple[list[Run], list[Floor]]:
     """Measure full builds without any artifact, record or state, each followed by the least work for the same files."""
     bakes: list[Run] = []
     floors: list[Floor] = []
-    build, unpacked = project.root / "build" / CLUSTER, project.root / "build" / "unpacked"
+    build = project.root / "build" / CLUSTER
+    unpacked = project.root / "build" / "unpacked"
     with images.tools(project, CLUSTER) as tools:
         unpacked.mkdir()
         for image in sorted(build.glob("payloads/*.img")):

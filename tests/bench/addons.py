@@ -23,7 +23,8 @@ def main(build_host: str) -> None:
     with tempfile.TemporaryDirectory(prefix="project-", dir=ROOT / "build" / "bench") as folder:
         project = copy_project(Path(folder))
         project.remember("ha")
-        file, build = project.clusters / "ha.yaml", project.root / "build" / "ha"
+        file = project.clusters / "ha.yaml"
+        build = project.root / "build" / "ha"
         sample = file.read_text()
         project.doit()  # fills the caches
         for lines in [*seconds] * ROUNDS:

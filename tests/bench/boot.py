@@ -43,7 +43,8 @@ MARKS = {
     "systemd": "Journal started",
     **{step: f"first-boot: {text}" for step, text in zip(_STEPS, MESSAGES, strict=False)},
 }
-API, READY = "units to API ready", "API ready to all Ready"
+API = "units to API ready"
+READY = "API ready to all Ready"
 # Services that are started by hand, in this order. Nodes become Ready without kube-proxy and the import of images.
 WAVES = (
     ("etcd", "containerd", "api-balancer", "api-vip"),
@@ -109,7 +110,8 @@ def measured(project: Project, name: str, rounds: int) -> Boots:
     project.remember(name)
     project.doit(f"cluster={file}")
     cluster = validation.load(file, now=datetime.now(UTC))
-    boots, built = Boots(), kubeadm.build(project.root / "build" / name, project.root / f"kubeadm-{name}")
+    boots = Boots()
+    built = kubeadm.build(project.root / "build" / name, project.root / f"kubeadm-{name}")
     for number in range(rounds):
         measure.warm((project.root / "build" / name / "seeds").iterdir())
         with Lab(project.root / "build" / name, cluster) as lab:
@@ -162,12 +164,14 @@ def steps_of(
     journals: the messages of each machine, from journal()
     seen: when the API ("API") and each node became ready
     """
-    journals, reached = list(journals), started
+    journals = list(journals)
+    reached = started
     steps = {}
     for step, text in MARKS.items():
         ends = [next((moment for moment, said in lines if said.startswith(text)), None) for lines in journals]
         through = max((end for end in ends if end is not None), default=reached)
-        steps[step], reached = through - reached, through
+        steps[step] = through - reached
+        reached = through
     # On several machines, the API may be ready before the last machine starts its units.
     api = max(reached, next(moment for name, moment in seen if name == "API"))
     return {**steps, API: api - reached, READY: seen[-1][1] - api}
@@ -187,7 +191,8 @@ def by_hand(lab: Lab) -> tuple[float, float]:
     measure.sync_pending()
     time.sleep(3)
     with watching(lab) as watch:
-        started, before = time.time(), cgroups.cpu_time(lab.folder.name)
+        started = time.time()
+        before = cgroups.cpu_time(lab.folder.name)
         first, second, third = WAVES
         together(everyone, lambda machine: start(machine, first))
         together(everyone, lambda machine: start(machine, second))
@@ -238,7 +243,8 @@ def with_kubeadm(lab: Lab, built: Path) -> float:
 
     built: from kubeadm.build()
     """
-    everyone, certificate = list(lab.machines.values()), kubeadm.administrator(lab)
+    everyone = list(lab.machines.values())
+    certificate = kubeadm.administrator(lab)
     together(everyone, switch_on_empty)
     together(everyone, partial(kubeadm.prepare, lab, built))
     measure.sync_pending()
@@ -276,7 +282,8 @@ def watching(lab: Lab, certificate: bytes | None = None) -> Iterator[Watch]:
     certificate: with its key (PEM), instead of the administrator's
     """
     config = yaml.safe_load((lab.build / "admin.conf").read_text())
-    user, cluster = config["users"][0]["user"], config["clusters"][0]["cluster"]
+    user = config["users"][0]["user"]
+    cluster = config["clusters"][0]["cluster"]
     data = (cluster["certificate-authority-data"], user["client-certificate-data"], user["client-key-data"])
     folder = Path(tempfile.mkdtemp(prefix="watcher-", dir=lab.folder))
     paths = [folder / name for name in ("ca", "certificate", "key")]

@@ -30,20 +30,24 @@ from tests.support import samples
 from tests.support.content import client, serving
 from tests.support.layout import Layout, on_loopback
 
-CLIENTS, SIZE = 500, 180_000_000  # bytes, like a worker's payload
+CLIENTS = 500
+SIZE = 180_000_000  # bytes, like a worker's payload
 Connect = Callable[..., http.client.HTTPConnection]
 
 
 def main(build_host: str) -> None:
-    cluster, payload = on_loopback(samples.ha(), os.getpid()), os.urandom(SIZE)
-    digest, address = hashlib.sha256(payload).hexdigest(), str(cluster.nodes[0].address)
+    cluster = on_loopback(samples.ha(), os.getpid())
+    payload = os.urandom(SIZE)
+    digest = hashlib.sha256(payload).hexdigest()
+    address = str(cluster.nodes[0].address)
     with (
         tempfile.TemporaryDirectory() as folder,
         serving(plane := Layout(Path(folder, "plane"), cluster, cluster.nodes[0])) as service,
     ):
         client(plane).send("PUT", f"/blobs/{digest}", payload)
         client(plane).call("PUT", "/entries/volume/worker", [digest])
-        pid, started = service.process.pid, time.monotonic()
+        pid = service.process.pid
+        started = time.monotonic()
         connect = partial(
             http.client.HTTPSConnection, address, CONTENT_PORT, context=trust(authority=plane.path(CONTENT_CA))
         )
@@ -52,7 +56,8 @@ def main(build_host: str) -> None:
         print(
             f"{CLIENTS} clients: {time.monotonic() - started:.0f} s, {int(peak) / 1000:.0f} MB of the server's memory"
         )
-        worker, before = client(plane, "system:node:worker-1"), _processor(pid)
+        worker = client(plane, "system:node:worker-1")
+        before = _processor(pid)
         for _ in range(1000):
             worker.call("POST", "/update/reports/worker-1", asdict(Report()))
         print(f"a report: {_processor(pid) - before:.1f} ms of processor time")

@@ -29,7 +29,8 @@ PAYLOAD = 1_000_000  # bytes: as much less than a worker's as the line is slower
 MEGABITS = 100
 LIMIT = 50  # connections that the limited server accepts
 READY = 100.0  # seconds for so many programs to start, before the first may ask
-SERVER, CLIENT = "10.0.0.1", "10.0.0.2"
+SERVER = "10.0.0.1"
+CLIENT = "10.0.0.2"
 FOLDER = ROOT / "build" / "bench"
 NGINX = """\
 daemon off;
@@ -147,14 +148,16 @@ def run(way: Way, machines: int, size: int, ready: float) -> Result:
 def inside(words: str) -> None:
     """Start all machines in their namespace, and print the results as JSON."""
     job = json.loads(words)
-    folder, count = Path(job["folder"]), job["machines"]
+    folder = Path(job["folder"])
+    count = job["machines"]
     begin = uptime() + job["ready"]
     processes: dict[int, tuple[subprocess.Popen[bytes], Path]] = {}
     for number in range(count):
         share = int.from_bytes(hashlib.sha256(f"worker-{number}".encode()).digest()[:8]) / 2**64
         after = begin + share * job["span"]
         log = folder / f"{number}.log"
-        url, target = f"http://{SERVER}/payload", f"{folder}/{number}.payload"
+        url = f"http://{SERVER}/payload"
+        target = f"{folder}/{number}.payload"
         fetch = [sys.executable, "-I", str(overlays.AGENT / "fetch.py")]
         download = [url, job["digest"], str(job["size"]), f"{after:.2f}", target]
         with log.open("wb") as out:

@@ -160,7 +160,9 @@ class Machine:
     _lock = threading.Lock()
 
     def __init__(self, stand: plane.Stand, node: Node, flood: Flood) -> None:
-        self._stand, self._node, self._flood = stand, node, flood
+        self._stand = stand
+        self._node = node
+        self._flood = flood
         self._name = f"system:node:{node.name}"
         self._key = ec.generate_private_key(ec.SECP256R1())
 

@@ -31,7 +31,8 @@ from recipes.util.statefile import StateFile
 _PACKAGE = "k8s.io/kubernetes/cmd/kubeadm"
 _STATIC_PODS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler")
 _REPOSITORY = "bench.invalid"
-_TOKEN, _CERTIFICATE_KEY = "abcdef.0123456789abcdef", "0" * 64  # these clusters exist only in the lab
+_TOKEN = "abcdef.0123456789abcdef"
+_CERTIFICATE_KEY = "0" * 64  # these clusters exist only in the lab
 _API = "kubeadm.k8s.io/v1beta4"
 _SCRIPT = Path(__file__).parent / "by_hand" / "kubeadm"
 
@@ -43,7 +44,8 @@ def build(baked: Path, folder: Path) -> Path:
     folder: a new folder
     """
     kubernetes, _ = next(binaries._go_builds(load_components()["kubernetes"]))
-    module, go = shutil.copytree(kubernetes.module, folder / "module"), golang.find_go()
+    module = shutil.copytree(kubernetes.module, folder / "module")
+    go = golang.find_go()
     host.run([go.program, "list", "-C", module, "-mod=mod", "-deps", _PACKAGE], timeout=900)  # adds missing modules
     recipe = replace(kubernetes, module=module, packages=[_PACKAGE])
     result = golang.go_build(recipe, golang.Toolchain(go, "amd64"), folder, lambda: None, title="kubeadm")
@@ -60,7 +62,8 @@ def build(baked: Path, folder: Path) -> Path:
 def administrator(lab: Lab) -> bytes:
     """Return a certificate and its key (PEM) with all rights in kubeadm's cluster. Call this before prepare()."""
     pki = Path(f"/proc/{lab.machine(lab.cluster.control_planes[0].name).pid}/root/etc/kubernetes/pki")
-    authority, now = credentials.Authority(pki / "kubernetes-ca.crt", pki / "kubernetes-ca.key"), datetime.now(UTC)
+    authority = credentials.Authority(pki / "kubernetes-ca.crt", pki / "kubernetes-ca.key")
+    now = datetime.now(UTC)
     return credentials.mint(authority, "bench", "system:masters", now, now + timedelta(days=1))
 
 
@@ -69,7 +72,8 @@ def prepare(lab: Lab, built: Path, machine: Machine) -> None:
 
     built: from build()
     """
-    cluster, node = lab.cluster, machine.node
+    cluster = lab.cluster
+    node = machine.node
     target = Path(f"/proc/{machine.pid}/root/opt/kubeadm")
     shutil.copytree(built, target, ignore=shutil.ignore_patterns("*.tar") if node.role == "worker" else None)
     shutil.copy(_SCRIPT, target / "script")
@@ -92,7 +96,8 @@ def prepare(lab: Lab, built: Path, machine: Machine) -> None:
 
 def configuration(cluster: Cluster, node: Node) -> list[dict[str, Any]]:
     """Return the documents for `kubeadm init` on the first control plane, and for `kubeadm join` on other machines."""
-    first, components = cluster.control_planes[0], load_components()
+    first = cluster.control_planes[0]
+    components = load_components()
     registration = {
         "imagePullPolicy": "Never",
         "ignorePreflightErrors": ["all"],  # the machines are containers

@@ -82,7 +82,8 @@ def in_turns(commands: dict[str, tuple[list[str], Path]], cwd: Path, rounds: int
 def artifacts(project: Project, rounds: int) -> tuple[list[Goal], list[str]]:
     project.remember("ha")
     project.doit()
-    build, work = project.root / "build" / "ha", project.root / "work"
+    build = project.root / "build" / "ha"
+    work = project.root / "work"
     staged = work / "staged"
     with images.tools(project, "ha") as tools:
         stage(build, staged, tools)
@@ -161,7 +162,8 @@ def workers(project: Project, rounds: int) -> tuple[list[Goal], list[str]]:
     file.write_text(whole.replace(f"count: {WORKERS}", f"count: {FEW}"))
     project.remember(file.stem)
     project.doit(f"cluster={file}", "payload", "node:worker-1")
-    build, work = project.root / "build" / file.stem, project.root / "work"
+    build = project.root / "build" / file.stem
+    work = project.root / "work"
     key, listed, template = template_of(project, file, work)
     file.write_text(whole)
     before = work / "before"
@@ -190,7 +192,8 @@ def workers(project: Project, rounds: int) -> tuple[list[Goal], list[str]]:
 
 def template_of(project: Project, file: Path, work: Path) -> tuple[Path, Path, Path]:
     """Return the signing key, the list of machines, and a template made from the files of worker-1."""
-    build, template = project.root / "build" / file.stem, work / "template"
+    build = project.root / "build" / file.stem
+    template = work / "template"
     (template / "root").mkdir(parents=True)
     unpack_node_files(build / "nodes" / "worker-1.tar", template / "root")
     documents(build / "seeds" / "worker-1.iso", template / "seed")
@@ -213,12 +216,14 @@ def certificates(project: Project, rounds: int) -> tuple[list[Goal], list[str]]:
     """Compare the certificates of control planes with etcd, which have every kind of certificate."""
     work = project.root / "work"
     cas = authorities(work / "cas")
-    goals, facts = [], []
+    goals = []
+    facts = []
     for machines in MACHINES:
         lines = requests(machines)
         listed = work / "list"
         listed.write_text("".join(lines))
-        ours, theirs = work / "ours", work / "theirs"
+        ours = work / "ours"
+        theirs = work / "theirs"
         commands = {"ours": (mint(cas, listed, ours), ours)}
         commands |= {"openssl": (by_hand("certificates", cas, listed, theirs), theirs)}
         medians = in_turns(commands, ROOT, rounds)

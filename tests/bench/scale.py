@@ -114,7 +114,8 @@ def full_media(project: Project) -> Goal:
     for tarball in sorted((build / "nodes").iterdir()):
         role = "control-plane" if tarball.name.startswith("control") else "worker"
         payload = build / "payloads" / f"{role}-amd64.img"
-        rest, copy = parts / f"{tarball.name}.rest", parts / tarball.name
+        rest = parts / f"{tarball.name}.rest"
+        copy = parts / tarball.name
         with tarball.open("rb") as source:
             source.seek(tarfile.BLOCKSIZE + payload.stat().st_size)
             rest.write_bytes(source.read())
@@ -139,7 +140,8 @@ def per_machine(bakes: Mapping[int, Run]) -> dict[str, float]:
 
 
 def summed_up(bakes: Mapping[int, Run], size: int, edits: Mapping[str, Run]) -> list[Goal]:
-    start, largest = edits["python"].seconds, bakes[LARGEST]
+    start = edits["python"].seconds
+    largest = bakes[LARGEST]
     few, many = per_machine(bakes).values()
     return [
         Goal(f"full bake, {LARGEST} workers", largest.seconds, 60, 1, "the goal"),

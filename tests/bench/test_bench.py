@@ -29,7 +29,8 @@ print(run.peak, run.seconds > 0 and run.processor > 0)
         subprocess.run([sys.executable, "-c", measured, program], cwd=ROOT, check=True, capture_output=True, text=True)
         for program in (allocate, "")
     )
-    (large_peak, large_took_time), (small_peak, _) = large.stdout.split(), small.stdout.split()
+    (large_peak, large_took_time) = large.stdout.split()
+    (small_peak, _) = small.stdout.split()
     assert int(large_peak) > 400_000_000 > int(small_peak) > 1_000_000
     assert large_took_time == "True"
 
@@ -49,7 +50,8 @@ def test_the_floor_hashes_packs_and_writes_everything_once(tmp_path: Path, monke
     hashed: list[Path] = []
     packed: list[Path] = []
     written: dict[str, bytes] = {}
-    digest, write = measure._hash, measure._write_all
+    digest = measure._hash
+    write = measure._write_all
 
     def hash_one(path: Path) -> str:
         hashed.append(path)

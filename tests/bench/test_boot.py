@@ -40,7 +40,8 @@ def test_first_boot_prints_the_messages_that_the_lab_waits_for() -> None:
 
 
 def test_a_step_ends_with_its_last_machine() -> None:
-    fast, slow = journal(11, 12, 13, 14, 15, 16, 17, 18, 19), journal(12, 14, 15, 19, 20, 21, 22, 23, 24)
+    fast = journal(11, 12, 13, 14, 15, 16, 17, 18, 19)
+    slow = journal(12, 14, 15, 19, 20, 21, 22, 23, 24)
     steps = boot.steps_of(10.0, [fast, slow], [("API", 30.0), ("a", 33.0), ("b", 40.0)])
     assert list(steps.values()) == [2, 2, 1, 4, 1, 1, 1, 1, 1, 6, 10]
     assert sum(steps.values()) == 40 - 10
@@ -118,7 +119,8 @@ def pair(tmp_path: Path) -> tuple[Path, Path]:
         .add_extension(x509.SubjectAlternativeName([x509.IPAddress(IPv4Address("127.0.0.97"))]), critical=False)
         .sign(key, hashes.SHA256())
     )
-    encoding, private = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    encoding = serialization.Encoding.PEM
+    private = serialization.PrivateFormat.PKCS8
     (tmp_path / "crt").write_bytes(certificate.public_bytes(encoding))
     (tmp_path / "key").write_bytes(key.private_bytes(encoding, private, serialization.NoEncryption()))
     return tmp_path / "crt", tmp_path / "key"

@@ -17,7 +17,8 @@ from tests.conftest import ROOT
 
 
 def test_certificates_say_the_same(tmp_path: Path) -> None:
-    cas, listed = others.authorities(tmp_path / "cas"), tmp_path / "list"
+    cas = others.authorities(tmp_path / "cas")
+    listed = tmp_path / "list"
     lines = others.requests(2)
     listed.write_text("".join(lines))
     outs = tmp_path / "ours", tmp_path / "theirs"
@@ -43,7 +44,8 @@ def test_each_worker_gets_its_own_files(tmp_path: Path) -> None:
     (tmp_path / "template/root/etc/node.env").write_text("NODE=NAME ADDRESS TOKEN\n")
     (tmp_path / "template/seed/user-data").write_text("#cloud-config\n")
     (tmp_path / "list").write_text("worker-1 10.0.0.1\nworker-2 10.0.0.2\nworker-3 10.0.0.3\n")
-    key, out = tmp_path / "key", tmp_path / "out"
+    key = tmp_path / "key"
+    out = tmp_path / "out"
     out.mkdir()
     generate = ["openssl", "genpkey", "-algorithm", "EC", "-pkeyopt", "ec_paramgen_curve:P-256", "-out", str(key)]
     subprocess.run(generate, check=True, capture_output=True)

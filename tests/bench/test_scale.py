@@ -18,7 +18,8 @@ def test_the_cluster_has_as_many_workers_and_keeps_their_addresses(tmp_path: Pat
     def load(**late: int) -> Cluster:
         return validation.load(scale.cluster_file(project, 50, **late), now=datetime.now(UTC))
 
-    some, others = load(), load(late=1)
+    some = load()
+    others = load(late=1)
     assert (some.name, len(some.workers), len(some.control_planes)) == ("large-50", 50, 5)
     assert [node.name for node in others.workers if node not in some.workers] == ["late-1"]
 

@@ -44,8 +44,14 @@ from tests.support.samples import SSH_KEY
 
 pytestmark = pytest.mark.built
 SEED = {
-    *("user-data", "meta-data", "network-config", "valid-for", "SHA256SUMS", "SHA256SUMS.sig"),
-    *("first-boot", "node.tar"),
+    "user-data",
+    "meta-data",
+    "network-config",
+    "valid-for",
+    "SHA256SUMS",
+    "SHA256SUMS.sig",
+    "first-boot",
+    "node.tar",
 }
 ROOT = os.geteuid() == 0
 
@@ -266,7 +272,8 @@ def members_by_python(archive: Path) -> dict[str, tuple[str, str | None]]:
 def test_all_programs_read_the_same_tarball_contents(baked: Project, worker: Machine) -> None:
     """GNU tar, bsdtar and Python agree on names, types, owners, modes, times and contents."""
     require("bsdtar")
-    tarball, packed = ha(baked) / "nodes" / "worker-1.tar", worker.node.with_name("node-files.tar.gz")
+    tarball = ha(baked) / "nodes" / "worker-1.tar"
+    packed = worker.node.with_name("node-files.tar.gz")
     assert members_by_bsdtar(tarball) == members_by_python(tarball)
     assert list(members_by_python(tarball)) == ["payload.img", "node-files.tar.gz", "seal"]
     contents = members_by_python(packed)

@@ -37,13 +37,15 @@ from tests.support.content import administrator, certificate, client, serving
 from tests.support.layout import Layout, on_loopback
 from tests.support.plane import eventually
 
-NODE, MANIFEST = "system:node:worker-1", "/v2/team/app/manifests/1?ns=ghcr.io"
+NODE = "system:node:worker-1"
+MANIFEST = "/v2/team/app/manifests/1?ns=ghcr.io"
 
 
 @pytest.fixture(scope="module")
 def planes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Layout]]:
     """Three control planes. The service of the first one runs."""
-    folder, cluster = tmp_path_factory.mktemp("content"), on_loopback(samples.ha(), os.getpid() + 21)
+    folder = tmp_path_factory.mktemp("content")
+    cluster = on_loopback(samples.ha(), os.getpid() + 21)
     machines = [Layout(folder / node.name, cluster, node, folder) for node in cluster.control_planes]
     with serving(machines[0]):
         yield machines
@@ -81,7 +83,8 @@ def test_a_real_client_pushes_and_pulls(planes: list[Layout], archive: Path, tmp
     shutil.copy(certificate(first, administrator(first)), tmp_path / "client.cert")
     shutil.copy(tmp_path / "client.cert", tmp_path / "client.key")
     copy = ["skopeo", "--insecure-policy", "copy", f"--src-cert-dir={tmp_path}", f"--dest-cert-dir={tmp_path}"]
-    saved, unpacked = tmp_path / "saved.tar", tmp_path / "unpacked"
+    saved = tmp_path / "saved.tar"
+    unpacked = tmp_path / "unpacked"
     # skopeo would give the archive's files to their owner, which only root can do.
     unpacked.mkdir()
     subprocess.run(["tar", "-xf", archive, "-C", unpacked], check=True)
@@ -130,7 +133,8 @@ def test_damaged_archives_are_refused(planes: list[Layout], archive: Path) -> No
 
 
 def test_a_full_store_refuses_images_but_not_updates(tmp_path: Path) -> None:
-    files, digest = Store(tmp_path, limit=10), hashlib.sha256(bytes(11)).hexdigest()
+    files = Store(tmp_path, limit=10)
+    digest = hashlib.sha256(bytes(11)).hexdigest()
     with pytest.raises(Rejected, match="is full"):
         files.add(digest, [bytes(6), bytes(5)], is_image=True)
     assert files.used() == 0
@@ -142,7 +146,8 @@ def test_a_full_store_refuses_images_but_not_updates(tmp_path: Path) -> None:
 
 
 def test_a_download_continues_at_whichever_control_plane_answers(planes: list[Layout], tmp_path: Path) -> None:
-    content, part = os.urandom(1 << 20), tmp_path / "part"
+    content = os.urandom(1 << 20)
+    part = tmp_path / "part"
     digest = hashlib.sha256(content).hexdigest()
     client(planes[0]).send("PUT", f"/blobs/{digest}", content)
     client(planes[0]).call("PUT", "/entries/volume/worker", [digest])
@@ -164,8 +169,10 @@ def secrets(planes: list[Layout]) -> store.Secrets:
 
 @pytest.fixture(scope="module")
 def file(planes: list[Layout], secrets: store.Secrets) -> Path:
-    cluster, folder = planes[0].cluster, planes[0].root.parent
-    update, parts = Update(cluster, secrets, 1), artifacts.Parts(folder / "parts", addons=True)
+    cluster = planes[0].cluster
+    folder = planes[0].root.parent
+    update = Update(cluster, secrets, 1)
+    parts = artifacts.Parts(folder / "parts", addons=True)
     for node in cluster.nodes:
         tarball = artifacts.bake(folder, cluster, node, parts, secrets)[1]
         update.add(node, tarball, artifacts.fake_payload(folder, cluster, node, parts))
@@ -202,7 +209,8 @@ def test_changed_and_foreign_files_are_refused(file: Path, secrets: store.Secret
 def test_only_one_key_opens_the_files_of_a_machine(planes: list[Layout], file: Path, secrets: store.Secrets) -> None:
     Audit(planes[0].cluster, secrets).payload([File("/update", data=file.read_bytes())], "the update")
     carried, blobs = read(file.read_bytes(), file.with_name("signing.pub"))
-    targets, encrypted = carried.manifest.machines, blobs[carried.manifest.files]
+    targets = carried.manifest.machines
+    encrypted = blobs[carried.manifest.files]
     assert sum(target.size for target in targets.values()) == len(encrypted)
     for name, target in targets.items():
         part = encrypted[target.offset :][: target.size]
@@ -219,7 +227,8 @@ def test_a_machine_gets_only_its_own_files_and_reports_only_for_itself(
     planes: list[Layout], file: Path, secrets: store.Secrets
 ) -> None:
     carried, blobs = read(file.read_bytes(), file.with_name("signing.pub"))
-    root, orders = client(planes[0]), Orders(carried.digest, 7, 1.0, 10, 60)
+    root = client(planes[0])
+    orders = Orders(carried.digest, 7, 1.0, 10, 60)
     for digest, content in {carried.digest: carried.signed, **blobs}.items():
         root.send("PUT", f"/blobs/{digest}", content)
     root.call("PUT", "/update/orders", asdict(orders))

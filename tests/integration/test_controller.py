@@ -445,7 +445,8 @@ def test_the_queue_keeps_each_name_once_at_its_earliest_time() -> None:
 
 
 def test_new_names_do_not_delay_old_ones_forever() -> None:
-    queue, arrived = work.Work("test"), itertools.count()
+    queue = work.Work("test")
+    arrived = itertools.count()
     queue.add_all(f"{next(arrived)}" for _ in range(50))
     overtaken = []
     for taken in range(2_000):
@@ -466,7 +467,8 @@ def test_controllers_process_names_in_different_orders() -> None:
 
 def test_a_failure_delays_only_its_own_name_with_growing_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Requests can be crafted so that any of these errors answers them. The clock is simulated."""
-    queue, now = work.Work("test"), 1000.0
+    queue = work.Work("test")
+    now = 1000.0
     looks: list[tuple[str, float]] = []
     slept: dict[str, float] = {}  # name -> the longest pause in seconds that its failure caused for all names
     errors: dict[str, Exception] = {
@@ -510,7 +512,8 @@ def test_a_failure_delays_only_its_own_name_with_growing_pauses(monkeypatch: pyt
 def test_repeated_writes_become_less_frequent(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 1000.0
     monkeypatch.setattr(time, "monotonic", lambda: now)
-    pauses, writes = work.Pauses(longest=60, forgotten=600), 0
+    pauses = work.Pauses(longest=60, forgotten=600)
+    writes = 0
     for _ in range(3600 * 10):  # one hour in which each write is reverted at once
         if pauses.left("node") == 0:
             pauses.extend("node")
@@ -527,7 +530,8 @@ class Scripted:
     """A client whose API server gives these answers to lists and watches, and then ends the test."""
 
     def __init__(self, lists: Iterable[Json], watches: Iterable[list[tuple[str, Json]] | Exception]) -> None:
-        self.lists, self.watches = iter(lists), iter(watches)
+        self.lists = iter(lists)
+        self.watches = iter(watches)
         self.asked: list[str] = []
 
     def call(self, method: str, path: str, *, query: Mapping[str, str], accept: str) -> Json:
@@ -576,8 +580,15 @@ def test_a_mirror_lists_again_only_if_its_version_has_expired(monkeypatch: pytes
     with pytest.raises(SystemExit):
         copy.run()
     assert server.asked == [
-        *("list", "list from here", "watch from 5", "watch from 8", "watch from 8", "watch from 11"),
-        *("list", "watch from 20", "watch from 20"),
+        "list",
+        "list from here",
+        "watch from 5",
+        "watch from 8",
+        "watch from 8",
+        "watch from 11",
+        "list",
+        "watch from 20",
+        "watch from 20",
     ]
     assert seen == [("a", None, 1), ("b", None, 2), ("a", 1, 9), ("b", 2, None), ("b", None, 2), ("a", 9, None)]
     assert (copy.names(), copy.get("b"), complete) == (["b"], 2, ["list", "list"])
@@ -723,7 +734,8 @@ def test_the_build_host_judges_pods_as_the_api_server_does(plane: Stand, level: 
             name: ({"securityContext": of_pod, **more}, {"securityContext": of_container})
             for name, (of_pod, of_container, more) in RESTRICTED.items()
         }
-    permitted, expected = set(), set()
+    permitted = set()
+    expected = set()
     for name, (pod, container) in pods.items():
         spec = {"containers": [{"name": "app", "image": "app", **container}], **pod}
         metadata: Json = {"name": name, "annotations": ANNOTATIONS.get(name, {})}
@@ -825,7 +837,8 @@ def test_pods_can_verify_kubelets(plane: Stand, tmp_path: Path) -> None:
 
 def handshake(server: ssl.SSLContext, client: ssl.SSLContext, name: str) -> ssl.SSLError | None:
     """Connect a TLS client and a TLS server in memory. Return why the client refuses the server, if it does."""
-    to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
     ends = [
         client.wrap_bio(to_client, to_server, server_hostname=name),
         server.wrap_bio(to_server, to_client, server_side=True),
@@ -1256,7 +1269,8 @@ RIGHTS = (
 
 
 def test_machines_join_while_other_objects_are_being_applied(plane: Stand) -> None:
-    slow, bootstrapper = threading.Event(), f"{RBAC}/clusterrolebindings/nodebake:node-bootstrapper"
+    slow = threading.Event()
+    bootstrapper = f"{RBAC}/clusterrolebindings/nodebake:node-bootstrapper"
     extra = with_objects(plane, "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: slow, namespace: default}\n")
     for path in (*RIGHTS, bootstrapper):
         plane.remove(path)
@@ -1298,7 +1312,8 @@ def test_a_second_artifact_of_the_same_generation_is_ignored_and_reported(plane:
     """This happens if the secret store comes from a backup, or if two administrators build."""
     with plane.daemon(plane.artifact(1)):
         plane.applied(1)
-    before, other = plane.record(), plane.artifact(1, named(plane.cluster, "worker-1", denied=True))
+    before = plane.record()
+    other = plane.artifact(1, named(plane.cluster, "worker-1", denied=True))
     message = (
         "this machine's artifact is ignored: the cluster already has another artifact of generation 1. They"
         " differ in worker-1. To use this one, run nodebake apply with it on every control plane, and then: kubectl -n"
@@ -1366,7 +1381,8 @@ def test_a_request_that_fails_does_not_delay_others(plane: Stand, code: int) -> 
     with plane.daemon(plane.artifact(1)):
         plane.applied(1)
         eventually(lambda: "worker-2" in plane.brought(), "it has a token")
-        group, resource = "certificates.k8s.io", "certificatesigningrequests/approval"
+        group = "certificates.k8s.io"
+        resource = "certificatesigningrequests/approval"
         with plane.webhook(group, resource, lambda name: code if name in stuck else 0) as asked:
             for name in stuck:
                 plane.ask(name, kubelets_request(plane, "worker-1", KEY), node="worker-1")
@@ -1417,7 +1433,8 @@ def test_reverted_changes_are_repeated_less_and_less_often(plane: Stand) -> None
 
 def test_controllers_recover_from_repeated_kills(plane: Stand) -> None:
     """The controller is killed at random times. The next one completes its work, and no request is decided twice."""
-    artifact, chance = plane.artifact(1), random.Random(7)  # noqa: S311
+    artifact = plane.artifact(1)
+    chance = random.Random(7)  # noqa: S311
     secrets = {secret["metadata"]["name"]: secret for secret in inventory.read_artifact(artifact).tokens.values()}
     machines = [f"worker-{i}" for i in (1, 2, 3, 4)]
     for name in machines:
@@ -1566,7 +1583,8 @@ class Wire:
     """A TCP proxy in front of the API server that can be cut."""
 
     def __init__(self, host: str, port: int, to: int) -> None:
-        self._address, self._to = (host, port), (host, to)
+        self._address = (host, port)
+        self._to = (host, to)
         self._open: list[socket.socket] = []
         self._listening: socket.socket | None = None
 

@@ -195,8 +195,10 @@ def world(tmp_path: Path, keys: tuple[Key, Key], template: Archive, monkeypatch:
 
 
 HAPROXY_PACKAGES = [
-    *("haproxy_3.0.11-1_amd64.deb", "libc_1.2+deb13u2_amd64.deb"),
-    *("liblua_5.4.7-1+b2_amd64.deb", "libssl_3.5.4-1~deb13u1_amd64.deb"),
+    "haproxy_3.0.11-1_amd64.deb",
+    "libc_1.2+deb13u2_amd64.deb",
+    "liblua_5.4.7-1+b2_amd64.deb",
+    "libssl_3.5.4-1~deb13u1_amd64.deb",
 ]
 
 

@@ -252,8 +252,13 @@ def test_one_machine_is_built_without_the_others(first: FirstBuild) -> None:
     expected = {"binaries:amd64", "images:amd64", "packages:worker-amd64", "payload:worker-amd64", "node:worker-2"}
     assert first.tasks == expected
     assert tasks_in(first.output) == {
-        *("packages:control-plane-amd64", "payload:control-plane-amd64", "node:control-1", "node:worker-1"),
-        *("volume:payloads", "admin", "schema"),
+        "packages:control-plane-amd64",
+        "payload:control-plane-amd64",
+        "node:control-1",
+        "node:worker-1",
+        "volume:payloads",
+        "admin",
+        "schema",
     }
 
 
@@ -359,7 +364,8 @@ def token_of(build_host: BuildHost, name: str) -> bytes:
 
 
 def test_rekeying_a_worker_rebuilds_it_and_the_control_planes(small: BuildHost) -> None:
-    before, old = small.times(), token_of(small, "worker-2")
+    before = small.times()
+    old = token_of(small, "worker-2")
     output = small.doit("rekey", "node:worker-2")
     assert old.decode()[7:] not in output
     for line in (
@@ -474,7 +480,9 @@ def differences(old: Path, new: Path) -> str:
 def test_clean_keeps_store_and_cache_and_an_offline_build_gives_the_same_bytes(
     small: BuildHost, tmp_path: Path
 ) -> None:
-    digests, times, store = small.digests(), small.times(), small.store_times()
+    digests = small.digests()
+    times = small.times()
+    store = small.store_times()
     shutil.copytree(small.build, tmp_path / "before", copy_function=os.link)
     cache = {path.name for path in (small.project.root / "build/downloads/sha256").iterdir()}
     obsolete = {"seeds/gone.iso", "nodes/gone.tar"}  # of a machine that was removed from the cluster file
@@ -527,7 +535,8 @@ def test_the_source_of_each_component_is_remembered(small: BuildHost) -> None:
 
 
 def test_cluster_file_and_store_can_be_outside_of_the_project(project: Project, tmp_path: Path) -> None:
-    file, store = tmp_path / "mine" / "other.yaml", tmp_path / "keys"
+    file = tmp_path / "mine" / "other.yaml"
+    store = tmp_path / "keys"
     file.parent.mkdir()
     file.write_text(SMALL.replace("name: small", "name: other"))
     output = project.doit("admin", f"cluster={file}", f"secrets={store}").stdout
@@ -605,7 +614,8 @@ def test_a_changed_worker_address_rebuilds_it_and_the_control_planes(editing: Bu
 
 
 def test_a_new_worker_rebuilds_only_the_control_planes(editing: BuildHost) -> None:
-    times, digests = editing.times(), editing.digests()
+    times = editing.times()
+    digests = editing.digests()
     editing.file.write_text(SMALL + LATER)
     editing.doit()
     expected = artifacts_of("worker-3") | artifacts_of("control-1")
@@ -627,7 +637,8 @@ def test_a_changed_etcd_unit_rebuilds_only_control_planes(editing: BuildHost) ->
 def test_changed_links_and_execute_bits_in_overlays_rebuild_payloads(editing: BuildHost, unsquashfs: list[str]) -> None:
     """A link's target counts, not the file there: the target is a path on the machine, not on the build host."""
     tree = editing.project.root / "overlays/etcd"
-    link, program = tree / "etc/nodebake/zones", tree / "usr/local/bin/example"
+    link = tree / "etc/nodebake/zones"
+    program = tree / "usr/local/bin/example"
     with ExitStack() as stack:
         for path in (link, program):
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -696,7 +707,8 @@ def test_a_file_that_was_deleted_from_the_cache_is_obtained_again(small: BuildHo
         shutil.copytree(shared_cache, cache, copy_function=lambda source, target: Path(target).symlink_to(source))
         record = json.loads((small.build / "images/amd64.json").read_text())
         archive = Path(next(image["archive"]["path"] for image in record if image["name"] == "coredns"))
-        digest, before = sha256(archive), small.times()
+        digest = sha256(archive)
+        before = small.times()
         archive.unlink()
         assert tasks_in(small.doit()) == {"images:amd64"}
         assert sha256(archive) == digest
@@ -709,7 +721,8 @@ def test_a_file_that_was_deleted_from_the_cache_is_obtained_again(small: BuildHo
 @pytest.mark.parametrize("name", ["binaries/amd64.json", "images/amd64.json", "packages/worker-amd64.json"])
 def test_a_changed_record_is_replaced_and_not_used(small: BuildHost, name: str) -> None:
     """A record contains the digests by which files are checked."""
-    record, before = small.build / name, small.times()
+    record = small.build / name
+    before = small.times()
     text = record.read_text()
     digest = json.loads(text)[0].get("archive", json.loads(text)[0])["sha256"]
     record.write_text(text.replace(digest, "0" * 64))
@@ -719,8 +732,10 @@ def test_a_changed_record_is_replaced_and_not_used(small: BuildHost, name: str) 
 
 
 def test_a_changed_payload_is_not_used_for_machines(small: BuildHost) -> None:
-    record, tarball = small.build / "payloads/worker-amd64.json", small.build / "payloads/worker-amd64.img"
-    text, data = record.read_text(), tarball.read_bytes()
+    record = small.build / "payloads/worker-amd64.json"
+    tarball = small.build / "payloads/worker-amd64.img"
+    text = record.read_text()
+    data = tarball.read_bytes()
     record.write_text(text.replace('"release": "', '"release": "0')[: len(text)])
     assert tasks_in(small.doit()) == {"payload:worker-amd64"}
     assert record.read_text() == text and tarball.read_bytes() == data
@@ -937,7 +952,8 @@ def test_a_changed_comment_rebuilds_nothing(small: BuildHost) -> None:
 
 def test_changed_code_rebuilds_a_worker_with_the_same_bytes(small: BuildHost) -> None:
     """The changed code affects only control planes. This is the last test, because it leaves much to build again."""
-    digests, times = small.digests(), small.times()
+    digests = small.digests()
+    times = small.times()
     recipe = small.project.root / "recipes/render/objects.py"
     with edited(recipe, lambda text: text.replace('"cpu": "100m"', '"cpu": "101m"')):
         output = small.doit("node:worker-1")

@@ -226,8 +226,10 @@ def test_a_backup_replaces_the_data_of_running_and_absent_members(running: Membe
 
 
 def test_a_kubelet_prevents_an_empty_cluster_even_after_it_is_off(members: Members, tmp_path: Path) -> None:
-    cluster, now = members.machines["control-1"].cluster, datetime.now(UTC)
-    worker, key = cluster.node("worker-2"), pki.new_key("ecdsa-p256")
+    cluster = members.machines["control-1"].cluster
+    now = datetime.now(UTC)
+    worker = cluster.node("worker-2")
+    key = pki.new_key("ecdsa-p256")
     authority = store.open(tmp_path / "secrets", cluster, now=now).authorities["kubelet-serving"]
     subject = pki.Subject("kubelet", None, True, False, (str(worker.address),))
     expired = pki.leaf(subject, key, authority, start=now - timedelta(hours=1), end=now, serial_seed=bytes(32))

@@ -80,10 +80,12 @@ class World:
         machine = self.machines[name]
         event = self.random.random()
         if event < 0.03:
-            machine.on, machine.seen = not machine.on, {}
+            machine.on = not machine.on
+            machine.seen = {}
         elif event < 0.05 and not machine.on:
             if self.disks_fail:
-                machine.empty, machine.token = self.new_disk(), None
+                machine.empty = self.new_disk()
+                machine.token = None
         elif machine.on and machine.token is None:
             self.look(name, machine)
         self.elect()
@@ -112,7 +114,8 @@ class World:
     def switch_all_on(self) -> None:
         """Let each member ask all others about 20 times."""
         for machine in self.machines.values():
-            machine.on, machine.seen = True, {}
+            machine.on = True
+            machine.seen = {}
         for _ in range(20 * len(self.urls) ** 2):
             name = self.random.choice(list(self.urls))
             if self.machines[name].token is None:
@@ -236,7 +239,8 @@ class Server:
     def __init__(self, machine: Layout, answer: bytes, *, name: str = "peer", endless: bool = False) -> None:
         self._listening = socket.create_server((str(machine.node.address), 0))
         self._context = credentials(machine, name).context(ssl.PROTOCOL_TLS_SERVER)
-        self._answer, self._endless = answer, endless
+        self._answer = answer
+        self._endless = endless
         self.url = f"https://{machine.node.address}:{self._listening.getsockname()[1]}"
         threading.Thread(target=self._serve, daemon=True).start()
 

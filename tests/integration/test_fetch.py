@@ -16,7 +16,9 @@ from tests.support import servers
 from tests.support.servers import Server, body, status
 
 PROGRAM = Path(__file__).parents[2] / "recipes/agent/fetch.py"
-DAMAGED, MISSING, FULL = 65, 66, 73
+DAMAGED = 65
+MISSING = 66
+FULL = 73
 DATA = bytes(range(256)) * 20_000  # 5 MB
 SHA256 = hashlib.sha256(DATA).hexdigest()
 PATH = "/worker-amd64.img"

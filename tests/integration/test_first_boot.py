@@ -18,7 +18,10 @@ from recipes.render import overlays
 from tests.support import artifacts, samples
 
 PROGRAM = overlays.OVERLAYS / "common" / FIRST_BOOT
-DAMAGED, MISSING, FORGED, USAGE = 65, 66, 67, 64
+DAMAGED = 65
+MISSING = 66
+FORGED = 67
+USAGE = 64
 
 
 class Tarballs(NamedTuple):
@@ -103,7 +106,8 @@ def sealed(tarball: Path, folder: Path, key: bytes, signer: store.Secrets) -> Pa
     old = seal.read(tarball)
     assert old is not None
     with tarfile.open(tarball) as tar:
-        node_files, payload = tar.extractfile(seal.NODE), tar.extractfile(seal.PAYLOAD)
+        node_files = tar.extractfile(seal.NODE)
+        payload = tar.extractfile(seal.PAYLOAD)
         assert node_files is not None and payload is not None
         text = seal.text(old.payload, old.node, key, partial(store.sign, signer))
         (folder / "payload.img").write_bytes(payload.read())

@@ -98,8 +98,24 @@ TMt6cT/DfIArdViUhQLjM4xQeOnBQ4wR/CUk6cdprz1DhUGZB2EvIkeEQQ=="""
 NAMES = st.one_of(
     st.sampled_from(
         [
-            *("tool", "./tool", "../tool", "/etc/cron.d/x", "a/../../tool", "..", ".", "", "tool/", "index.json"),
-            *("oci-layout", "manifest.json", "blobs/sha256/00", "tool\n", "\x1b[2Jtool", "a" * 300, "é", "\udcff"),
+            "tool",
+            "./tool",
+            "../tool",
+            "/etc/cron.d/x",
+            "a/../../tool",
+            "..",
+            ".",
+            "",
+            "tool/",
+            "index.json",
+            "oci-layout",
+            "manifest.json",
+            "blobs/sha256/00",
+            "tool\n",
+            "\x1b[2Jtool",
+            "a" * 300,
+            "é",
+            "\udcff",
         ]
     ),
     st.text(max_size=12),
@@ -188,7 +204,8 @@ def test_any_image_archive_is_accepted_or_rejected(data: bytes, work_dir: Path) 
 def test_a_foreign_tarball_is_rejected(data: bytes, key: bytes, signature: bytes, work_dir: Path) -> None:
     """The same data is checked without a seal, and with a seal that has a valid form but no valid signature."""
     key_here, other = (b"-----BEGIN PUBLIC KEY-----\n" + text + b"\n-----END PUBLIC KEY-----\n" for text in (KEY, key))
-    payload, node_files = seal.Payload(1, "0" * 64, "0" * 16), seal.NodeFiles(1, "0" * 64, 1)
+    payload = seal.Payload(1, "0" * 64, "0" * 16)
+    node_files = seal.NodeFiles(1, "0" * 64, 1)
     path = work_dir / "node.tar"
     for content in (data, data + seal.text(payload, node_files, other, lambda _: signature) + bytes(1024)):
         path.write_bytes(content)
@@ -210,8 +227,20 @@ DOCUMENTS = st.recursive(
         st.dictionaries(
             st.sampled_from(
                 [
-                    *("digest", "manifests", "config", "layers", "mediaType", "size", "platform", "os", "architecture"),
-                    *("annotations", "Config", "RepoTags", "Layers", "io.containerd.image.name"),
+                    "digest",
+                    "manifests",
+                    "config",
+                    "layers",
+                    "mediaType",
+                    "size",
+                    "platform",
+                    "os",
+                    "architecture",
+                    "annotations",
+                    "Config",
+                    "RepoTags",
+                    "Layers",
+                    "io.containerd.image.name",
                 ]
             ),
             inner,
@@ -597,19 +626,23 @@ PIECES = st.one_of(
     st.text(max_size=12),
     st.sampled_from(
         [
-            *("2001-13-45", "!!int ''", "!!binary x", "!!python/object:os.system", "&a [*a]", "9" * 5000, "1e999999"),
-            *(
-                "[" * 3000,
-                "{" * 3000,
-                "? [a]: b",
-                "<<: *a",
-                "!!timestamp x",
-                "0x",
-                ".inf",
-                "\0",
-                "- - - -",
-                "!!set {a}",
-            ),
+            "2001-13-45",
+            "!!int ''",
+            "!!binary x",
+            "!!python/object:os.system",
+            "&a [*a]",
+            "9" * 5000,
+            "1e999999",
+            "[" * 3000,
+            "{" * 3000,
+            "? [a]: b",
+            "<<: *a",
+            "!!timestamp x",
+            "0x",
+            ".inf",
+            "\0",
+            "- - - -",
+            "!!set {a}",
         ]
     ),
 )

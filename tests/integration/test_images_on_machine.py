@@ -339,7 +339,8 @@ def test_parallel_runs_import_each_image_once(machine: FakeMachine) -> None:
 
 
 def test_the_payload_lists_every_reference(parts: Parts) -> None:
-    cluster, reference = samples.ha(), f"registry.example/app:1@sha256:{'0' * 64}"
+    cluster = samples.ha()
+    reference = f"registry.example/app:1@sha256:{'0' * 64}"
     parts.images.append(replace(parts.images[1], reference=reference))
     files = {file.path: file for file in parts.payload(cluster, cluster.workers[0])}
     pause, coredns = (image.archive.sha256 for image in parts.images[:2])

@@ -210,7 +210,8 @@ def test_limits_do_not_affect_administrators(stand: Stand) -> None:
 
 def test_warnings_are_a_condition_of_the_node(stand: Stand) -> None:
     """The condition is set with the kubelet's certificate, and becomes False when there are no warnings."""
-    system, name = System(stand.machine.root), stand.machine.node.name
+    system = System(stand.machine.root)
+    name = stand.machine.node.name
     stand.register(name, ready=True)
     now = datetime.now(UTC)
     pem = credentials.mint(stand.authority, f"system:node:{name}", "system:nodes", now, now + timedelta(hours=1))
@@ -304,7 +305,8 @@ def test_an_account_without_rights_writes_little_to_the_log(stand: Stand) -> Non
     assert asked(stand, user) == {("list", SECRETS)}
     assert "/api/v1/pods" not in {path for _, path in asked(stand, "")}
 
-    bearer, user = stand.bearer("worker-2"), f"system:bootstrap:{stand.secrets.tokens['worker-2'].id}"
+    bearer = stand.bearer("worker-2")
+    user = f"system:bootstrap:{stand.secrets.tokens['worker-2'].id}"
     large = request(request=PADDED)
     send_all(partial(stand.as_machine, "POST", REQUESTS, large, bearer, None))
     eventually(lambda: large["metadata"]["name"] in str(logged(stand, user)), "the large request is logged")
@@ -312,7 +314,8 @@ def test_an_account_without_rights_writes_little_to_the_log(stand: Stand) -> Non
 
 
 def test_rejected_requests_do_not_flush_the_second_log(tmp_path: Path) -> None:
-    log, copy = tmp_path / "audit.log", tmp_path / "kept-audit.log"
+    log = tmp_path / "audit.log"
+    copy = tmp_path / "kept-audit.log"
     size = 100_000
 
     def line(user: str, code: int, number: int) -> str:

@@ -31,7 +31,8 @@ from tests.support.servers import Server
 
 NOW = datetime.now(tz=UTC)
 PROGRAM = Path(__file__).parents[2] / "overlays/common/opt/nodebake/first-boot"
-STATE, RUN = "/var/lib/nodebake", "/run/nodebake"
+STATE = "/var/lib/nodebake"
+RUN = "/run/nodebake"
 FIB_TRIE = """Local:
   +-- 0.0.0.0/0 3 0 5
      |-- {address}
@@ -329,7 +330,8 @@ def served(machine: Machine, parts: artifacts.Parts, tmp_path: Path) -> Iterator
 def test_a_payload_is_fetched_and_verified(machine: Machine, served: tuple[Server, bytes]) -> None:
     """After an interrupted download, the next run resumes it."""
     server, payload = served
-    path, half = "/worker-amd64.img", len(payload) // 2
+    path = "/worker-amd64.img"
+    half = len(payload) // 2
     before = machine.files()
     server.answers[path] = [servers.body(payload[:-1])]
     assert machine.first_boot().returncode == 65

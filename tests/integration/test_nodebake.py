@@ -47,7 +47,8 @@ OPENSSL = shutil.which("openssl")  # before a test changes PATH
 NODEBAKE = ["/usr/bin/python3", "-BI", str(overlays.AGENT)]
 PASSWORD = "pa55 w:ord/@x"
 CLIENT, SERVER = (f"var/lib/kubelet/pki/kubelet-{name}-current.pem" for name in ("client", "server"))
-APPARMOR, PARSER = "/sys/module/apparmor/parameters/enabled", "/usr/sbin/apparmor_parser"
+APPARMOR = "/sys/module/apparmor/parameters/enabled"
+PARSER = "/usr/sbin/apparmor_parser"
 KUBELET_UNITS = ["containerd.service", "flanneld.service", "kube-proxy.service", "kubelet.service"]
 
 
@@ -1139,15 +1140,17 @@ def test_a_diagnostic_archive_contains_no_secrets(
     plane.install()
     output = confessions(plane)
     for path in (
-        *(
-            "var/log/cloud-init.log",
-            "var/log/cloud-init-output.log",
-            "var/log/apt/term.log",
-            "run/cloud-init/status.json",
-        ),
+        "var/log/cloud-init.log",
+        "var/log/cloud-init-output.log",
+        "var/log/apt/term.log",
+        "run/cloud-init/status.json",
         "var/log/pods/kube-system_coredns-x_1/coredns/0.log",
-        *("etc/systemd/system/kubelet.service.d/10-own.conf", "etc/netplan/50.yaml", "etc/systemd/network/wg.netdev"),
-        *("var/lib/nodebake/journal", "etc/nodebake/haproxy.cfg", "etc/containerd/config.toml"),
+        "etc/systemd/system/kubelet.service.d/10-own.conf",
+        "etc/netplan/50.yaml",
+        "etc/systemd/network/wg.netdev",
+        "var/lib/nodebake/journal",
+        "etc/nodebake/haproxy.cfg",
+        "etc/containerd/config.toml",
     ):
         plane.put(path, f"{output}\n")
     plane.put("var/log/pods/default_app-x_1/app/0.log", "A WORKLOAD'S OWN WORDS")
@@ -1167,15 +1170,17 @@ def test_a_diagnostic_archive_contains_no_secrets(
     diagnosis = diagnose.write(plane.system, tmp_path / "d.tar.gz")
     contents = members(diagnosis.path)
     for name in (
-        *(
-            "journal/kubelet.service.txt",
-            "journal/kernel.txt",
-            "containers/pods.txt",
-            "network/nft.txt",
-            "versions.txt",
-        ),
-        *("files/var/log/cloud-init.log", "files/var/log/pods/kube-system_coredns-x_1/coredns/0.log", "status.json"),
-        *("systemd/ours.txt", "files/etc/systemd/system/kubelet.service.d/10-own.conf", "files/etc/netplan/50.yaml"),
+        "journal/kubelet.service.txt",
+        "journal/kernel.txt",
+        "containers/pods.txt",
+        "network/nft.txt",
+        "versions.txt",
+        "files/var/log/cloud-init.log",
+        "files/var/log/pods/kube-system_coredns-x_1/coredns/0.log",
+        "status.json",
+        "systemd/ours.txt",
+        "files/etc/systemd/system/kubelet.service.d/10-own.conf",
+        "files/etc/netplan/50.yaml",
     ):
         assert name in contents, sorted(contents)
         if name != "status.json":
@@ -1189,8 +1194,12 @@ def test_a_diagnostic_archive_contains_no_secrets(
     assert "etc/shadow" not in text
     files = {name.removeprefix("files/") for name in contents if name.startswith("files/")}
     assert not files & {
-        *("etc/kubernetes/encryption.yaml", "etc/kubernetes/bootstrap-kubelet.conf", "etc/kubernetes/scheduler.conf"),
-        *("etc/nodebake/objects/90-tokens.yaml", "etc/nodebake/objects/10-cluster.yaml", "var/lib/kubelet/config.json"),
+        "etc/kubernetes/encryption.yaml",
+        "etc/kubernetes/bootstrap-kubelet.conf",
+        "etc/kubernetes/scheduler.conf",
+        "etc/nodebake/objects/90-tokens.yaml",
+        "etc/nodebake/objects/10-cluster.yaml",
+        "var/lib/kubelet/config.json",
         "etc/containerd/certs.d/registry.example/hosts.toml",
     }
     assert not [name for name in files if name.endswith((".key", ".pem", ".crt"))]

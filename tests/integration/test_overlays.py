@@ -195,7 +195,8 @@ def test_pods_wait_for_the_disks_of_local_volumes() -> None:
     """Otherwise a pod would use an empty folder if a disk is mounted late or not at all."""
     volumes = tuple(LocalVolume(name, f"/srv/{name}", "1Gi", "local") for name in ("data", "logs"))
     cluster = samples.ha()
-    with_two, without = cluster.workers[0]._replace(volumes=volumes), cluster.workers[1]
+    with_two = cluster.workers[0]._replace(volumes=volumes)
+    without = cluster.workers[1]
     path = "/etc/systemd/system/kubelet.service.d/nodebake-volumes.conf"
     assert values(texts(cluster, with_two)[path], "RequiresMountsFor") == ["/srv/data", "/srv/logs"]
     assert path not in texts(cluster, without)
@@ -221,7 +222,8 @@ def test_pods_get_no_subnet_from_before_a_reboot(tmp_path: Path) -> None:
 def test_folders_of_local_volumes_are_made() -> None:
     volume = LocalVolume(name="data", path="/srv/data", size="1Gi", storage_class="local")
     cluster = samples.ha()
-    with_one, without = cluster.workers[0]._replace(volumes=(volume,)), cluster.workers[1]
+    with_one = cluster.workers[0]._replace(volumes=(volume,))
+    without = cluster.workers[1]
     path = "/etc/tmpfiles.d/nodebake-volumes.conf"
     assert "d /srv/data 0755 root root -" in texts(cluster, with_one)[path].splitlines()
     assert path not in texts(cluster, without)
@@ -333,7 +335,8 @@ def test_probes_grow_with_the_workers_in_steps() -> None:
 
 
 def test_members_and_servers() -> None:
-    ha, apart = samples.ha(), samples.external_etcd()
+    ha = samples.ha()
+    apart = samples.external_etcd()
     members = ",".join(f"control-{i}=https://192.168.10.1{i}:2380" for i in (1, 2, 3))
     assert flags(units(ha, ha.control_planes[1])["etcd.service"])["--initial-cluster"] == "${INITIAL_CLUSTER}"
     assert f"INITIAL_CLUSTER='{members}'\n" in texts(ha, ha.control_planes[1])["/etc/nodebake/node.env"]
@@ -581,7 +584,8 @@ def node_certificate(machine: Layout, name: str, path: Path) -> Path:
     pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     subject = pki.Subject(f"system:node:{name}", "system:nodes", server=False, client=True, sans=())
     now = datetime.now(UTC)
-    start, end = now - timedelta(minutes=1), now + timedelta(hours=1)
+    start = now - timedelta(minutes=1)
+    end = now + timedelta(hours=1)
     path.write_bytes(pki.leaf(subject, pem, authority, start=start, end=end, serial_seed=b"test") + pem)
     return path
 
@@ -756,7 +760,8 @@ def test_haproxy_finds_the_live_api_server(machine: Layout, api_server: Running,
     """Run HAProxy with the rendered configuration. Only one of the three API servers runs."""
     cluster = on_loopback(samples.balanced(), os.getpid() + 1)
     text = texts(cluster, cluster.with_role("load-balancer")[0])["/etc/nodebake/haproxy.cfg"]
-    front, live = cluster.with_role("load-balancer")[0].address, cluster.control_planes[1].address
+    front = cluster.with_role("load-balancer")[0].address
+    live = cluster.control_planes[1].address
     config = tmp_path / "haproxy.cfg"
     config.write_text(
         machine.moved(text)

@@ -68,7 +68,8 @@ class Again:
 @pytest.fixture(scope="module")
 def again(baked: Project) -> Iterator[Again]:
     """Build a copy of the project, with the same secret store, in a different environment."""
-    network, user = without_network(), as_nobody()
+    network = without_network()
+    user = as_nobody()
     folder = Path(tempfile.mkdtemp(prefix="another place "))  # pytest's own folders are closed to other users
     try:
         root = folder / "deeper" / "nodebake ü"
@@ -125,7 +126,8 @@ def own_cache(downloads: Path) -> None:
 
 
 def test_artifacts_are_the_same_in_another_environment(baked: Project, again: Again) -> None:
-    first, second = digests(baked), digests(again.project)
+    first = digests(baked)
+    second = digests(again.project)
     # 2 payloads with 2 JSON files each, 6 tarballs, 6 ISOs, and admin.conf
     assert len(first) == 19, sorted(first)
     assert second == first

@@ -96,7 +96,8 @@ def test_apply_on_one_control_plane_revokes_a_stolen_kubeconfig(plane: Stand) ->
     assert rights(plane, alice) == rights(plane, bob) != nobody
     assert rights(plane, earlier) == nobody
 
-    folder, now = plane.folder / "secrets", datetime.now(UTC)
+    folder = plane.folder / "secrets"
+    now = datetime.now(UTC)
     rekeyed = store.rekey(folder, plane.cluster, [admin_owner("alice")], now=now)
     apply(2, plane.cluster, rekeyed)
     assert rights(plane, alice) == nobody
@@ -128,7 +129,8 @@ def affinity(node: str) -> Json:
     return {"required": {"nodeSelectorTerms": [term]}}
 
 
-ONE, OTHER = {"matchLabels": {"a": "1"}}, {"matchLabels": {"b": "2"}}
+ONE = {"matchLabels": {"a": "1"}}
+OTHER = {"matchLabels": {"b": "2"}}
 ALWAYS = {"restartPolicy": "Always"}
 RUNNING = {"selector": ONE, "template": {**pods(), "spec": {**pods()["spec"], **ALWAYS}}}
 ROLE = {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole"}
@@ -150,7 +152,9 @@ VOLUME = {
     "local": {"path": "/srv/a"},
 }
 CLAIM = {**claim("1Gi")["spec"], "storageClassName": "none"}
-BATCH, APPS, STORAGE = "batch/v1", "apps/v1", "storage.k8s.io/v1"
+BATCH = "batch/v1"
+APPS = "apps/v1"
+STORAGE = "storage.k8s.io/v1"
 RBAC_V1 = "rbac.authorization.k8s.io/v1"
 CLASS = {"provisioner": "example.internal/a"}
 
@@ -297,6 +301,11 @@ def test_the_api_server_refuses_the_same_changes_as_the_build_host(plane: Stand)
 
 
 CLUSTER_WIDE = (
-    *("CSIDriver", "CustomResourceDefinition", "IngressClass", "PersistentVolume", "PriorityClass", "RuntimeClass"),
+    "CSIDriver",
+    "CustomResourceDefinition",
+    "IngressClass",
+    "PersistentVolume",
+    "PriorityClass",
+    "RuntimeClass",
     "StorageClass",
 )

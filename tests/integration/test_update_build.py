@@ -11,9 +11,11 @@ from tests.conftest import Project
 
 
 def test_diff_names_machines_and_files_and_changes_no_secret(rebaking: Project) -> None:
-    file, store = rebaking.clusters / "ha.yaml", rebaking.clusters / "ha.yaml.secrets"
+    file = rebaking.clusters / "ha.yaml"
+    store = rebaking.clusters / "ha.yaml.secrets"
     assert rebaking.doit("diff").stdout == "No machine changes.\n"
-    earlier, record = shutil.copy(file, file.with_name("earlier.yaml")), (store / "cluster.json").read_bytes()
+    earlier = shutil.copy(file, file.with_name("earlier.yaml"))
+    record = (store / "cluster.json").read_bytes()
     file.write_text(file.read_text() + "denied: [worker-3]\nadmins: [alice]\n")
     output = rebaking.doit("diff").stdout
     assert output.startswith("control-1, control-2, control-3:\n  + /etc/kubernetes/authorization.yaml\n")

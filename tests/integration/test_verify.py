@@ -78,7 +78,8 @@ def build_cluster(folder: Path, cluster: Cluster) -> BuiltCluster:
         image, tarball = artifacts.bake(build.paths.folder, cluster, node, parts, build.secrets)
         payload.record_beside(image).write_text(json.dumps({"sha256": hash_file(image)}))
         sha256 = Verifier(build)._check_tarball(tarball, tarball).sha256
-        life, sign = build.secrets.life(node.name), partial(store.sign, build.secrets)
+        life = build.secrets.life(node.name)
+        sign = partial(store.sign, build.secrets)
         documents = seed.documents(cluster, node, life, sha256=sha256, sign=sign)
         seed.write(documents, tarball, build.paths.seed(node), mtime=artifacts.MTIME)
     seed.write_payloads(
@@ -250,7 +251,8 @@ def test_a_changed_byte_anywhere_in_an_iso_is_refused(built: BuiltCluster, tmp_p
         if name == "payloads"
         else built.build.paths.seed(built.full if name == "full" else built.thin)
     )
-    data, path = iso.read_bytes(), tmp_path / "changed.iso"
+    data = iso.read_bytes()
+    path = tmp_path / "changed.iso"
     extents = [(start, end) for _, start, end in parts(iso) if start < end]
     assert sum(end - start for start, end in extents) == len(data)
     positions = [position for start, end in extents for position in (start, (start + end) // 2, end - 1)]
@@ -274,8 +276,11 @@ def test_a_changed_byte_anywhere_in_a_tarball_is_refused(built: BuiltCluster, tm
 
 def test_an_iso_with_another_machines_seed_is_refused(built: BuiltCluster, tmp_path: Path) -> None:
     """Each file is signed by this cluster, but cloud-init would configure the machine as another one."""
-    path, cluster, secrets = tmp_path / "mixed.iso", built.build.cluster, built.build.secrets
-    other, sign = cluster.control_planes[0], partial(store.sign, secrets)
+    path = tmp_path / "mixed.iso"
+    cluster = built.build.cluster
+    secrets = built.build.secrets
+    other = cluster.control_planes[0]
+    sign = partial(store.sign, secrets)
     documents = seed.documents(cluster, other, secrets.life(other.name), sha256="0" * 64, sign=sign)
     seed.write(documents, built.tarball(built.full), path, mtime=artifacts.MTIME)
     assert "the part of this ISO outside of the tarball" in built.error(path)

@@ -46,7 +46,8 @@ def postgresql(folder: Path, kubectl: Path) -> None:
             shutil.copytree(upstream.sources("katib") / "manifests/v1beta1/components" / name, Path(temporary, name))
         Path(temporary, "kustomization.yaml").write_text("{namespace: kubeflow, resources: [namespace, postgres]}")
         host.run([kubectl, "kustomize", temporary, "--output", folder / "postgresql.yaml"])
-    root, command = rootfs.obtain(_POSTGRESQL), ["sh", "-ec", _START_POSTGRESQL]
+    root = rootfs.obtain(_POSTGRESQL)
+    command = ["sh", "-ec", _START_POSTGRESQL]
     files = {path.name: path for path in root.iterdir() if path.name != "dev"}
     name = "docker.io/library/postgres:14.5-alpine"
     write_image(folder / "postgresql.tar", name, files, Cmd=command, StopSignal="SIGINT")
@@ -55,10 +56,8 @@ def postgresql(folder: Path, kubectl: Path) -> None:
 def cert_manager(folder: Path) -> None:
     version = cert_manager_manifest(folder, "cert-manager 1.11")
     for name in ("controller", "webhook", "cainjector", "acmesolver"):
-        reference, program = (
-            f"quay.io/jetstack/cert-manager-{name}:{version}",
-            upstream.program("cert-manager 1.11", name),
-        )
+        reference = f"quay.io/jetstack/cert-manager-{name}:{version}"
+        program = upstream.program("cert-manager 1.11", name)
         write_image(folder / f"{name}.tar", reference, {name: program}, Entrypoint=[f"/{name}"], User="1000")
 
 

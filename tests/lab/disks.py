@@ -43,5 +43,6 @@ def obtain(root: Path, folder: Path = LAB / "disks") -> Base:
             host.run(["mkfs.ext4", *options, part, f"{(SIZE - _START - _END) >> 10}k"])
             part.rename(image)
     boot = root / "boot"
-    (kernel,), (initrd,) = boot.glob("vmlinuz-*"), boot.glob("initrd.img-*")
+    (kernel,) = boot.glob("vmlinuz-*")
+    (initrd,) = boot.glob("initrd.img-*")
     return Base(image, kernel, initrd)

@@ -50,7 +50,8 @@ class Operator:
         return self.follow("update-the-cluster", by_hand={1: None, 3: carry_file}, FILE="/root/update.iso")
 
     def _type(self, text: str, machine: str, commands: str) -> str:
-        lab, shell = self.lab, ("bash", "-eo", "pipefail", "-c")
+        lab = self.lab
+        shell = ("bash", "-eo", "pipefail", "-c")
         if text.startswith("**Build host**"):
             doit = f'.venv/bin/doit() {{ {shlex.join(self.project.command())} "$@" cluster={lab.cluster.file}; }}'
             script = f'{doit}; sudo() {{ "$@"; }}\n{commands}'

@@ -73,7 +73,8 @@ def policy(name: str, spec: dict[str, Any]) -> dict[str, Any]:
 
 def start_pods(lab: Lab, machine: Machine) -> Pods:
     """Start the pods x/a, x/b and y/b. Each has its name in the label `pod`."""
-    names, places = [("x", "a"), ("x", "b"), ("y", "b")], {}
+    names = [("x", "a"), ("x", "b"), ("y", "b")]
+    places = {}
     spec = workload.pod(_SERVE, nodeName=machine.name)
     for namespace, name in names:
         pod = resource("v1", "Pod", name, namespace=namespace, labels={"pod": name}, spec=spec)

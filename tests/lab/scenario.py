@@ -32,8 +32,12 @@ CLUSTERS = Path(__file__).parent / "clusters"
 BOOT = 300  # timeout in seconds until a cluster of containers is Ready
 # What first boot prints on the console, in this order. STEPS begin when it has accepted the artifact.
 MESSAGES = (
-    *("looking for this machine's artifact", "verifying ", "checking that this machine is"),
-    *("copying and verifying the payload", "checking programs", *STEPS.values()),
+    "looking for this machine's artifact",
+    "verifying ",
+    "checking that this machine is",
+    "copying and verifying the payload",
+    "checking programs",
+    *STEPS.values(),
 )
 Baker = Callable[[str], Project]
 
@@ -181,9 +185,11 @@ def writing(lab: Lab, name: str, token: str = "") -> Iterator[Load]:
 
     token: a file on the machine with a token, which is used instead of the administrator's certificate
     """
-    machine, load = lab.machine(name), Load(set(), [])
+    machine = lab.machine(name)
+    load = Load(set(), [])
     config = yaml.safe_load((lab.build / "admin.conf").read_text())
-    user, cluster = config["users"][0]["user"], config["clusters"][0]["cluster"]
+    user = config["users"][0]["user"]
+    cluster = config["clusters"][0]["cluster"]
     machine.run("mkdir -p -m 700 /run/writer")
     for file, value in (
         ("ca", cluster["certificate-authority-data"]),

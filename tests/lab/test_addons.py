@@ -89,7 +89,9 @@ def test_status_info_and_the_bill_of_materials_list_the_addons(lab: Lab, bake: B
 
 @pytest.mark.parametrize("kind", ["ingress", "gateway"])
 def test_an_application_answers_with_tls(lab: Lab, tmp_path: Path, kind: str) -> None:
-    name, certificate, key = f"{kind}.example.internal", tmp_path / "crt", tmp_path / "key"
+    name = f"{kind}.example.internal"
+    certificate = tmp_path / "crt"
+    key = tmp_path / "key"
     subject = ["-subj", f"/CN={name}", "-addext", f"subjectAltName=DNS:{name}"]
     host.run(
         ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", *subject, "-keyout", key, "-out", certificate]

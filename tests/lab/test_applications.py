@@ -41,7 +41,8 @@ def bake_folder(project: Project, folder: Path) -> str:
 def lab(bake: Baker, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     if shutil.which("helm") is None:
         unavailable("helm not found: go install helm.sh/helm/v4/cmd/helm@latest")
-    project, folder = bake("applications"), tmp_path_factory.mktemp("applications")
+    project = bake("applications")
+    folder = tmp_path_factory.mktemp("applications")
     programs = read_fetched(project.root / "build/applications/binaries/amd64.json")
     kubectl = shutil.copyfile(next(file.path for file in programs if file.name == "kubectl"), folder / "kubectl")
     kubectl.chmod(0o755)

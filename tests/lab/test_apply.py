@@ -169,7 +169,8 @@ def assert_refused(machine: Machine, tarball: Path | None, code: int, message: s
     code: the expected exit code
     message: a part of the expected error message
     """
-    before, units = snapshot(machine), running(status(machine))
+    before = snapshot(machine)
+    units = running(status(machine))
     folder = copy_tarball(machine, tarball) if tarball else "/root"
     output = machine.run("nodebake", "apply", folder, check=False, timeout=120)
     assert (output.returncode, message in output.stderr) == (code, True), output.stdout + output.stderr

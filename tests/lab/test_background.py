@@ -260,7 +260,8 @@ def test_files_written_under_sudo_belong_to_the_user(operator: Trial) -> None:
 
     Without sudo, root is refused.
     """
-    root, store = operator.project.root, operator.project.clusters / "trial.yaml.secrets"
+    root = operator.project.root
+    store = operator.project.clusters / "trial.yaml.secrets"
     lab = root / "build" / "lab"
     under_sudo = partial(operator.doit, "admin", SUDO_UID="4711", SUDO_GID="4712")
     under_sudo()

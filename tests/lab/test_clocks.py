@@ -18,8 +18,17 @@ from tests.lab.virtual import VirtualMachine
 
 # An emulated API server may exceed its time limits at the start if it has to share the processor with these units.
 UNUSED = (
-    *("nodebake-first-boot", "nodebake-controller", "nodebake-audit", "nodebake-images", "nodebake-etcd.timer"),
-    *("kube-controller-manager", "kube-scheduler", "kube-proxy", "kubelet", "flanneld", "containerd"),
+    "nodebake-first-boot",
+    "nodebake-controller",
+    "nodebake-audit",
+    "nodebake-images",
+    "nodebake-etcd.timer",
+    "kube-controller-manager",
+    "kube-scheduler",
+    "kube-proxy",
+    "kubelet",
+    "flanneld",
+    "containerd",
 )
 
 

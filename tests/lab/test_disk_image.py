@@ -20,7 +20,8 @@ SIZE = 12 << 30  # size of the machine's disk in bytes
 @pytest.mark.parametrize("secure_boot", [True, False], ids=["secure boot", "any boot loader"])
 def test_from_a_disk_image_to_a_service_that_answers(bake: Baker, secure_boot: bool, tmp_path: Path) -> None:
     with switched_on(bake, "worker", VirtualMachine, {"control-1": Container}) as lab:
-        machine, disk = virtual(lab, "worker-1"), tmp_path / "disk.raw"
+        machine = virtual(lab, "worker-1")
+        disk = tmp_path / "disk.raw"
         words = {"NAME": machine.name, "FILE": str(lab.build / "disks/worker-1.raw.gz"), "DEVICE": str(disk)}
         Operator(lab, bake("worker")).follow("write-a-disk-image", machine.name, {3: None}, **words)
         machine.eject("cidata")
@@ -43,7 +44,8 @@ def test_from_a_disk_image_to_a_service_that_answers(bake: Baker, secure_boot: b
         assert not machine.run("ls /dev/disk/by-label | grep cidata", check=False).stdout
         (link,) = machine.node.network.links
         itself = f"hostname; ip -brief address show dev {link.name}; cat /etc/machine-id /etc/ssh/*.pub"
-        before, booted = machine.run(itself).stdout, machine.read("/proc/sys/kernel/random/boot_id")
+        before = machine.run(itself).stdout
+        booted = machine.read("/proc/sys/kernel/random/boot_id")
         machine.shutdown()
         machine.power_on()
         machine.wait(lambda: machine.run("nodebake status"), BOOT, "the machine is healthy again")

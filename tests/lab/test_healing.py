@@ -78,7 +78,8 @@ def test_a_backup_brings_the_cluster_back_after_all_members_lost_their_disks(
     lab: Lab, lab_project: Project, tmp_path: Path
 ) -> None:
     lab.kubectl("create", "secret", "generic", "before", "--from-literal=key=value")
-    plane, containers = lab.machine("control-1"), web_containers(lab)
+    plane = lab.machine("control-1")
+    containers = web_containers(lab)
     plane.run("systemctl start nodebake-backup")
     newest = status(plane)["backups"].split()[-1]
     shutil.copyfile(f"/proc/{plane.pid}/root{newest}", tmp_path / "backup")
@@ -87,7 +88,8 @@ def test_a_backup_brings_the_cluster_back_after_all_members_lost_their_disks(
     machine = lab.machine(etcd_machines(lab)[1])
     assert "nodebake restore" in advised_command(machine, "has been a node of this cluster")
     shutil.copyfile(tmp_path / "backup", f"/proc/{machine.pid}/root/root/backup")
-    clock, done = Clock(), dict.fromkeys((1, 2, 4))
+    clock = Clock()
+    done = dict.fromkeys((1, 2, 4))
     Operator(lab, lab_project).follow("restore-etcd-from-a-backup", machine.name, done, FILE="/root/backup")
     clock.mark("restored")
     wait_healed(lab, clock)

@@ -123,7 +123,8 @@ def test_a_truncated_iso_is_not_mounted(lab: Lab, tmp_path: Path) -> None:
 
 
 def test_each_machine_has_its_own_kernel_settings(lab: Lab) -> None:
-    machine, host_value = lab.machine("control-1"), Path("/proc/sys/vm/overcommit_memory").read_text()
+    machine = lab.machine("control-1")
+    host_value = Path("/proc/sys/vm/overcommit_memory").read_text()
     machine.run("echo 1 >/proc/sys/vm/overcommit_memory; echo 131072 >/proc/sys/net/netfilter/nf_conntrack_max")
     assert machine.run("cat /proc/sys/vm/overcommit_memory").stdout == "1\n"
     assert lab.machine("worker-1").run("cat /proc/sys/vm/overcommit_memory").stdout == host_value
@@ -231,7 +232,8 @@ def receives(listener: Machine, speaker: Machine) -> bool:
 
 
 def test_a_disconnected_machine_is_unreachable_until_it_is_reconnected(lab: Lab) -> None:
-    machine, other = lab.machine("control-1"), lab.machine("worker-1")
+    machine = lab.machine("control-1")
+    other = lab.machine("worker-1")
     assert reaches(machine, other.node) and receives(machine, other) and receives(other, machine)
     machine.disconnect()
     assert not receives(machine, other)
@@ -351,7 +353,8 @@ def remains_of(run: str) -> list[Path]:
 def test_two_labs_of_the_same_cluster_are_separate(
     lab: Lab, other: tuple[subprocess.Popen[str], str, list[int]]
 ) -> None:
-    machine, namespaces = lab.machine("control-1"), ["mnt", "net", "pid", "ipc"]
+    machine = lab.machine("control-1")
+    namespaces = ["mnt", "net", "pid", "ipc"]
     for kind in namespaces:
         assert Path(f"/proc/{machine.pid}/ns/{kind}").readlink() != Path(f"/proc/{other[2][1]}/ns/{kind}").readlink()
     assert Path("/run/netns").is_dir() is False or not any(Path("/run/netns").glob("m[0-9]*"))
@@ -382,7 +385,8 @@ def test_a_lab_removes_everything_at_its_end(build: Path) -> None:
     with Lab(build, two_machines()) as lab:
         machine = lab.machine("control-1")
         machine.power_on()
-        pids, run = [machine.pid, lab.namespaces.pid], lab.folder.name
+        pids = [machine.pid, lab.namespaces.pid]
+        run = lab.folder.name
         assert len(remains_of(run)) >= 2
     assert remains_of(run) == []
     assert all(map(has_ended, pids))

@@ -111,7 +111,8 @@ def test_a_machine_has_its_own_identity_and_kernel(lab: Lab) -> None:
 
 
 def test_a_worker_gets_the_time_from_its_control_plane(lab: Lab) -> None:
-    machine, (plane,) = lab.machine(WORKER), lab.cluster.control_planes
+    machine = lab.machine(WORKER)
+    (plane,) = lab.cluster.control_planes
     machine.wait(lambda: machine.run("test -e /run/systemd/timesync/synchronized"), 60, "a time server has answered")
     assert f"ServerAddress={plane.address}\n" in machine.run("timedatectl show-timesync").stdout
 

@@ -135,7 +135,9 @@ def test_connections_work_with_a_thousand_policies(pods: Pods) -> None:
 
 
 def test_an_autoscaler_adds_a_pod(pods: Pods) -> None:
-    lab, labels, spec = pods.lab, {"app": "busy"}, workload.pod("while :; do :; done")
+    lab = pods.lab
+    labels = {"app": "busy"}
+    spec = workload.pod("while :; do :; done")
     spec["containers"][0]["resources"] = {"limits": {"cpu": "300m"}}
     template = {"metadata": {"labels": labels}, "spec": spec}
     checks.apply(

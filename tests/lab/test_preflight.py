@@ -59,7 +59,8 @@ def begin(machine: VirtualMachine) -> None:
 def test_missing_requirements_are_reported_before_the_machine_is_changed(bake: Baker) -> None:
     with switched_on(bake, "single", VirtualMachine) as lab:
         machine = virtual(lab, "only")
-        normal_memory, machine.memory = machine.memory, 1536
+        normal_memory = machine.memory
+        machine.memory = 1536
         begin(machine)
         assert_refused(machine, 89, "MiB of memory, but the role control-plane needs 1700 MiB")
         with with_defect(machine, "mv /usr/bin/openssl /root", "mv /root/openssl /usr/bin"):
@@ -73,7 +74,8 @@ def test_missing_requirements_are_reported_before_the_machine_is_changed(bake: B
             assert_refused(machine, 85, "this machine's clock (Wed Jan  1", "is earlier than the build")
         machine.crash()
 
-        machine.memory, machine.kernel_options = normal_memory, "cgroup_disable=memory"
+        machine.memory = normal_memory
+        machine.kernel_options = "cgroup_disable=memory"
         begin(machine)
         with with_defect(
             machine,

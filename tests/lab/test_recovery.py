@@ -27,7 +27,8 @@ from tests.lab.scenario import BOOT, CLUSTERS, MESSAGES, Debian12
 pytestmark = pytest.mark.matrix
 DISKS = {"/opt": "16M", "/usr/local/lib/nodebake": "16M", "/var/lib/nodebake": "1500M"}
 IN_MEMORY = "/run/update"  # like /tmp on Debian 13
-KEY, SETTINGS = "/etc/etcd/pki/server.key", "/etc/kubernetes/kubelet.yaml"
+KEY = "/etc/etcd/pki/server.key"
+SETTINGS = "/etc/kubernetes/kubelet.yaml"
 # Run the command in $2..., and kill it as soon as it prints a line with $1.
 KILL_AT = """
 message=$1; shift
@@ -78,7 +79,9 @@ def subject(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Subject]:
     project = copy_project(tmp_path_factory.mktemp("recovery"))
     workload.archive(project.clusters / "busybox.tar")
     project.remember("single")
-    file, build, tarballs = project.clusters / "single.yaml", project.root / "build/single", dict[int, Path]()
+    file = project.clusters / "single.yaml"
+    build = project.root / "build/single"
+    tarballs = dict[int, Path]()
     for pods in (80, 90):
         file.write_text(f"{(CLUSTERS / file.name).read_text()}maxPods: {pods}\n")
         if tarballs:
@@ -112,7 +115,8 @@ def test_first_boot_survives_kills_and_the_loss_of_its_iso_on_separate_disks(sub
 
 @pytest.mark.parametrize("folder", DISKS)
 def test_a_full_disk_changes_nothing(subject: Subject, folder: str) -> None:
-    machine, before = subject.machine, (subject.installed, subject.machine.read(KEY))
+    machine = subject.machine
+    before = (subject.installed, subject.machine.read(KEY))
     machine.run(f"fallocate -l 2G {folder}/filler; cat /dev/zero >>{folder}/filler; sync -f {folder}", check=False)
     refused = machine.run("nodebake", "apply", subject.offer(subject.other), check=False)
     machine.run(f"rm {folder}/filler; sync -f {folder}")
@@ -124,7 +128,8 @@ def test_a_full_disk_changes_nothing(subject: Subject, folder: str) -> None:
 @pytest.mark.parametrize("message", MESSAGES)
 def test_an_update_from_memory_is_killed(subject: Subject, message: str) -> None:
     """Before the update is accepted, the machine stays as it is. Later a power cut follows, which takes the tarball."""
-    old, new = subject.installed, subject.other
+    old = subject.installed
+    new = subject.other
     subject.machine.run("sh", "-c", KILL_AT, "kill", message, *FIRST_BOOT, "--medium", subject.offer(new), timeout=BOOT)
     is_accepted = message in STEPS.values()
     if is_accepted:
@@ -144,7 +149,8 @@ def test_of_two_updates_at_once_one_is_refused(subject: Subject) -> None:
 
 
 def test_a_stopped_update_is_not_reported_as_finished(subject: Subject) -> None:
-    machine, new = subject.machine, subject.other
+    machine = subject.machine
+    new = subject.other
     waiting = machine.start("nodebake", "apply", subject.offer(new))
     machine.wait(lambda: machine.run("test", "-e", NEXT), 60, "the update has begun")
     machine.run("systemctl stop nodebake-apply")
@@ -154,8 +160,10 @@ def test_a_stopped_update_is_not_reported_as_finished(subject: Subject) -> None:
 
 
 def test_rollback_keeps_the_newest_keys(subject: Subject) -> None:
-    machine, old = subject.machine, subject.installed
-    payload, old_key = machine.run("readlink /opt/nodebake/current").stdout, machine.read(KEY)
+    machine = subject.machine
+    old = subject.installed
+    payload = machine.run("readlink /opt/nodebake/current").stdout
+    old_key = machine.read(KEY)
     machine.run("nodebake", "apply", subject.offer(subject.other), timeout=BOOT)
     new_key = machine.read(KEY)
     machine.run("nodebake", "rollback", timeout=BOOT)

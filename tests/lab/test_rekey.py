@@ -72,7 +72,8 @@ def tokens(lab: Lab) -> dict[str, str]:
 
 @pytest.mark.matrix
 def test_rekey_renews_certificates_without_downtime_and_replaces_unused_tokens(lab: Lab, project: Project) -> None:
-    cluster, build = "cluster=recipes/clusters/ha.yaml", project.root / "build" / "ha"
+    cluster = "cluster=recipes/clusters/ha.yaml"
+    build = project.root / "build" / "ha"
     lab.wait(lambda: set(tokens(lab)) == {UNUSED}, 120, "the tokens of installed machines are deleted")
     old = tokens(lab)[UNUSED]
     before = {name: serials(lab.machine(name)) for name in PLANES}

@@ -55,7 +55,8 @@ def lab(bake: Baker, lab_project: Project) -> Iterator[Lab]:
     with switched_on(bake, "stacked") as lab:
         power_on(lab, "control-1", "control-2", "worker-1")
         advised_command(lab.machine("control-1"), "control-3 does not answer")
-        page, done = "start-a-new-cluster-without-one-machine", dict.fromkeys((1, 2, 4))
+        page = "start-a-new-cluster-without-one-machine"
+        done = dict.fromkeys((1, 2, 4))
         Operator(lab, lab_project).follow(page, by_hand=done, NAME="control-3")
         checks.wait_ready(lab, BOOT, {"worker-1"})
         checks.wait_ready(lab, BOOT, None, power_on(lab, "control-3"))
@@ -74,7 +75,8 @@ def rotation(lab: Lab, lab_project: Project) -> Rotation:
     [pod] = checks.wait_pods(lab, "app=web", 1)
     token = lab.machine("worker-1").run(f"ls /var/lib/kubelet/pods/{pod['metadata']['uid']}/volumes/*/*/token").stdout
     kubeconfig = shutil.copyfile(lab.admin_conf, lab.folder / "old.conf")
-    authorities, started = list(map(lab.machine("control-1").read, AUTHORITIES)), time.monotonic()
+    authorities = list(map(lab.machine("control-1").read, AUTHORITIES))
+    started = time.monotonic()
     with writing(lab, "worker-1", token.strip()) as load:
         before = Rotation(kubeconfig, lasting_token(lab), authorities, checks.containers(lab), load)
         lab_project.doit("rekey", "control-1", "control-2", "control-3", f"cluster={lab.cluster.file}")
@@ -101,7 +103,9 @@ def test_each_role_gets_new_cas_although_a_worker_is_off_and_the_file_is_replace
     with switched_on(bake, "roles") as lab:
         checks.wait_ready(lab, BOOT, None, power_on(lab))
         checks.wait_installed(lab, BOOT)
-        plane, worker, cluster = lab.machine("control-1"), lab.machine("worker-1"), f"cluster={lab.cluster.file}"
+        plane = lab.machine("control-1")
+        worker = lab.machine("worker-1")
+        cluster = f"cluster={lab.cluster.file}"
         worker.crash()
         lab_project.doit("rekey", "ca", cluster)
         plane.start("nodebake", "update", updates.carry(plane, updates.build(lab, lab_project)), "--yes")

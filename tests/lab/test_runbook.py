@@ -56,10 +56,8 @@ def install(lab: Lab, *names: str) -> None:
 
 
 def apply(operator: Operator, name: str) -> str:
-    source, target = (
-        operator.lab.build / f"nodes/{name}.tar",
-        f"/proc/{operator.lab.machine(name).pid}/root/root/update/node.tar",
-    )
+    source = operator.lab.build / f"nodes/{name}.tar"
+    target = f"/proc/{operator.lab.machine(name).pid}/root/root/update/node.tar"
     return operator.follow(
         "apply-an-artifact-to-a-running-machine", name, {3: lambda: shutil.copyfile(source, target)}, NAME=name
     )
@@ -88,7 +86,8 @@ def test_install_with_a_new_token(operator: Operator, lab: Lab) -> None:
 )
 def test_a_file_that_does_not_fit_is_refused(lab: Lab, name: str, file: str, edit: str, reason: str) -> None:
     """A machine claims to have another artifact, with another version or architecture."""
-    machine, paths = lab.machine(name), (f"/etc/nodebake/{file}.json", "/var/lib/nodebake/installed")
+    machine = lab.machine(name)
+    paths = (f"/etc/nodebake/{file}.json", "/var/lib/nodebake/installed")
     machine.run("sed", "-i.true", f"s/{edit}/; s/^[0-9a-f]*$/other/", *paths)
     try:
         updates.assert_refused(lab.machine("control-1"), "/root/update.iso --yes", reason)
@@ -103,8 +102,10 @@ def test_an_update_is_read_from_a_device(lab: Lab) -> None:
 
 
 def test_the_timer_makes_a_backup_when_the_last_one_is_six_hours_old(lab: Lab) -> None:
-    plane, listing = lab.machine("control-1"), f"ls {backups.FOLDER}"
-    before, folder = plane.run(listing).stdout, f"/run/systemd/system/{backups.TIMER}.d"
+    plane = lab.machine("control-1")
+    listing = f"ls {backups.FOLDER}"
+    before = plane.run(listing).stdout
+    folder = f"/run/systemd/system/{backups.TIMER}.d"
     plane.run(f"mkdir -p {folder} && cat >{folder}/now.conf", stdin="[Timer]\nRandomizedDelaySec=0\n")
     plane.run(f"systemctl daemon-reload && systemctl stop {backups.TIMER}")
     plane.run(f"touch -d -6hours /var/lib/systemd/timers/stamp-{backups.TIMER} && systemctl start {backups.TIMER}")
@@ -150,7 +151,8 @@ def test_replace_a_worker(operator: Operator, lab: Lab) -> None:
 
 
 def test_bring_back_a_worker_whose_certificate_has_expired(operator: Operator, lab: Lab) -> None:
-    worker, file = lab.machine("worker-1"), "/var/lib/kubelet/pki/kubelet-client-current.pem"
+    worker = lab.machine("worker-1")
+    file = "/var/lib/kubelet/pki/kubelet-client-current.pem"
     expired = worker.run(f"openssl x509 -in {file} -key {file} -days 0 && openssl pkey -in {file}").stdout
     worker.run(f"cat >{file} && sleep 2 && systemctl --no-block restart kubelet", stdin=expired)
     page = "bring-back-a-machine-that-was-off-for-months"
@@ -176,7 +178,8 @@ def test_restore_the_secret_store(operator: Operator, lab: Lab, tmp_path: Path) 
         operator.project.doit("rekey", "admin.conf", f"cluster={lab.cluster.file}")
         operator.project.doit("admin", "certs:control-1", f"cluster={lab.cluster.file}")
     apply(operator, "control-1")
-    before, working = generation(lab), lab.admin_conf.read_bytes()
+    before = generation(lab)
+    working = lab.admin_conf.read_bytes()
     for folder in (store, lab.build):
         shutil.rmtree(folder)
     operator.follow("restore-the-secret-store", by_hand={1: lambda: shutil.copytree(backup, store)}, NAME="admin.conf")

@@ -91,8 +91,10 @@ def test_kubectl_reaches_kubelets_with_verification(ha: Lab) -> None:
 
 
 def test_only_root_can_read_the_kubeconfig_on_a_machine(ha: Lab) -> None:
-    machine, path = ha.machine("control-1"), "/etc/kubernetes/admin.conf"
-    login, mode = ". /etc/profile", f"stat --format='%a %U' {path}"
+    machine = ha.machine("control-1")
+    path = "/etc/kubernetes/admin.conf"
+    login = ". /etc/profile"
+    mode = f"stat --format='%a %U' {path}"
     assert machine.run(f"{login}; echo ${{KUBECONFIG-none}}; {mode}").stdout == "none\n600 root\n"
     original = machine.read(path)
     machine.write(path, (ha.build / "admin.conf").read_text())
@@ -132,7 +134,8 @@ def run_benchmark(
 
 
 def test_a_restarted_kubelet_keeps_its_pods_running(ha: Lab) -> None:
-    machine, before = ha.machine("worker-2"), checks.containers(ha)
+    machine = ha.machine("worker-2")
+    before = checks.containers(ha)
     machine.run("systemctl restart kubelet")
     time.sleep(5)
     machine.run("nodebake health")

@@ -28,7 +28,8 @@ from tests.lab.checks import get, items, wait_ready
 from tests.lab.scenario import BOOT, CLUSTERS, power_on, report
 from tests.lab.test_apply import copy_tarball
 
-CLIENT, SERVING = "kubernetes.io/kube-apiserver-client-kubelet", "kubernetes.io/kubelet-serving"
+CLIENT = "kubernetes.io/kube-apiserver-client-kubelet"
+SERVING = "kubernetes.io/kubelet-serving"
 FORBIDDEN = "[Ff]orbidden"
 REFUSED = "InternalError|Internal Server Error|error on the server"
 
@@ -37,14 +38,17 @@ class Thief:
     """An attacker who has the files of a worker's ISO, but no access to a machine."""
 
     def __init__(self, lab: Lab, name: str, folder: Path) -> None:
-        self.lab, self.name, self.folder = lab, name, folder
+        self.lab = lab
+        self.name = name
+        self.folder = folder
         folder.mkdir()
         host.run(["bsdtar", "-xf", lab.build / "seeds" / f"{name}.iso", "-C", folder])
         host.run(["tar", "-xf", folder / "node.tar", "-C", folder, NODE])
         host.run(["tar", "-xzf", folder / NODE, "-C", folder, "--wildcards", "etc/*"])
         config: dict[str, Any] = yaml.safe_load((folder / "etc/kubernetes/bootstrap-kubelet.conf").read_text())
         config["clusters"][0]["cluster"]["server"] = f"https://{lab.cluster.control_planes[0].address}:6443"
-        self._config, self.credential = config, config["users"][0]["user"]
+        self._config = config
+        self.credential = config["users"][0]["user"]
         self._requests = 0
 
     @property
@@ -74,7 +78,8 @@ class Thief:
         sans: subject alternative names in OpenSSL's syntax, such as "IP:192.168.10.11"
         """
         self._requests += 1
-        key, csr = self.folder / f"key-{self._requests}", self.folder / f"csr-{self._requests}"
+        key = self.folder / f"key-{self._requests}"
+        csr = self.folder / f"csr-{self._requests}"
         names: list[Argument] = ["-addext", f"subjectAltName={sans}"] if sans else []
         subject = f"/O={organization}/CN=system:node:{node}"
         curve = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes")
@@ -256,7 +261,8 @@ def decode(secret: dict[str, Any], key: str) -> str:
 
 def kubelet_status(thief: Thief, address: str) -> str:
     """Return the HTTP status of a machine's kubelet for a request with the attacker's certificate."""
-    crt, key = thief.folder / "now.crt", thief.folder / "now.key"
+    crt = thief.folder / "now.crt"
+    key = thief.folder / "now.key"
     for path, name in ((crt, "client-certificate-data"), (key, "client-key-data")):
         path.write_bytes(base64.b64decode(thief.credential[name]))
     program = (

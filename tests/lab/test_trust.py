@@ -91,7 +91,8 @@ def assert_refused(machine: Machine, iso: Path, message: str) -> None:
 
 @pytest.mark.matrix
 def test_a_system_with_the_clusters_key_refuses_foreign_media(project: Project, lab: Lab, tmp_path: Path) -> None:
-    machine, own_iso = lab.machine("only"), lab.build / "seeds" / "only.iso"
+    machine = lab.machine("only")
+    own_iso = lab.build / "seeds" / "only.iso"
     assert_refused(machine, project.root / "other.iso", REFUSED)
 
     documents = {"user-data": b"#cloud-config\nbootcmd: [[touch, /pwned]]\n", "meta-data": b"instance-id: x\n"}
@@ -105,10 +106,8 @@ def test_a_system_with_the_clusters_key_refuses_foreign_media(project: Project, 
     )
 
     # The seed's documents are from the right cluster, but the artifact is not. First boot refuses the artifact.
-    own_seed, other_seed = (
-        unpack(own_iso, tmp_path / "own-seed"),
-        unpack(project.root / "other.iso", tmp_path / "other-seed"),
-    )
+    own_seed = unpack(own_iso, tmp_path / "own-seed")
+    other_seed = unpack(project.root / "other.iso", tmp_path / "other-seed")
     shutil.copy(other_seed / "node.tar", own_seed)
     contents = {path.name: path if path.suffix == ".tar" else path.read_bytes() for path in own_seed.iterdir()}
     machine.insert(seed.write_iso(contents, tmp_path / "mixed.iso", label=seed.LABEL, mtime=1_790_000_000).path)

@@ -36,7 +36,9 @@ def test_each_role_is_updated_and_goes_back(bake: Baker, lab_project: Project) -
     with switched_on(bake, "roles") as lab:
         checks.wait_ready(lab, BOOT, None, power_on(lab))
         checks.wait_installed(lab, BOOT)
-        plane, before, original = lab.machine("control-1"), releases(lab), lab.cluster.file.read_text()
+        plane = lab.machine("control-1")
+        before = releases(lab)
+        original = lab.cluster.file.read_text()
         workload.archive(lab_project.clusters / "new.tar", "lab.local/new:1")
         page = lab_project.clusters / "runbook/README.md"  # it is in every payload
         page.write_text(page.read_text() + "\n")
@@ -69,7 +71,8 @@ def lab(bake: Baker) -> Iterator[Lab]:
 def test_an_added_image_starts_on_every_worker_after_its_control_plane_is_lost(
     lab: Lab, lab_project: Project, tmp_path: Path
 ) -> None:
-    plane, image = lab.machine("control-1"), "ghcr.io/team/app:1"
+    plane = lab.machine("control-1")
+    image = "ghcr.io/team/app:1"
     archive = carry(plane, workload.archive(tmp_path / "app.tar", image))
     Operator(lab, lab_project).follow("add-container-images", FILE=archive)
     plane.crash()
@@ -81,7 +84,9 @@ def test_an_added_image_starts_on_every_worker_after_its_control_plane_is_lost(
 
 
 def test_wrong_files_and_a_full_disk_change_nothing(lab: Lab, lab_project: Project, tmp_path: Path) -> None:
-    plane, worker, before = lab.machine("control-1"), lab.machine("worker-2"), releases(lab)
+    plane = lab.machine("control-1")
+    worker = lab.machine("worker-2")
+    before = releases(lab)
     iso = build(lab, lab_project, "maxPods: 90")
     assert_refused(plane, carry(plane, damaged_copy(iso, tmp_path)), "incomplete or damaged")
     assert_refused(plane, carry(plane, lab.build / "seeds/worker-1.iso"), "not an update file")
@@ -123,7 +128,9 @@ def test_a_kubelet_that_cannot_start_stops_the_update_at_the_first_worker(lab: L
     broken = lab_project.root / "overlays/load-balancer/etc/kubernetes/kubelet.conf.d/50-broken.conf"  # only on workers
     broken.parent.mkdir(parents=True)
     broken.write_text("apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\nmaxPods: many\n")
-    plane, before, containers = lab.machine("control-1"), releases(lab), checks.containers(lab)
+    plane = lab.machine("control-1")
+    before = releases(lab)
+    containers = checks.containers(lab)
     file = carry(plane, build(lab, lab_project))
     broken.unlink()
     done = plane.run(f"nodebake update {file} --yes --timeout=60", check=False, timeout=WHOLE)

@@ -22,7 +22,8 @@ from tests.lab.scenario import BOOT, CLUSTERS, power_on, report, stored_writes, 
 
 pytestmark = pytest.mark.matrix
 
-OLD, KUBERNETES = "v1.36.8", load_components()["kubernetes"]
+OLD = "v1.36.8"
+KUBERNETES = load_components()["kubernetes"]
 # Sends five requests in a second, each over a new connection, and prints "+" or "-" for each one.
 CLIENT = """
 import os, sys, time, urllib.request
@@ -37,10 +38,8 @@ while not os.path.exists("/run/stop-client"):
 
 def bake_older(project: Project, scratch: Path) -> Path:
     """Bake the cluster with the older Kubernetes, and return its cluster file. Later builds use the pinned version."""
-    components, module = (
-        project.root / "recipes/sources/components.yaml",
-        project.root / "recipes/sources/modules/kubernetes",
-    )
+    components = project.root / "recipes/sources/components.yaml"
+    module = project.root / "recipes/sources/modules/kubernetes"
     pinned = {path: path.read_text() for path in (components, *module.iterdir())}
     assert KUBERNETES.modules is not None
     packages = sorted(KUBERNETES.modules.packages.values())
@@ -88,7 +87,8 @@ def test_a_drain_waits_for_a_budget_and_the_old_version_is_emulated(tmp_path: Pa
     with Lab(project.root / "build/worker", validation.load(file, now=datetime.now(UTC))) as lab:
         checks.wait_ready(lab, BOOT, None, power_on(lab, "control-1", "worker-1"))
         checks.wait_installed(lab, BOOT)
-        plane, spec = lab.machine("control-1"), workload.pod("exec busybox sleep 9999")
+        plane = lab.machine("control-1")
+        spec = workload.pod("exec busybox sleep 9999")
         checks.apply(lab, resource("v1", "Pod", "kept", labels={"app": "kept"}, spec=spec))
         lab.kubectl("create", "pdb", "kept", "--selector=app=kept", "--min-available=1")
         for machine in lab.machines.values():
@@ -110,12 +110,16 @@ def test_a_minor_update_loses_nothing(tmp_path: Path) -> None:
     with Lab(project.root / "build/ha", validation.load(file, now=datetime.now(UTC))) as lab:
         checks.wait_ready(lab, BOOT, None, power_on(lab, *(node.name for node in lab.cluster.nodes)))
         checks.wait_installed(lab, BOOT)
-        url, plane, outsider = start_service(lab), lab.machine("control-1"), lab.machine("control-3")
+        url = start_service(lab)
+        plane = lab.machine("control-1")
+        outsider = lab.machine("control-3")
         lab.kubectl("cordon", "control-2")
         differences = project.doit("diff").stdout
         assert f"kubernetes: {OLD} -> {KUBERNETES.version}" in differences and "drain: yes" in differences
-        iso, before = updates.carry(plane, updates.build(lab, project)), {pod for pod, _ in checks.containers(lab)}
-        client, started = outsider.start("python3", "-c", CLIENT, url), time.monotonic()
+        iso = updates.carry(plane, updates.build(lab, project))
+        before = {pod for pod, _ in checks.containers(lab)}
+        client = outsider.start("python3", "-c", CLIENT, url)
+        started = time.monotonic()
         with writing(lab, "worker-3") as load:
             output = plane.run(f"nodebake update {iso} --yes", timeout=updates.WHOLE).stdout
         seconds = time.monotonic() - started

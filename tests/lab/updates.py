@@ -17,7 +17,8 @@ WHOLE = 5 * BOOT  # timeout in seconds for an update of all machines
 
 def build(lab: Lab, project: Project, *lines: str) -> Path:
     """Set top-level keys of the cluster file, and run `doit update`. Return the ISO."""
-    file, keys = lab.cluster.file, tuple(line.partition(" ")[0] for line in lines)
+    file = lab.cluster.file
+    keys = tuple(line.partition(" ")[0] for line in lines)
     kept = [line for line in file.read_text().splitlines() if not line.startswith(keys)]
     file.write_text("\n".join([*kept, *lines, ""]))
     project.doit(f"cluster={file}", "update")

@@ -75,14 +75,17 @@ class VirtualMachine(Machine):
     other_cards: MAC addresses of additional network cards without a cable
     """
 
-    timeout_factor, poll_interval = 4, 2
+    timeout_factor = 4
+    poll_interval = 2
     slowdown: ClassVar[int] = 1  # seconds of the host for each second of the machine's clock
     processors: ClassVar[int] = 2
     root: ClassVar[Root] = rootfs.VIRTUAL  # the definition of its operating system
 
     def __init__(self, node: Node, folder: Path, namespaces: Namespaces, switch: Switch) -> None:
         super().__init__(node, folder, namespaces, switch)
-        self.memory, self.clock, self.kernel_options = MEMORY[node.role], "utc", ""
+        self.memory = MEMORY[node.role]
+        self.clock = "utc"
+        self.kernel_options = ""
         self.disks: list[Path] = []
         self.other_cards: list[str] = []
         self._drives: list[Path | None] = [None] * DRIVES
@@ -122,8 +125,10 @@ class VirtualMachine(Machine):
         lock = f"driver=cfi.pflash01,property=secure,value={'on' if secure_boot else 'off'}"
         self._firmware = [
             *(("-global", lock) if self.node.arch == "amd64" else ()),
-            *("-drive", f"if=pflash,unit=0,format=raw,readonly=on,file={files / code}"),
-            *("-drive", f"if=pflash,unit=1,format=raw,file={writable_variables}"),
+            "-drive",
+            f"if=pflash,unit=0,format=raw,readonly=on,file={files / code}",
+            "-drive",
+            f"if=pflash,unit=1,format=raw,file={writable_variables}",
         ]
 
     # -- power --------------------------------------------------------------------------------------------------------
@@ -154,11 +159,30 @@ class VirtualMachine(Machine):
         program, *machine_type = _EMULATED[self.node.arch]
         return [
             *self._qemu_command(program),
-            *("-L", firmware / "qemu", "-L", firmware / "seabios", "-nodefaults", "-no-user-config"),
-            *(*machine_type, "-smp", str(self.processors), "-m", str(self.memory)),
-            *("-accel", "tcg,thread=multi,tb-size=512"),
-            *("-display", "none", "-serial", "stdio", "-qmp", f"unix:{self._monitor},server=on,wait=off"),
-            *("-rtc", f"base={self.clock}", "-device", "virtio-rng-pci", *serial),
+            "-L",
+            firmware / "qemu",
+            "-L",
+            firmware / "seabios",
+            "-nodefaults",
+            "-no-user-config",
+            *machine_type,
+            "-smp",
+            str(self.processors),
+            "-m",
+            str(self.memory),
+            "-accel",
+            "tcg,thread=multi,tb-size=512",
+            "-display",
+            "none",
+            "-serial",
+            "stdio",
+            "-qmp",
+            f"unix:{self._monitor},server=on,wait=off",
+            "-rtc",
+            f"base={self.clock}",
+            "-device",
+            "virtio-rng-pci",
+            *serial,
             *(self._firmware or kernel),
             *drives,
             *cards,

@@ -24,14 +24,16 @@ def main(url: str, authority: str, credential: str, key: str = "") -> None:
     context = ssl.create_default_context(cafile=authority)
     if key:
         context.load_cert_chain(credential, key)
-    headers, reread = {"Content-Type": "application/json"}, 0.0
+    headers = {"Content-Type": "application/json"}
+    reread = 0.0
     address = urlsplit(url)
     connection: http.client.HTTPSConnection | None = None
     number = 0
     while True:
         number += 1
         if not key and time.monotonic() > reread:  # as seldom as Kubernetes' own client library
-            headers["Authorization"], reread = f"Bearer {Path(credential).read_text()}", time.monotonic() + 60
+            headers["Authorization"] = f"Bearer {Path(credential).read_text()}"
+            reread = time.monotonic() + 60
         body = json.dumps({"metadata": {"name": f"write-{number}", "labels": {"app": "writer"}}, "data": {}})
         try:
             # Like Kubernetes' own client library, do not reuse a connection that was closed between two requests.

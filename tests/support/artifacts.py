@@ -36,7 +36,8 @@ class Parts:
 
     def __init__(self, folder: Path, arch: Arch = "amd64", *, addons: bool = False) -> None:
         folder.mkdir(parents=True, exist_ok=True)
-        self.folder, self.arch = folder, arch
+        self.folder = folder
+        self.arch = arch
         self.binaries = {
             "kubernetes": [self.binary(name) for name in PROGRAMS.split()],
             "kube-network-policies": [self.binary("netpol", "kube-network-policies")],

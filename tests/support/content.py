@@ -29,7 +29,8 @@ def administrator(machine: Layout) -> str:
 def certificate(machine: Layout, user: str) -> Path:
     """Return a file with a client certificate of the cluster's main CA, and its key."""
     authority = Authority(*(machine.path(f"{PKI}/kubernetes-ca.{kind}") for kind in ("crt", "key")))
-    file, now = machine.path(f"{user}.pem"), datetime.now(UTC)
+    file = machine.path(f"{user}.pem")
+    now = datetime.now(UTC)
     file.write_bytes(mint(authority, user, None, now - timedelta(hours=1), now + timedelta(hours=1)))
     return file
 

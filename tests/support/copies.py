@@ -11,7 +11,8 @@ from recipes.util import filecopy
 
 def copied_lengths(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Return a list to which each later call of copy_range() adds its length in bytes."""
-    lengths, copy = list[int](), filecopy.copy_range
+    lengths = list[int]()
+    copy = filecopy.copy_range
 
     def recorded(source: Any, out: Any, length: int) -> None:
         lengths.append(length)

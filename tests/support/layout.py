@@ -27,7 +27,8 @@ from recipes.render import objects, overlays
 from tests.support import samples
 
 IMAGES = {"pause": "registry.k8s.io/pause:3.10.2", "coredns": "registry.k8s.io/coredns/coredns:v1.14.6"}
-MINTED, INSTALL_BY = "2026-11-23T12:00:00Z", "2027-02-21T12:00:00Z"
+MINTED = "2026-11-23T12:00:00Z"
+INSTALL_BY = "2027-02-21T12:00:00Z"
 _PATHS = re.compile(r"(?<![\w./@-])/(etc|var|run|usr/local)(?=/)")
 ADVERTISED = "--advertise-address="
 _BIN = "/opt/nodebake/current/bin/"
@@ -61,7 +62,10 @@ class Layout:
     """
 
     def __init__(self, root: Path, cluster: Cluster, node: Node, binaries: Path | None = None) -> None:
-        self.root, self.cluster, self.node, self.binaries = root, cluster, node, binaries
+        self.root = root
+        self.cluster = cluster
+        self.node = node
+        self.binaries = binaries
         self.localhost = str(node.network.addresses[0].network[100 + node.address.packed[3]])  # instead of 127.0.0.1
         named = self._named_by_localhost()
         secrets = store.open(root.parent / "secrets", named, now=datetime.now(tz=UTC))
@@ -130,7 +134,8 @@ class Layout:
         text = self.path(f"/etc/systemd/system/{unit}").read_text().replace("\\\n", " ")
         (line,) = re.findall(r"^ExecStart=(.*)$", text, re.MULTILINE)
         line = line.replace("%d/", f"{self.root}/run/credentials/{unit}/")
-        line, env = line.replace("$EMULATION", ""), self.environment  # systemd drops an empty $WORD
+        line = line.replace("$EMULATION", "")
+        env = self.environment  # systemd drops an empty $WORD
         words = [re.sub(r"\$\{(\w+)\}", lambda match: env[match[1]], word) for word in shlex.split(line)]
         assert "%" not in "".join(words)
         if self.binaries is not None:
@@ -160,7 +165,8 @@ class Running:
     """A running daemon and its output."""
 
     def __init__(self, process: subprocess.Popen[bytes], log: Path) -> None:
-        self.process, self._log = process, log
+        self.process = process
+        self._log = log
 
     @property
     def said(self) -> str:

@@ -43,7 +43,8 @@ class Machine:
     """A machine that meets all requirements. root: the folder for its files, which may exist."""
 
     def __init__(self, root: Path) -> None:
-        self.root, self.system = root, System(root)
+        self.root = root
+        self.system = System(root)
         if root.exists():
             return
         for name, text in _HOST.items():
@@ -157,7 +158,8 @@ def power_failure(step: int) -> Iterator[None]:
             real(path, content[: len(content) // 2])
         raise Killed
 
-    write_text, write_bytes = Path.write_text, Path.write_bytes
+    write_text = Path.write_text
+    write_bytes = Path.write_bytes
     with pytest.MonkeyPatch.context() as patch:
         for name in ("replace", "rename", "unlink", "rmdir", "symlink", "mkdir", "chmod"):
             patch.setattr(os, name, partial(change, real=getattr(os, name)))

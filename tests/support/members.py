@@ -34,10 +34,8 @@ def credentials(machine: Layout, name: str = "peer") -> Credentials:
 @contextmanager
 def _restarting(machine: Layout, unit: str) -> Iterator[Process]:
     """Run a unit's command again whenever it ends, as systemd does."""
-    log, command = (
-        machine.root / f"{unit}.log",
-        ["sh", "-c", 'while :; do "$@"; sleep 1; done', "sh", *machine.command(unit)],
-    )
+    log = machine.root / f"{unit}.log"
+    command = ["sh", "-c", 'while :; do "$@"; sleep 1; done', "sh", *machine.command(unit)]
     with log.open("wb") as output, subprocess.Popen(command, stdout=output, stderr=output, process_group=0) as process:
         try:
             yield Process(process, log)
@@ -57,7 +55,8 @@ class Members:
 
     def on(self, *names: str) -> None:
         for name in names or self.machines:
-            machine, stack = self.machines[name], ExitStack()
+            machine = self.machines[name]
+            stack = ExitStack()
             self.running[name] = stack.enter_context(_restarting(machine, "etcd.service"))
             stack.enter_context(machine.running("nodebake-heal.service"))
             self._stacks[name] = stack
@@ -100,7 +99,8 @@ class Members:
         return said[said.rindex(text) :].splitlines()[0]
 
     def ctl(self, name: str, words: str) -> str:
-        machine, pki = self.machines[name], self.machines[name].path("/etc/etcd/pki")
+        machine = self.machines[name]
+        pki = self.machines[name].path("/etc/etcd/pki")
         flags = [f"--endpoints=https://{machine.node.address}:2379", f"--cacert={pki}/etcd-ca.crt"]
         flags += [f"--cert={pki}/client.crt", f"--key={pki}/client.key"]
         command = [f"{machine.binaries}/etcdctl", *flags, *words.split()]

@@ -41,7 +41,8 @@ from recipes.model.cluster import Cluster, Node
 from recipes.render import overlays
 from tests.support.layout import IMAGES, Layout, Running
 
-CLIENT, SERVING = csr_rules.CLIENT, csr_rules.SERVING
+CLIENT = csr_rules.CLIENT
+SERVING = csr_rules.SERVING
 RECORD = f"{record.CONFIG_MAPS}/{record.NAME}"
 PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 

@@ -162,7 +162,8 @@ def ini(text: str) -> Any:
 
     The words of a command line (Exec...) are split by shell quoting.
     """
-    section, sections = "", []
+    section = ""
+    sections = []
     for line in text.replace("\\\n", " ").split("\n"):
         line = line.strip()
         if line.startswith("["):

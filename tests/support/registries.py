@@ -23,7 +23,8 @@ import yaml
 from tests.support import upstream
 from tests.support.servers import answering
 
-USER, PASSWORD = "admin", "geheim-4711"
+USER = "admin"
+PASSWORD = "geheim-4711"
 HTPASSWD = f"{USER}:$2b$05$abcdefghijklmnopqrstuuI9Ve74svfU50aEQdy91gepBOB8Ceywa\n"  # bcrypt of the password
 
 

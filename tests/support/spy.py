@@ -23,7 +23,8 @@ WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND
 
 def spy(folder: Path) -> Callable[[str, tuple[Any, ...]], None]:
     """Return an audit hook (sys.addaudithook). Python calls it before each such operation, in every thread."""
-    kept, number = folder / "kept", count()
+    kept = folder / "kept"
+    number = count()
     kept.mkdir()
     events = os.open(folder / "events", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
 

@@ -53,7 +53,8 @@ def kubernetes_program(main: Path) -> Path:
 
 
 def _build(name: str, module: Path, *arguments: str) -> Path:
-    target, partial = _PROGRAMS / name, _PROGRAMS / f"{name}.part"
+    target = _PROGRAMS / name
+    partial = _PROGRAMS / f"{name}.part"
     with locked(_PROGRAMS / f"{name}.lock"):
         if not target.exists():
             _go(module, "build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w", f"-o={partial}", *arguments)

@@ -48,7 +48,9 @@ class Client:
     """
 
     def __init__(self, address: str, context: ssl.SSLContext, seconds: float, token: str = "") -> None:
-        self.address, self._context, self._seconds = address, context, seconds
+        self.address = address
+        self._context = context
+        self._seconds = seconds
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
 
     def stream(self, method: str, path: str, body: bytes | Iterable[bytes] | None = None) -> Iterator[bytes]:

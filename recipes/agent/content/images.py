@@ -68,7 +68,9 @@ class _Archive:
     """An archive. The public methods upload the blobs of each image, and yield its name and manifest."""
 
     def __init__(self, tar: tarfile.TarFile, client: Client, say: Callable[[str], None]) -> None:
-        self._tar, self._client, self._say = tar, client, say
+        self._tar = tar
+        self._client = client
+        self._say = say
         self._members = {posixpath.normpath(member.name): member for member in tar}
 
     def oci_images(self) -> Iterator[tuple[str, bytes]]:
@@ -101,7 +103,8 @@ class _Archive:
 
     def _upload(self, name: str) -> Json:
         """Upload a file of the archive, and return its digest and size."""
-        digest, file = hashlib.sha256(), self._open(name)
+        digest = hashlib.sha256()
+        file = self._open(name)
         for part in parts_of(file):
             digest.update(part)
         if file.tell() > 10e6:

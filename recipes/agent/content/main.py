@@ -30,9 +30,11 @@ def main(arguments: Sequence[str]) -> NoReturn:
     parser = argparse.ArgumentParser(prog="nodebake serve")
     for option in ("--address", "--certificate", "--key", "--workers-key"):
         parser.add_argument(option, required=True)
-    options, users = parser.parse_args(arguments), json.loads(_USERS.read_text())
+    options = parser.parse_args(arguments)
+    users = json.loads(_USERS.read_text())
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.verify_mode, context.num_tickets = ssl.CERT_OPTIONAL, 0
+    context.verify_mode = ssl.CERT_OPTIONAL
+    context.num_tickets = 0
     context.load_cert_chain(options.certificate, options.key)
     for authority in (AUTHORITY, CLIENTS):
         context.load_verify_locations(authority)
@@ -64,7 +66,9 @@ class _Blobs:
     """Payloads for everybody, and the whole store for control planes."""
 
     def __init__(self, store: Store, replication: Replication) -> None:
-        self._store, self._replication, self._transfers = store, replication, Slots(64, 2)
+        self._store = store
+        self._replication = replication
+        self._transfers = Slots(64, 2)
         self.routes = [
             Route("GET /healthz", Rank.ANYBODY, Request.answer),
             Route(r"GET /payloads/(\w+)", Rank.ANYBODY, self._get_payload),
@@ -76,7 +80,8 @@ class _Blobs:
 
     def _get_payload(self, request: Request, digest: str) -> None:
         """Send a payload, or a part of an update file. Both contain no readable secret, and clients verify them."""
-        entries, address = self._store.entries, request.client_address[0]
+        entries = self._store.entries
+        address = request.client_address[0]
         if not any(digest in entry.blobs for name, entry in entries.items() if not name.startswith(IMAGE)):
             raise Rejected(404, "this control plane does not have the payload")
         if not self._transfers.take(address):

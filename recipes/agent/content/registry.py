@@ -17,7 +17,9 @@ from .replication import Replication
 from .server import Rank, Request, Route
 from .store import IMAGE, Rejected, Store
 
-_NAME, _TAG, _HEX = r"/v2/([a-z0-9][a-z0-9._:/-]{0,254})", r"\w[\w.-]{0,127}", "[0-9a-f]{64}"
+_NAME = r"/v2/([a-z0-9][a-z0-9._:/-]{0,254})"
+_TAG = r"\w[\w.-]{0,127}"
+_HEX = "[0-9a-f]{64}"
 OCI = "application/vnd.oci.image"
 
 
@@ -25,13 +27,15 @@ def full_name(repository: str) -> str:
     """Return a repository's name as containerd completes it: app is docker.io/library/app."""
     host, slash, rest = repository.partition("/")
     if not slash or not ("." in host or ":" in host or host == "localhost"):
-        host, rest = "docker.io", repository
+        host = "docker.io"
+        rest = repository
     return f"{host}/library/{rest}" if host == "docker.io" and "/" not in rest else f"{host}/{rest}"
 
 
 class Registry:
     def __init__(self, store: Store, replication: Replication) -> None:
-        self._store, self._replication = store, replication
+        self._store = store
+        self._replication = replication
         manifest = f"{_NAME}/manifests/({_TAG}|sha256:{_HEX})"
         self.routes = [
             Route("(?:GET|HEAD) /v2/?", Rank.ANYBODY, self._version),
@@ -69,7 +73,8 @@ class Registry:
             request.answer(202, b"", {**place, "Range": f"0-{max(upload.stat().st_size - 1, 0)}"})
 
     def _put_manifest(self, request: Request, repository: str, reference: str) -> None:
-        content, by_digest = request.content(), reference.partition(":")[2]
+        content = request.content()
+        by_digest = reference.partition(":")[2]
         digest = by_digest or hashlib.sha256(content).hexdigest()
         self._store.add(digest, [content], is_image=True)
         if not by_digest:

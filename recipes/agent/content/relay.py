@@ -25,7 +25,9 @@ class Relay:
     """
 
     def __init__(self, store: Store, key: Path, machines: int) -> None:
-        self._store, self._key, self._interval = store, key, poll_interval(machines)
+        self._store = store
+        self._key = key
+        self._interval = poll_interval(machines)
         self._current: tuple[Orders, Manifest] | None = None
         self._since = self._refreshed = -float(_FRESH_S)  # monotonic: since when, and when last, orders have come
         self._reports: dict[str, tuple[float, Report]] = {}
@@ -38,12 +40,14 @@ class Relay:
         ]
 
     def _put_orders(self, request: Request) -> None:
-        orders, now = Orders.parse(json.loads(request.content())), time.monotonic()
+        orders = Orders.parse(json.loads(request.content()))
+        now = time.monotonic()
         if self._current and self._current[0].manifest == orders.manifest:
             self._current = orders, self._current[1]
         else:
             self._current = orders, manifest.parse(self._store.path(orders.manifest).read_bytes())
-            self._since, self._reports = now, {}
+            self._since = now
+            self._reports = {}
         self._refreshed = now
         request.answer()
 
@@ -51,7 +55,9 @@ class Relay:
         """Send a report for every machine of the update. Reports that are old or missing are replaced."""
         if self._current is None:
             raise Rejected(503, "this control plane has no orders yet")
-        (orders, update), now, reports = self._current, time.monotonic(), {}
+        (orders, update) = self._current
+        now = time.monotonic()
+        reports = {}
         for name, target in update.machines.items():
             received, report = self._reports.get(name, (self._since, Report()))
             silence = now - received - 3 * self._interval_of(target) - 10
@@ -63,7 +69,8 @@ class Relay:
         request.answer_json(reports)
 
     def _exchange(self, request: Request, name: str) -> None:
-        report, orders = Report.parse(json.loads(request.content(8192))), None
+        report = Report.parse(json.loads(request.content(8192)))
+        orders = None
         target = self._target(request, name)
         if self._current and target:
             report = replace(report, is_final=report.is_final and target.role != "worker")

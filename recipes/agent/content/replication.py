@@ -18,12 +18,15 @@ class Replication:
     """
 
     def __init__(self, store: Store, peers: Sequence[Client]) -> None:
-        self._store, self._peers, self._lock = store, peers, threading.Lock()
+        self._store = store
+        self._peers = peers
+        self._lock = threading.Lock()
         self.problems: dict[str, str] = {}
 
     def fetch(self) -> None:
         """Copy all later entries of the peers that answer, and blobs that this store has lost."""
-        store, problems = self._store, {}
+        store = self._store
+        problems = {}
         with self._lock:
             for peer in self._peers:
                 try:

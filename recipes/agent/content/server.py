@@ -22,7 +22,8 @@ from ..daemons import CONTENT_PORT
 from .client import parts_of
 from .store import Rejected
 
-_HANDSHAKE_S, _IDLE_S = 10, 60
+_HANDSHAKE_S = 10
+_IDLE_S = 60
 _CODES = {401: "UNAUTHORIZED", 403: "DENIED", 404: "NAME_UNKNOWN", 413: "DENIED"}  # OCI distribution 1.1
 
 
@@ -47,8 +48,10 @@ class Slots:
     """A limit for all clients together, and for each address, so that one client cannot lock the others out."""
 
     def __init__(self, total: int, per_address: int) -> None:
-        self._total, self._per_address = total, per_address
-        self._taken, self._lock = Counter[str](), threading.Lock()
+        self._total = total
+        self._per_address = per_address
+        self._taken = Counter[str]()
+        self._lock = threading.Lock()
 
     def take(self, address: str) -> bool:
         with self._lock:
@@ -71,7 +74,9 @@ class Server(socketserver.ThreadingTCPServer):
     admins, nodes: user names whose certificates count. Certificates cannot be revoked, so all others count as none.
     """
 
-    allow_reuse_address, daemon_threads, request_queue_size = True, True, 1024
+    allow_reuse_address = True
+    daemon_threads = True
+    request_queue_size = 1024
 
     def __init__(
         self,
@@ -81,7 +86,9 @@ class Server(socketserver.ThreadingTCPServer):
         admins: Collection[str],
         nodes: Collection[str],
     ) -> None:
-        self.routes, self._context, self._connections = routes, context, Slots(4096, 64)
+        self.routes = routes
+        self._context = context
+        self._connections = Slots(4096, 64)
         self.ranks = {("front-proxy-ca", "nodebake-content"): Rank.CONTROL_PLANE}  # (issuer, subject) -> rank
         self.ranks |= {("kubernetes-ca", name): Rank.ADMINISTRATOR for name in admins}
         self.ranks |= {("kubernetes-ca", name): Rank.NODE for name in nodes}
@@ -107,7 +114,9 @@ class _SmallRequest(io.RawIOBase):
     """The input of an untrusted client, who could otherwise send huge headers, or one byte in a minute."""
 
     def __init__(self, connection: ssl.SSLSocket) -> None:
-        self._connection, self._left, self._end = connection, 1 << 15, time.monotonic() + _HANDSHAKE_S
+        self._connection = connection
+        self._left = 1 << 15
+        self._end = time.monotonic() + _HANDSHAKE_S
 
     def readable(self) -> bool:
         return True
@@ -129,7 +138,9 @@ class Request(BaseHTTPRequestHandler):
     body: the parts of the request's body
     """
 
-    protocol_version, timeout, disable_nagle_algorithm = "HTTP/1.1", _IDLE_S, True
+    protocol_version = "HTTP/1.1"
+    timeout = _IDLE_S
+    disable_nagle_algorithm = True
     server: Server
 
     def setup(self) -> None:
@@ -184,7 +195,8 @@ class Request(BaseHTTPRequestHandler):
         """Send a file, or its end if the client continues a download (RFC 9110, section 14)."""
         with path.open("rb") as file:
             wanted = re.fullmatch(r"bytes=(\d{1,15})-", self.headers.get("Range", ""))
-            start, size = int(wanted[1]) if wanted else 0, file.seek(0, 2)
+            start = int(wanted[1]) if wanted else 0
+            size = file.seek(0, 2)
             if start and start >= size:
                 raise Rejected(416, "the file is shorter")
             extent = {"Content-Range": f"bytes {start}-{size - 1}/{size}"} if start else {}

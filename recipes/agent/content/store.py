@@ -59,8 +59,10 @@ class Store:
     """
 
     def __init__(self, folder: Path, limit: int) -> None:
-        self.limit, self._lock = limit, threading.Lock()
-        self._files, self._index = folder / "files", folder / "entries.json"
+        self.limit = limit
+        self._lock = threading.Lock()
+        self._files = folder / "files"
+        self._index = folder / "entries.json"
         self._files.mkdir(parents=True, exist_ok=True)
         self.entries: Mapping[str, Entry] = {}
         with suppress(FileNotFoundError, ValueError):  # the other control planes have copies
@@ -133,7 +135,8 @@ class Store:
                 return
             if not all(self.path(digest).exists() for digest in entry.blobs):
                 raise Rejected(503, "a blob was deleted during the upload. Try again")
-            before, entries = self.entries.get(name), {**self.entries, name: entry}
+            before = self.entries.get(name)
+            entries = {**self.entries, name: entry}
             write_text(self._index, json.dumps(entries))
             sync(self._index.parent)
             self.entries = entries

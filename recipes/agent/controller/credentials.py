@@ -39,7 +39,9 @@ class Identity:
 
     def __init__(self, authority: Authority, file: Path, common_name: str, organization: str | None = None) -> None:
         self.file = file
-        self._authority, self._common_name, self._organization = authority, common_name, organization
+        self._authority = authority
+        self._common_name = common_name
+        self._organization = organization
         self._lock = threading.Lock()
         self._version = 0
         self._good: tuple[datetime, datetime] | None = None  # (valid from, renew at)
@@ -65,7 +67,8 @@ class Identity:
 
     def _mint(self) -> None:
         now = datetime.now(UTC).replace(microsecond=0)
-        start, end = now - _BACKDATED, now + LIFETIME
+        start = now - _BACKDATED
+        end = now + LIFETIME
         write_private(self.file, mint(self._authority, self._common_name, self._organization, start, end))
         self._version += 1
         self._good = (start, end - LIFETIME / 2)

@@ -74,8 +74,10 @@ class Approver:
             signs half a minute later.
         """
         self.work = Work("certificates")
-        self._api, self._inventory = api, inventory
-        self._held_for, self._forfeit_after = held_for, forfeit_after
+        self._api = api
+        self._inventory = inventory
+        self._held_for = held_for
+        self._forfeit_after = forfeit_after
         self._waiting: dict[str, str] = {}  # name of a pending request -> the reason that was logged last
 
     def changed(self, name: str, before: Stored | None, after: Stored | None) -> None:
@@ -85,7 +87,8 @@ class Approver:
             self.work.add(name)
 
     def look(self, requests: Mirror[Stored], name: str) -> None:
-        stored, inventory = requests.get(name), self._inventory()
+        stored = requests.get(name)
+        inventory = self._inventory()
         request = stored.undecided if stored is not None else None
         if request is None or inventory is None:
             return  # all requests are queued again once the inventory is known

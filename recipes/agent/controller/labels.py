@@ -44,7 +44,8 @@ def differing(has: Mapping[str, str], wanted: Mapping[str, str]) -> dict[str, st
 class Labeller:
     def __init__(self, api: Api, inventory: Callable[[], Inventory | None]) -> None:
         self.work = Work("labels")
-        self._api, self._inventory = api, inventory
+        self._api = api
+        self._inventory = inventory
         self._sent: dict[str, tuple[Seen, dict[str, str | None]]] = {}  # Node -> (state before the last patch, patch)
 
     def node_changed(self, name: str, before: Seen | None, after: Seen | None) -> None:
@@ -54,7 +55,8 @@ class Labeller:
             self._sent.pop(name, None)
 
     def look(self, nodes: Mirror[Seen], name: str) -> None:
-        inventory, node = self._inventory(), nodes.get(name)
+        inventory = self._inventory()
+        node = nodes.get(name)
         kubelet = inventory.kubelets.get(name) if inventory is not None else None
         if kubelet is None or node is None:
             return

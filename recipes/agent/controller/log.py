@@ -49,8 +49,11 @@ class Trouble:
         what: name of the loop in the log
         longest: maximum delay in seconds; delays double until they reach it
         """
-        self._what, self._longest = what, longest
-        self._count, self._text, self._told = 0, "", 0.0
+        self._what = what
+        self._longest = longest
+        self._count = 0
+        self._text = ""
+        self._told = 0.0
 
     def wait(self, error: Exception) -> float:
         """Log the failure if it is due. Returns the seconds to wait before the next try."""
@@ -58,7 +61,8 @@ class Trouble:
         now = time.monotonic()
         if text != self._text or now - self._told > REPEATED:
             say(f"{self._what}: {text}; trying again")
-            self._text, self._told = text, now
+            self._text = text
+            self._told = now
         delay = min(0.5 * 2.0 ** min(self._count, 10), self._longest)
         self._count += 1
         return delay * random.uniform(0.8, 1.2)  # noqa: S311 - control planes must not retry at the same moment
@@ -67,4 +71,5 @@ class Trouble:
         """Report a success. Resets the delay."""
         if self._text:
             say(f"{self._what}: works again")
-        self._count, self._text = 0, ""
+        self._count = 0
+        self._text = ""

@@ -125,7 +125,10 @@ class Controller:
             "certificates", self._api(), REQUESTS, keep, self._request_changed, self.quota.changed, page=20
         )
         self.pod_requests: Mirror[Stored] = Mirror(
-            *("certificates of pods", self._api(), POD_REQUESTS, keep_pod_request),
+            "certificates of pods",
+            self._api(),
+            POD_REQUESTS,
+            keep_pod_request,
             lambda name, before, after: self.quota.changed(),
             self.quota.changed,
         )

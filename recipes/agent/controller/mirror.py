@@ -48,8 +48,14 @@ class Mirror(Generic[Kept]):
         page: number of objects in one answer; each object may have 1.5 MB
         """
         self.synced = threading.Event()
-        self._what, self._api, self._path, self._query = what, api, path, dict(query or {})
-        self._keep, self._changed, self._complete, self._accept = keep, changed, complete, accept
+        self._what = what
+        self._api = api
+        self._path = path
+        self._query = dict(query or {})
+        self._keep = keep
+        self._changed = changed
+        self._complete = complete
+        self._accept = accept
         self._page = str(page)
         self._items: dict[str, Kept] = {}
         self._broken: dict[str, str] = {}

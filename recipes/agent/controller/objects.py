@@ -78,7 +78,8 @@ class Applier:
         """
         self.seal: record.Seal = partial(seal, place.seal_key)
         self.allowed = threading.Event()  # set once the daemon's regular certificate has its permissions
-        self._place, self._changed = place, changed
+        self._place = place
+        self._changed = changed
         self._api = Api(place.server, place.authority.certificate, identity)
         self._masters = Identity(place.authority, place.runtime / "apply.pem", "nodebake:apply", "system:masters")
         self._wake = threading.Event()
@@ -112,7 +113,8 @@ class Applier:
 
     def _rest(self, seconds: float) -> None:
         """Wait until the record or the artifact changes, but at most the given number of seconds."""
-        until, before = time.monotonic() + seconds, self._read
+        until = time.monotonic() + seconds
+        before = self._read
         while (left := until - time.monotonic()) > 0 and not self._wake.wait(min(_POLL, left)):
             now = signature(self._place.artifact)
             if now != self._read and now == before:
@@ -156,7 +158,8 @@ class Applier:
                 self._artifact = read_artifact(self._place.artifact)
             except (ValueError, LookupError, TypeError) as error:
                 raise Expected(f"cannot read the artifact in {self._place.artifact}: {type(error).__name__}") from error
-            self._read, self._pauses = latest, Pauses(longest=600.0, forgotten=3600.0)
+            self._read = latest
+            self._pauses = Pauses(longest=600.0, forgotten=3600.0)
             say(f"cluster objects: the artifact on this machine has generation {self._artifact.inventory.generation}")
             self._changed()
         return self._artifact
@@ -308,7 +311,9 @@ def _path(api: Api, item: Json, kinds: dict[str, Json]) -> str:
 
     kinds: cache, URL path of a group and version -> kind -> resource
     """
-    version, kind, metadata = item["apiVersion"], item["kind"], item["metadata"]
+    version = item["apiVersion"]
+    kind = item["kind"]
+    metadata = item["metadata"]
     root = f"/apis/{version}" if "/" in version else f"/api/{version}"
     if root not in kinds:
         try:

@@ -25,7 +25,8 @@ from .inventory import NAMESPACE, Inventory, parse
 
 NAME = "nodebake-inventory"
 CONFIG_MAPS = f"/api/v1/namespaces/{NAMESPACE}/configmaps"
-_INVENTORY, _REFUSED = "inventory.json.gz", "refused.json.gz"
+_INVENTORY = "inventory.json.gz"
+_REFUSED = "refused.json.gz"
 _LARGEST = 16 << 20  # maximum size in bytes after decompression; the inventory of 5,000 machines has 1.5 MB
 _REASONS = 100  # maximum number of reasons; more would not fit in a ConfigMap, so further objects have only a title
 
@@ -56,7 +57,8 @@ def read(config_map: Json, seal: Seal) -> Record:
     """Return the record in a ConfigMap. Its inventory is None if somebody else wrote the ConfigMap."""
     version = str(config_map["metadata"]["resourceVersion"])
     try:
-        data, binary = dict(config_map["data"]), dict(config_map["binaryData"])
+        data = dict(config_map["data"])
+        binary = dict(config_map["binaryData"])
         if not hmac.compare_digest(str(data.pop("seal")).encode(), _seal(data, binary, seal).encode()):
             return Record(None, version=version)
         inventory = parse(_unpack(binary[_INVENTORY]))

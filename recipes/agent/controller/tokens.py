@@ -65,7 +65,9 @@ class Tokens:
         retire_after: seconds after which the token of a Ready Node is deleted
         """
         self.work = Work("tokens")
-        self._api, self._inventory, self._applier = api, inventory, applier
+        self._api = api
+        self._inventory = inventory
+        self._applier = applier
         self._retire_after = retire_after
         self._ready: dict[str, float] = {}  # Node -> monotonic time at which it became Ready
         self._first_seen: dict[str, tuple[str, float]] = {}  # Secret -> (its first key, monotonic time when seen)
@@ -115,7 +117,8 @@ class Tokens:
         secret_name = PREFIX + kubelet.token_id
         for other in self._of.get(name, set()) - {secret_name}:
             self._forget(other, secrets.get(other), name, inventory)
-        secret, node = secrets.get(secret_name), nodes.get(name)
+        secret = secrets.get(secret_name)
+        node = nodes.get(name)
         if secret is None:
             if node is None and not kubelet.denied:
                 self._bring(kubelet)

@@ -28,7 +28,8 @@ class Pauses:
         longest: maximum length of a pause in seconds
         forgotten: seconds after the end of a pause until the next pause is short again
         """
-        self._longest, self._forgotten = longest, forgotten
+        self._longest = longest
+        self._forgotten = forgotten
         self._pauses: OrderedDict[str, tuple[int, float]] = OrderedDict()  # name -> (times, end), latest extension last
 
     def extend(self, name: str) -> float:

@@ -40,7 +40,9 @@ class Refused(Exception):
 
     def __init__(self, code: int, problem: str, remedy: str) -> None:
         super().__init__(problem)
-        self.code, self.problem, self.remedy = code, problem, remedy
+        self.code = code
+        self.problem = problem
+        self.remedy = remedy
 
 
 def table() -> str:

@@ -41,7 +41,8 @@ def temporary(target: Path) -> Path:
 def is_same(source: Path, target: Path) -> bool:
     """Return whether both have the same type, owner, mode and content."""
     try:
-        wanted, present = source.lstat(), target.lstat()
+        wanted = source.lstat()
+        present = target.lstat()
     except OSError:
         return False
     if stat.S_IFMT(wanted.st_mode) != stat.S_IFMT(present.st_mode) or wanted.st_uid != present.st_uid:

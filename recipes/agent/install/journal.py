@@ -13,7 +13,8 @@ class Journal:
     """Writes one line for each event: time, step, state, text. See firstboot.py for the states."""
 
     def __init__(self, system: System) -> None:
-        self._path, self._step = system.path(JOURNAL), ""
+        self._path = system.path(JOURNAL)
+        self._step = ""
 
     def say(self, text: str) -> None:
         print(f"first-boot: {text}", flush=True)

@@ -105,7 +105,8 @@ def _check_name(system: System, name: str) -> None:
 
 def _check_memory(system: System, role: str) -> None:
     match = re.search(r"^MemTotal:\s+(\d+) kB", system.text("/proc/meminfo") or "", re.MULTILINE)
-    present, needed = int(match[1]) // 1024 if match else 0, _MEMORY.get(role, _LEAST_MEMORY)
+    present = int(match[1]) // 1024 if match else 0
+    needed = _MEMORY.get(role, _LEAST_MEMORY)
     if present < needed:
         raise Refused(
             89, f"this machine has {present} MiB of memory, but the role {role} needs {needed} MiB", "add memory"

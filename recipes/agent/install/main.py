@@ -118,7 +118,8 @@ def _can_reload_balancer(system: System, artifact: Artifact) -> bool:
 
 
 def _install(system: System, artifact: Artifact, journal: Journal) -> None:
-    files, units = artifact.files(), artifact.units()
+    files = artifact.files()
+    units = artifact.units()
     journal.begin("place")
     place.store_previous(system, artifact)
     system.path(INSTALLED).unlink(missing_ok=True)

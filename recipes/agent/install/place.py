@@ -34,9 +34,15 @@ _NEWEST_LINES = {
 }
 # All node files that go back with the payload. Certificates, keys, tokens and denials stay the newest.
 CONFIGURATION = (
-    *(*_NEWEST_LINES, ABOUT, "/etc/nodebake/node.cdx.json"),
-    *("/etc/nodebake/fetch-payload", "/etc/nodebake/keepalived.conf", "/etc/nodebake/chrony.conf"),
-    *("/etc/systemd/system/*", "/etc/kubernetes/kubelet.conf.d/*", "/etc/tmpfiles.d/*"),
+    *_NEWEST_LINES,
+    ABOUT,
+    "/etc/nodebake/node.cdx.json",
+    "/etc/nodebake/fetch-payload",
+    "/etc/nodebake/keepalived.conf",
+    "/etc/nodebake/chrony.conf",
+    "/etc/systemd/system/*",
+    "/etc/kubernetes/kubelet.conf.d/*",
+    "/etc/tmpfiles.d/*",
 )
 _MOUNT = """\
 [Unit]
@@ -89,7 +95,8 @@ def put_in_place(system: System, artifact: Artifact, stop: Callable[[list[str]],
 
     Raises Refused if a folder of others is in the way.
     """
-    wanted, before = artifact.files(), _placed(system)
+    wanted = artifact.files()
+    before = _placed(system)
     _write_list(system.path(PLACED), [*before, *wanted])  # an interrupted run leaves files of two artifacts
     removed = sorted({*before} - wanted.keys())
     folders = {str(folder) for path in wanted for folder in Path(path).parents}
@@ -124,7 +131,8 @@ def keep_previous(system: System, artifact: Artifact) -> None:
     Nothing is stored if the payload stays the same, as with renewed certificates. Neither if the machine is not
     completely installed, or if its configuration lacks a file.
     """
-    digest, release = system.text(INSTALLED), _current(system)
+    digest = system.text(INSTALLED)
+    release = _current(system)
     if digest is None or release is None or release == artifact.release:
         return
     configuration = [path for path in _node_files(system, release) if _is_configuration(path)]
@@ -152,7 +160,8 @@ def rollback(system: System) -> Artifact:
     """
     unfinished = Artifact(system, system.path(NEXT))  # if it exists, only a part of its files may be in place
     store_previous(system, unfinished)
-    previous, release = Artifact(system, system.path(PREVIOUS)), _current(system)
+    previous = Artifact(system, system.path(PREVIOUS))
+    release = _current(system)
     if release is None or not previous.folder.exists():
         raise Refused(
             66, "cannot go back: this machine has no previous payload", "apply an artifact: nodebake apply DIR"

@@ -65,7 +65,8 @@ def measure_disk(system: System, journal: Journal) -> None:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_DSYNC, 0o600)
         try:
             os.posix_fallocate(descriptor, 0, 256 << 10)
-            started, writes = time.monotonic(), 0
+            started = time.monotonic()
+            writes = 0
             while writes < 100 and time.monotonic() - started < 1.5:
                 writes += os.write(descriptor, bytes(_RECORD)) > 0
             milliseconds = (time.monotonic() - started) * 1000 / writes
@@ -130,7 +131,8 @@ def wait_until_healthy(
     """
     since: dict[str, datetime] = {}
     last: list[str] = []
-    pauses, started = itertools.count(1), time.monotonic()
+    pauses = itertools.count(1)
+    started = time.monotonic()
     while problems := health(system):
         if problems != last:
             now = datetime.now(UTC)
@@ -138,7 +140,8 @@ def wait_until_healthy(
             for problem, first in since.items():
                 journal.say(f"waiting since {first:%Y-%m-%d %H:%M} UTC: {problem}")
                 journal.note("waiting", problem)
-            last, pauses = problems, itertools.count(1)
+            last = problems
+            pauses = itertools.count(1)
         sleep(min(max(next(pauses), _PAUSE_PER_CHECK * (time.monotonic() - started)), _LONGEST_PAUSE_S))
         started = time.monotonic()
 

@@ -24,8 +24,10 @@ _ROOT = Path("/var/lib/etcd")
 FOLDER = _ROOT / "member"  # the agent's files about the data are in here too, so that they are replaced with the data
 DATABASE = FOLDER / "snap/db"
 BEGINNING = FOLDER / "beginning.json"  # the state of a member until it has been part of a majority
-_RESCUE, _BOOT = FOLDER / "rescue", Path("/proc/sys/kernel/random/boot_id")
-_STAGED, _PROCESS = _ROOT / "staged", _ROOT / "process"
+_RESCUE = FOLDER / "rescue"
+_BOOT = Path("/proc/sys/kernel/random/boot_id")
+_STAGED = _ROOT / "staged"
+_PROCESS = _ROOT / "process"
 _STOP_S = 15
 
 
@@ -66,12 +68,21 @@ def stage_restored(database: Path, name: str, url: str, *, after: int) -> int:
     Returns the member's new ID. Raises EtcdError or OSError. Nothing is staged then.
     """
     revision = max(time.time_ns() // 1000, after + 10**9)
-    step, token = max(revision - revision_of(database), 10**9), secrets.token_hex(16)
+    step = max(revision - revision_of(database), 10**9)
+    token = secrets.token_hex(16)
     with tempfile.TemporaryDirectory(prefix="restoring-", dir=_ROOT) as temporary:
         run_tool(
-            *("etcdutl", "snapshot", "restore", database, f"--data-dir={temporary}", f"--name={name}"),
-            *(f"--initial-cluster={name}={url}", f"--initial-advertise-peer-urls={url}"),
-            *(f"--initial-cluster-token={token}", f"--bump-revision={step}", "--mark-compacted"),
+            "etcdutl",
+            "snapshot",
+            "restore",
+            database,
+            f"--data-dir={temporary}",
+            f"--name={name}",
+            f"--initial-cluster={name}={url}",
+            f"--initial-advertise-peer-urls={url}",
+            f"--initial-cluster-token={token}",
+            f"--bump-revision={step}",
+            "--mark-compacted",
             f"--skip-hash-check={str(database == DATABASE).lower()}",  # only snapshots have a hash
         )
         owner = _ROOT.stat()

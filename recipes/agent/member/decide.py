@@ -212,7 +212,8 @@ def _join(
     running: name -> answer, for the members that run etcd
     off: names of the members that do not answer
     """
-    url, host = members[name], min(running)
+    url = members[name]
+    host = min(running)
     if len({answer.cluster for answer in running.values()}) > 1:
         return Wait(
             f"{_and(sorted(running))} run different etcd clusters. After a restore, wait a minute. Otherwise, as root "
@@ -222,7 +223,8 @@ def _join(
     entries = {next((member for member in answer.members if member.url == url), None) for answer in running.values()}
     if len(entries) > 1:
         return Wait("the list of etcd members is changing")
-    listed, current = entries.pop(), running[host].members
+    listed = entries.pop()
+    current = running[host].members
     voters = {member.url for member in running[host].voters}
     active = tuple(members[other] for other in running if members[other] in voters)
     off = [other for other in off if members[other] in voters]

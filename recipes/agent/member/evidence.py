@@ -12,7 +12,8 @@ from ..daemons import KUBELET_PORT
 from ..servers import NO_CHECK_TIME
 
 _AUTHORITY = "/etc/etcd/pki/kubelet-serving-ca.crt"
-_CONNECT_S, _HANDSHAKE_S = 2.0, 10.0
+_CONNECT_S = 2.0
+_HANDSHAKE_S = 10.0
 _THREADS = 256
 
 

@@ -19,7 +19,8 @@ _PATIENCE_S = 15  # how long a member has no majority before it acts; members th
 
 def main(arguments: Sequence[str]) -> NoReturn:
     """Check the member again and again. arguments: paths of the peer certificate, its key, and the CA"""
-    healer, reported = _Healer(os.environ["NODE_NAME"], Credentials(*map(Path, arguments))), ""
+    healer = _Healer(os.environ["NODE_NAME"], Credentials(*map(Path, arguments)))
+    reported = ""
     while True:
         time.sleep(_PAUSE_S)
         try:
@@ -33,7 +34,8 @@ def main(arguments: Sequence[str]) -> NoReturn:
 
 class _Healer:
     def __init__(self, name: str, credentials: Credentials) -> None:
-        self._roster, self._credentials = roster.read(), credentials
+        self._roster = roster.read()
+        self._credentials = credentials
         self._url = self._roster.members[name]
         self._etcd = peers.client(self._url, credentials)
         self._last_majority = time.monotonic()

@@ -80,7 +80,8 @@ def client(url: str, credentials: Credentials) -> Etcd:
 
 
 def _ask(url: str, context: ssl.SSLContext) -> Answer:
-    host, port = urlsplit(url).hostname or "", urlsplit(url).port
+    host = urlsplit(url).hostname or ""
+    port = urlsplit(url).port
     end = time.monotonic() + _SECONDS
     answer = b""
     try:
@@ -150,13 +151,15 @@ def _listed(member: dict[str, Any]) -> Listed:
 
 def empty(content: dict[str, Any]) -> Empty:
     """Return the state of an empty member from parsed JSON. Raises the same errors as read()."""
-    number, agreement = content["number"], content["agreement"]
+    number = content["number"]
+    agreement = content["agreement"]
     if not number or not isinstance(number, str):
         raise ValueError
     state = Empty(number, None, str(content.get("objection", "")), tuple(map(str, content.get("members", ()))))
     if agreement is None:
         return state
-    numbers, attempt = agreement["numbers"], agreement["attempt"]
+    numbers = agreement["numbers"]
+    attempt = agreement["attempt"]
     if not isinstance(attempt, int) or not all(isinstance(text, str) for text in numbers.values()):
         raise ValueError
     return replace(state, agreement=Agreement(numbers, attempt, bool(agreement.get("is_confirmed"))))

@@ -28,7 +28,8 @@ def main(command: Sequence[str]) -> NoReturn:
     command: etcd's command line, each flag as --name=value
     """
     flags = dict(word.removeprefix("--").split("=", 1) for word in command[1:] if "=" in word)
-    name, machines = flags["name"], roster.read()
+    name = flags["name"]
+    machines = roster.read()
     credentials = Credentials(*(Path(flags[f"peer-{kind}-file"]) for kind in ("cert", "key", "trusted-ca")))
     data.claim()
     data.switch()
@@ -102,7 +103,8 @@ def _objection(machines: roster.Roster) -> str:
 
 
 def _enrol(step: Enrol, name: str, machines: roster.Roster, credentials: Credentials) -> Wait:
-    etcd, url = peers.client(secrets.choice(step.voters), credentials), machines.members[name]
+    etcd = peers.client(secrets.choice(step.voters), credentials)
+    url = machines.members[name]
     try:
         if url not in roster.newest_members(etcd, machines).values():
             return Wait(f"{name} was removed from the cluster file. Switch it off, or give it the newest artifact")

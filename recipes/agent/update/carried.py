@@ -16,7 +16,9 @@ from typing import BinaryIO
 from .manifest import SIGNING_KEY, Manifest, UpdateError, parse, verify
 
 MANIFEST = "nodebake-update"
-_SECTOR, _SEARCHED, _LARGEST = 2048, 1 << 20, 16 << 20  # bytes
+_SECTOR = 2048
+_SEARCHED = 1 << 20
+_LARGEST = 16 << 20  # bytes
 _DAMAGED = "the file is incomplete or damaged. Copy it again from the build host"
 
 
@@ -27,11 +29,13 @@ class Carried:
         self._file = file
         start, size = self._find_manifest()
         self.signed = b"".join(self._read(start, size))
-        self.manifest, self.digest = verify(self.signed, key), hashlib.sha256(self.signed).hexdigest()
+        self.manifest = verify(self.signed, key)
+        self.digest = hashlib.sha256(self.signed).hexdigest()
         self._starts: dict[str, int] = {}
         for digest in self.manifest.included:
             start += size + -size % tarfile.BLOCKSIZE + tarfile.BLOCKSIZE
-            self._starts[digest], size = start, self.manifest.sizes[digest]
+            self._starts[digest] = start
+            size = self.manifest.sizes[digest]
 
     def rounds(self) -> dict[str, Manifest]:
         """Return digest -> manifest of all rounds, in their order. Raises UpdateError if one is damaged."""

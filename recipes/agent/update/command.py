@@ -81,7 +81,8 @@ def _steer(word: str, content: Client, orders: Orders | None) -> Orders:
 def _check_order(update: Manifest, earlier: Orders | None) -> None:
     if earlier is not None and earlier.is_running:
         raise UpdateError(f"the {title(earlier.serial)} is running. Wait for it, or first: sudo nodebake update pause")
-    machine, latest = node.identity(System()), earlier.serial if earlier and earlier.mode != "prepare" else 0
+    machine = node.identity(System())
+    latest = earlier.serial if earlier and earlier.mode != "prepare" else 0
     if update.serial < max(latest, switch.load().serial) or update.generation < (machine.generation or 0):
         raise UpdateError("the file is older than what the cluster has had. Build it again: doit update")
     if machine.node not in update.machines:
@@ -111,7 +112,8 @@ def _remaining_rounds(carried: Carried, earlier: Orders | None) -> dict[str, Man
 
 
 def _distribute(carried: Carried, content: Client, say: Say) -> None:
-    update, entries = carried.manifest, parse_entries(content.send("GET", "/entries"))
+    update = carried.manifest
+    entries = parse_entries(content.send("GET", "/entries"))
     if update.sizes.keys() - {digest for entry in entries.values() for digest in entry.blobs} - set(update.included):
         raise UpdateError("the file needs payloads of an earlier one. Bring that first, or: doit update include=all")
     say(f"verifying the {title(update.serial)}: {sum(update.sizes[digest] for digest in update.included) / 1e6:.0f} MB")
@@ -128,7 +130,8 @@ def _start(
     rounds: Mapping[str, Manifest], record: Record, content: Client, options: Namespace, warnings: list[str], say: Say
 ) -> Orders | None:
     """Let the machines prepare, show the plan, and start. Return the orders, or None after a dry run."""
-    first, last = next(iter(rounds)), list(rounds)[-1]
+    first = next(iter(rounds))
+    last = list(rounds)[-1]
     update = rounds[first]
     offer = Orders(first, update.serial, time.time(), options.wave, options.timeout)
     offer = replace(offer, rounds=list(rounds), leader=node.identity(System()).node)
@@ -192,7 +195,8 @@ def _plan_of_keys(rounds: list[Manifest]) -> list[str]:
 
 
 def _plan(update: Manifest, reports: Mapping[str, Report], wave: int) -> list[str]:
-    old, new = versions.installed(), update.versions
+    old = versions.installed()
+    new = update.versions
     lines = [f"{name}: {old[name]} -> {new[name]}" for name in versions.COMPONENTS if old[name] != new[name]]
     changing = [name for name, report in reports.items() if report.phase in ("ready", "emulating", "stale")]
     groups = {

@@ -26,7 +26,9 @@ def reports(content: Client, orders: Orders) -> dict[str, Report]:
 
 class Coordinator:
     def __init__(self, name: str, content: Client) -> None:
-        self._name, self._content, self._record = name, content, Record(RUNTIME)
+        self._name = name
+        self._content = content
+        self._record = Record(RUNTIME)
         self._last: Orders | None = None
         self._changed = 0.0  # monotonic time at which the orders last changed
         self._roles: dict[str, str] = {}
@@ -42,7 +44,8 @@ class Coordinator:
             self._roles = {name: target.role for name, target in update.machines.items()}
             self._keys = update.keys
         if orders != self._last:
-            self._last, self._changed = orders, time.monotonic()
+            self._last = orders
+            self._changed = time.monotonic()
         current = reports(self._content, orders)
         may_lead = orders.leader == self._name or time.monotonic() - self._changed > _TAKEOVER_S
         if may_lead and self._name in self._roles and current.keys() == self._roles.keys():
@@ -52,7 +55,8 @@ class Coordinator:
         return orders.is_running
 
     def _lead(self, orders: Orders, current: dict[str, Report]) -> None:
-        api, following = self._record.api, turns.advance(orders, self._roles, current)
+        api = self._record.api
+        following = turns.advance(orders, self._roles, current)
         if orders.leader != self._name:
             if following != orders or orders.turns:
                 self._record.write(replace(orders, leader=self._name))
@@ -85,7 +89,8 @@ class Coordinator:
 
     def _finish_round(self, ticket: str, end: float) -> str | None:
         """Continue the work that follows a round, until the monotonic time `end`. Return what is left, if anything."""
-        begun, self._finishing = self._finishing, None  # after an error, the work has to begin again
+        begun = self._finishing
+        self._finishing = None  # after an error, the work has to begin again
         work = begun[1] if begun and begun[0] == ticket else rounds.finish(self._keys)
         waiting = next((message for message in work if time.monotonic() > end), None)
         self._finishing = ticket, work

@@ -46,11 +46,13 @@ def _repeat(step: Callable[[], float]) -> NoReturn:
     reported = ""
     while True:
         try:
-            pause, reported = step(), ""
+            pause = step()
+            reported = ""
         except (OSError, Refused, UpdateError) as error:
             if str(error) != reported:
                 print(f"waiting: {error}", flush=True)
-            pause, reported = 3, str(error)
+            pause = 3
+            reported = str(error)
         time.sleep(pause * random.uniform(0.8, 1))  # noqa: S311 - machines must not ask in step
 
 
@@ -58,7 +60,8 @@ class _Leader:
     """Runs the coordinator, once the cluster has had an update. Until then it needs no memory and sends no requests."""
 
     def __init__(self, name: str) -> None:
-        self._name, self._is_needed = name, False
+        self._name = name
+        self._is_needed = False
 
     @cached_property
     def _coordinator(self) -> Coordinator:
@@ -73,7 +76,9 @@ class _Leader:
 
 class _Follower:
     def __init__(self, machine: node.Machine) -> None:
-        self._machine, self._report, self._interval = machine, Report(), poll_interval(0)
+        self._machine = machine
+        self._report = Report()
+        self._interval = poll_interval(0)
         self._update: tuple[str, Manifest] | None = None  # with its digest
         self._preparation: tuple[str, Future[None]] | None = None  # with its ticket
         self._background = ThreadPoolExecutor(1)
@@ -91,7 +96,8 @@ class _Follower:
         if not offered:
             self._report = Report()  # the last one would become outdated
             return self._interval
-        orders, before = max(offered, key=lambda orders: orders.sequence), self._report
+        orders = max(offered, key=lambda orders: orders.sequence)
+        before = self._report
         write_text(SEEN, json.dumps(asdict(orders)))
         try:
             report = self._act(orders, self._manifest(orders.manifest, planes), planes)
@@ -140,7 +146,8 @@ class _Follower:
         last = switch.load()
         if last.is_running:
             return Report(phase="switching")
-        report, turn = self._assess(orders, update, last, planes), orders.turns.get(self._machine.node)
+        report = self._assess(orders, update, last, planes)
+        turn = orders.turns.get(self._machine.node)
         following = replace(last, ticket=orders.ticket, timeout=orders.timeout)
         if (report.phase, turn) == ("emulating", "finish"):
             switch.begin(replace(following, action="finish"))
@@ -160,7 +167,9 @@ class _Follower:
         return Report(phase="switching")
 
     def _assess(self, orders: Orders, update: Manifest, last: switch.Switch, planes: Sequence[Client]) -> Report:
-        role, (release, digest), now = self._machine.role, switch.current(), versions.installed()
+        role = self._machine.role
+        (release, digest) = switch.current()
+        now = versions.installed()
         if last.phase == "failed" and last.ticket == orders.ticket:
             return Report(phase="failed", reason=last.reason)
         if not digest:

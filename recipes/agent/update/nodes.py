@@ -5,7 +5,8 @@ from __future__ import annotations
 from ..api import MERGE, Api, Json, Refused
 from ..controller.inventory import NODES
 
-_STATE, _CORDONED = "nodebake.local/update", "nodebake.local/cordoned"  # annotations
+_STATE = "nodebake.local/update"
+_CORDONED = "nodebake.local/cordoned"  # annotations
 
 
 def mark(api: Api, name: str, state: str, *, cordon: bool | None = None) -> None:
@@ -23,9 +24,11 @@ def mark(api: Api, name: str, state: str, *, cordon: bool | None = None) -> None
     annotations: Json = {_STATE: state}
     spec: Json = {}
     if cordon and not node["spec"].get("unschedulable"):
-        annotations[_CORDONED], spec["unschedulable"] = "true", True
+        annotations[_CORDONED] = "true"
+        spec["unschedulable"] = True
     elif cordon is False and _CORDONED in before:
-        annotations[_CORDONED], spec["unschedulable"] = None, None
+        annotations[_CORDONED] = None
+        spec["unschedulable"] = None
     if spec or before.get(_STATE) != state:
         api.call("PATCH", f"{NODES}/{name}", {"metadata": {"annotations": annotations}, "spec": spec}, kind=MERGE)
 
@@ -34,12 +37,14 @@ def drain(api: Api, name: str) -> str | None:
     """Ask a Node's pods to leave, within their disruption budgets. Return what to wait for, if anything."""
     mark(api, name, "draining", cordon=True)
     selector = f"spec.nodeName={name},status.phase!=Succeeded,status.phase!=Failed"
-    waiting, blocked = None, None
+    waiting = None
+    blocked = None
     for pod in api.call("GET", "/api/v1/pods", query={"fieldSelector": selector})["items"]:
         metadata = pod["metadata"]
         if any(owner["kind"] in ("DaemonSet", "Node") for owner in metadata.get("ownerReferences", ())):
             continue
-        namespace, pod_name = metadata["namespace"], metadata["name"]
+        namespace = metadata["namespace"]
+        pod_name = metadata["name"]
         waiting = f"the pod {namespace}/{pod_name} is ending"
         eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod_name}}
         try:

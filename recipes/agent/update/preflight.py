@@ -18,12 +18,15 @@ from .turns import abbreviate
 
 def check_cluster(api: Api, update: Manifest, *, has_new_keys: bool) -> list[str]:
     """Return warnings. Raises UpdateError if the update must not start, and Refused or OSError."""
-    installed, new = versions.installed(), update.versions["kubernetes"]
+    installed = versions.installed()
+    new = update.versions["kubernetes"]
     if reason := versions.refusal("control-plane", installed, update.versions):
         raise UpdateError(reason)
-    old, not_ready = [], []
+    old = []
+    not_ready = []
     for node in api.items("/api/v1/nodes"):
-        name, kubelet = node["metadata"]["name"], node["status"]["nodeInfo"]["kubeletVersion"]
+        name = node["metadata"]["name"]
+        kubelet = node["status"]["nodeInfo"]["kubeletVersion"]
         is_plane = f"{ROLE}control-plane" in node["metadata"].get("labels", ())
         if has_new_keys and is_plane and name not in update.machines and endpoints.is_ready(node):
             raise UpdateError(

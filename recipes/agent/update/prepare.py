@@ -25,7 +25,8 @@ _RESERVE = 1 << 30  # bytes
 _UNPACKED = 4  # how many times its size an image needs in containerd, with its unpacked layers
 _LIST = "/etc/nodebake/images"
 _PINS = FOLDER / "pinned"  # references that were pinned for an artifact which is not installed yet
-_CTR, _PINNED = (str(PROGRAMS / "ctr"), "--namespace=k8s.io", "images"), "io.cri-containerd.pinned"
+_CTR = (str(PROGRAMS / "ctr"), "--namespace=k8s.io", "images")
+_PINNED = "io.cri-containerd.pinned"
 
 
 def download(planes: Sequence[Client], path: str) -> bytes:
@@ -88,7 +89,8 @@ def _check(machine: node.Machine, target: Target, update: Manifest) -> None:
 
 
 def _fetch_payload(target: Target, size: int, planes: Sequence[Client]) -> None:
-    image, part = Path(IMAGES, f"{target.release}.img"), FOLDER / f"{target.release}.part"
+    image = Path(IMAGES, f"{target.release}.img")
+    part = FOLDER / f"{target.release}.part"
     if image.exists():
         with image.open("rb") as file:
             if hashlib.file_digest(file, "sha256").hexdigest() == target.payload:

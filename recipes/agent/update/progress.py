@@ -49,7 +49,8 @@ def lines(orders: Orders | None) -> list[str]:
     """Return the progress for people."""
     if orders is None:
         return ["This machine knows of no update. To start one, on a control plane: sudo nodebake update FILE"]
-    age, counts = document(orders)["age"], ", ".join(f"{count} {phase}" for phase, count in orders.counts.items())
+    age = document(orders)["age"]
+    counts = ", ".join(f"{count} {phase}" for phase, count in orders.counts.items())
     return [
         f"{title(orders.serial)}: {orders.summary}",
         *([f"machines: {counts}"] if counts else []),
@@ -65,7 +66,9 @@ def lines(orders: Orders | None) -> list[str]:
 def follow(started: Orders, say: Callable[[str], None]) -> bool:
     """Print each change until an update has finished or halted. Return whether it has succeeded."""
     say("The update goes on if you end this command. To see it again, on any machine: nodebake update")
-    begun, printed, first = time.monotonic(), "", None
+    begun = time.monotonic()
+    printed = ""
+    first = None
     while True:
         time.sleep(1)
         orders = seen()

@@ -58,7 +58,8 @@ def _new_client_certificate(system: System, end: float) -> bytes:
     request: Json = {"metadata": {"generateName": "csr-"}, "spec": spec}
     while not (issued := request.get("status", {}).get("certificate")):
         try:
-            request, reason = _submit_or_read(system, request), "See: kubectl get csr"
+            request = _submit_or_read(system, request)
+            reason = "See: kubectl get csr"
         except (OSError, Refused) as error:
             reason = str(error)
         _pause(end, f"the kubelet has got no new certificate. {reason}")

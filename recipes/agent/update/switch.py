@@ -28,8 +28,10 @@ from .manifest import UpdateError
 
 FOLDER = Path("/var/lib/nodebake/update")
 ARTIFACT = FOLDER / "artifact.tar"
-_STATE, _SAVED = FOLDER / "switch.json", FOLDER / "saved"
-_EMULATION, _EMULATE = Path("/var/lib/nodebake/emulation.env"), "EMULATION=--emulated-version="
+_STATE = FOLDER / "switch.json"
+_SAVED = FOLDER / "saved"
+_EMULATION = Path("/var/lib/nodebake/emulation.env")
+_EMULATE = "EMULATION=--emulated-version="
 _EMULATING = ("kube-scheduler", "kube-controller-manager", "kube-apiserver")
 _UNIT = Path("/etc/systemd/system/nodebake-switch.service")  # in no payload, whose installation would restart it
 _WANTED = _UNIT.parent / "multi-user.target.wants" / _UNIT.name
@@ -125,7 +127,8 @@ def resume(switch: Switch) -> None:
 
 
 def main(arguments: Sequence[str]) -> None:
-    switch, system = load(), System()
+    switch = load()
+    system = System()
     try:
         if switch.phase == "saving":
             place.save(system, _SAVED)
@@ -163,7 +166,8 @@ def _change(system: System, switch: Switch) -> None:
             _install(system, _installer("--previous"), switch.timeout)
         if emulated() == versions.minor(switch.old["kubernetes"]):
             _emulate("")
-    since, restarted = time.monotonic(), datetime.now(UTC)
+    since = time.monotonic()
+    restarted = datetime.now(UTC)
     end = since + switch.timeout
     while (problems := _problems(system, switch.pods, restarted)) or time.monotonic() - since < _STABLE_S:
         if problems and (since := time.monotonic()) > end:

@@ -68,7 +68,8 @@ def abbreviate(names: Collection[str]) -> str:
 
 
 def _end_turns(orders: Orders, roles: Mapping[str, str], reports: Mapping[str, Report]) -> Orders:
-    turns, halt = dict(orders.turns), orders.halt
+    turns = dict(orders.turns)
+    halt = orders.halt
     for name, turn in orders.turns.items():
         report = reports[name]
         if report.phase in ("failed", "refused", "lost"):

@@ -36,7 +36,8 @@ def refusal(role: str, old: Versions, new: Versions) -> str | None:
         if old[name] != new[name]:
             return f"{name} cannot change from {old[name]} to {new[name]}. Restore the value in the cluster file"
     for name in ("kubernetes", "etcd"):
-        steps, change = distance(old[name], new[name]), f"{name} cannot go from {old[name]} to {new[name]}"
+        steps = distance(old[name], new[name])
+        change = f"{name} cannot go from {old[name]} to {new[name]}"
         if steps < 0:
             return f"{change}. Build the update with {minor(old[name])} or the next minor version"
         if steps > 1 and role in ("control-plane", "etcd"):

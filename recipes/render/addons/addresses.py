@@ -11,8 +11,10 @@ from recipes.render.addons.parts import READ, Inputs
 from recipes.render.resources import resource, rule
 from recipes.util.compact_json import Object
 
-_HOME, _GROUP = addons.ADDRESSES.namespace, "metallb.io"
-_CONTROLLER, _SPEAKER = "metallb-controller", "metallb-speaker"
+_HOME = addons.ADDRESSES.namespace
+_GROUP = "metallb.io"
+_CONTROLLER = "metallb-controller"
+_SPEAKER = "metallb-speaker"
 _HEALTH = {"path": "/healthz", "port": 17472}
 _WRITE = f"{READ} create delete patch update"
 _SETTINGS = "bfdprofiles bgpadvertisements bgppeers communities ipaddresspools l2advertisements"
@@ -95,7 +97,8 @@ def _speakers(inputs: Inputs) -> list[Object]:
 
 def _pool(cluster: Cluster, addresses: AddressRange) -> list[Object]:
     """Return a pool, and its advertisement by the nodes that are in the same network."""
-    name, api = f"from-{addresses.first}", f"{_GROUP}/v1beta1"
+    name = f"from-{addresses.first}"
+    api = f"{_GROUP}/v1beta1"
     nodes = [
         node.name
         for node in cluster.kubelets

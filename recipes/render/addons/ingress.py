@@ -8,7 +8,8 @@ from recipes.render.addons.parts import READ, Inputs
 from recipes.render.resources import LOW_PORTS, resource, rule
 from recipes.util.compact_json import Object
 
-_NAME, _HOME = addons.INGRESS.component, addons.INGRESS.namespace
+_NAME = addons.INGRESS.component
+_HOME = addons.INGRESS.namespace
 _GATEWAY = "gateway.networking.k8s.io"
 _WITH_STATUS = ("backendtlspolicies", "gatewayclasses", "gateways", "grpcroutes", "httproutes")
 _PORTS = {"web": 80, "websecure": 443}  # the same in the pod, because Traefik compares them with a Gateway's ports

@@ -12,8 +12,11 @@ from recipes.render.addons.parts import READ, Inputs
 from recipes.render.resources import RBAC, resource, rule
 from recipes.util.compact_json import Object
 
-_NAME, _HOME, _PORT = addons.METRICS.component, addons.METRICS.namespace, 10250
-_GROUP, _VERSION = "metrics.k8s.io", "v1beta1"
+_NAME = addons.METRICS.component
+_HOME = addons.METRICS.namespace
+_PORT = 10250
+_GROUP = "metrics.k8s.io"
+_VERSION = "v1beta1"
 
 
 def is_replaced_by(item: Object) -> bool:
@@ -38,7 +41,8 @@ def objects(inputs: Inputs) -> list[Object]:
         "service": {"namespace": _HOME, "name": _NAME},
         "caBundle": base64.b64encode(inputs.front_proxy_ca).decode(),
     }
-    viewers, metrics = {f"{RBAC}/aggregate-to-view": "true"}, [rule(_GROUP, "nodes pods", READ)]
+    viewers = {f"{RBAC}/aggregate-to-view": "true"}
+    metrics = [rule(_GROUP, "nodes pods", READ)]
     return [
         parts.namespace(_HOME, "privileged"),  # for the host path
         *parts.account(_NAME, _HOME, rules),

@@ -50,7 +50,8 @@ def account(name: str, home: str, everywhere: list[Object], at_home: Sequence[Ob
 
 def grant(name: str, subject: Object, rules: list[Object], within: str | None = None) -> list[Object]:
     """Return a role and its binding. within: a namespace, or None for the whole cluster"""
-    kind, name = "Role" if within else "ClusterRole", f"nodebake:{name}"
+    kind = "Role" if within else "ClusterRole"
+    name = f"nodebake:{name}"
     role = {"apiGroup": RBAC, "kind": kind, "name": name}
     return [
         resource(f"{RBAC}/v1", kind, name, namespace=within, rules=rules),

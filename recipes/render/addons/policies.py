@@ -8,7 +8,9 @@ from recipes.render.addons.parts import NODES, Inputs
 from recipes.render.resources import RBAC, rule
 from recipes.util.compact_json import Object
 
-_HOME, _ACCOUNT, _USER = addons.POLICIES.namespace, "network-policies", "nodebake:network-policies"
+_HOME = addons.POLICIES.namespace
+_ACCOUNT = "network-policies"
+_USER = "nodebake:network-policies"
 
 
 def is_replaced_by(item: Object) -> bool:

@@ -10,7 +10,8 @@ from recipes.render.addons.parts import READ, Inputs
 from recipes.render.resources import resource, rule
 from recipes.util.compact_json import Object
 
-_NAME, _HOME = addons.STORAGE.component, addons.STORAGE.namespace
+_NAME = addons.STORAGE.component
+_HOME = addons.STORAGE.namespace
 
 
 def is_replaced_by(item: Object) -> bool:

@@ -105,7 +105,8 @@ def pack_image(name: str, reference: str, parts: ImageParts, build_host: BuildHo
     with build_host.cache.temporary() as archive:
         with archive.open("wb") as out:
             write_tar(members, out)
-        size, sha256 = archive.stat().st_size, hash_file(archive)
+        size = archive.stat().st_size
+        sha256 = hash_file(archive)
         fetched = Fetched(f"{name}.tar", build_host.cache.add(archive, sha256), sha256, size, origin)
         return Image(name, reference, fetched)
 

@@ -57,7 +57,8 @@ class Pusher:
         digest: "sha256:<hex>"
         advance: called with the number of bytes that the registry has received
         """
-        sent, attempts = 0, 0
+        sent = 0
+        attempts = 0
         upload = self._begin_upload()
         while sent < size:
             file.seek(sent)
@@ -65,7 +66,8 @@ class Pusher:
             headers = {"Content-Type": "application/octet-stream", "Content-Range": f"{sent}-{sent + len(piece) - 1}"}
             try:
                 upload = self._request("PATCH", _location(upload), 202, headers=headers, data=piece, retry=False)
-                sent, attempts = sent + len(piece), 0
+                sent = sent + len(piece)
+                attempts = 0
             except TemporaryError as error:
                 attempts += 1
                 self._http.wait(attempts, error)
@@ -74,7 +76,8 @@ class Pusher:
                 upload = self._request("GET", _location(upload), 204, 404)
                 sent = _received(upload)
                 if sent <= 1:
-                    upload, sent = self._begin_upload(), 0
+                    upload = self._begin_upload()
+                    sent = 0
             advance(sent)
         self._request("PUT", _location(upload), 201, params={"digest": digest})
 

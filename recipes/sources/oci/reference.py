@@ -36,7 +36,8 @@ def parse(reference: str) -> ImageName:
     if slash and ("." in first or ":" in first or first == "localhost" or first != first.lower()):
         registry = DOCKER_HUB if first == "index.docker.io" else first
     else:
-        registry, rest = DOCKER_HUB, name
+        registry = DOCKER_HUB
+        rest = name
     repository, _, tag = rest.partition(":")
     if registry == DOCKER_HUB and "/" not in repository:
         repository = f"library/{repository}"

@@ -67,7 +67,8 @@ class Registry:
 
     def fetch_tag(self, tag: str) -> bytes:
         """Return the manifest or index that a tag names now. Raises the exceptions of download.fetch_unpinned()."""
-        url, limit = f"{self.repository.url}/manifests/{tag}", untrusted.LARGEST_DOCUMENT
+        url = f"{self.repository.url}/manifests/{tag}"
+        limit = untrusted.LARGEST_DOCUMENT
         title = f"{self.repository.host}/{self.repository.name}:{tag}"
         return self.authorize(
             url, lambda login: fetch_unpinned(url, self._build_host, title=title, headers=ACCEPT | login, limit=limit)

@@ -37,7 +37,8 @@ class AdminFiles(ClusterStep):
         from recipes.artifacts import node, trust
         from recipes.credentials import certificates
 
-        build, paths = self.build, self.build.paths
+        build = self.build
+        paths = self.build.paths
         for name, path in paths.kubeconfigs.items():
             atomic.write(path, certificates.admin_conf(build.cluster, build.secrets, name), mode=0o600)
         if build.cluster.bake_ssh_host_keys:

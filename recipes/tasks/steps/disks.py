@@ -47,7 +47,8 @@ class Bases(ArchitectureStep):
     def run(self, key: Arch) -> None:
         from recipes.artifacts import base_image, sbom
 
-        build, paths = self.build, self.build.paths
+        build = self.build
+        paths = self.build.paths
         if (image := build.cluster.base_image(key)) is not None:
             disk = base_image.fetched(image, build.host)
         else:

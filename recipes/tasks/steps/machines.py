@@ -64,7 +64,8 @@ class Seeds(_NodeFilesStep):
         from recipes.artifacts import node, seed
         from recipes.credentials import store
 
-        build, paths = self.build, self.build.paths
+        build = self.build
+        paths = self.build.paths
         packed = node.pack(self.files.checked(key), mtime=build.mtime)
         documents = seed.documents(
             build.cluster,
@@ -74,7 +75,8 @@ class Seeds(_NodeFilesStep):
             sign=partial(store.sign, build.secrets),
         )
         build.audit.seed(documents, key)
-        payload, full = self.files.payload_of(key), key.media == "full"
+        payload = self.files.payload_of(key)
+        full = key.media == "full"
         node.write(packed, paths.tarball(key), build.secrets, mtime=build.mtime, payload=payload, full=full)
         seed.write(documents, paths.tarball(key), paths.seed(key), mtime=build.mtime)
 

@@ -52,7 +52,8 @@ class Payloads(PayloadStep):
 
         stack = ExitStack()
         atexit.register(stack.close)
-        names, arch = (squashfs.PACKAGE, runtime.PYTHON), native_arch() or self.keys()[0].arch
+        names = (squashfs.PACKAGE, runtime.PYTHON)
+        arch = native_arch() or self.keys()[0].arch
         return stack.enter_context(debian.unpacked(names, "whole", arch, self.build.cluster, self.build.host))
 
     def run(self, key: PayloadKey) -> None:
@@ -61,8 +62,10 @@ class Payloads(PayloadStep):
         from recipes.sources import runtime
         from recipes.tasks import diff, nodefiles
 
-        build, (role, arch) = self.build, key
-        cluster, paths = build.cluster, build.paths
+        build = self.build
+        (role, arch) = key
+        cluster = build.cluster
+        paths = build.paths
         components: dict[str, list[Fetched]] = {}
         for file in records.read_fetched(build.record("binaries", arch)):
             components.setdefault(file.origin.component, []).append(file)

@@ -32,7 +32,8 @@ class Binaries(ArchitectureStep):
     def run(self, key: Arch) -> None:
         from recipes.sources import binaries, debian, definitions
 
-        host, mirror = self.build.host, self.build.cluster.debian_mirror
+        host = self.build.host
+        mirror = self.build.cluster.debian_mirror
         unused = addons.unused_components(self.build.cluster)
         components = [component for name, component in load_components().items() if name not in unused]
         with ExitStack() as stack:
@@ -64,7 +65,8 @@ class Packages(PayloadStep):
     def run(self, key: PayloadKey) -> None:
         from recipes.sources import runtime
 
-        cluster, host = self.build.cluster, self.build.host
+        cluster = self.build.cluster
+        host = self.build.host
         files = runtime.obtain(overlays.packages(cluster, key.role), key.arch, cluster, host)
         records.write(self.build.paths.record("packages", self.name(key)), files, host.choices)
 

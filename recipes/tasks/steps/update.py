@@ -42,13 +42,16 @@ class UpdateFile(ClusterStep):
         from recipes.credentials import rotation
         from recipes.tasks.nodefiles import NodeFiles
 
-        build, (iso, tar), files = self.build, self.build.paths.updates, NodeFiles(self.build)
+        build = self.build
+        (iso, tar) = self.build.paths.updates
+        files = NodeFiles(self.build)
         if build.round is not None:
             raise BakeError("cannot write an update for one round: the file has all of them", remedy="leave out round=")
         content = update.Update(build.cluster, build.secrets, history.generation(build))
         for node in _machines(build):
             content.add(node, build.paths.tarball(node), files.payload_of(node))
-        record, identity = StateFile(build.store_dir / "last-update.json"), digest({"tarballs": content.tarballs})
+        record = StateFile(build.store_dir / "last-update.json")
+        identity = digest({"tarballs": content.tarballs})
         last = {"identity": "", **_NOTHING, **(record.get("last", "update") or {})}
         # Building the same update again must not drop anything: the first file may never have left the build host.
         base = last["base"] if last["identity"] == identity else {name: last[name] for name in _NOTHING}
@@ -73,11 +76,14 @@ def _round(build: Build) -> Update:
     from recipes.artifacts import node, update
     from recipes.tasks.nodefiles import NodeFiles
 
-    content, files = update.Update(build.cluster, build.secrets, history.generation(build)), NodeFiles(build)
-    machines, tarball = _machines(build), build.paths.nodes / ".round.tar"  # prepare_build() removes a leftover
+    content = update.Update(build.cluster, build.secrets, history.generation(build))
+    files = NodeFiles(build)
+    machines = _machines(build)
+    tarball = build.paths.nodes / ".round.tar"  # prepare_build() removes a leftover
     with build.host.progress.step(f"files that {build.secrets.keys.step} keys", len(machines), "machines") as advance:
         for done, machine in enumerate(machines, 1):
-            packed, payload = node.pack(files.checked(machine), mtime=build.mtime), files.payload_of(machine)
+            packed = node.pack(files.checked(machine), mtime=build.mtime)
+            payload = files.payload_of(machine)
             node.write(packed, tarball, build.secrets, mtime=build.mtime, payload=payload, full=False)
             content.add(machine, tarball, payload)
             advance(done)

@@ -147,7 +147,9 @@ def test_two_build_hosts_make_the_same_base_image(tmp_path: Path) -> None:
             out.write(file.read(part.length * SECTOR))
     listed = subprocess.run(["mdir", "-/", "-b", "-i", tmp_path / "esp"], capture_output=True, text=True, check=True)
     assert {line.removeprefix("::/") for line in listed.stdout.split() if not line.endswith("/")} == {
-        *("EFI/BOOT/BOOTX64.EFI", "EFI/BOOT/GRUBX64.EFI", "EFI/DEBIAN/GRUB.CFG")
+        "EFI/BOOT/BOOTX64.EFI",
+        "EFI/BOOT/GRUBX64.EFI",
+        "EFI/DEBIAN/GRUB.CFG",
     }
     assert subprocess.run(["e2fsck", "-fn", tmp_path / "root"], capture_output=True).returncode == 0
 

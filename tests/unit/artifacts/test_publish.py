@@ -145,7 +145,8 @@ def test_an_upload_begins_again_if_the_registry_may_have_one_byte_or_none(
 def test_an_upload_begins_again_if_the_registry_has_lost_it(
     payload: BuiltPayload, small: SmallRegistry, build_host: BuildHost
 ) -> None:
-    small.broken, small.forgets = [1000], True
+    small.broken = [1000]
+    small.forgets = True
     push_payload(payload, small.host, build_host)
     assert small.blobs[f"sha256:{SHA256}"] == DATA
 
@@ -301,7 +302,8 @@ def test_transfers_with_the_cncfs_registry_are_resumed(
     payload: BuiltPayload, tmp_path: Path, build_host: BuildHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with registries.cncf(tmp_path / "registry") as host:
-        request, pieces = HttpClient.request, itertools.count(1)
+        request = HttpClient.request
+        pieces = itertools.count(1)
 
         def lose_second_answer(self: HttpClient, method: str, *arguments: Any, **options: Any) -> object:
             answer = request(self, method, *arguments, **options)

@@ -24,7 +24,8 @@ from recipes.sources.golang import find_go
 from tests.conftest import Project
 from tests.support import artifacts, samples
 
-BUILT, RELEASED = "modules (go1.26.8)", "release"
+BUILT = "modules (go1.26.8)"
+RELEASED = "release"
 DEB = Fetched("a_1%3a2.0-1+deb13u5_all.deb", Path("x"), "0" * 64, 1, Origin("a", "1:2.0-1+deb13u5", "debian"))
 URL = re.compile(r"([!#$&-;=?-Z\[\]_a-z~]|%[0-9A-Fa-f]{2})+")  # the characters that RFC 3986 allows
 
@@ -77,7 +78,9 @@ def test_all_fetched_files_are_listed_with_their_digests(tmp_path: Path) -> None
 
 def test_documents_are_reproducible_and_have_unique_serial_numbers(tmp_path: Path) -> None:
     parts = artifacts.Parts(tmp_path)
-    (_, first), (_, second), (_, later) = payload(parts), payload(parts), payload(parts, mtime=artifacts.MTIME + 1)
+    (_, first) = payload(parts)
+    (_, second) = payload(parts)
+    (_, later) = payload(parts, mtime=artifacts.MTIME + 1)
     assert first == second
     assert json.loads(first)["serialNumber"] != json.loads(later)["serialNumber"]
 
@@ -150,7 +153,8 @@ def test_contents_are_listed_for_built_images_and_unknown_for_others(tmp_path: P
         for image in images
     ]
     document = parsed(sbom.payload("t", "1", "amd64", files, {"coredns": [coredns]}, images, [], mtime=0).data or b"")
-    components, needs = by_name(document), {entry["ref"]: entry.get("dependsOn") for entry in document["dependencies"]}
+    components = by_name(document)
+    needs = {entry["ref"]: entry.get("dependsOn") for entry in document["dependencies"]}
     built, pause, app = (components[image.reference] for image in images)
     assert needs[built["bom-ref"]] == [components["coredns"]["bom-ref"]]
     assert components["coredns"]["hashes"][0]["content"] == coredns.sha256

@@ -118,7 +118,8 @@ def test_direct_copies_give_the_same_iso_as_pycdlib(tmp_path: Path, monkeypatch:
 def test_reusing_an_older_iso_gives_the_same_bytes(tmp_path: Path, old: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """pycdlib skips zeros instead of writing them. Data of the older volume must not stay there."""
     head = os.urandom(300_000)
-    tarball, other = tmp_path / "new.tar", tmp_path / "old.tar"
+    tarball = tmp_path / "new.tar"
+    other = tmp_path / "old.tar"
     small: dict[str, bytes | Path] = {"a": b"small", "z": b"document"}
 
     def written(path: Path, name: str, **more: bytes | Path) -> Path:
@@ -138,7 +139,8 @@ def test_reusing_an_older_iso_gives_the_same_bytes(tmp_path: Path, old: str, mon
         }
         written(other, "kept.iso", **more.get(old, {}))
     monkeypatch.setattr(atomic, "WORTH_KEEPING", 1)
-    number, copied = target.stat().st_ino, copied_lengths(monkeypatch)
+    number = target.stat().st_ino
+    copied = copied_lengths(monkeypatch)
     iso_file = seed.write_iso({**small, "n": tarball}, target, label="cidata", mtime=1, keep=True)
     assert target.read_bytes() == fresh and iso_file.size == len(fresh)
     assert target.stat().st_ino == number
@@ -146,7 +148,8 @@ def test_reusing_an_older_iso_gives_the_same_bytes(tmp_path: Path, old: str, mon
 
 
 def test_tarballs_over_4_gib_are_complete(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    size, copy = 4_300_000_000, os.copy_file_range
+    size = 4_300_000_000
+    copy = os.copy_file_range
 
     def copy_except_holes(source: int, out: int, length: int, start: int, to: int) -> int:
         """Copy like the kernel, but leave holes in the copy, because writing 4 GiB takes 10 s."""
@@ -154,7 +157,8 @@ def test_tarballs_over_4_gib_are_complete(tmp_path: Path, monkeypatch: pytest.Mo
         return min(hole, length) or copy(source, out, length, start, to)
 
     monkeypatch.setattr(os, "copy_file_range", copy_except_holes)
-    large, target = tmp_path / "large.tar", tmp_path / "large.iso"
+    large = tmp_path / "large.tar"
+    target = tmp_path / "large.iso"
     with large.open("wb") as file:
         file.seek(size - 3)
         file.write(b"end")
@@ -208,7 +212,8 @@ def test_cloud_init_repeats_its_modules_until_it_has_enabled_first_boot(
 ) -> None:
     """Before scripts_user has run, only an earlier seed can have enabled the unit."""
     ((shell, option, script),) = user_data(samples.ha())["bootcmd"]
-    marks, units = tmp_path / "var/lib/cloud/instance/sem", tmp_path / "etc/systemd/system"
+    marks = tmp_path / "var/lib/cloud/instance/sem"
+    units = tmp_path / "etc/systemd/system"
     marks.mkdir(parents=True)
     for module in ("ssh", "users_groups", last_module):
         (marks / f"config_{module}").touch()
@@ -337,7 +342,8 @@ def test_cloud_init_s_renderers_accept_the_network_configuration(tmp_path: Path,
 
 
 def test_each_change_of_an_artifact_changes_the_instance_id(tmp_path: Path) -> None:
-    cluster, worker = samples.ha(), samples.ha().workers[0]
+    cluster = samples.ha()
+    worker = samples.ha().workers[0]
     tarball = tmp_path / "node.tar"
     tarball.write_bytes(b"tarball")
 

@@ -29,8 +29,13 @@ CHECK = "usr/local/lib/nodebake-trust/check-seed"
 READ = "var/lib/cloud/seed/nocloud"
 DOCUMENTS = ("user-data", "meta-data", "network-config")
 SIGNED = (*DOCUMENTS, "valid-for")
-DAMAGED, FORGED, USAGE = 65, 67, 64
-OTHER_CARD, OTHER_SERIAL, TOO_EARLY, EXPIRED = 80, 81, 85, 86
+DAMAGED = 65
+FORGED = 67
+USAGE = 64
+OTHER_CARD = 80
+OTHER_SERIAL = 81
+TOO_EARLY = 85
+EXPIRED = 86
 LIFE = Life(datetime.now(UTC) - timedelta(days=1), datetime.now(UTC) + timedelta(days=1))
 
 
@@ -188,7 +193,9 @@ def test_a_machine_with_a_bond_is_recognized(ours: Baked, system: Path) -> None:
 
 
 def test_a_seed_is_valid_from_the_build_until_install_by(ours: Baked, system: Path, medium: Path) -> None:
-    worker, now, day = ours.cluster.workers[0], datetime.now(UTC), timedelta(days=1)
+    worker = ours.cluster.workers[0]
+    now = datetime.now(UTC)
+    day = timedelta(days=1)
     for life, code in (
         (Life(now - 2 * day, now - day), EXPIRED),
         (Life(now + day, now + 2 * day), TOO_EARLY),
@@ -299,14 +306,18 @@ def test_swapped_payload_and_node_tarball_change_nothing(ours: Baked, system: Pa
 
 def test_an_untrusted_archive_is_not_unpacked(theirs: Baked, system: Path, tmp_path: Path) -> None:
     """The archive would add a trusted key to the system, through a link to its /etc."""
-    link, key = tarfile.TarInfo("etc"), tarfile.TarInfo("etc/nodebake-trust/theirs.pub")
-    link.type, link.linkname = tarfile.SYMTYPE, str(system / "etc")
+    link = tarfile.TarInfo("etc")
+    key = tarfile.TarInfo("etc/nodebake-trust/theirs.pub")
+    link.type = tarfile.SYMTYPE
+    link.linkname = str(system / "etc")
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w:gz") as tar:
         tar.addfile(link)
         tar.addfile(key)
-    data, digest = archive.getvalue(), hashlib.sha256(archive.getvalue()).hexdigest()
-    payload, files = seal.Payload(1, "0" * 64, "0" * 16), seal.NodeFiles(len(data), digest, 10_240)
+    data = archive.getvalue()
+    digest = hashlib.sha256(archive.getvalue()).hexdigest()
+    payload = seal.Payload(1, "0" * 64, "0" * 16)
+    files = seal.NodeFiles(len(data), digest, 10_240)
     text = seal.text(payload, files, theirs.minted.signing.public_pem, partial(store.sign, theirs.minted))
     before = sorted(system.rglob("*"))
     for written, code in ((text, FORGED), (bytes(seal.TEXT), DAMAGED)):

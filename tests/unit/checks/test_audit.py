@@ -63,7 +63,8 @@ class BuildHost:
 
 
 def build_host(cluster: Cluster, parts: artifacts.Parts, folder: Path) -> BuildHost:
-    password, objects = folder / "password", folder / "objects.yaml"
+    password = folder / "password"
+    objects = folder / "objects.yaml"
     password.write_text(f"{PASSWORD}\n")
     secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "tls"}}
     key = base64.b64encode(pki.new_key("ecdsa-p256")).decode()
@@ -225,7 +226,8 @@ def rejection(host: BuildHost, node: Node, files: list[File]) -> str:
 
 def test_keys_of_the_build_host_are_found_in_node_files(ha: BuildHost, monkeypatch: pytest.MonkeyPatch) -> None:
     """The recipes use the profile table. The audit finds the mistake in it."""
-    plane, worker = ha.cluster.control_planes[0], ha.cluster.workers[0]
+    plane = ha.cluster.control_planes[0]
+    worker = ha.cluster.workers[0]
     for name in ("etcd", "front-proxy"):
         wrong = [replace(spec, key=f"{PKI}/{name}-ca.key") if spec.name == name else spec for spec in AUTHORITIES]
         monkeypatch.setattr(certificates, "AUTHORITIES", wrong)
@@ -350,7 +352,8 @@ def test_files_with_names_of_secrets_are_errors(ha: BuildHost, path: str) -> Non
 
 
 def test_unknown_secrets_are_found_by_their_format_in_artifacts(ha: BuildHost) -> None:
-    worker, plane = ha.cluster.workers[0], ha.cluster.control_planes[0]
+    worker = ha.cluster.workers[0]
+    plane = ha.cluster.control_planes[0]
     unknown_key = pki.new_key("ecdsa-p256")
     wrong = rejection(ha, worker, [File("/etc/tried", data=unknown_key)])
     assert (
@@ -378,7 +381,8 @@ def test_the_audit_of_a_machine_does_not_slow_down_with_the_cluster(parts: artif
         machines = [samples.node(f"worker-{i}", "worker", 20) for i in range(1, workers + 1)]
         cluster = samples.ha(nodes=(*samples.ha().control_planes, *machines))
         host = BuildHost(cluster, artifacts.secrets(tmp_path / str(workers), cluster), parts, tmp_path)
-        checker, times = host.audit, []
+        checker = host.audit
+        times = []
         for node, files, documents in [(node, host.node_files(node), host.seed(node)) for node in machines[:50]]:
             started = time.process_time()
             checker.node_files(files, node)

@@ -145,7 +145,8 @@ def test_unknown_secrets_are_found_by_their_format(text: bytes, description: str
 
 @wrapped
 def test_a_certificate_of_system_masters_is_found(wrap: Callable[[bytes], bytes]) -> None:
-    seed, start = bytes(32), datetime(2026, 1, 1, tzinfo=UTC)
+    seed = bytes(32)
+    start = datetime(2026, 1, 1, tzinfo=UTC)
     key = pki.new_key("ecdsa-p256")
     issuer = KeyPair(pki.authority(pki.Subject("ca"), key, start=start, end=start + YEAR, serial_seed=seed), key)
     for organization, unknown in (("system:masters", {"a certificate of system:masters"}), ("nodes", set())):

@@ -75,7 +75,8 @@ def build_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> BuildHost:
 
 
 def test_an_unchanged_file_is_parsed_once(build_host: BuildHost) -> None:
-    first, second = build_host.load(), build_host.load()
+    first = build_host.load()
+    second = build_host.load()
     assert build_host.parsed == 1
     assert (second, repr(second)) == (first, repr(first)), "the digests of inputs use repr()"
     assert second.payload_view == first.payload_view
@@ -85,7 +86,8 @@ def test_an_unchanged_file_is_parsed_once(build_host: BuildHost) -> None:
 @pytest.mark.parametrize("name", sorted(path.stem for path in CLUSTERS.glob("*.yaml")))
 def test_the_sample_files_are_cached(name: str, build_host: BuildHost) -> None:
     build_host.file = CLUSTERS / f"{name}.yaml"
-    first, second = build_host.load(), build_host.load()
+    first = build_host.load()
+    second = build_host.load()
     assert build_host.parsed == 1
     assert (second, repr(second)) == (first, repr(first))
 
@@ -183,7 +185,8 @@ def test_a_pipe_is_read_once(build_host: BuildHost) -> None:
 
 
 def test_two_files_with_the_same_store_are_not_confused(build_host: BuildHost) -> None:
-    first, build_host.file = build_host.file, CLUSTERS / "single.yaml"
+    first = build_host.file
+    build_host.file = CLUSTERS / "single.yaml"
     assert build_host.load().name == "single"
     build_host.file = first
     assert build_host.load().name == "c"

@@ -648,7 +648,8 @@ def test_overlapping_pools_are_one_error(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("workers", "refused"), [(5000, False), (5001, True)])
 def test_more_than_5000_workers_are_refused(workers: int, refused: bool, tmp_path: Path) -> None:
     text = (CLUSTERS / "large.yaml").read_text()
-    first, rest = 4000, workers - 4000
+    first = 4000
+    rest = workers - 4000
     text = text.replace("count: 5000", f"count: {first}")
     text += f"  - {{name: more, role: worker, count: {rest}, firstAddress: 172.16.100.1}}\n"
     if refused:
@@ -703,7 +704,8 @@ def test_the_sample_files_are_valid(name: str) -> None:
 
 
 def test_ha_has_the_same_machines_as_the_sample_of_the_tests() -> None:
-    loaded, sample = validation.load(CLUSTERS / "ha.yaml", now=NOW), samples.ha()
+    loaded = validation.load(CLUSTERS / "ha.yaml", now=NOW)
+    sample = samples.ha()
     assert loaded.nodes == sample.nodes
     assert (loaded.pod_subnet, loaded.service_subnet) == (sample.pod_subnet, sample.service_subnet)
     assert loaded.install_by == timedelta(days=90)
@@ -765,7 +767,9 @@ def test_network_settings_of_a_node_take_precedence(tmp_path: Path) -> None:
         "- {name: z, role: worker, address: 10.9.0.5, subnet: 10.9.0.0/24, extraAddresses: [192.168.10.205/24]}",
         network=shared,
     ))  # fmt: skip
-    first, with_mac, elsewhere = loaded.nodes[0].network, loaded.nodes[-2].network, loaded.nodes[-1].network
+    first = loaded.nodes[0].network
+    with_mac = loaded.nodes[-2].network
+    elsewhere = loaded.nodes[-1].network
     assert (first.links, first.bond, first.mtu) == ((Link("eno1"), Link("eno2")), "802.3ad", 9000)
     assert first.gateway == IPv4Address("192.168.10.1")
     assert (with_mac.links, with_mac.bond, with_mac.mtu) == ((Link("nic0", "52:54:00:00:00:aa"),), None, 1500)

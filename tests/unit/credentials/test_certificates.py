@@ -156,7 +156,8 @@ def test_openssl_accepts_each_certificate_only_for_its_purpose(key_type: KeyType
         cas[authority.name].write_bytes(secrets.authorities[authority.name].cert_pem)
     for name, (certificate, key) in pairs(cluster, cluster.nodes[0], secrets).items():
         spec = next(spec for spec in PROFILES if spec.name == name)
-        crt, key_file = tmp_path / "leaf.crt", tmp_path / "leaf.key"
+        crt = tmp_path / "leaf.crt"
+        key_file = tmp_path / "leaf.key"
         crt.write_bytes(certificate)
         key_file.write_bytes(key)
         for ca, path in cas.items():
@@ -298,7 +299,8 @@ def handshake(
     server_ca, client_ca: the CAs of the server's and of the client's certificate, trusted by the other side.
     name: the name or address that the client connects to.
     """
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     server_side = context(ssl.PROTOCOL_TLS_SERVER, server, client_ca, tmp_path).wrap_bio(
         to_server, to_client, server_side=True
     )

@@ -82,7 +82,8 @@ def refused(action: Callable[[], object], *parts: str) -> str:
 
 
 def test_only_the_key_opens_the_encrypted_store(directory: Path, identity: Path) -> None:
-    before, secrets = files(directory), store.open(directory, CLUSTER, now=NOW)
+    before = files(directory)
+    secrets = store.open(directory, CLUSTER, now=NOW)
     encryption.encrypt(directory, Key(identity), [])
     assert set(files(directory)) == {*PLAIN, ENCRYPTED}
     assert (directory / ENCRYPTED).stat().st_mode & 0o777 == 0o600

@@ -180,9 +180,11 @@ def test_each_bit_of_a_serial_number_depends_on_the_seed(tmp_path: Path) -> None
         )
         numbers.append(x509.load_pem_x509_certificate(pem).serial_number)
     assert {number.bit_length() for number in numbers} == {159}
-    always, never = numbers[0], ~numbers[0]
+    always = numbers[0]
+    never = ~numbers[0]
     for number in numbers:
-        always, never = always & number, never & ~number
+        always = always & number
+        never = never & ~number
     assert (always, never & ((1 << 159) - 1)) == (1 << 158, 0)
 
 

@@ -15,7 +15,8 @@ from recipes.credentials.profiles import ETCD_PKI, PKI
 from tests.support import samples
 from tests.unit.credentials.test_certificates import Refused, handshake
 
-CLUSTER, NOW = samples.ha(), datetime.now(UTC)
+CLUSTER = samples.ha()
+NOW = datetime.now(UTC)
 # CA -> paths of a server's and a client's certificate
 CONNECTIONS = {
     "kubernetes": (f"{PKI}/kube-apiserver", f"{PKI}/kube-apiserver-kubelet-client"),
@@ -38,7 +39,8 @@ def rounds(tmp_path: Path) -> list[store.Secrets]:
 
 
 def connect(authority: str, server: store.Secrets, client: store.Secrets, folder: Path) -> None:
-    pairs, trusted = [], []
+    pairs = []
+    trusted = []
     for secrets, path in zip((server, client), CONNECTIONS[authority], strict=True):
         files = {file.path: file.data or b"" for file in certificates.for_node(CLUSTER, CLUSTER.nodes[0], secrets)}
         pairs.append((files[f"{path}.crt"], files[f"{path}.key"]))
@@ -82,10 +84,8 @@ def test_a_control_plane_takes_only_its_round_and_the_next(rounds: list[store.Se
 
 def test_new_cas_may_have_another_lifetime(tmp_path: Path) -> None:
     store.open(tmp_path / "store", CLUSTER, now=NOW)
-    longer, later = (
-        replace(CLUSTER, validity=replace(CLUSTER.validity, ca=timedelta(days=5000))),
-        NOW + timedelta(days=9),
-    )
+    longer = replace(CLUSTER, validity=replace(CLUSTER.validity, ca=timedelta(days=5000)))
+    later = NOW + timedelta(days=9)
     store.rekey(tmp_path / "store", longer, (), now=later, kinds=[CA])
     secrets = store.open(tmp_path / "store", longer, now=later)
     assert secrets.authorities_end - secrets.generated == timedelta(days=5009)

@@ -380,7 +380,8 @@ def test_rekey_replaces_only_the_secrets_of_the_named_machines(directory: Path) 
     start = LATER.replace(microsecond=0)
     assert after.later == {name: (start, start + timedelta(days=90)) for name in ("control-2", "worker-3")}
     for kind in ("tokens", "ssh_host_keys"):
-        old, new = getattr(before, kind), getattr(after, kind)
+        old = getattr(before, kind)
+        new = getattr(after, kind)
         assert {name for name in old if new[name] != old[name]} == {"control-2", "worker-3"}
         assert old.keys() == new.keys()
     assert {key for key in before.leaf_keys if after.leaf_keys[key] != before.leaf_keys[key]} == {
@@ -432,7 +433,8 @@ def test_rekey_keeps_an_install_by_date(directory: Path) -> None:
 
 
 def test_rekey_replaces_expired_certificates(directory: Path) -> None:
-    cluster, late = samples.ha(), NOW + timedelta(days=1200)
+    cluster = samples.ha()
+    late = NOW + timedelta(days=1200)
     store.open(directory, cluster, now=NOW)
     store.rekey(directory, cluster, ["control-1", "control-2", "control-3"], now=late)
     with pytest.raises(BakeError, match=r"certificates expired on 2029-11-23: admin\.conf"):
@@ -453,7 +455,8 @@ def test_rekey_needs_an_existing_store(directory: Path) -> None:
 
 
 def test_a_killed_rekey_is_complete_or_did_not_happen(directory: Path, no_sync: None) -> None:
-    cluster, outcomes = samples.single(), set()
+    cluster = samples.single()
+    outcomes = set()
     before = store.open(directory, cluster, now=NOW)
     old_files = contents(directory)
     copies = copies_at_each_step(directory, lambda: store.rekey(directory, cluster, ["only"], now=LATER))

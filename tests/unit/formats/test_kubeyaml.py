@@ -58,7 +58,9 @@ def by_kubectl(kubectl: Path, file: Path) -> list[Any] | None:
         file,
     ]
     done = subprocess.run(command, capture_output=True, text=True)
-    decoder, documents, rest = json.JSONDecoder(parse_int=as_int64, parse_float=as_float64), [], done.stdout.strip()
+    decoder = json.JSONDecoder(parse_int=as_int64, parse_float=as_float64)
+    documents = []
+    rest = done.stdout.strip()
     while rest:
         content, end = decoder.raw_decode(rest)
         documents.append(content)
@@ -91,7 +93,8 @@ def test_every_scalar_has_the_value_that_kubectl_gives_it(kubectl: Path, tmp_pat
     words = [spaced(word) for word in WORDS.split()]
     values = "".join(f"- {word}\n" for word in words)
     file.write_text(f"{HEAD}spec:\n{values}")
-    [theirs], [ours] = by_kubectl(kubectl, file) or [], by_us(file) or []
+    [theirs] = by_kubectl(kubectl, file) or []
+    [ours] = by_us(file) or []
     different = [
         (word, mine, other)
         for word, mine, other in zip(words, ours["spec"], theirs["spec"], strict=True)

@@ -59,7 +59,8 @@ def test_a_seal_and_its_parts_are_read_back(full: bool, tmp_path: Path) -> None:
     assert read.payload == described(PAYLOAD)
     assert read.node == NodeFiles(len(NODE), hashlib.sha256(NODE).hexdigest(), 10_000)
     assert pki.is_valid_signature(KEY, read.signature, read.signed)
-    data, places = tarball.read_bytes(), layout(tarball)
+    data = tarball.read_bytes()
+    places = layout(tarball)
     assert places is not None and places.mtime == MTIME
     assert data[places.node :].startswith(NODE)
     assert (places.payload is not None) == full
@@ -84,7 +85,8 @@ def test_tar_unpacks_a_node_tarball(full: bool, tmp_path: Path) -> None:
 def test_every_changed_byte_around_the_parts_is_noticed(full: bool, tmp_path: Path) -> None:
     """Digests protect the parts, and the signature protects the seal. So nothing in a tarball can be changed."""
     tarball = write(tmp_path / "n.tar", full=full)
-    data, places = tarball.read_bytes(), layout(tarball)
+    data = tarball.read_bytes()
+    places = layout(tarball)
     assert places is not None
     protected = {*range(places.node, places.node + len(NODE))}
     protected |= {*range(data.index(b"Nodebake seal"), data.index(b"\n\n", data.index(b"\nsignature")))}
@@ -144,7 +146,8 @@ def test_node_files_that_machines_would_refuse_are_not_sealed() -> None:
 def test_reusing_an_older_tarball_gives_the_same_bytes(
     old: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    payload, target = os.urandom(300_000), tmp_path / "kept.tar"
+    payload = os.urandom(300_000)
+    target = tmp_path / "kept.tar"
     fresh = write(tmp_path / "fresh.tar", payload=payload).read_bytes()
     if old == "another node's":
         write(target, payload=payload, node=b"other files" * 99)
@@ -156,7 +159,8 @@ def test_reusing_an_older_tarball_gives_the_same_bytes(
         damaged = fresh[:70_000] + bytes([fresh[70_000] ^ 1]) + fresh[70_001:]
         target.write_bytes({"longer": fresh + bytes(90_000), "damaged": damaged, "other": b"\xff" * 900_000}[old])
     monkeypatch.setattr(atomic, "WORTH_KEEPING", 1)
-    number, copied = target.stat().st_ino, copied_lengths(monkeypatch)
+    number = target.stat().st_ino
+    copied = copied_lengths(monkeypatch)
     write(target, payload=payload)
     assert target.read_bytes() == fresh
     assert target.stat().st_ino == number

@@ -51,7 +51,8 @@ def members(data: bytes) -> dict[str, tarfile.TarInfo]:
 
 
 def test_tar_bsdtar_and_python_read_the_whole_tarball(tmp_path: Path) -> None:
-    path, expected = tmp_path / "p.tar.gz", {"etc/secret", "opt/ours/big", "opt/ours/link", LONG[1:]}
+    path = tmp_path / "p.tar.gz"
+    expected = {"etc/secret", "opt/ours/big", "opt/ours/link", LONG[1:]}
     targz.write(files(tmp_path), path, mtime=MTIME)
     assert path.stat().st_mode & 0o777 == 0o600
     subprocess.run(["gzip", "-t", path], check=True)

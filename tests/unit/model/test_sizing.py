@@ -60,7 +60,8 @@ def test_coredns_grows_with_the_nodes(nodes: int, replicas: int, memory: int) ->
 @pytest.mark.parametrize("workers", SCALES)
 def test_constant_settings_are_in_the_rendered_files(workers: int) -> None:
     cluster = of_size(workers)
-    manager, etcd = flags(cluster, "kube-controller-manager"), flags(cluster, "etcd")
+    manager = flags(cluster, "kube-controller-manager")
+    etcd = flags(cluster, "etcd")
     assert (manager["kube-api-qps"], manager["kube-api-burst"]) == ("200", "400")
     scheduler = config(cluster, "scheduler")["clientConnection"]
     assert (scheduler["qps"], scheduler["burst"]) == (200, 400)

@@ -46,7 +46,8 @@ def test_workers_have_exactly_the_images_that_may_run_there() -> None:
 
 def test_the_controller_can_delete_everything_but_definitions() -> None:
     for item in objects():
-        metadata, is_kept = item["metadata"], item["kind"] == DEFINITION["kind"]
+        metadata = item["metadata"]
+        is_kept = item["kind"] == DEFINITION["kind"]
         is_inside = metadata.get("namespace") in [addon.namespace for addon in ALL]
         assert (prune.LABEL not in metadata["labels"]) == is_kept
         assert is_kept or is_inside or item["kind"] in prune.KINDS[item["apiVersion"]]
@@ -95,7 +96,8 @@ def test_addons_grow_with_the_cluster(workers: int, replicas: int, memory: str) 
 
 
 def test_a_missing_helper_image_fails_the_build(tmp_path: Path) -> None:
-    parts, node = artifacts.Parts(tmp_path, addons=True), CLUSTER.control_planes[0]
+    parts = artifacts.Parts(tmp_path, addons=True)
+    node = CLUSTER.control_planes[0]
     built = artifacts.fake_payload(tmp_path, CLUSTER, node, parts)
     files = artifacts.node_files(CLUSTER, node, parts, artifacts.secrets(tmp_path, CLUSTER), built)
     parts.images = [image for image in parts.images if image.name != "volume-helper"]

@@ -176,7 +176,8 @@ def test_storage() -> None:
 
 
 def test_encryption_at_rest() -> None:
-    first, second = bytes(range(32)), bytes(range(32, 64))
+    first = bytes(range(32))
+    second = bytes(range(32, 64))
     configuration = objects.encryption_configuration({2: second, 1: first})
     secretbox, identity = configuration["resources"][0]["providers"]
     keys = [(key["name"], base64.b64decode(key["secret"])) for key in secretbox["secretbox"]["keys"]]

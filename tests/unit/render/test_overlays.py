@@ -148,7 +148,9 @@ def test_taints() -> None:
 
 
 def test_layers() -> None:
-    ha, apart, balanced = samples.ha(), samples.external_etcd(), samples.balanced()
+    ha = samples.ha()
+    apart = samples.external_etcd()
+    balanced = samples.balanced()
     assert overlays.layers(ha, "control-plane") == ("common", "worker", "control-plane", "etcd", "backup")
     assert overlays.layers(ha, "worker") == ("common", "worker", "load-balancer")
     assert overlays.layers(apart, "etcd") == ("common", "etcd", "backup")

@@ -111,7 +111,8 @@ def tar_gz(entries: Mapping[str, bytes | str]) -> bytes:
         for name, content in entries.items():
             entry = tarfile.TarInfo(name)
             if isinstance(content, str):
-                entry.type, entry.linkname = tarfile.SYMTYPE, content
+                entry.type = tarfile.SYMTYPE
+                entry.linkname = content
                 tar.addfile(entry)
             else:
                 entry.size = len(content)

@@ -90,7 +90,8 @@ def test_a_missing_library_is_an_error(packages: Path, program: Path) -> None:
 
 
 def test_programs_load_everything_from_the_payload(program: Path, tmp_path: Path) -> None:
-    script, library = tmp_path / "script", Path(shutil.copy(program, tmp_path / "library"))
+    script = tmp_path / "script"
+    library = Path(shutil.copy(program, tmp_path / "library"))
     script.write_text("#!/bin/sh\n")
     before = library.read_bytes()
     runtime.relocate({"bin/program": program, "bin/script": script, "lib/x.so": library}, "/opt/x", "amd64")

@@ -91,7 +91,8 @@ def test_a_renamed_cluster_file_does_not_become_a_new_cluster(host: Host) -> Non
 
 def test_a_copied_cluster_file_with_an_encrypted_empty_store_is_refused(host: Host) -> None:
     host.build(host.file("ha.yaml"))
-    copy, identity = host.file("copy.yaml"), host.file("identity", f"{pyrage.x25519.Identity.generate()}\n")
+    copy = host.file("copy.yaml")
+    identity = host.file("identity", f"{pyrage.x25519.Identity.generate()}\n")
     identity.chmod(0o600)
     encryption.encrypt(store.default_directory(copy), encryption.Key(identity), [])
     build = replace(host.create_build(copy), key=encryption.Key(identity))
@@ -102,7 +103,8 @@ def test_a_copied_cluster_file_with_an_encrypted_empty_store_is_refused(host: Ho
 
 
 def test_clusters_with_the_same_name_do_not_share_a_build_folder(host: Host) -> None:
-    first, second = host.file("a.yaml"), host.file("b.yaml")
+    first = host.file("a.yaml")
+    second = host.file("b.yaml")
     host.build(first)
     shutil.rmtree(host.root / "build")
     host.build(second)
@@ -156,7 +158,8 @@ def test_the_number_increases_after_the_store_was_restored(host: Host, capsys: p
 
 
 def test_the_number_of_another_store_is_refused(host: Host) -> None:
-    first, second = host.file("a.yaml"), host.file("b.yaml", FILE.replace("name: ha", "name: b"))
+    first = host.file("a.yaml")
+    second = host.file("b.yaml", FILE.replace("name: ha", "name: b"))
     host.build(first)
     host.build(second)
     shutil.copyfile(host.root / "b.yaml.secrets/generation.json", host.root / "a.yaml.secrets/generation.json")

@@ -14,7 +14,8 @@ import pytest
 from recipes.util import atomic
 from recipes.util.errors import BakeError
 
-OLD, NEW = b"old " * 10, b"new"
+OLD = b"old " * 10
+NEW = b"new"
 
 
 @pytest.fixture

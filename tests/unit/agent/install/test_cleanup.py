@@ -84,7 +84,8 @@ def test_a_seed_that_cannot_be_overwritten_is_an_error(disks: Disks) -> None:
 
 
 def test_copies_of_the_tarball_are_removed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    system, medium = System(tmp_path), tmp_path / "medium"
+    system = System(tmp_path)
+    medium = tmp_path / "medium"
     folders = (medium, tmp_path / "var/lib/cloud/seed/nocloud")
     for folder in folders:
         folder.mkdir(parents=True)

@@ -21,7 +21,9 @@ from recipes.agent.units import PLACED
 from recipes.credentials.kubeconfig import Credential, kubeconfig
 from tests.support.machine import UNITS, WANTS, Killed, Machine, power_failure
 
-CONFIG, KEY, ENVIRONMENT = "/etc/containerd/config.toml", "/etc/kubernetes/pki/node.key", "/etc/nodebake/node.env"
+CONFIG = "/etc/containerd/config.toml"
+KEY = "/etc/kubernetes/pki/node.key"
+ENVIRONMENT = "/etc/nodebake/node.env"
 
 
 def test_an_artifact_replaces_the_files_of_the_earlier_one(machine: Machine, services: Mock) -> None:

@@ -23,7 +23,8 @@ def test_each_problem_is_reported_with_the_time_at_which_it_was_first_seen(
     system: System, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Nothing is reported while the problems stay the same, and the checks become less frequent."""
-    first, second = "etcd is starting", "kubelet: until 12:00 UTC: 50% done"
+    first = "etcd is starting"
+    second = "kubelet: until 12:00 UTC: 50% done"
     answers = iter([[first], [first], [first], [first, second], [second], []])
     now = datetime(2026, 12, 1, 10, tzinfo=UTC)
     pauses: list[float] = []
@@ -49,7 +50,8 @@ def test_each_problem_is_reported_with_the_time_at_which_it_was_first_seen(
 
 
 def test_a_busy_machine_is_checked_less_often(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
-    durations, clock = [0.05, 0.5, 60, 0.05], [0.0]
+    durations = [0.05, 0.5, 60, 0.05]
+    clock = [0.0]
     pauses: list[float] = []
 
     def health(_: System) -> list[str]:

@@ -13,7 +13,9 @@ def cluster(names: str, identity: str = "1") -> Running:
     return Running(identity, tuple(Listed(ord(name), name, name.lower(), True, name.isupper()) for name in names))
 
 
-ABC, EMPTY, OFF = cluster("abc"), Empty("1"), "does not answer"
+ABC = cluster("abc")
+EMPTY = Empty("1")
+OFF = "does not answer"
 
 
 @pytest.mark.parametrize(

@@ -17,14 +17,17 @@ ROLES = dict.fromkeys(WORKERS, "worker") | {
     "e": "etcd",
 }
 ORDERS = Orders("digest", 1, 1.0, wave=50, timeout=60, mode="forward")
-READY, DONE = Report(phase="ready"), Report(phase="done")
+READY = Report(phase="ready")
+DONE = Report(phase="done")
 
 
 def run(
     orders: Orders = ORDERS, *, becomes: dict[str, Phase] | None = None, **reports: Report
 ) -> tuple[list[str], Orders]:
     """Let each machine act when it has its turn. Return the groups that had turns, and the last orders."""
-    reports, becomes, groups = dict.fromkeys(ROLES, READY) | reports, becomes or {}, []
+    reports = dict.fromkeys(ROLES, READY) | reports
+    becomes = becomes or {}
+    groups = []
     for _ in range(40):
         orders = advance(orders, ROLES, reports)
         groups += [" ".join(orders.turns)] if orders.turns else []
