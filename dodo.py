@@ -8,10 +8,11 @@ Arguments: cluster=FILE  secrets=DIR  key=FILE  source=release|modules  mirror=U
 
 from functools import partial
 
-from recipes.tasks import commands, doit_plugin
+from recipes.tasks import doit_plugin
 from recipes.tasks.arguments import read_build, requested_machines
+from recipes.tasks.commands import main as commands
+from recipes.tasks.commands.lab import LabCommands
 from recipes.tasks.doit_plugin import Task, Tasks, action, argument, task, tasks
-from recipes.tasks.lab import LabCommands
 from recipes.tasks.prepare import prepare_build
 from recipes.tasks.steps.admin import AdminFiles, Schema
 from recipes.tasks.steps.disks import Bases, Disks

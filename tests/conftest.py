@@ -18,8 +18,8 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from recipes.formats import squashfs
-from recipes.sources import debian
 from recipes.sources.build_host import BuildHost
+from recipes.sources.debian import packages as debian
 from recipes.sources.golang import native_arch
 from recipes.sources.records import read_fetched
 from recipes.util.progress import Lines

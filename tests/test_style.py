@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent import cli
+from recipes.agent.cli import main as cli
 from recipes.sources.components import load_components
 from tests.support.runbook import RUNBOOK, steps
 

@@ -1,6 +1,6 @@
 """Run the agent from its folder: `/opt/nodebake/current/bin/python3.13 -BI /opt/nodebake/current/agent COMMAND`.
 
-PROGRAMS are for systemd units. All other commands are for administrators, see cli.py.
+PROGRAMS are for systemd units. All other commands are for administrators, see cli/.
 """
 
 from __future__ import annotations
@@ -13,19 +13,21 @@ from pathlib import Path
 PROGRAMS = {
     "controller": "controller.main",
     "follow-updates": "update.follower",
-    "heal-etcd": "member.heal",
+    "heal-etcd": "etcd.member.heal",
     "install": "install.main",  # for first-boot
-    "keep-audit": "audit",
-    "policy-token": "policies",
+    "keep-audit": "helpers.copy_audit_log",
+    "policy-token": "helpers.policy_token",
     "serve": "content.main",
-    "sign-kubelet": "kubelet_certificate",
-    "start-etcd": "member.start",
+    "sign-kubelet": "helpers.sign_kubelet",
+    "start-etcd": "etcd.member.start",
     "switch": "update.switch",
-    "wait-for-api": "api_wait",
+    "wait-for-api": "helpers.wait_for_api",
 }
 
 if __name__ == "__main__":
     sys.path[0] = str(Path(__file__).resolve().parent.parent)  # so that `agent` is found there as a package
     words = sys.argv[1:]
     module = PROGRAMS.get(words[0]) if words else None
-    sys.exit(import_module(f"agent.{module}").main(words[1:]) if module else import_module("agent.cli").main(words))
+    sys.exit(
+        import_module(f"agent.{module}").main(words[1:]) if module else import_module("agent.cli.main").main(words)
+    )

@@ -25,8 +25,9 @@ from recipes.formats import fat, gpt
 from recipes.formats.gpt import ALIGN, LAST, SECTOR, Partition, Table
 from recipes.model.cluster import Arch, BaseImage, Cluster
 from recipes.model.files import Fetched, Origin
-from recipes.sources import apt, debian
 from recipes.sources.build_host import BuildHost
+from recipes.sources.debian import apt
+from recipes.sources.debian import packages as debian
 from recipes.sources.download import fetch
 from recipes.sources.golang import native_arch
 from recipes.util.atomic import atomic_write

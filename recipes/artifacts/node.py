@@ -15,7 +15,7 @@ from pathlib import Path, PurePosixPath
 from types import MappingProxyType
 from typing import Any
 
-from recipes.agent.update import keys
+from recipes.agent.protocol import rotation
 from recipes.artifacts import sbom
 from recipes.artifacts.payload import BuiltPayload, title
 from recipes.credentials import certificates, store, tokens
@@ -84,7 +84,7 @@ def node_files(
         File(ABOUT, data=_about(cluster, node, secrets, payload)),
     ]
     if fetch is not None:
-        files.append(File(FETCH, data=(overlays.AGENT / "fetch.py").read_bytes(), mode=0o755))
+        files.append(File(FETCH, data=(overlays.AGENT / "install" / "fetch.py").read_bytes(), mode=0o755))
     if node.runs_kubelet:
         files.append(tokens.bootstrap_kubeconfig(cluster, node, secrets))
         files += [registries.default_hosts(cluster, node), *registries.registry_credentials(cluster)]
@@ -210,7 +210,7 @@ def _control_plane(
             data=objects.document([objects.encryption_configuration(secrets.encryption_keys)]),
             mode=0o600,
         ),
-        File(keys.FILE, data=json.dumps(secrets.keys._asdict()).encode() + b"\n"),
+        File(rotation.FILE, data=json.dumps(secrets.keys._asdict()).encode() + b"\n"),
         *applied,
         content_users(cluster, secrets),
         File("/etc/nodebake/inventory.json", data=inventory.encode() + b"\n", mode=0o600, owner="nodebake"),

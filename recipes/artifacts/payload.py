@@ -14,7 +14,7 @@ from pathlib import Path, PurePosixPath
 from types import MappingProxyType
 from typing import Any
 
-from recipes.agent.update import versions as agent_versions
+from recipes.agent.protocol import versions as agent_versions
 from recipes.formats import squashfs
 from recipes.formats.targz import Entry
 from recipes.model.cluster import Arch, Cluster, Role

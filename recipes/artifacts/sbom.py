@@ -17,12 +17,12 @@ from typing import Any
 from urllib.parse import quote
 from uuid import UUID, uuid5
 
+from recipes.formats import gobuildinfo
+from recipes.formats.gobuildinfo import BuildInfo, Module
 from recipes.model.cluster import Arch
 from recipes.model.files import Fetched, File, Image, Origin
 from recipes.render.overlays import CURRENT
-from recipes.sources import gobuildinfo
 from recipes.sources.components import Component, load_components
-from recipes.sources.gobuildinfo import BuildInfo, Module
 from recipes.sources.oci.archive import read_archive
 from recipes.sources.oci.reference import parse
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from recipes.agent.update.keys import SERVICE_ACCOUNT
+from recipes.agent.protocol.rotation import SERVICE_ACCOUNT
 from recipes.credentials import pki
 from recipes.credentials.kubeconfig import Credential, kubeconfig
 from recipes.credentials.profiles import (

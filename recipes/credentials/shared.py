@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping
 from datetime import datetime
 from functools import partial
 
-from recipes.agent.update.keys import CA, ENCRYPTION, KINDS, SERVICE_ACCOUNT
+from recipes.agent.protocol.rotation import CA, ENCRYPTION, KINDS, SERVICE_ACCOUNT
 from recipes.credentials import pki
 from recipes.credentials.profiles import AUTHORITIES, BACKDATED, KeyPair
 from recipes.model.cluster import Cluster, KeyType

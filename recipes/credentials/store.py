@@ -45,7 +45,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple, TypedDict
 
-from recipes.agent.update.keys import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys
+from recipes.agent.protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys
 from recipes.credentials.encryption import ENCRYPTED, UNDER_WAY, Key, PlainFiles, open_files, prepare
 from recipes.credentials.profiles import (
     ADMIN_USER,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from dataclasses import dataclass
 
-from recipes.agent.daemons import CONTENT_PORT
+from recipes.agent.protocol.daemons import CONTENT_PORT
 from recipes.model import sizing
 from recipes.model.cluster import Cluster, Node
 

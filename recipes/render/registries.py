@@ -8,7 +8,7 @@ import shlex
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from recipes.agent.daemons import CONTENT_PORT
+from recipes.agent.protocol.daemons import CONTENT_PORT
 from recipes.credentials.profiles import CONTENT_CA
 from recipes.credentials.registry_login import credentials
 from recipes.model.cluster import Cluster, Node

@@ -19,10 +19,10 @@ import yaml
 
 from recipes.model.cluster import Arch, Source
 from recipes.model.files import Fetched, Origin
-from recipes.sources import debian
 from recipes.sources.build_host import BuildHost
 from recipes.sources.cache import Cache
 from recipes.sources.components import COMPONENTS, Component
+from recipes.sources.debian import packages as debian
 from recipes.sources.download import fetch
 from recipes.sources.golang import (
     Build,

@@ -10,9 +10,9 @@ from recipes.credentials.registry_login import credentials
 from recipes.formats.untrusted import InvalidArchive
 from recipes.model.cluster import Arch, Cluster, Source
 from recipes.model.files import Fetched, Image, Origin
-from recipes.sources import debian
 from recipes.sources.build_host import BuildHost
 from recipes.sources.components import Component, load_components
+from recipes.sources.debian import packages as debian
 from recipes.sources.http_client import NotServed, Unreachable
 from recipes.sources.oci.archive import Member, build_image, inspect_archive, pack_image
 from recipes.sources.oci.pull import pull_image

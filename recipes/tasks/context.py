@@ -20,7 +20,7 @@ from recipes.tasks.paths import Paths
 from recipes.util.errors import BakeError
 
 if TYPE_CHECKING:
-    from recipes.checks.audit import Audit
+    from recipes.checks.secret_placement import Audit
 
 
 @dataclass(eq=False)  # functions cache results for a Build
@@ -80,7 +80,7 @@ class Build:
 
     @cached_property
     def audit(self) -> Audit:
-        from recipes.checks.audit import Audit
+        from recipes.checks.secret_placement import Audit
 
         return Audit(self.cluster, self.secrets)
 

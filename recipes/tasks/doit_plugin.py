@@ -453,7 +453,7 @@ class Reporter(ConsoleReporter):  # type: ignore[misc]
 
 
 class _Command(DoitCmdBase):  # type: ignore[misc]
-    """A command that runs no tasks. It calls the function of the same name in recipes/tasks/commands.py."""
+    """A command that runs no tasks. It calls the function of the same name in recipes/tasks/commands/main.py."""
 
     doc_description = None
     execute_tasks = False

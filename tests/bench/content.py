@@ -22,8 +22,8 @@ from functools import partial
 from pathlib import Path
 
 from recipes.agent.content.client import parts_of, trust
-from recipes.agent.daemons import CONTENT_PORT
-from recipes.agent.update.messages import Report
+from recipes.agent.protocol.daemons import CONTENT_PORT
+from recipes.agent.protocol.rollout import Report
 from recipes.credentials.profiles import CONTENT_CA
 from recipes.model import sizing
 from tests.support import samples

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from recipes.formats import squashfs
-from recipes.sources import debian
 from recipes.sources.build_host import BuildHost
+from recipes.sources.debian import packages as debian
 from recipes.sources.golang import native_arch
 from recipes.util.progress import Lines
 from recipes.util.statefile import StateFile

@@ -14,7 +14,7 @@ from typing import Any
 
 import yaml
 
-from recipes.agent.controller import credentials
+from recipes.agent.kube import client_certificates
 from recipes.artifacts import seed
 from recipes.lab import host
 from recipes.lab.lab import Lab
@@ -62,9 +62,9 @@ def build(baked: Path, folder: Path) -> Path:
 def administrator(lab: Lab) -> bytes:
     """Return a certificate and its key (PEM) with all rights in kubeadm's cluster. Call this before prepare()."""
     pki = Path(f"/proc/{lab.machine(lab.cluster.control_planes[0].name).pid}/root/etc/kubernetes/pki")
-    authority = credentials.Authority(pki / "kubernetes-ca.crt", pki / "kubernetes-ca.key")
+    authority = client_certificates.Authority(pki / "kubernetes-ca.crt", pki / "kubernetes-ca.key")
     now = datetime.now(UTC)
-    return credentials.mint(authority, "bench", "system:masters", now, now + timedelta(days=1))
+    return client_certificates.mint(authority, "bench", "system:masters", now, now + timedelta(days=1))
 
 
 def prepare(lab: Lab, built: Path, machine: Machine) -> None:

@@ -18,7 +18,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from recipes.agent.firstboot import STEPS
+from recipes.agent.status.first_boot import STEPS
 from recipes.artifacts.seed import FIRST_BOOT
 from recipes.render import overlays
 from tests.bench import boot, watcher

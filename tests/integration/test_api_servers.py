@@ -22,8 +22,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from recipes.agent import servers
-from recipes.agent.servers import Server
+from recipes.agent.kube import api_servers
+from recipes.agent.kube.api_servers import Server
 from tests.integration.test_overlays import texts
 from tests.support import samples
 
@@ -89,8 +89,8 @@ def free_port() -> int:
 def test_a_clock_that_differs_is_a_warning(trusted: Path) -> None:
     off = Server("control-off", "127.0.0.1", free_port())
     with api_server(trusted) as right, api_server(trusted, -73) as behind, api_server(trusted, 40) as ahead:
-        assert servers.clock_warnings([right, off], trusted) == []
-        warnings = servers.clock_warnings([right, behind, ahead, off], trusted)
+        assert api_servers.clock_warnings([right, off], trusted) == []
+        warnings = api_servers.clock_warnings([right, behind, ahead, off], trusted)
     matches = [
         re.match(r"this machine's clock is (\d+) s (.*?)\. API servers reject tokens", text) for text in warnings
     ]
@@ -102,7 +102,7 @@ def test_a_clock_that_differs_is_a_warning(trusted: Path) -> None:
 @pytest.mark.parametrize(("ahead", "warned"), [(5, False), (-5, False), (13, True), (-13, True)])
 def test_a_difference_of_ten_seconds_matters(trusted: Path, ahead: float, warned: bool) -> None:
     with api_server(trusted, ahead) as server:
-        assert bool(servers.clock_warnings([server], trusted)) is warned
+        assert bool(api_servers.clock_warnings([server], trusted)) is warned
 
 
 def test_a_clock_that_is_years_off_is_measured(tmp_path: Path) -> None:
@@ -110,9 +110,9 @@ def test_a_clock_that_is_years_off_is_measured(tmp_path: Path) -> None:
     now = datetime.now(UTC)
     later = certificate(tmp_path / "later.pem", now + 2 * YEAR, now + 4 * YEAR)
     with api_server(later, 3 * YEAR.total_seconds()) as server:
-        (warning,) = servers.clock_warnings([server], later)
+        (warning,) = api_servers.clock_warnings([server], later)
         assert "behind the clock" in warning
-        (problem,) = servers.problems([server], later)
+        (problem,) = api_servers.problems([server], later)
         assert "certificate not valid: certificate is not yet valid" in problem
 
 
@@ -121,7 +121,7 @@ def test_each_problem_names_the_server_and_its_address(trusted: Path, tmp_path: 
     other = certificate(tmp_path / "other.pem", now - YEAR, now + YEAR)
     off = Server("control-1", "127.0.0.1", free_port())
     with api_server(trusted) as good, api_server(trusted, status=500) as starting, api_server(other) as foreign:
-        problems = servers.problems([good, off, starting, foreign], trusted)
+        problems = api_servers.problems([good, off, starting, foreign], trusted)
     assert problems[0] == f"control-1 at 127.0.0.1:{off.port}: connection refused"
     assert problems[1] == f"{starting}: not ready (answers 500)"
     assert problems[2].startswith(f"{foreign}: certificate not valid: self-signed certificate")
@@ -137,20 +137,20 @@ def test_a_server_name_without_an_address(
 ) -> None:
     file = tmp_path / "resolv.conf"
     file.write_text(resolvers)
-    monkeypatch.setattr(servers, "_RESOLVERS", ("/nonexistent/resolv.conf", str(file)))
+    monkeypatch.setattr(api_servers, "_RESOLVERS", ("/nonexistent/resolv.conf", str(file)))
     error = socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
-    assert servers.reason(error, "api.example.internal") == f"cannot resolve api.example.internal: {why}"
+    assert api_servers.reason(error, "api.example.internal") == f"cannot resolve api.example.internal: {why}"
 
 
 def test_connection_errors_of_the_kernel() -> None:
     unreachable = OSError(errno.EHOSTUNREACH, "No route to host")
-    assert servers.reason(unreachable, "192.168.10.11") == "no route to host"
-    assert servers.reason(TimeoutError("timed out"), "192.168.10.11") == "no answer"
-    assert servers.reason(ConnectionResetError(errno.ECONNRESET, "reset"), "x") == "the connection was closed"
+    assert api_servers.reason(unreachable, "192.168.10.11") == "no route to host"
+    assert api_servers.reason(TimeoutError("timed out"), "192.168.10.11") == "no answer"
+    assert api_servers.reason(ConnectionResetError(errno.ECONNRESET, "reset"), "x") == "the connection was closed"
 
 
 def test_every_machine_knows_the_api_servers() -> None:
     for cluster in (samples.external_etcd(), samples.balanced()):
         expected = [Server(node.name, str(node.address)) for node in cluster.control_planes]
         for node in cluster.nodes:
-            assert servers.listed(texts(cluster, node)[servers.LIST]) == expected
+            assert api_servers.listed(texts(cluster, node)[api_servers.LIST]) == expected

@@ -29,9 +29,9 @@ from recipes.clusterfile import validation
 from recipes.credentials import store
 from recipes.model.cluster import Arch, Cluster, Node
 from recipes.model.files import USERS, Fetched, File, Image
-from recipes.sources import runtime
 from recipes.sources.build_host import BuildHost
 from recipes.sources.components import load_components
+from recipes.sources.debian import runtime
 from recipes.sources.records import read_fetched, read_images
 from recipes.tasks import nodefiles
 from recipes.tasks.context import Build

@@ -13,7 +13,7 @@ import yaml
 
 from recipes.sources import binaries
 from recipes.sources.golang import find_go
-from recipes.tasks.bump import pins_as_text, replace_files
+from recipes.tasks.commands.bump import pins_as_text, replace_files
 from recipes.util.errors import BakeError
 from tests.conftest import Project, copy_project
 from tests.support.servers import Server, body, serving

@@ -18,16 +18,16 @@ from pathlib import Path
 import pyrage
 import pytest
 
-from recipes.agent import fetch
 from recipes.agent.content import images
 from recipes.agent.content.client import Unavailable
 from recipes.agent.content.store import Rejected, Store
-from recipes.agent.update import manifest
-from recipes.agent.update.carried import Carried
-from recipes.agent.update.messages import Orders, Report
+from recipes.agent.install import fetch
+from recipes.agent.protocol import manifest
+from recipes.agent.protocol.rollout import Orders, Report
+from recipes.agent.update.bundle import Carried
 from recipes.artifacts import seed
 from recipes.artifacts.update import LABEL, Update
-from recipes.checks.audit import Audit
+from recipes.checks.secret_placement import Audit
 from recipes.credentials import store
 from recipes.credentials.profiles import CONTENT_CA, WORKERS
 from recipes.model.files import File

@@ -30,10 +30,11 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import NameOID
 
-from recipes.agent import api_wait
-from recipes.agent.api import MERGE, Api, Json, Refused
-from recipes.agent.controller import credentials, csr_approver, csr_rules, inventory, labels, record, tokens, work
-from recipes.agent.controller.mirror import Mirror
+from recipes.agent.controller import csr_approver, csr_rules, inventory, inventory_configmap, labels, tokens
+from recipes.agent.helpers import wait_for_api
+from recipes.agent.kube import client_certificates, workqueue
+from recipes.agent.kube.client import MERGE, Api, Json, Refused
+from recipes.agent.kube.informer import Mirror
 from recipes.checks import pod_security
 from recipes.credentials import store
 from recipes.model.cluster import Cluster, LocalVolume
@@ -326,18 +327,20 @@ def seal(data: bytes) -> str:
     return hashlib.sha256(b"control planes only" + data).hexdigest()
 
 
-def held(config_map: Json) -> record.Record:
+def held(config_map: Json) -> inventory_configmap.Record:
     """Return the record that is read from a ConfigMap after the API server stored it."""
-    return record.read({**config_map, "metadata": {**config_map["metadata"], "resourceVersion": "42"}}, seal)
+    return inventory_configmap.read(
+        {**config_map, "metadata": {**config_map["metadata"], "resourceVersion": "42"}}, seal
+    )
 
 
 def test_a_record_survives_storage_in_a_config_map() -> None:
-    written = record.Record(INVENTORY, True, {"ConfigMap x/y": "no"}, "42")
-    config_map = record.config_map(written, seal)
-    assert config_map == record.config_map(written, seal), "the same bytes"
+    written = inventory_configmap.Record(INVENTORY, True, {"ConfigMap x/y": "no"}, "42")
+    config_map = inventory_configmap.config_map(written, seal)
+    assert config_map == inventory_configmap.config_map(written, seal), "the same bytes"
     assert {key: config_map["data"][key] for key in ("generation", "applied")} == {"generation": "7", "applied": "7"}
     assert held(config_map) == written
-    assert held(record.config_map(replace(written, applied=False), seal)).applied is False
+    assert held(inventory_configmap.config_map(replace(written, applied=False), seal)).applied is False
 
 
 def gzipped(data: bytes) -> str:
@@ -366,16 +369,16 @@ NESTED = gzipped(b"[" * 500_000)
 )
 def test_a_config_map_without_a_valid_seal_is_ignored(changes: Json, sealed: bool) -> None:
     """Invalid content is ignored even if its seal is valid."""
-    config_map = record.config_map(record.Record(INVENTORY), seal)
+    config_map = inventory_configmap.config_map(inventory_configmap.Record(INVENTORY), seal)
     for part, values in changes.items():
         config_map[part] = {key: value for key, value in {**config_map[part], **values}.items() if value is not None}
     if sealed and "data" not in changes:
-        config_map["data"]["seal"] = record._seal(
+        config_map["data"]["seal"] = inventory_configmap._seal(
             {key: value for key, value in config_map["data"].items() if key != "seal"}, config_map["binaryData"], seal
         )
     tracemalloc.start()
     try:
-        assert held(config_map) == record.Record(None, version="42")
+        assert held(config_map) == inventory_configmap.Record(None, version="42")
         assert tracemalloc.get_traced_memory()[1] < 64 << 20
     finally:
         tracemalloc.stop()
@@ -383,7 +386,9 @@ def test_a_config_map_without_a_valid_seal_is_ignored(changes: Json, sealed: boo
 
 @pytest.mark.parametrize("wrong", [{}, {"data": None}, {"data": [], "binaryData": 5}, {"data": {"seal": 5}}])
 def test_a_malformed_config_map_is_ignored(wrong: Json) -> None:
-    assert record.read({"metadata": {"resourceVersion": "42"}, **wrong}, seal) == record.Record(None, version="42")
+    assert inventory_configmap.read(
+        {"metadata": {"resourceVersion": "42"}, **wrong}, seal
+    ) == inventory_configmap.Record(None, version="42")
 
 
 def test_the_controller_reads_the_inventory_of_an_artifact(tmp_path: Path) -> None:
@@ -411,7 +416,9 @@ def test_the_inventory_of_the_largest_cluster_fits_into_a_config_map() -> None:
     for place, kubelet in enumerate(content["kubelets"]):
         kubelet["tokenId"] = "".join(letters[place * prime % 36] for prime in (7919, 104729, 1299709, 15485863, 31, 7))
     refused = {f"PersistentVolume worker-{i}-data": "spec is immutable after creation " * 8 for i in range(10_000)}
-    config_map = record.config_map(record.Record(inventory.parse(json.dumps(content).encode()), True, refused), seal)
+    config_map = inventory_configmap.config_map(
+        inventory_configmap.Record(inventory.parse(json.dumps(content).encode()), True, refused), seal
+    )
     assert len(json.dumps(config_map)) < 1 << 19
 
 
@@ -430,7 +437,7 @@ def test_only_different_labels_are_patched(has: Json, wanted: Json, patch: Json)
 
 
 def test_the_queue_keeps_each_name_once_at_its_earliest_time() -> None:
-    queue = work.Work("test")
+    queue = workqueue.Work("test")
     queue.add("later", 0.2)
     queue.add("a")
     queue.add("a", 5)
@@ -445,7 +452,7 @@ def test_the_queue_keeps_each_name_once_at_its_earliest_time() -> None:
 
 
 def test_new_names_do_not_delay_old_ones_forever() -> None:
-    queue = work.Work("test")
+    queue = workqueue.Work("test")
     arrived = itertools.count()
     queue.add_all(f"{next(arrived)}" for _ in range(50))
     overtaken = []
@@ -458,7 +465,7 @@ def test_new_names_do_not_delay_old_ones_forever() -> None:
 def test_controllers_process_names_in_different_orders() -> None:
     orders = []
     for _ in range(2):
-        queue = work.Work("test")
+        queue = workqueue.Work("test")
         queue.add_all(map(str, range(1_000)))
         orders.append([queue.take() for _ in range(1_000)])
     assert sorted(orders[0]) == sorted(orders[1])
@@ -467,7 +474,7 @@ def test_controllers_process_names_in_different_orders() -> None:
 
 def test_a_failure_delays_only_its_own_name_with_growing_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Requests can be crafted so that any of these errors answers them. The clock is simulated."""
-    queue = work.Work("test")
+    queue = workqueue.Work("test")
     now = 1000.0
     looks: list[tuple[str, float]] = []
     slept: dict[str, float] = {}  # name -> the longest pause in seconds that its failure caused for all names
@@ -512,7 +519,7 @@ def test_a_failure_delays_only_its_own_name_with_growing_pauses(monkeypatch: pyt
 def test_repeated_writes_become_less_frequent(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 1000.0
     monkeypatch.setattr(time, "monotonic", lambda: now)
-    pauses = work.Pauses(longest=60, forgotten=600)
+    pauses = workqueue.Pauses(longest=60, forgotten=600)
     writes = 0
     for _ in range(3600 * 10):  # one hour in which each write is reverted at once
         if pauses.left("node") == 0:
@@ -800,7 +807,7 @@ def test_a_machine_joins(plane: Stand) -> None:
 def test_a_token_can_read_only_the_lease_of_the_controller_manager(plane: Stand) -> None:
     token = {"user": "system:bootstrap:abcdef", "groups": ["system:bootstrappers"]}
     leases = {"group": "coordination.k8s.io", "namespace": "kube-system", "resource": "leases"}
-    signer = api_wait.SIGNER_LEASE.rpartition("/")[2]
+    signer = wait_for_api.SIGNER_LEASE.rpartition("/")[2]
     for verb, name, allowed in (("get", signer, True), ("update", signer, False), ("get", "kube-scheduler", False)):
         review = {"spec": {**token, "resourceAttributes": {**leases, "verb": verb, "name": name}}}
         answer = plane.admin.call("POST", "/apis/authorization.k8s.io/v1/subjectaccessreviews", review)
@@ -809,7 +816,7 @@ def test_a_token_can_read_only_the_lease_of_the_controller_manager(plane: Stand)
 
 def test_pods_can_verify_kubelets(plane: Stand, tmp_path: Path) -> None:
     """A service account can read the CA that signs the kubelets' serving certificates."""
-    map_url = f"{record.CONFIG_MAPS}/kubelet-serving-ca"
+    map_url = f"{inventory_configmap.CONFIG_MAPS}/kubelet-serving-ca"
     account = {"user": "system:serviceaccount:monitoring:prometheus", "groups": ["system:serviceaccounts"]}
     attributes = {"namespace": "kube-system", "resource": "configmaps", "name": "kubelet-serving-ca"}
     for verb, allowed in (("get", True), ("update", False)):
@@ -1065,7 +1072,9 @@ def test_a_worker_can_be_added_to_a_running_cluster(plane: Stand) -> None:
         assert plane.request("early").get("status", {}) == {}, "the inventory does not know it yet"
         before = plane.record()
         assert before is not None
-        assert record.put(plane.admin, record.Record(artifact.inventory, version=before.version), plane.seal)
+        assert inventory_configmap.put(
+            plane.admin, inventory_configmap.Record(artifact.inventory, version=before.version), plane.seal
+        )
         assert plane.outcome("early")[0] == "Approved"
         assert plane.certificate("early").public_key() == x509.load_pem_x509_csr(pem).public_key()
     after = plane.record()
@@ -1346,7 +1355,7 @@ def test_a_problem_is_reported_even_if_no_event_can_be_written(plane: Stand) -> 
 def test_a_manipulated_inventory_is_replaced(plane: Stand) -> None:
     """An attacker may write ConfigMaps in kube-system while the controller runs, and before it starts."""
     forged = inventory.parse(document(samples.ha(), generation=10**9))
-    whole = record.config_map(record.Record(forged), lambda data: "0" * 64)
+    whole = inventory_configmap.config_map(inventory_configmap.Record(forged), lambda data: "0" * 64)
     hostile = {
         "a bomb": {**whole, "binaryData": {"inventory.json.gz": BOMB, "refused.json.gz": BOMB}},
         "nested deeply": {**whole, "binaryData": {"inventory.json.gz": NESTED}},
@@ -1544,7 +1553,7 @@ def test_role_and_storage_labels_are_set_and_removed(plane: Stand) -> None:
 
 
 def test_the_controller_has_only_the_rights_that_it_needs(plane: Stand) -> None:
-    identity = credentials.Identity(plane.authority, plane.folder / "rights.pem", "nodebake:controller")
+    identity = client_certificates.Identity(plane.authority, plane.folder / "rights.pem", "nodebake:controller")
     api = Api(plane.server, plane.authority.certificate, identity)
     api.call("GET", inventory.NODES)
     for method, path, body in (
@@ -1552,7 +1561,11 @@ def test_the_controller_has_only_the_rights_that_it_needs(plane: Stand) -> None:
         ("GET", "/api/v1/namespaces/kube-system/configmaps", None),
         ("GET", "/api/v1/pods", None),
         ("DELETE", f"{inventory.NODES}/x", None),
-        ("POST", record.CONFIG_MAPS, record.config_map(record.Record(INVENTORY), plane.seal)),
+        (
+            "POST",
+            inventory_configmap.CONFIG_MAPS,
+            inventory_configmap.config_map(inventory_configmap.Record(INVENTORY), plane.seal),
+        ),
         ("GET", "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases", None),
     ):
         with pytest.raises(Refused, match="403"):

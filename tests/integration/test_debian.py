@@ -19,8 +19,9 @@ import pytest
 
 from recipes.model.cluster import Cluster
 from recipes.model.files import Origin
-from recipes.sources import apt, debian, mirrors
 from recipes.sources.build_host import BuildHost
+from recipes.sources.debian import apt, mirrors
+from recipes.sources.debian import packages as debian
 from recipes.sources.download import WrongBytes
 from recipes.sources.http_client import NotServed
 from recipes.util.errors import BakeError

@@ -9,11 +9,11 @@ from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
-from recipes.agent.api import Api, Refused
-from recipes.agent.controller.credentials import Authority, Identity
-from recipes.agent.etcd import Credentials, Etcd
-from recipes.agent.update import rounds
-from recipes.agent.update.keys import ENCRYPTION
+from recipes.agent.etcd.client import Credentials, Etcd
+from recipes.agent.kube.client import Api, Refused
+from recipes.agent.kube.client_certificates import Authority, Identity
+from recipes.agent.protocol.rotation import ENCRYPTION
+from recipes.agent.update import key_rotation
 from recipes.credentials import rotation, store
 from recipes.credentials.profiles import ETCD_PKI, PKI
 from recipes.render import objects
@@ -60,7 +60,7 @@ def test_the_encryption_key_can_be_replaced_without_losing_secrets(binaries: Pat
             api.call("POST", SECRETS, {"metadata": {"name": "kept"}, "immutable": True, "data": {"word": "dGV4dA=="}})
             assert key_in_etcd(machine) == b"baked", "other API servers may not have the new key yet"
         with serving(machine, use) as api:
-            assert list(rounds.work(api, use.keys)) == ["encrypting Secrets with the new key: 1 to go"]
+            assert list(key_rotation.work(api, use.keys)) == ["encrypting Secrets with the new key: 1 to go"]
             assert key_in_etcd(machine) == b"baked-2"
         with serving(machine, trust) as api:  # like an API server that has not switched yet, or has gone back
             assert api.call("GET", f"{SECRETS}/kept")["data"] == {"word": "dGV4dA=="}

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent import backups
+from recipes.agent.etcd import backups
 from recipes.credentials import pki, store
 from tests.support import samples
 from tests.support.layout import on_loopback

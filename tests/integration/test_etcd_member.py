@@ -13,8 +13,8 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from recipes.agent.member import peers
-from recipes.agent.member.decide import (
+from recipes.agent.etcd.member import peers
+from recipes.agent.etcd.member.decide import (
     Agree,
     Agreement,
     Answer,

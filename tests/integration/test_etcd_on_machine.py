@@ -13,8 +13,9 @@ from typing import Any
 
 import pytest
 
-from recipes.agent import endpoints, etcd
-from recipes.agent.etcd import Database, Etcd, EtcdError
+from recipes.agent.etcd import client as etcd
+from recipes.agent.etcd.client import Database, Etcd, EtcdError
+from recipes.agent.status import endpoints
 from tests.support import samples
 from tests.support.layout import Layout, on_loopback
 from tests.support.members import credentials

@@ -15,7 +15,7 @@ import pytest
 from tests.support import servers
 from tests.support.servers import Server, body, status
 
-PROGRAM = Path(__file__).parents[2] / "recipes/agent/fetch.py"
+PROGRAM = Path(__file__).parents[2] / "recipes/agent/install/fetch.py"
 DAMAGED = 65
 MISSING = 66
 FULL = 73

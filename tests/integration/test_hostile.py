@@ -30,10 +30,11 @@ from recipes.formats import gpt, iso, seal, untrusted
 from recipes.formats.untrusted import InvalidArchive
 from recipes.model.files import Fetched, Origin
 from recipes.render import objects, operator_objects
-from recipes.sources import debian, images
-from recipes.sources.apt import Deb
+from recipes.sources import images
 from recipes.sources.build_host import BuildHost
 from recipes.sources.cache import Cache
+from recipes.sources.debian import packages as debian
+from recipes.sources.debian.apt import Deb
 from recipes.sources.download import NETWORK_CHUNK, WrongBytes, fetch
 from recipes.sources.http_client import NotServed, Unreachable
 from recipes.sources.oci.pull import pull_image

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.firstboot import INSTALLED
 from recipes.agent.install import main
 from recipes.agent.install.artifact import NEXT
+from recipes.agent.status.first_boot import INSTALLED
 from tests.support.machine import Killed, Machine, power_failure, without_host
 
 

@@ -24,10 +24,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from recipes.agent import warn
-from recipes.agent.api import Api, Refused
-from recipes.agent.controller import credentials
-from recipes.agent.system import System
+from recipes.agent.host.system import System
+from recipes.agent.kube import client_certificates
+from recipes.agent.kube.client import Api, Refused
+from recipes.agent.status import node_condition
 from recipes.render import overlays
 from tests.support import samples
 from tests.support.layout import on_loopback
@@ -146,7 +146,7 @@ def create_until_refused(stand: Stand, user: str, group: str, path: str, spec: d
     deadline = time.monotonic() + 240
 
     def create(number: int) -> str:
-        identity = credentials.Identity(stand.authority, stand.folder / f"flood-{number}.pem", user, group)
+        identity = client_certificates.Identity(stand.authority, stand.folder / f"flood-{number}.pem", user, group)
         api = Api(stand.server, stand.authority.certificate, identity)
         while time.monotonic() < deadline:
             try:
@@ -214,23 +214,25 @@ def test_warnings_are_a_condition_of_the_node(stand: Stand) -> None:
     name = stand.machine.node.name
     stand.register(name, ready=True)
     now = datetime.now(UTC)
-    pem = credentials.mint(stand.authority, f"system:node:{name}", "system:nodes", now, now + timedelta(hours=1))
+    pem = client_certificates.mint(
+        stand.authority, f"system:node:{name}", "system:nodes", now, now + timedelta(hours=1)
+    )
     kubelet = stand.machine.path("/var/lib/kubelet/pki/kubelet-client-current.pem")
     kubelet.parent.mkdir(parents=True)
-    credentials.write_private(kubelet, pem)
+    client_certificates.write_private(kubelet, pem)
 
     def condition() -> tuple[str, str, str]:
         conditions = stand.admin.call("GET", f"/api/v1/nodes/{name}")["status"]["conditions"]
-        assert {item["type"] for item in conditions} == {"Ready", warn.CONDITION}
-        [warning] = [item for item in conditions if item["type"] == warn.CONDITION]
+        assert {item["type"] for item in conditions} == {"Ready", node_condition.CONDITION}
+        [warning] = [item for item in conditions if item["type"] == node_condition.CONDITION]
         return warning["status"], warning["message"], warning["lastTransitionTime"]
 
-    warn.set_condition(system, name, ["server.crt ends on 2027-01-01"], now)
+    node_condition.set_condition(system, name, ["server.crt ends on 2027-01-01"], now)
     began = f"{now:%Y-%m-%dT%H:%M:%SZ}"
     assert condition() == ("True", "server.crt ends on 2027-01-01", began)
-    warn.set_condition(system, name, ["server.crt ended"], now + timedelta(days=1))
+    node_condition.set_condition(system, name, ["server.crt ended"], now + timedelta(days=1))
     assert condition() == ("True", "server.crt ended", began)
-    warn.set_condition(system, name, [], now + timedelta(days=2))
+    node_condition.set_condition(system, name, [], now + timedelta(days=2))
     assert condition()[0] == "False"
 
 

@@ -29,12 +29,16 @@ from typing import Any
 
 import pytest
 
-from recipes.agent import cli as program
-from recipes.agent import diagnose, endpoints, firstboot, report, servers, status, units
-from recipes.agent.daemons import DAEMONS, Daemon
-from recipes.agent.node import identity
-from recipes.agent.scrub import HIDDEN, Scrubber
-from recipes.agent.system import System, run
+from recipes.agent.cli import main as program
+from recipes.agent.host import systemd
+from recipes.agent.host.identity import identity
+from recipes.agent.host.system import System, run
+from recipes.agent.kube import api_servers
+from recipes.agent.protocol.daemons import DAEMONS, Daemon
+from recipes.agent.status import collect, diagnose, endpoints
+from recipes.agent.status import first_boot as firstboot
+from recipes.agent.status import terminal as report
+from recipes.agent.status.redact import HIDDEN, Scrubber
 from recipes.credentials import certificates, store
 from recipes.model import sizing
 from recipes.model.cluster import Cluster, Node, Registry
@@ -148,7 +152,7 @@ def bake(folder: Path, cluster: Cluster, node: Node, parts: artifacts.Parts) -> 
         else:
             content = file.source.read_bytes() if file.source else file.data or b""
             baked.put(file.path, content).chmod(file.mode)
-    baked.put(units.PLACED, "".join(f"{file.path}\n" for file in files if not file.path.startswith(overlays.CURRENT)))
+    baked.put(systemd.PLACED, "".join(f"{file.path}\n" for file in files if not file.path.startswith(overlays.CURRENT)))
     return baked
 
 
@@ -234,8 +238,8 @@ def well(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]
         shutil.rmtree(folder, ignore_errors=True)
         programs(folder, {"systemctl": systemctl(states or {})}, monkeypatch)
         monkeypatch.setattr(endpoints, "_ask", lambda system, probe: (answers or {}).get(probe.unit))
-        monkeypatch.setattr(servers, "problems", lambda asked, authority: [])
-        monkeypatch.setattr(servers, "clock_warnings", lambda asked, authority: [])
+        monkeypatch.setattr(api_servers, "problems", lambda asked, authority: [])
+        monkeypatch.setattr(api_servers, "clock_warnings", lambda asked, authority: [])
         monkeypatch.setattr(endpoints, "_ask_node", lambda system, url: (answers or {}).get("node"))
 
     return set_up
@@ -260,7 +264,7 @@ def test_status_shows_every_role(make: Callable[[], Cluster], tmp_path: Path, pa
         assert output["machine"]["minted"] == "2026-11-01T12:00:00Z"
         baked.install()
         system = baked.system
-        wanted = units.names(system)
+        wanted = systemd.names(system)
         assert ("kubelet.service" in wanted) == node.runs_kubelet
         assert ("etcd.service" in wanted) == node.runs_etcd
         assert "nodebake-first-boot.service" not in wanted
@@ -292,9 +296,9 @@ def test_without_node_json_status_reads_node_env(worker: Baked) -> None:
 def test_installed_and_healthy(worker: Baked, well: Callable[..., None]) -> None:
     well()
     worker.install()
-    machine = status.gather(worker.system)
+    machine = collect.gather(worker.system)
     assert (machine.problems, machine.warnings, machine.unseen) == ([], [], [])
-    assert machine.healthy and status.health(worker.system) == []
+    assert machine.healthy and collect.health(worker.system) == []
     assert {unit.name for unit in machine.units} > {*KUBELET_UNITS, "nodebake-images.timer", "api-balancer.service"}
     assert {endpoint.name for endpoint in machine.endpoints} == {
         "api-balancer",
@@ -346,15 +350,15 @@ AGAIN = {"ActiveState": "activating", "SubState": "auto-restart", "Result": "exi
 def test_units(worker: Baked, well: Callable[..., None], unit: str, state: dict[str, str], problem: str | None) -> None:
     worker.install()
     well({unit: state})
-    problems = status.health(worker.system)
+    problems = collect.health(worker.system)
     assert [problem in text for text in problems] == [True] if problem else not problems, problems
-    assert status.gather(worker.system).problems == problems
+    assert collect.gather(worker.system).problems == problems
 
 
 def test_endpoints_of_units_that_run(worker: Baked, well: Callable[..., None]) -> None:
     worker.install()
     well({"flanneld.service": {"ActiveState": "inactive"}}, dict.fromkeys(PROBED, "the endpoint answers 500"))
-    assert status.health(worker.system) == [
+    assert collect.health(worker.system) == [
         "api-balancer: the endpoint answers 500",
         "flanneld is not running",
         "kube-proxy: the endpoint answers 500",
@@ -388,7 +392,7 @@ def test_a_kubelet_that_has_not_joined(
         "flanneld.service": {**STARTING, "Job": "7"},
     }
     well({**waiting, "api-balancer.service": balancer}, {"api-balancer.service": answer})
-    assert status.health(worker.system) == problems
+    assert collect.health(worker.system) == problems
 
 
 def test_a_kubelet_without_a_way_of_its_own_to_the_api(
@@ -397,15 +401,15 @@ def test_a_kubelet_without_a_way_of_its_own_to_the_api(
     cluster = samples.balanced()
     baked = bake(tmp_path, cluster, cluster.workers[0], parts)
     well()
-    assert status.health(baked.system) == [APPROVAL]
-    asked: list[servers.Server] = []
+    assert collect.health(baked.system) == [APPROVAL]
+    asked: list[api_servers.Server] = []
 
-    def problems(candidates: list[servers.Server], authority: Path) -> list[str]:
+    def problems(candidates: list[api_servers.Server], authority: Path) -> list[str]:
         asked.extend(candidates)
         return [f"{asked[0]}: no route to host"]
 
-    monkeypatch.setattr(servers, "problems", problems)
-    [problem] = status.health(baked.system)
+    monkeypatch.setattr(api_servers, "problems", problems)
+    [problem] = collect.health(baked.system)
     assert problem.endswith("cannot request a certificate: 192.168.10.9:6443: no route to host")
     assert [(server.host, server.port) for server in asked] == [("192.168.10.9", 6443)]
 
@@ -414,7 +418,7 @@ def test_a_kubelet_without_a_serving_certificate(worker: Baked, well: Callable[.
     worker.install()
     (worker.root / SERVER).unlink()
     well()
-    machine = status.gather(worker.system)
+    machine = collect.gather(worker.system)
     assert machine.healthy and "the kubelet has no serving certificate yet" in machine.warnings[0]
 
 
@@ -422,20 +426,20 @@ def test_containers_that_are_not_confined(worker: Baked, well: Callable[..., Non
     well()
     worker.install()
     (worker.root / PARSER.lstrip("/")).unlink()
-    (warning,) = status.gather(worker.system).warnings
+    (warning,) = collect.gather(worker.system).warnings
     assert "apparmor_parser is missing, so containers run unconfined. Install it: on Debian: apt" in warning
     worker.put(APPARMOR, "N\n")  # apparmor=0
-    (warning,) = status.gather(worker.system).warnings
+    (warning,) = collect.gather(worker.system).warnings
     assert "AppArmor is off in the kernel" in warning
     worker.put("/run/systemd/container", "systemd-nspawn\n")
-    assert status.gather(worker.system).warnings == []
+    assert collect.gather(worker.system).warnings == []
 
 
 def test_status_without_systemd(worker: Baked, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     worker.install()
     for text in (None, "#!/bin/sh\necho 'System has not been booted with systemd' >&2\nexit 1\n"):
         programs(tmp_path / f"bin{text is None}", {} if text is None else {"systemctl": text}, monkeypatch)
-        machine = status.gather(worker.system)
+        machine = collect.gather(worker.system)
         assert machine.problems == ["cannot read the state of the units from systemd"]
         assert machine.unseen == [
             "the units: systemctl is not installed" if text is None else "the units: systemd is not running"
@@ -601,16 +605,16 @@ def test_status_reports_a_node_that_is_not_ready(worker: Baked, well: Callable[.
     """Only status reports it. First boot does not wait for it, because the operator may install a pod network later."""
     worker.install()
     well(answers={"node": "is not Ready: cni plugin not initialized"})
-    machine = status.gather(worker.system)
+    machine = collect.gather(worker.system)
     assert machine.problems == ["node: is not Ready: cni plugin not initialized"]
-    assert status.health(worker.system) == []
+    assert collect.health(worker.system) == []
     waiting = "flanneld: http://127.0.0.1:10271/healthz does not answer"
     worker.journal(*lines("health begun waiting", f"health waiting {waiting}"))
     well(answers={"node": "is not Ready", "flanneld.service": waiting.removeprefix("flanneld: ")})
-    assert [wait.what for wait in status.gather(worker.system).first_boot.waits] == [waiting]
+    assert [wait.what for wait in collect.gather(worker.system).first_boot.waits] == [waiting]
     away = "https://127.0.0.1:6443/readyz does not answer"
     well(answers={"node": "x", "api-balancer.service": away})
-    assert status.gather(worker.system).problems == [f"api-balancer: {away}"], "reported once"
+    assert collect.gather(worker.system).problems == [f"api-balancer: {away}"], "reported once"
 
 
 def test_health_endpoints_of_the_real_daemons(
@@ -668,13 +672,13 @@ def test_steps_of_first_boot(worker: Baked, well: Callable[..., None]) -> None:
     assert current is not None
     assert (current.name, current.state, current.text) == ("system", "in progress", "loading")
     assert current.since == datetime(2026, 12, 1, 10, 0, 2, tzinfo=UTC)
-    assert "first boot: system: in progress" in status.gather(worker.system).problems
+    assert "first boot: system: in progress" in collect.gather(worker.system).problems
 
 
 def test_status_shows_why_first_boot_failed(worker: Baked, well: Callable[..., None]) -> None:
     well()
     worker.journal(*lines("place begun looking", "place done x", "system begun checking", "system refused swap is on"))
-    machine = status.gather(worker.system)
+    machine = collect.gather(worker.system)
     assert "first boot: system: failed: swap is on" in machine.problems
     text = "\n".join(report.lines(machine, colour=False))
     assert re.search(r"system +failed +since 2026-12-01 10:00:03 UTC \(.*\) +swap is on", text)
@@ -691,7 +695,7 @@ def test_status_shows_what_first_boot_waits_for_and_since_when(worker: Baked, we
         f"{AT.format(1)} health waiting etcd is starting",
         f"{AT.format(9)} health waiting containerd is starting",
     )
-    first_boot = status.gather(worker.system).first_boot
+    first_boot = collect.gather(worker.system).first_boot
     assert [(wait.what, wait.since and wait.since.second) for wait in first_boot.waits] == [
         ("containerd is starting", 1),
         ("kubelet has failed (exit-code), and is restarting", None),
@@ -721,7 +725,7 @@ def test_all_steps_are_done_after_first_boot(worker: Baked) -> None:
 def test_status_shows_the_speed_of_etcds_disk(took: str, slow: bool, plane: Baked, well: Callable[..., None]) -> None:
     well()
     plane.put(firstboot.DISK, f"{took}\n")
-    machine = status.gather(plane.system)
+    machine = collect.gather(plane.system)
     assert machine.etcd_write == float(took)
     assert any("etcd's disk was slow" in warning for warning in machine.warnings) == slow
     assert f"{float(took)} ms for a synchronous write" in "\n".join(report.lines(machine, colour=False))
@@ -732,13 +736,13 @@ def test_status_without_a_measurement_of_etcds_disk(text: str | None, plane: Bak
     well()
     if text is not None:
         plane.put(firstboot.DISK, text)
-    machine = status.gather(plane.system)
+    machine = collect.gather(plane.system)
     assert machine.etcd_write is None
     assert "etcd's disk" not in "\n".join(report.lines(machine, colour=False))
 
 
 def test_the_limit_for_slow_disks_matches_the_build_host() -> None:
-    assert status.SLOW == sizing.SYNC_LIMIT
+    assert collect.SLOW == sizing.SYNC_LIMIT
 
 
 # ---- certificates
@@ -754,7 +758,7 @@ def test_status_warns_before_certificates_expire(
     well()
     plane.install()
     end = plane.secrets.generated + plane.cluster.validity.leaf
-    machine = status.gather(plane.system, now=end - left)
+    machine = collect.gather(plane.system, now=end - left)
     lists = {"warnings": machine.warnings, "problems": machine.problems}
     for name, lines in lists.items():
         of_leaf = [line for line in lines if "kube-apiserver.crt" in line or "scheduler.conf" in line]
@@ -783,7 +787,7 @@ def test_status_lists_every_certificate(tmp_path: Path, parts: artifacts.Parts, 
         paths = [file.path for file in certificates.for_node(baked.cluster, baked.node, baked.secrets)]
         wanted = {path for path in paths if path.endswith((".crt", ".conf"))}
         wanted |= {f"/{CLIENT}", f"/{SERVER}"} if baked.node.runs_kubelet else set()
-        machine = status.gather(baked.system)
+        machine = collect.gather(baked.system)
         assert {certificate.path for certificate in machine.certificates} == wanted
         output = report.lines(machine, colour=False)
         for path in wanted:
@@ -799,7 +803,7 @@ def test_status_warns_if_a_kubelet_does_not_renew_its_certificate(
     well()
     worker.install()
     worker.put(CLIENT, kubelet_certificate(worker.root.parent, days=365, age=age))
-    machine = status.gather(worker.system)
+    machine = collect.gather(worker.system)
     assert [CLIENT in line for line in machine.warnings] == ([True] if warned else [])
     assert machine.healthy
 
@@ -807,7 +811,7 @@ def test_status_warns_if_a_kubelet_does_not_renew_its_certificate(
 def test_status_reports_a_clock_that_is_behind(worker: Baked, well: Callable[..., None]) -> None:
     well()
     worker.install()
-    machine = status.gather(worker.system, now=datetime(2026, 10, 1, tzinfo=UTC))
+    machine = collect.gather(worker.system, now=datetime(2026, 10, 1, tzinfo=UTC))
     assert any("Check the clock" in problem for problem in machine.problems)
 
 
@@ -815,7 +819,7 @@ def test_status_without_openssl(worker: Baked, well: Callable[..., None], monkey
     well()
     worker.install()
     (Path(os.environ["PATH"]) / "openssl").unlink()
-    machine = status.gather(worker.system)
+    machine = collect.gather(worker.system)
     assert machine.unseen == ["the certificates: openssl is not installed"]
     assert machine.healthy
 
@@ -856,7 +860,7 @@ def test_control_characters_from_files_are_not_printed(worker: Baked) -> None:
 def test_columns_are_aligned(worker: Baked, well: Callable[..., None]) -> None:
     well({"containerd.service": AGAIN})
     worker.install()
-    text = report.lines(status.gather(worker.system), colour=False)
+    text = report.lines(collect.gather(worker.system), colour=False)
     start = text.index("units")
     rows = text[start + 1 : text.index("", start)]
     assert len({row.index("since") for row in rows}) == 1
@@ -920,7 +924,7 @@ def test_status_shows_the_state_of_cluster_objects(plane: Baked) -> None:
     refused = "Job.batch once was refused: field is immutable"
     plane.install()
     report_objects(plane, problems=["this machine's artifact is ignored"], warnings=[refused])
-    machine = status.gather(plane.system)
+    machine = collect.gather(plane.system)
     assert machine.objects == "generation 7 is applied"
     assert refused in machine.warnings
     assert "this machine's artifact is ignored" in machine.problems
@@ -928,7 +932,7 @@ def test_status_shows_the_state_of_cluster_objects(plane: Baked) -> None:
     assert "cluster objects\n  generation 7 is applied\n" in text and refused in text
     for wrong in ({"artifact": "of the artifact before"}, {"state": None, "problems": 5}):
         report_objects(plane, **wrong)
-        assert status.gather(plane.system).objects == ""
+        assert collect.gather(plane.system).objects == ""
 
 
 def test_apply_shows_the_state_of_cluster_objects(
@@ -996,8 +1000,8 @@ def test_damaged_files_cause_no_traceback(
     json.loads(nodebake("status", "--json", "--root", plane.root, fails=1))
     nodebake("diagnose", "--root", plane.root, "--output", tmp_path / "d.tar.gz")
     well()
-    assert status.gather(plane.system).problems
-    assert status.health(plane.system)
+    assert collect.gather(plane.system).problems
+    assert collect.health(plane.system)
 
 
 def test_malformed_node_json(worker: Baked) -> None:
@@ -1011,7 +1015,7 @@ def test_unexpected_answers_of_systemd(worker: Baked, well: Callable[..., None])
     worker.install()
     strange = {"NRestarts": "many", "StateChangeTimestamp": "@99999999999999999999", "Result": ""}
     well({"kubelet.service": strange, "containerd.service": {"Id": "another.service"}})
-    assert status.gather(worker.system).units
+    assert collect.gather(worker.system).units
 
 
 @pytest.mark.needs("root")  # to become an ordinary user
@@ -1249,7 +1253,7 @@ def test_diagnose_continues_if_a_part_fails(worker: Baked, tmp_path: Path, monke
     def fail(*words: object) -> None:
         raise RuntimeError("nobody foresaw this")
 
-    monkeypatch.setattr(status, "gather", fail)
+    monkeypatch.setattr(collect, "gather", fail)
     diagnosis = diagnose.write(System(worker.root), tmp_path / "d.tar.gz")
     contents = members(diagnosis.path)
     assert "status: RuntimeError: nobody foresaw this" in contents["about.txt"]

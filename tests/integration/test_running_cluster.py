@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from recipes.agent.api import APPLY, Json, Refused
-from recipes.agent.controller import credentials
+from recipes.agent.kube import client_certificates
+from recipes.agent.kube.client import APPLY, Json, Refused
 from recipes.checks import changes
 from recipes.credentials import certificates, store
 from recipes.credentials.profiles import admin_owner
@@ -51,8 +51,8 @@ def certificate_of(plane: Stand, user: str, group: str | None) -> Path:
     """Write a kubeconfig for any user, with a certificate of the cluster's CA."""
     now = datetime.now(UTC)
     file = plane.folder / f"{user}.pem"
-    pem = credentials.mint(plane.authority, user, group, now - timedelta(minutes=1), now + timedelta(hours=1))
-    credentials.write_private(file, pem)
+    pem = client_certificates.mint(plane.authority, user, group, now - timedelta(minutes=1), now + timedelta(hours=1))
+    client_certificates.write_private(file, pem)
     config = plane.folder / f"{user}.conf"
     words = ["config", "set-cluster", "it", f"--server={plane.server}"]
     kubectl(plane, config, *words, f"--certificate-authority={plane.authority.certificate}")

@@ -6,7 +6,7 @@ import shutil
 import tarfile
 from itertools import pairwise
 
-from recipes.agent.update.carried import Carried
+from recipes.agent.update.bundle import Carried
 from tests.conftest import Project
 
 

@@ -23,9 +23,9 @@ from recipes.model.cluster import Cluster, Node
 from recipes.model.files import Fetched, Origin
 from recipes.sources import records
 from recipes.sources.build_host import BuildHost
+from recipes.tasks.commands.verify import Verifier
 from recipes.tasks.context import Build
 from recipes.tasks.steps.disks import layout
-from recipes.tasks.verify import Verifier
 from recipes.util.errors import BakeError
 from recipes.util.hashing import hash_file
 from recipes.util.progress import Lines

@@ -17,8 +17,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from recipes.agent import api_wait
-from recipes.agent.api import Answer
+from recipes.agent.helpers import wait_for_api
+from recipes.agent.kube.client import Answer
 
 NOBODY = None
 
@@ -31,7 +31,7 @@ class Server:
 
     def __init__(self, *answers: int | str | None) -> None:
         self.left = list(answers)
-        self.path = api_wait.SIGNER_LEASE
+        self.path = wait_for_api.SIGNER_LEASE
         self.asked: list[tuple[str, int, dict[str, str]]] = []
         self.pauses: list[float] = []
         self.closed = 0
@@ -56,10 +56,10 @@ class Server:
 def waits(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ModuleType:
     monkeypatch.setattr(ssl, "create_default_context", lambda cafile: None)
     monkeypatch.setattr(random, "uniform", lambda low, high: 1.0)
-    monkeypatch.setattr(api_wait, "JOINED", tmp_path / "joined.pem")
-    monkeypatch.setattr(api_wait, "BOOTSTRAP", tmp_path / "bootstrap.conf")
-    monkeypatch.setattr(api_wait, "FLANNELD", tmp_path / "flanneld.conf")
-    return api_wait
+    monkeypatch.setattr(wait_for_api, "JOINED", tmp_path / "joined.pem")
+    monkeypatch.setattr(wait_for_api, "BOOTSTRAP", tmp_path / "bootstrap.conf")
+    monkeypatch.setattr(wait_for_api, "FLANNELD", tmp_path / "flanneld.conf")
+    return wait_for_api
 
 
 def ask(waits: ModuleType, monkeypatch: pytest.MonkeyPatch, server: Server, *words: str) -> list[float]:

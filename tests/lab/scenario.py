@@ -17,7 +17,7 @@ from types import MappingProxyType
 import pytest
 import yaml
 
-from recipes.agent.firstboot import STEPS
+from recipes.agent.status.first_boot import STEPS
 from recipes.clusterfile import validation
 from recipes.lab import rootfs
 from recipes.lab.container import Container

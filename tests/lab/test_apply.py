@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from recipes.agent.firstboot import STEPS
+from recipes.agent.status.first_boot import STEPS
 from recipes.artifacts import payload
 from recipes.clusterfile import validation
 from recipes.lab.lab import Lab

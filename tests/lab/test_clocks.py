@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from recipes.agent.firstboot import STEPS
+from recipes.agent.status.first_boot import STEPS
 from recipes.lab.container import Container
 from recipes.lab.lab import Lab
 from recipes.lab.machine import Machine

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent import backups
+from recipes.agent.etcd import backups
 from recipes.lab.lab import Lab
 from tests.conftest import Project
 from tests.lab import checks, workload

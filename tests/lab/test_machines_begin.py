@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.firstboot import STEPS
+from recipes.agent.status.first_boot import STEPS
 from tests.lab.scenario import BOOT, MESSAGES, Baker, cut_power_at, power_on, switched_on, wait_settled
 from tests.lab.test_machines import virtual
 from tests.lab.virtual import SlowVirtualMachine, VirtualMachine

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from recipes.agent.firstboot import STEPS
+from recipes.agent.status.first_boot import STEPS
 from recipes.lab.machine import Machine
 from tests.lab.scenario import Baker, switched_on
 from tests.lab.test_machines import virtual

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.firstboot import INSTALLED, STEPS
 from recipes.agent.install.artifact import NEXT
+from recipes.agent.status.first_boot import INSTALLED, STEPS
 from recipes.clusterfile import validation
 from recipes.lab import host
 from recipes.lab.lab import Lab

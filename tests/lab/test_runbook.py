@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent import backups
+from recipes.agent.etcd import backups
 from recipes.clusterfile import validation
 from recipes.lab.lab import Lab
 from tests.conftest import copy_project

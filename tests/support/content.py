@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from recipes.agent.content.client import Client, trust
-from recipes.agent.controller.credentials import Authority, mint
+from recipes.agent.kube.client_certificates import Authority, mint
 from recipes.credentials.profiles import CONTENT_CA, PKI
 from tests.support.layout import Layout, Running
 

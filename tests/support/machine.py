@@ -13,12 +13,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.firstboot import FIRST_BOOT, INSTALLED
+from recipes.agent.host.system import System
 from recipes.agent.install import cleanup, main
 from recipes.agent.install.artifact import PAYLOADS, Artifact
-from recipes.agent.install.machine import PROGRAMS
 from recipes.agent.install.place import CURRENT
-from recipes.agent.system import System
+from recipes.agent.install.preflight import PROGRAMS
+from recipes.agent.status.first_boot import FIRST_BOOT, INSTALLED
 
 Files = Mapping[str, str | Path]  # path on the machine -> content, or target of a symbolic link
 UNITS = "/etc/systemd/system"

@@ -14,12 +14,9 @@ from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
-from recipes.agent.etcd import Credentials, Etcd
-from recipes.agent.member import lineage
-from recipes.agent.member.decide import (
-    Agreement,
-    Empty,
-)
+from recipes.agent.etcd.client import Credentials, Etcd
+from recipes.agent.etcd.member import lineage
+from recipes.agent.etcd.member.decide import Agreement, Empty
 from recipes.model.cluster import Cluster
 from tests.support.layout import Layout
 from tests.support.layout import Running as Process

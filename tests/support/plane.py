@@ -31,8 +31,10 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from recipes.agent.api import MERGE, Api, Json, Refused
-from recipes.agent.controller import credentials, csr_approver, csr_rules, inventory, record, tokens
+from recipes.agent.controller import csr_approver, csr_rules, inventory, tokens
+from recipes.agent.controller import inventory_configmap as record
+from recipes.agent.kube import client_certificates
+from recipes.agent.kube.client import MERGE, Api, Json, Refused
 from recipes.artifacts import node as nodes
 from recipes.artifacts.payload import BuiltPayload
 from recipes.credentials import store
@@ -117,8 +119,8 @@ class Stand:
         return f"https://{self.machine.localhost}:6443"
 
     @property
-    def authority(self) -> credentials.Authority:
-        return credentials.Authority(self.pki / "kubernetes-ca.crt", self.pki / "kubernetes-ca.key")
+    def authority(self) -> client_certificates.Authority:
+        return client_certificates.Authority(self.pki / "kubernetes-ca.crt", self.pki / "kubernetes-ca.key")
 
     def artifact(self, generation: int, cluster: Cluster | None = None, secrets: store.Secrets | None = None) -> Path:
         """Write the controller's files for this generation to a new folder, and return the folder."""
@@ -248,14 +250,14 @@ class Stand:
         if node is not None:
             file = self.folder / f"{node}.pem"
             now = datetime.now(UTC)
-            pem = credentials.mint(
+            pem = client_certificates.mint(
                 self.authority,
                 f"system:node:{node}",
                 "system:nodes",
                 now - timedelta(minutes=1),
                 now + timedelta(hours=1),
             )
-            credentials.write_private(file, pem)
+            client_certificates.write_private(file, pem)
             context.load_cert_chain(file)
         data = None if body is None else json.dumps(body).encode()
         asked = urllib.request.Request(f"{self.server}{path}", data=data, method=method)  # noqa: S310
@@ -321,7 +323,7 @@ class Stand:
         return {names[item["metadata"]["name"].removeprefix("bootstrap-token-")] for item in listed}
 
     def seal(self, data: bytes) -> str:
-        return credentials.seal(self.machine.path(SEAL_KEY), data)
+        return client_certificates.seal(self.machine.path(SEAL_KEY), data)
 
     def record(self) -> record.Record | None:
         return record.get(self.admin, self.seal)
@@ -428,10 +430,10 @@ def begun(folder: Path, binaries: Path, cluster: Cluster) -> Iterator[tuple[Stan
     """
     machine = Layout(folder / "root", cluster, cluster.nodes[0], binaries)
     secrets = store.open(folder / "secrets", cluster, now=datetime.now(UTC))
-    authority = credentials.Authority(
+    authority = client_certificates.Authority(
         machine.path("/etc/kubernetes/pki/kubernetes-ca.crt"), machine.path("/etc/kubernetes/pki/kubernetes-ca.key")
     )
-    identity = credentials.Identity(authority, folder / "admin.pem", "tester", "system:masters")
+    identity = client_certificates.Identity(authority, folder / "admin.pem", "tester", "system:masters")
     admin = Api(f"https://{machine.localhost}:6443", authority.certificate, identity)
     with machine.running("etcd.service") as etcd:
         etcd.until("ready to serve client requests")

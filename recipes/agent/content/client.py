@@ -11,8 +11,8 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
-from ..api import Connection
-from ..daemons import CONTENT_PORT
+from ..kube.client import Connection
+from ..protocol.daemons import CONTENT_PORT
 
 AUTHORITY = Path("/etc/nodebake/content-ca.crt")
 _OWN = Path("/etc/kubernetes/pki/content.crt"), Path("/etc/kubernetes/pki/content.key")

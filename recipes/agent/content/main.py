@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
-from .. import servers
-from ..api_wait import AUTHORITY as CLIENTS
+from ..helpers.wait_for_api import AUTHORITY as CLIENTS
+from ..kube import api_servers
 from .client import AUTHORITY, Client, trust
 from .registry import Registry
 from .relay import Relay
@@ -39,7 +39,9 @@ def main(arguments: Sequence[str]) -> NoReturn:
     for authority in (AUTHORITY, CLIENTS):
         context.load_verify_locations(authority)
     others = [
-        plane for plane in servers.listed(Path(servers.LIST).read_text()) if plane.name != os.environ["NODE_NAME"]
+        plane
+        for plane in api_servers.listed(Path(api_servers.LIST).read_text())
+        if plane.name != os.environ["NODE_NAME"]
     ]
     peers = [Client(plane.host, trust(options.certificate, options.key), 600) for plane in others]
     store = Store(Path(FOLDER), _limit(Path(FOLDER)))

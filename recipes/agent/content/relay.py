@@ -8,9 +8,9 @@ import time
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from ..update import manifest
-from ..update.manifest import Manifest, Target
-from ..update.messages import Orders, Report, poll_interval
+from ..protocol import manifest
+from ..protocol.manifest import Manifest, Target
+from ..protocol.rollout import Orders, Report, poll_interval
 from .server import Rank, Request, Route
 from .store import Rejected, Store
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
-from ..daemons import CONTENT_PORT
+from ..protocol.daemons import CONTENT_PORT
 from .client import parts_of
 from .store import Rejected
 

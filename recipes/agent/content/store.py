@@ -18,8 +18,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from ..install.disk import write_text
-from ..system import sync
+from ..host.files import write_text
+from ..host.system import sync
 
 FOLDER = "/var/lib/nodebake-content"
 IMAGE = "image/"  # prefix of the entries of container images

@@ -18,12 +18,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from ..api import MERGE, METADATA, Api, Json, Refused
+from ..kube.backoff import say, shown
+from ..kube.client import MERGE, METADATA, Api, Json, Refused
+from ..kube.informer import Mirror
+from ..kube.workqueue import Work
 from .csr_rules import CLIENT, SERVING, Pin, Request, Verdict, judge
 from .inventory import NAMESPACE, NODES, Inventory
-from .log import say, shown
-from .mirror import Mirror
-from .work import Work
 
 REQUESTS = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
 FIRST_KEY = "nodebake.local/first-key"

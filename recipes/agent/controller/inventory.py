@@ -14,7 +14,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, Literal
 
-from ..api import Json
+from ..kube.client import Json
 
 NAMESPACE = "kube-system"
 NODES = "/api/v1/nodes"

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from ..api import MERGE, Api, Json, Refused
+from ..kube.backoff import say
+from ..kube.client import MERGE, Api, Json, Refused
+from ..kube.informer import Mirror
+from ..kube.workqueue import Work
 from .inventory import NODES, STORAGE, Inventory
-from .log import say
-from .mirror import Mirror
-from .work import Work
 
 
 @dataclass(frozen=True, slots=True)

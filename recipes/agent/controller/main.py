@@ -15,17 +15,17 @@ from pathlib import Path
 from types import FrameType
 from typing import NoReturn
 
-from ..api import METADATA, METADATA_LIST, Api, Refused
-from . import labels, record, tokens
-from .credentials import Authority, Identity
+from ..kube.backoff import Trouble, say
+from ..kube.client import METADATA, METADATA_LIST, Api, Refused
+from ..kube.client_certificates import Authority, Identity
+from ..kube.informer import Mirror
+from . import inventory_configmap, labels, tokens
+from .applier import COMMON_NAME, Applier, Place
 from .csr_approver import REQUESTS, Approver, Stored, keep
 from .inventory import NODES, Inventory
+from .inventory_configmap import CONFIG_MAPS, NAME, Record
 from .labels import Labeller, Seen
-from .log import Trouble, say
-from .mirror import Mirror
-from .objects import COMMON_NAME, Applier, Place
 from .quota import POD_REQUESTS, Quota, keep_pod_request
-from .record import CONFIG_MAPS, NAME, Record
 from .tokens import SECRETS, TYPE, Token, Tokens
 
 
@@ -103,7 +103,7 @@ class Controller:
             "inventory",
             self._api(),
             CONFIG_MAPS,
-            partial(record.read, seal=self.applier.seal),
+            partial(inventory_configmap.read, seal=self.applier.seal),
             self._record_changed,
             self._look_at_everything,
             query={"fieldSelector": f"metadata.name={NAME}"},

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from urllib.parse import quote
 
-from ..api import METADATA_LIST, Api, Json, Refused
+from ..kube.backoff import say
+from ..kube.client import METADATA_LIST, Api, Json, Refused
 from .inventory import Artifact, title
-from .log import say
 
 ORIGIN = "nodebake.local/applied"  # annotation: generation and digest of the artifact that an object came from
 LABEL = "nodebake.local/addon"

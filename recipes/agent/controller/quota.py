@@ -13,13 +13,13 @@ from __future__ import annotations
 
 from collections import Counter
 
-from ..api import MERGE, Api, Json
+from ..kube.backoff import say
+from ..kube.client import MERGE, Api, Json
+from ..kube.informer import Mirror
+from ..kube.workqueue import Work
 from .csr_approver import Stored
 from .csr_rules import BOOTSTRAP, NODE
-from .log import say
-from .mirror import Mirror
-from .record import CONFIG_MAPS
-from .work import Work
+from .inventory_configmap import CONFIG_MAPS
 
 # Far more than a kubelet needs. It creates a request every 15 minutes while it waits for its first certificate, and one
 # request for each certificate of its pods.

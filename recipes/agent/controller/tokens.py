@@ -18,15 +18,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from ..api import Api, Json, Refused
-from . import record
+from ..kube.backoff import say
+from ..kube.client import Api, Json, Refused
+from ..kube.informer import Mirror
+from ..kube.workqueue import Work
+from . import inventory_configmap
+from .applier import Applier
 from .csr_approver import FIRST_KEY
 from .inventory import NAMESPACE, NODES, Inventory, Kubelet
 from .labels import Seen
-from .log import say
-from .mirror import Mirror
-from .objects import Applier
-from .work import Work
 
 SECRETS = f"/api/v1/namespaces/{NAMESPACE}/secrets"
 PREFIX = "bootstrap-token-"
@@ -162,7 +162,7 @@ class Tokens:
 
     def _forget(self, name: str, secret: Token | None, machine: str, inventory: Inventory) -> None:
         """Delete a Secret whose token was replaced, unless the cluster has a newer inventory, which may list it."""
-        held = record.get(self._api, self._applier.seal)
+        held = inventory_configmap.get(self._api, self._applier.seal)
         if secret is not None and held is not None and held.generation == inventory.generation:
             self._delete_secret(name, secret, machine, "the machine has a newer token")
 

@@ -6,9 +6,9 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
-from .. import units
-from ..system import System
-from . import disk
+from ..host import files as disk
+from ..host import systemd
+from ..host.system import System
 
 PAYLOADS = "/opt/nodebake"  # one folder for each payload, and the link `current`
 RUN = "/run/nodebake"  # in memory: locks, and artifacts that are not accepted yet
@@ -49,7 +49,7 @@ class Artifact:
 
     def units(self) -> list[str]:
         """Return the units that the artifact enables."""
-        return units.enabled("\n".join(self.files()))
+        return systemd.enabled("\n".join(self.files()))
 
     def commit(self) -> Artifact:
         """Move this artifact to the disk. From now on, the installation continues after any interruption."""

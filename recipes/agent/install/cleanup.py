@@ -5,8 +5,8 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from ..system import System
-from .codes import Refused
+from ..host.system import System
+from ..protocol.exit_codes import Refused
 from .journal import Journal
 
 TARBALL = "node.tar"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 from datetime import UTC, datetime
 
-from ..firstboot import JOURNAL, STEPS
-from ..system import System
+from ..host.system import System
+from ..status.first_boot import JOURNAL, STEPS
 
 
 class Journal:

@@ -15,13 +15,14 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from ..daemons import BALANCER, CONTENT, CONTROLLER
-from ..firstboot import FIRST_BOOT, INSTALLED
-from ..node import environment, identity
-from ..system import System
-from . import cleanup, disk, machine, place, services, share
+from ..host import files as disk
+from ..host.identity import environment, identity
+from ..host.system import System
+from ..protocol.daemons import BALANCER, CONTENT, CONTROLLER
+from ..protocol.exit_codes import Refused
+from ..status.first_boot import FIRST_BOOT, INSTALLED
+from . import cleanup, place, preflight, services, share
 from .artifact import NEXT, RUN, Artifact
-from .codes import Refused
 from .journal import Journal
 
 _LOCK = f"{RUN}/lock"
@@ -60,7 +61,7 @@ def _run(system: System, arguments: Sequence[str], journal: Journal) -> None:
     if not arguments:
         _install(system, unfinished, journal)
     elif arguments[0] == "--check":
-        machine.check(system, Artifact(system, Path(arguments[1])), is_new=system.exists(machine.ETCD_OF) is False)
+        preflight.check(system, Artifact(system, Path(arguments[1])), is_new=system.exists(preflight.ETCD_OF) is False)
     elif arguments == ["--previous"]:
         with _locked(system):
             journal.say("returning to the previous payload")
@@ -72,7 +73,7 @@ def _run(system: System, arguments: Sequence[str], journal: Journal) -> None:
                 _install(system, _commit(system, artifact, is_undo=True), journal)
     elif not _is_installed(system, artifact := Artifact(system, Path(arguments[0])), journal):
         journal.say("checking programs, users, kernel and ports")
-        machine.check(system, artifact, is_new=system.exists(machine.ETCD_OF) is False)
+        preflight.check(system, artifact, is_new=system.exists(preflight.ETCD_OF) is False)
         _install(system, _commit(system, artifact), journal)
 
 
@@ -104,7 +105,7 @@ def _commit(system: System, artifact: Artifact, *, is_undo: bool = False) -> Art
     place.check_room(system, artifact)
     if not is_undo:  # `nodebake rollback` must not return to a payload that has failed
         place.keep_previous(system, artifact)
-    if system.exists(machine.ETCD_OF):
+    if system.exists(preflight.ETCD_OF):
         disk.write_text(system.path(_RESTART), BALANCER if _can_reload_balancer(system, artifact) else "")
     disk.write_text(system.path(_PROGRAM), artifact.files()[FIRST_BOOT].read_text())
     return artifact.commit()
@@ -125,7 +126,7 @@ def _install(system: System, artifact: Artifact, journal: Journal) -> None:
     system.path(INSTALLED).unlink(missing_ok=True)
     disk.sync(system)  # / and /var may be separate file systems
     about = identity(artifact.node_files)
-    disk.write_text(system.path(machine.ETCD_OF), machine.owner(about))
+    disk.write_text(system.path(preflight.ETCD_OF), preflight.owner(about))
     # Create the users before the units are enabled, because units start as these users after a power failure.
     services.create_users(files["/etc/sysusers.d/nodebake.conf"])
     place.put_in_place(system, artifact, services.stop)

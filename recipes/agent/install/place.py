@@ -15,13 +15,13 @@ from collections.abc import Callable, Iterable
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from ..firstboot import INSTALLED
-from ..node import ABOUT, ENVIRONMENT
-from ..system import System
-from ..units import PLACED
-from . import disk
+from ..host import files
+from ..host.identity import ABOUT, ENVIRONMENT
+from ..host.system import System
+from ..host.systemd import PLACED
+from ..protocol.exit_codes import Refused
+from ..status.first_boot import INSTALLED
 from .artifact import NEXT, PAYLOADS, RUN, Artifact, files_below, payload_files
-from .codes import Refused
 
 PREVIOUS = "/var/lib/nodebake/previous"  # like an artifact's folder; its files are only those of CONFIGURATION
 CURRENT = f"{PAYLOADS}/current"
@@ -59,12 +59,12 @@ Options=loop,ro,nodev,nosuid
 def differences(system: System, artifact: Artifact) -> list[str]:
     """Return the paths on the machine that are not as the artifact has them, sorted."""
     wanted = artifact.files()
-    changed = {path for path, source in wanted.items() if not disk.is_same(source, system.path(path))}
+    changed = {path for path, source in wanted.items() if not files.is_same(source, system.path(path))}
     changed |= {*_placed(system)} ^ wanted.keys()
-    if not disk.links_to(system.path(CURRENT), artifact.release):
+    if not files.links_to(system.path(CURRENT), artifact.release):
         changed.add(CURRENT)
     unit, link, text = _mount_unit(artifact.release)
-    if system.text(unit) != text or not disk.links_to(system.path(link), f"../{Path(unit).name}"):
+    if system.text(unit) != text or not files.links_to(system.path(link), f"../{Path(unit).name}"):
         changed.add(unit)
     return sorted(changed)
 
@@ -101,28 +101,28 @@ def put_in_place(system: System, artifact: Artifact, stop: Callable[[list[str]],
     removed = sorted({*before} - wanted.keys())
     folders = {str(folder) for path in wanted for folder in Path(path).parents}
     for path in folders.intersection(removed):
-        disk.remove(system.path(path))
+        files.remove(system.path(path))
     # Links come last, because they enable units.
     paths = sorted(wanted, key=lambda path: (wanted[path].is_symlink(), path))
-    changed = [path for path in paths if not disk.is_same(wanted[path], system.path(path))]
+    changed = [path for path in paths if not files.is_same(wanted[path], system.path(path))]
     # Write all files before the first one is replaced. Otherwise a full disk could separate a certificate from its key.
     for path in paths:
-        disk.temporary(system.path(path)).unlink(missing_ok=True)  # of an interrupted run
+        files.temporary(system.path(path)).unlink(missing_ok=True)  # of an interrupted run
     for path in changed:
         target = system.path(path)
         if target.is_dir() and not target.is_symlink():
             _remove_folder(target, removed, system)
-        disk.copy(wanted[path], disk.temporary(target))
+        files.copy(wanted[path], files.temporary(target))
     _mount_at_boot(system, artifact.release)
-    disk.sync(system)
+    files.sync(system)
     for path in changed:
-        disk.temporary(system.path(path)).replace(system.path(path))
-    disk.set_link(system.path(CURRENT), artifact.release)
+        files.temporary(system.path(path)).replace(system.path(path))
+    files.set_link(system.path(CURRENT), artifact.release)
     stop([name for path in removed if (name := _unit_of(path))])
     for path in removed:
-        disk.remove(system.path(path))
+        files.remove(system.path(path))
     _write_list(system.path(PLACED), wanted)
-    disk.sync(system)
+    files.sync(system)
 
 
 def keep_previous(system: System, artifact: Artifact) -> None:
@@ -142,7 +142,7 @@ def keep_previous(system: System, artifact: Artifact) -> None:
         return
     folder = artifact.folder / "previous"
     for path in configuration:
-        disk.copy(system.path(path), folder / "files" / path.lstrip("/"))
+        files.copy(system.path(path), folder / "files" / path.lstrip("/"))
     (folder / "release").write_text(f"{release}\n")
     (folder / "digest").write_text(digest)
 
@@ -150,7 +150,7 @@ def keep_previous(system: System, artifact: Artifact) -> None:
 def store_previous(system: System, artifact: Artifact) -> None:
     """Make what keep_previous() has stored the version that rollback() returns to."""
     if (artifact.folder / "previous").exists():
-        disk.replace_folder(system.path(PREVIOUS), artifact.folder / "previous")
+        files.replace_folder(system.path(PREVIOUS), artifact.folder / "previous")
 
 
 def rollback(system: System) -> Artifact:
@@ -173,15 +173,15 @@ def rollback(system: System) -> Artifact:
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(mode=0o700)  # it gets copies of keys
     for name in ("release", "digest"):
-        disk.copy(previous.folder / name, folder / name)
+        files.copy(previous.folder / name, folder / name)
     for path, source in files_below(previous.folder / "files").items():
-        disk.copy(source, folder / "files" / path.lstrip("/"))
+        files.copy(source, folder / "files" / path.lstrip("/"))
     installed = {path: system.path(path) for path in _node_files(system, release)}
     newest = files_below(unfinished.folder / "files") or installed
     for path, source in newest.items():
         target = folder / "files" / path.lstrip("/")
         if not _is_configuration(path) and os.path.lexists(source):
-            disk.copy(source, target)
+            files.copy(source, target)
         elif path in _NEWEST_LINES and source.exists() and target.exists():
             target.write_text(_with_lines(target.read_text(), source.read_text(), _NEWEST_LINES[path]))
     # As for `nodebake apply`: if this is interrupted, first boot continues, even if an ISO is attached.
@@ -196,11 +196,11 @@ def save(system: System, folder: Path) -> None:
     release = system.path(CURRENT).readlink().name
     for path in _node_files(system, release):
         if os.path.lexists(system.path(path)):
-            disk.copy(system.path(path), folder / "files" / path.lstrip("/"))
-    disk.copy(system.path(INSTALLED), folder / "digest")
+            files.copy(system.path(path), folder / "files" / path.lstrip("/"))
+    files.copy(system.path(INSTALLED), folder / "digest")
     (folder / "release").write_text(f"{release}\n")
     (folder / "medium").write_text(f"{folder}\n")  # see rollback()
-    disk.sync(system)
+    files.sync(system)
 
 
 def staged_copy(system: System, saved: Path) -> Artifact:
@@ -209,7 +209,7 @@ def staged_copy(system: System, saved: Path) -> Artifact:
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(mode=0o700)
     for path, source in files_below(saved).items():
-        disk.copy(source, folder / path.lstrip("/"))
+        files.copy(source, folder / path.lstrip("/"))
     return Artifact(system, folder)
 
 
@@ -233,8 +233,8 @@ def remove_old_payloads(system: System) -> None:
         if release in kept:
             continue
         unit, link, _ = _mount_unit(release)
-        disk.remove(system.path(link))
-        disk.remove(system.path(unit))
+        files.remove(system.path(link))
+        files.remove(system.path(unit))
         if system.live:
             subprocess.run(["umount", "--lazy", f"{PAYLOADS}/{release}"], check=False, capture_output=True)
         system.path(image).unlink()
@@ -263,7 +263,7 @@ def _is_configuration(path: str) -> bool:
 
 
 def _write_list(target: Path, paths: Iterable[str]) -> None:
-    disk.write_text(target, "".join(f"{path}\n" for path in sorted({*paths})))
+    files.write_text(target, "".join(f"{path}\n" for path in sorted({*paths})))
 
 
 def _remove_folder(folder: Path, old: Iterable[str], system: System) -> None:
@@ -286,8 +286,8 @@ def _remove_folder(folder: Path, old: Iterable[str], system: System) -> None:
 def _mount_at_boot(system: System, release: str) -> None:
     """Let systemd mount a payload at every boot, before the services start."""
     unit, link, text = _mount_unit(release)
-    disk.write_text(system.path(unit), text)
-    disk.set_link(system.path(link), f"../{Path(unit).name}")
+    files.write_text(system.path(unit), text)
+    files.set_link(system.path(link), f"../{Path(unit).name}")
 
 
 def _mount_unit(release: str) -> tuple[str, str, str]:

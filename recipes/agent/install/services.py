@@ -9,11 +9,11 @@ from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
-from .. import status
-from ..daemons import CONTROLLER, NETWORK_POLICIES
-from ..firstboot import DISK, etcd_write
-from ..system import System, run
-from .codes import Refused
+from ..host.system import System, run
+from ..protocol.daemons import CONTROLLER, NETWORK_POLICIES
+from ..protocol.exit_codes import Refused
+from ..status import collect
+from ..status.first_boot import DISK, etcd_write
 from .journal import Journal
 from .place import CURRENT
 
@@ -76,10 +76,10 @@ def measure_disk(system: System, journal: Journal) -> None:
         system.path(DISK).write_text(f"{milliseconds:.2f}\n")
     except OSError:
         return
-    if (measured := etcd_write(system)) is not None and measured >= status.SLOW:
+    if (measured := etcd_write(system)) is not None and measured >= collect.SLOW:
         journal.say(
             f"WARNING: etcd's disk is slow: a synchronous write takes {measured} ms on average, and etcd needs less"
-            f" than {status.SLOW}. Use a local SSD with few other writes"
+            f" than {collect.SLOW}. Use a local SSD with few other writes"
         )
 
 
@@ -120,7 +120,7 @@ def wait_until_healthy(
     system: System,
     journal: Journal,
     *,
-    health: Callable[[System], list[str]] = status.health,
+    health: Callable[[System], list[str]] = collect.health,
     sleep: Callable[[float], object] = time.sleep,
 ) -> None:
     """Wait until this machine is healthy, however long that takes.

@@ -7,9 +7,9 @@ import time
 from pathlib import Path
 
 from ..content.client import Unavailable, local, parts_of
-from ..system import System, run
+from ..host.system import System, run
+from ..protocol.exit_codes import Refused
 from .artifact import RUN
-from .codes import Refused
 from .journal import Journal
 
 _VOLUME = "/dev/disk/by-label/nodebake"

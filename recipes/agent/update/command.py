@@ -16,17 +16,19 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from .. import backups, node
-from ..api import Refused
 from ..content.client import Client
 from ..content.store import parse_entries
-from ..system import System
-from . import coordinator, keys, preflight, progress, switch, versions
-from .carried import Carried
-from .manifest import Manifest, UpdateError, title
-from .messages import PAUSED, Orders, Report
-from .record import Record
-from .turns import abbreviate
+from ..etcd import backups
+from ..host import identity
+from ..host.system import System
+from ..kube.client import Refused
+from ..protocol import rotation, versions
+from ..protocol.manifest import Manifest, UpdateError, title
+from ..protocol.rollout import PAUSED, Orders, Report
+from . import coordinator, preflight, progress, switch
+from .bundle import Carried
+from .rollout_configmap import Record
+from .scheduler import abbreviate
 
 Say = Callable[[str], None]
 _NOT_STARTED = "checked, but not started"
@@ -69,7 +71,7 @@ def _steer(word: str, content: Client, orders: Orders | None) -> Orders:
     again = replace(orders, attempt=orders.attempt + 1, halt="", is_tried=False, is_finished=False)
     if word == "continue":
         return replace(again, message="continuing")
-    if orders.round > 1 or keys.step_of(orders.keys) == "use":
+    if orders.round > 1 or rotation.step_of(orders.keys) == "use":
         raise UpdateError("the new keys are in use. Bring a corrected file: doit update include=all")
     if "finish" in orders.turns.values() or any(
         report.is_final for report in coordinator.reports(content, orders).values()
@@ -81,7 +83,7 @@ def _steer(word: str, content: Client, orders: Orders | None) -> Orders:
 def _check_order(update: Manifest, earlier: Orders | None) -> None:
     if earlier is not None and earlier.is_running:
         raise UpdateError(f"the {title(earlier.serial)} is running. Wait for it, or first: sudo nodebake update pause")
-    machine = node.identity(System())
+    machine = identity.identity(System())
     latest = earlier.serial if earlier and earlier.mode != "prepare" else 0
     if update.serial < max(latest, switch.load().serial) or update.generation < (machine.generation or 0):
         raise UpdateError("the file is older than what the cluster has had. Build it again: doit update")
@@ -91,7 +93,7 @@ def _check_order(update: Manifest, earlier: Orders | None) -> None:
 
 def _state_of_keys(earlier: Orders | None) -> tuple[int, int]:
     """Return Keys.number of the last round that any machine may have begun, and of the last one that has ended."""
-    installed = keys.read()
+    installed = rotation.read()
     if earlier is None:
         return installed.number, installed.number if installed.step == "retire" else 0
     return max(installed.number, earlier.keys), earlier.keys_done
@@ -102,11 +104,11 @@ def _remaining_rounds(carried: Carried, earlier: Orders | None) -> dict[str, Man
     begun, done = _state_of_keys(earlier)
     rounds = {digest: update for digest, update in carried.rounds().items() if update.keys.number >= begun}
     if not rounds:
-        raise UpdateError(keys.OUTDATED)
+        raise UpdateError(rotation.OUTDATED)
     first = next(iter(rounds.values())).keys
     if first.number > begun > done:
-        raise UpdateError(keys.UNFINISHED)
-    if reason := first.refusal(keys.read()):
+        raise UpdateError(rotation.UNFINISHED)
+    if reason := first.refusal(rotation.read()):
         raise UpdateError(reason)
     return rounds
 
@@ -134,7 +136,7 @@ def _start(
     last = list(rounds)[-1]
     update = rounds[first]
     offer = Orders(first, update.serial, time.time(), options.wave, options.timeout)
-    offer = replace(offer, rounds=list(rounds), leader=node.identity(System()).node)
+    offer = replace(offer, rounds=list(rounds), leader=identity.identity(System()).node)
     while True:
         _check_order(update, earlier := record.read())
         begun, done = _state_of_keys(earlier)
@@ -156,7 +158,7 @@ def _start(
             return None
         if not options.yes and not _confirmed():
             raise UpdateError("it was not confirmed. Answer y, or add --yes")
-        say(f"etcd is backed up in {backups.create(node.environment(System()), lambda text: None)}")
+        say(f"etcd is backed up in {backups.create(identity.environment(System()), lambda text: None)}")
         content.call("PUT", "/entries/update/started?spread=yes", [last, *rounds[last].sizes])
         return _change(
             record, lambda orders: replace(ours(orders), mode="forward", keys=update.keys.number, message="starting")

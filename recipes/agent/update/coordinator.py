@@ -8,11 +8,12 @@ from collections.abc import Iterator
 from dataclasses import asdict, replace
 
 from ..content.client import Client
-from ..controller import events
-from . import manifest, nodes, rounds, turns
-from .keys import Keys
-from .messages import RUNTIME, Orders, Report
-from .record import ABOUT, Record
+from ..kube import events
+from ..protocol import manifest
+from ..protocol.rollout import RUNTIME, Orders, Report
+from ..protocol.rotation import Keys
+from . import drain, key_rotation, scheduler
+from .rollout_configmap import ABOUT, Record
 
 _TAKEOVER_S = 30
 _STEP_S = 8  # the leader writes at least this often during turns, so that nobody takes over while it drains
@@ -56,7 +57,7 @@ class Coordinator:
 
     def _lead(self, orders: Orders, current: dict[str, Report]) -> None:
         api = self._record.api
-        following = turns.advance(orders, self._roles, current)
+        following = scheduler.advance(orders, self._roles, current)
         if orders.leader != self._name:
             if following != orders or orders.turns:
                 self._record.write(replace(orders, leader=self._name))
@@ -68,20 +69,20 @@ class Coordinator:
                 following = replace(following, turns={**following.turns, name: turn})
             elif name not in following.turns:
                 state = "back" if (orders.mode, current[name].phase) == ("back", "done") else current[name].phase
-                nodes.mark(api, name, f"{state}: {manifest.title(orders.serial)}", cordon=False)
+                drain.mark(api, name, f"{state}: {manifest.title(orders.serial)}", cordon=False)
             elif turn != "drain":
-                nodes.mark(api, name, "switching")
-            elif waiting := nodes.drain(api, name) or turns.obstacle([name], self._roles, current):
+                drain.mark(api, name, "switching")
+            elif waiting := drain.drain(api, name) or scheduler.obstacle([name], self._roles, current):
                 following = replace(following, message=f"draining {name}: {waiting}")
             else:
                 following = replace(following, turns={**following.turns, name: "switch"})
         is_ending = following.is_finished and not orders.is_finished and orders.mode == "forward"
         if not is_ending:
             self._finishing = None
-        elif waiting := rounds.missing_nodes(api, self._keys, current) or self._finish_round(orders.ticket, end):
+        elif waiting := key_rotation.missing_nodes(api, self._keys, current) or self._finish_round(orders.ticket, end):
             following = replace(following, is_finished=False, message=waiting)
         else:
-            following = turns.next_round(following, time.time())
+            following = scheduler.next_round(following, time.time())
         is_due = following != orders or ((orders.turns or is_ending) and time.monotonic() - self._changed > _STEP_S)
         if is_due and self._record.write(following) and following.message != orders.message:
             print(following.summary, flush=True)
@@ -91,7 +92,7 @@ class Coordinator:
         """Continue the work that follows a round, until the monotonic time `end`. Return what is left, if anything."""
         begun = self._finishing
         self._finishing = None  # after an error, the work has to begin again
-        work = begun[1] if begun and begun[0] == ticket else rounds.finish(self._keys)
+        work = begun[1] if begun and begun[0] == ticket else key_rotation.finish(self._keys)
         waiting = next((message for message in work if time.monotonic() > end), None)
         self._finishing = ticket, work
         return waiting

@@ -14,16 +14,19 @@ from pathlib import Path
 from threading import Thread
 from typing import TYPE_CHECKING, NoReturn
 
-from .. import node, servers, status
-from ..api import Json, Refused
-from ..api_wait import JOINED
 from ..content.client import Client, Unavailable, local, trust
-from ..firstboot import INSTALLED
-from ..install.disk import write_text
-from ..system import System
-from . import manifest, prepare, switch, versions
-from .manifest import Manifest, UpdateError
-from .messages import SEEN, Orders, Phase, Report, poll_interval
+from ..helpers.wait_for_api import JOINED
+from ..host import identity
+from ..host.files import write_text
+from ..host.system import System
+from ..kube import api_servers
+from ..kube.client import Json, Refused
+from ..protocol import manifest, versions
+from ..protocol.manifest import Manifest, UpdateError
+from ..protocol.rollout import SEEN, Orders, Phase, Report, poll_interval
+from ..status import collect
+from ..status.first_boot import INSTALLED
+from . import prepare, switch
 
 if TYPE_CHECKING:
     from .coordinator import Coordinator
@@ -31,7 +34,7 @@ if TYPE_CHECKING:
 
 def main(arguments: Sequence[str]) -> None:
     """Follow updates. A control plane coordinates them too. If either ends, systemd starts both again."""
-    machine = node.identity(System())
+    machine = identity.identity(System())
     switch.FOLDER.mkdir(mode=0o700, exist_ok=True)
     steps = [_Follower(machine).step, *([_Leader(machine.node).step] if machine.role == "control-plane" else [])]
     threads = [Thread(target=_repeat, args=(step,), daemon=True) for step in steps]
@@ -75,7 +78,7 @@ class _Leader:
 
 
 class _Follower:
-    def __init__(self, machine: node.Machine) -> None:
+    def __init__(self, machine: identity.Machine) -> None:
         self._machine = machine
         self._report = Report()
         self._interval = poll_interval(0)
@@ -108,7 +111,7 @@ class _Follower:
         is_watched = self._machine.role != "worker" and not (
             orders.is_finished or orders.halt or report.phase == "switching"
         )
-        problem = "; ".join(status.health(System())) if is_watched else ""
+        problem = "; ".join(collect.health(System())) if is_watched else ""
         self._report = Report.parse(asdict(replace(report, ticket=orders.ticket, problem=problem)))
         if (report.phase, report.reason) != (before.phase, before.reason):
             print(f"{manifest.title(orders.serial)}: {report.phase}", report.reason, flush=True)
@@ -116,7 +119,7 @@ class _Follower:
 
     def _planes(self) -> list[Client]:
         """Return clients for the control planes of the payload and of the update. Any of them may lead."""
-        addresses = {server.host for server in servers.listed(Path(servers.LIST).read_text())}
+        addresses = {server.host for server in api_servers.listed(Path(api_servers.LIST).read_text())}
         if self._update:
             addresses |= {
                 target.address for target in self._update[1].machines.values() if target.role == "control-plane"

@@ -6,14 +6,14 @@ import re
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 
-from .. import certificates, endpoints
-from ..api import Api, Json
 from ..controller.inventory import ROLE
-from ..system import System
-from . import versions
-from .manifest import Manifest, UpdateError
-from .messages import Report
-from .turns import abbreviate
+from ..host.system import System
+from ..kube.client import Api, Json
+from ..protocol import versions
+from ..protocol.manifest import Manifest, UpdateError
+from ..protocol.rollout import Report
+from ..status import certificates, endpoints
+from .scheduler import abbreviate
 
 
 def check_cluster(api: Api, update: Manifest, *, has_new_keys: bool) -> list[str]:

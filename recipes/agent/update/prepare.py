@@ -9,16 +9,18 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from .. import fetch, node
 from ..content.client import Client, Unavailable
-from ..daemons import CONTENT_PORT
-from ..etcd import PROGRAMS
-from ..firstboot import FIRST_BOOT
+from ..etcd.client import PROGRAMS
+from ..host import identity
+from ..host.system import System, run, sync
+from ..install import fetch
 from ..install.artifact import PAYLOADS
 from ..install.place import IMAGES
-from ..system import System, run, sync
-from . import keys, manifest, switch, versions
-from .manifest import Manifest, Target, UpdateError
+from ..protocol import manifest, rotation, versions
+from ..protocol.daemons import CONTENT_PORT
+from ..protocol.manifest import Manifest, Target, UpdateError
+from ..status.first_boot import FIRST_BOOT
+from . import switch
 from .switch import ARTIFACT, FOLDER
 
 _RESERVE = 1 << 30  # bytes
@@ -45,7 +47,7 @@ def prepare(update: Manifest, planes: Sequence[Client]) -> None:
 
     Raises Unavailable if a later attempt may work, and otherwise UpdateError or OSError.
     """
-    machine = node.identity(System())
+    machine = identity.identity(System())
     target = update.machines[machine.node]
     _check(machine, target, update)
     tarball = download(planes, f"/update/files/{machine.node}")
@@ -71,7 +73,7 @@ def discard() -> None:
         file.unlink(missing_ok=True)
 
 
-def _check(machine: node.Machine, target: Target, update: Manifest) -> None:
+def _check(machine: identity.Machine, target: Target, update: Manifest) -> None:
     if (target.role, target.arch) != (machine.role, machine.arch):
         raise UpdateError(
             f"it is a {machine.role} on {machine.arch}, but the update is for a {target.role} on {target.arch}. "
@@ -79,7 +81,7 @@ def _check(machine: node.Machine, target: Target, update: Manifest) -> None:
         )
     if update.serial < switch.load().serial or update.generation < (machine.generation or 0):
         raise UpdateError("it has had a later build. Build the file again: doit update")
-    if machine.role == "control-plane" and (reason := update.keys.refusal(keys.read())):
+    if machine.role == "control-plane" and (reason := update.keys.refusal(rotation.read())):
         raise UpdateError(reason)
     old = versions.installed()
     if reason := versions.refusal(

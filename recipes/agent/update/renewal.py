@@ -9,12 +9,13 @@ from collections.abc import Collection
 from datetime import UTC, datetime
 from pathlib import Path
 
-from .. import certificates, endpoints, node, units
-from ..api import Json, Refused
-from ..daemons import NETWORK_POLICIES
-from ..install.disk import set_link
-from ..system import System, run, sync
-from .manifest import UpdateError
+from ..host import identity, systemd
+from ..host.files import set_link
+from ..host.system import System, run, sync
+from ..kube.client import Json, Refused
+from ..protocol.daemons import NETWORK_POLICIES
+from ..protocol.manifest import UpdateError
+from ..status import certificates, endpoints
 
 _REQUESTS = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
 _CLIENTS = {"kubelet.service", "kube-proxy.service", "flanneld.service", NETWORK_POLICIES}
@@ -38,7 +39,7 @@ def renew(system: System, pods: Collection[str], seconds: int) -> None:
     for serving in file.parent.glob("kubelet-server-*.pem"):
         serving.unlink()
     old_tokens = _tokens(system, pods)
-    run(["systemctl", "restart", *_CLIENTS.intersection(units.names(system))], seconds=seconds)
+    run(["systemctl", "restart", *_CLIENTS.intersection(systemd.names(system))], seconds=seconds)
     while not system.exists(certificates.SERVER):
         _pause(end, "the kubelet has got no serving certificate. See: kubectl get csr")
     while old_tokens & _tokens(system, pods):
@@ -48,7 +49,7 @@ def renew(system: System, pods: Collection[str], seconds: int) -> None:
 def _new_client_certificate(system: System, end: float) -> bytes:
     """Request a certificate with the present one, as the kubelet does. Return it with its new key, PEM."""
     key = _openssl("genpkey", "-algorithm", "EC", "-pkeyopt", "ec_paramgen_curve:P-256")
-    subject = f"/O=system:nodes/CN=system:node:{node.identity(system).node}"
+    subject = f"/O=system:nodes/CN=system:node:{identity.identity(system).node}"
     pem = _openssl("req", "-new", "-config", "/dev/null", "-key", "/dev/stdin", "-subj", subject, data=key)
     spec = {
         "request": base64.b64encode(pem).decode(),

@@ -17,14 +17,17 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal
 
-from .. import apply, endpoints, etcd, node, status
-from ..api import Refused
-from ..firstboot import FIRST_BOOT, INSTALLED
-from ..install import disk, place
+from ..etcd import client as etcd
+from ..host import files, identity
+from ..host.system import System, run
+from ..install import place, transient_unit
 from ..install.artifact import PAYLOADS
-from ..system import System, run
-from . import renewal, versions
-from .manifest import UpdateError
+from ..kube.client import Refused
+from ..protocol import versions
+from ..protocol.manifest import UpdateError
+from ..status import collect, endpoints
+from ..status.first_boot import FIRST_BOOT, INSTALLED
+from . import renewal
 
 FOLDER = Path("/var/lib/nodebake/update")
 ARTIFACT = FOLDER / "artifact.tar"
@@ -120,8 +123,8 @@ def resume(switch: Switch) -> None:
     """Install the unit, and start it unless it is running."""
     if not _UNIT.exists():
         folder = Path(PAYLOADS, switch.release)
-        disk.set_link(_WANTED, f"../{_UNIT.name}")
-        disk.write_text(_UNIT, _UNIT_TEXT.format(folder=folder, python=next(folder.glob("bin/python3.*"))))
+        files.set_link(_WANTED, f"../{_UNIT.name}")
+        files.write_text(_UNIT, _UNIT_TEXT.format(folder=folder, python=next(folder.glob("bin/python3.*"))))
         run(["systemctl", "daemon-reload"], seconds=120)
     run(["systemctl", "--no-block", "start", _UNIT.name])
 
@@ -137,8 +140,8 @@ def main(arguments: Sequence[str]) -> None:
             _change(system, switch)
             switch = _store(replace(switch, phase="done"))
             shutil.rmtree(_SAVED, ignore_errors=True)  # it has the replaced keys
-    except (UpdateError, OSError, apply.NotStarted) as error:
-        is_unchanged = switch.phase == "saving" or isinstance(error, apply.NotStarted)
+    except (UpdateError, OSError, transient_unit.NotStarted) as error:
+        is_unchanged = switch.phase == "saving" or isinstance(error, transient_unit.NotStarted)
         switch = replace(switch, phase="failed" if is_unchanged else "reverting", reason=str(error)[:300])
         with suppress(OSError):  # on a full disk, try to go back anyway
             _store(switch)
@@ -152,7 +155,7 @@ def _change(system: System, switch: Switch) -> None:
     """Make the change, and wait until the machine is healthy. Raises UpdateError if it is not."""
     if switch.action == "forward":
         steps = versions.distance(switch.old["kubernetes"], switch.new["kubernetes"])
-        if steps and node.identity(system).role == "control-plane":
+        if steps and identity.identity(system).role == "control-plane":
             _emulate(versions.minor(switch.old["kubernetes"]) if steps > 0 else "")
         _install(system, [FIRST_BOOT, "install", "--medium", medium()], switch.timeout)
     elif switch.action == "finish":
@@ -185,7 +188,7 @@ def _revert(system: System, switch: Switch) -> str:
         if switch.action == "finish":
             run(["systemctl", "restart", *_EMULATING], seconds=switch.timeout)
         _install(system, _installer("--saved", str(_SAVED)), switch.timeout)
-    except (UpdateError, OSError, apply.NotStarted) as error:
+    except (UpdateError, OSError, transient_unit.NotStarted) as error:
         return f"Going back has not helped: {error}"
     shutil.rmtree(_SAVED, ignore_errors=True)
     return "It has returned to what it ran before"
@@ -196,8 +199,8 @@ def _installer(*arguments: str) -> list[str]:
 
 
 def _install(system: System, program: Sequence[str], seconds: int) -> None:
-    if code := apply.run_in_unit(system, program, "Installing", seconds=seconds):
-        problems = status.health(system) or [
+    if code := transient_unit.run_in_unit(system, program, "Installing", seconds=seconds):
+        problems = collect.health(system) or [
             f"the installation has ended with code {code}: journalctl -u nodebake-apply"
         ]
         raise UpdateError("; ".join(problems))
@@ -205,9 +208,9 @@ def _install(system: System, program: Sequence[str], seconds: int) -> None:
 
 def _problems(system: System, expected: Sequence[str], restarted: datetime) -> list[str]:
     """Return why the machine is not healthy yet. expected: UIDs of pods that have to be ready unless they have ended"""
-    if problems := status.health(system):
+    if problems := collect.health(system):
         return problems
-    if (answer := endpoints.ask_node(system, node.identity(system).node)) and answer.problem:
+    if (answer := endpoints.ask_node(system, identity.identity(system).node)) and answer.problem:
         return [f"node: {answer.problem}"]
     try:
         if answer and _last_heartbeat(system) < restarted:  # until then, Ready is what the old kubelet has reported
@@ -222,7 +225,7 @@ def _problems(system: System, expected: Sequence[str], restarted: datetime) -> l
 
 
 def _last_heartbeat(system: System) -> datetime:
-    path = f"/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{node.identity(system).node}"
+    path = f"/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{identity.identity(system).node}"
     with endpoints.connect_as_node(system, 15) as connection:
         return datetime.fromisoformat(json.loads(connection.ask("GET", path).checked())["spec"]["renewTime"])
 
@@ -238,7 +241,7 @@ def _pods(system: System) -> list[tuple[str, str, bool]]:
     """Return UID, name and readiness of this node's running pods."""
     if not system.exists(endpoints.CERTIFICATE):
         return []
-    selector = f"spec.nodeName={node.identity(system).node},status.phase!=Succeeded,status.phase!=Failed"
+    selector = f"spec.nodeName={identity.identity(system).node},status.phase!=Succeeded,status.phase!=Failed"
     with endpoints.connect_as_node(system, 15) as connection:
         pods = json.loads(connection.ask("GET", f"/api/v1/pods?fieldSelector={selector}").checked())["items"]
     return [
@@ -250,13 +253,13 @@ def _pods(system: System) -> list[tuple[str, str, bool]]:
 
 def _emulate(version: str) -> None:
     if version:
-        disk.write_text(_EMULATION, f"{_EMULATE}{version}\n")
+        files.write_text(_EMULATION, f"{_EMULATE}{version}\n")
     else:
         _EMULATION.unlink(missing_ok=True)
 
 
 def _store(switch: Switch) -> Switch:
     print(f"{switch.action}: {switch.phase}", switch.reason, flush=True)
-    disk.write_text(_STATE, json.dumps(asdict(switch)))
-    disk.sync(System())
+    files.write_text(_STATE, json.dumps(asdict(switch)))
+    files.sync(System())
     return switch

@@ -1,4 +1,7 @@
-"""Permissions for network-policies.service on each node. recipes/agent/policies.py explains how it authenticates."""
+"""Permissions for network-policies.service on each node.
+
+recipes/agent/helpers/policy_token.py explains how the service authenticates.
+"""
 
 from __future__ import annotations
 

@@ -47,7 +47,8 @@ class Payloads(PayloadStep):
     def _tools(self) -> Path:
         """A folder with the unpacked mksquashfs and Python, which exists until the build ends."""
         from recipes.formats import squashfs
-        from recipes.sources import debian, runtime
+        from recipes.sources.debian import packages as debian
+        from recipes.sources.debian import runtime
         from recipes.sources.golang import native_arch
 
         stack = ExitStack()
@@ -59,8 +60,9 @@ class Payloads(PayloadStep):
     def run(self, key: PayloadKey) -> None:
         from recipes.artifacts import payload, sbom
         from recipes.checks import closure
-        from recipes.sources import runtime
-        from recipes.tasks import diff, nodefiles
+        from recipes.sources.debian import runtime
+        from recipes.tasks import nodefiles
+        from recipes.tasks.commands import diff
 
         build = self.build
         (role, arch) = key

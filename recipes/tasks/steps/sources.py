@@ -30,7 +30,8 @@ class Binaries(ArchitectureStep):
         return records.is_complete(self.build.paths.record("binaries", key), self.build.host.choices)
 
     def run(self, key: Arch) -> None:
-        from recipes.sources import binaries, debian, definitions
+        from recipes.sources import binaries, definitions
+        from recipes.sources.debian import packages as debian
 
         host = self.build.host
         mirror = self.build.cluster.debian_mirror
@@ -63,7 +64,7 @@ class Packages(PayloadStep):
         return records.is_complete(self.build.paths.record("packages", self.name(key)), self.build.host.choices)
 
     def run(self, key: PayloadKey) -> None:
-        from recipes.sources import runtime
+        from recipes.sources.debian import runtime
 
         cluster = self.build.cluster
         host = self.build.host

@@ -37,7 +37,7 @@ class UpdateFile(ClusterStep):
         return self.build.paths.updates
 
     def run(self, key: None) -> None:
-        from recipes.agent.update.manifest import title
+        from recipes.agent.protocol.manifest import title
         from recipes.artifacts import seed, update
         from recipes.credentials import rotation
         from recipes.tasks.nodefiles import NodeFiles

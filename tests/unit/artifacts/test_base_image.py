@@ -16,8 +16,8 @@ from recipes.formats import gpt
 from recipes.formats.gpt import SECTOR
 from recipes.model.cluster import Arch, BaseImage
 from recipes.model.files import Fetched, Origin
-from recipes.sources import debian
 from recipes.sources.build_host import BuildHost
+from recipes.sources.debian import packages as debian
 from recipes.util.errors import BakeError
 from recipes.util.hashing import hash_file
 from recipes.util.statefile import StateFile

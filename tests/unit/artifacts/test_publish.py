@@ -24,7 +24,7 @@ from recipes.sources.http_client import HttpClient, NotServed, TemporaryError, U
 from recipes.sources.oci import push
 from recipes.sources.oci.registry import MANIFEST
 from recipes.sources.retries import RetryPolicy
-from recipes.tasks import report
+from recipes.tasks.commands import report
 from recipes.tasks.context import Build
 from recipes.util.errors import BakeError
 from recipes.util.progress import Lines

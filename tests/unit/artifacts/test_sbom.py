@@ -17,8 +17,8 @@ from packageurl import PackageURL
 from recipes.artifacts import node as nodes
 from recipes.artifacts import sbom
 from recipes.artifacts.payload import BuiltPayload, read_record
+from recipes.formats import gobuildinfo
 from recipes.model.files import Fetched, File, Origin
-from recipes.sources import gobuildinfo
 from recipes.sources.components import load_components
 from recipes.sources.golang import find_go
 from tests.conftest import Project

@@ -19,7 +19,7 @@ from pkilint.loader import RFC5280CertificateDocumentLoader
 from pkilint.pkix import certificate, extension, name
 from pkilint.validation import ValidationFindingSeverity
 
-from recipes.agent.controller import credentials
+from recipes.agent.kube import client_certificates
 from recipes.credentials import certificates, pki, store
 from recipes.credentials.profiles import AUTHORITIES, admin_owner, holds, profiles_of
 from recipes.credentials.store import Secrets
@@ -100,10 +100,12 @@ def test_baked_certificates_follow_rfc_5280(kind: str, key_type: KeyType, tmp_pa
 def test_the_controllers_own_certificate_follows_rfc_5280(key_type: KeyType, tmp_path: Path) -> None:
     cluster = replace(samples.single(), key_type=key_type)
     pair = store.open(tmp_path / "s", cluster, now=NOW).authorities["kubernetes"]
-    authority = credentials.Authority(tmp_path / "ca.crt", tmp_path / "ca.key")
+    authority = client_certificates.Authority(tmp_path / "ca.crt", tmp_path / "ca.key")
     authority.certificate.write_bytes(pair.cert_pem)
     authority.key.write_bytes(pair.key_pem)
-    issued = credentials.mint(authority, "nodebake:controller", "system:masters", NOW, NOW + credentials.LIFETIME)
+    issued = client_certificates.mint(
+        authority, "nodebake:controller", "system:masters", NOW, NOW + client_certificates.LIFETIME
+    )
     pem = x509.load_pem_x509_certificate(issued).public_bytes(Encoding.PEM)
     assert findings(pem) == []
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.update.keys import CA, KINDS, SERVICE_ACCOUNT, UNFINISHED
+from recipes.agent.protocol.rotation import CA, KINDS, SERVICE_ACCOUNT, UNFINISHED
 from recipes.credentials import certificates, rotation, store
 from recipes.credentials.profiles import ETCD_PKI, PKI
 from tests.support import samples

@@ -24,9 +24,10 @@ from recipes.credentials import registry_login
 from recipes.model.cluster import Registry, Source
 from recipes.model.files import Fetched, File, Image, Origin
 from recipes.render import registries
-from recipes.sources import debian, images
+from recipes.sources import images
 from recipes.sources.build_host import BuildHost
 from recipes.sources.components import load_components
+from recipes.sources.debian import packages as debian
 from recipes.sources.http_client import NotServed, Unreachable
 from recipes.sources.oci.archive import inspect_archive, read_archive
 from recipes.sources.oci.pull import Blob, ImageParts

@@ -6,11 +6,11 @@ from typing import NamedTuple
 
 import pytest
 
+from recipes.agent.host.system import System
 from recipes.agent.install import cleanup
 from recipes.agent.install.cleanup import wipe_own_seed  # conftest.py replaces the name in the module
-from recipes.agent.install.codes import Refused
 from recipes.agent.install.journal import Journal
-from recipes.agent.system import System
+from recipes.agent.protocol.exit_codes import Refused
 from recipes.artifacts import seed
 
 

@@ -11,13 +11,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.daemons import BALANCER
+from recipes.agent.host.files import replace_folder
+from recipes.agent.host.systemd import PLACED
 from recipes.agent.install import main, place
 from recipes.agent.install.artifact import NEXT, PAYLOADS, Artifact
-from recipes.agent.install.disk import replace_folder
-from recipes.agent.install.machine import ETCD_OF
 from recipes.agent.install.place import CURRENT
-from recipes.agent.units import PLACED
+from recipes.agent.install.preflight import ETCD_OF
+from recipes.agent.protocol.daemons import BALANCER
 from recipes.credentials.kubeconfig import Credential, kubeconfig
 from tests.support.machine import UNITS, WANTS, Killed, Machine, power_failure
 

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from recipes.agent.firstboot import DISK, JOURNAL
+from recipes.agent.host.system import System
 from recipes.agent.install import services
 from recipes.agent.install.journal import Journal
-from recipes.agent.system import System
+from recipes.agent.status.first_boot import DISK, JOURNAL
 
 
 @pytest.fixture

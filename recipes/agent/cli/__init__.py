@@ -1,0 +1,1 @@
+"""The command `nodebake`: its arguments, and the commands that administrators type."""

@@ -1,0 +1,151 @@
+"""Write, verify and open backups of etcd: snapshots that are compressed with gzip and encrypted with age.
+
+Each control plane and each etcd machine makes its own backups, so none depends on another machine's disk. All use one
+key from the secret store. Its public half is published nowhere, so nobody without the key can forge a backup either.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import filecmp
+import gzip
+import shutil
+import subprocess
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from ..host.system import System, sync
+from ..status.first_boot import INSTALLED
+from .client import API_SERVER, CLIENT, OWN_URL, PROGRAMS, Etcd, EtcdError, revision_of, run_tool
+
+FOLDER = "/var/lib/nodebake-backups"
+KEY = "/etc/etcd/pki/backup.key"
+TIMER = "nodebake-backup.timer"
+_NAME = "etcd-%Y%m%d-%H%M%S.db.gz.age"  # UTC
+_KEPT = 20
+_SHARE = 0.1  # part of the file system from which on only two backups are kept
+_RESERVE = 1 << 30  # bytes that stay free
+_OVERDUE = timedelta(hours=13)  # two runs of the timer
+
+
+def create(environment: Mapping[str, str], say: Callable[[str], None]) -> Path:
+    """Write a backup, verify it by reading it again, and delete old backups. Return the new file.
+
+    environment: variables of node.env
+
+    Raises EtcdError or OSError. No backup is deleted then.
+    """
+    credentials = API_SERVER if environment["ROLE"] == "control-plane" else CLIENT
+    url, size = _source(Etcd(credentials), environment.get("APISERVER_ETCD_SERVERS", OWN_URL).split(","))
+    with _workspace() as folder:
+        snapshot, encrypted, copy = (folder / name for name in ("snapshot", "encrypted", "copy"))
+        if (missing := 3 * size + _RESERVE - shutil.disk_usage(folder).free) > 0:
+            raise EtcdError(f"{FOLDER} needs {(missing >> 20) + 1} MiB more. Free some space, or mount a disk there")
+        say(f"copying {size / 1e6:.0f} MB from {url}")
+        tls = f"--cacert={credentials.authority}", f"--cert={credentials.certificate}", f"--key={credentials.key}"
+        run_tool("etcdctl", f"--endpoints={url}", *tls, "snapshot", "save", snapshot)
+        say(f"encrypting and verifying revision {revision_of(snapshot)}")
+        _encrypt(snapshot, encrypted)
+        _decrypt(encrypted, copy)
+        if not filecmp.cmp(snapshot, copy, shallow=False):
+            raise EtcdError("the written file differs from the snapshot. Check the disk: dmesg")
+        sync(encrypted)
+        backup = encrypted.rename(Path(FOLDER, datetime.now(UTC).strftime(_NAME)))
+        sync(backup.parent)
+        prune(System(), backup, budget=_SHARE * shutil.disk_usage(folder).total)
+    return backup
+
+
+@contextmanager
+def opened(backup: Path) -> Iterator[Path]:
+    """Decrypt a backup, and yield the snapshot. Raises EtcdError unless it is an intact backup of this cluster."""
+    with _workspace() as folder:
+        _decrypt(backup, folder / "snapshot")
+        yield folder / "snapshot"
+
+
+def prune(system: System, newest: Path, *, budget: float) -> None:
+    """Delete the oldest backups. Files with other names stay.
+
+    newest: never deleted, even if the clock was set back
+    budget: bytes that all backups may have together
+    """
+    files = [*(path for path in map(system.path, _listed(system)) if path != newest), newest]
+    while len(files) > _KEPT or (len(files) > 2 and sum(path.stat().st_size for path in files) > budget):
+        files.pop(0).unlink()
+
+
+def state(system: System, now: datetime) -> tuple[str, list[str]]:
+    """Return a line about this machine's backups for `nodebake status`, and warnings."""
+    times = _listed(system)
+    line = f"{len(times)} on this machine, the newest is {max(times)}" if times else "none yet"
+    with suppress(OSError):
+        last = max(times.values()) if times else datetime.fromtimestamp(system.path(INSTALLED).stat().st_mtime, UTC)
+        if now - last > _OVERDUE:
+            return line, [f"etcd has had no backup since {last:%Y-%m-%d %H:%M} UTC. To see why: sudo nodebake backup"]
+    return line, []
+
+
+def _listed(system: System) -> dict[str, datetime]:
+    """Return path -> time of all backups, the oldest first."""
+    times = {}
+    for path in system.glob(f"{FOLDER}/*"):
+        with suppress(ValueError):
+            times[path] = datetime.strptime(Path(path).name, _NAME).replace(tzinfo=UTC)
+    return times
+
+
+def _source(etcd: Etcd, urls: list[str]) -> tuple[str, int]:
+    """Return the URL of a member with current data, and the bytes of its database."""
+    for url in urls:
+        with suppress(EtcdError):
+            etcd.call("kv/range", {"key": "AA=="}, url=url)  # needs a majority
+            status = etcd.call("maintenance/status", {}, url=url)
+            if "CORRUPT" not in str(status.get("errors")):
+                return url, int(status["dbSize"])
+    raise EtcdError("etcd does not answer, has no majority, or has found corrupt data. To see why: nodebake status")
+
+
+@contextmanager
+def _workspace() -> Iterator[Path]:
+    """Wait for other backups and restores, and yield an empty folder that only this user can open."""
+    folder = Path(FOLDER, ".work")
+    lock = Path(FOLDER, ".lock")
+    folder.parent.mkdir(mode=0o755, exist_ok=True)
+    lock.touch(0o600)
+    with lock.open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        shutil.rmtree(folder, ignore_errors=True)
+        folder.mkdir(mode=0o700)
+        try:
+            yield folder
+        finally:
+            shutil.rmtree(folder)
+
+
+def _encrypt(source: Path, target: Path) -> None:
+    target.touch(0o600)
+    with (
+        source.open("rb") as plain,
+        subprocess.Popen([PROGRAMS / "age", "--encrypt", "-i", KEY, "-o", target], stdin=subprocess.PIPE) as age,
+        gzip.GzipFile("", "wb", 1, age.stdin) as compressed,
+    ):
+        shutil.copyfileobj(plain, compressed)
+
+
+def _decrypt(source: Path, target: Path) -> None:
+    """Decrypt and decompress. age authenticates each part before it writes the part."""
+    command = [str(PROGRAMS / "age"), "--decrypt", "-i", KEY]
+    with (
+        source.open("rb") as encrypted,
+        target.open("wb") as plain,
+        subprocess.Popen(command, stdin=encrypted, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as age,
+        suppress(EOFError, gzip.BadGzipFile, zlib.error),
+    ):
+        shutil.copyfileobj(gzip.GzipFile("", "rb", fileobj=age.stdout), plain)
+        if age.wait() == 0:
+            return
+    raise EtcdError(f"the file is damaged, or not a backup of this cluster. Each control plane has others in {FOLDER}")

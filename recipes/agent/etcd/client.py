@@ -1,0 +1,296 @@
+"""Talk to etcd, and make room in etcd's database.
+
+Each member keeps the database in one file. When the file of one member reaches the quota, etcd raises the alarm NOSPACE
+and refuses all writes until somebody clears the alarm. Compaction removes old revisions and leaves free pages in the
+file, which later writes use. Only defragmentation makes the file smaller, and a member does not answer while it runs.
+
+`tend` runs every minute on every machine with a member, `repair` on an administrator's command. In both, only the
+leader's machine defragments, and only one member at a time.
+"""
+
+from __future__ import annotations
+
+import http.client
+import json
+import re
+import ssl
+import subprocess
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from ..protocol.daemons import ETCD_CLIENT_PORT, ETCD_METRICS_PORT
+from ..status.endpoints import REPAIR_ETCD
+
+OWN_URL = f"https://127.0.0.1:{ETCD_CLIENT_PORT}"
+METRICS_URL = f"http://127.0.0.1:{ETCD_METRICS_PORT}/metrics"
+_NO_SPACE = "NOSPACE"
+CROWDED = 0.7  # part of the quota from which on the journal and `nodebake status` warn
+FULL = 0.95  # part of the quota from which on the alarm is not cleared, because it would soon be raised again
+WORTHWHILE = 0.2  # part of a member's file that must be free before defragmentation is worthwhile
+PROGRAMS = Path(__file__).parents[2] / "bin"  # of this payload
+_ANSWER_S = 5.0
+_WORK_S = 900.0  # timeout that is long enough for a compaction or defragmentation of 8 GiB on a slow disk
+_CATCH_UP_S = 30.0  # clients that read a long list page by page need its revision for this time
+_COMPACTED = 11  # gRPC status OUT_OF_RANGE: this revision was compacted already
+_GAUGES = {
+    "size": "etcd_mvcc_db_total_size_in_bytes",
+    "in_use": "etcd_mvcc_db_total_size_in_use_in_bytes",
+    "quota": "etcd_server_quota_backend_bytes",
+}
+
+
+class EtcdError(Exception):
+    """etcd does not answer, or refuses a request."""
+
+    @property
+    def reason(self) -> str:
+        """The end of the message, which is the same whichever member was asked."""
+        return str(self).rpartition(": ")[2]
+
+
+@dataclass(frozen=True)
+class Credentials:
+    """Paths of a certificate, its key, and etcd's CA."""
+
+    certificate: Path
+    key: Path
+    authority: Path
+
+    def context(self, protocol: int) -> ssl.SSLContext:
+        context = ssl.SSLContext(protocol)
+        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context.verify_mode = ssl.CERT_REQUIRED
+        context.load_verify_locations(self.authority)
+        context.load_cert_chain(self.certificate, self.key)
+        return context
+
+
+def _credentials(stem: str) -> Credentials:
+    return Credentials(Path(f"{stem}.crt"), Path(f"{stem}.key"), Path(stem).with_name("etcd-ca.crt"))
+
+
+CLIENT = _credentials("/etc/etcd/pki/client")
+PEER = _credentials("/etc/etcd/pki/peer")
+API_SERVER = _credentials("/etc/kubernetes/pki/kube-apiserver-etcd-client")
+
+
+@dataclass(frozen=True)
+class Database:
+    """The database file of one member. All sizes are in bytes.
+
+    in_use: size without the free pages
+    """
+
+    size: int
+    in_use: int
+    quota: int
+
+    @property
+    def crowded(self) -> bool:
+        return self.size >= CROWDED * self.quota
+
+    @property
+    def full(self) -> bool:
+        return self.size >= FULL * self.quota
+
+    @property
+    def wasteful(self) -> bool:
+        return self.size - self.in_use >= WORTHWHILE * self.size
+
+    def __str__(self) -> str:
+        return f"{self.size / 1e9:.1f} GB of {self.quota / 1e9:.1f} GB ({self.size / self.quota:.0%})"
+
+
+@dataclass(frozen=True)
+class Member:
+    """A member of the etcd cluster.
+
+    database: None if the member does not answer
+    """
+
+    id: str
+    name: str
+    url: str
+    database: Database | None
+    revision: int
+    leads: bool
+
+
+def metrics(url: str = METRICS_URL) -> str:
+    """Return the metrics of this machine's member, which need no key. Empty without an answer."""
+    try:
+        with urllib.request.urlopen(url, timeout=_ANSWER_S) as answer:  # noqa: S310
+            return str(answer.read(4 << 20).decode(errors="replace"))
+    except (OSError, http.client.HTTPException):
+        return ""
+
+
+def database(url: str = METRICS_URL) -> Database | None:
+    """Return the size of this machine's database. None without an answer."""
+    text = metrics(url)
+    values = {name: re.search(rf"^{gauge} ([\d.e+]+)$", text, re.MULTILINE) for name, gauge in _GAUGES.items()}
+    sizes = {name: int(float(value[1])) for name, value in values.items() if value is not None}
+    return Database(**sizes) if len(sizes) == len(_GAUGES) and sizes["quota"] > 0 else None
+
+
+def run_tool(program: str, *arguments: str | Path) -> str:
+    """Run etcdctl or etcdutl, and return its output. Raises EtcdError."""
+    # Without an environment: etcdctl refuses flags that root's shell has also set as variables.
+    done = subprocess.run([PROGRAMS / program, *arguments], capture_output=True, text=True, env={}, check=False)
+    if done.returncode != 0:
+        raise EtcdError(f"{program} failed: {''.join(done.stderr.splitlines()[-1:])}")
+    return done.stdout
+
+
+def revision_of(snapshot: Path) -> int:
+    """Check all pages of a database file, and return its revision. Raises EtcdError if the file is damaged."""
+    return int(json.loads(run_tool("etcdutl", "snapshot", "status", "--write-out=json", snapshot))["revision"])
+
+
+def warning(usage: Database) -> str:
+    return f"etcd's database is {usage}: at the quota etcd refuses all writes. To make room: {REPAIR_ETCD}"
+
+
+class Etcd:
+    """A client for etcd's JSON gateway. It ignores proxies."""
+
+    def __init__(self, credentials: Credentials, url: str = OWN_URL) -> None:
+        tls = urllib.request.HTTPSHandler(context=credentials.context(ssl.PROTOCOL_TLS_CLIENT))
+        self._url = url
+        self._opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), tls)
+
+    def call(self, path: str, body: dict[str, Any], *, url: str = "", seconds: float = _ANSWER_S) -> dict[str, Any]:
+        """POST to this machine's member, or to the member at url. Raises EtcdError."""
+        url = url or self._url
+        request = urllib.request.Request(f"{url}/v3/{path}", json.dumps(body).encode())  # noqa: S310
+        try:
+            with self._opener.open(request, timeout=seconds) as answer:
+                content = json.loads(answer.read())
+        except urllib.error.HTTPError as error:
+            reason = _object(error.read())
+            if reason.get("code") == _COMPACTED:
+                return {}
+            raise EtcdError(f"{url} refuses {path}: {reason.get('message', error.code)}") from error
+        except (OSError, http.client.HTTPException, ValueError) as error:
+            raise EtcdError(f"{url} does not answer: {getattr(error, 'reason', error)}") from error
+        return content if isinstance(content, dict) else {}
+
+    def members(self) -> list[Member]:
+        """Return all members, with the state of those that answer."""
+        listed = self.call("cluster/member/list", {})["members"]
+        return [self._member(member) for member in listed if not member.get("isLearner")]
+
+    def _member(self, listed: dict[str, Any]) -> Member:
+        identifier = listed["ID"]
+        name = listed.get("name", "")
+        url = next(iter(listed.get("clientURLs", ())), "")
+        try:
+            if not url:
+                raise EtcdError("the member has not started yet")
+            status = self.call("maintenance/status", {}, url=url)
+            self.call("kv/range", {"key": "AA=="}, url=url)  # fails during a defragmentation, unlike the status request
+        except EtcdError:
+            return Member(identifier, name, url, None, 0, leads=False)
+        usage = Database(int(status["dbSize"]), int(status["dbSizeInUse"]), int(status["dbSizeQuota"]))
+        revision = int(status["header"].get("revision", 0))
+        return Member(identifier, name, url, usage, revision, leads=status.get("leader") == identifier)
+
+    def own_id(self) -> str:
+        return str(self.call("maintenance/status", {})["header"]["member_id"])
+
+    def no_space(self) -> list[str]:
+        """Return the IDs of the members that raised the alarm NOSPACE."""
+        alarms = self.call("maintenance/alarm", {"action": "GET"}).get("alarms", ())
+        return [alarm["memberID"] for alarm in alarms if alarm["alarm"] == _NO_SPACE]
+
+
+def tend(etcd: Etcd, say: Callable[[str], None]) -> None:
+    """Warn if the database of this machine's member is crowded. On the leader's machine also make room."""
+    try:
+        members = etcd.members()
+        own_id = etcd.own_id()
+        full = bool(etcd.no_space())
+    except EtcdError:
+        return  # etcd is starting or has no majority, which `nodebake status` reports
+    mine = next((member for member in members if member.id == own_id and member.database), None)
+    if mine is None or mine.database is None:
+        return
+    if full:
+        say(f"etcd's database is full, and etcd refuses all writes. To make room: {REPAIR_ETCD}")
+    elif mine.database.crowded:
+        say(warning(mine.database))
+    if mine.leads and (full or any(member.database and member.database.crowded for member in members)):
+        try:
+            _make_room(etcd, say, lambda usage: usage.crowded and usage.wasteful, wait_s=1 if full else _CATCH_UP_S)
+        except EtcdError as error:
+            say(str(error))
+
+
+def repair(etcd: Etcd, say: Callable[[str], None]) -> None:
+    """Make as much room as possible, and clear the alarm. Raises EtcdError."""
+    own_id = etcd.own_id()
+    leader = _leader(etcd.members())
+    if leader.id != own_id:
+        say("making this machine's member the leader")
+        etcd.call("maintenance/transfer-leadership", {"targetID": own_id}, url=leader.url)
+    _make_room(etcd, say, lambda usage: True, wait_s=1)
+    for member in etcd.members():
+        say(f"{member.name}: {member.database or 'does not answer'}")
+
+
+def _make_room(etcd: Etcd, say: Callable[[str], None], needed: Callable[[Database], bool], *, wait_s: float) -> None:
+    """Compact, defragment the members that need it, the leader last, and clear the alarm.
+
+    needed: returns whether a database needs defragmentation
+    wait_s: seconds to wait before the compaction, so that clients can finish reading the revisions that it removes
+    """
+    revision = _leader(etcd.members()).revision
+    time.sleep(wait_s)
+    etcd.call("kv/compaction", {"revision": str(revision), "physical": True}, seconds=_WORK_S)
+    for identifier in [member.id for member in sorted(etcd.members(), key=lambda member: member.leads)]:
+        members = etcd.members()
+        member = next(candidate for candidate in members if candidate.id == identifier)
+        if member.database is None or not needed(member.database):
+            continue
+        # A member that does not answer may be down, or may be defragmenting.
+        if missing := [candidate.name or candidate.url for candidate in members if candidate.database is None]:
+            raise EtcdError(
+                f"cannot defragment the database of {member.name}: {', '.join(missing)} does not answer. Start etcd"
+                " there, or remove that member (etcdctl member remove ID), then try again"
+            )
+        if member.leads and len(members) > 1:
+            other = next(candidate for candidate in members if candidate.id != identifier)
+            etcd.call("maintenance/transfer-leadership", {"targetID": other.id}, url=member.url)
+        say(f"defragmenting the database of {member.name}: {member.database}")
+        etcd.call("maintenance/defragment", {}, url=member.url, seconds=_WORK_S)
+    alarms = etcd.no_space()
+    if not alarms:
+        return
+    if full := [member.name for member in etcd.members() if member.database and member.database.full]:
+        raise EtcdError(
+            f"the database of {', '.join(full)} is still full: delete objects that nobody needs (kubectl delete csr"
+            f" --all; kubectl delete events --all-namespaces --all), then: {REPAIR_ETCD}"
+        )
+    for identifier in alarms:
+        etcd.call("maintenance/alarm", {"action": "DEACTIVATE", "memberID": identifier, "alarm": _NO_SPACE})
+    say("etcd accepts writes again")
+
+
+def _leader(members: list[Member]) -> Member:
+    for member in members:
+        if member.leads:
+            return member
+    raise EtcdError("etcd has no leader: start etcd on more machines (systemctl start etcd), then try again")
+
+
+def _object(text: bytes) -> dict[str, Any]:
+    try:
+        content = json.loads(text)
+    except ValueError:
+        return {}
+    return content if isinstance(content, dict) else {}

@@ -1,0 +1,50 @@
+"""The roster: the members that the cluster file lists. etcd stores the newest roster that any machine has brought."""
+
+from __future__ import annotations
+
+import base64
+import json
+from dataclasses import dataclass
+from datetime import datetime
+from pathlib import Path
+
+from ..client import Etcd, EtcdError
+
+_FILE = Path("/etc/etcd/roster.json")
+_KEY = base64.b64encode(b"/nodebake/roster").decode()
+
+
+@dataclass(frozen=True)
+class Roster:
+    """The machines of the cluster file, as one build knew them.
+
+    members: name -> peer URL
+    kubelets: name -> address
+    """
+
+    generation: int
+    members: dict[str, str]
+    kubelets: dict[str, str]
+    install_by: datetime
+
+
+def read() -> Roster:
+    """Return the roster in this machine's node files."""
+    fields = json.loads(_FILE.read_text())
+    return Roster(install_by=datetime.fromisoformat(fields.pop("installBy")), **fields)
+
+
+def newest_members(etcd: Etcd, roster: Roster) -> dict[str, str]:
+    """Store a roster in etcd unless a newer one is there. Return the newest one's members. Raises EtcdError."""
+    revision = "0"
+    for entry in etcd.call("kv/range", {"key": _KEY}).get("kvs", ()):
+        generation, members = json.loads(base64.b64decode(entry["value"]))
+        if generation >= roster.generation:
+            return dict(members)
+        revision = entry["mod_revision"]
+    value = base64.b64encode(json.dumps([roster.generation, roster.members]).encode()).decode()
+    unchanged = {"key": _KEY, "target": "MOD", "mod_revision": revision}
+    transaction = {"compare": [unchanged], "success": [{"request_put": {"key": _KEY, "value": value}}]}
+    if not etcd.call("kv/txn", transaction).get("succeeded"):
+        raise EtcdError("another member has just changed the list of members")
+    return roster.members

@@ -1,0 +1,149 @@
+"""Wait until it is safe to start etcd, then replace this process with etcd."""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import socket
+import time
+from collections.abc import Sequence
+from dataclasses import asdict, replace
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import NoReturn
+
+from .. import backups
+from ..client import Credentials, EtcdError
+from . import data, evidence, lineage, peers, roster
+from .decide import NEW_CLUSTER, Agree, Empty, Enrol, Running, Start, Wait, decide
+
+_LISTEN_S = 0.25  # a running etcd calls each of its members ten times in a second
+CONFIRMED = data.FOLDER / "confirmed"  # words for the parameter `confirmed` of decide()
+
+
+def main(command: Sequence[str]) -> NoReturn:
+    """Start etcd as soon as it is safe.
+
+    command: etcd's command line, each flag as --name=value
+    """
+    flags = dict(word.removeprefix("--").split("=", 1) for word in command[1:] if "=" in word)
+    name = flags["name"]
+    machines = roster.read()
+    credentials = Credentials(*(Path(flags[f"peer-{kind}-file"]) for kind in ("cert", "key", "trusted-ca")))
+    data.claim()
+    data.switch()
+    _replace_data(name, machines, credentials)
+    while not data.exists() and data.DATABASE.exists() and not data.BEGINNING.exists():
+        _report(f"{data.FOLDER}/wal is missing, but there is a database. Restore wal, or move {data.FOLDER} away")
+        time.sleep(60)
+    step = Start(flags["initial-cluster"], "existing") if data.exists() else _wait(name, machines, credentials)
+    _report("")
+    more = [f"--initial-cluster={step.cluster}", f"--initial-cluster-state={step.state}"]
+    more += [f"--initial-cluster-token={step.token}"] if step.token else []
+    os.execv(command[0], [*command, *more])  # noqa: S606
+
+
+def _replace_data(name: str, machines: roster.Roster, credentials: Credentials) -> None:
+    """Set outdated data aside before any client can read it, or rescue the data if that was decided."""
+    mine = lineage.remembered()
+    if mine and (
+        reason := lineage.why_outdated(mine, peers.survey(machines.members.values(), credentials), credentials)
+    ):
+        print(f"joining again without data: {reason}", flush=True)
+        data.stage_empty()
+    elif data.take_rescue():
+        try:
+            data.stage_restored(data.DATABASE, name, machines.members[name], after=0)
+        except (EtcdError, OSError) as error:
+            print(f"cannot continue with the data of this member: {error}", flush=True)
+    data.switch()
+
+
+def _wait(name: str, machines: roster.Roster, credentials: Credentials) -> Start:
+    """Talk to the other members until this empty member may start."""
+    members = machines.members
+    state = _save(replace(_load(), members=tuple(members.values())))
+    listener = peers.Listener(members[name], credentials, state)
+    last = reported = ""
+    time.sleep(_LISTEN_S)
+    while True:
+        confirmed = _take_confirmed()
+        answers = peers.ask({other: url for other, url in members.items() if other != name}, credentials)
+        callers = {other: url for other, url in listener.callers.items() if other not in members}
+        later = {
+            other: answer for other, answer in peers.ask(callers, credentials).items() if isinstance(answer, Running)
+        }
+        everybody = members | {other: callers[other] for other in later}
+        listener.state = state = replace(state, members=tuple(everybody.values()))
+        step = decide(name, everybody, state, answers | later, confirmed)
+        if isinstance(step, Start):
+            return step
+        if isinstance(step, Agree):
+            objection = _objection(machines) if step.is_proposal and NEW_CLUSTER not in confirmed else ""
+            state = replace(state, objection=objection) if objection else replace(state, agreement=step.agreement)
+            listener.state = _save(state)  # only after saving, because the other members rely on the state on the disk
+            continue
+        if isinstance(step, Enrol):
+            step = _enrol(step, name, machines, credentials)
+        if step.why == last != reported:  # ignore a short wait: a member does not answer while it is starting etcd
+            _report(step.why)
+            reported = step.why
+        last = step.why
+        time.sleep(1)
+
+
+def _objection(machines: roster.Roster) -> str:
+    """Return a reason to doubt that the cluster is new, or ""."""
+    if node := evidence.find_node(machines.kubelets):
+        return f"{node} has been a node of this cluster"
+    if any(Path(backups.FOLDER).glob("*.age")):
+        return f"there are backups in {backups.FOLDER}"
+    return "installBy has passed" if datetime.now(UTC) >= machines.install_by else ""
+
+
+def _enrol(step: Enrol, name: str, machines: roster.Roster, credentials: Credentials) -> Wait:
+    etcd = peers.client(secrets.choice(step.voters), credentials)
+    url = machines.members[name]
+    try:
+        if url not in roster.newest_members(etcd, machines).values():
+            return Wait(f"{name} was removed from the cluster file. Switch it off, or give it the newest artifact")
+        if step.predecessor is None:
+            etcd.call("cluster/member/add", {"peerURLs": [url], "isLearner": True})
+        else:
+            etcd.call("cluster/member/remove", {"ID": str(step.predecessor)})
+    except EtcdError as error:
+        return Wait(f"cannot join the etcd cluster yet: {error.reason}. Switch on all other etcd machines")
+    return Wait(f"{name} is joining the etcd cluster")
+
+
+def _take_confirmed() -> list[str]:
+    try:
+        words = CONFIRMED.read_text().split()
+        CONFIRMED.unlink()
+    except FileNotFoundError:
+        return []
+    return words
+
+
+def _report(text: str) -> None:
+    """Report why the member waits, to the journal and to systemd. `nodebake status` reads it from systemd."""
+    if text:
+        print(f"waiting: {text}", flush=True)
+    if address := os.environ.get("NOTIFY_SOCKET"):
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+            systemd.sendto(f"STATUS={text}".encode(), address.replace("@", "\0", 1) if address[0] == "@" else address)
+
+
+def _load() -> Empty:
+    """Return the state that this member stored earlier, or a new state."""
+    try:
+        return peers.empty(json.loads(data.BEGINNING.read_text()))
+    except (OSError, ValueError, LookupError, TypeError, AttributeError):
+        return Empty(secrets.token_hex(16))
+
+
+def _save(state: Empty) -> Empty:
+    data.FOLDER.mkdir(mode=0o700, exist_ok=True)
+    data.write(data.BEGINNING, json.dumps(asdict(state)))
+    return state

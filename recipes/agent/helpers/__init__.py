@@ -1,0 +1,1 @@
+"""Small programs that systemd units run before or beside a daemon."""

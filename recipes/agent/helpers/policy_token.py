@@ -1,0 +1,49 @@
+"""Write the token with which kube-network-policies reads pods and policies: nodebake policy-token
+
+That program authenticates only with the token of a service account. Kubernetes gives nodes tokens only for their pods.
+So the node impersonates a user whose only permission is to request this token. Denied machines get no new tokens.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import time
+from collections.abc import Sequence
+
+from ..host.system import System
+from ..kube.client import Refused
+from ..status import endpoints
+from .wait_for_api import Report
+
+_FOLDER = "/run/secrets/kubernetes.io/serviceaccount"
+_REQUEST = "/api/v1/namespaces/nodebake-policies/serviceaccounts/network-policies/token"
+_REMEDY = ". The cluster may have networkPolicy: false. Bring all machines to the same build: doit update"
+
+
+def main(arguments: Sequence[str]) -> None:
+    """Try until an API server answers. That may take hours, because control planes may still be off."""
+    system = System()
+    report = Report()
+    pause = 0.5
+    while not system.exists(endpoints.CERTIFICATE):
+        time.sleep(1)
+    while True:
+        try:
+            token = _request(system)
+            break
+        except (OSError, Refused) as error:
+            if report.due():
+                report.say(f"{error}{_REMEDY if isinstance(error, Refused) and error.code == 403 else ''}")
+            time.sleep(pause := min(pause * 1.5, 5))
+    folder = system.path(_FOLDER)
+    shutil.copyfile(system.path(endpoints.CA), folder / "ca.crt")
+    (folder / "token.new").write_text(token)
+    (folder / "token.new").replace(folder / "token")
+
+
+def _request(system: System) -> str:
+    body = json.dumps({"spec": {"expirationSeconds": 3600}}).encode()
+    headers = {"Content-Type": "application/json", "Impersonate-User": "nodebake:network-policies"}
+    with endpoints.connect_as_node(system, 30) as connection:
+        return str(json.loads(connection.ask("POST", _REQUEST, body, headers).checked())["status"]["token"])

@@ -1,0 +1,38 @@
+"""Issue the first certificate of a control plane's kubelet: nodebake sign-kubelet HOURS
+
+A control plane has the CA's key anyway. So a reinstalled one needs no token, no deleted Node, and no date before
+installBy. The kubelet renews the certificate like any other.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from cryptography import x509
+
+from ..host.files import set_link
+from ..kube.client_certificates import Authority, mint, write_private
+from . import wait_for_api
+
+AUTHORITY = Authority(Path(wait_for_api.AUTHORITY), Path("/etc/kubernetes/pki/kubernetes-ca.key"))
+
+
+def main(arguments: Sequence[str]) -> None:
+    """Issue the certificate unless the kubelet has a valid one."""
+    with suppress(OSError, ValueError):
+        present = x509.load_pem_x509_certificate(wait_for_api.JOINED.read_bytes())
+        if present.not_valid_before_utc <= datetime.now(UTC) < present.not_valid_after_utc:
+            return
+    wait_for_api.main([])  # a kubelet that starts before its API server retries more and more slowly
+    now = datetime.now(UTC)
+    user = f"system:node:{os.environ['NODE_NAME']}"
+    start = now - timedelta(minutes=5)
+    end = now + timedelta(hours=int(arguments[0]))
+    file = wait_for_api.JOINED.with_name(f"kubelet-client-{now:%Y-%m-%d-%H-%M-%S}.pem")
+    file.parent.mkdir(parents=True, exist_ok=True)
+    write_private(file, mint(AUTHORITY, user, "system:nodes", start, end))
+    set_link(wait_for_api.JOINED, str(file))

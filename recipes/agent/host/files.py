@@ -1,0 +1,100 @@
+"""File operations that leave either the old or the new state after an interruption."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+
+from .system import System
+
+_WRITTEN = ("/etc", "/opt", "/usr/local", "/var/lib/nodebake")  # each may be a file system of its own
+
+
+def sync(system: System) -> None:
+    """Write all changes of an installation to the disk.
+
+    os.sync() would also wait for the volumes of pods, forever if a network file system hangs.
+    """
+    if system.live:
+        file_systems = {Path(folder).stat().st_dev: folder for folder in _WRITTEN}
+        subprocess.run(["sync", "--file-system", *file_systems.values()], check=False)
+
+
+def write_text(target: Path, text: str) -> None:
+    """Write a file atomically. Create its folder if necessary."""
+    target.parent.mkdir(parents=True, exist_ok=True)
+    temporary(target).write_text(text)
+    with temporary(target).open() as file:
+        os.fsync(file.fileno())
+    temporary(target).replace(target)
+
+
+def temporary(target: Path) -> Path:
+    """Return where a file is written before it replaces the target."""
+    return target.with_name(f".{target.name}.new")
+
+
+def is_same(source: Path, target: Path) -> bool:
+    """Return whether both have the same type, owner, mode and content."""
+    try:
+        wanted = source.lstat()
+        present = target.lstat()
+    except OSError:
+        return False
+    if stat.S_IFMT(wanted.st_mode) != stat.S_IFMT(present.st_mode) or wanted.st_uid != present.st_uid:
+        return False
+    if source.is_symlink():
+        return source.readlink() == target.readlink()
+    is_alike = (wanted.st_mode, wanted.st_gid, wanted.st_size) == (present.st_mode, present.st_gid, present.st_size)
+    return is_alike and source.read_bytes() == target.read_bytes()
+
+
+def copy(source: Path, target: Path) -> None:
+    """Copy a file or link with its owner and mode. Create its folder if necessary."""
+    target.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+    target.unlink(missing_ok=True)
+    status = source.lstat()
+    if source.is_symlink():
+        target.symlink_to(source.readlink())
+    else:
+        target.touch(0o600, exist_ok=False)
+        target.write_bytes(source.read_bytes())
+    if os.geteuid() == 0:
+        os.chown(target, status.st_uid, status.st_gid, follow_symlinks=False)
+    if not source.is_symlink():
+        target.chmod(stat.S_IMODE(status.st_mode))
+
+
+def remove(path: Path) -> None:
+    """Remove a file, and what an interrupted run has left of it. A folder or a file may have replaced it already."""
+    for name in (path, temporary(path)):
+        with suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError):
+            name.unlink()
+
+
+def set_link(link: Path, target: str) -> None:
+    """Create or replace a symbolic link atomically."""
+    if not links_to(link, target):
+        link.parent.mkdir(parents=True, exist_ok=True)
+        temporary(link).unlink(missing_ok=True)
+        temporary(link).symlink_to(target)
+        temporary(link).replace(link)
+
+
+def links_to(link: Path, target: str) -> bool:
+    return link.is_symlink() and str(link.readlink()) == target
+
+
+def replace_folder(folder: Path, new: Path | None = None) -> None:
+    """Replace a folder by another one, or remove it. After any interruption, the folder is complete or missing."""
+    old = folder.with_name(f"stage.{folder.name}")  # the next run of first-boot removes it after an interruption
+    shutil.rmtree(old, ignore_errors=True)
+    if folder.exists():
+        folder.rename(old)
+    if new is not None:
+        new.rename(folder)
+    shutil.rmtree(old, ignore_errors=True)

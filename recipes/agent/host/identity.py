@@ -1,0 +1,72 @@
+"""Read which machine this is from its node files. No other module of the agent parses node.json and node.env."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any
+
+from ..status.first_boot import moment_of
+from .system import System
+
+ABOUT = "/etc/nodebake/node.json"
+ENVIRONMENT = "/etc/nodebake/node.env"
+INVENTORY = "/etc/nodebake/inventory.json"  # on control planes only
+
+
+@dataclass(frozen=True)
+class Machine:
+    """The identity of a machine. Fields that the node files do not contain are "" or None."""
+
+    node: str = ""
+    role: str = ""
+    cluster: str = ""
+    cluster_id: str = ""
+    arch: str = ""
+    minted: datetime | None = None
+    install_by: datetime | None = None
+    generation: int | None = None
+
+
+def identity(system: System) -> Machine:
+    """Return the machine's identity from node.json. If that file is missing or damaged, use node.env."""
+    about = _object(system.text(ABOUT))
+    variables = environment(system)
+
+    def value(key: str, variable: str) -> str:
+        return str(about.get(key, variables.get(variable, "")))
+
+    role = value("role", "ROLE")
+    generation = _object(system.text(INVENTORY)).get("generation") if role == "control-plane" else None
+    return Machine(
+        node=value("node", "NODE_NAME"),
+        role=role,
+        cluster=value("cluster", "CLUSTER_NAME"),
+        cluster_id=str(about.get("clusterId", "")),
+        arch=value("arch", "ARCH"),
+        minted=moment_of(value("minted", "MINTED")),
+        install_by=moment_of(value("installBy", "INSTALL_BY")),
+        generation=generation if isinstance(generation, int) else None,
+    )
+
+
+def environment(system: System) -> dict[str, str]:
+    """Return the variables of node.env, without those that are damaged."""
+    variables = {}
+    for name, value in re.findall(r"^(\w+)=(.*)$", system.text(ENVIRONMENT) or "", re.MULTILINE):
+        try:
+            variables[name] = " ".join(shlex.split(value))
+        except ValueError:
+            continue
+    return variables
+
+
+def _object(text: str | None) -> dict[str, Any]:
+    try:
+        value = json.loads(text or "{}")
+    except (ValueError, RecursionError):
+        return {}
+    return value if isinstance(value, dict) else {}

@@ -1,0 +1,49 @@
+"""Warn administrators with Kubernetes Events. `kubectl -n kube-system get events` lists them for an hour."""
+
+from __future__ import annotations
+
+import hashlib
+from datetime import UTC, datetime
+
+from ..controller.inventory import NAMESPACE
+from .backoff import described, say, shown
+from .client import APPLY, Api, Json, Refused
+
+_LONGEST = 1024  # characters of a message; the API server refuses more
+
+
+def warn(api: Api, about: Json, reason: str, message: str) -> None:
+    """Write a Warning about an object, or update the Warning with the same reason. Errors are only logged.
+
+    about: apiVersion, kind and name of the object, and its namespace if it has one
+    reason: a few words in CamelCase
+    """
+    identity = "/".join([*(str(about.get(key, "")) for key in ("apiVersion", "kind", "namespace", "name")), reason])
+    _write(api, identity, "Warning", about, reason, message)
+
+
+def note(api: Api, about: Json, reason: str, message: str, *, is_warning: bool) -> None:
+    """Write a new Event, like warn()."""
+    _write(api, datetime.now(UTC).isoformat(), "Warning" if is_warning else "Normal", about, reason, message)
+
+
+def _write(api: Api, identity: str, kind: str, about: Json, reason: str, message: str) -> None:
+    name = f"nodebake.{hashlib.sha256(identity.encode()).hexdigest()[:16]}"
+    event = {
+        "apiVersion": "v1",
+        "kind": "Event",
+        "metadata": {"name": name, "namespace": NAMESPACE},
+        "involvedObject": about,
+        "type": kind,
+        "reason": reason,
+        "message": shown(message, _LONGEST - 3),
+        "eventTime": datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ"),
+        "action": reason,
+        "reportingComponent": "nodebake.local/controller",
+        "reportingInstance": "nodebake-controller",
+    }
+    path = f"/api/v1/namespaces/{NAMESPACE}/events/{name}"
+    try:
+        api.call("PATCH", path, event, query={"fieldManager": "nodebake", "force": "true"}, kind=APPLY)
+    except (Refused, OSError) as error:
+        say(f"events: cannot write {reason} about {about['kind']} {about['name']}: {described(error)}")

@@ -1,0 +1,149 @@
+"""A work queue of object names, with pauses after writes and failures."""
+
+from __future__ import annotations
+
+import heapq
+import random
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from typing import NoReturn
+
+from .backoff import Trouble, described, say
+from .client import Refused, is_unavailable
+
+_NOW = float("-inf")
+
+
+class Pauses:
+    """A pause for each name. It doubles each time that it is extended.
+
+    Pauses limit the number of writes if somebody keeps reverting an object, or if every write of an object fails.
+    """
+
+    def __init__(self, longest: float = 60.0, forgotten: float = 600.0) -> None:
+        """Start without pauses.
+
+        longest: maximum length of a pause in seconds
+        forgotten: seconds after the end of a pause until the next pause is short again
+        """
+        self._longest = longest
+        self._forgotten = forgotten
+        self._pauses: OrderedDict[str, tuple[int, float]] = OrderedDict()  # name -> (times, end), latest extension last
+
+    def extend(self, name: str) -> float:
+        """Start the next pause. Returns its length in seconds: 0.25, 0.5, 1, 2 ..."""
+        now = time.monotonic()
+        while self._pauses and next(iter(self._pauses.values()))[1] + self._forgotten < now:
+            self._pauses.popitem(last=False)
+        times, end = self._pauses.pop(name, (0, now))
+        times = times if end + self._forgotten >= now else 0
+        length = min(0.25 * 2.0 ** min(times, 20), self._longest)
+        self._pauses[name] = (times + 1, now + length)
+        return length
+
+    def left(self, name: str) -> float:
+        """Return the seconds until the pause ends, or 0 if there is none."""
+        _, end = self._pauses.get(name, (0, 0.0))
+        return max(0.0, end - time.monotonic())
+
+
+class Work:
+    """A queue of names, in which each name is at most once.
+
+    The order is partly random, so that control planes rarely work on the same object at the same time. A name can move
+    back by at most the length of the queue, so that it never waits for ever.
+    """
+
+    def __init__(self, what: str) -> None:
+        self._what = what
+        self._when: dict[str, float] = {}
+        self._later: list[tuple[float, str]] = []
+        self._ready: list[tuple[float, str]] = []
+        self._count = 0
+        self._changed = threading.Condition()
+        self._pauses = Pauses()
+        self._failures: dict[str, str] = {}  # name -> what was logged last
+
+    def add(self, name: str, delay: float = 0.0) -> None:
+        """Queue a name, unless it is already queued for an earlier time.
+
+        delay: seconds until the name is due
+        """
+        when = time.monotonic() + delay if delay > 0 else _NOW
+        with self._changed:
+            if name in self._when and self._when[name] <= when:
+                return
+            self._when[name] = when
+            if when == _NOW:
+                self._queue(name)
+            else:
+                heapq.heappush(self._later, (when, name))
+            self._changed.notify()
+
+    def add_all(self, names: Iterable[str]) -> None:
+        ordered = list(names)
+        random.shuffle(ordered)
+        for name in ordered:
+            self.add(name)
+
+    def take(self) -> str:
+        """Wait for a name that is due, and remove it from the queue."""
+        with self._changed:
+            while True:
+                now = time.monotonic()
+                while self._later and self._later[0][0] <= now:
+                    when, name = heapq.heappop(self._later)
+                    if self._when.get(name) == when:  # otherwise the name was queued again for an earlier time
+                        self._when[name] = _NOW
+                        self._queue(name)
+                if self._ready:
+                    _, name = heapq.heappop(self._ready)
+                    del self._when[name]
+                    return name
+                self._changed.wait(self._later[0][0] - now if self._later else None)
+
+    def _queue(self, name: str) -> None:
+        self._count += 1
+        place = self._count + random.uniform(0, len(self._ready))  # noqa: S311
+        heapq.heappush(self._ready, (place, name))
+
+    def pause(self, name: str) -> None:
+        """Delay a name by a pause that grows each time. look() calls this whenever it writes an object."""
+        self._pauses.extend(name)
+
+    def run(self, look: Callable[[str], float | None]) -> NoReturn:
+        """Call look() for each name that is due, for ever.
+
+        look: processes one name. It returns the seconds until the name is due again, or None.
+
+        A failure delays only its own name. All names are delayed only while the API server is overloaded or does not
+        answer. That delay is short, because an attacker can create an object whose requests always fail in this way.
+        """
+        trouble = Trouble(self._what, longest=1.0)
+        while True:
+            name = self.take()
+            if (left := self._pauses.left(name)) > 0:
+                self.add(name, left)
+                continue
+            try:
+                again = look(name)
+            except Exception as error:
+                self.add(name, self._pauses.extend(name))
+                if is_unavailable(error):
+                    time.sleep(trouble.wait(error))
+                else:
+                    self._report(name, error)
+            else:
+                trouble.over()
+                self._failures.pop(name, None)
+                if again is not None:
+                    self.add(name, again)
+
+    def _report(self, name: str, error: Exception) -> None:
+        """Log a failure, unless it was logged already or another control plane was faster."""
+        text = described(error)
+        if self._failures.get(name) != text and not (isinstance(error, Refused) and error.code in (404, 409)):
+            self._failures[name] = text
+            say(f"{self._what}: {name}: {text}; trying again")

@@ -1,0 +1,133 @@
+"""Remove secrets from text: everything that looks like a secret, and the known secrets of this machine."""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from collections.abc import Iterable
+
+from ..host.system import System
+
+HIDDEN = "[removed]"
+
+_PEM = re.compile(r"-----BEGIN [A-Z0-9 ]*PRIVATE KEY.*?(?:-----END [A-Z0-9 ]*PRIVATE KEY-----|\Z)", re.DOTALL)
+# The end of a key whose beginning was cut off.
+_PEM_END = re.compile(r"\A(?:(?!-----BEGIN ).)*?-----END [A-Z0-9 ]*PRIVATE KEY-----", re.DOTALL)
+_BOOTSTRAP_TOKEN = re.compile(r"(?<![a-z0-9])[a-z0-9]{6}\.[a-z0-9]{16}(?![a-z0-9])")
+_JWT = re.compile(r"\beyJ[\w-]{10,}\.[\w-]{10,}\.[\w-]*")
+_HEADER = re.compile(r"((?:proxy-)?authorization[\"']?[ \t]*[:=][ \t]*)(\S[^\r\n]*)", re.IGNORECASE)
+_BEARER = re.compile(r"\b(bearer[ \t]+)([\w.~+/=-]+)", re.IGNORECASE)
+_URL = re.compile(r"(\b[a-z][a-z0-9+.-]{0,20}://)([^\s/@:]*:[^\s/@]+)(?=@)", re.IGNORECASE)
+# Values whose name ends like that of a secret: token, bootstrap-token, "token-secret", AUTH_PASS, PrivateKey.
+_NAMED = re.compile(
+    r"""((?:client-key-data|(?<!initial-cluster-)token|token-secret|secret|passw(?:or)?d|passphrase|auth[_-]?pass|identitytoken
+        |(?:private|preshared|api|access|secret)[_-]?key|(?<=["'])auth)["']?[ \t]*[:=][ \t]*)
+        ("(?:[^"\\\n]|\\.)*"|'[^'\n]*'|[^\s"',;&}\]]+)""",
+    re.IGNORECASE | re.VERBOSE,
+)
+# The same with a space between name and value, as on command lines and in some configuration files.
+_SPACED = re.compile(
+    r"(?<!\S)((?:--?(?:password|passwd|token|secret)|auth_pass|(?:wpa-)?psk)[ \t]+)(\S+)", re.IGNORECASE
+)
+_LOGIN = re.compile(r"(?<!\S)((?:-u|--user)[ \t]+[^\s:]+:)(\S+)")
+_WORD = re.compile(r"[A-Za-z0-9+/_=-]{10,}")
+
+# Files with this machine's secrets. Secrets that are found in these files are removed wherever else they occur.
+_PLACES = (
+    "etc/kubernetes/*/*.key",
+    "etc/etcd/pki/*.key",
+    "etc/kubernetes/*.conf",
+    "etc/kubernetes/encryption.yaml",
+    "etc/nodebake/*.key",
+    "etc/nodebake/objects/*",
+    "var/lib/kubelet/pki/*.pem",
+    "var/lib/kubelet/config.json",
+    "var/lib/kubelet/*.conf",
+    "var/lib/kubelet/kubeconfig",
+    "etc/ssh/ssh_host_*_key",
+    "run/nodebake-controller/*",
+)
+
+
+def _encodings(word: bytes) -> tuple[str, ...]:
+    """Return the base64 forms of a word inside a longer text.
+
+    Base64 encodes groups of three bytes, so the form depends on the position in the group at which the word starts.
+    """
+    forms = []
+    for shift in range(3):
+        whole = (len(word) + shift) // 3 * 3 - shift
+        text = base64.b64encode(bytes(shift) + word[:whole]).decode()
+        forms.append(text[4:] if shift else text)
+    return tuple(forms)
+
+
+_ENCODED_KEY = _encodings(b"PRIVATE KEY")
+
+
+class Scrubber:
+    """Replaces secrets in text by HIDDEN.
+
+    secrets: values to replace, whatever they look like
+    """
+
+    def __init__(self, secrets: Iterable[str] = ()) -> None:
+        values = {value for value in secrets if len(value) >= 4}
+        self._words = {value for value in values if _WORD.fullmatch(value)}
+        self._others = sorted(values - self._words, key=len, reverse=True)
+
+    @classmethod
+    def of(cls, system: System) -> Scrubber:
+        """Return a scrubber that knows this machine's secrets, as far as this user may read them."""
+        texts = [system.text(path, 64 << 20) for place in _PLACES for path in system.glob(place)]
+        return cls(value for text in texts if text is not None for value in _secrets(text))
+
+    def scrub(self, text: str) -> str:
+        text = _PEM_END.sub(HIDDEN, text)
+        text = _PEM.sub(HIDDEN, text)
+        text = _HEADER.sub(rf"\g<1>{HIDDEN}", text)
+        text = _BEARER.sub(rf"\g<1>{HIDDEN}", text)
+        text = _URL.sub(rf"\g<1>{HIDDEN}", text)
+        text = _NAMED.sub(rf"\g<1>{HIDDEN}", text)
+        text = _SPACED.sub(rf"\g<1>{HIDDEN}", text)
+        text = _LOGIN.sub(rf"\g<1>{HIDDEN}", text)
+        text = _JWT.sub(HIDDEN, text)
+        text = _BOOTSTRAP_TOKEN.sub(HIDDEN, text)
+        for value in self._others:
+            text = text.replace(value, HIDDEN)
+        return _WORD.sub(self._word, text)
+
+    def _word(self, match: re.Match[str]) -> str:
+        word = match[0]
+        if word in self._words or word.strip("=") in self._words or any(key in word for key in _ENCODED_KEY):
+            return HIDDEN
+        return word
+
+
+def _secrets(text: str) -> Iterable[str]:
+    """Yield the secret values in the text of a file."""
+    for block in _PEM.findall(text):
+        yield from (line for line in block.splitlines() if not line.startswith("-----"))
+    for _, value in _NAMED.findall(text):
+        yield from _parts(value.strip("\"'"))
+    for token in _BOOTSTRAP_TOKEN.findall(text):
+        yield from _parts(token)
+    try:
+        auths = json.loads(text)["auths"].values()
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        return
+    for login in auths:
+        pair = base64.b64decode(str(login.get("auth", "")) if isinstance(login, dict) else "").decode(errors="replace")
+        yield pair
+        yield pair.partition(":")[2]
+
+
+def _parts(value: str) -> Iterable[str]:
+    """Yield a value, and its long parts after the first dot.
+
+    The part before the dot is left out, because the ID of a bootstrap token is not secret.
+    """
+    yield value
+    yield value.strip("=")
+    yield from (part for part in value.split(".")[1:] if len(part) >= 10)

@@ -1,0 +1,70 @@
+"""Store the orders in the ConfigMap kube-system/nodebake-update.
+
+A write replaces only the version that was read, so two control planes never give turns at the same time. Other users
+may write ConfigMaps too, so orders count only with a control plane's seal.
+"""
+
+from __future__ import annotations
+
+import hmac
+import json
+import time
+from dataclasses import asdict, replace
+from pathlib import Path
+
+from ..controller.inventory_configmap import CONFIG_MAPS
+from ..helpers.sign_kubelet import AUTHORITY
+from ..kube.client import Api, Json, Refused
+from ..kube.client_certificates import Identity, seal
+from ..protocol.daemons import API_PORT
+from ..protocol.rollout import Orders
+from . import progress
+
+_SEAL_KEY = Path("/etc/nodebake/seal.key")
+_NAME = "nodebake-update"
+ABOUT = {"apiVersion": "v1", "kind": "ConfigMap", "namespace": "kube-system", "name": _NAME}  # for Events
+
+
+class Record:
+    """The ConfigMap, for one thread. Methods raise Refused or OSError.
+
+    folder: a folder in memory, for a short-lived certificate
+    """
+
+    def __init__(self, folder: Path) -> None:
+        identity = Identity(AUTHORITY, folder / "client.pem", "nodebake:update")
+        self.api = Api(f"https://127.0.0.1:{API_PORT}", AUTHORITY.certificate, identity, answered=15)
+        self._metadata: Json = {}
+        self._sequence = 0
+
+    def read(self) -> Orders | None:
+        if seen := progress.seen():
+            self._sequence = max(self._sequence, seen.sequence)
+        try:
+            stored = self.api.call("GET", f"{CONFIG_MAPS}/{_NAME}")
+        except Refused as refused:
+            if refused.code != 404:
+                raise
+            stored = {}
+        self._metadata = stored.get("metadata", {})
+        text, sealed = (stored.get("data", {}).get(key, "").encode() for key in ("orders", "seal"))
+        if not text.startswith(b"{") or not hmac.compare_digest(sealed, seal(_SEAL_KEY, text).encode()):
+            return None
+        orders = Orders.parse(json.loads(text))
+        if orders.sequence < self._sequence:  # replayed, or from a backup of etcd
+            return None
+        self._sequence = orders.sequence
+        return orders
+
+    def write(self, orders: Orders) -> bool:
+        """Store the orders. Return False if the ConfigMap has changed since the last read()."""
+        text = json.dumps(asdict(replace(orders, sequence=max(time.time_ns(), self._sequence + 1))))
+        data = {"message": orders.summary, "orders": text, "seal": seal(_SEAL_KEY, text.encode())}
+        method, path = ("PUT", f"{CONFIG_MAPS}/{_NAME}") if self._metadata else ("POST", CONFIG_MAPS)
+        try:
+            self.api.call(method, path, {"metadata": {**self._metadata, "name": _NAME}, "data": data})
+        except Refused as refused:
+            if refused.code != 409:
+                raise
+            return False
+        return True

@@ -1,0 +1,1 @@
+"""Get programs and libraries from Debian's packages."""

@@ -1,0 +1,358 @@
+"""Resolve Debian packages and their dependencies with apt, and download them.
+
+apt runs as an ordinary user, with a private root directory below build/apt. From the build host's configuration, apt
+uses only the mirrors and the settings to reach them (proxies, certificates, timeouts). apt also downloads the packages,
+so that these settings apply.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import chain
+from pathlib import Path
+from typing import Literal
+from urllib.parse import unquote
+
+from recipes.model.cluster import Arch
+from recipes.sources.build_host import BuildHost
+from recipes.sources.cache import Cache
+from recipes.sources.debian import mirrors
+from recipes.sources.download import WrongBytes
+from recipes.sources.http_client import Unreachable
+from recipes.util.errors import BakeError
+from recipes.util.hashing import hash_file
+from recipes.util.locks import locked
+
+SUITE = "trixie"  # Debian 13, the release that the machines run
+SECURITY = f"{SUITE}-security"
+KEYRINGS = tuple(
+    Path(folder, f"debian-archive-keyring.{ending}")
+    for folder in ("/usr/share/keyrings", "/etc/apt/keyrings")
+    for ending in ("gpg", "pgp")
+)
+BASE = ("?essential", "?priority(required)", "apt", "systemd-sysv")  # with their dependencies: the minimal system
+# The dependencies to add to the named packages:
+#   whole   all of them
+#   only    none
+Scope = Literal["whole", "only"]
+
+_BAD_SIGNATURE = re.compile(r"GPG error|NO_PUBKEY|BADSIG|not signed|signature|NODATA", re.IGNORECASE)
+_NOT_FOUND = re.compile(r"\b404\b|File not found")
+_URI = re.compile(r"^'([^']+)' (\S+) (\d+) SHA256:([0-9a-f]{64})$", re.MULTILINE)
+_OPTIONS = ("--yes", "--no-install-recommends", "--no-upgrade", "-o", "Acquire::ForceHash=SHA256")
+_emptied_roots: set[Path] = set()  # private root directories that this process has already emptied
+
+
+@dataclass(frozen=True, slots=True)
+class Deb:
+    """One package of a Debian archive."""
+
+    name: str
+    version: str
+    arch: str  # "amd64", "arm64" or "all"
+    path: str  # URL path below the archive: "pool/main/h/haproxy/haproxy_3.0.11-1%2bdeb13u5_amd64.deb"
+    security: bool  # True if the package comes from the security archive
+    size: int  # bytes
+    sha256: str
+
+    def __post_init__(self) -> None:
+        """Validate the fields, because they become file paths and lines of files on the machines.
+
+        Both the index of a mirror and the lock file are untrusted input here. Raises BakeError if a field is malformed.
+        """
+        patterns = {"name": r"[a-z0-9][a-z0-9+.-]*", "version": r"[A-Za-z0-9.+~:-]+", "arch": "amd64|arm64|all"}
+        patterns |= {"file": r"[A-Za-z0-9.+~:_-]+\.deb", "sha256": "[0-9a-f]{64}"}
+        for field, pattern in patterns.items():
+            if not re.fullmatch(pattern, value := str(getattr(self, field))):
+                raise BakeError(
+                    f"cannot use a Debian package: its {field} is malformed: {value!r}",
+                    remedy="set `debianMirror:` to another mirror of Debian",
+                )
+
+    @property
+    def file(self) -> str:
+        return unquote(self.path.rsplit("/", 1)[-1])
+
+    def __str__(self) -> str:
+        return f"{self.name} {self.version}"
+
+
+class _UpdateFailed(Exception):
+    """`apt-get update` failed for the given sources. The text is apt's error output."""
+
+
+class Archive:
+    """Debian 13 on a mirror, read by apt with a private root directory.
+
+    Only connect() creates instances. It holds the lock of the root directory while an instance is in use.
+    """
+
+    def __init__(self, root: Path, arch: Arch, keyring: Path, build_host: BuildHost) -> None:
+        self.root = root
+        self.main = ""  # URI of the archive in use, with a final "/"; set by use_first()
+        self._progress = build_host.progress
+        self._arch = arch
+        self._keyring = keyring
+        self._security = ""
+        for folder in ("etc/apt.conf.d", "etc/preferences.d", "state/lists/partial", "cache/archives/partial"):
+            (root / folder).mkdir(parents=True, exist_ok=True)
+        (root / "apt.conf").write_text(
+            f'Dir "{root}";\n'
+            f'Dir::Etc "{root}/etc";\n'
+            f'Dir::State "{root}/state";\n'
+            f'Dir::State::status "{root}/status";\n'
+            f'Dir::Cache "{root}/cache";\n'
+            f'Dir::Etc::netrc "{mirrors.SETTINGS}/auth.conf";\n'
+            f'Dir::Etc::netrcparts "{mirrors.SETTINGS}/auth.conf.d";\n'
+            f'APT::Architecture "{arch}";\n'
+            f'APT::Architectures {{ "{arch}"; }};\n'
+            'APT::Sandbox::User "";\n'
+            'APT::Update::Error-Mode "any";\n'
+            'Acquire::Languages "none";\n'
+            'Acquire::Retries "2";\n'
+            'Acquire::http::Timeout "20";\n'
+            'Acquire::https::Timeout "20";\n' + mirrors.connection_settings()
+        )
+
+    def use_first(self, uris: Sequence[str], security_uris: Mapping[str, Sequence[str]]) -> None:
+        """Use the first URI that serves a Debian 13 archive with Debian's signature.
+
+        security_uris: for each URI, the possible URIs of its security archive
+
+        Raises BakeError if no URI is usable.
+        """
+        failures = []
+        for uri in uris:
+            main = self._source(uri, SUITE)
+            try:
+                self._update([main])
+            except _UpdateFailed as error:
+                failures.append((uri, str(error)))
+                continue
+            for failed, output in failures:
+                self._progress.warn(f"cannot use the mirror {failed}: {first_line(output)}")
+            self.main = _with_slash(uri)
+            self._add_updates(main, self._source(uri, f"{SUITE}-updates"), security_uris.get(uri, ()))
+            return
+        uri, output = failures[0]
+        if _BAD_SIGNATURE.search(output):
+            raise BakeError(
+                f"cannot use this mirror: its signature is not Debian's: {first_line(output)}",
+                where=uri,
+                remedy="update the package debian-archive-keyring on the build host, or correct `debianMirror:`",
+            )
+        raise BakeError(
+            f"cannot read Debian 13 from this mirror: {first_line(output)}",
+            where=uri,
+            remedy="check the network and apt's proxy, or set `debianMirror:` to a mirror of Debian 13 (trixie)",
+        )
+
+    def _add_updates(self, main: str, updates: str, security_uris: Sequence[str]) -> None:
+        """Add trixie-updates and trixie-security if they exist. Try both at once first, then one by one.
+
+        main, updates: lines for sources.list
+        Raises BakeError if a signature is not Debian's.
+        """
+        reason = f"{self.main} has none beside it"
+        for uri in security_uris[:1]:
+            try:
+                self._update([main, updates, self._source(uri, SECURITY)])
+            except _UpdateFailed:
+                break
+            self._security = _with_slash(uri)
+            return
+        lines = [main]
+        for line, uri in [(updates, ""), *((self._source(uri, SECURITY), uri) for uri in security_uris)]:
+            if self._security:
+                break
+            try:
+                self._update([*lines, line])
+            except _UpdateFailed as error:
+                if _BAD_SIGNATURE.search(str(error)):
+                    raise BakeError(
+                        f"cannot use this mirror: its signature is not Debian's: {first_line(str(error))}",
+                        where=uri or self.main,
+                        remedy="set `debianMirror:` to another mirror of Debian",
+                    ) from None
+                if uri and not _NOT_FOUND.search(str(error)):
+                    reason = f"{uri}: {first_line(str(error))}"
+                continue
+            lines.append(line)
+            self._security = _with_slash(uri) if uri else ""
+        self._update(lines)
+        if not self._security:
+            self._progress.warn(f"packages come without security updates, no {SECURITY}: {reason}")
+
+    def resolve(self, names: Sequence[str], scope: Scope) -> list[Deb]:
+        """Return the named packages and the dependencies that scope adds, sorted by package name."""
+        with self._progress.step(f"resolve Debian packages ({self._arch})", None, "packages") as advance:
+            (self.root / "status").write_text("")  # nothing is installed
+            verb = "download" if scope == "only" else "install"
+            output = self._run("apt-get", verb, "-qq", "--print-uris", *_OPTIONS, *names)
+            debs = sorted((self._deb(*match.groups()) for match in _URI.finditer(output)), key=lambda deb: deb.name)
+            advance(len(debs))
+        return debs
+
+    def download(self, debs: Sequence[Deb], cache: Cache) -> list[Deb]:
+        """Download packages into the cache. Return the packages that the mirror does not have.
+
+        Raises WrongBytes or Unreachable.
+        """
+        if not debs:
+            return []
+        uris = {deb: self._uri(deb) for deb in debs}
+        folder = self.root / "incoming"
+        shutil.rmtree(folder, ignore_errors=True)  # remove the files of an interrupted run
+        folder.mkdir()
+        total = sum(deb.size for deb in debs)
+        with self._progress.step(f"Debian packages ({self._arch})", total, "bytes") as advance:
+            errors = ""
+            remote = [deb for deb in debs if not _is_local(uris[deb])]
+            for deb in debs:
+                if deb not in remote and (file := _local_path(uris[deb])).is_file():
+                    shutil.copyfile(file, folder / deb.sha256)
+            if remote:
+                files = [(uris[deb], str(folder / deb.sha256), f"SHA256:{deb.sha256}") for deb in remote]
+                command = ["/usr/lib/apt/apt-helper", "-qq", "download-file", *chain.from_iterable(files)]
+                with tempfile.TemporaryFile("w+") as log:
+                    with subprocess.Popen(command, env=self._environment, stdout=log, stderr=log) as helper:
+                        while True:
+                            try:
+                                helper.wait(0.2)
+                                break
+                            except subprocess.TimeoutExpired:
+                                advance(sum(path.stat().st_size for path in folder.rglob("*") if path.is_file()))
+                    log.seek(0)
+                    errors = log.read()
+            unavailable = [deb for deb in debs if not self._keep(folder / deb.sha256, deb, uris[deb], errors, cache)]
+            advance(total)
+        return unavailable
+
+    def _keep(self, file: Path, deb: Deb, uri: str, errors: str, cache: Cache) -> bool:
+        """Move a downloaded package into the cache. Return False if the mirror does not have the package.
+
+        errors: error output of apt-helper
+
+        Raises WrongBytes if the digest is wrong, and Unreachable if the download failed for another reason.
+        """
+        if file.is_file():
+            if hash_file(file) == deb.sha256:
+                cache.add(file, deb.sha256)
+                return True
+            reason = "Hash Sum mismatch"
+        else:
+            failed = re.search(rf"^E: Failed to fetch {re.escape(uri)}\s+(.*)$", errors, re.MULTILINE)
+            reason = failed[1] if failed else "404" if _is_local(uri) else first_line(errors)
+        if "Hash Sum mismatch" in reason or "unexpected size" in reason:
+            raise WrongBytes(
+                f"cannot use {deb}: its bytes are not those that Debian signed",
+                where=uri,
+                remedy="the mirror or a proxy damages or replaces files. Set `debianMirror:` to another mirror",
+            )
+        if re.match(r"404|410", reason):
+            return False
+        raise Unreachable(f"cannot download {deb}: {reason}", where=uri, remedy="check the network and run doit again")
+
+    def _deb(self, uri: str, file: str, size: str, sha256: str) -> Deb:
+        name, version, rest = (unquote(part) for part in file.split("_"))
+        security = not uri.startswith(self.main)
+        path = uri.removeprefix(self._security if security else self.main)
+        return Deb(name, version, rest.removesuffix(".deb"), path, security, int(size), sha256)
+
+    def _uri(self, deb: Deb) -> str:
+        return ((self._security if deb.security else "") or self.main) + deb.path
+
+    def _source(self, uri: str, suite: str) -> str:
+        return f"deb [signed-by={self._keyring}] {uri} {suite} main\n"
+
+    def _update(self, lines: Sequence[str]) -> None:
+        (self.root / "etc/sources.list").write_text("".join(lines))
+        with self._progress.step(f"Debian's index ({self._arch})", None, "files"):
+            done = self._call("apt-get", "update", "-q")
+        if done.returncode:
+            raise _UpdateFailed(done.stderr)
+
+    @property
+    def _environment(self) -> dict[str, str]:
+        return {**os.environ, "APT_CONFIG": str(self.root / "apt.conf"), "LC_ALL": "C"}
+
+    def _call(self, *command: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(command, env=self._environment, capture_output=True, text=True, check=False)
+
+    def _run(self, *command: str) -> str:
+        done = self._call(*command)
+        if done.returncode:
+            reasons = re.findall(r"^E: (.*)$", done.stderr, re.MULTILINE) or [done.stderr.strip()]
+            raise BakeError(
+                f"cannot resolve the Debian packages: {'; '.join(reasons)}",
+                where=self.main,
+                remedy="set `debianMirror:` to a complete mirror of Debian 13 (trixie)",
+            )
+        return done.stdout
+
+
+@contextmanager
+def connect(arch: Arch, mirror: str | None, build_host: BuildHost) -> Iterator[Archive]:
+    """Connect to the first usable Debian archive.
+
+    Each architecture has its own private root directory. A lock lets only one process at a time use the directory.
+    Raises BakeError if apt, Debian's archive keys or a usable mirror are missing.
+    """
+    require_program("apt-get", "apt")
+    keyring = next((path for path in KEYRINGS if path.is_file()), None)
+    if keyring is None:
+        raise BakeError(
+            "cannot check the signatures of Debian packages: this build host lacks Debian's archive keys",
+            where=KEYRINGS[0],
+            remedy="install the package debian-archive-keyring",
+        )
+    uris, security_uris = mirrors.candidates(mirror)
+    if not uris:
+        raise BakeError(
+            "cannot find a Debian mirror in the apt configuration of this build host",
+            where=mirrors.SETTINGS,
+            remedy="set `debianMirror:` in the cluster file to the URL of a mirror of Debian 13 (trixie)",
+        )
+    root = (build_host.build / "apt" / arch).resolve()
+    with locked(root / "lock"):
+        if root not in _emptied_roots:  # apt would use the index and settings of an earlier run without checking them
+            for name in ("cache", "etc", "state"):
+                shutil.rmtree(root / name, ignore_errors=True)
+            _emptied_roots.add(root)
+        archive = Archive(root, arch, keyring, build_host)
+        archive.use_first(uris, security_uris)
+        yield archive
+
+
+def require_program(name: str, package: str) -> None:
+    """Raise BakeError if the build host lacks a program of Debian."""
+    if shutil.which(name) is None:
+        raise BakeError(
+            f"cannot prepare Debian packages: {name} is not installed on this build host",
+            remedy=f"install the package {package}. The build host must run Debian or a distribution based on it",
+        )
+
+
+def first_line(output: str) -> str:
+    """Return the first message in the error output of apt or dpkg."""
+    lines = [line.strip().removeprefix("E: ").removeprefix("W: ") for line in output.splitlines() if line.strip()]
+    return lines[0] if lines else "no error message"
+
+
+def _with_slash(uri: str) -> str:
+    return uri if uri.endswith("/") else f"{uri}/"
+
+
+def _is_local(uri: str) -> bool:
+    return uri.startswith(("file:", "copy:"))
+
+
+def _local_path(uri: str) -> Path:
+    return Path("/" + unquote(uri.split(":", 1)[1]).lstrip("/"))

@@ -1,0 +1,162 @@
+"""Provide Debian packages with their dependencies, locked and verified, as files or unpacked.
+
+The lock holds the name, version and SHA-256 (from the signed index) of each package. It is stored beside the cluster's
+secrets. If the lock exists and the cache has all its packages, apt does not run.
+"""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from recipes.model.cluster import Arch, Cluster
+from recipes.model.files import Fetched, Origin
+from recipes.sources.build_host import BuildHost
+from recipes.sources.debian import apt
+from recipes.sources.debian.apt import Deb, Scope
+from recipes.sources.http_client import NotServed
+from recipes.util.errors import BakeError
+from recipes.util.hashing import hash_file
+
+SECTION = "packages"  # section of choices.json that holds the locks
+
+
+def obtain(names: Sequence[str], arch: Arch, cluster: Cluster, build_host: BuildHost) -> list[Fetched]:
+    """Return the named packages and all their dependencies, as verified .deb files.
+
+    The result is sorted by package name. The first call resolves the packages and stores the lock. Later calls use
+    the lock. A locked version may be missing from both the cache and the mirror. With `packages: locked`, that is an
+    error. Otherwise all packages are resolved again, and a warning shows the old and new version of each change.
+
+    Raises BakeError if apt, a mirror or Debian's archive keys are missing, or if a downloaded file has a wrong digest.
+    """
+    strict = cluster.packages == "locked"
+    return _locked(names, "whole", arch, build_host, cluster.debian_mirror, strict)
+
+
+def obtain_system(names: Sequence[str], arch: Arch, cluster: Cluster, build_host: BuildHost) -> list[Fetched]:
+    """Return the named packages, all their dependencies and the minimal Debian 13 itself, for a bootable disk.
+
+    Locking and exceptions are the same as for obtain().
+    """
+    strict = cluster.packages == "locked"
+    return _locked([*apt.BASE, *names], "whole", arch, build_host, cluster.debian_mirror, strict)
+
+
+def obtain_alone(names: Sequence[str], arch: Arch, cluster: Cluster, build_host: BuildHost) -> list[Fetched]:
+    """Return the named packages without their dependencies. Otherwise the same as obtain()."""
+    return _locked(names, "only", arch, build_host, cluster.debian_mirror, cluster.packages == "locked")
+
+
+def headers(arch: Arch, build_host: BuildHost, mirror: str | None = None) -> AbstractContextManager[Path]:
+    """Unpack Debian 13's libseccomp-dev into a temporary directory, which exists until the `with` block ends.
+
+    The directory contains usr/include, usr/lib/<triplet>/libseccomp.a and the library's .pc file. The static library
+    needs no symbol newer than glibc 2.34, so it also links on Debian 12 (gcc 12).
+    """
+    return _unpacked(_locked(["libseccomp-dev"], "only", arch, build_host, mirror, False), build_host)
+
+
+def unpacked(
+    names: Sequence[str], scope: Scope, arch: Arch, cluster: Cluster, build_host: BuildHost
+) -> AbstractContextManager[Path]:
+    """Unpack packages of Debian 13 into a temporary directory, which exists until the `with` block ends.
+
+    The packages are not installed: none of their scripts run.
+    """
+    strict = cluster.packages == "locked"
+    return _unpacked(_locked(names, scope, arch, build_host, cluster.debian_mirror, strict), build_host)
+
+
+def static_program(
+    package_name: str, name: str, arch: Arch, build_host: BuildHost, mirror: str | None = None
+) -> Fetched:
+    """Return a statically linked program from /usr/bin of a package of Debian 13."""
+    [package] = _locked([package_name], "only", arch, build_host, mirror, False)
+    with _unpacked([package], build_host) as folder:
+        program = folder / "usr/bin" / name
+        size = program.stat().st_size
+        sha256 = hash_file(program)
+        return Fetched(name, build_host.cache.add(program, sha256), sha256, size, package.origin)
+
+
+def _locked(
+    names: Sequence[str], scope: Scope, arch: Arch, build_host: BuildHost, mirror: str | None, strict: bool
+) -> list[Fetched]:
+    """Return the locked packages, from the cache or from the mirror. If there is no lock, resolve and lock them first.
+
+    strict: raise NotServed if the mirror no longer has a locked version, instead of resolving all packages again
+    """
+    cache = build_host.cache
+    wanted = sorted(set(names))
+    key = " ".join([arch, scope, *wanted])
+    remembered: list[dict[str, Any]] | None = build_host.choices.get(SECTION, key)
+    debs = [Deb(**fields) for fields in remembered or ()]
+    missing = [deb for deb in debs if cache.find(deb.sha256) is None]
+    if remembered is None or missing:
+        with apt.connect(arch, mirror, build_host) as archive:
+            if remembered is None:
+                debs = archive.resolve(wanted, scope)
+                missing = [deb for deb in debs if cache.find(deb.sha256) is None]
+            if unavailable := archive.download(missing, cache):
+                if strict or remembered is None:
+                    raise NotServed(
+                        f"cannot download {', '.join(map(str, unavailable))}: the mirror does not have them",
+                        where=archive.main,
+                        remedy="set `debianMirror:` to a mirror that has them, or allow other versions with"
+                        " `packages: current`",
+                    )
+                before = debs
+                debs = archive.resolve(wanted, scope)
+                missing = [deb for deb in debs if cache.find(deb.sha256) is None]
+                if unavailable := archive.download(missing, cache):
+                    raise NotServed(
+                        f"cannot download {unavailable[0]}: the mirror's index lists it, but the file is missing",
+                        where=archive.main,
+                        remedy="run doit again later, or set `debianMirror:` to another mirror",
+                    )
+                for difference in _differences(before, debs):
+                    build_host.progress.warn(f"the mirror no longer has all locked packages: {difference}")
+        build_host.choices.remember(SECTION, key, [asdict(deb) for deb in debs])
+    return [
+        Fetched(deb.file, cache.path(deb.sha256), deb.sha256, deb.size, Origin(deb.name, deb.version, "debian"))
+        for deb in debs
+    ]
+
+
+def _differences(before: Iterable[Deb], after: Iterable[Deb]) -> Iterator[str]:
+    """Yield one message for each package whose version changed: "haproxy 3.0.11-1 -> 3.0.12-1"."""
+    old, new = ({deb.name: deb.version for deb in debs} for debs in (before, after))
+    for name in sorted(old | new):
+        if old.get(name) != new.get(name):
+            yield f"{name} {old.get(name, 'not needed')} -> {new.get(name, 'not needed')}"
+
+
+@contextmanager
+def _unpacked(packages: Sequence[Fetched], build_host: BuildHost) -> Iterator[Path]:
+    """Unpack packages, without installing them, into a directory that exists until the `with` block ends.
+
+    The unpacked files are not kept for later runs, because only the packages have digests to verify.
+    """
+    with build_host.cache.temporary_folder() as temporary:
+        folder = temporary / "files"
+        for package in packages:
+            unpack(package, folder)
+        folder.chmod(0o755)
+        yield folder
+
+
+def unpack(package: Fetched, folder: Path) -> None:
+    """Unpack a package into a folder, without installing it. Raises BakeError if dpkg-deb is missing or fails."""
+    apt.require_program("dpkg-deb", "dpkg")
+    done = subprocess.run(["dpkg-deb", "--extract", package.path, folder], capture_output=True, text=True)
+    if done.returncode:
+        raise BakeError(
+            f"cannot unpack this Debian package: {apt.first_line(done.stderr)[:500]}",
+            where=package.path,
+            remedy="remove the file and run doit again",
+        )

@@ -1,0 +1,236 @@
+"""Take programs out of Debian 13 packages, together with every library that they load.
+
+A payload brings these programs with their own loader and libraries, so they run on any distribution, and nothing is
+installed on the machine. They are extracted once and kept in the cache as a tar archive. relocate() then sets the
+absolute path of the loader, which depends on the payload.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import shutil
+import subprocess
+import sysconfig
+import tarfile
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from fnmatch import fnmatchcase
+from pathlib import Path, PurePosixPath
+from typing import IO, Any, cast
+
+from recipes.model.cluster import Arch, Cluster
+from recipes.model.files import Fetched, Origin
+from recipes.sources.build_host import BuildHost
+from recipes.sources.debian import apt
+from recipes.sources.debian import packages as debian
+from recipes.sources.golang import native_arch
+from recipes.util.errors import BakeError
+from recipes.util.hashing import hash_file
+from recipes.util.workers import CORES
+
+Selection = Mapping[str, Sequence[str]]  # package -> paths in it, with * and ?; a folder stands for all files in it
+PYTHON = "python3.13"
+SECTION = "runtime"  # section of choices.json that holds the digests of the archives
+_VERSION = 1  # of the archives' layout: another number makes new archives
+_FOLDERS = {"usr/bin": "bin", "usr/sbin": "bin", "usr/lib": "lib"}  # in a package -> in the runtime
+# Libraries that programs load without naming them in their headers. glibc needs libgcc_s to end a thread.
+_LOADED_LATER = ("libgcc_s.so.1",)
+_TRIPLET: Mapping[Arch, str] = {"amd64": "x86_64-linux-gnu", "arm64": "aarch64-linux-gnu"}
+_LOADER: Mapping[Arch, str] = {"amd64": "ld-linux-x86-64.so.2", "arm64": "ld-linux-aarch64.so.1"}
+
+
+def obtain(selection: Selection, arch: Arch, cluster: Cluster, host: BuildHost) -> list[Fetched]:
+    """Return a tar archive with the selected files and the libraries that they need, and the packages it came from.
+
+    In the archive, programs are in bin/, libraries in lib/, and copyright files in licenses/. Python's standard library
+    is compiled.
+
+    Raises BakeError as debian.obtain() does, and if a package lacks a selected file or library.
+    """
+    debs = debian.obtain(list(selection), arch, cluster, host)
+    inputs = json.dumps([_VERSION, selection, [deb.sha256 for deb in debs]], sort_keys=True)
+    key = hashlib.sha256(inputs.encode()).hexdigest()
+    built: dict[str, Any] | None = host.choices.get(SECTION, key)
+    if built is None or host.cache.find(built["sha256"]) is None:
+        with host.progress.step(f"take programs out of Debian packages ({arch})", None, "packages"):
+            built = _build(selection, debs, arch, cluster, host)
+        host.choices.remember(SECTION, key, built)
+    origin = Origin("runtime", apt.SUITE, "debian")
+    path = host.cache.path(built["sha256"])
+    archive = Fetched(f"runtime-{arch}.tar", path, built["sha256"], built["size"], origin)
+    return [archive, *(deb for deb in debs if deb.origin.component in built["packages"])]
+
+
+def _build(
+    selection: Selection, debs: Sequence[Fetched], arch: Arch, cluster: Cluster, host: BuildHost
+) -> dict[str, Any]:
+    """Add the archive to the cache. Return its SHA-256 (hex), its size in bytes, and the packages it came from."""
+    with host.cache.temporary_folder() as folder:
+        temporary = folder.resolve()  # the links in packages are resolved too
+        with ThreadPoolExecutor(CORES) as pool:
+            list(pool.map(lambda deb: debian.unpack(deb, temporary / deb.origin.component), debs))
+        files = _with_libraries(_selected(selection, temporary), temporary, arch)
+        packages = sorted({path.relative_to(temporary).parts[0] for path in files.values()})
+        for package in packages:
+            documentation = temporary / package / "usr/share/doc" / package
+            # Packages from the same source may link to the documentation of one of them.
+            owner = documentation.readlink().name if documentation.is_symlink() else package
+            files[f"licenses/{package}"] = temporary / owner / "usr/share/doc" / owner / "copyright"
+        with debian.unpacked([PYTHON], "whole", native_arch() or arch, cluster, host) as tools:
+            files |= compile_modules(files, temporary / ".compiled", tools)
+        archive = temporary / "runtime.tar"
+        _pack(files, archive)
+        sha256 = hash_file(archive)
+        size = archive.stat().st_size
+        host.cache.add(archive, sha256)
+    return {"sha256": sha256, "size": size, "packages": packages}
+
+
+def extract(runtime: Path, folder: Path) -> dict[str, Path]:
+    """Unpack an archive from obtain(). Return its files: path in the payload -> path on the build host."""
+    files: dict[str, Path] = {}
+    with tarfile.open(runtime) as tar:
+        for member in tar:  # not extractall(): Debian 12's Python does not have its filters
+            path = files[member.name] = folder / member.name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with cast(IO[bytes], tar.extractfile(member)) as source, path.open("wb") as target:
+                shutil.copyfileobj(source, target)
+            path.chmod(member.mode)
+    return files
+
+
+def compile_modules(files: Mapping[str, Path], folder: Path, tools: Path) -> dict[str, Path]:
+    """Compile the Python modules among these files, because machines cannot write into the payload.
+
+    The byte code depends only on the modules, and machines do not compare it with them.
+
+    files: path in the payload -> file
+    folder: a new folder for the byte code
+    tools: folder with the unpacked package PYTHON and its dependencies, for the build host's architecture
+    Return path in the payload -> compiled module. Raises BakeError if a module cannot be compiled.
+    """
+    folder.mkdir()
+    for name, path in files.items():
+        if name.endswith(".py"):
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(path, folder / name)
+    loader = next(tools.glob("usr/lib/*/ld-linux-*.so.*"))
+    command: list[str | Path] = [
+        loader,
+        "--library-path",
+        loader.parent,
+        tools / "usr/bin" / PYTHON,
+        "-I",
+        "-m",
+        "compileall",
+        "-q",
+        "-j1",
+        "--invalidation-mode",
+        "unchecked-hash",
+        "-s",
+        folder,
+        folder,
+    ]
+    environment = {"PYTHONHASHSEED": "0", "LC_ALL": "C.UTF-8", "PATH": os.defpath}
+    done = subprocess.run(command, capture_output=True, text=True, env=environment)
+    if done.returncode:
+        raise BakeError(f"cannot compile Python modules: {(done.stdout + done.stderr).strip()[:500]}", where=folder)
+    return {path.relative_to(folder).as_posix(): path for path in sorted(folder.rglob("*.pyc"))}
+
+
+def relocate(files: Mapping[str, Path], folder: str, arch: Arch) -> None:
+    """Make the programs in these files load everything from a folder of the machine.
+
+    folder: where bin/ and lib/ will be, such as /opt/nodebake/0123456789abcdef
+    """
+    for name, path in files.items():
+        if name.startswith("bin/") and _is_elf(path):
+            _patchelf("--set-interpreter", f"{folder}/lib/{_LOADER[arch]}", path)
+            # DT_RPATH, unlike DT_RUNPATH, also applies to the libraries of libraries.
+            _patchelf("--force-rpath", "--set-rpath", f"{folder}/lib", path)
+
+
+def _selected(selection: Selection, folder: Path) -> dict[str, Path]:
+    """Return the selected files: path in the runtime -> unpacked file. Raises BakeError if a pattern matches none."""
+    files: dict[str, Path] = {}
+    for package, patterns in selection.items():
+        for pattern in patterns:
+            # Debian splits Python into several packages. A package that only depends on others contains nothing itself.
+            matches = [path for path in folder.glob(f"*/{pattern}") if path.exists()]
+            if not matches:
+                raise BakeError(
+                    f"the Debian package {package} does not provide {pattern}",
+                    where="overlays/packages.yaml",
+                    remedy="correct the path: apt-file list PACKAGE",
+                )
+            for match in matches:
+                for path in sorted(match.rglob("*")) if match.is_dir() else [match]:
+                    if not path.is_dir() and not _is_outside(path):
+                        files[_target(path.relative_to(folder))] = path.resolve()
+    return files
+
+
+def _is_outside(path: Path) -> bool:
+    """Return whether the file is a link to an absolute path, such as a configuration file in /etc."""
+    return path.is_symlink() and path.readlink().is_absolute()
+
+
+def _target(path: Path) -> str:
+    """Return where a file of a package goes: haproxy/usr/sbin/haproxy -> bin/haproxy."""
+    name = PurePosixPath(*path.parts[1:])
+    for source, target in _FOLDERS.items():
+        if name.is_relative_to(source):
+            rest = name.relative_to(source)
+            if any(fnmatchcase(rest.parts[0], triplet) for triplet in _TRIPLET.values()):
+                rest = PurePosixPath(*rest.parts[1:])
+            return f"{target}/{rest}"
+    raise ValueError(f"{name} is in none of {', '.join(_FOLDERS)}")
+
+
+def _with_libraries(files: Mapping[str, Path], folder: Path, arch: Arch) -> dict[str, Path]:
+    """Add all libraries that the files need, by the names under which they are loaded."""
+    libraries = {path.name: path for path in sorted(folder.glob(f"*/usr/lib/{_TRIPLET[arch]}/*.so*"))}
+    complete = dict(files)
+    waiting = [*(path for path in files.values() if _is_elf(path))]
+    names = [_LOADER[arch], *_LOADED_LATER]
+    while waiting or names:
+        for name in names:
+            if f"lib/{name}" in complete:
+                continue
+            if name not in libraries:
+                raise BakeError(
+                    f"no Debian package provides the library {name}",
+                    where="overlays/packages.yaml",
+                    remedy="add the package that contains it",
+                )
+            complete[f"lib/{name}"] = libraries[name].resolve()
+            waiting.append(libraries[name].resolve())
+        names = _patchelf("--print-needed", waiting.pop()).split() if waiting else []
+    return complete
+
+
+def _pack(files: Mapping[str, Path], target: Path) -> None:
+    """Write an archive whose bytes depend only on the names and contents of the files."""
+    with tarfile.open(target, "w", format=tarfile.GNU_FORMAT) as tar:
+        for name, path in sorted(files.items()):
+            info = tarfile.TarInfo(name)
+            info.size = path.stat().st_size
+            info.mode = 0o755 if name.startswith("bin/") or name.rpartition("/")[2].startswith("ld-") else 0o644
+            with path.open("rb") as file:
+                tar.addfile(info, file)
+
+
+def _is_elf(path: Path) -> bool:
+    with path.open("rb") as file:
+        return file.read(4) == b"\x7fELF"
+
+
+def _patchelf(*arguments: str | Path) -> str:
+    """Run the program of the Python package patchelf. Return its output."""
+    program = Path(sysconfig.get_path("scripts")) / "patchelf"
+    done = subprocess.run([program, *arguments], capture_output=True, text=True)
+    if done.returncode:
+        raise BakeError(f"patchelf failed: {done.stderr.strip()[:500]}", where=arguments[-1], remedy="run doit again")
+    return done.stdout

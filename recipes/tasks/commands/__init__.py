@@ -1,0 +1,1 @@
+"""The commands of `doit` that are not build steps."""

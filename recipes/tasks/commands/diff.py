@@ -1,0 +1,154 @@
+"""Implement `doit diff`: show what an update would change. Nothing is downloaded, generated or written."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import tarfile
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from recipes.agent.host import systemd
+from recipes.agent.protocol import versions
+from recipes.agent.protocol.daemons import BALANCER
+from recipes.artifacts import node as node_recipe
+from recipes.artifacts import payload
+from recipes.credentials import store
+from recipes.formats import seal
+from recipes.model import addons, distribution
+from recipes.model.cluster import Arch, Cluster, Role
+from recipes.model.files import File
+from recipes.render import overlays, registries
+from recipes.sources import definitions, records
+from recipes.sources.components import load_components
+from recipes.tasks.context import Build
+from recipes.util.errors import BakeError
+from recipes.util.hashing import sha256_of
+from recipes.util.progress import abbreviate
+
+Listing = dict[str, str]  # path -> digest, or name of an ingredient -> its version
+_PLACEHOLDER = "example.invalid/not-built:0"
+
+
+class Machine(NamedTuple):
+    role: str
+    payload: Listing
+    node_files: Listing
+
+
+def outline(cluster: Cluster, role: Role, arch: Arch) -> Listing:
+    """Return what a payload is made of, without building it. Debian's packages have no versions here."""
+    files = overlays.payload(cluster.payload_view, role, arch, defaultdict(lambda: _PLACEHOLDER))
+    files += [*payload.wanted_links(files), *payload.runbook()]
+    listing = payload.versions(cluster) | {f"package {name}": "" for name in overlays.packages(cluster, role)}
+    if role in ("control-plane", "worker"):
+        files += registries.registry_files(cluster)
+        unused = {addon.component for addon in addons.ALL if addon not in addons.enabled(cluster)}
+        listing |= {name: component.version for name, component in load_components().items() if name not in unused}
+        for image in cluster.images:
+            is_archive = image.startswith("/")
+            listing[f"image {Path(image).name if is_archive else image}"] = (
+                sha256_of(Path(image))[:12] if is_archive else ""
+            )
+    return listing | _listing(files)
+
+
+def describe(build: Build, other: Cluster | None) -> Iterator[str]:
+    """Yield the differences between the last build, or another cluster file, and the cluster file.
+
+    Raises BakeError if the cluster has not been built, or if its artifacts are damaged.
+    """
+    if not any(build.paths.nodes.glob("*.tar")):
+        raise BakeError("cannot compare: this cluster has not been built here", remedy="run doit, then change the file")
+    old = _planned(build, other) if other else _built(build)
+    new = _planned(build, build.cluster)
+    groups: dict[tuple[str, ...], list[str]] = {}
+    for name in {**new, **old}:
+        groups.setdefault(tuple(_changes(old.get(name), new.get(name))), []).append(name)
+    unchanged = groups.pop((), [])
+    for lines, names in groups.items():
+        yield f"{abbreviate(names)}:"
+        yield from (f"  {line}" for line in lines)
+    if unchanged:
+        yield f"Unchanged: {abbreviate(unchanged)}" if groups else "No machine changes."
+
+
+def _changes(old: Machine | None, new: Machine | None) -> Iterator[str]:
+    if old is None or new is None:
+        yield "new: install it from its ISO" if new else "not in the cluster file: updates leave it alone"
+        return
+    if old == new:
+        return
+    before = old.payload | old.node_files
+    after = new.payload | new.node_files
+    for name in sorted({name for name, _ in before.items() ^ after.items()}):
+        if name not in before or name not in after:
+            yield f"{'+' if name in after else '-'} {name}"
+        else:
+            yield f"~ {name}" if name.startswith("/") else f"~ {name}: {before[name]} -> {after[name]}"
+    restarted = [unit for unit in systemd.enabled("\n".join(after)) if unit != BALANCER or old.payload != new.payload]
+    services = [unit.removesuffix(".service") for unit in restarted if unit.endswith(".service")]
+    yield f"payload: {'the same' if old.payload == new.payload else 'new'}"
+    yield f"restarts: {', '.join(services)}"
+    yield "drain: yes, its pods move" if versions.needs_drain(new.role, before, after) else "drain: no"
+
+
+def _built(build: Build) -> dict[str, Machine]:
+    machines = {}
+    outlines = {}
+    for record in build.paths.volume.parent.glob("*.img"):
+        release, listing = payload.read_record(record, "release", "outline")
+        outlines[release] = listing
+    for tarball in sorted(build.paths.nodes.glob("*.tar")):
+        sealed, thin = seal.without_payload(tarball)
+        with tarfile.open(fileobj=io.BytesIO(thin[tarfile.BLOCKSIZE :][: sealed.node.size]), mode="r:gz") as tar:
+            contents = {f"/{member.name}": file.read() for member in tar if (file := tar.extractfile(member))}
+        if sealed.payload.release in outlines:
+            files = _listing(File(path, data=data) for path, data in contents.items())
+            role = json.loads(contents[node_recipe.ABOUT])["role"]
+            machines[tarball.stem] = Machine(role, outlines[sealed.payload.release], files)
+        elif any(node.name == tarball.stem for node in build.cluster.nodes):
+            raise BakeError(
+                f"cannot compare: the last build left out {tarball.stem}",
+                remedy="name the earlier cluster file: doit diff FILE",
+            )
+    return machines
+
+
+def _planned(build: Build, cluster: Cluster) -> dict[str, Machine]:
+    """Render all machines, with the last build's payloads and generation, so that only real changes show."""
+    secrets = store.preview(build.store_dir, cluster, now=build.now, key=build.key)
+    generation = build.ownership.last().number + build.secrets.keys.number
+    images: dict[str, str] = defaultdict(lambda: _PLACEHOLDER)
+    images |= {
+        image.name: image.reference
+        for path in build.paths.folder.glob("images/*.json")
+        for image in records.read_images(path)
+    }
+    custom = definitions.read(
+        file for path in build.paths.folder.glob("binaries/*.json") for file in records.read_fetched(path)
+    )
+    payloads = {kind: (outline(cluster, *kind), _last_payload(build.paths.payload(*kind))) for kind in cluster.payloads}
+    machines = {}
+    for node in cluster.nodes:
+        listing, image = payloads[node.role, node.arch]
+        view = cluster.control_plane_view if node.role in ("control-plane", "etcd") else cluster.payload_view
+        fetch = distribution.fetch(cluster, node, sha256=image.sha256, size=image.size)
+        files = node_recipe.node_files(
+            view, node, secrets, image, fetch=fetch, image=images, definitions=custom, generation=generation
+        )
+        machines[node.name] = Machine(node.role, listing, _listing(files))
+    return machines
+
+
+def _last_payload(path: Path) -> payload.BuiltPayload:
+    if not path.exists():
+        return payload.BuiltPayload(path, 1, "0" * 64, "0" * 16)
+    return payload.BuiltPayload(path, path.stat().st_size, *payload.read_record(path, "sha256", "release"))
+
+
+def _listing(files: Iterable[File]) -> Listing:
+    return {file.path: hashlib.sha256(file.data or b"").hexdigest() for file in files}

@@ -1,0 +1,121 @@
+"""Implement the commands that run no tasks, such as `doit info`, and print the result of a build."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from recipes.agent.protocol.rotation import KINDS
+from recipes.credentials import encryption, store
+from recipes.credentials.profiles import admin_owner
+from recipes.model.cluster import Cluster
+from recipes.tasks import history
+from recipes.tasks.commands import report
+from recipes.tasks.context import Build
+from recipes.util.errors import BakeError, BakeErrors
+
+
+def info(build: Build, names: Sequence[str]) -> None:
+    """Print a description of the cluster, or of the named machines."""
+    build = replace(build, generates=False)
+    if not names:
+        print(report.cluster(build))
+    for node in [build.cluster.node(name.removeprefix("node:")) for name in names]:
+        print(report.machine(build, node))
+
+
+def diff(build: Build, files: Sequence[str]) -> None:
+    """Print what would change on the machines, since the last build or since another cluster file."""
+    from recipes.clusterfile import validation
+    from recipes.tasks.commands.diff import describe
+
+    if len(files) > 1:
+        raise BakeError("cannot compare with several files", remedy="run doit diff OLD-FILE cluster=NEW-FILE")
+    build = replace(build, generates=False)
+    print(*describe(build, validation.load(Path(files[0]), now=build.now) if files else None), sep="\n")
+    history.check_changes(build)
+
+
+def rekey(build: Build, names: Sequence[str]) -> None:
+    """Generate new keys, tokens and dates for machines or administrators, or new keys for the whole cluster."""
+    if not names:
+        raise BakeError(
+            "cannot rekey: no machine, administrator or key is named",
+            remedy=f"run doit rekey NODE ..., doit rekey admin.conf, or doit rekey {' '.join(KINDS)}",
+        )
+    kinds = [kind for kind in KINDS if kind in names]
+    owners = dict.fromkeys(_owner(build.cluster, name.removeprefix("node:")) for name in names if name not in kinds)
+    before = replace(build, generates=False).secrets
+    store.rekey(build.store_dir, build.cluster, owners, now=build.now, kinds=kinds, key=build.key)
+    print(report.rekeyed(replace(build, generates=False), list(owners), before))
+
+
+def _owner(cluster: Cluster, word: str) -> str:
+    """Return the owner of the keys that a word refers to: a machine, or an administrator (alice or alice.conf)."""
+    is_machine = any(node.name == word for node in cluster.nodes)
+    if not is_machine and (name := word.removesuffix(".conf")) in cluster.admins:
+        return admin_owner(name)
+    return cluster.node(word).name
+
+
+def verify(build: Build, names: Sequence[str]) -> None:
+    """Print a line for each intact artifact. Raises BakeErrors for the others."""
+    from recipes.tasks.commands.verify import Verifier
+
+    if not names:
+        raise BakeError("cannot verify: no file is named", remedy="run doit verify FILE ...")
+    verifier = Verifier(replace(build, generates=False))
+    errors = list[BakeError]()
+    for name in names:
+        try:
+            print(f"{name}: {verifier.verify(Path(name))}", flush=True)
+        except BakeError as error:
+            errors.append(error)
+    if errors:
+        raise BakeErrors(errors)
+
+
+def bump(build: Build, words: Sequence[str]) -> None:
+    """Move a component to another version, and print what remains to be done."""
+    from recipes.tasks.commands import bump
+
+    if len(words) != 2:
+        raise BakeError(
+            "cannot change a version: name the component and its new version",
+            remedy="run doit bump COMPONENT VERSION, for example doit bump kubernetes v1.37.3",
+        )
+    component, version = words
+    for remaining_task in bump.change_version(component, version, build.host):
+        print(f"- {remaining_task}")
+
+
+def encrypt(build: Build, recipients: Sequence[str]) -> None:
+    """Encrypt the secret store with a passphrase, or for age recipients."""
+    encryption.encrypt(build.store_dir, build.key, recipients)
+    print(f"Encrypted the secret store as {build.store_dir / encryption.ENCRYPTED}, and removed its plain files.")
+    print("Artifacts (kubeconfigs, seeds, tarballs) still contain secrets, and backups may contain the plain files.")
+
+
+def decrypt(build: Build, words: Sequence[str]) -> None:
+    """Write the plain files of the secret store again."""
+    if words:
+        raise BakeError(f"cannot decrypt {words[0]}: this command takes no name", remedy="run doit decrypt")
+    encryption.decrypt(build.store_dir, build.key)
+    print(f"Decrypted the secret store in {build.store_dir}.")
+
+
+def finish(build: Build, selected: Sequence[str]) -> None:
+    """Print what was built, and what to do next.
+
+    selected: names of doit tasks, such as node, node:worker-3 or disk
+    """
+    if "lab" in selected or {"node", "disk", "certs", "update"} & {name.partition(":")[0] for name in selected}:
+        history.remember(build)
+    for kind, describe in (("node", report.summary), ("disk", report.disks), ("certs", report.renewals)):
+        names = {name for task in selected for part, _, name in [task.partition(":")] if part == kind}
+        if names:
+            nodes = [node for node in build.cluster.nodes if kind in selected or node.name in names]
+            print(describe(build, nodes))
+    if "update" in selected:
+        print(report.update(build))

@@ -1,0 +1,393 @@
+"""Describe builds as text: the summaries at the end of a build, and the output of `doit info`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from datetime import datetime
+from pathlib import Path
+
+from recipes.agent.protocol.rotation import CA
+from recipes.credentials import store
+from recipes.credentials.profiles import admin_owner, expiries, owner_word
+from recipes.model import addons, sizing
+from recipes.model.cluster import SCALES, Cluster, Node
+from recipes.sources.records import read_fetched, read_images
+from recipes.tasks.context import Build
+from recipes.tasks.steps import disks as disk_steps
+from recipes.util.progress import abbreviate, amount
+
+ROWS = 24  # machines in the largest table; a longer list is cut to half of this
+
+
+def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Return a table in plain text. Each column is as wide as its widest cell."""
+    lines = [list(head), *map(list, rows)]
+    widths = [max(len(line[column]) for line in lines) for column in range(len(head))]
+    filled = ([cell.ljust(width) for cell, width in zip(line, widths, strict=True)] for line in lines)
+    return "\n".join("  ".join(cells).rstrip() for cells in filled)
+
+
+def facts(*pairs: tuple[str, str]) -> list[str]:
+    """Return one line "name  value" for each pair, with aligned values."""
+    return table(pairs[0], pairs[1:]).splitlines()
+
+
+def summary(build: Build, nodes: Sequence[Node]) -> str:
+    """Describe the built machines: artifacts, sizes, sources, expiry dates, and what to do next."""
+
+    def row(node: Node) -> Sequence[str]:
+        sizes = _size(build.paths.tarball(node)), _size(build.paths.seed(node))
+        return node.name, node.role, str(node.address), node.media, *sizes, _first_expiry(build, node)
+
+    head = ("MACHINE", "ROLE", "ADDRESS", "MEDIA", "TARBALL", "SEED", "CERTIFICATES EXPIRE")
+    lines = [
+        "",
+        *_machine_table(head, nodes, row),
+        "",
+        f"Sources: {_sources(build)}",
+        _install_by(build, nodes),
+        _signing_key(build),
+        "",
+        *_next_steps(build),
+    ]
+    return "\n".join(lines)
+
+
+def disks(build: Build, nodes: Sequence[Node]) -> str:
+    """Describe the built disk images: their sizes, and the command that writes one to a disk."""
+
+    def row(node: Node) -> Sequence[str]:
+        image = build.paths.disk(node)
+        return node.name, _short(image), _size(image), amount(disk_steps.layout(build, node).size, "bytes")
+
+    lines = ["", *_machine_table(("MACHINE", "DISK IMAGE", "SIZE", "UNPACKED"), nodes, row), ""]
+    lines += [
+        _install_by(build, nodes),
+        "Write a disk image to a machine's disk, for example:",
+        f"  gzip -dc {_short(build.paths.disk(nodes[0]))} | sudo dd of=/dev/sdX bs=4M conv=fsync",
+        "Disk images contain secrets, like the seeds.",
+    ]
+    return "\n".join(lines)
+
+
+def update(build: Build) -> str:
+    """Describe the update file, and how to use it."""
+    iso, tar = build.paths.updates
+    return (
+        f"\nWrote {_short(iso)} ({_size(iso)}), and the same as {tar.name}. Its secrets are encrypted.\n"
+        "Next, on any one control plane: sudo nodebake update FILE-or-DEVICE\n"
+        f"The ISOs in {_short(build.paths.seeds)} are new too. Use them for machines that you install after the update."
+    )
+
+
+def renewals(build: Build, nodes: Sequence[Node]) -> str:
+    """Describe the tarballs with new certificates: sizes, expiry dates, and how to apply them."""
+
+    def row(node: Node) -> Sequence[str]:
+        renewal = build.paths.certs(node)
+        return node.name, _short(renewal), _size(renewal), _first_expiry(build, node)
+
+    lines = ["", *_machine_table(("MACHINE", "RENEWAL", "SIZE", "CERTIFICATES EXPIRE"), nodes, row), ""]
+    lines += [
+        "Next, on one machine at a time:",
+        "  1. Copy its renewal to a folder DIR of the machine, and name the copy node.tar.",
+        "  2. Run nodebake apply DIR",
+        "A renewal works only on a machine that has the payload of the last build.",
+        "Renewals contain secrets, like the seeds.",
+    ]
+    return "\n".join(lines)
+
+
+def _machine_table(head: Sequence[str], nodes: Sequence[Node], row: Callable[[Node], Sequence[str]]) -> list[str]:
+    """Return a table with one row for each machine, and a last line if the table is cut."""
+    shown = nodes if len(nodes) <= ROWS else nodes[: ROWS // 2]
+    hidden = len(nodes) - len(shown)
+    return [table(head, map(row, shown)), *([f"... and {hidden} more machines"] if hidden else [])]
+
+
+def rekeyed(build: Build, owners: Sequence[str], before: store.Secrets) -> str:
+    """Describe the result of `doit rekey`: new keys, objects that change in a running cluster, and the next steps.
+
+    owners: names of machines, or profiles.admin_owner() of administrators
+    before: the secrets before the command, to name the old tokens
+    """
+    rows = []
+    changes = list[str]()
+    machines = list[str]()
+    for owner in owners:
+        node = next((node for node in build.cluster.nodes if node.name == owner), None)
+        days = [day for name, day in _expiries(build, node or owner) if not name.endswith("-ca")]
+        certificates = f"{len(days)}, until {min(days)}" if days else "-"
+        if node is None:
+            name = owner_word(owner)
+            rows.append((name, certificates, "-", "-"))
+            changes.append(f"ClusterRoleBinding nodebake:cluster-admins: names the new {name} instead of the old one")
+            continue
+        machines.append(owner)
+        token_ids = [secrets.tokens[owner].id for secrets in (before, build.secrets) if owner in secrets.tokens]
+        tokens = " -> ".join(token_ids) if node.runs_kubelet else "-"
+        rows.append((owner, certificates, tokens, _day(build.secrets.life(owner).install_by)))
+        if node.runs_kubelet:
+            changes += [f"Secret bootstrap-token-{old}: is deleted" for old in token_ids[:-1]]
+            if not node.denied:
+                changes.append(f"Secret bootstrap-token-{token_ids[-1]}: is created, unless {owner} is a Node already")
+    kinds = build.secrets.keys.kinds if build.secrets.keys != before.keys else ()
+    rows += [(kind, f"until {_day(build.secrets.authorities_end)}" if kind == CA else "-", "-", "-") for kind in kinds]
+    steps = [
+        "Run doit update, or doit if the cluster is not installed yet",
+        "On any one control plane: sudo nodebake update FILE",
+    ]
+    if changes:
+        changes.append("ConfigMap nodebake-inventory: gets the next generation")
+        steps[-1] += ". It changes these objects:" + "".join(f"\n       {change}" for change in changes)
+    if kinds:
+        steps.append("Only after the update has finished: replace all ISOs, and the administrators' kubeconfigs")
+    elif machines:
+        steps.append(f"{abbreviate(machines)}: use the new ISO for an installation")
+    lines = [table(("NEW KEYS FOR", "CERTIFICATES", "TOKEN", "INSTALL BY"), rows), "", "Next:"]
+    lines += [f"  {number}. {step}" for number, step in enumerate(steps, 1)]
+    lines.append(f"Back up {_short(build.store_dir)} again.")
+    if machines and CA not in kinds:
+        lines.append("The machines' old certificates stay valid until they expire.")
+    if len(machines) < len(owners):
+        lines.append("The administrators' old certificates lose their rights in step 2.")
+    return "\n".join(lines)
+
+
+def cluster(build: Build) -> str:
+    """Describe the cluster for `doit info`. Components and expiry dates are listed once it is built."""
+    cluster = build.cluster
+    roles = Counter(node.role for node in cluster.nodes)
+    members = [node.name for node in cluster.etcd_members]
+    endpoint = cluster.control_plane_endpoint or cluster.vip or "each control plane"
+    pairs = [
+        ("cluster", f"{cluster.name} ({_short(cluster.file)})"),
+        ("machines", ", ".join(f"{count} {role}" for role, count in roles.items())),
+        ("etcd", f"{cluster.etcd}: {', '.join(members)}"),
+        ("API", f"load balancer: {cluster.load_balancer}; endpoint: {endpoint}"),
+        ("networks", f"pods {cluster.pod_subnet} ({cluster.pod_network}), Services {cluster.service_subnet}"),
+        ("add-ons", _addons(cluster)),
+        ("secret store", _short(build.store_dir)),
+        *_size_of(cluster),
+        *_distribution(build),
+    ]
+    if not store.has_secrets(build.store_dir):
+        return "\n".join([*facts(*pairs), "", "Nothing is built yet. Run doit"])
+    # Two administrators who build from copies of one secret store can compare this line.
+    number, digest = build.ownership.last()
+    pairs.append(("generation", f"{number + build.secrets.keys.number} ({(digest or 'restored')[:8]})"))
+    lines = [*facts(*pairs), "", _install_by(build, cluster.nodes), _signing_key(build)]
+    lines += ["", table(("COMPONENT", "VERSION", "SOURCE"), _components(build))]
+    lines += ["", table(("CREDENTIAL", "OWNER", "EXPIRES"), _credentials(build))]
+    return "\n".join(lines)
+
+
+def _addons(cluster: Cluster) -> str:
+    from recipes.render import operator_objects
+    from recipes.render.addons import installed
+
+    kept = installed(cluster, operator_objects.load(cluster.extra_objects))
+    providers = {addon.key: addon.component if addon in kept else "extraObjects" for addon in addons.enabled(cluster)}
+    return ", ".join(f"{key} ({provider})" for key, provider in providers.items()) or "none"
+
+
+def _size_of(cluster: Cluster) -> list[tuple[str, str]]:
+    """Describe the limits and loads that follow from the number of nodes, and the recommended machines.
+
+    "Sizes" in recipes/clusters/README.md explains the values.
+    """
+    size = sizing.for_cluster(cluster)
+    nodes = len(cluster.kubelets)
+    lines = [
+        ("sized for", f"up to {size.workers:,} workers; each API server handles {size.requests:,} requests at a time"),
+        ("heartbeats", f"{sizing.heartbeats(nodes):,.1f} writes/s from {nodes:,} nodes"),
+    ]
+    if cluster.pod_network == "flannel" and size.workers > SCALES[0]:
+        traffic = f"{sizing.watch_bytes(nodes) / 1e6:,.0f} MB/s at {sizing.NODE_OBJECT // 1000} kB for each Node"
+        lines.append(("flannel", f"{sizing.watch_events(nodes):,.0f} events/s from all API servers, {traffic}"))
+    lines += [(f"{role} needs", str(machine)) for role, machine in sizing.machines(cluster).items()]
+    cpus, memory = sizing.WORKER_OVERHEAD
+    lines.append(("worker needs", f"{cpus} CPUs and {memory} MiB more than its pods"))
+    disk = f"one synchronous write in under {sizing.SYNC_LIMIT} ms (99th percentile); first boot measures the average"
+    return [*lines, ("etcd's disk", disk)]
+
+
+def _distribution(build: Build) -> list[tuple[str, str]]:
+    """Describe how much the payload server has to send, and how long that takes. Only built payloads are counted."""
+    paths = {(role, arch): build.paths.payload(role, arch) for role, arch in build.cluster.payloads}
+    built = {payload: path.stat().st_size for payload, path in paths.items() if path.exists()}
+    downloads = [built.get((node.role, node.arch), 0) for node in build.cluster.fetching]
+    total = sum(downloads)
+    if not total:
+        return []
+    window = sizing.fetch_window_s(len(downloads), built.get(("worker", build.cluster.fetching[-1].arch), 0))
+    start = f"workers start within {sizing.duration(window)}" if window else "all machines start at once"
+    servers = f"{sizing.servers(total)} server{'s' if sizing.servers(total) > 1 else ''}"
+    source = build.cluster.payload_server or "the control planes"
+    slow, fast = (sizing.duration(sizing.transfer_s(total, gigabits)) for gigabits in (1, 10))
+    return [
+        ("payloads from", f"{source}: {amount(total, 'bytes')} to {len(downloads):,} machines"),
+        ("", f"{slow} at 1 Gbit/s, {fast} at 10 Gbit/s; to finish within an hour: {servers} with 1 Gbit/s; {start}"),
+    ]
+
+
+def machine(build: Build, node: Node) -> str:
+    """Describe one machine for `doit info NODE`: its artifacts, their contents and sources, and expiry dates."""
+    lines = facts(
+        ("machine", f"{node.name} ({node.role}, {node.arch}, media {node.media})"),
+        ("address", ", ".join(str(address) for address in node.network.addresses)),
+        ("matched by", ", ".join(link.mac or f"interface {link.name}" for link in node.network.links)),
+        ("tarball", _file(build.paths.tarball(node))),
+        ("seed", _file(build.paths.seed(node))),
+        ("disk image", _file(build.paths.disk(node))),
+    )
+    if not store.has_secrets(build.store_dir) or not build.paths.tarball(node).exists():
+        return "\n".join([*lines, "", f"Not built yet. Run doit node:{node.name}"])
+    lines += ["", _install_by(build, [node]), _signing_key(build)]
+    if credentials := [*_expiries(build, node), *_issued(build, node)]:
+        lines += ["", table(("CREDENTIAL", "EXPIRES"), credentials)]
+    lines += ["", table(("COMPONENT", "VERSION", "SOURCE", "FILES", "SIZE"), _contents(build, node))]
+    return "\n".join(lines)
+
+
+def _contents(build: Build, node: Node) -> list[tuple[str, ...]]:
+    """Return (component, version, source, number of files, size) for each component in the machine's payload.
+
+    A machine with thin media gets the same payload from a server or a second volume.
+    """
+    from recipes.artifacts import payload
+
+    components: dict[tuple[str, str, str], list[int]] = {}
+    [files] = payload.read_record(build.paths.payload(node.role, node.arch), "files")
+    for entry in files:
+        source = entry.get("source") or "baked"
+        key = (entry.get("component") or "configuration", entry.get("version") or "", source)
+        if source == "debian":
+            key = ("Debian packages", "", source)
+        elif source == "baked":  # rendered from overlays/
+            key = ("configuration", "", "Nodebake")
+        components.setdefault(key, []).append(entry.get("size") or 0)
+    return [(*key, str(len(sizes)), amount(sum(sizes), "bytes")) for key, sizes in sorted(components.items())]
+
+
+def _components(build: Build) -> list[tuple[str, str, str]]:
+    """Return (name, version, source) of each component and image. One row counts all Debian packages."""
+    components: set[tuple[str, str, str]] = set()
+    for record in sorted((build.paths.folder / "binaries").glob("*.json")):
+        files = [file for file in read_fetched(record) if not file.name.endswith(".json")]  # only programs
+        components |= {(file.origin.component, file.origin.version, file.origin.source) for file in files}
+    for record in sorted((build.paths.folder / "images").glob("*.json")):
+        images = read_images(record)
+        components |= {(f"image {image.reference}", "", image.archive.origin.source) for image in images}
+    records = (build.paths.folder / "packages").glob("*.json")
+    debs = {file.name for record in records for file in read_fetched(record)[1:]}  # the first one is their contents
+    return [*sorted(components), *([(f"{len(debs)} packages", "", "debian")] if debs else [])]
+
+
+def _sources(build: Build) -> str:
+    components = _components(build)
+    counted = Counter(source.partition(" (")[0] for _, _, source in components if source != "debian")
+    sources = [f"{count} from {source}" for source, count in sorted(counted.items())]
+    return ", ".join([*sources, *(f"{name} from {source}" for name, _, source in components if source == "debian")])
+
+
+def _install_by(build: Build, nodes: Sequence[Node]) -> str:
+    """Say until when these machines can be installed."""
+    dates: dict[str, list[str]] = {}
+    for node in nodes:
+        dates.setdefault(_day(build.secrets.life(node.name).install_by), []).append(node.name)
+    parts = [date if len(dates) == 1 else f"{date} ({abbreviate(names)})" for date, names in sorted(dates.items())]
+    return f"Install by {', '.join(parts)}. After that, the bootstrap tokens are invalid and first boot refuses to run."
+
+
+def _signing_key(build: Build) -> str:
+    return f"Artifacts are signed with the key {store.fingerprint(build.secrets)}."
+
+
+def _next_steps(build: Build) -> list[str]:
+    steps = [f"Give each machine its own ISO from {_short(build.paths.seeds)} (virtual media, USB stick or CD)."]
+    if any(node.media == "thin" for node in build.cluster.nodes):
+        server = build.cluster.payload_server or ""
+        volume = _short(build.paths.volume)
+        upload = "doit publish" if server.startswith("oci") else f"copy {_short(build.paths.volume.parent)} there"
+        steps.append(
+            f"Machines with thin media also need {volume}, the same for all, or download their payload "
+            f"from {server} ({upload})."
+            if server
+            else f"Attach {volume} to one control plane too. It serves the machines with thin media."
+        )
+    steps += [
+        "Switch the machines on, in any order.",
+        f"Check the nodes: kubectl --kubeconfig {_short(build.paths.kubeconfigs[build.cluster.admins[0]])} get nodes",
+    ]
+    return [
+        "Next:",
+        *(f"  {number}. {step}" for number, step in enumerate(steps, 1)),
+        f"Back up {_short(build.store_dir)} and keep it secret: it contains the cluster's keys.",
+    ]
+
+
+def _first_expiry(build: Build, node: Node) -> str:
+    """Return the day when the first of a machine's built certificates expires.
+
+    A kubelet's certificates are not built: the cluster issues and renews them.
+    """
+    days = [day for name, day in _expiries(build, node) if not name.endswith("-ca")]
+    return min(days) if days else "issued when it joins" if node.runs_kubelet else "-"
+
+
+def _credentials(build: Build) -> Iterable[tuple[str, str, str]]:
+    """Yield (name, owners, expiry date) of all certificates and tokens. Each CA appears once."""
+    yield from dict.fromkeys(
+        (name, owner_word(owner) if name == "admin" else "the cluster", day)
+        for owner in map(admin_owner, build.cluster.admins)
+        for name, day in _expiries(build, owner)
+    )
+    owners: dict[tuple[str, str], list[str]] = {}
+    for node in build.cluster.nodes:
+        for name, day in (*_expiries(build, node), *_issued(build, node)):
+            if not name.endswith("-ca"):
+                owners.setdefault((name, day), []).append(node.name)
+    yield from ((name, abbreviate(names), day) for (name, day), names in owners.items())
+
+
+def _issued(build: Build, node: Node) -> list[tuple[str, str]]:
+    """Return (name, expiry) of the token that a machine joins with, and of the certificates that it gets by joining."""
+    if not node.runs_kubelet:
+        return []
+    days = build.cluster.validity.kubelet.days
+    return [
+        ("bootstrap token", _day(build.secrets.life(node.name).install_by)),
+        ("kubelet certificates", f"{days} days after they are issued, renewed automatically"),
+    ]
+
+
+def _expiries(build: Build, holder: Node | str) -> list[tuple[str, str]]:
+    """Return name and expiry date of the certificates built for a machine, or of an administrator's and the CAs.
+
+    holder: a machine, or profiles.admin_owner()
+    """
+    secrets = build.secrets
+    node = holder if isinstance(holder, Node) else None
+    generated = secrets.life(holder.name if isinstance(holder, Node) else holder).generated
+    dates = expiries(build.cluster, node, generated=generated, authorities_end=secrets.authorities_end)
+    return [(name, _day(date)) for name, date in dates]
+
+
+def _day(moment: datetime) -> str:
+    return moment.strftime("%Y-%m-%d")
+
+
+def _file(path: Path) -> str:
+    return f"{_short(path)} ({_size(path)})" if path.exists() else "not built"
+
+
+def _short(path: Path) -> str:
+    """Return a path relative to the current folder if it is below, for shorter lines and commands."""
+    path = path.absolute()
+    return str(path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path)
+
+
+def _size(path: Path) -> str:
+    return amount(path.stat().st_size, "bytes") if path.exists() else "-"

@@ -1,0 +1,114 @@
+from __future__ import annotations
+
+import grp
+import pwd
+from collections.abc import Callable
+from types import SimpleNamespace
+
+import pytest
+
+from recipes.agent.install import preflight as checks
+from recipes.agent.protocol import rotation
+from recipes.agent.protocol.exit_codes import CODES, Refused
+from tests.support.machine import WANTS, Machine
+
+ROLE = "NODE_NAME=worker-1\nROLE={role}\nSWAP={swap}\n"
+ETCD = {f"{WANTS}/etcd.service": "", "/etc/nodebake/node.env": ROLE.format(role="control-plane", swap="refuse")}
+
+
+@pytest.fixture(autouse=True)
+def users(monkeypatch: pytest.MonkeyPatch) -> list[SimpleNamespace]:
+    """Return the entries of /etc/passwd."""
+    entries = [SimpleNamespace(pw_name="root", pw_uid=0)]
+    monkeypatch.setattr(pwd, "getpwall", lambda: entries)
+    monkeypatch.setattr(grp, "getgrall", lambda: [SimpleNamespace(gr_name="etcd", gr_gid=801)])
+    return entries
+
+
+def remove(name: str) -> Callable[[Machine], object]:
+    return lambda machine: machine.path(name).unlink()
+
+
+def write(name: str, text: str) -> Callable[[Machine], object]:
+    return lambda machine: machine.write(name, text)
+
+
+def joined_with_another_name(machine: Machine) -> None:
+    machine.write("/var/lib/kubelet/pki/kubelet-client-current.pem", "")
+    machine.write("/etc/nodebake/node.json", '{"node": "worker-9"}')
+
+
+def etcd_of_another_machine(machine: Machine) -> None:
+    machine.write("/var/lib/etcd/member/x", "")
+    machine.write(checks.ETCD_OF, "c worker-9\n")
+
+
+SWAPS = "Filename Type Size\n/dev/vda2 partition 1000\n"
+LISTENING = "  sl  local_address\n   1: 00000000000000000000000000000000:280A 0:0 0A\n"
+REFUSED: dict[str, tuple[int, Callable[[Machine], object], str]] = {
+    "program": (69, remove("/usr/sbin/mkfs.ext4"), "apt install e2fsprogs"),
+    "D-Bus": (69, remove("/run/dbus/system_bus_socket"), "apt install dbus"),
+    "systemd": (84, lambda machine: machine.path("/run/systemd").rename(machine.path("/run/x")), "is not running"),
+    "etcd": (87, etcd_of_another_machine, "/var/lib/etcd contains data of another machine or cluster"),
+    "no owner": (87, write("/var/lib/etcd/member/x", ""), "/var/lib/etcd contains data of another machine"),
+    "memory": (89, write("/proc/meminfo", "MemTotal:  1600000 kB\n"), "has 1562 MiB of memory, but the role control-"),
+    "swap": (90, write("/proc/swaps", SWAPS), "swap is on: /dev/vda2"),
+    "port": (91, write("/proc/net/tcp6", LISTENING), "kubelet needs port 10250"),
+    "module": (94, remove("/lib/modules/6.12/modules.dep"), "the kernel 6.12 has no module overlay"),
+    "controller": (95, write("/sys/fs/cgroup/cgroup.controllers", "cpuset cpu pids"), "controller memory is off"),
+    "name": (96, joined_with_another_name, "this machine is the node worker-9, but the artifact is for worker-1"),
+    "AppArmor off": (97, write("/sys/module/apparmor/parameters/enabled", "N\n"), "apparmor=0"),
+    "no AppArmor": (97, remove("/sys/module/apparmor/parameters/enabled"), "containers would run unconfined"),
+}
+
+
+@pytest.mark.parametrize("what", REFUSED)
+def test_a_machine_that_cannot_run_the_artifact_is_refused_and_not_changed(
+    machine: Machine, what: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    code, change, message = REFUSED[what]
+    artifact = machine.artifact("a", ETCD)
+    checks.check(machine.system, artifact, is_new=True)
+    change(machine)
+    before = machine.state()
+    assert machine.install(artifact) == code and code in CODES
+    error = capsys.readouterr().err
+    assert message in error and "\n  -> " in error
+    assert machine.state() == before and not artifact.folder.exists()
+    assert not machine.path("/var/lib/nodebake/journal").exists()
+
+
+@pytest.mark.parametrize(
+    ("name", "number", "message"),
+    [("somebody", 801, "801 is 'somebody'"), ("etcd", 77, "801 is 'free' and etcd has '77'")],
+)
+def test_the_users_ids_must_be_free(
+    machine: Machine, users: list[SimpleNamespace], name: str, number: int, message: str
+) -> None:
+    users.append(SimpleNamespace(pw_name=name, pw_uid=number))
+    with pytest.raises(Refused, match=message) as refused:
+        checks.check(machine.system, machine.artifact("a"), is_new=True)
+    assert refused.value.code == 92
+
+
+def test_checks_depend_on_what_the_machine_runs(machine: Machine) -> None:
+    """An installed machine uses its own ports, and a container uses the kernel of its host."""
+    machine.write("/proc/net/tcp6", LISTENING)
+    checks.check(machine.system, machine.artifact("a"), is_new=False)
+    machine.write("/proc/swaps", SWAPS)
+    swap = {"/etc/nodebake/node.env": ROLE.format(role="worker", swap="off")}
+    checks.check(machine.system, machine.artifact("b", swap), is_new=False)
+    machine.write("/run/systemd/container", "nspawn")
+    machine.path("/lib/modules/6.12/modules.dep").unlink()
+    machine.path("/sys/module/apparmor/parameters/enabled").unlink()
+    checks.check(machine.system, machine.artifact("b", swap), is_new=False)
+
+
+def test_a_control_plane_skips_no_round_of_a_key_rotation(machine: Machine) -> None:
+    artifact = machine.artifact("a", {**ETCD, rotation.FILE: '{"rotations": ["first"]}'})
+    for accepted in ("damaged", '{"rotations": ["first"], "step": "use"}'):
+        machine.write(rotation.FILE, accepted)
+        checks.check(machine.system, artifact, is_new=False)
+    machine.write(rotation.FILE, "{}")
+    with pytest.raises(Refused, match="another round"):
+        checks.check(machine.system, artifact, is_new=False)

@@ -1,0 +1,54 @@
+"""Read the build host's apt configuration."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from recipes.sources.debian import mirrors
+
+
+def test_mirrors_are_found_in_all_formats_of_apts_sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mirrors, "SETTINGS", tmp_path)
+    (tmp_path / "sources.list.d").mkdir()
+    (tmp_path / "mirrors.list").write_text(
+        "# two\nhttps://one.test.invalid/debian\thint:1\nhttps://two.test.invalid/debian\n"
+    )
+    (tmp_path / "sources.list").write_text(
+        "# deb http://remark.test.invalid trixie main\n"
+        "deb-src http://source.test.invalid trixie main\n"
+        "deb [arch=amd64 signed-by=/x] http://list.test.invalid/vendor stable-2 main # the vendor's\n"
+    )
+    (tmp_path / "sources.list.d/a.sources").write_text(
+        "Types: deb deb-src\nURIs: https://a.test.invalid/debian\n https://b.test.invalid/debian\nSuites: trixie\n"
+        "Components: main\n"
+        "\nEnabled: no\nTypes: deb\nURIs: https://off.test.invalid/\nSuites: trixie\nComponents: main\n"
+        f"\nTypes: deb\nURIs: mirror+file://{tmp_path}/mirrors.list\nSuites: bookworm-updates\nComponents: main\n"
+        "\nTypes: deb\nURIs: http://s.test.invalid/security\nSuites: bookworm-security\nComponents: main\n"
+        "\nTypes: deb\nURIs: https://d.test.invalid/linux\nSuites: trixie\nComponents: stable\n"
+    )
+    uris, security = mirrors.candidates(None)
+    assert uris == [
+        "https://a.test.invalid/debian",
+        "https://b.test.invalid/debian",
+        "https://one.test.invalid/debian",
+        "https://two.test.invalid/debian",
+        "http://list.test.invalid/vendor",
+    ]
+    assert security["https://a.test.invalid/debian"] == [
+        "http://s.test.invalid/security",
+        "https://a.test.invalid/debian-security",
+    ]
+
+
+def test_only_the_connection_settings_of_apt_are_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    if shutil.which("apt-config") is None:
+        pytest.skip("needs apt")
+    config = tmp_path / "apt.conf"
+    config.write_text('Acquire::http::Proxy "http://127.0.0.1:3142";\nAPT::Install-Recommends "true";\n')
+    monkeypatch.setenv("APT_CONFIG", str(config))
+    settings = mirrors.connection_settings()
+    assert 'Acquire::http::Proxy "http://127.0.0.1:3142";' in settings
+    assert "Recommends" not in settings
