@@ -12,7 +12,7 @@ from pathlib import Path
 import pyrage
 
 from recipes.agent.protocol import manifest
-from recipes.agent.update import bundle
+from recipes.agent.protocol.manifest import MANIFEST
 from recipes.artifacts import payload
 from recipes.credentials import store
 from recipes.credentials.profiles import update_owner
@@ -73,7 +73,7 @@ class Update:
         sizes = {_digest(blob): len(blob) for blob in (blobs | manifests).values()}
         sizes |= {image.sha256: image.size for image in included}
         signed = self._signed(serial, sizes, list(map(_digest, manifests.values())))
-        members: dict[str, bytes | Path] = {bundle.MANIFEST: signed, **blobs, **manifests}
+        members: dict[str, bytes | Path] = {MANIFEST: signed, **blobs, **manifests}
         members |= {image.path.name: image.path for image in included}
         with atomic_write(target, mode=0o644) as out:
             for name, content in members.items():

@@ -33,8 +33,10 @@ from cryptography.x509.oid import NameOID
 from recipes.agent.controller import csr_approver, csr_rules, inventory, inventory_configmap, labels, tokens
 from recipes.agent.helpers import wait_for_api
 from recipes.agent.kube import client_certificates, workqueue
-from recipes.agent.kube.client import MERGE, Api, Json, Refused
+from recipes.agent.kube.client import MERGE, Api, Refused
 from recipes.agent.kube.informer import Mirror
+from recipes.agent.kube.resources import CONFIG_MAPS, NODES
+from recipes.agent.protocol.types import Json
 from recipes.checks import pod_security
 from recipes.credentials import store
 from recipes.model.cluster import Cluster, LocalVolume
@@ -816,7 +818,7 @@ def test_a_token_can_read_only_the_lease_of_the_controller_manager(plane: Stand)
 
 def test_pods_can_verify_kubelets(plane: Stand, tmp_path: Path) -> None:
     """A service account can read the CA that signs the kubelets' serving certificates."""
-    map_url = f"{inventory_configmap.CONFIG_MAPS}/kubelet-serving-ca"
+    map_url = f"{CONFIG_MAPS}/kubelet-serving-ca"
     account = {"user": "system:serviceaccount:monitoring:prometheus", "groups": ["system:serviceaccounts"]}
     attributes = {"namespace": "kube-system", "resource": "configmaps", "name": "kubelet-serving-ca"}
     for verb, allowed in (("get", True), ("update", False)):
@@ -1095,7 +1097,7 @@ def test_deleting_a_node_allows_its_reinstallation(plane: Stand) -> None:
         running.until(r"of worker-1: deleted, because the machine has joined")
         assert plane.secret("worker-2") is not None, "that of one that is not is kept"
         for name in ("worker-1", "worker-2"):
-            plane.remove(f"{inventory.NODES}/{name}")
+            plane.remove(f"{NODES}/{name}")
             eventually(lambda name=name: is_fresh(plane.secret(name)), f"{name} has a fresh token")  # type: ignore[misc]
             new = key()
             eventually(lambda name=name, new=new: plane.can_ask(f"{name}-again", name, signed_with=new), "it is known")  # type: ignore[misc]
@@ -1423,7 +1425,7 @@ def test_reverted_changes_are_repeated_less_and_less_often(plane: Stand) -> None
 
         def label() -> None:
             eventually(lambda: role in plane.labels("worker-1"), "it is labelled", 60)
-            plane.admin.call("PATCH", f"{inventory.NODES}/worker-1", {"metadata": {"labels": {role: None}}}, kind=MERGE)
+            plane.admin.call("PATCH", f"{NODES}/worker-1", {"metadata": {"labels": {role: None}}}, kind=MERGE)
 
         def token() -> None:
             eventually(lambda: plane.found(secret) is not None, "it is brought", 60)
@@ -1555,15 +1557,15 @@ def test_role_and_storage_labels_are_set_and_removed(plane: Stand) -> None:
 def test_the_controller_has_only_the_rights_that_it_needs(plane: Stand) -> None:
     identity = client_certificates.Identity(plane.authority, plane.folder / "rights.pem", "nodebake:controller")
     api = Api(plane.server, plane.authority.certificate, identity)
-    api.call("GET", inventory.NODES)
+    api.call("GET", NODES)
     for method, path, body in (
         ("GET", "/api/v1/namespaces/default/secrets", None),
         ("GET", "/api/v1/namespaces/kube-system/configmaps", None),
         ("GET", "/api/v1/pods", None),
-        ("DELETE", f"{inventory.NODES}/x", None),
+        ("DELETE", f"{NODES}/x", None),
         (
             "POST",
-            inventory_configmap.CONFIG_MAPS,
+            CONFIG_MAPS,
             inventory_configmap.config_map(inventory_configmap.Record(INVENTORY), plane.seal),
         ),
         ("GET", "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases", None),

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from recipes.agent.etcd import client as etcd
-from recipes.agent.etcd.client import Database, Etcd, EtcdError
-from recipes.agent.status import endpoints
+from recipes.agent.etcd.client import REPAIR_ETCD, Database, Etcd, EtcdError
+from recipes.agent.etcd.maintenance import repair, tend
 from tests.support import samples
 from tests.support.layout import Layout, on_loopback
 from tests.support.members import credentials
@@ -83,23 +83,23 @@ def test_a_full_database_accepts_writes_after_repair(binaries: Path, tmp_path: P
     with members(tmp_path, binaries, 1) as [client]:
         address = client._url.removesuffix(":2379").removeprefix("https://")
         metrics = f"http://{address}:2381/metrics"
-        etcd.tend(client, said.append)
+        tend(client, said.append)
         database = etcd.database(metrics)
         assert database is not None and (database.quota, database.crowded, said) == (QUOTA, False, [])
 
         fill(client)
-        etcd.repair(client, said.append)
+        repair(client, said.append)
         assert "etcd accepts writes again" in said, "old revisions and free pages were in the way"
         with pytest.raises(EtcdError, match="is still full: delete objects"):
             for _ in range(10):
                 fill(client)
-                etcd.repair(client, said.append)
+                repair(client, said.append)
         client.call("kv/deleterange", {"key": KEY, "range_end": AFTER})
         with pytest.raises(EtcdError, match="database space exceeded"):
             put(client, 0)
         said.clear()
 
-        etcd.repair(client, said.append)
+        repair(client, said.append)
         assert "etcd accepts writes again" in said
         put(client, 0)
         database = etcd.database(metrics)
@@ -114,12 +114,12 @@ def test_members_are_defragmented_one_after_the_other(binaries: Path, tmp_path: 
         [leader] = [member.url for member in clients[0].members() if member.leads]
         for client in clients:
             if client._url != leader:
-                etcd.tend(client, said.append)
+                tend(client, said.append)
                 assert client.changes == []
-        assert len(said) == 2 and "full" in said[0] and endpoints.REPAIR_ETCD in said[0]
+        assert len(said) == 2 and "full" in said[0] and REPAIR_ETCD in said[0]
 
         [active] = [client for client in clients if client._url == leader]
-        etcd.tend(active, said.append)
+        tend(active, said.append)
         changes = [(change, url == leader) for change, url in active.changes]
         assert changes == [*[("defragment", False)] * 2, ("transfer-leadership", True), ("defragment", True)]
         assert len({url for _, url in active.changes}) == 3
@@ -140,7 +140,7 @@ def test_no_member_is_defragmented_while_another_is_off(binaries: Path, tmp_path
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(Etcd, "call", call)
             with pytest.raises(EtcdError, match=f"{away.name} does not answer. Start etcd there, or remove"):
-                etcd.repair(running_client, said.append)
+                repair(running_client, said.append)
         assert not [change for change, _ in running_client.changes if change == "defragment"]
 
 

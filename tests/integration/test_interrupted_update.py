@@ -9,7 +9,7 @@ import pytest
 
 from recipes.agent.install import main
 from recipes.agent.install.artifact import NEXT
-from recipes.agent.status.first_boot import INSTALLED
+from recipes.agent.protocol.paths import INSTALLED
 from tests.support.machine import Killed, Machine, power_failure, without_host
 
 

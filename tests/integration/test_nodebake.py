@@ -34,6 +34,8 @@ from recipes.agent.host import systemd
 from recipes.agent.host.identity import identity
 from recipes.agent.host.system import System, run
 from recipes.agent.kube import api_servers
+from recipes.agent.kube.as_node import _AS_NODE
+from recipes.agent.protocol import paths
 from recipes.agent.protocol.daemons import DAEMONS, Daemon
 from recipes.agent.status import collect, diagnose, endpoints
 from recipes.agent.status import first_boot as firstboot
@@ -94,7 +96,7 @@ class Baked:
         return Live(self.root)
 
     def journal(self, *lines: str) -> None:
-        path = self.root / firstboot.JOURNAL.lstrip("/")
+        path = self.root / paths.FIRST_BOOT_JOURNAL.lstrip("/")
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text("".join(f"{line}\n" for line in lines))
 
@@ -106,7 +108,7 @@ class Baked:
 
     def install(self) -> None:
         """Create the files that exist after first boot, when the kubelet has joined."""
-        self.put(firstboot.INSTALLED, "0" * 64)
+        self.put(paths.INSTALLED, "0" * 64)
         if self.node.runs_kubelet:
             for name in (CLIENT, SERVER):
                 self.put(name, kubelet_certificate(self.root.parent, days=365))
@@ -402,9 +404,9 @@ def test_a_kubelet_without_a_way_of_its_own_to_the_api(
     baked = bake(tmp_path, cluster, cluster.workers[0], parts)
     well()
     assert collect.health(baked.system) == [APPROVAL]
-    asked: list[api_servers.Server] = []
+    asked: list[api_servers.ApiServer] = []
 
-    def problems(candidates: list[api_servers.Server], authority: Path) -> list[str]:
+    def problems(candidates: list[api_servers.ApiServer], authority: Path) -> list[str]:
         asked.extend(candidates)
         return [f"{asked[0]}: no route to host"]
 
@@ -510,7 +512,7 @@ def test_endpoints_without_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_an_endpoint_that_sends_nothing_or_invalid_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(endpoints, "_SECONDS", 0.2)
+    monkeypatch.setattr(endpoints, "TIMEOUT_S", 0.2)
     with socket.create_server(("127.0.0.1", 0)) as listening:
         port = listening.getsockname()[1]
         for tls in ("", "unverified"):
@@ -569,7 +571,7 @@ def test_the_state_of_the_node_is_read_with_its_own_certificate(plane: Baked, mo
             self.end_headers()
             self.wfile.write(json.dumps(says).encode())
 
-    config = plane.root / endpoints._AS_NODE
+    config = plane.root / _AS_NODE
     with server(Api, trust) as port:
         config.write_text(config.read_text().replace("127.0.0.1:6443", f"127.0.0.1:{port}"))
         url = f"https://127.0.0.1:{port}/api/v1/nodes/{node}"
@@ -724,7 +726,7 @@ def test_all_steps_are_done_after_first_boot(worker: Baked) -> None:
 @pytest.mark.parametrize(("took", "slow"), [("0.41", False), ("9.99", False), ("10.00", True), ("231.07", True)])
 def test_status_shows_the_speed_of_etcds_disk(took: str, slow: bool, plane: Baked, well: Callable[..., None]) -> None:
     well()
-    plane.put(firstboot.DISK, f"{took}\n")
+    plane.put(paths.ETCD_DISK_LATENCY, f"{took}\n")
     machine = collect.gather(plane.system)
     assert machine.etcd_write == float(took)
     assert any("etcd's disk was slow" in warning for warning in machine.warnings) == slow
@@ -735,7 +737,7 @@ def test_status_shows_the_speed_of_etcds_disk(took: str, slow: bool, plane: Bake
 def test_status_without_a_measurement_of_etcds_disk(text: str | None, plane: Baked, well: Callable[..., None]) -> None:
     well()
     if text is not None:
-        plane.put(firstboot.DISK, text)
+        plane.put(paths.ETCD_DISK_LATENCY, text)
     machine = collect.gather(plane.system)
     assert machine.etcd_write is None
     assert "etcd's disk" not in "\n".join(report.lines(machine, colour=False))
@@ -906,8 +908,8 @@ def test_apply_starts_first_boot_and_shows_why_it_fails(
     assert capfd.readouterr().err == "output of journalctl\n"
     assert calls.count(["systemctl", "stop", "nodebake-first-boot.service"]) == 1
     began = next(call for call in calls if call[0] == "systemd-run")
-    assert began[-4:] == [firstboot.FIRST_BOOT, "install", "--medium", str(tmp_path)]
-    assert (overlays.OVERLAYS / "common" / firstboot.FIRST_BOOT.lstrip("/")).exists()
+    assert began[-4:] == [paths.FIRST_BOOT, "install", "--medium", str(tmp_path)]
+    assert (overlays.OVERLAYS / "common" / paths.FIRST_BOOT.lstrip("/")).exists()
     assert nodebake("apply", tmp_path / "gone", fails=2).startswith("nodebake: cannot read")
 
 

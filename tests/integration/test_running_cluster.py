@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 
 from recipes.agent.kube import client_certificates
-from recipes.agent.kube.client import APPLY, Json, Refused
+from recipes.agent.kube.client import APPLY, Refused
+from recipes.agent.protocol.types import Json
 from recipes.checks import changes
 from recipes.credentials import certificates, store
 from recipes.credentials.profiles import admin_owner

@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 from recipes.agent.install.artifact import NEXT
-from recipes.agent.status.first_boot import INSTALLED, STEPS
+from recipes.agent.protocol.paths import INSTALLED
+from recipes.agent.status.first_boot import STEPS
 from recipes.clusterfile import validation
 from recipes.lab import host
 from recipes.lab.lab import Lab

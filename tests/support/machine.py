@@ -18,7 +18,7 @@ from recipes.agent.install import cleanup, main
 from recipes.agent.install.artifact import PAYLOADS, Artifact
 from recipes.agent.install.place import CURRENT
 from recipes.agent.install.preflight import PROGRAMS
-from recipes.agent.status.first_boot import FIRST_BOOT, INSTALLED
+from recipes.agent.protocol.paths import FIRST_BOOT, INSTALLED
 
 Files = Mapping[str, str | Path]  # path on the machine -> content, or target of a symbolic link
 UNITS = "/etc/systemd/system"

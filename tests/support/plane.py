@@ -31,10 +31,12 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from recipes.agent.controller import csr_approver, csr_rules, inventory, tokens
+from recipes.agent.controller import csr_approver, csr_rules, tokens
 from recipes.agent.controller import inventory_configmap as record
 from recipes.agent.kube import client_certificates
-from recipes.agent.kube.client import MERGE, Api, Json, Refused
+from recipes.agent.kube.client import MERGE, Api, Refused
+from recipes.agent.kube.resources import CONFIG_MAPS, NODES
+from recipes.agent.protocol.types import Json
 from recipes.artifacts import node as nodes
 from recipes.artifacts.payload import BuiltPayload
 from recipes.credentials import store
@@ -45,7 +47,7 @@ from tests.support.layout import IMAGES, Layout, Running
 
 CLIENT = csr_rules.CLIENT
 SERVING = csr_rules.SERVING
-RECORD = f"{record.CONFIG_MAPS}/{record.NAME}"
+RECORD = f"{CONFIG_MAPS}/{record.NAME}"
 PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 
@@ -361,7 +363,7 @@ class Stand:
         """
         self.admin.call(
             "POST",
-            inventory.NODES,
+            NODES,
             {"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": {"plain": "x", **more}}},
         )
         if ready:
@@ -370,12 +372,10 @@ class Stand:
     def ready(self, name: str, status: str = "True") -> None:
         condition = {"type": "Ready", "status": status, "reason": "Test", "message": ""}
         patch = {"status": {"conditions": [condition]}}
-        self.admin.call(
-            "PATCH", f"{inventory.NODES}/{name}/status", patch, kind="application/strategic-merge-patch+json"
-        )
+        self.admin.call("PATCH", f"{NODES}/{name}/status", patch, kind="application/strategic-merge-patch+json")
 
     def labels(self, name: str) -> Mapping[str, str]:
-        labels: dict[str, str] = self.admin.call("GET", f"{inventory.NODES}/{name}")["metadata"]["labels"]
+        labels: dict[str, str] = self.admin.call("GET", f"{NODES}/{name}")["metadata"]["labels"]
         return {key: value for key, value in labels.items() if not key.startswith(("beta.", "kubernetes.io/"))}
 
     def remove(self, path: str) -> None:
@@ -390,7 +390,7 @@ class Stand:
         Other objects that a controller has applied remain.
         """
         self.remove(RECORD)
-        for collection, query in ((inventory.NODES, {}), (csr_approver.REQUESTS, {}), (tokens.SECRETS, tokens.TYPE)):
+        for collection, query in ((NODES, {}), (csr_approver.REQUESTS, {}), (tokens.SECRETS, tokens.TYPE)):
             self.admin.call("DELETE", collection, query=query)
 
     def found(self, path: str) -> Json | None:

@@ -9,6 +9,7 @@ from typing import Any
 
 from ..etcd import backups
 from ..etcd import client as etcd
+from ..etcd.maintenance import repair, tend
 from ..host import identity
 from ..host.system import System
 from ..status import node_condition
@@ -66,9 +67,9 @@ def _run(options: argparse.Namespace, say: Say) -> bool:
     elif command == "restore":
         restore.restore(environment["NODE_NAME"], options.file, say, replace=options.replace)
     elif command == "repair-etcd":
-        etcd.repair(etcd.Etcd(etcd.CLIENT), say)
+        repair(etcd.Etcd(etcd.CLIENT), say)
     elif command == "tend-etcd":
-        etcd.tend(etcd.Etcd(etcd.CLIENT), lambda text: say(f"{node_condition.PRIORITY}{text}"))
+        tend(etcd.Etcd(etcd.CLIENT), lambda text: say(f"{node_condition.PRIORITY}{text}"))
     elif reason := confirm.refusal(environment["NODE_NAME"], options.names, is_new=command == "confirm-new"):
         raise etcd.EtcdError(reason)
     else:

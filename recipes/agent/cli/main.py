@@ -14,8 +14,8 @@ from pathlib import Path
 from ..host.system import System
 from ..install import transient_unit
 from ..kube.client import Refused
+from ..protocol.paths import FIRST_BOOT
 from ..status import collect, node_condition, objects, terminal
-from ..status.first_boot import FIRST_BOOT
 from . import cluster, etcd
 
 HEALTHY = 0

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import IO
 from urllib.parse import quote
 
-from ..kube.client import Json
+from ..protocol.types import Json
 from .client import Client, Unavailable, parts_of
 from .registry import OCI
 from .store import IMAGE, parse_entries

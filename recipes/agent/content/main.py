@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
-from ..helpers.wait_for_api import AUTHORITY as CLIENTS
 from ..kube import api_servers
+from ..protocol.paths import KUBERNETES_CA as CLIENTS
 from .client import AUTHORITY, Client, trust
 from .registry import Registry
 from .relay import Relay

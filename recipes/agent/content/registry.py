@@ -11,8 +11,8 @@ import json
 import os
 from collections.abc import Iterator
 
-from ..kube.client import Json
 from ..protocol.daemons import CONTENT_PORT
+from ..protocol.types import Json
 from .replication import Replication
 from .server import Rank, Request, Route
 from .store import IMAGE, Rejected, Store

@@ -8,6 +8,7 @@ import time
 from dataclasses import asdict, replace
 from pathlib import Path
 
+from ..host.crypto import decrypt
 from ..protocol import manifest
 from ..protocol.manifest import Manifest, Target
 from ..protocol.rollout import Orders, Report, poll_interval
@@ -93,7 +94,7 @@ class Relay:
             file.seek(target.offset)
             encrypted = file.read(target.size)
         try:
-            request.answer(200, manifest.decrypt(encrypted, self._key) if target.role == "worker" else encrypted)
+            request.answer(200, decrypt(encrypted, self._key) if target.role == "worker" else encrypted)
         except manifest.UpdateError as error:
             raise Rejected(500, str(error)) from error
 

@@ -28,11 +28,13 @@ from pathlib import Path
 from typing import Any, NoReturn
 from urllib.parse import quote
 
-from ..kube.backoff import Expected, Trouble, say, shown
-from ..kube.client import APPLY, METADATA, Api, Json, Refused, is_unavailable
+from ..host.log import say, shown
+from ..kube.backoff import Expected, Trouble
+from ..kube.client import APPLY, METADATA, Api, Refused, is_unavailable
 from ..kube.client_certificates import Authority, Identity, seal, write_private
 from ..kube.events import warn
 from ..kube.workqueue import Pauses
+from ..protocol.types import Json
 from . import inventory_configmap
 from .inventory import Artifact, Inventory, read_artifact, signature
 from .inventory_configmap import Record
@@ -188,7 +190,8 @@ class Applier:
                 return held
             if held is not None and held.inventory is None:
                 say(
-                    f"inventory: replacing the ConfigMap {inventory_configmap.NAME}, because its seal is not valid. Somebody changed"
+                    f"inventory: replacing the ConfigMap {inventory_configmap.NAME}, because its seal is not valid."
+                    " Somebody changed"
                     " it, or an old version of Nodebake wrote it"
                 )
             inventory_configmap.put(

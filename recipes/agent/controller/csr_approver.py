@@ -18,12 +18,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from ..kube.backoff import say, shown
-from ..kube.client import MERGE, METADATA, Api, Json, Refused
+from ..host.log import say, shown
+from ..kube.client import MERGE, METADATA, Api, Refused
 from ..kube.informer import Mirror
+from ..kube.resources import NAMESPACE, NODES
 from ..kube.workqueue import Work
+from ..protocol.types import Json
 from .csr_rules import CLIENT, SERVING, Pin, Request, Verdict, judge
-from .inventory import NAMESPACE, NODES, Inventory
+from .inventory import Inventory
 
 REQUESTS = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
 FIRST_KEY = "nodebake.local/first-key"

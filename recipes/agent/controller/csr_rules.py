@@ -19,8 +19,8 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cryptography.x509.oid import NameOID
 
-from ..kube.backoff import shown
-from ..kube.client import Json
+from ..host.log import shown
+from ..protocol.types import Json
 from .inventory import Inventory, Kubelet
 
 CLIENT = "kubernetes.io/kube-apiserver-client-kubelet"

@@ -14,10 +14,8 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, Literal
 
-from ..kube.client import Json
-
-NAMESPACE = "kube-system"
-NODES = "/api/v1/nodes"
+from ..kube.resources import ROLE
+from ..protocol.types import Json
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +89,6 @@ def _kubelet(entry: Json) -> Kubelet:
     )
 
 
-ROLE = "node-role.kubernetes.io/"
 STORAGE = "node-restriction.kubernetes.io/storage"
 
 

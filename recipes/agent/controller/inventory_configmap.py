@@ -20,11 +20,12 @@ import zlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from ..kube.client import Api, Json, Refused
-from .inventory import NAMESPACE, Inventory, parse
+from ..kube.client import Api, Refused
+from ..kube.resources import CONFIG_MAPS, NAMESPACE
+from ..protocol.types import Json
+from .inventory import Inventory, parse
 
 NAME = "nodebake-inventory"
-CONFIG_MAPS = f"/api/v1/namespaces/{NAMESPACE}/configmaps"
 _INVENTORY = "inventory.json.gz"
 _REFUSED = "refused.json.gz"
 _LARGEST = 16 << 20  # maximum size in bytes after decompression; the inventory of 5,000 machines has 1.5 MB

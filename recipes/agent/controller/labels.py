@@ -9,11 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from ..kube.backoff import say
-from ..kube.client import MERGE, Api, Json, Refused
+from ..host.log import say
+from ..kube.client import MERGE, Api, Refused
 from ..kube.informer import Mirror
+from ..kube.resources import NODES
 from ..kube.workqueue import Work
-from .inventory import NODES, STORAGE, Inventory
+from ..protocol.types import Json
+from .inventory import STORAGE, Inventory
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,15 +15,17 @@ from pathlib import Path
 from types import FrameType
 from typing import NoReturn
 
-from ..kube.backoff import Trouble, say
+from ..host.log import say
+from ..kube.backoff import Trouble
 from ..kube.client import METADATA, METADATA_LIST, Api, Refused
 from ..kube.client_certificates import Authority, Identity
 from ..kube.informer import Mirror
+from ..kube.resources import CONFIG_MAPS, NODES
 from . import inventory_configmap, labels, tokens
 from .applier import COMMON_NAME, Applier, Place
 from .csr_approver import REQUESTS, Approver, Stored, keep
-from .inventory import NODES, Inventory
-from .inventory_configmap import CONFIG_MAPS, NAME, Record
+from .inventory import Inventory
+from .inventory_configmap import NAME, Record
 from .labels import Labeller, Seen
 from .quota import POD_REQUESTS, Quota, keep_pod_request
 from .tokens import SECRETS, TYPE, Token, Tokens

@@ -6,8 +6,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from urllib.parse import quote
 
-from ..kube.backoff import say
-from ..kube.client import METADATA_LIST, Api, Json, Refused
+from ..host.log import say
+from ..kube.client import METADATA_LIST, Api, Refused
+from ..protocol.types import Json
 from .inventory import Artifact, title
 
 ORIGIN = "nodebake.local/applied"  # annotation: generation and digest of the artifact that an object came from

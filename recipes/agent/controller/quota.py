@@ -13,13 +13,14 @@ from __future__ import annotations
 
 from collections import Counter
 
-from ..kube.backoff import say
-from ..kube.client import MERGE, Api, Json
+from ..host.log import say
+from ..kube.client import MERGE, Api
 from ..kube.informer import Mirror
+from ..kube.resources import CONFIG_MAPS
 from ..kube.workqueue import Work
+from ..protocol.types import Json
 from .csr_approver import Stored
 from .csr_rules import BOOTSTRAP, NODE
-from .inventory_configmap import CONFIG_MAPS
 
 # Far more than a kubelet needs. It creates a request every 15 minutes while it waits for its first certificate, and one
 # request for each certificate of its pods.

@@ -18,14 +18,16 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from ..kube.backoff import say
-from ..kube.client import Api, Json, Refused
+from ..host.log import say
+from ..kube.client import Api, Refused
 from ..kube.informer import Mirror
+from ..kube.resources import NAMESPACE, NODES
 from ..kube.workqueue import Work
+from ..protocol.types import Json
 from . import inventory_configmap
 from .applier import Applier
 from .csr_approver import FIRST_KEY
-from .inventory import NAMESPACE, NODES, Inventory, Kubelet
+from .inventory import Inventory, Kubelet
 from .labels import Seen
 
 SECRETS = f"/api/v1/namespaces/{NAMESPACE}/secrets"

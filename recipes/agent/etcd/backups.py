@@ -18,8 +18,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from ..host.system import System, sync
-from ..status.first_boot import INSTALLED
-from .client import API_SERVER, CLIENT, OWN_URL, PROGRAMS, Etcd, EtcdError, revision_of, run_tool
+from ..protocol.paths import INSTALLED, PROGRAMS
+from .client import API_SERVER, CLIENT, OWN_URL, Etcd, EtcdError, revision_of, run_tool
 
 FOLDER = "/var/lib/nodebake-backups"
 KEY = "/etc/etcd/pki/backup.key"

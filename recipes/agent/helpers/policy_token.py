@@ -12,8 +12,9 @@ import time
 from collections.abc import Sequence
 
 from ..host.system import System
+from ..kube.as_node import connect_as_node
 from ..kube.client import Refused
-from ..status import endpoints
+from ..protocol import paths
 from .wait_for_api import Report
 
 _FOLDER = "/run/secrets/kubernetes.io/serviceaccount"
@@ -26,7 +27,7 @@ def main(arguments: Sequence[str]) -> None:
     system = System()
     report = Report()
     pause = 0.5
-    while not system.exists(endpoints.CERTIFICATE):
+    while not system.exists(paths.KUBELET_CERTIFICATE):
         time.sleep(1)
     while True:
         try:
@@ -37,7 +38,7 @@ def main(arguments: Sequence[str]) -> None:
                 report.say(f"{error}{_REMEDY if isinstance(error, Refused) and error.code == 403 else ''}")
             time.sleep(pause := min(pause * 1.5, 5))
     folder = system.path(_FOLDER)
-    shutil.copyfile(system.path(endpoints.CA), folder / "ca.crt")
+    shutil.copyfile(system.path(paths.KUBERNETES_CA), folder / "ca.crt")
     (folder / "token.new").write_text(token)
     (folder / "token.new").replace(folder / "token")
 
@@ -45,5 +46,5 @@ def main(arguments: Sequence[str]) -> None:
 def _request(system: System) -> str:
     body = json.dumps({"spec": {"expirationSeconds": 3600}}).encode()
     headers = {"Content-Type": "application/json", "Impersonate-User": "nodebake:network-policies"}
-    with endpoints.connect_as_node(system, 30) as connection:
+    with connect_as_node(system, 30) as connection:
         return str(json.loads(connection.ask("POST", _REQUEST, body, headers).checked())["status"]["token"])

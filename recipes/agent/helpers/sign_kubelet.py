@@ -10,15 +10,12 @@ import os
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 
 from cryptography import x509
 
 from ..host.files import set_link
-from ..kube.client_certificates import Authority, mint, write_private
+from ..kube.client_certificates import AUTHORITY, mint, write_private
 from . import wait_for_api
-
-AUTHORITY = Authority(Path(wait_for_api.AUTHORITY), Path("/etc/kubernetes/pki/kubernetes-ca.key"))
 
 
 def main(arguments: Sequence[str]) -> None:

@@ -30,11 +30,11 @@ from urllib.parse import urlsplit
 from ..kube import api_servers
 from ..kube.client import Connection
 from ..protocol.daemons import API_PORT
+from ..protocol.paths import KUBERNETES_CA
 
 BOOTSTRAP = Path("/etc/kubernetes/bootstrap-kubelet.conf")
 FLANNELD = Path("/etc/kubernetes/flanneld.conf")
 JOINED = Path("/var/lib/kubelet/pki/kubelet-client-current.pem")
-AUTHORITY = "/etc/kubernetes/pki/kubernetes-ca.crt"
 SIGNER_LEASE = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-controller-manager"
 SILENT = 10  # seconds until the first reason is printed; other machines may start a moment later
 REPEAT = 60  # seconds between two reasons
@@ -58,7 +58,7 @@ def main(words: list[str]) -> None:
     growth = 1.05
     if words == ["token"] and joined():
         return
-    context = ssl.create_default_context(cafile=AUTHORITY)
+    context = ssl.create_default_context(cafile=KUBERNETES_CA)
     if words:
         file = BOOTSTRAP if words == ["token"] else FLANNELD
         config = dict(re.findall(r'^\s+(server|token): "([^"]*)"$', file.read_text(), re.MULTILINE))
@@ -138,7 +138,7 @@ class Report:
 
 def behind_balancer() -> str:
     """Return why this machine's load balancer reaches no API server."""
-    unreachable = api_servers.problems(api_servers.listed(Path(api_servers.LIST).read_text()), Path(AUTHORITY))
+    unreachable = api_servers.problems(api_servers.listed(Path(api_servers.LIST).read_text()), Path(KUBERNETES_CA))
     return "; ".join(unreachable) or "this machine's load balancer has not found one yet"
 
 

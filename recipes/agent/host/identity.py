@@ -6,10 +6,9 @@ import json
 import re
 import shlex
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any
 
-from ..status.first_boot import moment_of
 from .system import System
 
 ABOUT = "/etc/nodebake/node.json"
@@ -70,3 +69,12 @@ def _object(text: str | None) -> dict[str, Any]:
     except (ValueError, RecursionError):
         return {}
     return value if isinstance(value, dict) else {}
+
+
+def moment_of(text: object) -> datetime | None:
+    """Parse a time in ISO 8601. A time without a time zone is UTC. Returns None if the text is not valid."""
+    try:
+        moment = datetime.fromisoformat(str(text))
+    except ValueError:
+        return None
+    return moment.astimezone(UTC) if moment.tzinfo else moment.replace(tzinfo=UTC)

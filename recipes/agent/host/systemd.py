@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
+from ..protocol.daemons import enabled_units
 from .system import System, run
 
 PLACED = "/etc/nodebake/files"  # lists all files that the artifact has put on the machine's disk
-_WANTED = re.compile(r"^/etc/systemd/system/[\w.-]+\.target\.wants/(\S+)$", re.MULTILINE)
-FIRST_BOOT = "nodebake-first-boot.service"
 STARTING = "is starting"
 QUEUED = "is queued to start"
 _PROPERTIES = (
@@ -37,12 +35,7 @@ class Unit:
 
 def names(system: System) -> list[str]:
     """Return the names of the enabled units, sorted. The list is empty until an artifact is installed."""
-    return enabled(system.text(PLACED) or "")
-
-
-def enabled(files: str) -> list[str]:
-    """Return the units that these files enable, sorted, except first boot itself. files: one path on each line"""
-    return sorted({*_WANTED.findall(files)} - {FIRST_BOOT})
+    return enabled_units(system.text(PLACED) or "")
 
 
 def ask(system: System, wanted: list[str]) -> list[Unit]:

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ..host import files as disk
-from ..host import systemd
 from ..host.system import System
+from ..protocol.daemons import enabled_units
 
 PAYLOADS = "/opt/nodebake"  # one folder for each payload, and the link `current`
 RUN = "/run/nodebake"  # in memory: locks, and artifacts that are not accepted yet
@@ -49,7 +49,7 @@ class Artifact:
 
     def units(self) -> list[str]:
         """Return the units that the artifact enables."""
-        return systemd.enabled("\n".join(self.files()))
+        return enabled_units("\n".join(self.files()))
 
     def commit(self) -> Artifact:
         """Move this artifact to the disk. From now on, the installation continues after any interruption."""

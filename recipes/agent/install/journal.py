@@ -6,14 +6,15 @@ from contextlib import suppress
 from datetime import UTC, datetime
 
 from ..host.system import System
-from ..status.first_boot import JOURNAL, STEPS
+from ..protocol.paths import FIRST_BOOT_JOURNAL
+from ..status.first_boot import STEPS
 
 
 class Journal:
     """Writes one line for each event: time, step, state, text. See firstboot.py for the states."""
 
     def __init__(self, system: System) -> None:
-        self._path = system.path(JOURNAL)
+        self._path = system.path(FIRST_BOOT_JOURNAL)
         self._step = ""
 
     def say(self, text: str) -> None:

@@ -20,7 +20,7 @@ from ..host.identity import environment, identity
 from ..host.system import System
 from ..protocol.daemons import BALANCER, CONTENT, CONTROLLER
 from ..protocol.exit_codes import Refused
-from ..status.first_boot import FIRST_BOOT, INSTALLED
+from ..protocol.paths import FIRST_BOOT, INSTALLED
 from . import cleanup, place, preflight, services, share
 from .artifact import NEXT, RUN, Artifact
 from .journal import Journal

@@ -20,7 +20,7 @@ from ..host.identity import ABOUT, ENVIRONMENT
 from ..host.system import System
 from ..host.systemd import PLACED
 from ..protocol.exit_codes import Refused
-from ..status.first_boot import INSTALLED
+from ..protocol.paths import INSTALLED
 from .artifact import NEXT, PAYLOADS, RUN, Artifact, files_below, payload_files
 
 PREVIOUS = "/var/lib/nodebake/previous"  # like an artifact's folder; its files are only those of CONFIGURATION

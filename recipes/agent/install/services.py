@@ -12,8 +12,9 @@ from pathlib import Path
 from ..host.system import System, run
 from ..protocol.daemons import CONTROLLER, NETWORK_POLICIES
 from ..protocol.exit_codes import Refused
+from ..protocol.paths import ETCD_DISK_LATENCY
 from ..status import collect
-from ..status.first_boot import DISK, etcd_write
+from ..status.first_boot import etcd_write
 from .journal import Journal
 from .place import CURRENT
 
@@ -73,7 +74,7 @@ def measure_disk(system: System, journal: Journal) -> None:
         finally:
             os.close(descriptor)
             path.unlink()
-        system.path(DISK).write_text(f"{milliseconds:.2f}\n")
+        system.path(ETCD_DISK_LATENCY).write_text(f"{milliseconds:.2f}\n")
     except OSError:
         return
     if (measured := etcd_write(system)) is not None and measured >= collect.SLOW:

@@ -9,8 +9,8 @@ import sys
 import time
 from collections.abc import Sequence
 
-from ..host import systemd
 from ..host.system import System
+from ..protocol.daemons import FIRST_BOOT_UNIT
 from ..protocol.exit_codes import CODES
 
 _NAME = "nodebake-apply"
@@ -21,7 +21,7 @@ _PROPERTIES = (
     "KillSignal=SIGKILL",  # systemd would report a program that ends by SIGTERM as successful
     # First boot finishes an interrupted change, and otherwise does nothing. OnFailure= would not do: systemd keeps the
     # failed unit while the handler runs, and refuses a new unit of the same name.
-    f"ExecStopPost=-/usr/bin/systemctl start --no-block {systemd.FIRST_BOOT}",
+    f"ExecStopPost=-/usr/bin/systemctl start --no-block {FIRST_BOOT_UNIT}",
 )
 
 
@@ -54,7 +54,7 @@ def run_in_unit(system: System, program: Sequence[str], title: str, *, seconds: 
 
 def _run(program: Sequence[str], title: str, seconds: int | None) -> int:
     subprocess.run(["systemctl", "stop", _NAME], check=False, stderr=subprocess.DEVNULL)  # this starts first boot
-    subprocess.run(["systemctl", "stop", systemd.FIRST_BOOT], check=False, stderr=subprocess.DEVNULL)
+    subprocess.run(["systemctl", "stop", FIRST_BOOT_UNIT], check=False, stderr=subprocess.DEVNULL)
     print(f"{title}. To see the log: journalctl --follow --unit {_NAME}", flush=True)
     since = f"--since=@{time.time():.6f}"  # --invocation needs systemd 257
     settings = (*_PROPERTIES, f"RuntimeMaxSec={seconds or 'infinity'}")

@@ -117,3 +117,6 @@ def write_private(path: Path, data: bytes) -> None:
     with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as out:
         out.write(data)
     temporary.replace(path)
+
+
+AUTHORITY = Authority(Path("/etc/kubernetes/pki/kubernetes-ca.crt"), Path("/etc/kubernetes/pki/kubernetes-ca.key"))

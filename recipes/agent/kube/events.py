@@ -5,9 +5,11 @@ from __future__ import annotations
 import hashlib
 from datetime import UTC, datetime
 
-from ..controller.inventory import NAMESPACE
-from .backoff import described, say, shown
-from .client import APPLY, Api, Json, Refused
+from ..host.log import say, shown
+from ..protocol.types import Json
+from .backoff import described
+from .client import APPLY, Api, Refused
+from .resources import NAMESPACE
 
 _LONGEST = 1024  # characters of a message; the API server refuses more
 

@@ -8,8 +8,10 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Generic, NoReturn, TypeVar
 
-from .backoff import Trouble, say
-from .client import Api, Json, Refused
+from ..host.log import say
+from ..protocol.types import Json
+from .backoff import Trouble
+from .client import Api, Refused
 
 Kept = TypeVar("Kept")
 

@@ -10,7 +10,8 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import NoReturn
 
-from .backoff import Trouble, described, say
+from ..host.log import say
+from .backoff import Trouble, described
 from .client import Refused, is_unavailable
 
 _NOW = float("-inf")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Literal, NamedTuple
 
 API_PORT = 6443
@@ -47,3 +48,11 @@ DAEMONS = (
     Daemon("flanneld.service", 10271, "/healthz"),
     Daemon(NETWORK_POLICIES, 10272, "/metrics"),
 )
+
+_WANTED = re.compile(r"^/etc/systemd/system/[\w.-]+\.target\.wants/(\S+)$", re.MULTILINE)
+FIRST_BOOT_UNIT = "nodebake-first-boot.service"
+
+
+def enabled_units(files: str) -> list[str]:
+    """Return the units that these files enable, sorted, except first boot itself. files: one path on each line"""
+    return sorted({*_WANTED.findall(files)} - {FIRST_BOOT_UNIT})

@@ -6,17 +6,12 @@ import base64
 import hashlib
 import hmac
 import json
-import subprocess
-import tempfile
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
-from ..etcd.client import PROGRAMS
-from ..host.system import run
 from .rotation import Keys
 
 KEY = "/etc/nodebake/update.key"  # of this machine; workers have none
@@ -88,26 +83,9 @@ def parse(signed: bytes) -> Manifest:
     return Manifest(**{name: fields[name] for name in Manifest.__dataclass_fields__})
 
 
-def verify(signed: bytes, key: Path = SIGNING_KEY) -> Manifest:
-    """Verify and parse an untrusted manifest. Raises UpdateError."""
-    signature, _, text = signed.partition(b"\n")
-    with tempfile.NamedTemporaryFile(buffering=0) as file:
-        with suppress(ValueError):
-            file.write(base64.b64decode(signature, validate=True))
-        checked = run(["openssl", "dgst", "-sha256", "-verify", str(key), "-signature", file.name], data=text)
-    if checked.code != 0 or not text.startswith(_FORMAT):
-        raise UpdateError("the file is for another cluster, or was changed. Build it with this cluster's secret store")
-    return parse(signed)
-
-
 def token(key: bytes) -> str:
     """Return the token with which a machine proves that it has this key."""
     return hmac.new(key, b"nodebake reports", hashlib.sha256).hexdigest()
 
 
-def decrypt(encrypted: bytes, key: Path) -> bytes:
-    """Decrypt a node tarball. Raises UpdateError."""
-    done = subprocess.run([PROGRAMS / "age", "--decrypt", "-i", key], input=encrypted, capture_output=True, check=False)
-    if done.returncode != 0:
-        raise UpdateError(f"{key.name} does not open the node files. Repair this machine: nodebake apply DIR")
-    return done.stdout
+MANIFEST = "nodebake-update"

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, get_args
 
-from ..kube.client import Json
+from .types import Json
 
 RUNTIME = Path("/run/nodebake-update")
 SEEN = RUNTIME / "orders.json"  # the last orders that this machine has received, for `nodebake update`

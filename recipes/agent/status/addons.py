@@ -9,9 +9,9 @@ from http import HTTPStatus
 
 from ..host.system import System
 from ..host.systemd import Unit
+from ..kube.as_node import connect_as_node
 from ..kube.client import Refused
 from ..protocol.daemons import NETWORK_POLICIES
-from . import endpoints
 
 _LIST = "/etc/nodebake/addons"  # one line for each add-on: key of the cluster file, namespace
 
@@ -54,7 +54,7 @@ def _in_cluster(system: System, key: str, namespace: str) -> Addon:
 
 def _workloads(system: System, namespace: str) -> Iterator[tuple[str, int, int]]:
     """Yield the name of each workload, and its numbers of ready and of wanted pods."""
-    with endpoints.connect_as_node(system) as connection:
+    with connect_as_node(system) as connection:
         for kind, ready in (("deployments", "readyReplicas"), ("daemonsets", "numberReady")):
             answer = connection.ask("GET", f"/apis/apps/v1/namespaces/{namespace}/{kind}")
             for item in json.loads(answer.checked())["items"]:

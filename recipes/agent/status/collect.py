@@ -13,6 +13,8 @@ from ..host.identity import Machine, identity
 from ..host.system import System
 from ..host.systemd import Unit
 from ..kube import api_servers
+from ..kube.as_node import api_server
+from ..protocol import paths
 from . import addons, apparmor, certificates, endpoints, objects
 from . import first_boot as firstboot
 from .addons import Addon
@@ -79,11 +81,11 @@ def gather(system: System, now: datetime | None = None) -> Status:
     checked = certificates.look(system, now)
     problems += [f"{certificate.path} {certificate.problem}" for certificate in checked if certificate.problem]
     warnings += [f"{certificate.path} {certificate.warning}" for certificate in checked if certificate.warning]
-    if asked and system.exists(endpoints.CA):
+    if asked and system.exists(paths.KUBERNETES_CA):
         others = [
             server for server in api_servers.listed(system.text(api_servers.LIST) or "") if server.name != machine.node
         ]
-        warnings += api_servers.clock_warnings(others, system.path(endpoints.CA))
+        warnings += api_servers.clock_warnings(others, system.path(paths.KUBERNETES_CA))
     if system.live and "kubelet.service" in wanted and (unconfined := apparmor.warning(system)):
         warnings.append(unconfined)
     etcd_write = firstboot.etcd_write(system)
@@ -155,7 +157,7 @@ def _health(system: System, wanted: list[str]) -> tuple[list[Unit], list[Endpoin
     endpoint_problems = {answer.name: answer.problem for answer in answers if answer.problem}
     if "api-balancer" in endpoint_problems:  # the load balancer is only as healthy as the API servers behind it
         unreachable = api_servers.problems(
-            api_servers.listed(system.text(api_servers.LIST) or ""), system.path(endpoints.CA)
+            api_servers.listed(system.text(api_servers.LIST) or ""), system.path(paths.KUBERNETES_CA)
         )
         endpoint_problems["api-balancer"] = "; ".join([endpoint_problems["api-balancer"], *unreachable])
     joining = _joining(system, asked, answers)
@@ -181,8 +183,8 @@ def _joining(system: System, asked: list[Unit], answers: list[Endpoint]) -> str 
     if "kubelet.service" not in names or system.exists(certificates.CLIENT) is not False:
         return None
     ways = names & {"kube-apiserver.service", "api-balancer.service"}
-    if not ways and (server := endpoints.api_server(system)):
-        unreachable = api_servers.problems([server], system.path(endpoints.CA))
+    if not ways and (server := api_server(system)):
+        unreachable = api_servers.problems([server], system.path(paths.KUBERNETES_CA))
         if unreachable:
             return f"kubelet: cannot request a certificate: {unreachable[0]}"
     if not ways or any(answer.problem is None for answer in answers if f"{answer.name}.service" in ways):

@@ -19,6 +19,7 @@ from pathlib import Path
 from ..host import systemd
 from ..host.identity import identity
 from ..host.system import System, run
+from ..protocol.daemons import FIRST_BOOT_UNIT
 from . import certificates, collect, terminal
 from .redact import Scrubber
 
@@ -250,7 +251,7 @@ def _status(system: System, archive: _Archive) -> None:
 
 
 def _files(system: System, archive: _Archive) -> None:
-    unit_names = {*systemd.names(system), systemd.FIRST_BOOT}
+    unit_names = {*systemd.names(system), FIRST_BOOT_UNIT}
     of_units = [
         pattern
         for unit in sorted(unit_names)
@@ -295,13 +296,13 @@ def _certificates(system: System, archive: _Archive) -> None:
 def _systemd(system: System, archive: _Archive) -> None:
     unit_names = systemd.names(system)
     if system.live and unit_names:
-        archive.answer("systemd/ours", ["systemctl", "--no-pager", "show", *unit_names, systemd.FIRST_BOOT])
+        archive.answer("systemd/ours", ["systemctl", "--no-pager", "show", *unit_names, FIRST_BOOT_UNIT])
 
 
 def _journals(system: System, archive: _Archive) -> None:
     start = ["journalctl", "--no-pager", "--quiet", "--utc", "--output=short-iso", f"--lines={_LINES}"]
     start += [] if system.live else [f"--root={system.root}"]
-    for unit in (*systemd.names(system), systemd.FIRST_BOOT, "cloud-final.service", "systemd-networkd.service"):
+    for unit in (*systemd.names(system), FIRST_BOOT_UNIT, "cloud-final.service", "systemd-networkd.service"):
         archive.answer(f"journal/{unit}", [*start, f"--unit={unit}"])
     archive.answer("journal/kernel", [*start, "--dmesg", "--boot=all"] if not system.live else [*start, "--dmesg"])
     archive.answer("journal/warnings", [*start, "--priority=warning"])

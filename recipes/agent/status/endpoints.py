@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import ssl
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -12,18 +11,20 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlsplit
 
+from ..etcd.client import REPAIR_ETCD
 from ..host.system import System
 from ..kube import api_servers
+from ..kube.as_node import (
+    TIMEOUT_S,
+    node_context,
+    node_url,
+)
 from ..kube.client import Connection
 from ..protocol.daemons import DAEMONS, Daemon
+from ..protocol.paths import KUBERNETES_CA
 
 _ADDRESS = "127.0.0.1"
-CA = "etc/kubernetes/pki/kubernetes-ca.crt"  # only on machines that run an API server or connect to one
-_SECONDS = 3.0
-_AS_NODE = "etc/kubernetes/kube-proxy.conf"  # kubeconfig with the API server's URL and this machine's Node as user
 _WORSE = ("MemoryPressure", "DiskPressure", "PIDPressure", "NetworkUnavailable")
-REPAIR_ETCD = "sudo nodebake repair-etcd"
-CERTIFICATE = "var/lib/kubelet/pki/kubelet-client-current.pem"
 
 
 @dataclass(frozen=True)
@@ -54,48 +55,14 @@ def ask_node(system: System, name: str) -> Endpoint | None:
 
     Returns None if the kubelet has no certificate.
     """
-    url = _node_url(system, name)
+    url = node_url(system, name)
     return None if url is None else Endpoint("node", url, _ask_node(system, url))
-
-
-def is_ready(item: dict[str, Any]) -> bool:
-    """Return whether a Node or a Pod has the condition Ready."""
-    return any((entry["type"], entry["status"]) == ("Ready", "True") for entry in item["status"].get("conditions", ()))
-
-
-def node_access(system: System, name: str) -> tuple[str, ssl.SSLContext] | None:
-    """Return the URL of this machine's Node, and a TLS context with its certificate. None without a kubelet."""
-    url = _node_url(system, name)
-    return None if url is None else (url, _node_context(system))
-
-
-def connect_as_node(system: System, seconds: float = _SECONDS) -> closing[Connection]:
-    """Return a connection to the API with the kubelet's certificate. Raises OSError if there is none."""
-    return closing(Connection(_node_url(system, "") or "", _node_context(system), seconds))
-
-
-def _node_url(system: System, name: str) -> str | None:
-    config = system.text(_AS_NODE) or ""
-    server = re.search(r'^ +server: "(https://[^"]+)"$', config, re.MULTILINE)
-    return f"{server[1]}/api/v1/nodes/{name}" if server and system.exists(CERTIFICATE) else None
-
-
-def _node_context(system: System) -> ssl.SSLContext:
-    context = ssl.create_default_context(cafile=str(system.path(CA)))
-    context.load_cert_chain(system.path(CERTIFICATE))
-    return context
-
-
-def api_server(system: System) -> api_servers.Server | None:
-    """Return the server that this machine's kubelet speaks to: a load balancer, or its own machine."""
-    match = re.search(r'^ +server: "https://([^":]+):([0-9]+)"$', system.text(_AS_NODE) or "", re.MULTILINE)
-    return api_servers.Server("", match[1], int(match[2])) if match else None
 
 
 def _ask_node(system: System, url: str) -> str | None:
     address = urlsplit(url)
     try:
-        with closing(Connection(url, _node_context(system), _SECONDS)) as connection:
+        with closing(Connection(url, node_context(system), TIMEOUT_S)) as connection:
             answer = connection.ask("GET", address.path)
     except ssl.SSLCertVerificationError as error:
         return f"cannot verify the certificate of {url}: {error.verify_message}"
@@ -126,7 +93,7 @@ def _url(daemon: Daemon) -> str:
 def _ask(system: System, daemon: Daemon) -> str | None:
     url = _url(daemon)
     try:
-        with closing(Connection(url, _trust(system, daemon), _SECONDS, name=api_servers.NAME)) as connection:
+        with closing(Connection(url, _trust(system, daemon), TIMEOUT_S, name=api_servers.NAME)) as connection:
             answer = connection.ask("GET", daemon.path)
     except ssl.SSLCertVerificationError as error:
         return f"cannot verify the certificate of {url}: {error.verify_message}"
@@ -142,7 +109,7 @@ def _trust(system: System, daemon: Daemon) -> ssl.SSLContext | None:
     if not daemon.tls:
         return None
     if daemon.tls == "verified":
-        return ssl.create_default_context(cafile=str(system.path(CA)))
+        return ssl.create_default_context(cafile=str(system.path(KUBERNETES_CA)))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # not verified: the connection is local and carries no secret
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import datetime
 
+from ..host.identity import moment_of
 from ..host.system import System
+from ..protocol.paths import ETCD_DISK_LATENCY, FIRST_BOOT_JOURNAL, INSTALLED
 
-JOURNAL = "/var/lib/nodebake/journal"
-INSTALLED = "/var/lib/nodebake/installed"
-FIRST_BOOT = "/opt/nodebake/first-boot"
-DISK = "/var/lib/nodebake/etcd-disk"
 # The steps of an installation, with their messages on the console. They begin when the artifact is accepted.
 STEPS = {
     "place": "putting files in place",
@@ -69,7 +67,7 @@ class _Event:
 
 def look(system: System) -> FirstBoot:
     installed = system.exists(INSTALLED)
-    events = _events(system.text(JOURNAL, tail=True) or "")
+    events = _events(system.text(FIRST_BOOT_JOURNAL, tail=True) or "")
     if not events:
         return FirstBoot(installed, [], [])
     order = [*STEPS, *dict.fromkeys(event.step for event in events if event.step not in STEPS)]
@@ -97,7 +95,7 @@ def etcd_write(system: System) -> float | None:
     Returns None if the duration was not measured.
     """
     try:
-        return float(system.text(DISK, 100) or "")
+        return float(system.text(ETCD_DISK_LATENCY, 100) or "")
     except ValueError:
         return None
 
@@ -133,12 +131,3 @@ def _events(text: str) -> list[_Event]:
         if match and moment:
             events.append(_Event(moment, match[2], match[3], (match[4] or "").strip()))
     return events
-
-
-def moment_of(text: object) -> datetime | None:
-    """Parse a time in ISO 8601. A time without a time zone is UTC. Returns None if the text is not valid."""
-    try:
-        moment = datetime.fromisoformat(str(text))
-    except ValueError:
-        return None
-    return moment.astimezone(UTC) if moment.tzinfo else moment.replace(tzinfo=UTC)

@@ -9,8 +9,9 @@ from datetime import datetime
 from urllib.parse import urlsplit
 
 from ..host.system import System
-from ..kube.client import STRATEGIC_MERGE, Connection, Json
-from . import endpoints
+from ..kube.as_node import node_access
+from ..kube.client import STRATEGIC_MERGE, Connection
+from ..protocol.types import Json
 from .collect import Status
 
 CONDITION = "NodebakeWarning"  # in `kubectl describe node`
@@ -31,7 +32,7 @@ def set_condition(system: System, node: str, lines: Sequence[str], now: datetime
 
     Raises OSError if the API server cannot be reached, and Refused if it refuses the request.
     """
-    access = endpoints.node_access(system, node)
+    access = node_access(system, node)
     if access is None:
         return
     url, context = access

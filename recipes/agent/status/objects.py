@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from ..host.identity import INVENTORY
 from ..host.system import System
 
-_REPORT = "run/nodebake-controller/status.json"
+_REPORT = "/run/nodebake-controller/status.json"
 _SECONDS = 120  # maximum time for the controller to notice an artifact and apply its objects
 
 

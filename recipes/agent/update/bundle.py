@@ -13,9 +13,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from ..protocol.manifest import SIGNING_KEY, Manifest, UpdateError, parse, verify
+from ..host.crypto import verify
+from ..protocol.manifest import MANIFEST, SIGNING_KEY, Manifest, UpdateError, parse
 
-MANIFEST = "nodebake-update"
 _SECTOR = 2048
 _SEARCHED = 1 << 20
 _LARGEST = 16 << 20  # bytes

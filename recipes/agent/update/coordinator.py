@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from dataclasses import asdict, replace
 
 from ..content.client import Client
+from ..host.crypto import verify
 from ..kube import events
 from ..protocol import manifest
 from ..protocol.rollout import RUNTIME, Orders, Report
@@ -41,7 +42,7 @@ class Coordinator:
         if (orders := self._record.read()) is None:
             return False
         if self._last is None or self._last.manifest != orders.manifest:
-            update = manifest.verify(self._content.send("GET", f"/blobs/{orders.manifest}"))
+            update = verify(self._content.send("GET", f"/blobs/{orders.manifest}"))
             self._roles = {name: target.role for name, target in update.machines.items()}
             self._keys = update.keys
         if orders != self._last:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from ..controller.inventory import NODES
-from ..kube.client import MERGE, Api, Json, Refused
+from ..kube.client import MERGE, Api, Refused
+from ..kube.resources import NODES
+from ..protocol.types import Json
 
 _STATE = "nodebake.local/update"
 _CORDONED = "nodebake.local/cordoned"  # annotations

@@ -17,15 +17,17 @@ from typing import TYPE_CHECKING, NoReturn
 from ..content.client import Client, Unavailable, local, trust
 from ..helpers.wait_for_api import JOINED
 from ..host import identity
+from ..host.crypto import verify
 from ..host.files import write_text
 from ..host.system import System
 from ..kube import api_servers
-from ..kube.client import Json, Refused
+from ..kube.client import Refused
 from ..protocol import manifest, versions
 from ..protocol.manifest import Manifest, UpdateError
+from ..protocol.paths import INSTALLED
 from ..protocol.rollout import SEEN, Orders, Phase, Report, poll_interval
+from ..protocol.types import Json
 from ..status import collect
-from ..status.first_boot import INSTALLED
 from . import prepare, switch
 
 if TYPE_CHECKING:
@@ -141,7 +143,7 @@ class _Follower:
             signed = prepare.download(planes, f"/update/manifest/{self._machine.node}")
             if hashlib.sha256(signed).hexdigest() != digest:
                 raise Unavailable("a control plane has sent the manifest of another update")
-            self._update = digest, manifest.verify(signed)
+            self._update = digest, verify(signed)
         return self._update[1]
 
     def _act(self, orders: Orders, update: Manifest, planes: Sequence[Client]) -> Report:

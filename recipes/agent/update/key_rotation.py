@@ -10,16 +10,15 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing
 from pathlib import Path
 
-from ..controller.inventory import NODES
-from ..controller.inventory_configmap import CONFIG_MAPS
-from ..helpers.sign_kubelet import AUTHORITY
-from ..kube.backoff import shown
-from ..kube.client import MERGE, METADATA, METADATA_LIST, Api, Json, Refused
-from ..kube.client_certificates import Identity
+from ..host.log import shown
+from ..kube.as_node import is_ready
+from ..kube.client import MERGE, METADATA, METADATA_LIST, Api, Refused
+from ..kube.client_certificates import AUTHORITY, Identity
+from ..kube.resources import CONFIG_MAPS, NODES
 from ..protocol.daemons import API_PORT
 from ..protocol.rollout import RUNTIME, Report
 from ..protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys
-from ..status.endpoints import is_ready
+from ..protocol.types import Json
 from .scheduler import abbreviate
 
 _FRONT_PROXY = Path("/etc/kubernetes/pki/front-proxy-ca.crt")

@@ -6,13 +6,15 @@ import re
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 
-from ..controller.inventory import ROLE
 from ..host.system import System
-from ..kube.client import Api, Json
+from ..kube.as_node import is_ready
+from ..kube.client import Api
+from ..kube.resources import ROLE
 from ..protocol import versions
 from ..protocol.manifest import Manifest, UpdateError
 from ..protocol.rollout import Report
-from ..status import certificates, endpoints
+from ..protocol.types import Json
+from ..status import certificates
 from .scheduler import abbreviate
 
 
@@ -28,13 +30,13 @@ def check_cluster(api: Api, update: Manifest, *, has_new_keys: bool) -> list[str
         name = node["metadata"]["name"]
         kubelet = node["status"]["nodeInfo"]["kubeletVersion"]
         is_plane = f"{ROLE}control-plane" in node["metadata"].get("labels", ())
-        if has_new_keys and is_plane and name not in update.machines and endpoints.is_ready(node):
+        if has_new_keys and is_plane and name not in update.machines and is_ready(node):
             raise UpdateError(
                 f"{name} is not in the file, and would go on signing with the old keys. Switch it off first"
             )
         if name in update.machines and re.match(r"v\d+\.\d+\.", kubelet):
             old += [name] if versions.distance(kubelet, new) > versions.KUBELET_SKEW else []
-            not_ready += [] if endpoints.is_ready(node) else [name]
+            not_ready += [] if is_ready(node) else [name]
     if old:
         raise UpdateError(
             f"the kubelets of {abbreviate(old)} are too old for {new}. Update them, or delete their Nodes"

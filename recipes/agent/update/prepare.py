@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ..content.client import Client, Unavailable
-from ..etcd.client import PROGRAMS
 from ..host import identity
+from ..host.crypto import decrypt
 from ..host.system import System, run, sync
 from ..install import fetch
 from ..install.artifact import PAYLOADS
@@ -19,7 +19,7 @@ from ..install.place import IMAGES
 from ..protocol import manifest, rotation, versions
 from ..protocol.daemons import CONTENT_PORT
 from ..protocol.manifest import Manifest, Target, UpdateError
-from ..status.first_boot import FIRST_BOOT
+from ..protocol.paths import FIRST_BOOT, PROGRAMS
 from . import switch
 from .switch import ARTIFACT, FOLDER
 
@@ -52,7 +52,7 @@ def prepare(update: Manifest, planes: Sequence[Client]) -> None:
     _check(machine, target, update)
     tarball = download(planes, f"/update/files/{machine.node}")
     if target.role != "worker":
-        tarball = manifest.decrypt(tarball, Path(manifest.KEY))
+        tarball = decrypt(tarball, Path(manifest.KEY))
     if hashlib.sha256(tarball).hexdigest() != target.tarball:
         raise Unavailable("a control plane has sent the files of another update")
     _fetch_payload(target, update.sizes[target.payload], planes)

@@ -6,9 +6,9 @@ import json
 import time
 from collections.abc import Callable
 
-from ..kube.client import Json
 from ..protocol.manifest import title
 from ..protocol.rollout import SEEN, Orders
+from ..protocol.types import Json
 
 _OUTDATED_S = 120
 _REMEDY = "Go on: sudo nodebake update continue. Undo: sudo nodebake update back. Or bring a corrected file."

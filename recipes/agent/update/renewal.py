@@ -12,10 +12,12 @@ from pathlib import Path
 from ..host import identity, systemd
 from ..host.files import set_link
 from ..host.system import System, run, sync
-from ..kube.client import Json, Refused
+from ..kube.as_node import connect_as_node
+from ..kube.client import Refused
 from ..protocol.daemons import NETWORK_POLICIES
 from ..protocol.manifest import UpdateError
-from ..status import certificates, endpoints
+from ..protocol.types import Json
+from ..status import certificates
 
 _REQUESTS = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
 _CLIENTS = {"kubelet.service", "kube-proxy.service", "flanneld.service", NETWORK_POLICIES}
@@ -68,7 +70,7 @@ def _new_client_certificate(system: System, end: float) -> bytes:
 
 
 def _submit_or_read(system: System, request: Json) -> Json:
-    with endpoints.connect_as_node(system, 15) as connection:
+    with connect_as_node(system, 15) as connection:
         if name := request["metadata"].get("name"):
             answer = connection.ask("GET", f"{_REQUESTS}/{name}")
         else:

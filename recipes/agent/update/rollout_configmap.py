@@ -12,12 +12,12 @@ import time
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from ..controller.inventory_configmap import CONFIG_MAPS
-from ..helpers.sign_kubelet import AUTHORITY
-from ..kube.client import Api, Json, Refused
-from ..kube.client_certificates import Identity, seal
+from ..kube.client import Api, Refused
+from ..kube.client_certificates import AUTHORITY, Identity, seal
+from ..kube.resources import CONFIG_MAPS
 from ..protocol.daemons import API_PORT
 from ..protocol.rollout import Orders
+from ..protocol.types import Json
 from . import progress
 
 _SEAL_KEY = Path("/etc/nodebake/seal.key")

@@ -22,11 +22,13 @@ from ..host import files, identity
 from ..host.system import System, run
 from ..install import place, transient_unit
 from ..install.artifact import PAYLOADS
+from ..kube import as_node
+from ..kube.as_node import connect_as_node
 from ..kube.client import Refused
-from ..protocol import versions
+from ..protocol import paths, versions
 from ..protocol.manifest import UpdateError
+from ..protocol.paths import FIRST_BOOT, INSTALLED
 from ..status import collect, endpoints
-from ..status.first_boot import FIRST_BOOT, INSTALLED
 from . import renewal
 
 FOLDER = Path("/var/lib/nodebake/update")
@@ -226,7 +228,7 @@ def _problems(system: System, expected: Sequence[str], restarted: datetime) -> l
 
 def _last_heartbeat(system: System) -> datetime:
     path = f"/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{identity.identity(system).node}"
-    with endpoints.connect_as_node(system, 15) as connection:
+    with connect_as_node(system, 15) as connection:
         return datetime.fromisoformat(json.loads(connection.ask("GET", path).checked())["spec"]["renewTime"])
 
 
@@ -239,13 +241,13 @@ def _ready_pods(system: System) -> list[str]:
 
 def _pods(system: System) -> list[tuple[str, str, bool]]:
     """Return UID, name and readiness of this node's running pods."""
-    if not system.exists(endpoints.CERTIFICATE):
+    if not system.exists(paths.KUBELET_CERTIFICATE):
         return []
     selector = f"spec.nodeName={identity.identity(system).node},status.phase!=Succeeded,status.phase!=Failed"
-    with endpoints.connect_as_node(system, 15) as connection:
+    with connect_as_node(system, 15) as connection:
         pods = json.loads(connection.ask("GET", f"/api/v1/pods?fieldSelector={selector}").checked())["items"]
     return [
-        (pod["metadata"]["uid"], f"{pod['metadata']['namespace']}/{pod['metadata']['name']}", endpoints.is_ready(pod))
+        (pod["metadata"]["uid"], f"{pod['metadata']['namespace']}/{pod['metadata']['name']}", as_node.is_ready(pod))
         for pod in pods
         if "deletionTimestamp" not in pod["metadata"]
     ]

@@ -11,9 +11,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from recipes.agent.host import systemd
 from recipes.agent.protocol import versions
-from recipes.agent.protocol.daemons import BALANCER
+from recipes.agent.protocol.daemons import BALANCER, enabled_units
 from recipes.artifacts import node as node_recipe
 from recipes.artifacts import payload
 from recipes.credentials import store
@@ -89,7 +88,7 @@ def _changes(old: Machine | None, new: Machine | None) -> Iterator[str]:
             yield f"{'+' if name in after else '-'} {name}"
         else:
             yield f"~ {name}" if name.startswith("/") else f"~ {name}: {before[name]} -> {after[name]}"
-    restarted = [unit for unit in systemd.enabled("\n".join(after)) if unit != BALANCER or old.payload != new.payload]
+    restarted = [unit for unit in enabled_units("\n".join(after)) if unit != BALANCER or old.payload != new.payload]
     services = [unit.removesuffix(".service") for unit in restarted if unit.endswith(".service")]
     yield f"payload: {'the same' if old.payload == new.payload else 'new'}"
     yield f"restarts: {', '.join(services)}"

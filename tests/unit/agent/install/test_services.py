@@ -10,7 +10,7 @@ import pytest
 from recipes.agent.host.system import System
 from recipes.agent.install import services
 from recipes.agent.install.journal import Journal
-from recipes.agent.status.first_boot import DISK, JOURNAL
+from recipes.agent.protocol.paths import ETCD_DISK_LATENCY, FIRST_BOOT_JOURNAL
 
 
 @pytest.fixture
@@ -46,7 +46,7 @@ def test_each_problem_is_reported_with_the_time_at_which_it_was_first_seen(
         f"first-boot: waiting since 2026-12-01 10:03 UTC: {second}",
     ]
     assert pauses == [1, 2, 3, 1, 1]
-    assert (system.text(JOURNAL) or "").endswith(f" health waiting {second}\n")
+    assert (system.text(FIRST_BOOT_JOURNAL) or "").endswith(f" health waiting {second}\n")
 
 
 def test_a_busy_machine_is_checked_less_often(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -87,7 +87,7 @@ def test_a_slow_disk_causes_only_a_warning(
     monkeypatch.setattr(services, "time", SimpleNamespace(monotonic=lambda: clock))
     services.measure_disk(system, Journal(system))
     assert message in (output := capsys.readouterr().out) and bool(message) == bool(output)
-    assert float(system.text(DISK) or "") == seconds * 1000 and clock < 1.6
+    assert float(system.text(ETCD_DISK_LATENCY) or "") == seconds * 1000 and clock < 1.6
     assert [path.name for path in system.path("/var/lib/nodebake").iterdir()] == ["etcd-disk"]
 
 

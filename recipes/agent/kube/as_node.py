@@ -1,0 +1,50 @@
+"""Connect to the Kubernetes API with the certificate of this machine's kubelet."""
+
+from __future__ import annotations
+
+import re
+import ssl
+from contextlib import closing
+from typing import Any
+
+from ..host.system import System
+from ..protocol.paths import KUBELET_CERTIFICATE, KUBERNETES_CA
+from . import api_servers
+from .client import Connection
+
+TIMEOUT_S = 3.0
+_AS_NODE = "/etc/kubernetes/kube-proxy.conf"  # kubeconfig with the API server's URL and this machine's Node as user
+
+
+def is_ready(item: dict[str, Any]) -> bool:
+    """Return whether a Node or a Pod has the condition Ready."""
+    return any((entry["type"], entry["status"]) == ("Ready", "True") for entry in item["status"].get("conditions", ()))
+
+
+def node_access(system: System, name: str) -> tuple[str, ssl.SSLContext] | None:
+    """Return the URL of this machine's Node, and a TLS context with its certificate. None without a kubelet."""
+    url = node_url(system, name)
+    return None if url is None else (url, node_context(system))
+
+
+def connect_as_node(system: System, seconds: float = TIMEOUT_S) -> closing[Connection]:
+    """Return a connection to the API with the kubelet's certificate. Raises OSError if there is none."""
+    return closing(Connection(node_url(system, "") or "", node_context(system), seconds))
+
+
+def node_url(system: System, name: str) -> str | None:
+    config = system.text(_AS_NODE) or ""
+    server = re.search(r'^ +server: "(https://[^"]+)"$', config, re.MULTILINE)
+    return f"{server[1]}/api/v1/nodes/{name}" if server and system.exists(KUBELET_CERTIFICATE) else None
+
+
+def node_context(system: System) -> ssl.SSLContext:
+    context = ssl.create_default_context(cafile=str(system.path(KUBERNETES_CA)))
+    context.load_cert_chain(system.path(KUBELET_CERTIFICATE))
+    return context
+
+
+def api_server(system: System) -> api_servers.Server | None:
+    """Return the server that this machine's kubelet speaks to: a load balancer, or its own machine."""
+    match = re.search(r'^ +server: "https://([^":]+):([0-9]+)"$', system.text(_AS_NODE) or "", re.MULTILINE)
+    return api_servers.Server("", match[1], int(match[2])) if match else None
