@@ -26,6 +26,7 @@ PROGRAMS = {
 
 if __name__ == "__main__":
     sys.path[0] = str(Path(__file__).resolve().parent.parent)  # so that `agent` is found there as a package
+    import_module("agent.host.log").configure()
     words = sys.argv[1:]
     module = PROGRAMS.get(words[0]) if words else None
     sys.exit(

@@ -23,7 +23,7 @@ from pathlib import Path
 
 from recipes.agent.content.client import parts_of, trust
 from recipes.agent.protocol.daemons import CONTENT_PORT
-from recipes.agent.protocol.rollout import Report
+from recipes.agent.protocol.rollout import MachineReport
 from recipes.credentials.profiles import CONTENT_CA
 from recipes.model import sizing
 from tests.support import samples
@@ -59,7 +59,7 @@ def main(build_host: str) -> None:
         worker = client(plane, "system:node:worker-1")
         before = _processor(pid)
         for _ in range(1000):
-            worker.call("POST", "/update/reports/worker-1", asdict(Report()))
+            worker.call("POST", "/update/reports/worker-1", asdict(MachineReport()))
         print(f"a report: {_processor(pid) - before:.1f} ms of processor time")
         command = [
             sys.executable,

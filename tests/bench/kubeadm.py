@@ -64,7 +64,7 @@ def administrator(lab: Lab) -> bytes:
     pki = Path(f"/proc/{lab.machine(lab.cluster.control_planes[0].name).pid}/root/etc/kubernetes/pki")
     authority = client_certificates.Authority(pki / "kubernetes-ca.crt", pki / "kubernetes-ca.key")
     now = datetime.now(UTC)
-    return client_certificates.mint(authority, "bench", "system:masters", now, now + timedelta(days=1))
+    return client_certificates.issue(authority, "bench", "system:masters", now, now + timedelta(days=1))
 
 
 def prepare(lab: Lab, built: Path, machine: Machine) -> None:

@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from recipes.agent.kube import api_servers
-from recipes.agent.kube.api_servers import Server
+from recipes.agent.kube.api_servers import ApiServer
 from tests.integration.test_overlays import texts
 from tests.support import samples
 
@@ -49,7 +49,7 @@ def trusted(tmp_path: Path) -> Path:
 
 
 @contextmanager
-def api_server(pem: Path, ahead: float = 0, status: int = 200) -> Iterator[Server]:
+def api_server(pem: Path, ahead: float = 0, status: int = 200) -> Iterator[ApiServer]:
     """Run an HTTPS server.
 
     ahead: seconds between this machine's clock and the server's
@@ -74,7 +74,7 @@ def api_server(pem: Path, ahead: float = 0, status: int = 200) -> Iterator[Serve
         thread = threading.Thread(target=running.serve_forever)
         thread.start()
         try:
-            yield Server(f"control{ahead:+.0f}", "127.0.0.1", running.server_address[1])
+            yield ApiServer(f"control{ahead:+.0f}", "127.0.0.1", running.server_address[1])
         finally:
             running.shutdown()
             thread.join()
@@ -87,7 +87,7 @@ def free_port() -> int:
 
 
 def test_a_clock_that_differs_is_a_warning(trusted: Path) -> None:
-    off = Server("control-off", "127.0.0.1", free_port())
+    off = ApiServer("control-off", "127.0.0.1", free_port())
     with api_server(trusted) as right, api_server(trusted, -73) as behind, api_server(trusted, 40) as ahead:
         assert api_servers.clock_warnings([right, off], trusted) == []
         warnings = api_servers.clock_warnings([right, behind, ahead, off], trusted)
@@ -119,7 +119,7 @@ def test_a_clock_that_is_years_off_is_measured(tmp_path: Path) -> None:
 def test_each_problem_names_the_server_and_its_address(trusted: Path, tmp_path: Path) -> None:
     now = datetime.now(UTC)
     other = certificate(tmp_path / "other.pem", now - YEAR, now + YEAR)
-    off = Server("control-1", "127.0.0.1", free_port())
+    off = ApiServer("control-1", "127.0.0.1", free_port())
     with api_server(trusted) as good, api_server(trusted, status=500) as starting, api_server(other) as foreign:
         problems = api_servers.problems([good, off, starting, foreign], trusted)
     assert problems[0] == f"control-1 at 127.0.0.1:{off.port}: connection refused"
@@ -151,6 +151,6 @@ def test_connection_errors_of_the_kernel() -> None:
 
 def test_every_machine_knows_the_api_servers() -> None:
     for cluster in (samples.external_etcd(), samples.balanced()):
-        expected = [Server(node.name, str(node.address)) for node in cluster.control_planes]
+        expected = [ApiServer(node.name, str(node.address)) for node in cluster.control_planes]
         for node in cluster.nodes:
             assert api_servers.listed(texts(cluster, node)[api_servers.LIST]) == expected

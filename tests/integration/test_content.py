@@ -23,8 +23,9 @@ from recipes.agent.content.client import Unavailable
 from recipes.agent.content.store import Rejected, Store
 from recipes.agent.install import fetch
 from recipes.agent.protocol import manifest
-from recipes.agent.protocol.rollout import Orders, Report
-from recipes.agent.update.bundle import Carried
+from recipes.agent.protocol.errors import UpdateError
+from recipes.agent.protocol.rollout import MachineReport, Rollout
+from recipes.agent.update.bundle import Bundle
 from recipes.artifacts import seed
 from recipes.artifacts.update import LABEL, Update
 from recipes.checks.secret_placement import Audit
@@ -181,8 +182,8 @@ def file(planes: list[Layout], secrets: store.Secrets) -> Path:
     return folder / "update.tar"
 
 
-def read(content: bytes, key: Path) -> tuple[Carried, dict[str, bytes]]:
-    carried = Carried(io.BytesIO(content), key)
+def read(content: bytes, key: Path) -> tuple[Bundle, dict[str, bytes]]:
+    carried = Bundle(io.BytesIO(content), key)
     return carried, {digest: b"".join(carried.parts(digest)) for digest in carried.manifest.included}
 
 
@@ -199,10 +200,10 @@ def test_changed_and_foreign_files_are_refused(file: Path, secrets: store.Secret
         places = [member.offset_data + step for member in tar for step in (0, member.size // 2, member.size - 1)]
     for at in (0, *places):
         for wrong in (content[:at], content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :]):
-            with pytest.raises(manifest.UpdateError):
+            with pytest.raises(UpdateError):
                 read(wrong, file.with_name("signing.pub"))
     (tmp_path / "other.pub").write_bytes(secrets.service_account.public_pem)
-    with pytest.raises(manifest.UpdateError, match="for another cluster"):
+    with pytest.raises(UpdateError, match="for another cluster"):
         read(content, tmp_path / "other.pub")
 
 
@@ -228,7 +229,7 @@ def test_a_machine_gets_only_its_own_files_and_reports_only_for_itself(
 ) -> None:
     carried, blobs = read(file.read_bytes(), file.with_name("signing.pub"))
     root = client(planes[0])
-    orders = Orders(carried.digest, 7, 1.0, 10, 60)
+    orders = Rollout(carried.digest, 7, 1.0, 10, 60)
     for digest, content in {carried.digest: carried.signed, **blobs}.items():
         root.send("PUT", f"/blobs/{digest}", content)
     root.call("PUT", "/update/orders", asdict(orders))
@@ -240,7 +241,9 @@ def test_a_machine_gets_only_its_own_files_and_reports_only_for_itself(
     }
     for owner, machine in clients.items():
         for name in carried.manifest.machines:
-            answer = machine.call("POST", f"/update/reports/{name}", asdict(Report(orders.ticket, "failed", "a\x1bb")))
+            answer = machine.call(
+                "POST", f"/update/reports/{name}", asdict(MachineReport(orders.ticket, "failed", "a\x1bb"))
+            )
             assert bool(answer["orders"]) == (name == owner)
             if name != owner:
                 with pytest.raises(Unavailable, match=f"only {name} may read"):

@@ -33,8 +33,8 @@ from cryptography.x509.oid import NameOID
 from recipes.agent.controller import csr_approver, csr_rules, inventory, inventory_configmap, labels, tokens
 from recipes.agent.helpers import wait_for_api
 from recipes.agent.kube import client_certificates, workqueue
-from recipes.agent.kube.client import MERGE, Api, Refused
-from recipes.agent.kube.informer import Mirror
+from recipes.agent.kube.client import MERGE, Api, ApiError
+from recipes.agent.kube.informer import Informer
 from recipes.agent.kube.resources import CONFIG_MAPS, NODES
 from recipes.agent.protocol.types import Json
 from recipes.checks import pod_security
@@ -329,7 +329,7 @@ def seal(data: bytes) -> str:
     return hashlib.sha256(b"control planes only" + data).hexdigest()
 
 
-def held(config_map: Json) -> inventory_configmap.Record:
+def held(config_map: Json) -> inventory_configmap.InventoryRecord:
     """Return the record that is read from a ConfigMap after the API server stored it."""
     return inventory_configmap.read(
         {**config_map, "metadata": {**config_map["metadata"], "resourceVersion": "42"}}, seal
@@ -337,7 +337,7 @@ def held(config_map: Json) -> inventory_configmap.Record:
 
 
 def test_a_record_survives_storage_in_a_config_map() -> None:
-    written = inventory_configmap.Record(INVENTORY, True, {"ConfigMap x/y": "no"}, "42")
+    written = inventory_configmap.InventoryRecord(INVENTORY, True, {"ConfigMap x/y": "no"}, "42")
     config_map = inventory_configmap.config_map(written, seal)
     assert config_map == inventory_configmap.config_map(written, seal), "the same bytes"
     assert {key: config_map["data"][key] for key in ("generation", "applied")} == {"generation": "7", "applied": "7"}
@@ -371,7 +371,7 @@ NESTED = gzipped(b"[" * 500_000)
 )
 def test_a_config_map_without_a_valid_seal_is_ignored(changes: Json, sealed: bool) -> None:
     """Invalid content is ignored even if its seal is valid."""
-    config_map = inventory_configmap.config_map(inventory_configmap.Record(INVENTORY), seal)
+    config_map = inventory_configmap.config_map(inventory_configmap.InventoryRecord(INVENTORY), seal)
     for part, values in changes.items():
         config_map[part] = {key: value for key, value in {**config_map[part], **values}.items() if value is not None}
     if sealed and "data" not in changes:
@@ -380,7 +380,7 @@ def test_a_config_map_without_a_valid_seal_is_ignored(changes: Json, sealed: boo
         )
     tracemalloc.start()
     try:
-        assert held(config_map) == inventory_configmap.Record(None, version="42")
+        assert held(config_map) == inventory_configmap.InventoryRecord(None, version="42")
         assert tracemalloc.get_traced_memory()[1] < 64 << 20
     finally:
         tracemalloc.stop()
@@ -390,7 +390,7 @@ def test_a_config_map_without_a_valid_seal_is_ignored(changes: Json, sealed: boo
 def test_a_malformed_config_map_is_ignored(wrong: Json) -> None:
     assert inventory_configmap.read(
         {"metadata": {"resourceVersion": "42"}, **wrong}, seal
-    ) == inventory_configmap.Record(None, version="42")
+    ) == inventory_configmap.InventoryRecord(None, version="42")
 
 
 def test_the_controller_reads_the_inventory_of_an_artifact(tmp_path: Path) -> None:
@@ -419,7 +419,7 @@ def test_the_inventory_of_the_largest_cluster_fits_into_a_config_map() -> None:
         kubelet["tokenId"] = "".join(letters[place * prime % 36] for prime in (7919, 104729, 1299709, 15485863, 31, 7))
     refused = {f"PersistentVolume worker-{i}-data": "spec is immutable after creation " * 8 for i in range(10_000)}
     config_map = inventory_configmap.config_map(
-        inventory_configmap.Record(inventory.parse(json.dumps(content).encode()), True, refused), seal
+        inventory_configmap.InventoryRecord(inventory.parse(json.dumps(content).encode()), True, refused), seal
     )
     assert len(json.dumps(config_map)) < 1 << 19
 
@@ -439,7 +439,7 @@ def test_only_different_labels_are_patched(has: Json, wanted: Json, patch: Json)
 
 
 def test_the_queue_keeps_each_name_once_at_its_earliest_time() -> None:
-    queue = workqueue.Work("test")
+    queue = workqueue.WorkQueue("test")
     queue.add("later", 0.2)
     queue.add("a")
     queue.add("a", 5)
@@ -454,7 +454,7 @@ def test_the_queue_keeps_each_name_once_at_its_earliest_time() -> None:
 
 
 def test_new_names_do_not_delay_old_ones_forever() -> None:
-    queue = workqueue.Work("test")
+    queue = workqueue.WorkQueue("test")
     arrived = itertools.count()
     queue.add_all(f"{next(arrived)}" for _ in range(50))
     overtaken = []
@@ -467,7 +467,7 @@ def test_new_names_do_not_delay_old_ones_forever() -> None:
 def test_controllers_process_names_in_different_orders() -> None:
     orders = []
     for _ in range(2):
-        queue = workqueue.Work("test")
+        queue = workqueue.WorkQueue("test")
         queue.add_all(map(str, range(1_000)))
         orders.append([queue.take() for _ in range(1_000)])
     assert sorted(orders[0]) == sorted(orders[1])
@@ -476,12 +476,12 @@ def test_controllers_process_names_in_different_orders() -> None:
 
 def test_a_failure_delays_only_its_own_name_with_growing_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Requests can be crafted so that any of these errors answers them. The clock is simulated."""
-    queue = workqueue.Work("test")
+    queue = workqueue.WorkQueue("test")
     now = 1000.0
     looks: list[tuple[str, float]] = []
     slept: dict[str, float] = {}  # name -> the longest pause in seconds that its failure caused for all names
     errors: dict[str, Exception] = {
-        f"refused-{code}": Refused(code, "no") for code in (400, 401, 403, 409, 422, 429, 500, 503, 504)
+        f"refused-{code}": ApiError(code, "no") for code in (400, 401, 403, 409, 422, 429, 500, 503, 504)
     }
     errors |= {"hangs": TimeoutError(), "breaks off": ConnectionResetError(), "unforeseen": RecursionError()}
 
@@ -572,13 +572,13 @@ def test_a_mirror_lists_again_only_if_its_version_has_expired(monkeypatch: pytes
             [("MODIFIED", thing("a", 6, x=9)), ("ADDED", thing("c", 7, x=None)), ("BOOKMARK", thing("", 8))],
             ConnectionError("away"),
             [("DELETED", thing("b", 9, x=2)), ("ADDED", thing("b", 10, x=2)), ("MODIFIED", thing("b", 11))],
-            Refused(410, "too old"),
+            ApiError(410, "too old"),
             [],
         ],
     )
     seen: list[tuple[str, int | None, int | None]] = []
     complete: list[str] = []
-    copy: Mirror[int] = Mirror(
+    copy: Informer[int] = Informer(
         "things",
         cast(Api, server),
         "/things",
@@ -735,7 +735,7 @@ def test_the_build_host_judges_pods_as_the_api_server_does(plane: Stand, level: 
     labels = {} if level == "baseline" else {"pod-security.kubernetes.io/enforce": level}
     plane.admin.call("POST", "/api/v1/namespaces", {"metadata": {"name": level, "labels": labels}})
     account = {"metadata": {"name": "default"}}
-    with suppress(Refused):  # the controller-manager may have created the account
+    with suppress(ApiError):  # the controller-manager may have created the account
         plane.admin.call("POST", f"/api/v1/namespaces/{level}/serviceaccounts", account)
     pods = PODS
     if level == "restricted":
@@ -758,7 +758,7 @@ def test_the_build_host_judges_pods_as_the_api_server_does(plane: Stand, level: 
                 query={"dryRun": "All"},
             )
             permitted.add(name)
-        except Refused as refused:
+        except ApiError as refused:
             assert "violates PodSecurity" in str(refused), (name, str(refused))
     assert permitted == expected
 
@@ -1075,7 +1075,7 @@ def test_a_worker_can_be_added_to_a_running_cluster(plane: Stand) -> None:
         before = plane.record()
         assert before is not None
         assert inventory_configmap.put(
-            plane.admin, inventory_configmap.Record(artifact.inventory, version=before.version), plane.seal
+            plane.admin, inventory_configmap.InventoryRecord(artifact.inventory, version=before.version), plane.seal
         )
         assert plane.outcome("early")[0] == "Approved"
         assert plane.certificate("early").public_key() == x509.load_pem_x509_csr(pem).public_key()
@@ -1357,7 +1357,7 @@ def test_a_problem_is_reported_even_if_no_event_can_be_written(plane: Stand) -> 
 def test_a_manipulated_inventory_is_replaced(plane: Stand) -> None:
     """An attacker may write ConfigMaps in kube-system while the controller runs, and before it starts."""
     forged = inventory.parse(document(samples.ha(), generation=10**9))
-    whole = inventory_configmap.config_map(inventory_configmap.Record(forged), lambda data: "0" * 64)
+    whole = inventory_configmap.config_map(inventory_configmap.InventoryRecord(forged), lambda data: "0" * 64)
     hostile = {
         "a bomb": {**whole, "binaryData": {"inventory.json.gz": BOMB, "refused.json.gz": BOMB}},
         "nested deeply": {**whole, "binaryData": {"inventory.json.gz": NESTED}},
@@ -1566,11 +1566,11 @@ def test_the_controller_has_only_the_rights_that_it_needs(plane: Stand) -> None:
         (
             "POST",
             CONFIG_MAPS,
-            inventory_configmap.config_map(inventory_configmap.Record(INVENTORY), plane.seal),
+            inventory_configmap.config_map(inventory_configmap.InventoryRecord(INVENTORY), plane.seal),
         ),
         ("GET", "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases", None),
     ):
-        with pytest.raises(Refused, match="403"):
+        with pytest.raises(ApiError, match="403"):
             api.call(method, path, body)
 
 

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from recipes.agent.etcd.client import Credentials, Etcd
-from recipes.agent.kube.client import Api, Refused
+from recipes.agent.kube.client import Api, ApiError
 from recipes.agent.kube.client_certificates import Authority, Identity
 from recipes.agent.protocol.rotation import ENCRYPTION
 from recipes.agent.update import key_rotation
@@ -33,7 +33,7 @@ def serving(machine: Layout, secrets: store.Secrets) -> Iterator[Api]:
     api = Api(f"https://{machine.localhost}:6443", authority.certificate, identity)
 
     def is_ready() -> bool:
-        with suppress(OSError, Refused):
+        with suppress(OSError, ApiError):
             return api.text("/readyz") == "ok"
         return False
 

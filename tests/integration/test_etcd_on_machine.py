@@ -15,7 +15,7 @@ import pytest
 
 from recipes.agent.etcd import client as etcd
 from recipes.agent.etcd.client import REPAIR_ETCD, Database, Etcd, EtcdError
-from recipes.agent.etcd.maintenance import repair, tend
+from recipes.agent.etcd.maintenance import maintain, repair
 from tests.support import samples
 from tests.support.layout import Layout, on_loopback
 from tests.support.members import credentials
@@ -83,7 +83,7 @@ def test_a_full_database_accepts_writes_after_repair(binaries: Path, tmp_path: P
     with members(tmp_path, binaries, 1) as [client]:
         address = client._url.removesuffix(":2379").removeprefix("https://")
         metrics = f"http://{address}:2381/metrics"
-        tend(client, said.append)
+        maintain(client, said.append)
         database = etcd.database(metrics)
         assert database is not None and (database.quota, database.crowded, said) == (QUOTA, False, [])
 
@@ -114,12 +114,12 @@ def test_members_are_defragmented_one_after_the_other(binaries: Path, tmp_path: 
         [leader] = [member.url for member in clients[0].members() if member.leads]
         for client in clients:
             if client._url != leader:
-                tend(client, said.append)
+                maintain(client, said.append)
                 assert client.changes == []
         assert len(said) == 2 and "full" in said[0] and REPAIR_ETCD in said[0]
 
         [active] = [client for client in clients if client._url == leader]
-        tend(active, said.append)
+        maintain(active, said.append)
         changes = [(change, url == leader) for change, url in active.changes]
         assert changes == [*[("defragment", False)] * 2, ("transfer-leadership", True), ("defragment", True)]
         assert len({url for _, url in active.changes}) == 3

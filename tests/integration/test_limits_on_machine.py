@@ -26,7 +26,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from recipes.agent.host.system import System
 from recipes.agent.kube import client_certificates
-from recipes.agent.kube.client import Api, Refused
+from recipes.agent.kube.client import Api, ApiError
 from recipes.agent.status import node_condition
 from recipes.render import overlays
 from tests.support import samples
@@ -76,7 +76,7 @@ PADDED = base64.b64encode(b"x" * 20_000 + b"\n" + request_pem("system:node:worke
 def refused(act: Callable[[], object]) -> str:
     with pytest.raises(urllib.error.HTTPError) as caught:
         act()
-    assert caught.value.code == 422 or caught.value.code == 403
+    assert caught.value.status == 422 or caught.value.status == 403
     return str(json.loads(caught.value.read())["message"])
 
 
@@ -151,7 +151,7 @@ def create_until_refused(stand: Stand, user: str, group: str, path: str, spec: d
         while time.monotonic() < deadline:
             try:
                 api.call("POST", path, {"metadata": {"name": f"flood-{next(numbers)}"}, "spec": spec})
-            except Refused as error:
+            except ApiError as error:
                 return str(error)
         return "nothing was refused"
 
@@ -214,7 +214,7 @@ def test_warnings_are_a_condition_of_the_node(stand: Stand) -> None:
     name = stand.machine.node.name
     stand.register(name, ready=True)
     now = datetime.now(UTC)
-    pem = client_certificates.mint(
+    pem = client_certificates.issue(
         stand.authority, f"system:node:{name}", "system:nodes", now, now + timedelta(hours=1)
     )
     kubelet = stand.machine.path("/var/lib/kubelet/pki/kubelet-client-current.pem")

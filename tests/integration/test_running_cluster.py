@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from recipes.agent.kube import client_certificates
-from recipes.agent.kube.client import APPLY, Refused
+from recipes.agent.kube.client import APPLY, ApiError
 from recipes.agent.protocol.types import Json
 from recipes.checks import changes
 from recipes.credentials import certificates, store
@@ -52,7 +52,7 @@ def certificate_of(plane: Stand, user: str, group: str | None) -> Path:
     """Write a kubeconfig for any user, with a certificate of the cluster's CA."""
     now = datetime.now(UTC)
     file = plane.folder / f"{user}.pem"
-    pem = client_certificates.mint(plane.authority, user, group, now - timedelta(minutes=1), now + timedelta(hours=1))
+    pem = client_certificates.issue(plane.authority, user, group, now - timedelta(minutes=1), now + timedelta(hours=1))
     client_certificates.write_private(file, pem)
     config = plane.folder / f"{user}.conf"
     words = ["config", "set-cluster", "it", f"--server={plane.server}"]
@@ -291,9 +291,9 @@ def test_the_api_server_refuses_the_same_changes_as_the_build_host(plane: Stand)
         for field, value in others.items():
             changed = put(first, field, value)
             assert dict(changes.immutable(changed)) != before, (kind, field)
-            with pytest.raises(Refused) as caught:
+            with pytest.raises(ApiError) as caught:
                 apply(changed)
-            assert caught.value.code == 422, (kind, field, str(caught.value))
+            assert caught.value.status == 422, (kind, field, str(caught.value))
             tried.add((kind, field))
         for field, default in changes.IMMUTABLE.get(kind, {}).items():
             if default is not None and before[field] == default:

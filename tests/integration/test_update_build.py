@@ -6,7 +6,7 @@ import shutil
 import tarfile
 from itertools import pairwise
 
-from recipes.agent.update.bundle import Carried
+from recipes.agent.update.bundle import Bundle
 from tests.conftest import Project
 
 
@@ -50,7 +50,7 @@ def test_an_update_has_the_rounds_that_the_one_before_lacked(rebaking: Project) 
     def rounds(*words: str) -> list[int]:
         rebaking.doit("update", *words)
         with (rebaking.root / "build/ha/update.iso").open("rb") as file:
-            manifests = Carried(file, rebaking.clusters / "ha.yaml.secrets/signing.pub").rounds().values()
+            manifests = Bundle(file, rebaking.clusters / "ha.yaml.secrets/signing.pub").rounds().values()
         assert all(before.generation < after.generation for before, after in pairwise(manifests))
         return [manifest.keys.number for manifest in manifests]
 

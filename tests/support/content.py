@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from recipes.agent.content.client import Client, trust
-from recipes.agent.kube.client_certificates import Authority, mint
+from recipes.agent.kube.client_certificates import Authority, issue
 from recipes.credentials.profiles import CONTENT_CA, PKI
 from tests.support.layout import Layout, Running
 
@@ -31,7 +31,7 @@ def certificate(machine: Layout, user: str) -> Path:
     authority = Authority(*(machine.path(f"{PKI}/kubernetes-ca.{kind}") for kind in ("crt", "key")))
     file = machine.path(f"{user}.pem")
     now = datetime.now(UTC)
-    file.write_bytes(mint(authority, user, None, now - timedelta(hours=1), now + timedelta(hours=1)))
+    file.write_bytes(issue(authority, user, None, now - timedelta(hours=1), now + timedelta(hours=1)))
     return file
 
 

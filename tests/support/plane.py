@@ -34,7 +34,7 @@ from cryptography.x509.oid import NameOID
 from recipes.agent.controller import csr_approver, csr_rules, tokens
 from recipes.agent.controller import inventory_configmap as record
 from recipes.agent.kube import client_certificates
-from recipes.agent.kube.client import MERGE, Api, Refused
+from recipes.agent.kube.client import MERGE, Api, ApiError
 from recipes.agent.kube.resources import CONFIG_MAPS, NODES
 from recipes.agent.protocol.types import Json
 from recipes.artifacts import node as nodes
@@ -252,7 +252,7 @@ class Stand:
         if node is not None:
             file = self.folder / f"{node}.pem"
             now = datetime.now(UTC)
-            pem = client_certificates.mint(
+            pem = client_certificates.issue(
                 self.authority,
                 f"system:node:{node}",
                 "system:nodes",
@@ -278,7 +278,7 @@ class Stand:
             bearer = (secrets or self.secrets).tokens[node].bearer
             self.ask(name, request_pem(f"system:node:{node}", signed_with=signed_with), token=bearer)
         except urllib.error.HTTPError as error:
-            assert error.code in (401, 403)
+            assert error.status in (401, 403)
             return False
         return True
 
@@ -327,7 +327,7 @@ class Stand:
     def seal(self, data: bytes) -> str:
         return client_certificates.seal(self.machine.path(SEAL_KEY), data)
 
-    def record(self) -> record.Record | None:
+    def record(self) -> record.InventoryRecord | None:
         return record.get(self.admin, self.seal)
 
     def applied(self, generation: int, seconds: float = 60, refused: int = 0) -> None:
@@ -381,8 +381,8 @@ class Stand:
     def remove(self, path: str) -> None:
         try:
             self.admin.call("DELETE", path)
-        except Refused as refused:
-            assert refused.code == 404
+        except ApiError as refused:
+            assert refused.status == 404
 
     def clean(self) -> None:
         """Delete the controller's record, all Nodes, certificate requests and bootstrap tokens.
@@ -396,8 +396,8 @@ class Stand:
     def found(self, path: str) -> Json | None:
         try:
             content: Json = self.admin.call("GET", path)
-        except Refused as refused:
-            assert refused.code == 404
+        except ApiError as refused:
+            assert refused.status == 404
             return None
         return content
 
@@ -417,7 +417,7 @@ def eventually(check: Callable[[], bool], expected: str, seconds: float = 20) ->
 def is_ready(api: Api) -> bool:
     try:
         api.ready()
-    except (Refused, OSError):
+    except (ApiError, OSError):
         return False
     return True
 

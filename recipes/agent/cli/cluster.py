@@ -11,12 +11,12 @@ from typing import Any
 
 from ..content.client import Client, local
 from ..etcd.client import EtcdError
-from ..kube.client import Refused
-from ..protocol.manifest import UpdateError
+from ..kube.client import ApiError
+from ..protocol.errors import UpdateError, UsageError
 from ..update import progress
-from .etcd import Say, WrongPlace
+from .etcd import Say
 
-ERRORS = (UpdateError, EtcdError, Refused, OSError)
+ERRORS = (UpdateError, EtcdError, ApiError, OSError)
 
 
 def add_to(commands: Any) -> None:
@@ -49,7 +49,7 @@ def _update(options: argparse.Namespace, say: Say) -> bool:
         say(json.dumps(progress.document(orders), indent=1) if options.json else "\n".join(progress.lines(orders)))
         return True
     if options.dry_run and options.file in ("pause", "continue", "back"):
-        raise WrongPlace(f"{options.file} has no dry run. Leave out --dry-run")
+        raise UsageError(f"{options.file} has no dry run. Leave out --dry-run")
     content = _content()
     from ..update import command  # needs the package cryptography, which only control planes have
 
@@ -77,6 +77,6 @@ def _content() -> Client:
     try:
         return local()
     except PermissionError:
-        raise WrongPlace("you are not root. Run the same command with sudo") from None
+        raise UsageError("you are not root. Run the same command with sudo") from None
     except FileNotFoundError:
-        raise WrongPlace("this machine is not a control plane. Run this command on one") from None
+        raise UsageError("this machine is not a control plane. Run this command on one") from None

@@ -9,16 +9,13 @@ from typing import Any
 
 from ..etcd import backups
 from ..etcd import client as etcd
-from ..etcd.maintenance import repair, tend
+from ..etcd.maintenance import maintain, repair
 from ..host import identity
 from ..host.system import System
+from ..protocol.errors import UsageError
 from ..status import node_condition
 
 Say = Callable[[str], None]
-
-
-class WrongPlace(Exception):
-    """The command needs another machine or another user. The message has the remedy."""
 
 
 def add_to(commands: Any) -> None:
@@ -51,7 +48,7 @@ def add_to(commands: Any) -> None:
 
 
 def _run(options: argparse.Namespace, say: Say) -> bool:
-    """Run one of the commands. Raises WrongPlace, EtcdError or OSError."""
+    """Run one of the commands. Raises UsageError, EtcdError or OSError."""
     from ..etcd.member import confirm, restore
 
     command = options.command
@@ -59,9 +56,9 @@ def _run(options: argparse.Namespace, say: Say) -> bool:
     try:
         Path(backups.KEY if command == "backup" else etcd.PEER.key).open("rb").close()
     except PermissionError:
-        raise WrongPlace("you are not root. Run the same command with sudo") from None
+        raise UsageError("you are not root. Run the same command with sudo") from None
     except FileNotFoundError:
-        raise WrongPlace("this machine has no etcd member. Run this command on a machine that has one") from None
+        raise UsageError("this machine has no etcd member. Run this command on a machine that has one") from None
     if command == "backup":
         say(f"Wrote {backups.create(environment, say)}. Copy it to a place outside of the cluster.")
     elif command == "restore":
@@ -69,7 +66,7 @@ def _run(options: argparse.Namespace, say: Say) -> bool:
     elif command == "repair-etcd":
         repair(etcd.Etcd(etcd.CLIENT), say)
     elif command == "tend-etcd":
-        tend(etcd.Etcd(etcd.CLIENT), lambda text: say(f"{node_condition.PRIORITY}{text}"))
+        maintain(etcd.Etcd(etcd.CLIENT), lambda text: say(f"{node_condition.PRIORITY}{text}"))
     elif reason := confirm.refusal(environment["NODE_NAME"], options.names, is_new=command == "confirm-new"):
         raise etcd.EtcdError(reason)
     else:

@@ -13,7 +13,8 @@ from pathlib import Path
 
 from ..host.system import System
 from ..install import transient_unit
-from ..kube.client import Refused
+from ..kube.client import ApiError
+from ..protocol.errors import UsageError
 from ..protocol.paths import FIRST_BOOT
 from ..status import collect, node_condition, objects, terminal
 from . import cluster, etcd
@@ -129,7 +130,7 @@ def _warn(system: System) -> int:
         print(f"{node_condition.PRIORITY}{line}", flush=True)
     try:
         node_condition.set_condition(system, state.machine.node, lines, now)
-    except (OSError, Refused) as error:
+    except (OSError, ApiError) as error:
         return _fail(f"cannot write the condition {node_condition.CONDITION} of this Node: {error}", UNHEALTHY)
     return HEALTHY
 
@@ -137,7 +138,7 @@ def _warn(system: System) -> int:
 def _task(options: argparse.Namespace) -> int:
     try:
         return HEALTHY if options.run(options, partial(print, flush=True)) else UNHEALTHY
-    except etcd.WrongPlace as error:
+    except UsageError as error:
         return _fail(f"cannot {options.task}: {error}", USAGE)
     except cluster.ERRORS as error:
         reason = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) and error.filename else error

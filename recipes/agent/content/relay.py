@@ -10,8 +10,9 @@ from pathlib import Path
 
 from ..host.crypto import decrypt
 from ..protocol import manifest
+from ..protocol.errors import UpdateError
 from ..protocol.manifest import Manifest, Target
-from ..protocol.rollout import Orders, Report, poll_interval
+from ..protocol.rollout import MachineReport, Rollout, poll_interval
 from .server import Rank, Request, Route
 from .store import Rejected, Store
 
@@ -29,9 +30,9 @@ class Relay:
         self._store = store
         self._key = key
         self._interval = poll_interval(machines)
-        self._current: tuple[Orders, Manifest] | None = None
+        self._current: tuple[Rollout, Manifest] | None = None
         self._since = self._refreshed = -float(_FRESH_S)  # monotonic: since when, and when last, orders have come
-        self._reports: dict[str, tuple[float, Report]] = {}
+        self._reports: dict[str, tuple[float, MachineReport]] = {}
         self.routes = [
             Route("PUT /update/orders", Rank.CONTROL_PLANE, self._put_orders),
             Route("GET /update/reports", Rank.CONTROL_PLANE, self._get_reports),
@@ -41,7 +42,7 @@ class Relay:
         ]
 
     def _put_orders(self, request: Request) -> None:
-        orders = Orders.parse(json.loads(request.content()))
+        orders = Rollout.parse(json.loads(request.content()))
         now = time.monotonic()
         if self._current and self._current[0].manifest == orders.manifest:
             self._current = orders, self._current[1]
@@ -60,17 +61,17 @@ class Relay:
         now = time.monotonic()
         reports = {}
         for name, target in update.machines.items():
-            received, report = self._reports.get(name, (self._since, Report()))
+            received, report = self._reports.get(name, (self._since, MachineReport()))
             silence = now - received - 3 * self._interval_of(target) - 10
             if silence > (0 if name in self._reports else self._interval):
-                report = Report(phase="lost" if silence > orders.timeout else "off")
+                report = MachineReport(phase="lost" if silence > orders.timeout else "off")
             elif report.ticket != orders.ticket:
-                report = Report()
+                report = MachineReport()
             reports[name] = asdict(report)
         request.answer_json(reports)
 
     def _exchange(self, request: Request, name: str) -> None:
-        report = Report.parse(json.loads(request.content(8192)))
+        report = MachineReport.parse(json.loads(request.content(8192)))
         orders = None
         target = self._target(request, name)
         if self._current and target:
@@ -95,7 +96,7 @@ class Relay:
             encrypted = file.read(target.size)
         try:
             request.answer(200, decrypt(encrypted, self._key) if target.role == "worker" else encrypted)
-        except manifest.UpdateError as error:
+        except UpdateError as error:
             raise Rejected(500, str(error)) from error
 
     def _interval_of(self, target: Target | None) -> float:

@@ -18,8 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from ..host.files import write_text
-from ..host.system import sync
+from ..host.files import fsync, write_atomic
 
 FOLDER = "/var/lib/nodebake-content"
 IMAGE = "image/"  # prefix of the entries of container images
@@ -106,9 +105,9 @@ class Store:
             if hashlib.file_digest(file, "sha256").hexdigest() != digest:
                 upload.unlink()
                 raise Rejected(400, f"the content does not have the digest {digest}")
-        sync(upload)
+        fsync(upload)
         upload.replace(self.path(digest))
-        sync(self._files)
+        fsync(self._files)
 
     def add(self, digest: str, parts: Iterable[bytes], *, is_image: bool = False) -> None:
         """Add a blob in one step. Raises Rejected."""
@@ -137,8 +136,8 @@ class Store:
                 raise Rejected(503, "a blob was deleted during the upload. Try again")
             before = self.entries.get(name)
             entries = {**self.entries, name: entry}
-            write_text(self._index, json.dumps(entries))
-            sync(self._index.parent)
+            write_atomic(self._index, json.dumps(entries))
+            fsync(self._index.parent)
             self.entries = entries
             for digest in before.blobs.keys() - self._needed() if before and not entry.top else ():
                 self.path(digest).unlink(missing_ok=True)

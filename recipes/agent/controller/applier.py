@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import re
 import threading
 import time
@@ -28,17 +29,20 @@ from pathlib import Path
 from typing import Any, NoReturn
 from urllib.parse import quote
 
-from ..host.log import say, shown
-from ..kube.backoff import Expected, Trouble
-from ..kube.client import APPLY, METADATA, Api, Refused, is_unavailable
+from ..host.log import printable
+from ..kube.backoff import RetryLoop
+from ..kube.client import APPLY, METADATA, Api, ApiError, is_unavailable
 from ..kube.client_certificates import Authority, Identity, seal, write_private
 from ..kube.events import warn
 from ..kube.workqueue import Pauses
+from ..protocol.errors import AgentError
 from ..protocol.types import Json
 from . import inventory_configmap
-from .inventory import Artifact, Inventory, read_artifact, signature
-from .inventory_configmap import Record
+from .inventory import DesiredState, Inventory, read_artifact, signature
+from .inventory_configmap import InventoryRecord
 from .prune import ORIGIN, prune
+
+log = logging.getLogger(__name__)
 
 COMMON_NAME = "nodebake:controller"  # the daemon's user name, and the name of the roles and bindings that it needs
 _PRUNING = "the removal of add-ons"  # is retried and reported like an object
@@ -85,12 +89,12 @@ class Applier:
         self._api = Api(place.server, place.authority.certificate, identity)
         self._masters = Identity(place.authority, place.runtime / "apply.pem", "nodebake:apply", "system:masters")
         self._wake = threading.Event()
-        self._artifact: Artifact | None = None
+        self._artifact: DesiredState | None = None
         self._read: object = None
         self._pauses = Pauses(longest=600.0, forgotten=3600.0)
         self._reported: Json = {}
 
-    def artifact(self) -> Artifact | None:
+    def artifact(self) -> DesiredState | None:
         """Return this machine's artifact. Returns None until it was read."""
         return self._artifact
 
@@ -103,14 +107,14 @@ class Applier:
         self._masters.remove()
 
     def run(self) -> NoReturn:
-        trouble = Trouble("cluster objects", longest=60)
+        retry = RetryLoop("cluster objects", maximum=60)
         while True:
             self._wake.clear()
             try:
                 seconds = self._reconcile()
-                trouble.over()
+                retry.succeeded()
             except Exception as error:
-                seconds = trouble.wait(error)
+                seconds = retry.failed(error)
             self._rest(seconds)
 
     def _rest(self, seconds: float) -> None:
@@ -127,7 +131,7 @@ class Applier:
         """Apply the objects that are due. Returns the seconds until the next check."""
         try:
             artifact = self._refresh()
-        except (OSError, Refused, Expected):
+        except (OSError, ApiError, AgentError):
             self._look()  # sets `allowed`: CSRs can be approved by the cluster's inventory, without an artifact
             raise
         allowed, held = self._look()
@@ -153,52 +157,56 @@ class Applier:
             self._masters.remove()
         return 1.0
 
-    def _refresh(self) -> Artifact:
+    def _refresh(self) -> DesiredState:
         latest = signature(self._place.artifact)
         if self._artifact is None or latest != self._read:
             try:
                 self._artifact = read_artifact(self._place.artifact)
             except (ValueError, LookupError, TypeError) as error:
-                raise Expected(f"cannot read the artifact in {self._place.artifact}: {type(error).__name__}") from error
+                raise AgentError(
+                    f"cannot read the artifact in {self._place.artifact}: {type(error).__name__}"
+                ) from error
             self._read = latest
             self._pauses = Pauses(longest=600.0, forgotten=3600.0)
-            say(f"cluster objects: the artifact on this machine has generation {self._artifact.inventory.generation}")
+            log.info(
+                f"cluster objects: the artifact on this machine has generation {self._artifact.inventory.generation}"
+            )
             self._changed()
         return self._artifact
 
-    def _look(self) -> tuple[bool, Record | None]:
+    def _look(self) -> tuple[bool, InventoryRecord | None]:
         """Read the record with the daemon's regular certificate.
 
         Returns whether the certificate has the permission to do so, and the record if there is one.
         """
         try:
             held = inventory_configmap.get(self._api, self.seal)
-        except Refused as refused:
-            if refused.code != 403:
+        except ApiError as refused:
+            if refused.status != 403:
                 raise
             return False, None
         self.allowed.set()
         return True, held
 
-    def _publish(self, api: Api, inventory: Inventory) -> Record:
+    def _publish(self, api: Api, inventory: Inventory) -> InventoryRecord:
         """Write this machine's inventory into the record, if it is newer than the cluster's. Returns the record."""
         while True:
             held = inventory_configmap.get(api, self.seal)
             if held is not None and held.inventory is not None and not _is_newer(inventory, held.inventory):
                 if held.inventory.document != inventory.document:
-                    raise Expected(f"the cluster already has another artifact of generation {held.generation}")
+                    raise AgentError(f"the cluster already has another artifact of generation {held.generation}")
                 return held
             if held is not None and held.inventory is None:
-                say(
+                log.info(
                     f"inventory: replacing the ConfigMap {inventory_configmap.NAME}, because its seal is not valid."
                     " Somebody changed"
                     " it, or an old version of Nodebake wrote it"
                 )
             inventory_configmap.put(
-                api, Record(inventory, version=held.version if held is not None else None), self.seal
+                api, InventoryRecord(inventory, version=held.version if held is not None else None), self.seal
             )
 
-    def _grant(self, api: Api, artifact: Artifact) -> None:
+    def _grant(self, api: Api, artifact: DesiredState) -> None:
         """Apply the daemon's own roles and bindings, even if somebody changed them, and wait until they take effect."""
         kinds: dict[str, Json] = {}
         for item in artifact.objects.values():
@@ -209,7 +217,7 @@ class Applier:
                 return
             time.sleep(0.05)
 
-    def _apply(self, api: Api, artifact: Artifact, held: Record) -> None:
+    def _apply(self, api: Api, artifact: DesiredState, held: InventoryRecord) -> None:
         """Apply the objects that are due, and record the refused ones."""
         done: set[str] = set()
         refused: dict[str, str] = {}
@@ -229,7 +237,7 @@ class Applier:
                 refused[title] = reason = _reason(error)
                 pause = self._pauses.extend(title)
                 if held.refused.get(title) != reason:
-                    say(f"cluster objects: {title} was refused: {reason}; trying again")
+                    log.info(f"cluster objects: {title} was refused: {reason}; trying again")
                 if pause > _LASTING and item is not None:
                     metadata = item["metadata"]
                     about = {key: item[key] for key in ("apiVersion", "kind")}
@@ -249,7 +257,7 @@ class Applier:
             if inventory_configmap.put(api, replace(held, applied=True, refused=left), self.seal):
                 return
 
-    def _report(self, inventory: Inventory, held: Record) -> None:
+    def _report(self, inventory: Inventory, held: InventoryRecord) -> None:
         """Compare this machine's artifact with the cluster's record, for the journal and `nodebake status`."""
         problems: list[str] = []
         warnings: list[str] = []
@@ -286,7 +294,7 @@ class Applier:
         report["artifact"] = hashlib.sha256(inventory.document).hexdigest()
         if report != self._reported:
             if state != self._reported.get("state"):
-                say(f"cluster objects: {'; '.join(problems) or state}")
+                log.info(f"cluster objects: {'; '.join(problems) or state}")
             write_private(self._place.runtime / "status.json", json.dumps(report).encode())
             self._reported = report
 
@@ -302,10 +310,10 @@ def _difference(inventory: Inventory, other: Inventory) -> str:
         for name in {*inventory.kubelets, *other.kubelets}
         if inventory.kubelets.get(name) != other.kubelets.get(name)
     )
-    return shown(", ".join(names), 200) if names else "their objects"
+    return printable(", ".join(names), 200) if names else "their objects"
 
 
-def _origin(artifact: Artifact) -> str:
+def _origin(artifact: DesiredState) -> str:
     """Return the annotation's value for an artifact: its generation, and the beginning of its digest."""
     inventory = artifact.inventory
     return f"{inventory.generation}-{hashlib.sha256(inventory.document).hexdigest()[:12]}"
@@ -313,7 +321,7 @@ def _origin(artifact: Artifact) -> str:
 
 def _reason(error: Exception) -> str:
     """Return why an object was refused, without long values. The API server may quote a pod with all its secrets."""
-    return shown(re.sub(r"(Invalid value: ).{80,}(: )", r"\1...\2", str(error).partition("\n")[0]), 300)
+    return printable(re.sub(r"(Invalid value: ).{80,}(: )", r"\1...\2", str(error).partition("\n")[0]), 300)
 
 
 def _path(api: Api, item: Json, kinds: dict[str, Json]) -> str:
@@ -328,13 +336,13 @@ def _path(api: Api, item: Json, kinds: dict[str, Json]) -> str:
     if root not in kinds:
         try:
             listed = api.call("GET", root)["resources"]
-        except Refused as refused:
-            if refused.code != 404:
+        except ApiError as refused:
+            if refused.status != 404:
                 raise
             listed = []
         kinds[root] = {entry["kind"]: entry for entry in listed if "/" not in entry["name"]}
     if kind not in kinds[root]:
-        raise Expected(f"the API server has no kind {kind} in {version}. Its CustomResourceDefinition may be missing")
+        raise AgentError(f"the API server has no kind {kind} in {version}. Its CustomResourceDefinition may be missing")
     resource = kinds[root][kind]
     folder = f"/namespaces/{metadata.get('namespace') or 'default'}" if resource["namespaced"] else ""
     return quote(f"{root}{folder}/{resource['name']}/{metadata['name']}")
@@ -346,8 +354,8 @@ def _apply_once(api: Api, path: str, item: Json, origin: str) -> None:
         metadata = api.call("GET", path, accept=METADATA)["metadata"]
         if metadata.get("annotations", {}).get(ORIGIN) == origin:
             return
-    except Refused as refused:
-        if refused.code != 404:
+    except ApiError as refused:
+        if refused.status != 404:
             raise
     _patch(api, path, item, origin)
 

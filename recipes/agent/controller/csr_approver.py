@@ -14,18 +14,21 @@ no other key is accepted until the Node is deleted.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from ..host.log import say, shown
-from ..kube.client import MERGE, METADATA, Api, Refused
-from ..kube.informer import Mirror
+from ..host.log import printable
+from ..kube.client import MERGE, METADATA, Api, ApiError
+from ..kube.informer import Informer
 from ..kube.resources import NAMESPACE, NODES
-from ..kube.workqueue import Work
+from ..kube.workqueue import WorkQueue
 from ..protocol.types import Json
 from .csr_rules import CLIENT, SERVING, Pin, Request, Verdict, judge
 from .inventory import Inventory
+
+log = logging.getLogger(__name__)
 
 REQUESTS = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
 FIRST_KEY = "nodebake.local/first-key"
@@ -75,7 +78,7 @@ class Approver:
             joins seconds after its certificate was signed. After a failure of kube-controller-manager, another one
             signs half a minute later.
         """
-        self.work = Work("certificates")
+        self.work = WorkQueue("certificates")
         self._api = api
         self._inventory = inventory
         self._held_for = held_for
@@ -88,7 +91,7 @@ class Approver:
         else:
             self.work.add(name)
 
-    def look(self, requests: Mirror[Stored], name: str) -> None:
+    def look(self, requests: Informer[Stored], name: str) -> None:
         stored = requests.get(name)
         inventory = self._inventory()
         request = stored.undecided if stored is not None else None
@@ -102,7 +105,7 @@ class Approver:
             self._write(request, verdict)
         elif verdict.decision == "wait" and self._waiting.get(name) != verdict.why:
             self._waiting[name] = verdict.why
-            say(f"{_title(request)}: stays pending: {verdict.why}")
+            log.info(f"{_title(request)}: stays pending: {verdict.why}")
 
     def _pin(self, pin: Pin) -> str | None:
         """Bind the token to this key, if the token is free. Returns None, or why the token is not valid for the key.
@@ -121,11 +124,13 @@ class Approver:
             if flaw is not None:
                 return flaw
             if first is not None:
-                say(f"token {pin.token_id} of {pin.node}: no Node joined with the key {first[:16]}..., so the next may")
+                log.info(
+                    f"token {pin.token_id} of {pin.node}: no Node joined with the key {first[:16]}..., so the next may"
+                )
             patch = {"resourceVersion": metadata["resourceVersion"], "annotations": {FIRST_KEY: pin.key}}
             self._api.call("PATCH", path, {"metadata": patch}, kind=MERGE, accept=METADATA)
-        except Refused as refused:
-            if refused.code != 404:
+        except ApiError as refused:
+            if refused.status != 404:
                 raise  # 409: another control plane was faster, so this request is queued again
             return f"the token {pin.token_id} was deleted or has expired"
         return None
@@ -136,14 +141,14 @@ class Approver:
         first: the key that the token was first used with. It is None for a new token, and after etcd was restored from
             a backup.
         """
-        keys = f"the token {pin.token_id} was first used with the key {shown(first or 'unknown', 16)}"
+        keys = f"the token {pin.token_id} was first used with the key {printable(first or 'unknown', 16)}"
         keys += f" and now with {pin.key[:16]}..."
         if first is not None and self._held_for(pin.token_id, first) < self._forfeit_after:
             return f"{keys}: the first key has {self._forfeit_after:g} s to join"
         try:
             self._api.call("GET", f"{NODES}/{pin.node}", accept=METADATA)
-        except Refused as refused:
-            if refused.code == 404:
+        except ApiError as refused:
+            if refused.status == 404:
                 return None
             raise
         return (
@@ -162,8 +167,8 @@ class Approver:
         decided = {"metadata": {"resourceVersion": request.version}, "status": {"conditions": [condition]}}
         path = f"{REQUESTS}/{request.name}/approval"
         self._api.call("PATCH", path, decided, kind=MERGE, accept=METADATA)  # 409: another control plane has decided
-        say(f"{_title(request)}: {'approved' if approved else 'denied'}: {verdict.why}")
+        log.info(f"{_title(request)}: {'approved' if approved else 'denied'}: {verdict.why}")
 
 
 def _title(request: Request) -> str:
-    return f"request {shown(request.name)} of {shown(request.username)}"
+    return f"request {printable(request.name)} of {printable(request.username)}"

@@ -19,7 +19,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cryptography.x509.oid import NameOID
 
-from ..host.log import shown
+from ..host.log import printable
 from ..protocol.types import Json
 from .inventory import Inventory, Kubelet
 
@@ -108,14 +108,14 @@ def judge(request: Request, inventory: Inventory, now: datetime) -> Verdict:
     name = _behind(NODE, request.username)
     if token_id is not None:
         kubelet = inventory.by_token.get(token_id)
-        whose = f"the token {shown(token_id)}"
+        whose = f"the token {printable(token_id)}"
     elif name is not None:
         kubelet = inventory.kubelets.get(name)
-        whose = f"the node {shown(name)}"
+        whose = f"the node {printable(name)}"
     else:
         return Verdict(
             "wait",
-            f"it is not from a kubelet. An administrator has to decide: kubectl describe csr {shown(request.name)}",
+            f"it is not from a kubelet. An administrator has to decide: kubectl describe csr {printable(request.name)}",
         )
     if kubelet is None:
         return Verdict(
@@ -163,7 +163,7 @@ def _flaw_of_usages(usages: frozenset[str], needed: str) -> str | None:
     if needed not in usages:
         return f"the usage {needed} is missing"
     extra = usages - _ALWAYS - {needed}
-    return f"unexpected usages: {shown(', '.join(sorted(extra)))}" if extra else None
+    return f"unexpected usages: {printable(', '.join(sorted(extra)))}" if extra else None
 
 
 def _parse(pem: bytes) -> x509.CertificateSigningRequest | str:
@@ -178,7 +178,7 @@ def _parse(pem: bytes) -> x509.CertificateSigningRequest | str:
         if not asked.is_signature_valid:
             return "the signature of the request is not valid"
     except (ValueError, TypeError, UnsupportedAlgorithm, InvalidSignature, x509.DuplicateExtension) as error:
-        return f"cannot parse the request: {shown(error)}"
+        return f"cannot parse the request: {printable(error)}"
     return asked
 
 
@@ -186,9 +186,9 @@ def _flaw_of_subject(asked: x509.CertificateSigningRequest, kubelet: Kubelet) ->
     names = [str(attribute.value) for attribute in asked.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
     groups = [str(attribute.value) for attribute in asked.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)]
     if names != [f"{NODE}{kubelet.name}"]:
-        return f"the request of {kubelet.name} is for the name {shown(', '.join(names) or 'none')}"
+        return f"the request of {kubelet.name} is for the name {printable(', '.join(names) or 'none')}"
     if groups != [NODES]:
-        return f"the request is for the organization {shown(', '.join(groups) or 'none')} instead of {NODES}"
+        return f"the request is for the organization {printable(', '.join(groups) or 'none')} instead of {NODES}"
     if len(list(asked.subject)) != 2:
         return "the subject has more than a name and an organization"
     others = [extension.oid.dotted_string for extension in asked.extensions if not isinstance(extension.value, _SANS)]
@@ -216,7 +216,7 @@ def _flaw_of_serving(asked: x509.CertificateSigningRequest, kubelet: Kubelet) ->
                 return f"{name.value} is not an address of {kubelet.name}"
         elif isinstance(name, x509.DNSName):
             if name.value != kubelet.name:
-                return f"{shown(name.value)} is not the name {kubelet.name}"
+                return f"{printable(name.value)} is not the name {kubelet.name}"
         else:
             return f"unexpected alternative name of the type {type(name).__name__}"
     return None

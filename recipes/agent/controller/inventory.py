@@ -41,7 +41,7 @@ class Inventory:
 
 
 @dataclass(frozen=True, slots=True)
-class Artifact:
+class DesiredState:
     """The artifact that is installed on this machine.
 
     objects: title -> object, in the order in which they are applied. The roles that machines need to join come first.
@@ -92,7 +92,7 @@ def _kubelet(entry: Json) -> Kubelet:
 STORAGE = "node-restriction.kubernetes.io/storage"
 
 
-def read_artifact(folder: Path) -> Artifact:
+def read_artifact(folder: Path) -> DesiredState:
     """Read the artifact in a folder, usually /etc/nodebake.
 
     The inventory contains the digests of the object files. So objects of an earlier artifact are never applied as part
@@ -110,7 +110,7 @@ def read_artifact(folder: Path) -> Artifact:
     # Namespaces and definitions come first, because other objects need them. If an object is listed twice, the last
     # one is applied.
     cluster = sorted(listed["10-cluster.yaml"], key=lambda item: item["kind"] not in _NEEDED)
-    return Artifact(
+    return DesiredState(
         inventory=parse(document),
         objects={title(item): item for item in (*listed["00-rights.yaml"], *cluster)},
         tokens={secret["stringData"]["token-id"]: secret for secret in listed["90-tokens.yaml"]},

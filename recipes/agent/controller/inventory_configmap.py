@@ -20,7 +20,7 @@ import zlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from ..kube.client import Api, Refused
+from ..kube.client import Api, ApiError
 from ..kube.resources import CONFIG_MAPS, NAMESPACE
 from ..protocol.types import Json
 from .inventory import Inventory, parse
@@ -35,7 +35,7 @@ Seal = Callable[[bytes], str]
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class InventoryRecord:
     """The content of the record.
 
     inventory: None if the record is not valid
@@ -54,22 +54,22 @@ class Record:
         return self.inventory.generation if self.inventory is not None else 0
 
 
-def read(config_map: Json, seal: Seal) -> Record:
+def read(config_map: Json, seal: Seal) -> InventoryRecord:
     """Return the record in a ConfigMap. Its inventory is None if somebody else wrote the ConfigMap."""
     version = str(config_map["metadata"]["resourceVersion"])
     try:
         data = dict(config_map["data"])
         binary = dict(config_map["binaryData"])
         if not hmac.compare_digest(str(data.pop("seal")).encode(), _seal(data, binary, seal).encode()):
-            return Record(None, version=version)
+            return InventoryRecord(None, version=version)
         inventory = parse(_unpack(binary[_INVENTORY]))
         refused = {str(title): str(reason) for title, reason in json.loads(_unpack(binary[_REFUSED])).items()}
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError, zlib.error):
-        return Record(None, version=version)
-    return Record(inventory, data["applied"] == str(inventory.generation), refused, version)
+        return InventoryRecord(None, version=version)
+    return InventoryRecord(inventory, data["applied"] == str(inventory.generation), refused, version)
 
 
-def config_map(record: Record, seal: Seal) -> Json:
+def config_map(record: InventoryRecord, seal: Seal) -> Json:
     """Return the ConfigMap of a record. If record.version is set, the ConfigMap can replace only that version."""
     if record.inventory is None:
         raise ValueError("a record needs an inventory")
@@ -90,25 +90,25 @@ def config_map(record: Record, seal: Seal) -> Json:
     }
 
 
-def get(api: Api, seal: Seal) -> Record | None:
+def get(api: Api, seal: Seal) -> InventoryRecord | None:
     """Return the cluster's record, or None if there is none."""
     try:
         return read(api.call("GET", f"{CONFIG_MAPS}/{NAME}"), seal)
-    except Refused as refused:
-        if refused.code == 404:
+    except ApiError as refused:
+        if refused.status == 404:
             return None
         raise
 
 
-def put(api: Api, record: Record, seal: Seal) -> bool:
+def put(api: Api, record: InventoryRecord, seal: Seal) -> bool:
     """Write a record, replacing record.version. Returns False if another control plane was faster."""
     try:
         if record.version is None:
             api.call("POST", CONFIG_MAPS, config_map(record, seal))
         else:
             api.call("PUT", f"{CONFIG_MAPS}/{NAME}", config_map(record, seal))
-    except Refused as refused:
-        if refused.code == 409:
+    except ApiError as refused:
+        if refused.status == 409:
             return False
         raise
     return True

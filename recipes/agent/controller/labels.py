@@ -6,16 +6,18 @@ the cluster file only when they first register. So the controller keeps all labe
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from ..host.log import say
-from ..kube.client import MERGE, Api, Refused
-from ..kube.informer import Mirror
+from ..kube.client import MERGE, Api, ApiError
+from ..kube.informer import Informer
 from ..kube.resources import NODES
-from ..kube.workqueue import Work
+from ..kube.workqueue import WorkQueue
 from ..protocol.types import Json
 from .inventory import STORAGE, Inventory
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +47,7 @@ def differing(has: Mapping[str, str], wanted: Mapping[str, str]) -> dict[str, st
 
 class Labeller:
     def __init__(self, api: Api, inventory: Callable[[], Inventory | None]) -> None:
-        self.work = Work("labels")
+        self.work = WorkQueue("labels")
         self._api = api
         self._inventory = inventory
         self._sent: dict[str, tuple[Seen, dict[str, str | None]]] = {}  # Node -> (state before the last patch, patch)
@@ -56,7 +58,7 @@ class Labeller:
         else:
             self._sent.pop(name, None)
 
-    def look(self, nodes: Mirror[Seen], name: str) -> None:
+    def look(self, nodes: Informer[Seen], name: str) -> None:
         inventory = self._inventory()
         node = nodes.get(name)
         kubelet = inventory.kubelets.get(name) if inventory is not None else None
@@ -69,10 +71,10 @@ class Labeller:
         self.work.pause(name)  # limits the number of writes if somebody keeps reverting the labels
         try:
             self._api.call("PATCH", f"{NODES}/{name}", {"metadata": {"labels": patch}}, kind=MERGE)
-        except Refused as refused:
-            if refused.code != 404:
+        except ApiError as refused:
+            if refused.status != 404:
                 raise
         else:
             self._sent[name] = (node, patch)
             changes = [f"{key}={value}" if value is not None else f"{key} removed" for key, value in patch.items()]
-            say(f"node {name}: labelled {', '.join(changes)}")
+            log.info(f"node {name}: labelled {', '.join(changes)}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import logging
 import os
 import signal
 import socket
@@ -15,20 +16,21 @@ from pathlib import Path
 from types import FrameType
 from typing import NoReturn
 
-from ..host.log import say
-from ..kube.backoff import Trouble
-from ..kube.client import METADATA, METADATA_LIST, Api, Refused
+from ..kube.backoff import RetryLoop
+from ..kube.client import METADATA, METADATA_LIST, Api, ApiError
 from ..kube.client_certificates import Authority, Identity
-from ..kube.informer import Mirror
+from ..kube.informer import Informer
 from ..kube.resources import CONFIG_MAPS, NODES
 from . import inventory_configmap, labels, tokens
 from .applier import COMMON_NAME, Applier, Place
 from .csr_approver import REQUESTS, Approver, Stored, keep
 from .inventory import Inventory
-from .inventory_configmap import NAME, Record
+from .inventory_configmap import NAME, InventoryRecord
 from .labels import Labeller, Seen
 from .quota import POD_REQUESTS, Quota, keep_pod_request
 from .tokens import SECRETS, TYPE, Token, Tokens
+
+log = logging.getLogger(__name__)
 
 
 def main(arguments: Sequence[str]) -> NoReturn:
@@ -101,7 +103,7 @@ class Controller:
         self.approver = Approver(self._api(), self._inventory, self.tokens.held_for, forfeit_after=forfeit_after)
         self.labeller = Labeller(self._api(), self._inventory)
         self.quota = Quota(self._api())
-        self._record: Mirror[Record] = Mirror(
+        self._record: Informer[InventoryRecord] = Informer(
             "inventory",
             self._api(),
             CONFIG_MAPS,
@@ -110,10 +112,10 @@ class Controller:
             self._look_at_everything,
             query={"fieldSelector": f"metadata.name={NAME}"},
         )
-        self.nodes: Mirror[Seen] = Mirror(
+        self.nodes: Informer[Seen] = Informer(
             "nodes", self._api(), NODES, labels.keep, self._node_changed, self._look_at_everything
         )
-        self.secrets: Mirror[Token] = Mirror(
+        self.secrets: Informer[Token] = Informer(
             "tokens",
             self._api(),
             SECRETS,
@@ -123,10 +125,10 @@ class Controller:
             query=TYPE,
             accept=(METADATA_LIST, METADATA),
         )
-        self.requests: Mirror[Stored] = Mirror(
+        self.requests: Informer[Stored] = Informer(
             "certificates", self._api(), REQUESTS, keep, self._request_changed, self.quota.changed, page=20
         )
-        self.pod_requests: Mirror[Stored] = Mirror(
+        self.pod_requests: Informer[Stored] = Informer(
             "certificates of pods",
             self._api(),
             POD_REQUESTS,
@@ -167,10 +169,10 @@ class Controller:
             max(inventories, key=lambda item: item.generation, default=None) if self._record.synced.is_set() else None
         )
 
-    def _record_changed(self, name: str, before: Record | None, after: Record | None) -> None:
+    def _record_changed(self, name: str, before: InventoryRecord | None, after: InventoryRecord | None) -> None:
         if after is not None and after.inventory is not None and after.inventory != self._last:
             self._last = after.inventory
-            say(f"inventory: the cluster has generation {after.generation}")
+            log.info(f"inventory: the cluster has generation {after.generation}")
             self._look_at_everything()
         self.applier.wake()
 
@@ -196,19 +198,19 @@ class Controller:
         A new API server becomes ready a second later, when it has created its own roles. Until then it already accepts
         requests from system:masters, with which the controller applies the first objects.
         """
-        trouble = Trouble(f"the API server {self._place.server}", longest=1)
+        retry = RetryLoop(f"the API server {self._place.server}", maximum=1)
         api = self._api()
         while True:
             try:
                 api.ready()
                 break
-            except Refused:
+            except ApiError:
                 break
             except OSError as error:
-                time.sleep(trouble.wait(error))
+                time.sleep(retry.failed(error))
         api.close()
         _notify(f"READY=1\nSTATUS=connected to {self._place.server}")
-        say(f"the API server {self._place.server} answers")
+        log.info(f"the API server {self._place.server} answers")
 
 
 def _start(name: str, loop: Callable[[], object]) -> None:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from urllib.parse import quote
 
-from ..host.log import say
-from ..kube.client import METADATA_LIST, Api, Refused
+from ..kube.client import METADATA_LIST, Api, ApiError
 from ..protocol.types import Json
-from .inventory import Artifact, title
+from .inventory import DesiredState, title
+
+log = logging.getLogger(__name__)
 
 ORIGIN = "nodebake.local/applied"  # annotation: generation and digest of the artifact that an object came from
 LABEL = "nodebake.local/addon"
@@ -26,15 +28,15 @@ KINDS = {
 }
 
 
-def prune(api: Api, artifact: Artifact) -> None:
-    """Delete labelled objects of earlier generations. Raises Refused or OSError if a request fails."""
+def prune(api: Api, artifact: DesiredState) -> None:
+    """Delete labelled objects of earlier generations. Raises ApiError or OSError if a request fails."""
     for version, kinds in KINDS.items():
         for kind in kinds:
             with _unless_missing():  # the kind may not be defined
                 _prune_kind(api, artifact, version, kind)
 
 
-def _prune_kind(api: Api, artifact: Artifact, version: str, kind: str) -> None:
+def _prune_kind(api: Api, artifact: DesiredState, version: str, kind: str) -> None:
     root = f"/apis/{version}" if "/" in version else f"/api/{version}"
     plural = kind.lower() + ("es" if kind.endswith("s") else "s")
     listed = api.call("GET", f"{root}/{plural}", query={"labelSelector": LABEL}, accept=METADATA_LIST)
@@ -45,18 +47,18 @@ def _prune_kind(api: Api, artifact: Artifact, version: str, kind: str) -> None:
             unchanged = {"preconditions": {"resourceVersion": metadata["resourceVersion"]}}
             with _unless_missing():  # another control plane may be faster
                 api.call("DELETE", quote(f"{root}{folder}/{plural}/{metadata['name']}"), unchanged)
-                say(f"cluster objects: deleted {name}, which the artifact does not have any more")
+                log.info(f"cluster objects: deleted {name}, which the artifact does not have any more")
 
 
 @contextmanager
 def _unless_missing() -> Iterator[None]:
     try:
         yield
-    except Refused as refused:
-        if refused.code != 404:
+    except ApiError as refused:
+        if refused.status != 404:
             raise
 
 
-def _is_older(metadata: Json, artifact: Artifact) -> bool:
+def _is_older(metadata: Json, artifact: DesiredState) -> bool:
     generation = str(metadata.get("annotations", {}).get(ORIGIN, "")).partition("-")[0]
     return generation.isdecimal() and int(generation) < artifact.inventory.generation

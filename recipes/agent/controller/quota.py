@@ -11,16 +11,18 @@ create requests again.
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 
-from ..host.log import say
 from ..kube.client import MERGE, Api
-from ..kube.informer import Mirror
+from ..kube.informer import Informer
 from ..kube.resources import CONFIG_MAPS
-from ..kube.workqueue import Work
+from ..kube.workqueue import WorkQueue
 from ..protocol.types import Json
 from .csr_approver import Stored
 from .csr_rules import BOOTSTRAP, NODE
+
+log = logging.getLogger(__name__)
 
 # Far more than a kubelet needs. It creates a request every 15 minutes while it waits for its first certificate, and one
 # request for each certificate of its pods.
@@ -39,14 +41,14 @@ def keep_pod_request(item: Json) -> Stored:
 
 class Quota:
     def __init__(self, api: Api) -> None:
-        self.work = Work("quota of certificate requests")
+        self.work = WorkQueue("quota of certificate requests")
         self._api = api
 
     def changed(self) -> None:
         """Count again, at most once a second."""
         self.work.add("machines", 1.0)
 
-    def reconcile(self, *mirrors: Mirror[Stored]) -> None:
+    def reconcile(self, *mirrors: Informer[Stored]) -> None:
         """Count the requests of each machine, and update the ConfigMap."""
         if not all(mirror.synced.is_set() for mirror in mirrors):
             return
@@ -59,9 +61,9 @@ class Quota:
         changes = {**dict.fromkeys(over - listed, ""), **dict.fromkeys(listed - over)}
         self._api.call("PATCH", LISTED, {"data": changes}, kind=MERGE)
         for key in sorted(over - listed):
-            say(f"{_user(key)} has {LIMIT} certificate requests. It cannot create more until some are deleted")
+            log.info(f"{_user(key)} has {LIMIT} certificate requests. It cannot create more until some are deleted")
         for key in sorted(listed - over):
-            say(f"{_user(key)} may create certificate requests again")
+            log.info(f"{_user(key)} may create certificate requests again")
 
 
 def _key(username: str) -> str:

@@ -13,22 +13,24 @@ Secrets are created but never overwritten, because an annotation on the Secret h
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from ..host.log import say
-from ..kube.client import Api, Refused
-from ..kube.informer import Mirror
+from ..kube.client import Api, ApiError
+from ..kube.informer import Informer
 from ..kube.resources import NAMESPACE, NODES
-from ..kube.workqueue import Work
+from ..kube.workqueue import WorkQueue
 from ..protocol.types import Json
 from . import inventory_configmap
 from .applier import Applier
 from .csr_approver import FIRST_KEY
 from .inventory import Inventory, Kubelet
 from .labels import Seen
+
+log = logging.getLogger(__name__)
 
 SECRETS = f"/api/v1/namespaces/{NAMESPACE}/secrets"
 PREFIX = "bootstrap-token-"
@@ -66,7 +68,7 @@ class Tokens:
         inventory: returns the newest inventory, or None while it is unknown
         retire_after: seconds after which the token of a Ready Node is deleted
         """
-        self.work = Work("tokens")
+        self.work = WorkQueue("tokens")
         self._api = api
         self._inventory = inventory
         self._applier = applier
@@ -109,7 +111,7 @@ class Tokens:
         key, since = self._first_seen.get(PREFIX + token_id, ("", 0.0))
         return time.monotonic() - since if key == first else 0.0
 
-    def look(self, nodes: Mirror[Seen], secrets: Mirror[Token], name: str) -> float | None:
+    def look(self, nodes: Informer[Seen], secrets: Informer[Token], name: str) -> float | None:
         inventory = self._inventory()
         if inventory is None or not nodes.synced.is_set() or not secrets.synced.is_set():
             return None  # called again for every machine once they are available
@@ -148,17 +150,17 @@ class Tokens:
         try:  # the mirror may be behind, and the token of a machine that has joined must not come back
             self._api.call("GET", f"{NODES}/{kubelet.name}")
             return
-        except Refused as refused:
-            if refused.code != 404:
+        except ApiError as refused:
+            if refused.status != 404:
                 raise
         self.work.pause(kubelet.name)  # limits the number of writes if somebody keeps deleting the token
         try:
             self._api.call("POST", SECRETS, secret)
-        except Refused as refused:
-            if refused.code != 409:
+        except ApiError as refused:
+            if refused.status != 409:
                 raise
         else:
-            say(
+            log.info(
                 f"token {kubelet.token_id} of {kubelet.name}: created, valid until {secret['stringData']['expiration']}"
             )
 
@@ -177,8 +179,8 @@ class Tokens:
         self.work.pause(machine)  # limits the number of writes if somebody keeps creating the Secret again
         try:
             self._api.call("DELETE", f"{SECRETS}/{name}", options)
-        except Refused as refused:
-            if refused.code not in (404, 409):
+        except ApiError as refused:
+            if refused.status not in (404, 409):
                 raise
         else:
-            say(f"token {name.removeprefix(PREFIX)} of {machine}: deleted, because {why}")
+            log.info(f"token {name.removeprefix(PREFIX)} of {machine}: deleted, because {why}")

@@ -17,7 +17,8 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from ..host.system import System, sync
+from ..host.files import fsync
+from ..host.system import System
 from ..protocol.paths import INSTALLED, PROGRAMS
 from .client import API_SERVER, CLIENT, OWN_URL, Etcd, EtcdError, revision_of, run_tool
 
@@ -52,9 +53,9 @@ def create(environment: Mapping[str, str], say: Callable[[str], None]) -> Path:
         _decrypt(encrypted, copy)
         if not filecmp.cmp(snapshot, copy, shallow=False):
             raise EtcdError("the written file differs from the snapshot. Check the disk: dmesg")
-        sync(encrypted)
+        fsync(encrypted)
         backup = encrypted.rename(Path(FOLDER, datetime.now(UTC).strftime(_NAME)))
-        sync(backup.parent)
+        fsync(backup.parent)
         prune(System(), backup, budget=_SHARE * shutil.disk_usage(folder).total)
     return backup
 

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from ..protocol.daemons import ETCD_CLIENT_PORT, ETCD_METRICS_PORT
+from ..protocol.errors import AgentError
 from ..protocol.paths import PROGRAMS
 
 OWN_URL = f"https://127.0.0.1:{ETCD_CLIENT_PORT}"
@@ -39,7 +40,7 @@ _GAUGES = {
 }
 
 
-class EtcdError(Exception):
+class EtcdError(AgentError):
     """etcd does not answer, or refuses a request."""
 
     @property

@@ -11,7 +11,7 @@ _WORK_S = 900.0  # timeout that is long enough for a compaction or defragmentati
 _CATCH_UP_S = 30.0  # clients that read a long list page by page need its revision for this time
 
 
-def tend(etcd: Etcd, say: Callable[[str], None]) -> None:
+def maintain(etcd: Etcd, say: Callable[[str], None]) -> None:
     """Warn if the database of this machine's member is crowded. On the leader's machine also make room."""
     try:
         members = etcd.members()

@@ -13,9 +13,9 @@ from collections.abc import Sequence
 
 from ..host.system import System
 from ..kube.as_node import connect_as_node
-from ..kube.client import Refused
+from ..kube.client import ApiError
 from ..protocol import paths
-from .wait_for_api import Report
+from .wait_for_api import WaitLog
 
 _FOLDER = "/run/secrets/kubernetes.io/serviceaccount"
 _REQUEST = "/api/v1/namespaces/nodebake-policies/serviceaccounts/network-policies/token"
@@ -25,7 +25,7 @@ _REMEDY = ". The cluster may have networkPolicy: false. Bring all machines to th
 def main(arguments: Sequence[str]) -> None:
     """Try until an API server answers. That may take hours, because control planes may still be off."""
     system = System()
-    report = Report()
+    report = WaitLog()
     pause = 0.5
     while not system.exists(paths.KUBELET_CERTIFICATE):
         time.sleep(1)
@@ -33,9 +33,9 @@ def main(arguments: Sequence[str]) -> None:
         try:
             token = _request(system)
             break
-        except (OSError, Refused) as error:
+        except (OSError, ApiError) as error:
             if report.due():
-                report.say(f"{error}{_REMEDY if isinstance(error, Refused) and error.code == 403 else ''}")
+                report.say(f"{error}{_REMEDY if isinstance(error, ApiError) and error.status == 403 else ''}")
             time.sleep(pause := min(pause * 1.5, 5))
     folder = system.path(_FOLDER)
     shutil.copyfile(system.path(paths.KUBERNETES_CA), folder / "ca.crt")

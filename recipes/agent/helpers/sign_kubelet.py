@@ -14,7 +14,7 @@ from datetime import UTC, datetime, timedelta
 from cryptography import x509
 
 from ..host.files import set_link
-from ..kube.client_certificates import AUTHORITY, mint, write_private
+from ..kube.client_certificates import AUTHORITY, issue, write_private
 from . import wait_for_api
 
 
@@ -31,5 +31,5 @@ def main(arguments: Sequence[str]) -> None:
     end = now + timedelta(hours=int(arguments[0]))
     file = wait_for_api.JOINED.with_name(f"kubelet-client-{now:%Y-%m-%d-%H-%M-%S}.pem")
     file.parent.mkdir(parents=True, exist_ok=True)
-    write_private(file, mint(AUTHORITY, user, "system:nodes", start, end))
+    write_private(file, issue(AUTHORITY, user, "system:nodes", start, end))
     set_link(wait_for_api.JOINED, str(file))

@@ -86,7 +86,7 @@ def main(words: list[str]) -> None:
     pause = first
     answered = False
     refused: float | None = None  # monotonic time of the first refusal; infinity after the remedy was printed
-    report = Report()
+    report = WaitLog()
     while True:
         before = answered
         try:
@@ -119,7 +119,7 @@ def main(words: list[str]) -> None:
         pause = min(pause * growth, last)
 
 
-class Report:
+class WaitLog:
     """Print why the program waits: first after SILENT seconds, then every REPEAT seconds if the reason has changed."""
 
     def __init__(self) -> None:

@@ -8,7 +8,8 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
-from ..protocol.manifest import _FORMAT, SIGNING_KEY, Manifest, UpdateError, parse
+from ..protocol.errors import UpdateError
+from ..protocol.manifest import _FORMAT, SIGNING_KEY, Manifest, parse
 from ..protocol.paths import PROGRAMS
 from .system import run
 

@@ -24,13 +24,27 @@ def sync(system: System) -> None:
         subprocess.run(["sync", "--file-system", *file_systems.values()], check=False)
 
 
-def write_text(target: Path, text: str) -> None:
-    """Write a file atomically. Create its folder if necessary."""
+def write_atomic(target: Path, content: str | bytes, *, mode: int = 0o666) -> None:
+    """Replace a file, so that readers and a power failure leave either the old or the new content.
+
+    Args:
+        target: The file. Its folder is created if necessary.
+        content: The new content. Text is encoded as UTF-8.
+        mode: Permissions of the new file, which the umask reduces. They apply before any content is written.
+    """
     target.parent.mkdir(parents=True, exist_ok=True)
-    temporary(target).write_text(text)
-    with temporary(target).open() as file:
-        os.fsync(file.fileno())
-    temporary(target).replace(target)
+    partial = temporary(target)
+    partial.unlink(missing_ok=True)  # a leftover would keep its own permissions
+    with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+        file.write(content.encode() if isinstance(content, str) else content)
+    rename_durably(partial, target)
+
+
+def rename_durably(source: Path, target: Path) -> None:
+    """Replace the target by a complete file on the same file system, and wait until the change is on the disk."""
+    fsync(source)
+    source.replace(target)
+    fsync(target.parent)
 
 
 def temporary(target: Path) -> Path:
@@ -98,3 +112,12 @@ def replace_folder(folder: Path, new: Path | None = None) -> None:
     if new is not None:
         new.rename(folder)
     shutil.rmtree(old, ignore_errors=True)
+
+
+def fsync(path: Path) -> None:
+    """Write a file, or the list of a folder's files, to the disk."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

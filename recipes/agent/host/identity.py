@@ -46,8 +46,8 @@ def identity(system: System) -> Machine:
         cluster=value("cluster", "CLUSTER_NAME"),
         cluster_id=str(about.get("clusterId", "")),
         arch=value("arch", "ARCH"),
-        minted=moment_of(value("minted", "MINTED")),
-        install_by=moment_of(value("installBy", "INSTALL_BY")),
+        minted=parse_time(value("minted", "MINTED")),
+        install_by=parse_time(value("installBy", "INSTALL_BY")),
         generation=generation if isinstance(generation, int) else None,
     )
 
@@ -71,7 +71,7 @@ def _object(text: str | None) -> dict[str, Any]:
     return value if isinstance(value, dict) else {}
 
 
-def moment_of(text: object) -> datetime | None:
+def parse_time(text: object) -> datetime | None:
     """Parse a time in ISO 8601. A time without a time zone is UTC. Returns None if the text is not valid."""
     try:
         moment = datetime.fromisoformat(str(text))

@@ -15,7 +15,7 @@ from typing import BinaryIO
 
 
 @dataclass(frozen=True)
-class Ran:
+class CommandResult:
     """The output of a program.
 
     code: exit code, None if the program could not be started
@@ -126,15 +126,6 @@ def _read(file: BinaryIO, limit: int) -> bytes:
     return read
 
 
-def sync(path: Path) -> None:
-    """Write a file, or the list of a folder's files, to the disk."""
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
 def run(
     command: Sequence[str],
     *,
@@ -142,7 +133,7 @@ def run(
     seconds: float = 20,
     limit: int = 4 << 20,
     errors: bool = False,
-) -> Ran:
+) -> CommandResult:
     """Run a program, and return its output.
 
     data: standard input
@@ -162,7 +153,7 @@ def run(
         )
     except OSError as error:
         why = "is not installed" if isinstance(error, FileNotFoundError) else error.strerror
-        return Ran("", None, f"{command[0]} {why}")
+        return CommandResult("", None, f"{command[0]} {why}")
     late = threading.Event()
 
     def end() -> None:
@@ -192,7 +183,7 @@ def run(
         trouble = f"{command[0]} did not answer within {seconds:.0f} s"
     elif len(said) > limit:
         trouble = f"{command[0]} printed more than {limit} bytes, and the rest is missing"
-    return Ran(said[:limit].decode(errors="replace"), code, trouble)
+    return CommandResult(said[:limit].decode(errors="replace"), code, trouble)
 
 
 def kill(process: subprocess.Popen[bytes]) -> None:

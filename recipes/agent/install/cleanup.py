@@ -6,7 +6,8 @@ import subprocess
 from pathlib import Path
 
 from ..host.system import System
-from ..protocol.exit_codes import Refused
+from ..protocol.errors import InstallError
+from ..protocol.exit_codes import ExitCode
 from .journal import Journal
 
 TARBALL = "node.tar"
@@ -37,7 +38,7 @@ def wipe_own_seed(journal: Journal, *, label: Path = _LABEL, devices: Path = Pat
     """Overwrite the seed partition of a disk image, which is on the same disk as /.
 
     Other media (CD, USB stick, another disk) and seeds of other programs are not changed: the operator removes them.
-    Raises Refused if the partition cannot be overwritten.
+    Raises InstallError if the partition cannot be overwritten.
     """
     if not label.exists():
         return
@@ -50,8 +51,10 @@ def wipe_own_seed(journal: Journal, *, label: Path = _LABEL, devices: Path = Pat
     for place in (["--offset", str(_START)], ["--length", str(_START)]):
         done = subprocess.run(["blkdiscard", "--zeroout", *place, partition], capture_output=True, text=True)
         if done.returncode:
-            raise Refused(
-                73, f"cannot overwrite {partition}, which contains secrets: {done.stderr.strip()}", f"lsof {partition}"
+            raise InstallError(
+                ExitCode.DISK_ERROR,
+                f"cannot overwrite {partition}, which contains secrets: {done.stderr.strip()}",
+                f"lsof {partition}",
             )
         subprocess.run(["sync", partition], check=False)
     subprocess.run(

@@ -19,7 +19,8 @@ from ..host import files as disk
 from ..host.identity import environment, identity
 from ..host.system import System
 from ..protocol.daemons import BALANCER, CONTENT, CONTROLLER
-from ..protocol.exit_codes import Refused
+from ..protocol.errors import InstallError
+from ..protocol.exit_codes import ExitCode
 from ..protocol.paths import FIRST_BOOT, INSTALLED
 from . import cleanup, place, preflight, services, share
 from .artifact import NEXT, RUN, Artifact
@@ -40,8 +41,10 @@ def main(arguments: Sequence[str]) -> int:
         _run(system, arguments, journal)
     except OSError as error:  # a full disk is reported without a file name
         where = error.filename or "to this machine's disk"
-        refused = Refused(73, f"cannot write {where}: {error.strerror}", "free some disk space: df -h")
-    except Refused as error:
+        refused = InstallError(
+            ExitCode.DISK_ERROR, f"cannot write {where}: {error.strerror}", "free some disk space: df -h"
+        )
+    except InstallError as error:
         refused = error
     else:
         return 0
@@ -53,7 +56,7 @@ def main(arguments: Sequence[str]) -> int:
     if system.exists(INSTALLED) and system.exists(place.CURRENT):
         with suppress(OSError):
             place.remove_old_payloads(system)
-    return refused.code
+    return refused.exit_code
 
 
 def _run(system: System, arguments: Sequence[str], journal: Journal) -> None:
@@ -106,8 +109,8 @@ def _commit(system: System, artifact: Artifact, *, is_undo: bool = False) -> Art
     if not is_undo:  # `nodebake rollback` must not return to a payload that has failed
         place.keep_previous(system, artifact)
     if system.exists(preflight.ETCD_OF):
-        disk.write_text(system.path(_RESTART), BALANCER if _can_reload_balancer(system, artifact) else "")
-    disk.write_text(system.path(_PROGRAM), artifact.files()[FIRST_BOOT].read_text())
+        disk.write_atomic(system.path(_RESTART), BALANCER if _can_reload_balancer(system, artifact) else "")
+    disk.write_atomic(system.path(_PROGRAM), artifact.files()[FIRST_BOOT].read_text())
     return artifact.commit()
 
 
@@ -126,7 +129,7 @@ def _install(system: System, artifact: Artifact, journal: Journal) -> None:
     system.path(INSTALLED).unlink(missing_ok=True)
     disk.sync(system)  # / and /var may be separate file systems
     about = identity(artifact.node_files)
-    disk.write_text(system.path(preflight.ETCD_OF), preflight.owner(about))
+    disk.write_atomic(system.path(preflight.ETCD_OF), preflight.owner(about))
     # Create the users before the units are enabled, because units start as these users after a power failure.
     services.create_users(files["/etc/sysusers.d/nodebake.conf"])
     place.put_in_place(system, artifact, services.stop)
@@ -152,7 +155,7 @@ def _install(system: System, artifact: Artifact, journal: Journal) -> None:
     cleanup.wipe_own_seed(journal)
     place.remove_old_payloads(system)
     journal.finish()
-    disk.write_text(system.path(INSTALLED), f"{artifact.digest}\n")
+    disk.write_atomic(system.path(INSTALLED), f"{artifact.digest}\n")
     disk.sync(system)
     disk.replace_folder(artifact.folder)
     journal.say(f"{about.node} ({about.role} of cluster {about.cluster}) is up and healthy")

@@ -19,7 +19,8 @@ from ..host import files
 from ..host.identity import ABOUT, ENVIRONMENT
 from ..host.system import System
 from ..host.systemd import PLACED
-from ..protocol.exit_codes import Refused
+from ..protocol.errors import InstallError
+from ..protocol.exit_codes import ExitCode
 from ..protocol.paths import INSTALLED
 from .artifact import NEXT, PAYLOADS, RUN, Artifact, files_below, payload_files
 
@@ -70,7 +71,7 @@ def differences(system: System, artifact: Artifact) -> list[str]:
 
 
 def check_room(system: System, artifact: Artifact) -> None:
-    """Raise Refused if a file system has no room for the artifact's files beside the present ones."""
+    """Raise InstallError if a file system has no room for the artifact's files beside the present ones."""
     needed: Counter[int] = Counter()
     folders: dict[int, Path] = {}
     for path, source in artifact.files().items():
@@ -81,8 +82,8 @@ def check_room(system: System, artifact: Artifact) -> None:
             needed[device] += source.lstat().st_size + _OVERHEAD
     for device, folder in folders.items():
         if (free := shutil.disk_usage(folder).free) < needed[device]:
-            raise Refused(
-                88,
+            raise InstallError(
+                ExitCode.LOW_DISK_SPACE,
                 f"not enough space for {folder}: {free >> 10} KiB free, {needed[device] >> 10} KiB needed",
                 f"free some space, or use a larger disk: df -h {folder}",
             )
@@ -93,7 +94,7 @@ def put_in_place(system: System, artifact: Artifact, stop: Callable[[list[str]],
 
     stop: called with the services and timers that are about to be removed, sorted
 
-    Raises Refused if a folder of others is in the way.
+    Raises InstallError if a folder of others is in the way.
     """
     wanted = artifact.files()
     before = _placed(system)
@@ -156,19 +157,23 @@ def store_previous(system: System, artifact: Artifact) -> None:
 def rollback(system: System) -> Artifact:
     """Return an artifact with the previous payload and configuration, and the newest credentials of this machine.
 
-    Raises Refused if there is no previous payload.
+    Raises InstallError if there is no previous payload.
     """
     unfinished = Artifact(system, system.path(NEXT))  # if it exists, only a part of its files may be in place
     store_previous(system, unfinished)
     previous = Artifact(system, system.path(PREVIOUS))
     release = _current(system)
     if release is None or not previous.folder.exists():
-        raise Refused(
-            66, "cannot go back: this machine has no previous payload", "apply an artifact: nodebake apply DIR"
+        raise InstallError(
+            ExitCode.NO_MEDIA,
+            "cannot go back: this machine has no previous payload",
+            "apply an artifact: nodebake apply DIR",
         )
     if not system.path(f"{PAYLOADS}/{previous.release}/files").exists():
         unit = f"opt-nodebake-{previous.release}.mount"
-        raise Refused(74, "cannot go back: the previous payload is not mounted", f"systemctl start {unit}")
+        raise InstallError(
+            ExitCode.UNREADABLE_MEDIA, "cannot go back: the previous payload is not mounted", f"systemctl start {unit}"
+        )
     folder = system.path(f"{RUN}/stage.rollback")
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(mode=0o700)  # it gets copies of keys
@@ -263,11 +268,11 @@ def _is_configuration(path: str) -> bool:
 
 
 def _write_list(target: Path, paths: Iterable[str]) -> None:
-    files.write_text(target, "".join(f"{path}\n" for path in sorted({*paths})))
+    files.write_atomic(target, "".join(f"{path}\n" for path in sorted({*paths})))
 
 
 def _remove_folder(folder: Path, old: Iterable[str], system: System) -> None:
-    """Remove a folder that contains only files of earlier artifacts. Raises Refused if it contains others."""
+    """Remove a folder that contains only files of earlier artifacts. Raises InstallError if it contains others."""
     for name in old:
         if system.path(name).is_relative_to(folder):
             system.path(name).unlink(missing_ok=True)
@@ -275,8 +280,8 @@ def _remove_folder(folder: Path, old: Iterable[str], system: System) -> None:
         if path.is_dir() and not path.is_symlink() and not any(path.iterdir()):
             path.rmdir()
     if any(folder.iterdir()):
-        raise Refused(
-            73,
+        raise InstallError(
+            ExitCode.DISK_ERROR,
             f"cannot write the file {folder}: a folder with this name contains files of others",
             "move that folder to another place",
         )
@@ -286,7 +291,7 @@ def _remove_folder(folder: Path, old: Iterable[str], system: System) -> None:
 def _mount_at_boot(system: System, release: str) -> None:
     """Let systemd mount a payload at every boot, before the services start."""
     unit, link, text = _mount_unit(release)
-    files.write_text(system.path(unit), text)
+    files.write_atomic(system.path(unit), text)
     files.set_link(system.path(link), f"../{Path(unit).name}")
 
 

@@ -17,7 +17,8 @@ from ..host import identity
 from ..host.system import System
 from ..protocol import rotation
 from ..protocol.daemons import DAEMONS
-from ..protocol.exit_codes import Refused
+from ..protocol.errors import InstallError
+from ..protocol.exit_codes import ExitCode
 from .artifact import Artifact
 
 # What the operating system has to have: program -> where it is needed. The runbook lists it for operators.
@@ -42,7 +43,7 @@ ETCD_OF = "/var/lib/nodebake/etcd-of"  # cluster and machine that the data of et
 
 
 def check(system: System, artifact: Artifact, *, is_new: bool) -> None:
-    """Raise Refused if the machine cannot run the artifact.
+    """Raise InstallError if the machine cannot run the artifact.
 
     is_new: whether the machine has no files of this cluster yet. Otherwise its own services may be running.
     """
@@ -50,10 +51,12 @@ def check(system: System, artifact: Artifact, *, is_new: bool) -> None:
     machine = identity.identity(artifact.node_files)
     units = artifact.units()
     if not system.exists("/run/systemd/system"):
-        raise Refused(84, "systemd is not running", "start this machine from its disk")
+        raise InstallError(ExitCode.SYSTEMD_ERROR, "systemd is not running", "start this machine from its disk")
     _check_programs(system, units)
     if not system.exists("/run/dbus/system_bus_socket"):
-        raise Refused(69, "D-Bus is not running", "install it, and restart. On Debian: apt install dbus")
+        raise InstallError(
+            ExitCode.MISSING_PROGRAM, "D-Bus is not running", "install it, and restart. On Debian: apt install dbus"
+        )
     _check_name(system, machine.node)
     _check_memory(system, machine.role)
     if identity.environment(artifact.node_files)["SWAP"] == "refuse":
@@ -82,8 +85,8 @@ def _check_programs(system: System, units: list[str]) -> None:
     search = ":".join(str(system.path(folder)) for folder in _SEARCH)
     for name, unit in PROGRAMS.items():
         if (not unit or unit in units) and shutil.which(name, path=search) is None:
-            raise Refused(
-                69,
+            raise InstallError(
+                ExitCode.MISSING_PROGRAM,
                 f"this machine lacks the program {name}",
                 f"install the package that contains {name}, for example "
                 f"on Debian: apt install {_PACKAGES.get(name, name)}",
@@ -96,8 +99,8 @@ def _check_name(system: System, name: str) -> None:
         return
     installed = identity.identity(system).node or name
     if installed != name:
-        raise Refused(
-            96,
+        raise InstallError(
+            ExitCode.WRONG_NODE_NAME,
             f"this machine is the node {installed}, but the artifact is for {name}",
             f"use the artifact of {installed}. To rename the machine, install it again on an empty disk",
         )
@@ -108,16 +111,18 @@ def _check_memory(system: System, role: str) -> None:
     present = int(match[1]) // 1024 if match else 0
     needed = _MEMORY.get(role, _LEAST_MEMORY)
     if present < needed:
-        raise Refused(
-            89, f"this machine has {present} MiB of memory, but the role {role} needs {needed} MiB", "add memory"
+        raise InstallError(
+            ExitCode.LOW_MEMORY,
+            f"this machine has {present} MiB of memory, but the role {role} needs {needed} MiB",
+            "add memory",
         )
 
 
 def _check_swap(system: System) -> None:
     used = [line.split()[0] for line in (system.text("/proc/swaps") or "").splitlines()[1:]]
     if used:
-        raise Refused(
-            90,
+        raise InstallError(
+            ExitCode.SWAP_ON,
             f"swap is on: {' '.join(used)}",
             "turn it off: swapoff -a, and remove it from /etc/fstab. Or set 'swap: off' in the cluster file, and build"
             " again",
@@ -133,8 +138,8 @@ def _check_users(configuration: str) -> None:
             holders = [other for other, number in entries if number == int(text) and other != name]
             numbers = [number for other, number in entries if other == name and number != int(text)]
             if holders or numbers:
-                raise Refused(
-                    92,
+                raise InstallError(
+                    ExitCode.USER_IN_USE,
                     f"{name} needs ID {text} in /etc/{kind}, but {text} is '{holders[0] if holders else 'free'}' and"
                     f" {name} has '{numbers[0] if numbers else 'none'}'",
                     f"remove or renumber the other entry: getent {kind} {text} {name}",
@@ -149,7 +154,9 @@ def _check_modules(system: System, configuration: str) -> None:
         is_missing = not system.exists(f"/sys/module/{module}") and f"/{module}.ko" not in modules
         if module and not module.startswith("#") and is_missing:
             problem = f"the kernel {release} has no module {module}"
-            raise Refused(94, problem, "install the distribution's full kernel, and restart")
+            raise InstallError(
+                ExitCode.MISSING_KERNEL_MODULE, problem, "install the distribution's full kernel, and restart"
+            )
 
 
 def _check_controllers(system: System) -> None:
@@ -157,8 +164,8 @@ def _check_controllers(system: System) -> None:
     present = (system.text("/sys/fs/cgroup/cgroup.controllers") or "").split()
     for controller in ("cpu", "cpuset", "memory", "pids"):
         if controller not in present:
-            raise Refused(
-                95,
+            raise InstallError(
+                ExitCode.MISSING_CGROUP_CONTROLLER,
                 f"the control group controller {controller} is off in the kernel",
                 "remove cgroup_disable= and systemd.unified_cgroup_hierarchy= from the kernel's command line, and"
                 " restart",
@@ -169,8 +176,8 @@ def _check_apparmor(system: System) -> None:
     """Without AppArmor, containerd starts containers unconfined, and does not report it."""
     if (system.text("/sys/module/apparmor/parameters/enabled") or "").strip() != "Y":
         line = (system.text("/proc/cmdline") or "").strip()
-        raise Refused(
-            97,
+        raise InstallError(
+            ExitCode.APPARMOR_OFF,
             "AppArmor is off in the kernel: containers would run unconfined",
             f"remove apparmor=, lsm= and security= from the kernel's command line ({line}), and restart",
         )
@@ -182,8 +189,8 @@ def _check_keys(system: System, file: Path) -> None:
     except (OSError, ValueError, TypeError):
         return  # a new machine, or one that the artifact repairs
     if rotation.read(file).refusal(installed):
-        raise Refused(
-            67,
+        raise InstallError(
+            ExitCode.BAD_SIGNATURE,
             "the artifact is from another round of replacing the cluster's keys, and would lock machines out",
             "use an update, or build for the cluster's round: /opt/nodebake/runbook/replace-the-clusters-keys.md",
         )
@@ -193,8 +200,8 @@ def _check_etcd(system: System, machine: identity.Machine) -> None:
     """Refuse data of another machine or cluster, because etcd would start with it."""
     owners = (system.text(ETCD_OF), owner(identity.identity(system)))  # one of the two files may be damaged
     if system.exists("/var/lib/etcd/member") and owner(machine) not in owners:
-        raise Refused(
-            87,
+        raise InstallError(
+            ExitCode.FOREIGN_ETCD_DATA,
             "/var/lib/etcd contains data of another machine or cluster",
             "if nobody needs this data: rm -rf /var/lib/etcd/member. Otherwise install on another disk",
         )
@@ -205,8 +212,8 @@ def _check_ports(system: System, units: list[str]) -> None:
     for daemon in DAEMONS:
         for port in (daemon.port, *daemon.other_ports):
             if daemon.unit in units and port in listening:
-                raise Refused(
-                    91,
+                raise InstallError(
+                    ExitCode.PORT_IN_USE,
                     f"{daemon.name} needs port {port}, but another program uses it",
                     f"find this program, then stop and disable it: ss -tlnp 'sport = :{port}'",
                 )

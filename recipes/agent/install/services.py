@@ -11,7 +11,8 @@ from pathlib import Path
 
 from ..host.system import System, run
 from ..protocol.daemons import CONTROLLER, NETWORK_POLICIES
-from ..protocol.exit_codes import Refused
+from ..protocol.errors import InstallError
+from ..protocol.exit_codes import ExitCode
 from ..protocol.paths import ETCD_DISK_LATENCY
 from ..status import collect
 from ..status.first_boot import etcd_write
@@ -28,23 +29,29 @@ _PAUSE_PER_CHECK = 12  # a pause is at least this many times as long as the chec
 
 
 def create_users(configuration: Path) -> None:
-    """Create the daemons' users. Raises Refused if that is impossible. configuration: for systemd-sysusers"""
+    """Create the daemons' users. Raises InstallError if that is impossible. configuration: for systemd-sysusers"""
     done = run(["systemd-sysusers", str(configuration)], errors=True)
     if done.code != 0:
-        raise Refused(92, f"cannot create the system users: {done.text.strip()}", "solve the problem that it reports")
+        raise InstallError(
+            ExitCode.USER_IN_USE,
+            f"cannot create the system users: {done.text.strip()}",
+            "solve the problem that it reports",
+        )
 
 
 def prepare(system: System, *, turn_swap_off: bool) -> None:
-    """Create folders, load kernel modules, and set kernel parameters. Raises Refused if that is impossible."""
+    """Create folders, load kernel modules, and set kernel parameters. Raises InstallError if that is impossible."""
     run(["systemd-tmpfiles", "--create"], seconds=120)  # it also fails for files of other packages
     if turn_swap_off:
         if run(["swapoff", "-a"], seconds=600).code != 0:
-            raise Refused(90, "cannot turn off swap", "see which swap space is in use: swapon --show")
+            raise InstallError(
+                ExitCode.SWAP_ON, "cannot turn off swap", "see which swap space is in use: swapon --show"
+            )
         run(["systemctl", "--quiet", "mask", "swap.target"])
     _systemctl("daemon-reload")
     if run(["systemctl", "restart", "systemd-modules-load.service", "systemd-sysctl.service"], seconds=120).code != 0:
-        raise Refused(
-            94,
+        raise InstallError(
+            ExitCode.MISSING_KERNEL_MODULE,
             "cannot load kernel modules or set kernel parameters",
             "see the reason: journalctl -b -u systemd-modules-load -u systemd-sysctl",
         )
@@ -150,8 +157,8 @@ def wait_until_healthy(
 def _systemctl(*arguments: str) -> None:
     done = run(["systemctl", *arguments], seconds=120, errors=True)
     if done.code != 0:
-        raise Refused(
-            84,
+        raise InstallError(
+            ExitCode.SYSTEMD_ERROR,
             f"systemctl {' '.join(arguments[:2])} failed: {done.text.strip()}",
             "see what failed: systemctl --failed",
         )

@@ -8,7 +8,8 @@ from pathlib import Path
 
 from ..content.client import Unavailable, local, parts_of
 from ..host.system import System, run
-from ..protocol.exit_codes import Refused
+from ..protocol.errors import InstallError
+from ..protocol.exit_codes import ExitCode
 from .artifact import RUN
 from .journal import Journal
 
@@ -17,7 +18,7 @@ _START_S = 120
 
 
 def share_payloads(system: System, journal: Journal) -> None:
-    """Copy all payloads if the volume is attached. Each machine verifies the one that it fetches. Raises Refused."""
+    """Copy all payloads if the volume is attached. Each machine verifies the one that it fetches."""
     if not system.exists(_VOLUME):
         return
     folder = system.path(f"{RUN}/media/nodebake")
@@ -26,7 +27,7 @@ def share_payloads(system: System, journal: Journal) -> None:
         not folder.is_mount()
         and run(["mount", "-t", "iso9660", "-o", "ro,nosuid,nodev,noexec", _VOLUME, str(folder)], seconds=300).code
     ):
-        raise Refused(74, "cannot mount the volume nodebake", "attach payloads.iso again")
+        raise InstallError(ExitCode.UNREADABLE_MEDIA, "cannot mount the volume nodebake", "attach payloads.iso again")
     try:
         _wait_for_service()
         for image in sorted(folder.glob("*.img")):
@@ -34,7 +35,9 @@ def share_payloads(system: System, journal: Journal) -> None:
                 journal.say(f"copying {image.name} for the other machines")
                 _share(image)
     except Unavailable as error:
-        raise Refused(73, f"cannot serve the payloads: {error}", "journalctl -u nodebake-content") from error
+        raise InstallError(
+            ExitCode.DISK_ERROR, f"cannot serve the payloads: {error}", "journalctl -u nodebake-content"
+        ) from error
     finally:
         run(["umount", str(folder)])
 

@@ -11,7 +11,8 @@ from collections.abc import Sequence
 
 from ..host.system import System
 from ..protocol.daemons import FIRST_BOOT_UNIT
-from ..protocol.exit_codes import CODES
+from ..protocol.errors import AgentError
+from ..protocol.exit_codes import FIRST_BOOT_REASONS
 
 _NAME = "nodebake-apply"
 _LOCK = f"/run/{_NAME}.lock"
@@ -25,7 +26,7 @@ _PROPERTIES = (
 )
 
 
-class NotStarted(Exception):
+class NotStarted(AgentError):
     """The change has not begun. The message has the reason and the remedy."""
 
 
@@ -64,6 +65,6 @@ def _run(program: Sequence[str], title: str, seconds: int | None) -> int:
         subprocess.run(["journalctl", "--sync"])
         log = ["journalctl", "--quiet", f"--identifier={_NAME}", since, "--output=cat"]
         print(*subprocess.run(log, capture_output=True, text=True).stdout.splitlines()[-10:], sep="\n", file=sys.stderr)
-        if code not in CODES:
+        if code not in FIRST_BOOT_REASONS:
             print("nodebake: interrupted. A change that has begun continues: nodebake status", file=sys.stderr)
     return code

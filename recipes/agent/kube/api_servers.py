@@ -26,7 +26,7 @@ _T = TypeVar("_T")
 
 
 @dataclass(frozen=True)
-class Server:
+class ApiServer:
     name: str
     host: str
     port: int = API_PORT
@@ -36,10 +36,10 @@ class Server:
         return f"{self.name} at {place}" if self.name else place
 
 
-def listed(text: str) -> list[Server]:
+def listed(text: str) -> list[ApiServer]:
     """Return the servers in the text of LIST."""
     lines = [line.split() for line in text.splitlines() if not line.startswith("#")]
-    return [Server(words[0], words[1]) for words in lines if len(words) == 2]
+    return [ApiServer(words[0], words[1]) for words in lines if len(words) == 2]
 
 
 def reason(error: Exception, host: str) -> str:
@@ -55,12 +55,12 @@ def reason(error: Exception, host: str) -> str:
     return "the connection was closed"
 
 
-def problems(servers: Iterable[Server], authority: Path) -> list[str]:
+def problems(servers: Iterable[ApiServer], authority: Path) -> list[str]:
     """Return one line with the reason for each server that is not ready. All servers are asked at the same time."""
     return [line for line in _all(lambda server: _problem(server, authority), servers) if line]
 
 
-def clock_warnings(servers: Iterable[Server], authority: Path) -> list[str]:
+def clock_warnings(servers: Iterable[ApiServer], authority: Path) -> list[str]:
     """Compare this machine's clock with the clocks of all servers that answer. Returns the warnings."""
     servers = list(servers)
     differences = dict(zip(servers, _all(lambda server: _difference(server, authority), servers), strict=True))
@@ -75,12 +75,12 @@ def clock_warnings(servers: Iterable[Server], authority: Path) -> list[str]:
     return warnings
 
 
-def _all(ask: Callable[[Server], _T], servers: Iterable[Server]) -> list[_T]:
+def _all(ask: Callable[[ApiServer], _T], servers: Iterable[ApiServer]) -> list[_T]:
     with ThreadPoolExecutor(16) as pool:
         return list(pool.map(ask, servers))
 
 
-def _problem(server: Server, authority: Path) -> str | None:
+def _problem(server: ApiServer, authority: Path) -> str | None:
     try:
         with _connection(server, ssl.create_default_context(cafile=authority)) as connection:
             status = connection.ask("GET", "/readyz").status
@@ -89,7 +89,7 @@ def _problem(server: Server, authority: Path) -> str | None:
     return None if status == 200 else f"{server}: not ready (answers {status})"
 
 
-def _difference(server: Server, authority: Path) -> float | None:
+def _difference(server: ApiServer, authority: Path) -> float | None:
     """Return by how many seconds this machine's clock is ahead, at least; negative if it is behind.
 
     The answer's Date has whole seconds, and was written at some time between the request and the answer.
@@ -108,7 +108,7 @@ def _difference(server: Server, authority: Path) -> float | None:
     return max(before - (theirs + 1), 0) or min(after - theirs, 0)
 
 
-def _connection(server: Server, context: ssl.SSLContext) -> closing[Connection]:
+def _connection(server: ApiServer, context: ssl.SSLContext) -> closing[Connection]:
     return closing(Connection(f"https://{server.host}:{server.port}", context, _SECONDS, name=NAME))
 
 

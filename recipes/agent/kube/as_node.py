@@ -44,7 +44,7 @@ def node_context(system: System) -> ssl.SSLContext:
     return context
 
 
-def api_server(system: System) -> api_servers.Server | None:
+def api_server(system: System) -> api_servers.ApiServer | None:
     """Return the server that this machine's kubelet speaks to: a load balancer, or its own machine."""
     match = re.search(r'^ +server: "https://([^":]+):([0-9]+)"$', system.text(_AS_NODE) or "", re.MULTILINE)
-    return api_servers.Server("", match[1], int(match[2])) if match else None
+    return api_servers.ApiServer("", match[1], int(match[2])) if match else None

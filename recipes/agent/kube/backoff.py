@@ -1,65 +1,75 @@
-"""Log lines for the journal, and the delays of loops after failures."""
+"""Exponential backoff with jitter, for every loop of the agent that retries."""
 
 from __future__ import annotations
 
+import logging
 import random
 import time
 
-from ..host.log import say
-from .client import Refused
+from ..host.log import describe
 
-REPEATED = 300.0  # seconds after which a persistent failure is logged again
+log = logging.getLogger(__name__)
 
-
-def described(error: Exception) -> str:
-    """Return the message of an exception. If the exception is unexpected, add its type and the line that raised it."""
-    text = str(error) or type(error).__name__
-    if isinstance(error, OSError | Refused | Expected):
-        return text
-    trace = error.__traceback__
-    while trace is not None and trace.tb_next is not None:
-        trace = trace.tb_next
-    place = f" ({trace.tb_frame.f_code.co_filename}:{trace.tb_lineno})" if trace is not None else ""
-    return f"{type(error).__name__}: {text}{place}"
+_REPEAT_S = 300.0  # time after which a persistent failure is logged again
+_JITTER = 0.2  # machines that fail together must not retry together
 
 
-class Expected(Exception):
-    """A failure that can happen in normal operation. Its message needs no traceback."""
+class Backoff:
+    """Delays that grow exponentially. Each delay varies randomly by 20%.
 
-
-class Trouble:
-    """Log the failures of one loop, and compute the delays before it tries again.
-
-    A failure is logged when it is new, and every REPEATED seconds while it persists.
+    Args:
+        initial: First delay in seconds.
+        maximum: Seconds at which the delays stop growing.
+        factor: Ratio of a delay to the one before.
     """
 
-    def __init__(self, what: str, longest: float = 15.0) -> None:
-        """Start without failures.
+    def __init__(self, initial: float = 0.5, maximum: float = 15.0, factor: float = 2.0) -> None:
+        self._initial = initial
+        self._maximum = maximum
+        self._factor = factor
+        self._delay = initial
 
-        what: name of the loop in the log
-        longest: maximum delay in seconds; delays double until they reach it
-        """
-        self._what = what
-        self._longest = longest
-        self._count = 0
-        self._text = ""
-        self._told = 0.0
+    def next_delay(self) -> float:
+        """Return the seconds to wait before the next attempt."""
+        delay = min(self._delay, self._maximum)
+        self._delay = delay * self._factor
+        return delay * random.uniform(1 - _JITTER, 1 + _JITTER)  # noqa: S311 - not a secret
 
-    def wait(self, error: Exception) -> float:
-        """Log the failure if it is due. Returns the seconds to wait before the next try."""
-        text = described(error)
+    def reset(self) -> None:
+        """Start again with the initial delay."""
+        self._delay = self._initial
+
+
+class RetryLoop:
+    """The backoff and the log lines of one loop that retries for ever.
+
+    A failure is logged when it is new, and every five minutes while it persists.
+
+    Args:
+        action: What the loop does. The text follows "cannot" in the log, for example "watch Nodes".
+        maximum: Seconds at which the delays stop growing.
+    """
+
+    def __init__(self, action: str, maximum: float = 15.0) -> None:
+        self._action = action
+        self._backoff = Backoff(maximum=maximum)
+        self._logged_reason = ""
+        self._logged_at = 0.0
+
+    def failed(self, error: Exception) -> float:
+        """Record a failure, and return the seconds to wait before the next attempt."""
+        reason = describe(error)
         now = time.monotonic()
-        if text != self._text or now - self._told > REPEATED:
-            say(f"{self._what}: {text}; trying again")
-            self._text = text
-            self._told = now
-        delay = min(0.5 * 2.0 ** min(self._count, 10), self._longest)
-        self._count += 1
-        return delay * random.uniform(0.8, 1.2)  # noqa: S311 - control planes must not retry at the same moment
+        if reason != self._logged_reason or now - self._logged_at > _REPEAT_S:
+            log.warning("cannot %s: %s; trying again", self._action, reason)
+            log.debug("traceback of the failure", exc_info=error)
+            self._logged_reason = reason
+            self._logged_at = now
+        return self._backoff.next_delay()
 
-    def over(self) -> None:
-        """Report a success. Resets the delay."""
-        if self._text:
-            say(f"{self._what}: works again")
-        self._count = 0
-        self._text = ""
+    def succeeded(self) -> None:
+        """Record a success, which resets the delay."""
+        if self._logged_reason:
+            log.info("recovered from the last error: can %s again", self._action)
+        self._logged_reason = ""
+        self._backoff.reset()

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 from urllib.parse import urlencode, urlsplit
 
+from ..protocol.errors import AgentError
 from ..protocol.types import Json
 
 MERGE = "application/merge-patch+json"
@@ -32,17 +33,21 @@ _SILENT = 100.0
 _LARGEST = 16 << 20  # bytes; the API server stores no single object of this size
 
 
-class Refused(Exception):
-    """The API server returned an error."""
+class ApiError(AgentError):
+    """The API server returned an error.
 
-    def __init__(self, code: int, message: str) -> None:
-        super().__init__(f"the API server answers {code}: {message}")
-        self.code = code
+    Attributes:
+        status: HTTP status of the response.
+    """
+
+    def __init__(self, status: int, message: str) -> None:
+        super().__init__(f"the API server returned HTTP {status}: {message}")
+        self.status = status
 
 
 def is_unavailable(error: Exception) -> bool:
     """Return True if the API server is overloaded or does not answer. Any other error concerns only one request."""
-    return isinstance(error, OSError) or (isinstance(error, Refused) and error.code in (429, 503))
+    return isinstance(error, OSError) or (isinstance(error, ApiError) and error.status in (429, 503))
 
 
 class Answer(NamedTuple):
@@ -53,9 +58,9 @@ class Answer(NamedTuple):
     date: str = ""
 
     def checked(self) -> bytes:
-        """Return the body. Raises Refused if the status is an error."""
+        """Return the body. Raises ApiError if the status is an error."""
         if not 200 <= self.status < 300:
-            raise Refused(self.status, _message(self.body))
+            raise ApiError(self.status, _message(self.body))
         return self.body
 
 
@@ -116,10 +121,10 @@ class ClientCertificate(Protocol):
 
     file: Path
 
-    def fresh(self) -> int:
+    def renew_if_due(self) -> int:
         """Renew the certificate if it is due. Return a number that changes with each renewal."""
 
-    def doubt(self, version: int) -> None:
+    def mark_rejected(self, version: int) -> None:
         """Report that the API server has rejected this version."""
 
 
@@ -160,7 +165,7 @@ class Api:
         kind: media type of the body
         accept: media type of the answer
 
-        Raises Refused if the API server returns an error, and OSError if it does not answer.
+        Raises ApiError if the API server returns an error, and OSError if it does not answer.
         """
         target = f"{path}?{urlencode(query)}" if query else path
         data = None if body is None else json.dumps(body).encode()
@@ -180,7 +185,7 @@ class Api:
         return self._answer("GET", path, None, {}).decode()
 
     def ready(self) -> None:
-        """Check that the API server is ready. Raises Refused or OSError if it is not."""
+        """Check that the API server is ready. Raises ApiError or OSError if it is not."""
         self._answer("GET", "/readyz", None, {})
 
     def _answer(self, method: str, target: str, data: bytes | None, headers: dict[str, str]) -> bytes:
@@ -194,7 +199,7 @@ class Api:
                 raise
             answer = self._ask(method, target, data, headers)  # the API server had closed an idle connection
         if answer.status == 401:  # the certificate may have expired: try once more with a new one
-            self._identity.doubt(self._version)
+            self._identity.mark_rejected(self._version)
             self._fresh()
             answer = self._ask(method, target, data, headers)
         return answer.checked()
@@ -209,12 +214,12 @@ class Api:
             response = connection.getresponse()
             if response.status != 200:
                 if response.status == 401:
-                    self._identity.doubt(self._version)
-                raise Refused(response.status, _message(response.read()))
+                    self._identity.mark_rejected(self._version)
+                raise ApiError(response.status, _message(response.read()))
             for line in response:
                 event = json.loads(line)
                 if event["type"] == "ERROR":
-                    raise Refused(int(event["object"].get("code", 500)), str(event["object"].get("message")))
+                    raise ApiError(int(event["object"].get("code", 500)), str(event["object"].get("message")))
                 yield event["type"], event["object"]
         except (http.client.HTTPException, json.JSONDecodeError) as error:
             raise _broken(error) from error
@@ -232,7 +237,7 @@ class Api:
         The API server checks the certificate's dates on every request, also on an open connection. Returns True if an
         open connection is left.
         """
-        version = self._identity.fresh()
+        version = self._identity.renew_if_due()
         if version != self._version or self._context is None:
             self.close()
             context = ssl.create_default_context(cafile=self._authority)

@@ -46,7 +46,7 @@ class Identity:
         self._version = 0
         self._good: tuple[datetime, datetime] | None = None  # (valid from, renew at)
 
-    def fresh(self) -> int:
+    def renew_if_due(self) -> int:
         """Renew the certificate if it is due. Returns a version number that changes with each renewal."""
         with self._lock:
             # Check the start too, because the clock may have been set back.
@@ -54,8 +54,8 @@ class Identity:
                 self._mint()
             return self._version
 
-    def doubt(self, version: int) -> None:
-        """Report that the API server rejected this version, so that fresh() issues a new certificate."""
+    def mark_rejected(self, version: int) -> None:
+        """Report that the API server rejected this version, so that renew_if_due() issues a new certificate."""
         with self._lock:
             if version == self._version:
                 self._good = None
@@ -69,12 +69,12 @@ class Identity:
         now = datetime.now(UTC).replace(microsecond=0)
         start = now - _BACKDATED
         end = now + LIFETIME
-        write_private(self.file, mint(self._authority, self._common_name, self._organization, start, end))
+        write_private(self.file, issue(self._authority, self._common_name, self._organization, start, end))
         self._version += 1
         self._good = (start, end - LIFETIME / 2)
 
 
-def mint(authority: Authority, common_name: str, organization: str | None, start: datetime, end: datetime) -> bytes:
+def issue(authority: Authority, common_name: str, organization: str | None, start: datetime, end: datetime) -> bytes:
     """Generate a P-256 key and issue a client certificate for it. Returns both as one PEM."""
     issuer_key = load_pem_private_key(authority.key.read_bytes(), password=None)
     if not isinstance(issuer_key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 from datetime import UTC, datetime
 
-from ..host.log import say, shown
+from ..host.log import describe, printable
 from ..protocol.types import Json
-from .backoff import described
-from .client import APPLY, Api, Refused
+from .client import APPLY, Api, ApiError
 from .resources import NAMESPACE
+
+log = logging.getLogger(__name__)
 
 _LONGEST = 1024  # characters of a message; the API server refuses more
 
@@ -38,7 +40,7 @@ def _write(api: Api, identity: str, kind: str, about: Json, reason: str, message
         "involvedObject": about,
         "type": kind,
         "reason": reason,
-        "message": shown(message, _LONGEST - 3),
+        "message": printable(message, _LONGEST - 3),
         "eventTime": datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ"),
         "action": reason,
         "reportingComponent": "nodebake.local/controller",
@@ -47,5 +49,5 @@ def _write(api: Api, identity: str, kind: str, about: Json, reason: str, message
     path = f"/api/v1/namespaces/{NAMESPACE}/events/{name}"
     try:
         api.call("PATCH", path, event, query={"fieldManager": "nodebake", "force": "true"}, kind=APPLY)
-    except (Refused, OSError) as error:
-        say(f"events: cannot write {reason} about {about['kind']} {about['name']}: {described(error)}")
+    except (ApiError, OSError) as error:
+        log.info(f"events: cannot write {reason} about {about['kind']} {about['name']}: {describe(error)}")

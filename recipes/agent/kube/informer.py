@@ -1,24 +1,26 @@
-"""Mirror a collection of Kubernetes objects in memory, with one list request and then a watch."""
+"""Informer a collection of Kubernetes objects in memory, with one list request and then a watch."""
 
 from __future__ import annotations
 
+import logging
 import random
 import threading
 import time
 from collections.abc import Callable, Mapping
 from typing import Generic, NoReturn, TypeVar
 
-from ..host.log import say
 from ..protocol.types import Json
-from .backoff import Trouble
-from .client import Api, Refused
+from .backoff import RetryLoop
+from .client import Api, ApiError
+
+log = logging.getLogger(__name__)
 
 Kept = TypeVar("Kept")
 
 _GONE = 410
 
 
-class Mirror(Generic[Kept]):
+class Informer(Generic[Kept]):
     """A local copy of a collection: object name -> the part of the object that is stored.
 
     One thread calls run(). Any thread may read. `synced` is set as soon as the first list is complete.
@@ -69,13 +71,13 @@ class Mirror(Generic[Kept]):
         return list(self._items)
 
     def run(self) -> NoReturn:
-        trouble = Trouble(self._what)
+        retry = RetryLoop(self._what)
         version: str | None = None
         while True:
             try:
                 if version is None:
                     version = self._list()
-                    trouble.over()
+                    retry.succeeded()
                 started = time.monotonic()
                 for kind, item in self._api.watch(
                     self._path, {**self._query, "resourceVersion": version}, self._accept[1]
@@ -83,16 +85,16 @@ class Mirror(Generic[Kept]):
                     version = item["metadata"]["resourceVersion"]
                     if kind != "BOOKMARK":
                         self._take(item, gone=kind == "DELETED")
-                    trouble.over()
+                    retry.succeeded()
                 time.sleep(max(0.0, started + 1 - time.monotonic()))  # the API server may end each watch immediately
-            except Refused as refused:
-                if refused.code == _GONE:  # normal: the API server no longer has this version, so list again
+            except ApiError as refused:
+                if refused.status == _GONE:  # normal: the API server no longer has this version, so list again
                     version = None
                     time.sleep(random.uniform(0, 1))  # noqa: S311
                 else:
-                    time.sleep(trouble.wait(refused))
+                    time.sleep(retry.failed(refused))
             except Exception as error:
-                time.sleep(trouble.wait(error))
+                time.sleep(retry.failed(error))
 
     def _list(self) -> str:
         """Read the whole collection. Returns the resourceVersion from which a watch continues."""
@@ -119,7 +121,7 @@ class Mirror(Generic[Kept]):
             kept = None if gone else self._keep(item)
         except (ValueError, KeyError, TypeError) as error:  # keep the part that is stored
             if self._broken.get(name) != str(error):
-                say(f"{self._what}: cannot parse {name}: {type(error).__name__}: {error}")
+                log.info(f"{self._what}: cannot parse {name}: {type(error).__name__}: {error}")
                 self._broken[name] = str(error)
             return
         self._broken.pop(name, None)

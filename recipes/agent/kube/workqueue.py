@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import logging
 import random
 import threading
 import time
@@ -10,9 +11,11 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import NoReturn
 
-from ..host.log import say
-from .backoff import Trouble, described
-from .client import Refused, is_unavailable
+from ..host.log import describe
+from .backoff import RetryLoop
+from .client import ApiError, is_unavailable
+
+log = logging.getLogger(__name__)
 
 _NOW = float("-inf")
 
@@ -50,7 +53,7 @@ class Pauses:
         return max(0.0, end - time.monotonic())
 
 
-class Work:
+class WorkQueue:
     """A queue of names, in which each name is at most once.
 
     The order is partly random, so that control planes rarely work on the same object at the same time. A name can move
@@ -122,7 +125,7 @@ class Work:
         A failure delays only its own name. All names are delayed only while the API server is overloaded or does not
         answer. That delay is short, because an attacker can create an object whose requests always fail in this way.
         """
-        trouble = Trouble(self._what, longest=1.0)
+        retry = RetryLoop(self._what, maximum=1.0)
         while True:
             name = self.take()
             if (left := self._pauses.left(name)) > 0:
@@ -133,18 +136,18 @@ class Work:
             except Exception as error:
                 self.add(name, self._pauses.extend(name))
                 if is_unavailable(error):
-                    time.sleep(trouble.wait(error))
+                    time.sleep(retry.failed(error))
                 else:
                     self._report(name, error)
             else:
-                trouble.over()
+                retry.succeeded()
                 self._failures.pop(name, None)
                 if again is not None:
                     self.add(name, again)
 
     def _report(self, name: str, error: Exception) -> None:
         """Log a failure, unless it was logged already or another control plane was faster."""
-        text = described(error)
-        if self._failures.get(name) != text and not (isinstance(error, Refused) and error.code in (404, 409)):
+        text = describe(error)
+        if self._failures.get(name) != text and not (isinstance(error, ApiError) and error.status in (404, 409)):
             self._failures[name] = text
-            say(f"{self._what}: {name}: {text}; trying again")
+            log.info(f"{self._what}: {name}: {text}; trying again")

@@ -1,51 +1,73 @@
-"""The exit codes of first boot. The shell program uses them too, and the operator's runbook has this table."""
+"""The exit codes of the agent. The shell program first-boot uses the same numbers."""
 
 from __future__ import annotations
 
-CODES = {
-    64: "wrong usage",
-    65: "the artifact was changed since the build, or is not from Nodebake",
-    66: "no ISO, or no payload. A partial download is kept",
-    67: "invalid signature, or the key of another cluster",
-    69: "the machine lacks a program",
-    73: "the disk fails or is full",
-    74: "the ISO cannot be read",
-    77: "not root",
-    80: "no network card with this MAC address",
-    81: "another serial number",
-    82: "the machine does not have its IP address",
-    83: "another architecture",
-    84: "systemd is not running, or refuses an operation",
-    85: "the clock is earlier than the build",
-    86: "`installBy` has passed",
-    87: "etcd data of another machine or cluster",
-    88: "not enough disk space",
-    89: "not enough memory: control plane 1700 MiB, worker 900, others 400",
-    90: "swap is on",
-    91: "a port is in use",
-    92: "a user name or ID is in use",
-    94: "the kernel lacks a module",
-    95: "the kernel lacks a control group controller",
-    96: "the machine is a node with another name",
-    97: "AppArmor is off in the kernel",
+from enum import IntEnum
+
+
+class ExitCode(IntEnum):
+    """An exit code. Codes from 64 on say why first boot has stopped. Those up to 78 follow sysexits.h."""
+
+    OK = 0
+    FAILURE = 1  # also: the machine is not healthy
+    USAGE = 2
+    FIRST_BOOT_USAGE = 64
+    CORRUPT_ARTIFACT = 65
+    NO_MEDIA = 66
+    BAD_SIGNATURE = 67
+    MISSING_PROGRAM = 69
+    DISK_ERROR = 73
+    UNREADABLE_MEDIA = 74
+    NOT_ROOT = 77
+    WRONG_MAC_ADDRESS = 80
+    WRONG_SERIAL_NUMBER = 81
+    MISSING_IP_ADDRESS = 82
+    WRONG_ARCHITECTURE = 83
+    SYSTEMD_ERROR = 84
+    CLOCK_BEHIND = 85
+    ARTIFACT_EXPIRED = 86
+    FOREIGN_ETCD_DATA = 87
+    LOW_DISK_SPACE = 88
+    LOW_MEMORY = 89
+    SWAP_ON = 90
+    PORT_IN_USE = 91
+    USER_IN_USE = 92
+    MISSING_KERNEL_MODULE = 94
+    MISSING_CGROUP_CONTROLLER = 95
+    WRONG_NODE_NAME = 96
+    APPARMOR_OFF = 97
+
+
+FIRST_BOOT_REASONS = {
+    ExitCode.FIRST_BOOT_USAGE: "wrong usage",
+    ExitCode.CORRUPT_ARTIFACT: "the artifact was changed since the build, or is not from Nodebake",
+    ExitCode.NO_MEDIA: "no ISO, or no payload. A partial download is kept",
+    ExitCode.BAD_SIGNATURE: "invalid signature, or the key of another cluster",
+    ExitCode.MISSING_PROGRAM: "the machine lacks a program",
+    ExitCode.DISK_ERROR: "the disk fails or is full",
+    ExitCode.UNREADABLE_MEDIA: "the ISO cannot be read",
+    ExitCode.NOT_ROOT: "not root",
+    ExitCode.WRONG_MAC_ADDRESS: "no network card with this MAC address",
+    ExitCode.WRONG_SERIAL_NUMBER: "another serial number",
+    ExitCode.MISSING_IP_ADDRESS: "the machine does not have its IP address",
+    ExitCode.WRONG_ARCHITECTURE: "another architecture",
+    ExitCode.SYSTEMD_ERROR: "systemd is not running, or refuses an operation",
+    ExitCode.CLOCK_BEHIND: "the clock is earlier than the build",
+    ExitCode.ARTIFACT_EXPIRED: "`installBy` has passed",
+    ExitCode.FOREIGN_ETCD_DATA: "etcd data of another machine or cluster",
+    ExitCode.LOW_DISK_SPACE: "not enough disk space",
+    ExitCode.LOW_MEMORY: "not enough memory: control plane 1700 MiB, worker 900, others 400",
+    ExitCode.SWAP_ON: "swap is on",
+    ExitCode.PORT_IN_USE: "a port is in use",
+    ExitCode.USER_IN_USE: "a user name or ID is in use",
+    ExitCode.MISSING_KERNEL_MODULE: "the kernel lacks a module",
+    ExitCode.MISSING_CGROUP_CONTROLLER: "the kernel lacks a control group controller",
+    ExitCode.WRONG_NODE_NAME: "the machine is a node with another name",
+    ExitCode.APPARMOR_OFF: "AppArmor is off in the kernel",
 }
-
-
-class Refused(Exception):
-    """The installation cannot go on.
-
-    code: one of CODES
-    remedy: what the operator can do
-    """
-
-    def __init__(self, code: int, problem: str, remedy: str) -> None:
-        super().__init__(problem)
-        self.code = code
-        self.problem = problem
-        self.remedy = remedy
 
 
 def table() -> str:
     """Return the codes as a Markdown table."""
-    rows = "".join(f"| {code} | {meaning} |\n" for code, meaning in CODES.items())
+    rows = "".join(f"| {code} | {meaning} |\n" for code, meaning in FIRST_BOOT_REASONS.items())
     return f"| code | reason |\n|---|---|\n{rows}"

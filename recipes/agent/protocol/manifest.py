@@ -19,10 +19,6 @@ SIGNING_KEY = Path("/etc/nodebake/signing.pub")
 _FORMAT = b"Nodebake update 2\n"  # signed too, so that nothing else with this key's signature is a manifest
 
 
-class UpdateError(Exception):
-    """An update cannot go on. The message has the reason and the remedy."""
-
-
 class Target(NamedTuple):
     """The artifact that one machine shall run. Digests are SHA-256 in hex.
 

@@ -1,4 +1,4 @@
-"""Orders and reports. Machines with different versions of the agent exchange them, so unknown fields are ignored."""
+"""Rollout and reports. Machines with different versions of the agent exchange them, so unknown fields are ignored."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Phase = Literal[
     "failed",  # it did not become healthy
     "skipped",  # it was installed or changed by hand after the update began
     "off",  # it does not report
-    "lost",  # the same, for longer than Orders.timeout
+    "lost",  # the same, for longer than Rollout.timeout
 ]
 
 
@@ -35,7 +35,7 @@ def poll_interval(machines: int) -> float:
 
 
 @dataclass(frozen=True)
-class Orders:
+class Rollout:
     """The orders for all machines.
 
     manifest, serial: digest and serial of the manifest
@@ -72,7 +72,7 @@ class Orders:
     sequence: int = 0
 
     @classmethod
-    def parse(cls, fields: Json) -> Orders:
+    def parse(cls, fields: Json) -> Rollout:
         return cls(**{name: value for name, value in fields.items() if name in cls.__dataclass_fields__})
 
     @property
@@ -97,7 +97,7 @@ class Orders:
 
 
 @dataclass(frozen=True)
-class Report:
+class MachineReport:
     """The state of one machine.
 
     reason: why it has refused or failed, or what it waits for
@@ -113,7 +113,7 @@ class Report:
     is_final: bool = False
 
     @classmethod
-    def parse(cls, fields: Json) -> Report:
+    def parse(cls, fields: Json) -> MachineReport:
         """Return an untrusted report with texts that are safe to print. Raises ValueError, KeyError or TypeError."""
         if fields["phase"] not in get_args(Phase):
             raise ValueError

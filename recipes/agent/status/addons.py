@@ -10,7 +10,7 @@ from http import HTTPStatus
 from ..host.system import System
 from ..host.systemd import Unit
 from ..kube.as_node import connect_as_node
-from ..kube.client import Refused
+from ..kube.client import ApiError
 from ..protocol.daemons import NETWORK_POLICIES
 
 _LIST = "/etc/nodebake/addons"  # one line for each add-on: key of the cluster file, namespace
@@ -42,8 +42,8 @@ def ask(system: System, units: Sequence[Unit], *, has_api: bool) -> list[Addon]:
 def _in_cluster(system: System, key: str, namespace: str) -> Addon:
     try:
         workloads = list(_workloads(system, namespace))
-    except (OSError, Refused, ValueError, LookupError) as error:
-        if isinstance(error, Refused) and error.code == HTTPStatus.FORBIDDEN:  # the permission comes with the add-on
+    except (OSError, ApiError, ValueError, LookupError) as error:
+        if isinstance(error, ApiError) and error.status == HTTPStatus.FORBIDDEN:  # the permission comes with the add-on
             return Addon(key, "not installed, or replaced by extraObjects")
         return Addon(key, f"not checked: {error}")
     state = ", ".join(f"{name}: {ready} of {wanted} pods ready" for name, ready, wanted in workloads)

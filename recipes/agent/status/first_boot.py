@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass
 from datetime import datetime
 
-from ..host.identity import moment_of
+from ..host.identity import parse_time
 from ..host.system import System
 from ..protocol.paths import ETCD_DISK_LATENCY, FIRST_BOOT_JOURNAL, INSTALLED
 
@@ -127,7 +127,7 @@ def _events(text: str) -> list[_Event]:
     events = []
     for line in text.splitlines():
         match = _LINE.fullmatch(line.strip())
-        moment = moment_of(match[1]) if match else None
+        moment = parse_time(match[1]) if match else None
         if match and moment:
             events.append(_Event(moment, match[2], match[3], (match[4] or "").strip()))
     return events

@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import BinaryIO
 
 from ..host.crypto import verify
-from ..protocol.manifest import MANIFEST, SIGNING_KEY, Manifest, UpdateError, parse
+from ..protocol.errors import UpdateError
+from ..protocol.manifest import MANIFEST, SIGNING_KEY, Manifest, parse
 
 _SECTOR = 2048
 _SEARCHED = 1 << 20
@@ -22,7 +23,7 @@ _LARGEST = 16 << 20  # bytes
 _DAMAGED = "the file is incomplete or damaged. Copy it again from the build host"
 
 
-class Carried:
+class Bundle:
     """An open update file whose manifest is verified. Raises UpdateError if it is not one of this cluster."""
 
     def __init__(self, file: BinaryIO, key: Path = SIGNING_KEY) -> None:

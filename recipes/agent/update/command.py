@@ -1,6 +1,6 @@
 """Implement `nodebake update FILE`, `pause`, `continue` and `back` on a control plane.
 
-All functions raise UpdateError, EtcdError, Refused or OSError.
+All functions raise UpdateError, EtcdError, ApiError or OSError.
 """
 
 from __future__ import annotations
@@ -21,13 +21,14 @@ from ..content.store import parse_entries
 from ..etcd import backups
 from ..host import identity
 from ..host.system import System
-from ..kube.client import Refused
+from ..kube.client import ApiError
 from ..protocol import rotation, versions
-from ..protocol.manifest import Manifest, UpdateError, title
-from ..protocol.rollout import PAUSED, Orders, Report
+from ..protocol.errors import UpdateError
+from ..protocol.manifest import Manifest, title
+from ..protocol.rollout import PAUSED, MachineReport, Rollout
 from . import coordinator, preflight, progress, switch
-from .bundle import Carried
-from .rollout_configmap import Record
+from .bundle import Bundle
+from .rollout_configmap import RolloutConfigMap
 from .scheduler import abbreviate
 
 Say = Callable[[str], None]
@@ -37,10 +38,10 @@ _NOT_STARTED = "checked, but not started"
 def run(options: Namespace, content: Client, say: Say) -> bool:
     """Run the command. Return whether it has succeeded."""
     with tempfile.TemporaryDirectory(dir="/run") as folder:
-        record = Record(Path(folder))
+        record = RolloutConfigMap(Path(folder))
         try:
             earlier = record.read()
-        except (Refused, OSError) as error:
+        except (ApiError, OSError) as error:
             raise UpdateError(
                 "the API server does not answer, or etcd has no majority. See: nodebake status"
             ) from error
@@ -48,7 +49,7 @@ def run(options: Namespace, content: Client, say: Say) -> bool:
             say(_change(record, partial(_steer, options.file, content)).message)
             return True
         with Path(options.file).open("rb") as file:
-            carried = Carried(file)
+            carried = Bundle(file)
             _check_order(carried.manifest, earlier)
             rounds = _remaining_rounds(carried, earlier)
             warnings = preflight.check_cluster(record.api, carried.manifest, has_new_keys=len(rounds) > 1)
@@ -57,13 +58,13 @@ def run(options: Namespace, content: Client, say: Say) -> bool:
     return started is None or progress.follow(started, say)
 
 
-def _change(record: Record, change: Callable[[Orders | None], Orders]) -> Orders:
+def _change(record: RolloutConfigMap, change: Callable[[Rollout | None], Rollout]) -> Rollout:
     while not record.write(orders := change(record.read())):
         time.sleep(0.2)
     return orders
 
 
-def _steer(word: str, content: Client, orders: Orders | None) -> Orders:
+def _steer(word: str, content: Client, orders: Rollout | None) -> Rollout:
     if orders is None or orders.mode == "prepare":
         raise UpdateError("no update has been started. Start one: sudo nodebake update FILE")
     if word == "pause":
@@ -80,7 +81,7 @@ def _steer(word: str, content: Client, orders: Orders | None) -> Orders:
     return replace(again, mode="back", message="going back to the previous payloads")
 
 
-def _check_order(update: Manifest, earlier: Orders | None) -> None:
+def _check_order(update: Manifest, earlier: Rollout | None) -> None:
     if earlier is not None and earlier.is_running:
         raise UpdateError(f"the {title(earlier.serial)} is running. Wait for it, or first: sudo nodebake update pause")
     machine = identity.identity(System())
@@ -91,7 +92,7 @@ def _check_order(update: Manifest, earlier: Orders | None) -> None:
         raise UpdateError(f"the file does not list {machine.node}. Run this command on a control plane that stays")
 
 
-def _state_of_keys(earlier: Orders | None) -> tuple[int, int]:
+def _state_of_keys(earlier: Rollout | None) -> tuple[int, int]:
     """Return Keys.number of the last round that any machine may have begun, and of the last one that has ended."""
     installed = rotation.read()
     if earlier is None:
@@ -99,7 +100,7 @@ def _state_of_keys(earlier: Orders | None) -> tuple[int, int]:
     return max(installed.number, earlier.keys), earlier.keys_done
 
 
-def _remaining_rounds(carried: Carried, earlier: Orders | None) -> dict[str, Manifest]:
+def _remaining_rounds(carried: Bundle, earlier: Rollout | None) -> dict[str, Manifest]:
     """Return the file's rounds from the one that the cluster has begun last."""
     begun, done = _state_of_keys(earlier)
     rounds = {digest: update for digest, update in carried.rounds().items() if update.keys.number >= begun}
@@ -113,7 +114,7 @@ def _remaining_rounds(carried: Carried, earlier: Orders | None) -> dict[str, Man
     return rounds
 
 
-def _distribute(carried: Carried, content: Client, say: Say) -> None:
+def _distribute(carried: Bundle, content: Client, say: Say) -> None:
     update = carried.manifest
     entries = parse_entries(content.send("GET", "/entries"))
     if update.sizes.keys() - {digest for entry in entries.values() for digest in entry.blobs} - set(update.included):
@@ -129,13 +130,18 @@ def _distribute(carried: Carried, content: Client, say: Say) -> None:
 
 
 def _start(
-    rounds: Mapping[str, Manifest], record: Record, content: Client, options: Namespace, warnings: list[str], say: Say
-) -> Orders | None:
+    rounds: Mapping[str, Manifest],
+    record: RolloutConfigMap,
+    content: Client,
+    options: Namespace,
+    warnings: list[str],
+    say: Say,
+) -> Rollout | None:
     """Let the machines prepare, show the plan, and start. Return the orders, or None after a dry run."""
     first = next(iter(rounds))
     last = list(rounds)[-1]
     update = rounds[first]
-    offer = Orders(first, update.serial, time.time(), options.wave, options.timeout)
+    offer = Rollout(first, update.serial, time.time(), options.wave, options.timeout)
     offer = replace(offer, rounds=list(rounds), leader=identity.identity(System()).node)
     while True:
         _check_order(update, earlier := record.read())
@@ -143,7 +149,7 @@ def _start(
         if record.write(offer := replace(offer, keys=begun, keys_done=done)):
             break
 
-    def ours(orders: Orders | None) -> Orders:
+    def ours(orders: Rollout | None) -> Rollout:
         if orders is None or (orders.started, orders.mode) != (offer.started, "prepare"):
             raise UpdateError("another administrator has submitted another file. See: nodebake update")
         return orders
@@ -169,7 +175,7 @@ def _start(
             if earlier and earlier.mode != "prepare"
             else replace(offer, halt=_NOT_STARTED, message=_NOT_STARTED)
         )
-        with suppress(UpdateError, Refused, OSError):
+        with suppress(UpdateError, ApiError, OSError):
             _change(record, lambda orders: replace(withdrawn, leader=ours(orders).leader))
 
 
@@ -178,7 +184,7 @@ def _confirmed() -> bool:
     return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
-def _wait_prepared(read: Callable[[], dict[str, Report]], say: Say) -> dict[str, Report]:
+def _wait_prepared(read: Callable[[], dict[str, MachineReport]], say: Say) -> dict[str, MachineReport]:
     printed = ""
     while True:
         reports = read()
@@ -196,7 +202,7 @@ def _plan_of_keys(rounds: list[Manifest]) -> list[str]:
     return [f"new keys: {', '.join(kinds)}. That takes {len(rounds)} rounds, and this is the first:"] if kinds else []
 
 
-def _plan(update: Manifest, reports: Mapping[str, Report], wave: int) -> list[str]:
+def _plan(update: Manifest, reports: Mapping[str, MachineReport], wave: int) -> list[str]:
     old = versions.installed()
     new = update.versions
     lines = [f"{name}: {old[name]} -> {new[name]}" for name in versions.COMPONENTS if old[name] != new[name]]

@@ -11,27 +11,27 @@ from ..content.client import Client
 from ..host.crypto import verify
 from ..kube import events
 from ..protocol import manifest
-from ..protocol.rollout import RUNTIME, Orders, Report
+from ..protocol.rollout import RUNTIME, MachineReport, Rollout
 from ..protocol.rotation import Keys
 from . import drain, key_rotation, scheduler
-from .rollout_configmap import ABOUT, Record
+from .rollout_configmap import ABOUT, RolloutConfigMap
 
 _TAKEOVER_S = 30
 _STEP_S = 8  # the leader writes at least this often during turns, so that nobody takes over while it drains
 
 
-def reports(content: Client, orders: Orders) -> dict[str, Report]:
+def reports(content: Client, orders: Rollout) -> dict[str, MachineReport]:
     """Give orders to this control plane's content service. Return the reports of all machines. Raises OSError."""
     content.call("PUT", "/update/orders", asdict(orders))
-    return {name: Report(**fields) for name, fields in content.call("GET", "/update/reports").items()}
+    return {name: MachineReport(**fields) for name, fields in content.call("GET", "/update/reports").items()}
 
 
 class Coordinator:
     def __init__(self, name: str, content: Client) -> None:
         self._name = name
         self._content = content
-        self._record = Record(RUNTIME)
-        self._last: Orders | None = None
+        self._record = RolloutConfigMap(RUNTIME)
+        self._last: Rollout | None = None
         self._changed = 0.0  # monotonic time at which the orders last changed
         self._roles: dict[str, str] = {}
         self._keys = Keys()
@@ -56,7 +56,7 @@ class Coordinator:
             self._finishing = None
         return orders.is_running
 
-    def _lead(self, orders: Orders, current: dict[str, Report]) -> None:
+    def _lead(self, orders: Rollout, current: dict[str, MachineReport]) -> None:
         api = self._record.api
         following = scheduler.advance(orders, self._roles, current)
         if orders.leader != self._name:

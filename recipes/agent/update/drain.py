@@ -1,8 +1,8 @@
-"""Drain Nodes, and show their part in an update. All functions raise Refused or OSError."""
+"""Drain Nodes, and show their part in an update. All functions raise ApiError or OSError."""
 
 from __future__ import annotations
 
-from ..kube.client import MERGE, Api, Refused
+from ..kube.client import MERGE, Api, ApiError
 from ..kube.resources import NODES
 from ..protocol.types import Json
 
@@ -17,8 +17,8 @@ def mark(api: Api, name: str, state: str, *, cordon: bool | None = None) -> None
     """
     try:
         node = api.call("GET", f"{NODES}/{name}")
-    except Refused as refused:
-        if refused.code == 404:
+    except ApiError as refused:
+        if refused.status == 404:
             return
         raise
     before = node["metadata"].get("annotations", {})
@@ -51,8 +51,8 @@ def drain(api: Api, name: str) -> str | None:
         try:
             if "deletionTimestamp" not in metadata:
                 api.call("POST", f"/api/v1/namespaces/{namespace}/pods/{pod_name}/eviction", eviction)
-        except Refused as refused:
-            if refused.code != 404:
-                reason = "its disruption budget allows no eviction now" if refused.code == 429 else refused
+        except ApiError as refused:
+            if refused.status != 404:
+                reason = "its disruption budget allows no eviction now" if refused.status == 429 else refused
                 blocked = f"the pod {namespace}/{pod_name} stays: {reason}"
     return blocked or waiting

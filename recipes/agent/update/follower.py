@@ -18,14 +18,15 @@ from ..content.client import Client, Unavailable, local, trust
 from ..helpers.wait_for_api import JOINED
 from ..host import identity
 from ..host.crypto import verify
-from ..host.files import write_text
+from ..host.files import write_atomic
 from ..host.system import System
 from ..kube import api_servers
-from ..kube.client import Refused
+from ..kube.client import ApiError
 from ..protocol import manifest, versions
-from ..protocol.manifest import Manifest, UpdateError
+from ..protocol.errors import UpdateError
+from ..protocol.manifest import Manifest
 from ..protocol.paths import INSTALLED
-from ..protocol.rollout import SEEN, Orders, Phase, Report, poll_interval
+from ..protocol.rollout import SEEN, MachineReport, Phase, Rollout, poll_interval
 from ..protocol.types import Json
 from ..status import collect
 from . import prepare, switch
@@ -53,7 +54,7 @@ def _repeat(step: Callable[[], float]) -> NoReturn:
         try:
             pause = step()
             reported = ""
-        except (OSError, Refused, UpdateError) as error:
+        except (OSError, ApiError, UpdateError) as error:
             if str(error) != reported:
                 print(f"waiting: {error}", flush=True)
             pause = 3
@@ -82,7 +83,7 @@ class _Leader:
 class _Follower:
     def __init__(self, machine: identity.Machine) -> None:
         self._machine = machine
-        self._report = Report()
+        self._report = MachineReport()
         self._interval = poll_interval(0)
         self._update: tuple[str, Manifest] | None = None  # with its digest
         self._preparation: tuple[str, Future[None]] | None = None  # with its ticket
@@ -97,24 +98,24 @@ class _Follower:
         with ThreadPoolExecutor(len(planes)) as pool:
             answers = list(filter(None, pool.map(self._exchange, planes)))
         self._interval = max((answer["interval"] for answer in answers), default=self._interval)
-        offered = [Orders.parse(answer["orders"]) for answer in answers if answer["orders"]]
+        offered = [Rollout.parse(answer["orders"]) for answer in answers if answer["orders"]]
         if not offered:
-            self._report = Report()  # the last one would become outdated
+            self._report = MachineReport()  # the last one would become outdated
             return self._interval
         orders = max(offered, key=lambda orders: orders.sequence)
         before = self._report
-        write_text(SEEN, json.dumps(asdict(orders)))
+        write_atomic(SEEN, json.dumps(asdict(orders)))
         try:
             report = self._act(orders, self._manifest(orders.manifest, planes), planes)
         except Unavailable as error:
-            report = Report(reason=str(error))
+            report = MachineReport(reason=str(error))
         except (UpdateError, OSError) as error:
-            report = Report(phase="refused", reason=str(error))
+            report = MachineReport(phase="refused", reason=str(error))
         is_watched = self._machine.role != "worker" and not (
             orders.is_finished or orders.halt or report.phase == "switching"
         )
         problem = "; ".join(collect.health(System())) if is_watched else ""
-        self._report = Report.parse(asdict(replace(report, ticket=orders.ticket, problem=problem)))
+        self._report = MachineReport.parse(asdict(replace(report, ticket=orders.ticket, problem=problem)))
         if (report.phase, report.reason) != (before.phase, before.reason):
             print(f"{manifest.title(orders.serial)}: {report.phase}", report.reason, flush=True)
         return 0.5 if report.phase != before.phase else self._interval
@@ -146,11 +147,11 @@ class _Follower:
             self._update = digest, verify(signed)
         return self._update[1]
 
-    def _act(self, orders: Orders, update: Manifest, planes: Sequence[Client]) -> Report:
+    def _act(self, orders: Rollout, update: Manifest, planes: Sequence[Client]) -> MachineReport:
         """Find out what this machine has to do, and begin if it is its turn."""
         last = switch.load()
         if last.is_running:
-            return Report(phase="switching")
+            return MachineReport(phase="switching")
         report = self._assess(orders, update, last, planes)
         turn = orders.turns.get(self._machine.node)
         following = replace(last, ticket=orders.ticket, timeout=orders.timeout)
@@ -169,14 +170,16 @@ class _Follower:
                 self._preparation = None
                 prepare.discard()
             return report
-        return Report(phase="switching")
+        return MachineReport(phase="switching")
 
-    def _assess(self, orders: Orders, update: Manifest, last: switch.Switch, planes: Sequence[Client]) -> Report:
+    def _assess(
+        self, orders: Rollout, update: Manifest, last: switch.Switch, planes: Sequence[Client]
+    ) -> MachineReport:
         role = self._machine.role
         (release, digest) = switch.current()
         now = versions.installed()
         if last.phase == "failed" and last.ticket == orders.ticket:
-            return Report(phase="failed", reason=last.reason)
+            return MachineReport(phase="failed", reason=last.reason)
         if not digest:
             raise UpdateError("an installation has not finished there. On that machine: nodebake status")
         is_updated = digest == update.machines[self._machine.node].node_files
@@ -186,22 +189,22 @@ class _Follower:
             if is_final:
                 raise UpdateError("it has stored data in the format of a new minor version, and cannot go back")
             return (
-                Report(phase="ready", needs_drain=versions.needs_drain(role, now, last.old))
+                MachineReport(phase="ready", needs_drain=versions.needs_drain(role, now, last.old))
                 if has_switched
-                else Report(phase="done")
+                else MachineReport(phase="done")
             )
         if is_updated:
             is_renewed = (last.action, last.phase, last.renewed) == ("renew", "done", update.keys.number)
             is_stale = update.keys.needs_renewal and JOINED.exists() and not is_renewed
-            return Report(
+            return MachineReport(
                 phase="emulating" if switch.emulated() else "stale" if is_stale else "done", is_final=is_final
             )
         is_reverted = (last.phase, last.digest) == ("failed", digest)
         is_from_last_round = (last.serial, last.target) == (update.serial, digest)
         if Path(INSTALLED).stat().st_mtime > orders.started and not (is_reverted or is_from_last_round):
-            return Report(phase="skipped")
+            return MachineReport(phase="skipped")
         phase: Phase = "ready" if self._is_prepared(orders.ticket, update, planes) else "preparing"
-        return Report(phase=phase, needs_drain=versions.needs_drain(role, now, update.versions))
+        return MachineReport(phase=phase, needs_drain=versions.needs_drain(role, now, update.versions))
 
     def _is_prepared(self, ticket: str, update: Manifest, planes: Sequence[Client]) -> bool:
         """Prepare in the background, so that reports go on. Raises the errors of prepare()."""

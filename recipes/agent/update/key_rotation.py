@@ -10,13 +10,13 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing
 from pathlib import Path
 
-from ..host.log import shown
+from ..host.log import printable
 from ..kube.as_node import is_ready
-from ..kube.client import MERGE, METADATA, METADATA_LIST, Api, Refused
+from ..kube.client import MERGE, METADATA, METADATA_LIST, Api, ApiError
 from ..kube.client_certificates import AUTHORITY, Identity
 from ..kube.resources import CONFIG_MAPS, NODES
 from ..protocol.daemons import API_PORT
-from ..protocol.rollout import RUNTIME, Report
+from ..protocol.rollout import RUNTIME, MachineReport
 from ..protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys
 from ..protocol.types import Json
 from .scheduler import abbreviate
@@ -26,8 +26,8 @@ _REREAD_S = 65  # Kubernetes' client libraries read a pod's token once in a minu
 _SIGNED = "nodebake.local/rotation"  # so that a token in a Secret is replaced only once
 
 
-def missing_nodes(api: Api, keys: Keys, reports: Mapping[str, Report]) -> str | None:
-    """Return which Nodes the next round would lock out, if any. Raises Refused or OSError."""
+def missing_nodes(api: Api, keys: Keys, reports: Mapping[str, MachineReport]) -> str | None:
+    """Return which Nodes the next round would lock out, if any. Raises ApiError or OSError."""
     if keys.step == "retire" or not (CA in keys.kinds or keys.needs_renewal):
         return None
     behind = {name for name, report in reports.items() if report.phase != "done"}
@@ -55,7 +55,7 @@ def finish(keys: Keys) -> Iterator[str]:
 
 
 def work(api: Api, keys: Keys) -> Iterator[str]:
-    """Like finish(), with a client that may do everything. Raises Refused or OSError."""
+    """Like finish(), with a client that may do everything. Raises ApiError or OSError."""
     if keys.step == "use" and ENCRYPTION in keys.kinds:
         paths = _secrets(api)
         for done, path in enumerate(paths):
@@ -91,8 +91,8 @@ def _patch(api: Api, path: str, change: Json) -> Iterator[str]:
         try:
             api.call("PATCH", path, change, kind=MERGE, accept=METADATA)
             return
-        except (Refused, OSError) as error:
-            if isinstance(error, Refused) and error.code == 404:
+        except (ApiError, OSError) as error:
+            if isinstance(error, ApiError) and error.status == 404:
                 return
-            yield f"waiting until {path} can be written: {shown(error, 300)}"
+            yield f"waiting until {path} can be written: {printable(error, 300)}"
             time.sleep(2)

@@ -11,8 +11,9 @@ from ..kube.as_node import is_ready
 from ..kube.client import Api
 from ..kube.resources import ROLE
 from ..protocol import versions
-from ..protocol.manifest import Manifest, UpdateError
-from ..protocol.rollout import Report
+from ..protocol.errors import UpdateError
+from ..protocol.manifest import Manifest
+from ..protocol.rollout import MachineReport
 from ..protocol.types import Json
 from ..status import certificates
 from .scheduler import abbreviate
@@ -50,7 +51,7 @@ def check_cluster(api: Api, update: Manifest, *, has_new_keys: bool) -> list[str
     return warnings + [f"{entry.path} {entry.warning}" for entry in expiring[:1]]
 
 
-def check_machines(update: Manifest, reports: Mapping[str, Report]) -> None:
+def check_machines(update: Manifest, reports: Mapping[str, MachineReport]) -> None:
     """Raise UpdateError if a machine has refused its artifact, or if the cluster cannot spare one more machine."""
     if refused := [name for name, report in reports.items() if report.phase == "refused"]:
         more = f" (also refused: {abbreviate(refused[1:])})" if refused[1:] else ""

@@ -12,13 +12,15 @@ from pathlib import Path
 from ..content.client import Client, Unavailable
 from ..host import identity
 from ..host.crypto import decrypt
-from ..host.system import System, run, sync
+from ..host.files import fsync
+from ..host.system import System, run
 from ..install import fetch
 from ..install.artifact import PAYLOADS
 from ..install.place import IMAGES
 from ..protocol import manifest, rotation, versions
 from ..protocol.daemons import CONTENT_PORT
-from ..protocol.manifest import Manifest, Target, UpdateError
+from ..protocol.errors import UpdateError
+from ..protocol.manifest import Manifest, Target
 from ..protocol.paths import FIRST_BOOT, PROGRAMS
 from . import switch
 from .switch import ARTIFACT, FOLDER
@@ -57,7 +59,7 @@ def prepare(update: Manifest, planes: Sequence[Client]) -> None:
         raise Unavailable("a control plane has sent the files of another update")
     _fetch_payload(target, update.sizes[target.payload], planes)
     ARTIFACT.write_bytes(tarball)
-    sync(ARTIFACT)
+    fsync(ARTIFACT)
     checked = run([FIRST_BOOT, "check", "--medium", switch.medium()], seconds=1800, errors=True)
     if checked.code != 0:
         raise UpdateError(switch.last_message(checked.text) or checked.trouble)
@@ -105,7 +107,7 @@ def _fetch_payload(target: Target, size: int, planes: Sequence[Client]) -> None:
     )
     if fetched.code != 0:
         raise Unavailable(f"cannot fetch the payload: {fetched.trouble or fetched.text.strip()}")
-    sync(part)
+    fsync(part)
     part.replace(image)
 
 

@@ -7,21 +7,21 @@ import time
 from collections.abc import Callable
 
 from ..protocol.manifest import title
-from ..protocol.rollout import SEEN, Orders
+from ..protocol.rollout import SEEN, Rollout
 from ..protocol.types import Json
 
 _OUTDATED_S = 120
 _REMEDY = "Go on: sudo nodebake update continue. Undo: sudo nodebake update back. Or bring a corrected file."
 
 
-def seen() -> Orders | None:
+def seen() -> Rollout | None:
     try:
-        return Orders.parse(json.loads(SEEN.read_text()))
+        return Rollout.parse(json.loads(SEEN.read_text()))
     except FileNotFoundError:
         return None
 
 
-def document(orders: Orders | None) -> Json:
+def document(orders: Rollout | None) -> Json:
     """Return the progress for programs."""
     if orders is None:
         return {"state": "none"}
@@ -45,7 +45,7 @@ def document(orders: Orders | None) -> Json:
     }
 
 
-def lines(orders: Orders | None) -> list[str]:
+def lines(orders: Rollout | None) -> list[str]:
     """Return the progress for people."""
     if orders is None:
         return ["This machine knows of no update. To start one, on a control plane: sudo nodebake update FILE"]
@@ -63,7 +63,7 @@ def lines(orders: Orders | None) -> list[str]:
     ]
 
 
-def follow(started: Orders, say: Callable[[str], None]) -> bool:
+def follow(started: Rollout, say: Callable[[str], None]) -> bool:
     """Print each change until an update has finished or halted. Return whether it has succeeded."""
     say("The update goes on if you end this command. To see it again, on any machine: nodebake update")
     begun = time.monotonic()

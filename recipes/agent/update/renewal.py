@@ -10,12 +10,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from ..host import identity, systemd
-from ..host.files import set_link
-from ..host.system import System, run, sync
+from ..host.files import fsync, set_link
+from ..host.system import System, run
 from ..kube.as_node import connect_as_node
-from ..kube.client import Refused
+from ..kube.client import ApiError
 from ..protocol.daemons import NETWORK_POLICIES
-from ..protocol.manifest import UpdateError
+from ..protocol.errors import UpdateError
 from ..protocol.types import Json
 from ..status import certificates
 
@@ -35,7 +35,7 @@ def renew(system: System, pods: Collection[str], seconds: int) -> None:
     file = Path(certificates.KUBELET, f"kubelet-client-{datetime.now(UTC):%Y-%m-%d-%H-%M-%S}.pem")
     file.touch(0o600)
     file.write_bytes(pem)
-    sync(file)
+    fsync(file)
     set_link(Path(certificates.CLIENT), str(file))
     # A kubelet that starts requests a serving certificate if it has none, and new tokens for all pods.
     for serving in file.parent.glob("kubelet-server-*.pem"):
@@ -63,7 +63,7 @@ def _new_client_certificate(system: System, end: float) -> bytes:
         try:
             request = _submit_or_read(system, request)
             reason = "See: kubectl get csr"
-        except (OSError, Refused) as error:
+        except (OSError, ApiError) as error:
             reason = str(error)
         _pause(end, f"the kubelet has got no new certificate. {reason}")
     return base64.b64decode(issued) + key

@@ -12,11 +12,11 @@ import time
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from ..kube.client import Api, Refused
+from ..kube.client import Api, ApiError
 from ..kube.client_certificates import AUTHORITY, Identity, seal
 from ..kube.resources import CONFIG_MAPS
 from ..protocol.daemons import API_PORT
-from ..protocol.rollout import Orders
+from ..protocol.rollout import Rollout
 from ..protocol.types import Json
 from . import progress
 
@@ -25,8 +25,8 @@ _NAME = "nodebake-update"
 ABOUT = {"apiVersion": "v1", "kind": "ConfigMap", "namespace": "kube-system", "name": _NAME}  # for Events
 
 
-class Record:
-    """The ConfigMap, for one thread. Methods raise Refused or OSError.
+class RolloutConfigMap:
+    """The ConfigMap, for one thread. Methods raise ApiError or OSError.
 
     folder: a folder in memory, for a short-lived certificate
     """
@@ -37,34 +37,34 @@ class Record:
         self._metadata: Json = {}
         self._sequence = 0
 
-    def read(self) -> Orders | None:
+    def read(self) -> Rollout | None:
         if seen := progress.seen():
             self._sequence = max(self._sequence, seen.sequence)
         try:
             stored = self.api.call("GET", f"{CONFIG_MAPS}/{_NAME}")
-        except Refused as refused:
-            if refused.code != 404:
+        except ApiError as refused:
+            if refused.status != 404:
                 raise
             stored = {}
         self._metadata = stored.get("metadata", {})
         text, sealed = (stored.get("data", {}).get(key, "").encode() for key in ("orders", "seal"))
         if not text.startswith(b"{") or not hmac.compare_digest(sealed, seal(_SEAL_KEY, text).encode()):
             return None
-        orders = Orders.parse(json.loads(text))
+        orders = Rollout.parse(json.loads(text))
         if orders.sequence < self._sequence:  # replayed, or from a backup of etcd
             return None
         self._sequence = orders.sequence
         return orders
 
-    def write(self, orders: Orders) -> bool:
+    def write(self, orders: Rollout) -> bool:
         """Store the orders. Return False if the ConfigMap has changed since the last read()."""
         text = json.dumps(asdict(replace(orders, sequence=max(time.time_ns(), self._sequence + 1))))
         data = {"message": orders.summary, "orders": text, "seal": seal(_SEAL_KEY, text.encode())}
         method, path = ("PUT", f"{CONFIG_MAPS}/{_NAME}") if self._metadata else ("POST", CONFIG_MAPS)
         try:
             self.api.call(method, path, {"metadata": {**self._metadata, "name": _NAME}, "data": data})
-        except Refused as refused:
-            if refused.code != 409:
+        except ApiError as refused:
+            if refused.status != 409:
                 raise
             return False
         return True

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
-from ..protocol.rollout import PAUSED, Orders, Report, Turn
+from ..protocol.rollout import PAUSED, MachineReport, Rollout, Turn
 
 # (role, phase) of the machines that get their turns, in this order. No kubelet may be newer than an API server.
 _STAGES = (
@@ -28,7 +28,7 @@ _DOING = {
 }
 
 
-def advance(orders: Orders, roles: Mapping[str, str], reports: Mapping[str, Report]) -> Orders:
+def advance(orders: Rollout, roles: Mapping[str, str], reports: Mapping[str, MachineReport]) -> Rollout:
     """Return the next orders.
 
     roles, reports: by name, for all machines of the update
@@ -46,7 +46,7 @@ def advance(orders: Orders, roles: Mapping[str, str], reports: Mapping[str, Repo
     return replace(orders, message="; ".join(filter(None, [orders.halt, *doing])) or orders.message)
 
 
-def next_round(orders: Orders, now: float) -> Orders:
+def next_round(orders: Rollout, now: float) -> Rollout:
     """Return the orders after a finished round. now: seconds since 1970"""
     orders = replace(orders, keys_done=orders.keys)
     if orders.round >= len(orders.rounds):
@@ -55,7 +55,7 @@ def next_round(orders: Orders, now: float) -> Orders:
     return replace(begun, is_tried=False, is_finished=False, counts={}, message="starting")
 
 
-def obstacle(chosen: Collection[str], roles: Mapping[str, str], reports: Mapping[str, Report]) -> str | None:
+def obstacle(chosen: Collection[str], roles: Mapping[str, str], reports: Mapping[str, MachineReport]) -> str | None:
     """Return why these machines must not switch now: another one that the cluster depends on is missing."""
     for name, report in reports.items():
         if roles[name] != "worker" and name not in chosen and (report.problem or report.phase not in _SETTLED):
@@ -67,7 +67,7 @@ def abbreviate(names: Collection[str]) -> str:
     return ", ".join(list(names)[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
 
 
-def _end_turns(orders: Orders, roles: Mapping[str, str], reports: Mapping[str, Report]) -> Orders:
+def _end_turns(orders: Rollout, roles: Mapping[str, str], reports: Mapping[str, MachineReport]) -> Rollout:
     turns = dict(orders.turns)
     halt = orders.halt
     for name, turn in orders.turns.items():
@@ -82,7 +82,7 @@ def _end_turns(orders: Orders, roles: Mapping[str, str], reports: Mapping[str, R
     return replace(orders, halt=halt, turns={name: turn for name, turn in turns.items() if not halt or turn != "drain"})
 
 
-def _give_turns(orders: Orders, roles: Mapping[str, str], reports: Mapping[str, Report]) -> Orders:
+def _give_turns(orders: Rollout, roles: Mapping[str, str], reports: Mapping[str, MachineReport]) -> Rollout:
     def named(role: str, *phases: str) -> list[str]:
         return [name for name in roles if roles[name] == role and reports[name].phase in phases]
 
@@ -112,13 +112,13 @@ def _give_turns(orders: Orders, roles: Mapping[str, str], reports: Mapping[str, 
     return replace(orders, turns=turns, is_tried=orders.is_tried or is_worker)
 
 
-def _turn(report: Report, *, can_drain: bool) -> Turn:
+def _turn(report: MachineReport, *, can_drain: bool) -> Turn:
     if report.phase in _FURTHER_TURNS:
         return _FURTHER_TURNS[report.phase]
     return "drain" if report.needs_drain and can_drain else "switch"
 
 
-def _finished(orders: Orders, reports: Mapping[str, Report]) -> Orders:
+def _finished(orders: Rollout, reports: Mapping[str, MachineReport]) -> Rollout:
     notes = ["finished" if orders.mode == "forward" else "finished going back"]
     for phases, text in (
         (("off", "lost"), "off, and follow when they are on"),

@@ -24,9 +24,9 @@ from ..install import place, transient_unit
 from ..install.artifact import PAYLOADS
 from ..kube import as_node
 from ..kube.as_node import connect_as_node
-from ..kube.client import Refused
+from ..kube.client import ApiError
 from ..protocol import paths, versions
-from ..protocol.manifest import UpdateError
+from ..protocol.errors import UpdateError
 from ..protocol.paths import FIRST_BOOT, INSTALLED
 from ..status import collect, endpoints
 from . import renewal
@@ -126,7 +126,7 @@ def resume(switch: Switch) -> None:
     if not _UNIT.exists():
         folder = Path(PAYLOADS, switch.release)
         files.set_link(_WANTED, f"../{_UNIT.name}")
-        files.write_text(_UNIT, _UNIT_TEXT.format(folder=folder, python=next(folder.glob("bin/python3.*"))))
+        files.write_atomic(_UNIT, _UNIT_TEXT.format(folder=folder, python=next(folder.glob("bin/python3.*"))))
         run(["systemctl", "daemon-reload"], seconds=120)
     run(["systemctl", "--no-block", "start", _UNIT.name])
 
@@ -222,7 +222,7 @@ def _problems(system: System, expected: Sequence[str], restarted: datetime) -> l
             for uid, name, is_ready in _pods(system)
             if uid in expected and not is_ready
         ]
-    except (OSError, Refused) as error:
+    except (OSError, ApiError) as error:
         return [f"cannot list this node's pods: {error}"]
 
 
@@ -235,7 +235,7 @@ def _last_heartbeat(system: System) -> datetime:
 def _ready_pods(system: System) -> list[str]:
     try:
         return [uid for uid, _, is_ready in _pods(system) if is_ready]
-    except (OSError, Refused):
+    except (OSError, ApiError):
         return []  # the update may be what repairs this
 
 
@@ -255,13 +255,13 @@ def _pods(system: System) -> list[tuple[str, str, bool]]:
 
 def _emulate(version: str) -> None:
     if version:
-        files.write_text(_EMULATION, f"{_EMULATE}{version}\n")
+        files.write_atomic(_EMULATION, f"{_EMULATE}{version}\n")
     else:
         _EMULATION.unlink(missing_ok=True)
 
 
 def _store(switch: Switch) -> Switch:
     print(f"{switch.action}: {switch.phase}", switch.reason, flush=True)
-    files.write_text(_STATE, json.dumps(asdict(switch)))
+    files.write_atomic(_STATE, json.dumps(asdict(switch)))
     files.sync(System())
     return switch

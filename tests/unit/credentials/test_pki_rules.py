@@ -103,7 +103,7 @@ def test_the_controllers_own_certificate_follows_rfc_5280(key_type: KeyType, tmp
     authority = client_certificates.Authority(tmp_path / "ca.crt", tmp_path / "ca.key")
     authority.certificate.write_bytes(pair.cert_pem)
     authority.key.write_bytes(pair.key_pem)
-    issued = client_certificates.mint(
+    issued = client_certificates.issue(
         authority, "nodebake:controller", "system:masters", NOW, NOW + client_certificates.LIFETIME
     )
     pem = x509.load_pem_x509_certificate(issued).public_bytes(Encoding.PEM)

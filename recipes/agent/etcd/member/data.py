@@ -16,7 +16,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from ...host.system import sync
+from ...host.files import fsync
 from ..client import revision_of, run_tool
 from .decide import member_id
 
@@ -88,10 +88,10 @@ def stage_restored(database: Path, name: str, url: str, *, after: int) -> int:
         owner = _ROOT.stat()
         for path in Path(temporary).rglob("*"):
             os.chown(path, owner.st_uid, owner.st_gid)
-            sync(path)
+            fsync(path)
         shutil.rmtree(_STAGED, ignore_errors=True)
         Path(temporary, "member").rename(_STAGED)
-    sync(_ROOT)
+    fsync(_ROOT)
     return member_id(url, token)
 
 
@@ -108,7 +108,7 @@ def switch() -> None:
         print(f"the earlier data of this member is now in {aside}", flush=True)
     shutil.rmtree(FOLDER, ignore_errors=True)
     _STAGED.rename(FOLDER)
-    sync(_ROOT)
+    fsync(_ROOT)
 
 
 def claim() -> None:
@@ -138,7 +138,7 @@ def write(path: Path, text: str) -> None:
     with new.open("x") as file:
         os.fchmod(file.fileno(), 0o644)  # root writes files that the user etcd reads; others cannot open the folder
         file.write(text)
-    sync(new)
+    fsync(new)
     new.replace(path)
-    sync(FOLDER)
-    sync(_ROOT)
+    fsync(FOLDER)
+    fsync(_ROOT)

@@ -10,7 +10,7 @@ from recipes.agent.host.system import System
 from recipes.agent.install import cleanup
 from recipes.agent.install.cleanup import wipe_own_seed  # conftest.py replaces the name in the module
 from recipes.agent.install.journal import Journal
-from recipes.agent.protocol.exit_codes import Refused
+from recipes.agent.protocol.errors import InstallError
 from recipes.artifacts import seed
 
 
@@ -78,9 +78,9 @@ def test_the_seed_of_another_program_is_not_changed(disks: Disks) -> None:
 
 def test_a_seed_that_cannot_be_overwritten_is_an_error(disks: Disks) -> None:
     (disks.folder / "programs/blkdiscard").write_text("#!/bin/sh\necho busy >&2\nexit 1\n")
-    with pytest.raises(Refused, match="vda3, which contains secrets: busy") as refused:
+    with pytest.raises(InstallError, match="vda3, which contains secrets: busy") as refused:
         disks.wipe("vda3")
-    assert refused.value.code == 73
+    assert refused.value.exit_code == 73
 
 
 def test_copies_of_the_tarball_are_removed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

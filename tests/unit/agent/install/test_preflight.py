@@ -9,7 +9,8 @@ import pytest
 
 from recipes.agent.install import preflight as checks
 from recipes.agent.protocol import rotation
-from recipes.agent.protocol.exit_codes import CODES, Refused
+from recipes.agent.protocol.errors import InstallError
+from recipes.agent.protocol.exit_codes import FIRST_BOOT_REASONS
 from tests.support.machine import WANTS, Machine
 
 ROLE = "NODE_NAME=worker-1\nROLE={role}\nSWAP={swap}\n"
@@ -71,7 +72,7 @@ def test_a_machine_that_cannot_run_the_artifact_is_refused_and_not_changed(
     checks.check(machine.system, artifact, is_new=True)
     change(machine)
     before = machine.state()
-    assert machine.install(artifact) == code and code in CODES
+    assert machine.install(artifact) == code and code in FIRST_BOOT_REASONS
     error = capsys.readouterr().err
     assert message in error and "\n  -> " in error
     assert machine.state() == before and not artifact.folder.exists()
@@ -86,9 +87,9 @@ def test_the_users_ids_must_be_free(
     machine: Machine, users: list[SimpleNamespace], name: str, number: int, message: str
 ) -> None:
     users.append(SimpleNamespace(pw_name=name, pw_uid=number))
-    with pytest.raises(Refused, match=message) as refused:
+    with pytest.raises(InstallError, match=message) as refused:
         checks.check(machine.system, machine.artifact("a"), is_new=True)
-    assert refused.value.code == 92
+    assert refused.value.exit_code == 92
 
 
 def test_checks_depend_on_what_the_machine_runs(machine: Machine) -> None:
@@ -110,5 +111,5 @@ def test_a_control_plane_skips_no_round_of_a_key_rotation(machine: Machine) -> N
         machine.write(rotation.FILE, accepted)
         checks.check(machine.system, artifact, is_new=False)
     machine.write(rotation.FILE, "{}")
-    with pytest.raises(Refused, match="another round"):
+    with pytest.raises(InstallError, match="another round"):
         checks.check(machine.system, artifact, is_new=False)

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from recipes.agent.protocol.rollout import Orders, Phase, Report
+from recipes.agent.protocol.rollout import MachineReport, Phase, Rollout
 from recipes.agent.update.scheduler import advance, next_round
 
 WORKERS = [f"w{number}" for number in range(6)]
@@ -16,14 +16,14 @@ ROLES = dict.fromkeys(WORKERS, "worker") | {
     "b": "load-balancer",
     "e": "etcd",
 }
-ORDERS = Orders("digest", 1, 1.0, wave=50, timeout=60, mode="forward")
-READY = Report(phase="ready")
-DONE = Report(phase="done")
+ORDERS = Rollout("digest", 1, 1.0, wave=50, timeout=60, mode="forward")
+READY = MachineReport(phase="ready")
+DONE = MachineReport(phase="done")
 
 
 def run(
-    orders: Orders = ORDERS, *, becomes: dict[str, Phase] | None = None, **reports: Report
-) -> tuple[list[str], Orders]:
+    orders: Rollout = ORDERS, *, becomes: dict[str, Phase] | None = None, **reports: MachineReport
+) -> tuple[list[str], Rollout]:
     """Let each machine act when it has its turn. Return the groups that had turns, and the last orders."""
     reports = dict.fromkeys(ROLES, READY) | reports
     becomes = becomes or {}
@@ -31,7 +31,7 @@ def run(
     for _ in range(40):
         orders = advance(orders, ROLES, reports)
         groups += [" ".join(orders.turns)] if orders.turns else []
-        reports |= {name: Report(phase=becomes.pop(name, "done")) for name in orders.turns}
+        reports |= {name: MachineReport(phase=becomes.pop(name, "done")) for name in orders.turns}
     return groups, orders
 
 
@@ -43,7 +43,7 @@ def test_one_machine_at_a_time_then_one_worker_then_waves() -> None:
 
 def test_going_back_begins_with_the_workers_and_waits_for_their_reports() -> None:
     assert run(replace(ORDERS, mode="back"))[0] == ["w0", "w1 w2 w3", "w4 w5", "c1", "c2", "b", "e"]
-    assert "c1" not in run(replace(ORDERS, mode="back"), w5=Report())[0]
+    assert "c1" not in run(replace(ORDERS, mode="back"), w5=MachineReport())[0]
 
 
 def test_emulation_ends_after_the_last_control_plane_and_before_the_first_worker() -> None:
@@ -58,14 +58,15 @@ def test_a_machine_that_fails_stops_the_update(phase: Phase) -> None:
 
 @pytest.mark.parametrize("phase", ["switching", "off", "preparing", "ready"])
 def test_a_turn_lasts_until_its_outcome_is_known(phase: Phase) -> None:
-    reports = dict.fromkeys(ROLES, READY) | {"c1": Report(phase=phase)}
+    reports = dict.fromkeys(ROLES, READY) | {"c1": MachineReport(phase=phase)}
     assert advance(replace(ORDERS, turns={"c1": "switch"}, halt="paused"), ROLES, reports).turns == {"c1": "switch"}
 
 
 @pytest.mark.parametrize(
-    "report", [Report(), Report(phase="off"), Report(phase="switching"), replace(DONE, problem="ill")]
+    "report",
+    [MachineReport(), MachineReport(phase="off"), MachineReport(phase="switching"), replace(DONE, problem="ill")],
 )
-def test_nothing_switches_while_a_control_plane_is_missing(report: Report) -> None:
+def test_nothing_switches_while_a_control_plane_is_missing(report: MachineReport) -> None:
     groups, orders = run(c2=report)
     assert not groups and orders.message.startswith("waiting for c2")
 
@@ -75,12 +76,12 @@ def test_an_unhealthy_control_plane_goes_first() -> None:
 
 
 @pytest.mark.parametrize("orders", [replace(ORDERS, mode="prepare"), replace(ORDERS, halt="paused")])
-def test_nothing_switches_before_the_start_or_in_a_pause(orders: Orders) -> None:
+def test_nothing_switches_before_the_start_or_in_a_pause(orders: Rollout) -> None:
     assert run(orders)[0] == []
 
 
 def test_a_worker_that_was_off_is_drained_and_updated_later() -> None:
-    orders = run(w3=Report(phase="off"))[1]
+    orders = run(w3=MachineReport(phase="off"))[1]
     assert orders.is_finished and "w3" in orders.message
     reports = dict.fromkeys(ROLES, DONE) | {"w3": replace(READY, needs_drain=True)}
     orders = advance(orders, ROLES, reports)
@@ -89,12 +90,12 @@ def test_a_worker_that_was_off_is_drained_and_updated_later() -> None:
 
 
 def test_a_pause_takes_the_turn_from_a_worker_that_never_finishes() -> None:
-    reports = dict.fromkeys(ROLES, DONE) | {"w0": Report(phase="switching")}
+    reports = dict.fromkeys(ROLES, DONE) | {"w0": MachineReport(phase="switching")}
     assert not advance(replace(ORDERS, turns={"w0": "switch"}, halt="paused"), ROLES, reports).is_running
 
 
 def test_a_control_plane_that_was_reinstalled_meanwhile_stops_the_update() -> None:
-    groups, orders = run(c2=Report(phase="skipped"))
+    groups, orders = run(c2=MachineReport(phase="skipped"))
     assert not groups and orders.halt.startswith("stopped at c2")
 
 
@@ -104,7 +105,7 @@ def test_the_only_node_is_not_drained() -> None:
 
 def test_credentials_are_renewed_only_when_all_control_planes_sign_with_the_new_keys() -> None:
     groups, orders = run(
-        becomes={"c1": "stale", "c2": "stale"}, **dict.fromkeys(WORKERS, Report(phase="stale")), orders=ORDERS
+        becomes={"c1": "stale", "c2": "stale"}, **dict.fromkeys(WORKERS, MachineReport(phase="stale")), orders=ORDERS
     )
     assert groups[2:] == ["c1", "c2", "c1", "c2", "w0", "w1 w2 w3", "w4 w5"] and orders.is_finished
 
