@@ -163,7 +163,7 @@ def test_other_files_are_refused(tarballs: Tarballs, tmp_path: Path) -> None:
         "verify a b c",
         "verify --fingerprint",
         "install x",
-        "install --medium",
+        "install --media",
     ],
 )
 def test_wrong_usage_is_reported(arguments: str) -> None:

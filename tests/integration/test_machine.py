@@ -63,7 +63,7 @@ def what_the_lab_needs() -> None:
 
 @dataclass(frozen=True)
 class Machine:
-    """A chroot with the installation media in /medium."""
+    """A chroot with the installation media in /media."""
 
     root: Path
 
@@ -88,9 +88,9 @@ class Machine:
             shutil.copy(source, folder / name.replace("_", "."))
 
     def first_boot(self, *arguments: str, user: int = 0) -> subprocess.CompletedProcess[str]:
-        """Run first boot with these arguments, by default with the artifact in /medium."""
+        """Run first boot with these arguments, by default with the artifact in /media."""
         command = ["chroot", f"--userspec={user}:{user}", str(self.root), "/bin/sh", "/program", "install"]
-        words = arguments or ("--medium", "/medium")
+        words = arguments or ("--media", "/media")
         return subprocess.run([*command, *filter(None, words)], capture_output=True, text=True, timeout=120)
 
     def files(self) -> set[tuple[str, int, int]]:
@@ -146,7 +146,7 @@ def payload(tarballs: dict[str, Path]) -> Path:
 
 @pytest.fixture
 def machine(tmp_path: Path, tarballs: dict[str, Path]) -> Iterator[Machine]:
-    """Return the machine worker-1, with its artifact in /medium."""
+    """Return the machine worker-1, with its artifact in /media."""
     for name in ("upper", "work", "root"):
         (tmp_path / name).mkdir()
     root = tmp_path / "root"
@@ -165,8 +165,8 @@ def machine(tmp_path: Path, tarballs: dict[str, Path]) -> Iterator[Machine]:
         machine.program("umount", 'rm -r "$1"/*')
         machine.program("sleep", "")
         shutil.copy(PROGRAM, machine.path("/program"))
-        machine.path("/medium").mkdir()
-        shutil.copy(tarballs["worker"], machine.path("/medium/node.tar"))
+        machine.path("/media").mkdir()
+        shutil.copy(tarballs["worker"], machine.path("/media/node.tar"))
         yield machine
     finally:
         host.run(["umount", "--lazy", root])
@@ -182,8 +182,8 @@ def started(done: subprocess.CompletedProcess[str]) -> str:
 def test_a_verified_artifact_is_handed_to_the_agent(machine: Machine, payload: Path) -> None:
     stage = machine.path(started(machine.first_boot()).removeprefix("install "))
     assert machine.payloads == [payload.read_bytes()]
-    assert {path.name for path in stage.iterdir()} == {"files", "release", "digest", "payload", "medium"}
-    assert (stage / "medium").read_text() == "/medium\n"
+    assert {path.name for path in stage.iterdir()} == {"files", "release", "digest", "payload", "media"}
+    assert (stage / "media").read_text() == "/media\n"
     assert (stage.stat().st_mode & 0o777, machine.path(STATE).stat().st_mode & 0o777) == (0o700, 0o700)
     assert (stage / "files/etc/kubernetes/bootstrap-kubelet.conf").stat().st_mode & 0o777 == 0o600
     (mounted,) = machine.path("/mounts").read_text().splitlines()
@@ -220,7 +220,7 @@ def another_trust(machine: Machine) -> None:
 
 
 def no_tarball(machine: Machine) -> None:
-    machine.path("/medium/node.tar").unlink()
+    machine.path("/media/node.tar").unlink()
 
 
 def nothing(machine: Machine) -> None:
@@ -228,7 +228,7 @@ def nothing(machine: Machine) -> None:
 
 
 REFUSED: list[tuple[int, str, Callable[[Machine], None], str]] = [
-    (66, "worker", no_tarball, "cannot read /medium/node.tar"),
+    (66, "worker", no_tarball, "cannot read /media/node.tar"),
     (66, "thin", nothing, "cannot find the payload worker-amd64.img"),
     (67, "worker", another_cluster, "signed with the key of another cluster"),
     (67, "worker", another_trust, "which this system does not trust"),
@@ -257,7 +257,7 @@ def test_a_machine_that_does_not_match_is_refused_and_not_changed(
     message: str,
 ) -> None:
     """First boot tries again every 20 seconds. So it must not copy a payload, which may have a gigabyte."""
-    shutil.copy(tarballs[which], machine.path("/medium/node.tar"))
+    shutil.copy(tarballs[which], machine.path("/media/node.tar"))
     change(machine)
     before = machine.files()
     done = machine.first_boot()
@@ -282,7 +282,7 @@ def test_a_trusted_key_is_accepted(machine: Machine, tarballs: dict[str, Path]) 
 
 def test_an_installed_machine_accepts_an_artifact_after_install_by(machine: Machine, tarballs: dict[str, Path]) -> None:
     """An installed machine needs no token. So an operator can go back to an earlier artifact."""
-    shutil.copy(tarballs["last year"], machine.path("/medium/node.tar"))
+    shutil.copy(tarballs["last year"], machine.path("/media/node.tar"))
     machine.write("/etc/nodebake/node.json", "{}")
     started(machine.first_boot())
 
@@ -305,15 +305,15 @@ def test_thin_media_get_their_payload_from_the_folder_or_a_volume(
     machine: Machine, tarballs: dict[str, Path], payload: Path, source: str
 ) -> None:
     """Damaged payloads are ignored."""
-    shutil.copy(tarballs["thin"], machine.path("/medium/node.tar"))
-    machine.write("/medium/payload.img", "damaged")
+    shutil.copy(tarballs["thin"], machine.path("/media/node.tar"))
+    machine.write("/media/payload.img", "damaged")
     if source == "folder":
-        shutil.copy(payload, machine.path("/medium/worker-amd64.img"))
+        shutil.copy(payload, machine.path("/media/worker-amd64.img"))
     else:
         machine.attach("nodebake", **{"worker-amd64_img": payload})
     done = machine.first_boot()
     started(done)
-    assert "ignoring /medium/payload.img: it is damaged" in done.stdout
+    assert "ignoring /media/payload.img: it is damaged" in done.stdout
     assert machine.payloads == [payload.read_bytes()]
 
 
@@ -323,7 +323,7 @@ def served(machine: Machine, parts: artifacts.Parts, tmp_path: Path) -> Iterator
     with servers.serving() as server:
         cluster = samples.ha(payload_server=server.url)
         tarball = bake(tmp_path / "baked", cluster, cluster.workers[0]._replace(media="thin"), parts)
-        shutil.copy(tarball, machine.path("/medium/node.tar"))
+        shutil.copy(tarball, machine.path("/media/node.tar"))
         yield server, (tarball.parents[1] / "payloads/worker-amd64.img").read_bytes()
 
 
@@ -348,7 +348,7 @@ def test_a_payload_is_fetched_and_verified(machine: Machine, served: tuple[Serve
 def test_nothing_is_fetched_for_another_machine_or_a_damaged_tarball(
     machine: Machine, served: tuple[Server, bytes]
 ) -> None:
-    tarball = machine.path("/medium/node.tar")
+    tarball = machine.path("/media/node.tar")
     data = bytearray(tarball.read_bytes())
     data[1000] ^= 1
     another_card(machine)
@@ -372,14 +372,14 @@ def test_a_payload_is_copied_only_once(machine: Machine, payload: Path) -> None:
 
 
 def test_a_damaged_payload_is_not_copied_again_and_again(machine: Machine, tarballs: dict[str, Path]) -> None:
-    with machine.path("/medium/node.tar").open("r+b") as tarball:
+    with machine.path("/media/node.tar").open("r+b") as tarball:
         tarball.seek(512)
         tarball.write(b"?")
     assert machine.first_boot().returncode == 65
     written = machine.path(f"{STATE}/payloads").stat().st_mtime_ns
     assert machine.first_boot().returncode == 65
     assert machine.path(f"{STATE}/payloads").stat().st_mtime_ns == written and machine.payloads == []
-    shutil.copy(tarballs["worker"], machine.path("/medium/node.tar"))
+    shutil.copy(tarballs["worker"], machine.path("/media/node.tar"))
     started(machine.first_boot())
 
 
@@ -401,7 +401,7 @@ def test_an_interrupted_installation_continues_without_media(
     stage = machine.path(started(machine.first_boot()).removeprefix("install "))
     stage.rename(machine.path(f"{STATE}/next"))
     assert started(machine.first_boot("")) == "install"
-    machine.path(f"{STATE}/next/medium").unlink()  # as if it came from an ISO
+    machine.path(f"{STATE}/next/media").unlink()  # as if it came from an ISO
     (tmp_path / "overwritten.tar").write_bytes(bytes(5000))  # a seed partition, of which only the beginning is left
     for tarball in (tarballs["worker"], tmp_path / "overwritten.tar"):
         machine.attach("cidata", node_tar=tarball)
@@ -428,7 +428,7 @@ def test_an_interrupted_installation_checks_its_payload_again(
     next(machine.path(f"{STATE}/payloads").iterdir()).write_text("damaged")
     machine.attach("cidata", node_tar=tarballs["worker"])
     assert machine.first_boot("").returncode == 65
-    machine.path(f"{STATE}/next/medium").unlink()  # as if it came from the ISO
+    machine.path(f"{STATE}/next/media").unlink()  # as if it came from the ISO
     assert started(machine.first_boot("")) != "install" and machine.payloads == [payload.read_bytes()]
 
 
@@ -436,8 +436,8 @@ def test_a_fingerprint_replaces_a_damaged_key(machine: Machine) -> None:
     (fingerprint,) = re.findall(r"signed with the key (\w+)", machine.first_boot().stdout)
     machine.write("/etc/nodebake/signing.pub", "")
     assert "--fingerprint" in machine.first_boot().stderr
-    assert machine.first_boot("--medium", "/medium", "--fingerprint", "0" * 64).returncode == 67
-    started(machine.first_boot("--medium", "/medium", "--fingerprint", fingerprint))
+    assert machine.first_boot("--media", "/media", "--fingerprint", "0" * 64).returncode == 67
+    started(machine.first_boot("--media", "/media", "--fingerprint", fingerprint))
 
 
 def test_an_installed_machine_ignores_isos(machine: Machine, tarballs: dict[str, Path]) -> None:
@@ -460,13 +460,13 @@ def test_only_one_run_at_a_time(machine: Machine) -> None:
 
 
 def attack(machine: Machine, tarball: Path, node_files: bytes, unpacked: int) -> None:
-    """Put a tarball with these node files into /medium, signed with its own key."""
+    """Put a tarball with these node files into /media, signed with its own key."""
     old = seal.read(tarball)
     assert old is not None
     secrets = artifacts.secrets(machine.root.parent / "stranger", samples.ha())
     described = seal.NodeFiles(len(node_files), hashlib.sha256(node_files).hexdigest(), unpacked)
     text = seal.text(old.payload, described, secrets.signing.public_pem, partial(store.sign, secrets))
-    seal.write(text, node_files, machine.path("/medium/node.tar"), mtime=1)
+    seal.write(text, node_files, machine.path("/media/node.tar"), mtime=1)
 
 
 @pytest.mark.parametrize("target", ["/outside", "../../../../../outside"])

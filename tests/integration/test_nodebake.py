@@ -908,7 +908,7 @@ def test_apply_starts_first_boot_and_shows_why_it_fails(
     assert capfd.readouterr().err == "output of journalctl\n"
     assert calls.count(["systemctl", "stop", "nodebake-first-boot.service"]) == 1
     began = next(call for call in calls if call[0] == "systemd-run")
-    assert began[-4:] == [paths.FIRST_BOOT, "install", "--medium", str(tmp_path)]
+    assert began[-4:] == [paths.FIRST_BOOT, "install", "--media", str(tmp_path)]
     assert (overlays.OVERLAYS / "common" / paths.FIRST_BOOT.lstrip("/")).exists()
     assert nodebake("apply", tmp_path / "gone", fails=2).startswith("nodebake: cannot read")
 

@@ -131,7 +131,7 @@ def test_an_update_from_memory_is_killed(subject: Subject, message: str) -> None
     """Before the update is accepted, the machine stays as it is. Later a power cut follows, which takes the tarball."""
     old = subject.installed
     new = subject.other
-    subject.machine.run("sh", "-c", KILL_AT, "kill", message, *FIRST_BOOT, "--medium", subject.offer(new), timeout=BOOT)
+    subject.machine.run("sh", "-c", KILL_AT, "kill", message, *FIRST_BOOT, "--media", subject.offer(new), timeout=BOOT)
     is_accepted = message in STEPS.values()
     if is_accepted:
         subject.cut_power()

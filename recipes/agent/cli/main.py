@@ -148,7 +148,7 @@ def _task(options: argparse.Namespace) -> int:
 def _apply(folder: Path) -> int:
     if not folder.is_dir():
         return _fail(f"cannot read {folder}: no such directory", USAGE)
-    return _change([FIRST_BOOT, "install", "--medium", str(folder.absolute())], "Applying the artifact")
+    return _change([FIRST_BOOT, "install", "--media", str(folder.absolute())], "Applying the artifact")
 
 
 def _change(program: Sequence[str], title: str) -> int:

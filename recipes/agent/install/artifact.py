@@ -17,7 +17,7 @@ NEXT = "/var/lib/nodebake/next"
 
 @dataclass(frozen=True)
 class Artifact:
-    """An artifact whose folder has `files/`, `release`, `digest`, and `medium` if an operator has named a folder."""
+    """An artifact whose folder has `files/`, `release`, `digest`, and `media` if an operator has named a folder."""
 
     system: System
     folder: Path
@@ -33,9 +33,9 @@ class Artifact:
         return (self.folder / "digest").read_text().strip()
 
     @property
-    def medium(self) -> Path | None:
-        """The folder from `first-boot install --medium`."""
-        file = self.folder / "medium"
+    def media(self) -> Path | None:
+        """The folder from `first-boot install --media`."""
+        file = self.folder / "media"
         return Path(file.read_text().strip()) if file.exists() else None
 
     @property

@@ -17,9 +17,9 @@ _START = 1 << 20  # bytes at the beginning of the seed partition that are overwr
 _APPLICATION = (32768 + 574, b"NODEBAKE")  # where an ISO 9660 volume names the program that wrote it, see ECMA-119, 8.4
 
 
-def remove_copies(system: System, medium: Path | None, journal: Journal) -> None:
+def remove_copies(system: System, media: Path | None, journal: Journal) -> None:
     """Remove the node tarball from the folder that the operator has named, and from cloud-init's folders."""
-    for folder in (medium, *map(system.path, _SEEDS)):
+    for folder in (media, *map(system.path, _SEEDS)):
         if folder is not None and (folder / TARBALL).exists():
             try:
                 (folder / TARBALL).unlink()

@@ -68,7 +68,7 @@ def _run(system: System, arguments: Sequence[str], journal: Journal) -> None:
     elif arguments == ["--previous"]:
         with _locked(system):
             journal.say("returning to the previous payload")
-            is_repeated = unfinished.medium == Path(place.PREVIOUS)  # a second rollback would go forward again
+            is_repeated = unfinished.media == Path(place.PREVIOUS)  # a second rollback would go forward again
             _install(system, unfinished if is_repeated else _commit(system, place.rollback(system)), journal)
     elif arguments[0] == "--saved":
         with _locked(system):
@@ -98,7 +98,7 @@ def _is_installed(system: System, artifact: Artifact, journal: Journal) -> bool:
         journal.say(f"repairing what was changed since the installation: {' '.join(changed)}")
         return False
     journal.say("this machine is already installed, and was not changed")
-    cleanup.remove_copies(system, artifact.medium, journal)
+    cleanup.remove_copies(system, artifact.media, journal)
     shutil.rmtree(artifact.folder)
     return True
 
@@ -145,13 +145,13 @@ def _install(system: System, artifact: Artifact, journal: Journal) -> None:
     reloaded = [unit for unit in (system.text(_RESTART) or "").split() if services.reload(unit)]
     services.start([unit for unit in units if unit not in reloaded], restart=bool(system.exists(_RESTART)))
     system.path(_RESTART).unlink(missing_ok=True)
-    if CONTENT in units and artifact.medium is None:  # an installed machine ignores installation media
+    if CONTENT in units and artifact.media is None:  # an installed machine ignores installation media
         share.share_payloads(system, journal)
     journal.begin("health")
     services.wait_until_healthy(system, journal)
     journal.begin("clean")
     cleanup.turn_cloud_init_off(system)  # before the seed is removed, because cloud-init must not start without it
-    cleanup.remove_copies(system, artifact.medium, journal)
+    cleanup.remove_copies(system, artifact.media, journal)
     cleanup.wipe_own_seed(journal)
     place.remove_old_payloads(system)
     journal.finish()

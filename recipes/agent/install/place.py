@@ -190,7 +190,7 @@ def rollback(system: System) -> Artifact:
         elif path in _NEWEST_LINES and source.exists() and target.exists():
             target.write_text(_with_lines(target.read_text(), source.read_text(), _NEWEST_LINES[path]))
     # As for `nodebake apply`: if this is interrupted, first boot continues, even if an ISO is attached.
-    (folder / "medium").write_text(f"{PREVIOUS}\n")
+    (folder / "media").write_text(f"{PREVIOUS}\n")
     return Artifact(system, folder)
 
 
@@ -204,7 +204,7 @@ def save(system: System, folder: Path) -> None:
             files.copy(system.path(path), folder / "files" / path.lstrip("/"))
     files.copy(system.path(INSTALLED), folder / "digest")
     (folder / "release").write_text(f"{release}\n")
-    (folder / "medium").write_text(f"{folder}\n")  # see rollback()
+    (folder / "media").write_text(f"{folder}\n")  # see rollback()
     files.sync(system)
 
 

@@ -60,7 +60,7 @@ def prepare(update: Manifest, planes: Sequence[Client]) -> None:
     _fetch_payload(target, update.sizes[target.payload], planes)
     ARTIFACT.write_bytes(tarball)
     fsync(ARTIFACT)
-    checked = run([FIRST_BOOT, "check", "--medium", switch.medium()], seconds=1800, errors=True)
+    checked = run([FIRST_BOOT, "check", "--media", switch.medium()], seconds=1800, errors=True)
     if checked.code != 0:
         raise UpdateError(switch.last_message(checked.text) or checked.trouble)
     _import_images(Path(PAYLOADS, target.release))

@@ -159,7 +159,7 @@ def _change(system: System, switch: Switch) -> None:
         steps = versions.distance(switch.old["kubernetes"], switch.new["kubernetes"])
         if steps and identity.identity(system).role == "control-plane":
             _emulate(versions.minor(switch.old["kubernetes"]) if steps > 0 else "")
-        _install(system, [FIRST_BOOT, "install", "--medium", medium()], switch.timeout)
+        _install(system, [FIRST_BOOT, "install", "--media", medium()], switch.timeout)
     elif switch.action == "finish":
         _emulate("")
         run(["systemctl", "restart", *_EMULATING], seconds=switch.timeout)

@@ -45,7 +45,7 @@ class Baked:
 
     cluster: Cluster
     minted: store.Secrets
-    medium: Path
+    media: Path
 
     @property
     def fingerprint(self) -> str:
@@ -58,10 +58,10 @@ def baked(folder: Path) -> Baked:
     _, tarball = artifacts.bake(folder, cluster, cluster.workers[0], artifacts.Parts(folder / "parts"), minted)
     documents = seed.documents(cluster, cluster.workers[0], LIFE, sha256="5" * 64, sign=partial(store.sign, minted))
     iso = seed.write(documents, tarball, folder / "seed.iso", mtime=artifacts.MTIME)
-    (folder / "medium").mkdir()
-    subprocess.run(["bsdtar", "-xf", iso.path, "-C", folder / "medium"], check=True)
-    subprocess.run(["chmod", "-R", "u+w", folder / "medium"], check=True)
-    return Baked(cluster, minted, folder / "medium")
+    (folder / "media").mkdir()
+    subprocess.run(["bsdtar", "-xf", iso.path, "-C", folder / "media"], check=True)
+    subprocess.run(["chmod", "-R", "u+w", folder / "media"], check=True)
+    return Baked(cluster, minted, folder / "media")
 
 
 @pytest.fixture(scope="module")
@@ -94,13 +94,13 @@ def write(path: Path, text: str) -> None:
 
 
 @pytest.fixture
-def medium(ours: Baked, tmp_path: Path) -> Path:
+def media(ours: Baked, tmp_path: Path) -> Path:
     """Return a copy of the media that a test may change."""
-    return Path(shutil.copytree(ours.medium, tmp_path / "medium"))
+    return Path(shutil.copytree(ours.media, tmp_path / "media"))
 
 
-def check(system: Path, medium: Path, shell: str = "sh") -> subprocess.CompletedProcess[str]:
-    command: list[str | Path] = [shell, system / CHECK, "--root", system, "--medium", medium]
+def check(system: Path, media: Path, shell: str = "sh") -> subprocess.CompletedProcess[str]:
+    command: list[str | Path] = [shell, system / CHECK, "--root", system, "--media", media]
     return subprocess.run(command, capture_output=True, text=True, timeout=60)
 
 
@@ -115,10 +115,10 @@ def read(system: Path) -> dict[str, bytes]:
 @pytest.mark.parametrize("shell", ["sh", "dash", "bash"])
 def test_a_seed_of_this_cluster_is_accepted(ours: Baked, system: Path, shell: str) -> None:
     for _ in range(2):  # the check runs at each boot until first boot is complete
-        done = check(system, ours.medium, shell)
+        done = check(system, ours.media, shell)
         assert done.returncode == 0, done.stderr
         assert f"signed with the key {ours.fingerprint}, which this system trusts" in done.stdout
-        assert read(system) == {name: (ours.medium / name).read_bytes() for name in DOCUMENTS}
+        assert read(system) == {name: (ours.media / name).read_bytes() for name in DOCUMENTS}
     assert [*(system / "run").iterdir()] == [], "nothing is left behind"
 
 
@@ -140,36 +140,36 @@ def pipe(path: Path) -> None:
 
 @pytest.mark.parametrize("change", [flip, Path.unlink, link, pipe, partial(Path.write_bytes, data=b"")])
 @pytest.mark.parametrize("name", [*SIGNED, "SHA256SUMS", "SHA256SUMS.sig"])
-def test_a_changed_seed_is_refused(system: Path, medium: Path, name: str, change: Callable[[Path], object]) -> None:
-    change(medium / name)
-    done = check(system, medium)
+def test_a_changed_seed_is_refused(system: Path, media: Path, name: str, change: Callable[[Path], object]) -> None:
+    change(media / name)
+    done = check(system, media)
     assert done.returncode == FORGED and "->" in done.stderr, done.stdout + done.stderr
     assert read(system) == {}
     assert [*(system / "run").iterdir()] == []
 
 
-def test_a_seed_signed_with_another_key_is_refused(ours: Baked, theirs: Baked, system: Path, medium: Path) -> None:
-    done = check(system, theirs.medium)
+def test_a_seed_signed_with_another_key_is_refused(ours: Baked, theirs: Baked, system: Path, media: Path) -> None:
+    done = check(system, theirs.media)
     assert done.returncode == FORGED and "not signed by a key that this system trusts" in done.stderr
-    (medium / "user-data").write_text("#cloud-config\nruncmd: [[reboot]]\n")
-    sums = subprocess.run(["sha256sum", *SIGNED], cwd=medium, capture_output=True, check=True).stdout
-    (medium / "SHA256SUMS").write_bytes(sums)
-    assert check(system, medium).returncode == FORGED
-    (medium / "SHA256SUMS.sig").write_bytes(store.sign(theirs.minted, sums))
-    assert check(system, medium).returncode == FORGED
-    (medium / "SHA256SUMS.sig").write_bytes(store.sign(ours.minted, sums))
-    assert check(system, medium).returncode == 0, "only the key matters"
+    (media / "user-data").write_text("#cloud-config\nruncmd: [[reboot]]\n")
+    sums = subprocess.run(["sha256sum", *SIGNED], cwd=media, capture_output=True, check=True).stdout
+    (media / "SHA256SUMS").write_bytes(sums)
+    assert check(system, media).returncode == FORGED
+    (media / "SHA256SUMS.sig").write_bytes(store.sign(theirs.minted, sums))
+    assert check(system, media).returncode == FORGED
+    (media / "SHA256SUMS.sig").write_bytes(store.sign(ours.minted, sums))
+    assert check(system, media).returncode == 0, "only the key matters"
 
 
-def valid_for(ours: Baked, medium: Path, node: Node, life: Life = LIFE) -> Path:
+def valid_for(ours: Baked, media: Path, node: Node, life: Life = LIFE) -> Path:
     """Replace the seed on the media by a genuine one of this cluster, for another machine or another time."""
     documents = seed.documents(ours.cluster, node, life, sha256="5" * 64, sign=partial(store.sign, ours.minted))
     for name, data in documents.items():
-        (medium / name).write_bytes(data)
-    return medium
+        (media / name).write_bytes(data)
+    return media
 
 
-def test_a_seed_of_another_machine_is_refused(ours: Baked, system: Path, medium: Path) -> None:
+def test_a_seed_of_another_machine_is_refused(ours: Baked, system: Path, media: Path) -> None:
     """Otherwise an old seed would create an account for a former administrator on every machine."""
     worker, other = ours.cluster.workers[:2]
     card = replace(worker.network.links[0], mac=None)
@@ -178,10 +178,10 @@ def test_a_seed_of_another_machine_is_refused(ours: Baked, system: Path, medium:
         (other, OTHER_CARD, f"no network card has the MAC address {other.network.links[0].mac}"),
         (worker._replace(serial="CZ1900AA02"), OTHER_SERIAL, "the one with the serial number CZ1900AA02"),
     ):
-        done = check(system, valid_for(ours, medium, node))
+        done = check(system, valid_for(ours, media, node))
         assert done.returncode == code and message in done.stderr, done.stderr
         assert read(system) == {}
-    assert check(system, valid_for(ours, medium, worker._replace(serial="CZ1900AA01"))).returncode == 0
+    assert check(system, valid_for(ours, media, worker._replace(serial="CZ1900AA01"))).returncode == 0
 
 
 def test_a_machine_with_a_bond_is_recognized(ours: Baked, system: Path) -> None:
@@ -189,10 +189,10 @@ def test_a_machine_with_a_bond_is_recognized(ours: Baked, system: Path) -> None:
     card = system / "sys/class/net/eth0"
     write(card / "bonding_slave/perm_hwaddr", (card / "address").read_text().upper())
     write(card / "address", "52:54:00:00:99:99\n")
-    assert check(system, ours.medium).returncode == 0
+    assert check(system, ours.media).returncode == 0
 
 
-def test_a_seed_is_valid_from_the_build_until_install_by(ours: Baked, system: Path, medium: Path) -> None:
+def test_a_seed_is_valid_from_the_build_until_install_by(ours: Baked, system: Path, media: Path) -> None:
     worker = ours.cluster.workers[0]
     now = datetime.now(UTC)
     day = timedelta(days=1)
@@ -200,15 +200,15 @@ def test_a_seed_is_valid_from_the_build_until_install_by(ours: Baked, system: Pa
         (Life(now - 2 * day, now - day), EXPIRED),
         (Life(now + day, now + 2 * day), TOO_EARLY),
     ):
-        done = check(system, valid_for(ours, medium, worker, life))
+        done = check(system, valid_for(ours, media, worker, life))
         assert done.returncode == code and "->" in done.stderr, done.stderr
         assert read(system) == {}
 
 
 def test_a_refused_seed_does_not_replace_an_accepted_one(ours: Baked, theirs: Baked, system: Path) -> None:
-    assert check(system, ours.medium).returncode == 0
+    assert check(system, ours.media).returncode == 0
     before = read(system)
-    assert check(system, theirs.medium).returncode == FORGED
+    assert check(system, theirs.media).returncode == FORGED
     assert read(system) == before
 
 
@@ -226,11 +226,11 @@ def test_seeds_without_signatures_are_refused(system: Path, tmp_path: Path) -> N
 def test_a_system_trusts_exactly_the_installed_keys(ours: Baked, theirs: Baked, system: Path) -> None:
     (system / "etc/nodebake-trust/another.pub").write_bytes(theirs.minted.signing.public_pem)
     for trusted in (ours, theirs):
-        assert f"signed with the key {trusted.fingerprint}" in check(system, trusted.medium).stdout
+        assert f"signed with the key {trusted.fingerprint}" in check(system, trusted.media).stdout
     for key in (system / "etc/nodebake-trust").iterdir():
         key.unlink()
-    assert check(system, ours.medium).returncode == FORGED
-    assert first_boot(system, "verify", ours.medium).returncode == FORGED
+    assert check(system, ours.media).returncode == FORGED
+    assert first_boot(system, "verify", ours.media).returncode == FORGED
 
 
 def test_wrong_usage_is_reported(system: Path) -> None:
@@ -279,15 +279,15 @@ def changed(system: Path, before: list[Path]) -> set[str]:
 
 
 def test_first_boot_refuses_an_artifact_with_an_untrusted_key(ours: Baked, theirs: Baked, system: Path) -> None:
-    assert first_boot(system, "verify", ours.medium).returncode == 0
+    assert first_boot(system, "verify", ours.media).returncode == 0
     before = sorted(system.rglob("*"))
-    for command in (("verify", theirs.medium), ("install", "--medium", theirs.medium)):
+    for command in (("verify", theirs.media), ("install", "--media", theirs.media)):
         done = first_boot(system, *command)
         assert done.returncode == FORGED, done.stdout + done.stderr
         assert f"the key {theirs.fingerprint}, which this system does not trust" in done.stderr
     assert changed(system, before) == set()
     shutil.rmtree(system / "etc/nodebake-trust")
-    assert first_boot(system, "verify", theirs.medium).returncode == 0, "a system without trusted keys accepts it"
+    assert first_boot(system, "verify", theirs.media).returncode == 0, "a system without trusted keys accepts it"
 
 
 def test_swapped_payload_and_node_tarball_change_nothing(ours: Baked, system: Path, tmp_path: Path) -> None:
@@ -296,7 +296,7 @@ def test_swapped_payload_and_node_tarball_change_nothing(ours: Baked, system: Pa
     payload, thin = artifacts.bake(tmp_path, ours.cluster, node, artifacts.Parts(tmp_path / "parts"), ours.minted)
     shutil.copy(payload, tmp_path / "node.tar")
     before = sorted(system.rglob("*"))
-    for command in (("verify", tmp_path), ("install", "--medium", tmp_path)):
+    for command in (("verify", tmp_path), ("install", "--media", tmp_path)):
         done = first_boot(system, *command)
         assert done.returncode == DAMAGED and "there is no seal at its end" in done.stderr, done.stderr
     assert changed(system, before) == set()
@@ -322,6 +322,6 @@ def test_an_untrusted_archive_is_not_unpacked(theirs: Baked, system: Path, tmp_p
     before = sorted(system.rglob("*"))
     for written, code in ((text, FORGED), (bytes(seal.TEXT), DAMAGED)):
         seal.write(written, data, tmp_path / "node.tar", mtime=artifacts.MTIME)
-        done = first_boot(system, "install", "--medium", tmp_path)
+        done = first_boot(system, "install", "--media", tmp_path)
         assert done.returncode == code, done.stdout + done.stderr
         assert changed(system, before) == set()

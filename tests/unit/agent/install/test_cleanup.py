@@ -85,12 +85,12 @@ def test_a_seed_that_cannot_be_overwritten_is_an_error(disks: Disks) -> None:
 
 def test_copies_of_the_tarball_are_removed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     system = System(tmp_path)
-    medium = tmp_path / "medium"
-    folders = (medium, tmp_path / "var/lib/cloud/seed/nocloud")
+    media = tmp_path / "media"
+    folders = (media, tmp_path / "var/lib/cloud/seed/nocloud")
     for folder in folders:
         folder.mkdir(parents=True)
         (folder / "node.tar").write_text("secret")
         (folder / "other").write_text("kept")
-    cleanup.remove_copies(system, medium, Journal(system))
+    cleanup.remove_copies(system, media, Journal(system))
     assert [[path.name for path in folder.iterdir()] for folder in folders] == [["other"], ["other"]]
     assert capsys.readouterr().out.count("because it contains secrets") == 2

@@ -176,12 +176,12 @@ def test_an_unchanged_machine_is_left_alone(machine: Machine, services: Mock) ->
     """Only the copy of the secrets is removed."""
     machine.install(machine.artifact("a"))
     services.reset_mock()
-    medium = machine.path("/medium")
-    machine.write("/medium/node.tar", "secret")
+    media = machine.path("/media")
+    machine.write("/media/node.tar", "secret")
     artifact = machine.artifact("a")
-    (artifact.folder / "medium").write_text(f"{medium}\n")
+    (artifact.folder / "media").write_text(f"{media}\n")
     assert machine.install(artifact) == 0
-    assert services.mock_calls == [] and not list(medium.iterdir()) and not artifact.folder.exists()
+    assert services.mock_calls == [] and not list(media.iterdir()) and not artifact.folder.exists()
 
 
 # ---- going back
@@ -225,7 +225,7 @@ def test_an_interrupted_rollback_can_be_repeated(machine: Machine, monkeypatch: 
         with monkeypatch.context() as patch, pytest.raises(Killed):
             patch.setattr(module, step, Mock(side_effect=Killed))
             main.main(["--previous"])
-        assert machine.path(f"{NEXT}/medium").exists() == is_committed and machine.release == "b"
+        assert machine.path(f"{NEXT}/media").exists() == is_committed and machine.release == "b"
     assert main.main(["--previous"]) == 0 and machine.release == "a"
 
 
