@@ -5,7 +5,7 @@ common:
   age: [usr/bin/age] # encrypts backups, and decrypts updates
 etcd: {}
 backup: {}
-worker:
+kubelet:
   conntrack: [usr/sbin/conntrack] # kube-proxy ends connections to removed endpoints
   ethtool: [usr/sbin/ethtool]
   iptables: [usr/sbin/xtables-nft-multi, usr/lib/*/xtables] # flanneld does not start without it, even with nftables

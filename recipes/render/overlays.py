@@ -1,8 +1,8 @@
 """Render overlays: directory trees with the files for the machines (see overlays/README.md).
 
 The path of a file in its tree is its path on the machine. Files that end in `.j2` are Jinja templates. Templates of a
-payload can use cluster, sizing, role, arch and image. Templates of the node files (the tree `node`) can use cluster,
-node, minted, install_by, fetch and generation.
+payload can use cluster, sizing, role, arch and image. Templates of the node files (the tree `per-node`) can use
+cluster, node, minted, install_by, fetch and generation.
 An unknown name is an error, never an empty string.
 """
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:  # imported where it is used, so that a build that renders not
     from jinja2 import Environment
 
 OVERLAYS = Path(__file__).resolve().parents[2] / "overlays"
-IDENTITY = "node"  # the only tree whose templates can use `node`
+PER_NODE = "per-node"  # the only tree whose templates can use `node`
 TRUST = "trust"  # files for the OS image; in no payload
 CURRENT = "/opt/nodebake/current"  # where a machine has the contents of its payload
 AGENT = OVERLAYS.parent / "recipes" / "agent"
@@ -51,7 +51,7 @@ def layers(cluster: Cluster, role: Role) -> tuple[str, ...]:
     """Return the trees that make up the payload of a role. Files of later trees replace those of earlier ones."""
     chosen = ["common"]
     if role in ("control-plane", "worker"):
-        chosen.append("worker")
+        chosen.append("kubelet")
     if role == "control-plane":
         chosen.append("control-plane")
     if role == "etcd" or (role == "control-plane" and cluster.etcd == "stacked"):
@@ -122,7 +122,7 @@ def node_files(
     Raises BakeError like render().
     """
     return render(
-        root / IDENTITY,
+        root / PER_NODE,
         {
             "cluster": cluster,
             "node": node,

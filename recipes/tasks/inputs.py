@@ -38,7 +38,7 @@ def machines(build: Build) -> str:
 @cache
 def common_node_files(build: Build) -> str:
     """Return a digest of what the node files of every machine depend on."""
-    templates = digest_of_overlays(overlays.IDENTITY)
+    templates = digest_of_overlays(overlays.PER_NODE)
     return digest({"cluster": build.cluster.payload_view, "users": build.cluster.users, "overlays": templates})
 
 

@@ -812,7 +812,7 @@ def test_the_closure_check_finds_programs_for_another_architecture(parts: Parts,
 
 
 def test_a_failed_closure_check_keeps_the_old_payload(rebaking: Project) -> None:
-    unit = rebaking.root / "overlays/worker/etc/systemd/system/kubelet.service.j2"
+    unit = rebaking.root / "overlays/kubelet/etc/systemd/system/kubelet.service.j2"
     unit.write_text(unit.read_text().replace("[Service]\n", "[Service]\nExecStartPre=/usr/bin/no-such-program\n"))
     before = sha256(ha(rebaking) / "payloads" / "worker-amd64.img")
     errors = rebaking.doit("node:worker-1", fails=True).stdout
@@ -824,7 +824,7 @@ def test_a_failed_closure_check_keeps_the_old_payload(rebaking: Project) -> None
 def test_a_failed_closure_check_stops_only_its_machine(rebaking: Project) -> None:
     """The payload is not packed again, because its record lists its contents."""
     rebaking.doit("node:worker-1", "node:worker-2")  # the copied project packs its payloads once more
-    template = rebaking.root / "overlays/node/etc/nodebake/node.env.j2"
+    template = rebaking.root / "overlays/per-node/etc/nodebake/node.env.j2"
     template.write_text(template.read_text() + "{% if node.name == 'worker-2' %}EXTRA=/srv/absent{% endif %}\n")
     names = ("nodes/worker-1.tar", "nodes/worker-2.tar", "seeds/worker-2.iso", "payloads/worker-amd64.img")
     before = {name: (ha(rebaking) / name).stat() for name in names}
@@ -972,7 +972,7 @@ def test_load_balancers_have_no_certificate_and_etcd_machines_no_token(thin: Thi
 def test_a_build_fails_if_an_artifact_would_leak_a_secret(rebaking: Project) -> None:
     before = sha256(ha(rebaking) / "payloads" / "worker-amd64.img")
     token = json.loads((rebaking.clusters / "ha.yaml.secrets" / "tokens.json").read_text())["content"]["worker-2"]
-    overlay_file = rebaking.root / "overlays/worker/etc/motd"
+    overlay_file = rebaking.root / "overlays/kubelet/etc/motd"
     overlay_file.write_text(f"{base64.b64encode(token.encode()).decode()}\n")
     errors = rebaking.doit("node:worker-1", fails=True).stdout
     assert (
@@ -980,7 +980,7 @@ def test_a_build_fails_if_an_artifact_would_leak_a_secret(rebaking: Project) -> 
     )
     assert sha256(ha(rebaking) / "payloads" / "worker-amd64.img") == before
     overlay_file.unlink()
-    template = rebaking.root / "overlays/node/etc/nodebake/node.env.j2"
+    template = rebaking.root / "overlays/per-node/etc/nodebake/node.env.j2"
     template.write_text(template.read_text() + f"{{% if node.name == 'worker-1' %}}A={token}{{% endif %}}\n")
     errors += rebaking.doit("node:worker-1", fails=True).stdout
     assert (

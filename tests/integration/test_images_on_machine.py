@@ -31,7 +31,7 @@ from tests.support.servers import serving, status
 from tests.unit.sources.test_download import private_ca
 
 PROGRAM = "usr/local/lib/nodebake/import-images"
-UNITS = overlays.OVERLAYS / "worker/etc/systemd/system"
+UNITS = overlays.OVERLAYS / "kubelet/etc/systemd/system"
 PINNED = "io.cri-containerd.pinned"
 
 
@@ -124,7 +124,7 @@ class Machine:
         for folder in ("etc/nodebake", "var/lib/containerd"):
             (self.root / folder).mkdir(parents=True, exist_ok=True)
         (self.root / "etc/nodebake/images").write_bytes(listed)
-        text = (overlays.OVERLAYS / "worker" / PROGRAM).read_text()
+        text = (overlays.OVERLAYS / "kubelet" / PROGRAM).read_text()
         for path in ("/opt/nodebake/current", "/etc/nodebake/", "/var/lib/containerd/"):
             assert path in text
             text = text.replace(path, f"{self.root}{path}")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from recipes.render import overlays
 
-PROGRAM = overlays.OVERLAYS / "worker/usr/local/lib/nodebake/relink-certificates"
+PROGRAM = overlays.OVERLAYS / "kubelet/usr/local/lib/nodebake/relink-certificates"
 
 
 def relinked(folder: Path) -> str:

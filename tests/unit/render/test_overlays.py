@@ -151,11 +151,11 @@ def test_layers() -> None:
     ha = samples.ha()
     apart = samples.external_etcd()
     balanced = samples.balanced()
-    assert overlays.layers(ha, "control-plane") == ("common", "worker", "control-plane", "etcd", "backup")
-    assert overlays.layers(ha, "worker") == ("common", "worker", "load-balancer")
+    assert overlays.layers(ha, "control-plane") == ("common", "kubelet", "control-plane", "etcd", "backup")
+    assert overlays.layers(ha, "worker") == ("common", "kubelet", "load-balancer")
     assert overlays.layers(apart, "etcd") == ("common", "etcd", "backup")
-    assert overlays.layers(apart, "control-plane") == ("common", "worker", "control-plane", "backup")
-    assert overlays.layers(balanced, "worker") == ("common", "worker")
+    assert overlays.layers(apart, "control-plane") == ("common", "kubelet", "control-plane", "backup")
+    assert overlays.layers(balanced, "worker") == ("common", "kubelet")
     assert overlays.layers(balanced, "load-balancer") == ("common", "load-balancer", "virtual-address")
     held = replace(ha, vip=IPv4Address("192.168.10.9"))
     assert overlays.layers(held, "control-plane")[-1] == "virtual-address"
@@ -170,4 +170,4 @@ def test_packages_follow_the_layers() -> None:
     assert "keepalived" in overlays.packages(samples.balanced(), "load-balancer")
     listed = yaml.safe_load((overlays.OVERLAYS / "packages.yaml").read_text())
     trees = {path.name for path in overlays.OVERLAYS.iterdir() if path.is_dir()}
-    assert set(listed) == trees - {overlays.IDENTITY, overlays.SNIPPETS, overlays.TRUST}
+    assert set(listed) == trees - {overlays.PER_NODE, overlays.SNIPPETS, overlays.TRUST}
