@@ -72,7 +72,7 @@ def node_files(
         *overlays.node_files(
             cluster,
             node,
-            minted=_iso(life.generated),
+            generated=_iso(life.generated),
             install_by=_iso(life.install_by),
             fetch=fetch,
             generation=generation,
@@ -226,7 +226,7 @@ def _about(cluster: Cluster, node: Node, secrets: store.Secrets, payload: BuiltP
         "node": node.name,
         "role": node.role,
         "arch": node.arch,
-        "minted": _iso(life.generated),
+        "generated": _iso(life.generated),
         "installBy": _iso(life.install_by),
         "release": payload.release,
     }

@@ -165,7 +165,7 @@ class _Record:
 
     cluster: str
     id: str
-    minted: str
+    minted: str  # when the store was generated; the name is a key in the files of existing stores
     keyType: str
     authoritiesEnd: str
     files: dict[str, str]  # path in the store -> SHA-256 in hex

@@ -2,7 +2,7 @@
 
 The path of a file in its tree is its path on the machine. Files that end in `.j2` are Jinja templates. Templates of a
 payload can use cluster, sizing, role, arch and image. Templates of the node files (the tree `per-node`) can use
-cluster, node, minted, install_by, fetch and generation.
+cluster, node, generated, install_by, fetch and generation.
 An unknown name is an error, never an empty string.
 """
 
@@ -107,7 +107,7 @@ def node_files(
     cluster: Cluster,
     node: Node,
     *,
-    minted: str,
+    generated: str,
     install_by: str,
     fetch: Fetch | None = None,
     generation: int = 0,
@@ -115,7 +115,7 @@ def node_files(
 ) -> list[File]:
     """Render the configuration that belongs to the node files of a machine.
 
-    minted: when the machine's keys were generated (ISO 8601, UTC).
+    generated: when the machine's keys were generated (ISO 8601, UTC).
     install_by: until when the machine may join (ISO 8601, UTC).
     fetch: how the machine gets its payload from a server, or None if the payload comes with its media.
     generation: number of the build's version of the cluster. Only etcd members need it.
@@ -126,7 +126,7 @@ def node_files(
         {
             "cluster": cluster,
             "node": node,
-            "minted": minted,
+            "generated": generated,
             "install_by": install_by,
             "fetch": fetch,
             "generation": generation,

@@ -68,7 +68,7 @@ def main() -> None:
 def bench(project: Project, rounds: int) -> Result:
     """Measure in a copy of the project. Measure compared programs in turns, so that the host treats them alike."""
     project.remember(CLUSTER)
-    tell("baking once, so that the cache is filled and the store minted")
+    tell("baking once, so that the cache is filled and the secrets are generated")
     project.doit()
     text = (
         (project.clusters / f"{CLUSTER}.yaml").read_text().replace(f"name: {CLUSTER}\n", "name: thin\nmedia: thin\n", 1)

@@ -224,7 +224,7 @@ def certificates(project: Project, rounds: int) -> tuple[list[Goal], list[str]]:
         listed.write_text("".join(lines))
         ours = work / "ours"
         theirs = work / "theirs"
-        commands = {"ours": (mint(cas, listed, ours), ours)}
+        commands = {"ours": (issue(cas, listed, ours), ours)}
         commands |= {"openssl": (by_hand("certificates", cas, listed, theirs), theirs)}
         medians = in_turns(commands, ROOT, rounds)
         check(lines, cas, ours, theirs)
@@ -236,8 +236,8 @@ def certificates(project: Project, rounds: int) -> tuple[list[Goal], list[str]]:
     return goals, facts
 
 
-def mint(*arguments: Path) -> list[str]:
-    return [sys.executable, "-m", "tests.bench.mint", *map(str, arguments)]
+def issue(*arguments: Path) -> list[str]:
+    return [sys.executable, "-m", "tests.bench.issue", *map(str, arguments)]
 
 
 def authorities(folder: Path) -> Path:

@@ -83,7 +83,7 @@ def one_and_all(project: Project, file: Path) -> tuple[Run, Run]:
 
 
 def ready(project: Project, file: Path) -> None:
-    """Nothing of it is baked; only the cache of components and the secret store are there, once it was minted."""
+    """Nothing of it is baked; only the cache of components and the secret store are there, once it was generated."""
     shutil.rmtree(project.root / "build" / file.stem, ignore_errors=True)
     measure.warm(path for path in (project.root / "build" / "downloads").rglob("*") if path.is_file())
     measure.sync_pending()

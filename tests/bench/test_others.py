@@ -22,7 +22,7 @@ def test_certificates_say_the_same(tmp_path: Path) -> None:
     lines = others.requests(2)
     listed.write_text("".join(lines))
     outs = tmp_path / "ours", tmp_path / "theirs"
-    commands = others.mint(cas, listed, outs[0]), others.by_hand("certificates", cas, listed, outs[1])
+    commands = others.issue(cas, listed, outs[0]), others.by_hand("certificates", cas, listed, outs[1])
     for out, command in zip(outs, commands, strict=True):
         out.mkdir()
         subprocess.run(command, cwd=ROOT, check=True)

@@ -309,13 +309,13 @@ def test_the_record_lists_all_files_of_a_payload(
 @pytest.mark.parametrize("name", ["plane", "worker"])
 def test_owners_modes_and_times_are_fixed(baked: Project, name: str, request: pytest.FixtureRequest) -> None:
     machine: Machine = request.getfixturevalue(name)
-    minted = datetime.fromisoformat(
+    generated = datetime.fromisoformat(
         json.loads((baked.clusters / "ha.yaml.secrets" / "cluster.json").read_text())["content"]["minted"]
     )
     for folder in (machine.image, machine.node):
         for path in files_below(folder):
             status = path.lstat()
-            assert status.st_mtime == minted.timestamp(), path
+            assert status.st_mtime == generated.timestamp(), path
             if ROOT:
                 assert status.st_uid == status.st_gid
                 assert status.st_uid in ((0,) if folder == machine.image else (0, USERS["nodebake"])), path

@@ -109,8 +109,8 @@ class Machine:
         return [path.read_bytes() for path in self.path(f"{STATE}/payloads").glob("*")]
 
 
-def bake(folder: Path, cluster: Cluster, node: Node, parts: artifacts.Parts, minted: datetime = NOW) -> Path:
-    secrets = store.open(folder / "secrets", cluster, now=minted)
+def bake(folder: Path, cluster: Cluster, node: Node, parts: artifacts.Parts, generated: datetime = NOW) -> Path:
+    secrets = store.open(folder / "secrets", cluster, now=generated)
     return artifacts.bake(folder / node.media, cluster, node, parts, secrets)[1]
 
 

@@ -263,7 +263,7 @@ def test_status_shows_every_role(make: Callable[[], Cluster], tmp_path: Path, pa
         output = json.loads(nodebake("status", "--json", "--root", baked.root, fails=1))
         assert output["machine"]["role"] == role
         assert output["machine"]["generation"] == (7 if role == "control-plane" else None)
-        assert output["machine"]["minted"] == "2026-11-01T12:00:00Z"
+        assert output["machine"]["generated"] == "2026-11-01T12:00:00Z"
         baked.install()
         system = baked.system
         wanted = systemd.names(system)
@@ -289,7 +289,7 @@ def test_without_node_json_status_reads_node_env(worker: Baked) -> None:
     (worker.root / "etc/nodebake/node.json").unlink()
     machine = identity(worker.system)
     assert (machine.node, machine.role, machine.cluster, machine.arch) == ("worker-1", "worker", "ha", "amd64")
-    assert machine.minted == artifacts.NOW
+    assert machine.generated == artifacts.NOW
 
 
 # ---- health
@@ -1007,7 +1007,7 @@ def test_damaged_files_cause_no_traceback(
 
 
 def test_malformed_node_json(worker: Baked) -> None:
-    for text in ("[]", '"x"', "7", '{"node": [1], "generation": "x", "minted": 5, "installBy": null}', "{"):
+    for text in ("[]", '"x"', "7", '{"node": [1], "generation": "x", "generated": 5, "installBy": null}', "{"):
         worker.put("etc/nodebake/node.json", text)
         machine = identity(worker.system)
         assert machine.generation is None

@@ -109,15 +109,15 @@ def fake_payload(folder: Path, cluster: Cluster, node: Node, parts: Parts) -> Bu
     return BuiltPayload(path, len(data), hashlib.sha256(data).hexdigest(), release)
 
 
-def node_files(cluster: Cluster, node: Node, parts: Parts, minted: store.Secrets, built: BuiltPayload) -> list[File]:
+def node_files(cluster: Cluster, node: Node, parts: Parts, secrets: store.Secrets, built: BuiltPayload) -> list[File]:
     fetch = distribution.fetch(cluster, node, sha256=built.sha256, size=built.size)
-    return nodes.node_files(cluster, node, minted, built, fetch=fetch, image=parts.references, generation=7)
+    return nodes.node_files(cluster, node, secrets, built, fetch=fetch, image=parts.references, generation=7)
 
 
-def bake(folder: Path, cluster: Cluster, node: Node, parts: Parts, minted: store.Secrets) -> tuple[Path, Path]:
+def bake(folder: Path, cluster: Cluster, node: Node, parts: Parts, secrets: store.Secrets) -> tuple[Path, Path]:
     """Write a machine's artifact, and return the paths of its payload and its node tarball."""
     built = fake_payload(folder, cluster, node, parts)
-    packed = nodes.pack(node_files(cluster, node, parts, minted, built), mtime=MTIME)
+    packed = nodes.pack(node_files(cluster, node, parts, secrets, built), mtime=MTIME)
     tarball = folder / "nodes" / f"{node.name}.tar"
-    nodes.write(packed, tarball, minted, mtime=MTIME, payload=built, full=node.media == "full")
+    nodes.write(packed, tarball, secrets, mtime=MTIME, payload=built, full=node.media == "full")
     return built.path, tarball

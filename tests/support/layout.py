@@ -27,7 +27,7 @@ from recipes.render import objects, overlays
 from tests.support import samples
 
 IMAGES = {"pause": "registry.k8s.io/pause:3.10.2", "coredns": "registry.k8s.io/coredns/coredns:v1.14.6"}
-MINTED = "2026-11-23T12:00:00Z"
+GENERATED = "2026-11-23T12:00:00Z"
 INSTALL_BY = "2027-02-21T12:00:00Z"
 _PATHS = re.compile(r"(?<![\w./@-])/(etc|var|run|usr/local)(?=/)")
 ADVERTISED = "--advertise-address="
@@ -39,7 +39,7 @@ def payload(cluster: Cluster, role: Role) -> list[File]:
 
 
 def node_files(cluster: Cluster, node: Node) -> list[File]:
-    return overlays.node_files(cluster, node, minted=MINTED, install_by=INSTALL_BY)
+    return overlays.node_files(cluster, node, generated=GENERATED, install_by=INSTALL_BY)
 
 
 def on_loopback(cluster: Cluster, seed: int) -> Cluster:
@@ -71,7 +71,7 @@ class Layout:
         secrets = store.open(root.parent / "secrets", named, now=datetime.now(tz=UTC))
         files = [
             *payload(cluster, node.role),
-            *overlays.node_files(cluster, node, minted=MINTED, install_by=secrets.install_by.isoformat()),
+            *overlays.node_files(cluster, node, generated=GENERATED, install_by=secrets.install_by.isoformat()),
             *certificates.for_node(named, next(other for other in named.nodes if other.name == node.name), secrets),
         ]
         if node.runs_kubelet:

@@ -25,7 +25,7 @@ class Machine:
     cluster: str = ""
     cluster_id: str = ""
     arch: str = ""
-    minted: datetime | None = None
+    generated: datetime | None = None
     install_by: datetime | None = None
     generation: int | None = None
 
@@ -46,7 +46,7 @@ def identity(system: System) -> Machine:
         cluster=value("cluster", "CLUSTER_NAME"),
         cluster_id=str(about.get("clusterId", "")),
         arch=value("arch", "ARCH"),
-        minted=parse_time(value("minted", "MINTED")),
+        generated=parse_time(value("generated", "GENERATED")),
         install_by=parse_time(value("installBy", "INSTALL_BY")),
         generation=generation if isinstance(generation, int) else None,
     )

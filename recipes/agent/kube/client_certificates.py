@@ -51,7 +51,7 @@ class Identity:
         with self._lock:
             # Check the start too, because the clock may have been set back.
             if self._good is None or not self._good[0] <= datetime.now(UTC) < self._good[1]:
-                self._mint()
+                self._issue()
             return self._version
 
     def mark_rejected(self, version: int) -> None:
@@ -65,7 +65,7 @@ class Identity:
             self.file.unlink(missing_ok=True)
             self._good = None
 
-    def _mint(self) -> None:
+    def _issue(self) -> None:
         now = datetime.now(UTC).replace(microsecond=0)
         start = now - _BACKDATED
         end = now + LIFETIME

@@ -92,7 +92,7 @@ def _headline(machine: Machine) -> str:
 
 def _about(machine: Machine) -> str:
     parts = [
-        f"built {_day(machine.minted)}" if machine.minted else "",
+        f"built {_day(machine.generated)}" if machine.generated else "",
         f"generation {machine.generation}" if machine.generation is not None else "",
         f"install by {_day(machine.install_by)}" if machine.install_by else "",
     ]

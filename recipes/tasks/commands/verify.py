@@ -135,7 +135,7 @@ class Verifier:
         contents = self._check_tarball(node_tarball, where)
         node = self._build.cluster.node(contents.about["node"])
         sign = partial(store.sign, self._build.secrets)
-        life = Life(*(datetime.fromisoformat(contents.about[key]) for key in ("minted", "installBy")))
+        life = Life(*(datetime.fromisoformat(contents.about[key]) for key in ("generated", "installBy")))
         documents = seed.documents(self._build.cluster, node, life, sha256=contents.sha256, sign=sign)
         seed.write(documents, node_tarball, rebuilt, mtime=contents.mtime)
         _compare(path, rebuilt, where, "the part of this ISO outside of the tarball")
@@ -192,7 +192,7 @@ class Verifier:
 
 def _description(contents: Contents) -> str:
     about = contents.about
-    created, install_by = (about[key][:10] for key in ("minted", "installBy"))
+    created, install_by = (about[key][:10] for key in ("generated", "installBy"))
     machine = f"{about['node']} ({about['role']}, {about['arch']}) of the cluster {about['cluster']}"
     return f"{machine}, intact; keys created {created}, install by {install_by}"
 

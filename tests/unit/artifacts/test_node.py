@@ -30,19 +30,19 @@ def cluster() -> Cluster:
 
 
 @pytest.fixture(scope="module")
-def minted(tmp_path_factory: pytest.TempPathFactory, cluster: Cluster) -> store.Secrets:
+def secrets(tmp_path_factory: pytest.TempPathFactory, cluster: Cluster) -> store.Secrets:
     return artifacts.secrets(tmp_path_factory.mktemp("store"), cluster)
 
 
-def node_files(cluster: Cluster, name: str, minted: store.Secrets) -> dict[str, File]:
+def node_files(cluster: Cluster, name: str, secrets: store.Secrets) -> dict[str, File]:
     node = next(node for node in cluster.nodes if node.name == name)
-    files = nodes.node_files(cluster, node, minted, PAYLOAD, image=IMAGE, generation=7)
+    files = nodes.node_files(cluster, node, secrets, PAYLOAD, image=IMAGE, generation=7)
     assert [file.path for file in files] == sorted({file.path for file in files})
     return {file.path: file for file in files}
 
 
-def test_a_worker_has_no_long_lived_secret(cluster: Cluster, minted: store.Secrets) -> None:
-    files = node_files(cluster, "worker-1", minted)
+def test_a_worker_has_no_long_lived_secret(cluster: Cluster, secrets: store.Secrets) -> None:
+    files = node_files(cluster, "worker-1", secrets)
     assert "/etc/kubernetes/bootstrap-kubelet.conf" in files
     assert not [path for path in files if path.endswith(".key")]
     assert not [path for path, file in files.items() if b"PRIVATE KEY" in (file.data or b"")]
@@ -50,8 +50,8 @@ def test_a_worker_has_no_long_lived_secret(cluster: Cluster, minted: store.Secre
         assert not [path for path in files if path.endswith(forbidden)]
 
 
-def test_a_control_plane_has_all_files_to_start_the_cluster(cluster: Cluster, minted: store.Secrets) -> None:
-    files = node_files(cluster, "control-1", minted)
+def test_a_control_plane_has_all_files_to_start_the_cluster(cluster: Cluster, secrets: store.Secrets) -> None:
+    files = node_files(cluster, "control-1", secrets)
     encryption = files["/etc/kubernetes/encryption.yaml"]
     assert (encryption.mode, encryption.owner) == (0o600, "root")
     assert (encryption.data or b"").count(b"secret: ") == 1
@@ -61,35 +61,35 @@ def test_a_control_plane_has_all_files_to_start_the_cluster(cluster: Cluster, mi
     assert tokens.mode == 0o600 and (tokens.data or b"").count(b"bootstrap.kubernetes.io/token") == 6
     inventory = json.loads(files["/etc/nodebake/inventory.json"].data or b"")
     assert files["/etc/nodebake/inventory.json"].mode == 0o600
-    assert inventory["generation"] == 7 and inventory["clusterId"] == minted.cluster_id
+    assert inventory["generation"] == 7 and inventory["clusterId"] == secrets.cluster_id
     assert {kubelet["name"] for kubelet in inventory["kubelets"]} == {node.name for node in cluster.kubelets}
     worker = next(kubelet for kubelet in inventory["kubelets"] if kubelet["name"] == "worker-1")
-    assert worker["tokenId"] == minted.tokens["worker-1"].id and worker["addresses"] == ["192.168.10.21"]
-    assert minted.tokens["worker-1"].secret not in json.dumps(inventory)
+    assert worker["tokenId"] == secrets.tokens["worker-1"].id and worker["addresses"] == ["192.168.10.21"]
+    assert secrets.tokens["worker-1"].secret not in json.dumps(inventory)
 
 
-def test_only_one_user_can_read_each_secret(cluster: Cluster, minted: store.Secrets) -> None:
-    secret = [token.secret.encode() for token in minted.tokens.values()] + [b"PRIVATE KEY"]
+def test_only_one_user_can_read_each_secret(cluster: Cluster, secrets: store.Secrets) -> None:
+    secret = [token.secret.encode() for token in secrets.tokens.values()] + [b"PRIVATE KEY"]
     for name in ("control-1", "worker-1"):
-        for file in node_files(cluster, name, minted).values():
+        for file in node_files(cluster, name, secrets).values():
             if any(part in (file.data or b"") for part in secret):
                 assert file.mode == 0o600, file.path
 
 
-def test_node_files_name_the_machine_its_payload_and_the_signing_key(cluster: Cluster, minted: store.Secrets) -> None:
-    files = node_files(cluster, "worker-2", minted)
+def test_node_files_name_the_machine_its_payload_and_the_signing_key(cluster: Cluster, secrets: store.Secrets) -> None:
+    files = node_files(cluster, "worker-2", secrets)
     about = json.loads(files[nodes.ABOUT].data or b"")
     assert (about["cluster"], about["node"], about["role"], about["arch"]) == ("ha", "worker-2", "worker", "amd64")
-    assert (about["clusterId"], about["release"]) == (minted.cluster_id, PAYLOAD.release)
-    assert about["installBy"].endswith("Z") and about["minted"] == "2026-11-01T12:00:00Z"
-    assert files[nodes.SIGNING_KEY].data == minted.signing.public_pem
+    assert (about["clusterId"], about["release"]) == (secrets.cluster_id, PAYLOAD.release)
+    assert about["installBy"].endswith("Z") and about["generated"] == "2026-11-01T12:00:00Z"
+    assert files[nodes.SIGNING_KEY].data == secrets.signing.public_pem
 
 
-def test_node_files_change_with_the_payload(cluster: Cluster, minted: store.Secrets) -> None:
+def test_node_files_change_with_the_payload(cluster: Cluster, secrets: store.Secrets) -> None:
     """Only a change of the node files makes a machine install the new payload."""
     node = cluster.workers[0]
     packed = {
-        nodes.pack(nodes.node_files(cluster, node, minted, payload), mtime=0).sha256
+        nodes.pack(nodes.node_files(cluster, node, secrets, payload), mtime=0).sha256
         for payload in (PAYLOAD, replace(PAYLOAD, sha256="6" * 64), replace(PAYLOAD, release="f" * 16))
     }
     assert len(packed) == 3
@@ -109,52 +109,52 @@ def test_all_files_agree_on_install_by(cluster: Cluster, tmp_path: Path) -> None
     inventory_dates = {
         kubelet["name"]: kubelet.get("installBy", inventory["installBy"]) for kubelet in inventory["kubelets"]
     }
-    for name, minted, install_by in (
+    for name, generated, install_by in (
         ("worker-1", "2026-11-01T12:00:00Z", "2027-01-30T12:00:00Z"),
         ("worker-2", "2027-03-01T12:00:00Z", "2027-05-30T12:00:00Z"),
     ):
         files = node_files(cluster, name, secrets)
         about = json.loads(files[nodes.ABOUT].data or b"")
         environment = (files["/etc/nodebake/node.env"].data or b"").decode()
-        assert (about["minted"], about["installBy"]) == (minted, install_by)
-        assert f"\nMINTED='{minted}'\nINSTALL_BY='{install_by}'\n" in environment
+        assert (about["generated"], about["installBy"]) == (generated, install_by)
+        assert f"\nGENERATED='{generated}'\nINSTALL_BY='{install_by}'\n" in environment
         assert token_expirations[name] == inventory_dates[name] == install_by
 
 
-def test_node_files_are_reproducible_and_independent_of_other_workers(cluster: Cluster, minted: store.Secrets) -> None:
-    first = node_files(cluster, "worker-1", minted)
-    assert node_files(cluster, "worker-1", minted) == first
+def test_node_files_are_reproducible_and_independent_of_other_workers(cluster: Cluster, secrets: store.Secrets) -> None:
+    first = node_files(cluster, "worker-1", secrets)
+    assert node_files(cluster, "worker-1", secrets) == first
     fewer = replace(cluster, nodes=tuple(node for node in cluster.nodes if node.name != "worker-3"))
-    assert node_files(fewer, "worker-1", minted) == first
+    assert node_files(fewer, "worker-1", secrets) == first
 
 
 def test_only_machines_that_download_their_payload_have_a_program_for_it(
-    cluster: Cluster, minted: store.Secrets
+    cluster: Cluster, secrets: store.Secrets
 ) -> None:
     fetch = distribution.Fetch("http://files.test/worker-amd64.img", PAYLOAD.sha256, PAYLOAD.size, 7)
-    files = {file.path: file for file in nodes.node_files(cluster, cluster.workers[0], minted, PAYLOAD, fetch=fetch)}
+    files = {file.path: file for file in nodes.node_files(cluster, cluster.workers[0], secrets, PAYLOAD, fetch=fetch)}
     assert files[nodes.FETCH].mode == 0o755 and (files[nodes.FETCH].data or b"").startswith(b"#!/usr/bin/env python3\n")
     environment = (files["/etc/nodebake/node.env"].data or b"").decode()
     assert "\nPAYLOAD_URL='http://files.test/worker-amd64.img'\n" in environment
-    assert nodes.FETCH not in node_files(cluster, "worker-1", minted)
+    assert nodes.FETCH not in node_files(cluster, "worker-1", secrets)
 
 
 def test_the_signed_tarball_contains_the_payload_only_with_full_media(
-    cluster: Cluster, minted: store.Secrets, tmp_path: Path
+    cluster: Cluster, secrets: store.Secrets, tmp_path: Path
 ) -> None:
     parts = artifacts.Parts(tmp_path / "cache")
     for media in ("full", "thin"):
         node = cluster.workers[0]._replace(media=media)
-        payload, path = artifacts.bake(tmp_path / media, cluster, node, parts, minted)
-        contents = tarball.check(path, path, minted.signing.public_pem)
+        payload, path = artifacts.bake(tmp_path / media, cluster, node, parts, secrets)
+        contents = tarball.check(path, path, secrets.signing.public_pem)
         assert contents.about["node"] == "worker-1"
         assert contents.payload.sha256 == hashlib.sha256(payload.read_bytes()).hexdigest()
         with tarfile.open(path) as tar:
             assert ("payload.img" in tar.getnames()) == (media == "full")
 
 
-def test_host_keys_are_baked_only_on_request(cluster: Cluster, minted: store.Secrets, tmp_path: Path) -> None:
-    assert nodes.HOST_KEY not in node_files(cluster, "worker-1", minted)
+def test_host_keys_are_baked_only_on_request(cluster: Cluster, secrets: store.Secrets, tmp_path: Path) -> None:
+    assert nodes.HOST_KEY not in node_files(cluster, "worker-1", secrets)
     chosen = replace(cluster, bake_ssh_host_keys=True)
     with_keys = artifacts.secrets(tmp_path, chosen)
     key = node_files(chosen, "worker-1", with_keys)[nodes.HOST_KEY]

@@ -87,9 +87,9 @@ def test_documents_are_reproducible_and_have_unique_serial_numbers(tmp_path: Pat
 
 def test_the_document_of_node_files_names_the_payload(tmp_path: Path) -> None:
     cluster = samples.ha()
-    minted = artifacts.secrets(tmp_path, cluster)
+    secrets = artifacts.secrets(tmp_path, cluster)
     built = BuiltPayload(tmp_path / "worker-amd64.img", 1, "ab" * 32, "0123456789abcdef")
-    files = nodes.node_files(cluster, cluster.workers[0], minted, built)
+    files = nodes.node_files(cluster, cluster.workers[0], secrets, built)
     document = parsed(next(file.data for file in files if file.path == sbom.IDENTITY) or b"")
     assert document["metadata"]["component"]["name"] == "ha/worker-1"
     [part] = document["components"]

@@ -246,7 +246,7 @@ def test_time_servers_are_set_without_a_package_manager() -> None:
 
 def test_user_data_contains_no_secret(tmp_path: Path) -> None:
     cluster = samples.ha(bake_ssh_host_keys=True)
-    minted = artifacts.secrets(tmp_path, cluster)
+    secrets = artifacts.secrets(tmp_path, cluster)
     text = b"".join(
         [
             seed.user_data(cluster),
@@ -255,7 +255,7 @@ def test_user_data_contains_no_secret(tmp_path: Path) -> None:
         ]
     )
     assert b"PRIVATE KEY" not in text
-    for token in minted.tokens.values():
+    for token in secrets.tokens.values():
         assert token.secret.encode() not in text
 
 

@@ -44,24 +44,24 @@ class Baked:
     """A cluster with its secrets, and the unpacked installation media of its worker-1."""
 
     cluster: Cluster
-    minted: store.Secrets
+    secrets: store.Secrets
     media: Path
 
     @property
     def fingerprint(self) -> str:
-        return store.fingerprint(self.minted)
+        return store.fingerprint(self.secrets)
 
 
 def baked(folder: Path) -> Baked:
     cluster = samples.ha()
-    minted = artifacts.secrets(folder, cluster)
-    _, tarball = artifacts.bake(folder, cluster, cluster.workers[0], artifacts.Parts(folder / "parts"), minted)
-    documents = seed.documents(cluster, cluster.workers[0], LIFE, sha256="5" * 64, sign=partial(store.sign, minted))
+    secrets = artifacts.secrets(folder, cluster)
+    _, tarball = artifacts.bake(folder, cluster, cluster.workers[0], artifacts.Parts(folder / "parts"), secrets)
+    documents = seed.documents(cluster, cluster.workers[0], LIFE, sha256="5" * 64, sign=partial(store.sign, secrets))
     iso = seed.write(documents, tarball, folder / "seed.iso", mtime=artifacts.MTIME)
     (folder / "media").mkdir()
     subprocess.run(["bsdtar", "-xf", iso.path, "-C", folder / "media"], check=True)
     subprocess.run(["chmod", "-R", "u+w", folder / "media"], check=True)
-    return Baked(cluster, minted, folder / "media")
+    return Baked(cluster, secrets, folder / "media")
 
 
 @pytest.fixture(scope="module")
@@ -83,7 +83,7 @@ def system(ours: Baked, tmp_path: Path) -> Path:
     write(root / "sys/class/net/lo/address", "00:00:00:00:00:00\n")
     write(root / "sys/class/net/eth0/address", f"{ours.cluster.workers[0].network.links[0].mac}\n")
     write(root / "sys/class/dmi/id/product_serial", "CZ1900AA01\n")
-    trust.write(ours.cluster, ours.minted, tmp_path / "trust.tar.gz", mtime=artifacts.MTIME)
+    trust.write(ours.cluster, ours.secrets, tmp_path / "trust.tar.gz", mtime=artifacts.MTIME)
     subprocess.run(["tar", "-xzf", tmp_path / "trust.tar.gz", "-C", root], check=True)
     return root
 
@@ -155,15 +155,15 @@ def test_a_seed_signed_with_another_key_is_refused(ours: Baked, theirs: Baked, s
     sums = subprocess.run(["sha256sum", *SIGNED], cwd=media, capture_output=True, check=True).stdout
     (media / "SHA256SUMS").write_bytes(sums)
     assert check(system, media).returncode == FORGED
-    (media / "SHA256SUMS.sig").write_bytes(store.sign(theirs.minted, sums))
+    (media / "SHA256SUMS.sig").write_bytes(store.sign(theirs.secrets, sums))
     assert check(system, media).returncode == FORGED
-    (media / "SHA256SUMS.sig").write_bytes(store.sign(ours.minted, sums))
+    (media / "SHA256SUMS.sig").write_bytes(store.sign(ours.secrets, sums))
     assert check(system, media).returncode == 0, "only the key matters"
 
 
 def valid_for(ours: Baked, media: Path, node: Node, life: Life = LIFE) -> Path:
     """Replace the seed on the media by a genuine one of this cluster, for another machine or another time."""
-    documents = seed.documents(ours.cluster, node, life, sha256="5" * 64, sign=partial(store.sign, ours.minted))
+    documents = seed.documents(ours.cluster, node, life, sha256="5" * 64, sign=partial(store.sign, ours.secrets))
     for name, data in documents.items():
         (media / name).write_bytes(data)
     return media
@@ -224,7 +224,7 @@ def test_seeds_without_signatures_are_refused(system: Path, tmp_path: Path) -> N
 
 
 def test_a_system_trusts_exactly_the_installed_keys(ours: Baked, theirs: Baked, system: Path) -> None:
-    (system / "etc/nodebake-trust/another.pub").write_bytes(theirs.minted.signing.public_pem)
+    (system / "etc/nodebake-trust/another.pub").write_bytes(theirs.secrets.signing.public_pem)
     for trusted in (ours, theirs):
         assert f"signed with the key {trusted.fingerprint}" in check(system, trusted.media).stdout
     for key in (system / "etc/nodebake-trust").iterdir():
@@ -240,7 +240,7 @@ def test_wrong_usage_is_reported(system: Path) -> None:
 
 def test_the_trust_tarball_is_reproducible_and_enables_its_unit(ours: Baked, system: Path, tmp_path: Path) -> None:
     for name in ("one", "two"):
-        trust.write(ours.cluster, ours.minted, tmp_path / name, mtime=artifacts.MTIME)
+        trust.write(ours.cluster, ours.secrets, tmp_path / name, mtime=artifacts.MTIME)
     assert (tmp_path / "one").read_bytes() == (tmp_path / "two").read_bytes()
     units = system / "etc/systemd/system"
     for name in ("local", "main"):
@@ -293,7 +293,7 @@ def test_first_boot_refuses_an_artifact_with_an_untrusted_key(ours: Baked, their
 def test_swapped_payload_and_node_tarball_change_nothing(ours: Baked, system: Path, tmp_path: Path) -> None:
     """The seed is genuine, but the payload has the name of the node's tarball, and the other way round."""
     node = ours.cluster.workers[0]._replace(media="thin")
-    payload, thin = artifacts.bake(tmp_path, ours.cluster, node, artifacts.Parts(tmp_path / "parts"), ours.minted)
+    payload, thin = artifacts.bake(tmp_path, ours.cluster, node, artifacts.Parts(tmp_path / "parts"), ours.secrets)
     shutil.copy(payload, tmp_path / "node.tar")
     before = sorted(system.rglob("*"))
     for command in (("verify", tmp_path), ("install", "--media", tmp_path)):
@@ -318,7 +318,7 @@ def test_an_untrusted_archive_is_not_unpacked(theirs: Baked, system: Path, tmp_p
     digest = hashlib.sha256(archive.getvalue()).hexdigest()
     payload = seal.Payload(1, "0" * 64, "0" * 16)
     files = seal.NodeFiles(len(data), digest, 10_240)
-    text = seal.text(payload, files, theirs.minted.signing.public_pem, partial(store.sign, theirs.minted))
+    text = seal.text(payload, files, theirs.secrets.signing.public_pem, partial(store.sign, theirs.secrets))
     before = sorted(system.rglob("*"))
     for written, code in ((text, FORGED), (bytes(seal.TEXT), DAMAGED)):
         seal.write(written, data, tmp_path / "node.tar", mtime=artifacts.MTIME)

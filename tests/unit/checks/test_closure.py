@@ -37,8 +37,8 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def node_files(cluster: Cluster, node: Node, parts: artifacts.Parts, folder: Path) -> list[File]:
-    minted = artifacts.secrets(folder, cluster)
-    return nodes.node_files(cluster, node, minted, PAYLOAD, image=parts.references, generation=7)
+    secrets = artifacts.secrets(folder, cluster)
+    return nodes.node_files(cluster, node, secrets, PAYLOAD, image=parts.references, generation=7)
 
 
 def checked_payload(cluster: Cluster, node: Node, parts: artifacts.Parts) -> closure.CheckedPayload:

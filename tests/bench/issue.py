@@ -1,4 +1,4 @@
-"""`python -m tests.bench.mint CAS LIST OUT`: what by_hand/certificates does, by the bake's own code, in one process."""
+"""`python -m tests.bench.issue CAS LIST OUT`: issue the certificates of by_hand/certificates with the build's code."""
 
 from __future__ import annotations
 
