@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 
 from recipes.agent.install import main
-from recipes.agent.install.artifact import NEXT
-from recipes.agent.protocol.paths import INSTALLED
+from recipes.agent.protocol.paths import INSTALLED, PENDING_ARTIFACT
 from tests.support.machine import Killed, Machine, power_failure, without_host
 
 
@@ -44,7 +43,7 @@ def test_an_installation_can_be_interrupted_at_each_step(
             break
         if then == "c" and copied.system.text(INSTALLED) == "digest of b\n":
             break
-        if then == "b" and copied.path(NEXT).exists():
+        if then == "b" and copied.path(PENDING_ARTIFACT).exists():
             assert copied.install() == 0, step
         else:
             assert copied.install(copied.artifact(then)) == 0, step

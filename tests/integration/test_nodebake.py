@@ -578,7 +578,7 @@ def test_the_state_of_the_node_is_read_with_its_own_certificate(plane: Baked, mo
 
         def problem_of(*conditions: tuple[str, str, str]) -> str | None:
             says["status"] = {"conditions": [{"type": a, "status": b, "message": c} for a, b, c in conditions]}
-            problem = endpoints.ask_node(plane.system, node)
+            problem = endpoints.check_node(plane.system, node)
             assert problem is not None and (problem.name, problem.url) == ("node", url)
             return problem.problem
 
@@ -600,7 +600,7 @@ def test_the_state_of_the_node_is_read_with_its_own_certificate(plane: Baked, mo
         assert "cannot verify the certificate" in str(endpoints._ask_node(plane.system, url))
     assert endpoints._ask_node(plane.system, url) == f"{url} does not answer: connection refused"
     (plane.root / CLIENT).unlink()
-    assert endpoints.ask_node(plane.system, node) is None
+    assert endpoints.check_node(plane.system, node) is None
 
 
 def test_status_reports_a_node_that_is_not_ready(worker: Baked, well: Callable[..., None]) -> None:

@@ -14,8 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.install.artifact import NEXT
-from recipes.agent.protocol.paths import INSTALLED
+from recipes.agent.protocol.paths import INSTALLED, PENDING_ARTIFACT
 from recipes.agent.status.first_boot import STEPS
 from recipes.clusterfile import validation
 from recipes.lab import host
@@ -66,7 +65,7 @@ class Subject:
         return IN_MEMORY
 
     def wait_healthy(self) -> None:
-        check = f"test -e {INSTALLED} -a ! -e {NEXT} && nodebake status"
+        check = f"test -e {INSTALLED} -a ! -e {PENDING_ARTIFACT} && nodebake status"
         self.machine.wait(lambda: self.machine.run(check), BOOT, "the machine is installed and healthy")
 
     def cut_power(self) -> None:
@@ -153,7 +152,7 @@ def test_a_stopped_update_is_not_reported_as_finished(subject: Subject) -> None:
     machine = subject.machine
     new = subject.other
     waiting = machine.start("nodebake", "apply", subject.offer(new))
-    machine.wait(lambda: machine.run("test", "-e", NEXT), 60, "the update has begun")
+    machine.wait(lambda: machine.run("test", "-e", PENDING_ARTIFACT), 60, "the update has begun")
     machine.run("systemctl stop nodebake-apply")
     assert "nodebake: interrupted" in waiting.communicate(timeout=60)[0] and waiting.returncode != 0
     subject.wait_healthy()

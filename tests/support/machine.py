@@ -15,10 +15,9 @@ import pytest
 
 from recipes.agent.host.system import System
 from recipes.agent.install import cleanup, main
-from recipes.agent.install.artifact import PAYLOADS, Artifact
-from recipes.agent.install.place import CURRENT
+from recipes.agent.install.artifact import Artifact
 from recipes.agent.install.preflight import PROGRAMS
-from recipes.agent.protocol.paths import FIRST_BOOT, INSTALLED
+from recipes.agent.protocol.paths import CURRENT_PAYLOAD, FIRST_BOOT, INSTALLED, PAYLOAD_MOUNTS
 
 Files = Mapping[str, str | Path]  # path on the machine -> content, or target of a symbolic link
 UNITS = "/etc/systemd/system"
@@ -91,9 +90,9 @@ class Machine:
             **(node or {}),
         }
         stage = f"/run/nodebake/stage.{release}"
-        if not self.path(f"{PAYLOADS}/{name}").exists():
+        if not self.path(f"{PAYLOAD_MOUNTS}/{name}").exists():
             for path, content in payload_files.items():
-                self.write(f"{PAYLOADS}/{name}/files{path}", content)
+                self.write(f"{PAYLOAD_MOUNTS}/{name}/files{path}", content)
             self.write(f"/var/lib/nodebake/payloads/{name}.img", "")
         for path, content in node_files.items():
             self.write(f"{stage}/files{path}", content)
@@ -109,8 +108,8 @@ class Machine:
     @property
     def release(self) -> str:
         """The payload in use, which must be complete."""
-        assert self.path(f"{CURRENT}/files{UNITS}/kubelet.service").exists()
-        return self.path(CURRENT).readlink().name[0]
+        assert self.path(f"{CURRENT_PAYLOAD}/files{UNITS}/kubelet.service").exists()
+        return self.path(CURRENT_PAYLOAD).readlink().name[0]
 
     @property
     def is_installed(self) -> bool:
@@ -119,7 +118,7 @@ class Machine:
     def state(self) -> dict[str, tuple[int, str]]:
         """Return mode and content of all files that an installation has left, except its journal."""
         folders = (self.path(name) for name in ("/etc", "/var/lib/nodebake"))
-        paths = [self.path(CURRENT), *(path for folder in folders for path in folder.rglob("*"))]
+        paths = [self.path(CURRENT_PAYLOAD), *(path for folder in folders for path in folder.rglob("*"))]
         return {
             str(path.relative_to(self.root)): (
                 path.lstat().st_mode,

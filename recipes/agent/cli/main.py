@@ -155,7 +155,7 @@ def _change(program: Sequence[str], title: str) -> int:
     try:
         if code := transient_unit.run_in_unit(System(), program, title):
             return code
-    except transient_unit.NotStarted as error:
+    except transient_unit.NotStartedError as error:
         return _fail(f"cannot change this machine: {error}", UNHEALTHY)
     applied = objects.wait(System())
     if applied.state:

@@ -9,10 +9,7 @@ from pathlib import Path
 from ..host import files as disk
 from ..host.system import System
 from ..protocol.daemons import enabled_units
-
-PAYLOADS = "/opt/nodebake"  # one folder for each payload, and the link `current`
-RUN = "/run/nodebake"  # in memory: locks, and artifacts that are not accepted yet
-NEXT = "/var/lib/nodebake/next"
+from ..protocol.paths import PAYLOAD_MOUNTS, PENDING_ARTIFACT
 
 
 @dataclass(frozen=True)
@@ -53,7 +50,7 @@ class Artifact:
 
     def commit(self) -> Artifact:
         """Move this artifact to the disk. From now on, the installation continues after any interruption."""
-        following = self.system.path(NEXT)
+        following = self.system.path(PENDING_ARTIFACT)
         stage = following.with_name("stage.new")
         for leftover in stage.parent.glob("stage.*"):  # first-boot trusts stage.new if stage.next exists too
             shutil.rmtree(leftover)
@@ -68,7 +65,7 @@ class Artifact:
 
 def payload_files(system: System, release: str) -> dict[str, Path]:
     """Return what a mounted payload has for the machine's disk: path on the machine -> path in the payload."""
-    return files_below(system.path(f"{PAYLOADS}/{release}/files"))
+    return files_below(system.path(f"{PAYLOAD_MOUNTS}/{release}/files"))
 
 
 def files_below(folder: Path) -> dict[str, Path]:

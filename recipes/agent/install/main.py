@@ -18,15 +18,16 @@ from pathlib import Path
 from ..host import files as disk
 from ..host.identity import environment, identity
 from ..host.system import System
+from ..protocol import paths
 from ..protocol.daemons import BALANCER, CONTENT, CONTROLLER
 from ..protocol.errors import InstallError
 from ..protocol.exit_codes import ExitCode
-from ..protocol.paths import FIRST_BOOT, INSTALLED
+from ..protocol.paths import FIRST_BOOT, FIRST_BOOT_RUNTIME, INSTALLED, PENDING_ARTIFACT
 from . import cleanup, place, preflight, services, share
-from .artifact import NEXT, RUN, Artifact
+from .artifact import Artifact
 from .journal import Journal
 
-_LOCK = f"{RUN}/lock"
+_LOCK = f"{FIRST_BOOT_RUNTIME}/lock"
 _PROGRAM = "/var/lib/nodebake/first-boot"  # nodebake-first-boot.service runs it
 # Exists while services of an earlier artifact may be running. It lists those for which a reload is enough.
 _RESTART = "/var/lib/nodebake/restart"
@@ -53,22 +54,24 @@ def main(arguments: Sequence[str]) -> int:
     for folder in filter(os.path.isabs, arguments):
         shutil.rmtree(folder, ignore_errors=True)
     # A new machine keeps the payload, because first boot would copy it again every 20 seconds.
-    if system.exists(INSTALLED) and system.exists(place.CURRENT):
+    if system.exists(INSTALLED) and system.exists(paths.CURRENT_PAYLOAD):
         with suppress(OSError):
             place.remove_old_payloads(system)
     return refused.exit_code
 
 
 def _run(system: System, arguments: Sequence[str], journal: Journal) -> None:
-    unfinished = Artifact(system, system.path(NEXT))
+    unfinished = Artifact(system, system.path(PENDING_ARTIFACT))
     if not arguments:
         _install(system, unfinished, journal)
     elif arguments[0] == "--check":
-        preflight.check(system, Artifact(system, Path(arguments[1])), is_new=system.exists(preflight.ETCD_OF) is False)
+        preflight.check(
+            system, Artifact(system, Path(arguments[1])), is_new=system.exists(paths.ETCD_DATA_OWNER) is False
+        )
     elif arguments == ["--previous"]:
         with _locked(system):
             journal.say("returning to the previous payload")
-            is_repeated = unfinished.media == Path(place.PREVIOUS)  # a second rollback would go forward again
+            is_repeated = unfinished.media == Path(paths.PREVIOUS_ARTIFACT)  # a second rollback would go forward again
             _install(system, unfinished if is_repeated else _commit(system, place.rollback(system)), journal)
     elif arguments[0] == "--saved":
         with _locked(system):
@@ -76,14 +79,14 @@ def _run(system: System, arguments: Sequence[str], journal: Journal) -> None:
                 _install(system, _commit(system, artifact, is_undo=True), journal)
     elif not _is_installed(system, artifact := Artifact(system, Path(arguments[0])), journal):
         journal.say("checking programs, users, kernel and ports")
-        preflight.check(system, artifact, is_new=system.exists(preflight.ETCD_OF) is False)
+        preflight.check(system, artifact, is_new=system.exists(paths.ETCD_DATA_OWNER) is False)
         _install(system, _commit(system, artifact), journal)
 
 
 @contextmanager
 def _locked(system: System) -> Iterator[None]:
     """Take the lock that first-boot holds if it has started this program."""
-    system.path(RUN).mkdir(mode=0o700, exist_ok=True)
+    system.path(FIRST_BOOT_RUNTIME).mkdir(mode=0o700, exist_ok=True)
     with system.path(_LOCK).open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield
@@ -91,7 +94,11 @@ def _locked(system: System) -> Iterator[None]:
 
 def _is_installed(system: System, artifact: Artifact, journal: Journal) -> bool:
     """Return whether this artifact is installed and intact. Then remove the copies of its secrets."""
-    if (system.text(INSTALLED) or "").strip() != artifact.digest or system.exists(NEXT) or system.exists(_RESTART):
+    if (
+        (system.text(INSTALLED) or "").strip() != artifact.digest
+        or system.exists(PENDING_ARTIFACT)
+        or system.exists(_RESTART)
+    ):
         return False
     changed = place.differences(system, artifact)
     if changed:
@@ -108,7 +115,7 @@ def _commit(system: System, artifact: Artifact, *, is_undo: bool = False) -> Art
     place.check_room(system, artifact)
     if not is_undo:  # `nodebake rollback` must not return to a payload that has failed
         place.keep_previous(system, artifact)
-    if system.exists(preflight.ETCD_OF):
+    if system.exists(paths.ETCD_DATA_OWNER):
         disk.write_atomic(system.path(_RESTART), BALANCER if _can_reload_balancer(system, artifact) else "")
     disk.write_atomic(system.path(_PROGRAM), artifact.files()[FIRST_BOOT].read_text())
     return artifact.commit()
@@ -118,7 +125,7 @@ def _can_reload_balancer(system: System, artifact: Artifact) -> bool:
     """Return whether HAProxy already runs with the artifact's payload and unit. A reload keeps clients connected."""
     if BALANCER not in artifact.units() or system.exists(_RESTART):
         return False
-    return not any(path == place.CURRENT or BALANCER in path for path in place.differences(system, artifact))
+    return not any(path == paths.CURRENT_PAYLOAD or BALANCER in path for path in place.differences(system, artifact))
 
 
 def _install(system: System, artifact: Artifact, journal: Journal) -> None:
@@ -129,7 +136,7 @@ def _install(system: System, artifact: Artifact, journal: Journal) -> None:
     system.path(INSTALLED).unlink(missing_ok=True)
     disk.sync(system)  # / and /var may be separate file systems
     about = identity(artifact.node_files)
-    disk.write_atomic(system.path(preflight.ETCD_OF), preflight.owner(about))
+    disk.write_atomic(system.path(paths.ETCD_DATA_OWNER), preflight.owner(about))
     # Create the users before the units are enabled, because units start as these users after a power failure.
     services.create_users(files["/etc/sysusers.d/nodebake.conf"])
     place.put_in_place(system, artifact, services.stop)

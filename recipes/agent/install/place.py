@@ -21,12 +21,17 @@ from ..host.system import System
 from ..host.systemd import PLACED
 from ..protocol.errors import InstallError
 from ..protocol.exit_codes import ExitCode
-from ..protocol.paths import INSTALLED
-from .artifact import NEXT, PAYLOADS, RUN, Artifact, files_below, payload_files
+from ..protocol.paths import (
+    CURRENT_PAYLOAD,
+    FIRST_BOOT_RUNTIME,
+    INSTALLED,
+    PAYLOAD_IMAGES,
+    PAYLOAD_MOUNTS,
+    PENDING_ARTIFACT,
+    PREVIOUS_ARTIFACT,
+)
+from .artifact import Artifact, files_below, payload_files
 
-PREVIOUS = "/var/lib/nodebake/previous"  # like an artifact's folder; its files are only those of CONFIGURATION
-CURRENT = f"{PAYLOADS}/current"
-IMAGES = "/var/lib/nodebake/payloads"
 _OVERHEAD = 8192  # bytes that a file may need beyond its size: the rest of its last block, and a folder
 # Node files that go back with the payload, except for the lines that begin so.
 _NEWEST_LINES = {
@@ -62,8 +67,8 @@ def differences(system: System, artifact: Artifact) -> list[str]:
     wanted = artifact.files()
     changed = {path for path, source in wanted.items() if not files.is_same(source, system.path(path))}
     changed |= {*_placed(system)} ^ wanted.keys()
-    if not files.links_to(system.path(CURRENT), artifact.release):
-        changed.add(CURRENT)
+    if not files.links_to(system.path(CURRENT_PAYLOAD), artifact.release):
+        changed.add(CURRENT_PAYLOAD)
     unit, link, text = _mount_unit(artifact.release)
     if system.text(unit) != text or not files.links_to(system.path(link), f"../{Path(unit).name}"):
         changed.add(unit)
@@ -75,7 +80,7 @@ def check_room(system: System, artifact: Artifact) -> None:
     needed: Counter[int] = Counter()
     folders: dict[int, Path] = {}
     for path, source in artifact.files().items():
-        for target in (system.path(path), system.path(NEXT)):
+        for target in (system.path(path), system.path(PENDING_ARTIFACT)):
             folder = next(parent for parent in target.parents if parent.is_dir())
             device = folder.stat().st_dev
             folders.setdefault(device, folder)
@@ -118,7 +123,7 @@ def put_in_place(system: System, artifact: Artifact, stop: Callable[[list[str]],
     files.sync(system)
     for path in changed:
         files.temporary(system.path(path)).replace(system.path(path))
-    files.set_link(system.path(CURRENT), artifact.release)
+    files.set_link(system.path(CURRENT_PAYLOAD), artifact.release)
     stop([name for path in removed if (name := _unit_of(path))])
     for path in removed:
         files.remove(system.path(path))
@@ -151,7 +156,7 @@ def keep_previous(system: System, artifact: Artifact) -> None:
 def store_previous(system: System, artifact: Artifact) -> None:
     """Make what keep_previous() has stored the version that rollback() returns to."""
     if (artifact.folder / "previous").exists():
-        files.replace_folder(system.path(PREVIOUS), artifact.folder / "previous")
+        files.replace_folder(system.path(PREVIOUS_ARTIFACT), artifact.folder / "previous")
 
 
 def rollback(system: System) -> Artifact:
@@ -159,9 +164,11 @@ def rollback(system: System) -> Artifact:
 
     Raises InstallError if there is no previous payload.
     """
-    unfinished = Artifact(system, system.path(NEXT))  # if it exists, only a part of its files may be in place
+    unfinished = Artifact(
+        system, system.path(PENDING_ARTIFACT)
+    )  # if it exists, only a part of its files may be in place
     store_previous(system, unfinished)
-    previous = Artifact(system, system.path(PREVIOUS))
+    previous = Artifact(system, system.path(PREVIOUS_ARTIFACT))
     release = _current(system)
     if release is None or not previous.folder.exists():
         raise InstallError(
@@ -169,12 +176,12 @@ def rollback(system: System) -> Artifact:
             "cannot go back: this machine has no previous payload",
             "apply an artifact: nodebake apply DIR",
         )
-    if not system.path(f"{PAYLOADS}/{previous.release}/files").exists():
+    if not system.path(f"{PAYLOAD_MOUNTS}/{previous.release}/files").exists():
         unit = f"opt-nodebake-{previous.release}.mount"
         raise InstallError(
             ExitCode.UNREADABLE_MEDIA, "cannot go back: the previous payload is not mounted", f"systemctl start {unit}"
         )
-    folder = system.path(f"{RUN}/stage.rollback")
+    folder = system.path(f"{FIRST_BOOT_RUNTIME}/stage.rollback")
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(mode=0o700)  # it gets copies of keys
     for name in ("release", "digest"):
@@ -190,7 +197,7 @@ def rollback(system: System) -> Artifact:
         elif path in _NEWEST_LINES and source.exists() and target.exists():
             target.write_text(_with_lines(target.read_text(), source.read_text(), _NEWEST_LINES[path]))
     # As for `nodebake apply`: if this is interrupted, first boot continues, even if an ISO is attached.
-    (folder / "media").write_text(f"{PREVIOUS}\n")
+    (folder / "media").write_text(f"{PREVIOUS_ARTIFACT}\n")
     return Artifact(system, folder)
 
 
@@ -198,7 +205,7 @@ def save(system: System, folder: Path) -> None:
     """Copy what is installed into a folder, as an artifact that restores it exactly."""
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(mode=0o700)
-    release = system.path(CURRENT).readlink().name
+    release = system.path(CURRENT_PAYLOAD).readlink().name
     for path in _node_files(system, release):
         if os.path.lexists(system.path(path)):
             files.copy(system.path(path), folder / "files" / path.lstrip("/"))
@@ -210,7 +217,7 @@ def save(system: System, folder: Path) -> None:
 
 def staged_copy(system: System, saved: Path) -> Artifact:
     """Return a copy of a folder from save(), which an installation may consume."""
-    folder = system.path(f"{RUN}/stage.saved")
+    folder = system.path(f"{FIRST_BOOT_RUNTIME}/stage.saved")
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(mode=0o700)
     for path, source in files_below(saved).items():
@@ -232,8 +239,11 @@ def remove_old_payloads(system: System) -> None:
 
     Containers may still run from a removed payload. Its disk space is free when the last of them has ended.
     """
-    kept = {_current(system), *((system.text(f"{folder}/release") or "").strip() for folder in (PREVIOUS, NEXT))}
-    for image in system.glob(f"{IMAGES}/*.img"):
+    kept = {
+        _current(system),
+        *((system.text(f"{folder}/release") or "").strip() for folder in (PREVIOUS_ARTIFACT, PENDING_ARTIFACT)),
+    }
+    for image in system.glob(f"{PAYLOAD_IMAGES}/*.img"):
         release = Path(image).stem
         if release in kept:
             continue
@@ -241,15 +251,15 @@ def remove_old_payloads(system: System) -> None:
         files.remove(system.path(link))
         files.remove(system.path(unit))
         if system.live:
-            subprocess.run(["umount", "--lazy", f"{PAYLOADS}/{release}"], check=False, capture_output=True)
+            subprocess.run(["umount", "--lazy", f"{PAYLOAD_MOUNTS}/{release}"], check=False, capture_output=True)
         system.path(image).unlink()
-        folder = system.path(f"{PAYLOADS}/{release}")
+        folder = system.path(f"{PAYLOAD_MOUNTS}/{release}")
         if folder.is_dir() and not any(folder.iterdir()):
             folder.rmdir()
 
 
 def _current(system: System) -> str | None:
-    link = system.path(CURRENT)
+    link = system.path(CURRENT_PAYLOAD)
     return link.readlink().name if link.is_symlink() else None
 
 
@@ -299,7 +309,7 @@ def _mount_unit(release: str) -> tuple[str, str, str]:
     """Return the path of the unit that mounts a payload, the path of the link that enables it, and its text."""
     name = f"opt-nodebake-{release}.mount"  # systemd requires this name for the folder, see systemd.mount(5)
     folder = "/etc/systemd/system"
-    text = _MOUNT.format(release=release, images=IMAGES, payloads=PAYLOADS)
+    text = _MOUNT.format(release=release, images=PAYLOAD_IMAGES, payloads=PAYLOAD_MOUNTS)
     return f"{folder}/{name}", f"{folder}/local-fs.target.wants/{name}", text
 
 

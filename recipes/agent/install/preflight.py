@@ -19,6 +19,7 @@ from ..protocol import rotation
 from ..protocol.daemons import DAEMONS
 from ..protocol.errors import InstallError
 from ..protocol.exit_codes import ExitCode
+from ..protocol.paths import ETCD_DATA_OWNER
 from .artifact import Artifact
 
 # What the operating system has to have: program -> where it is needed. The runbook lists it for operators.
@@ -39,7 +40,6 @@ _LEAST_MEMORY = 400  # MiB
 _SEARCH = ("/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin")
 _CONTAINER = "/run/systemd/container"  # a container uses the kernel of its host
 KUBELET = "kubelet.service"
-ETCD_OF = "/var/lib/nodebake/etcd-of"  # cluster and machine that the data of etcd belongs to
 
 
 def check(system: System, artifact: Artifact, *, is_new: bool) -> None:
@@ -198,7 +198,7 @@ def _check_keys(system: System, file: Path) -> None:
 
 def _check_etcd(system: System, machine: identity.Machine) -> None:
     """Refuse data of another machine or cluster, because etcd would start with it."""
-    owners = (system.text(ETCD_OF), owner(identity.identity(system)))  # one of the two files may be damaged
+    owners = (system.text(ETCD_DATA_OWNER), owner(identity.identity(system)))  # one of the two files may be damaged
     if system.exists("/var/lib/etcd/member") and owner(machine) not in owners:
         raise InstallError(
             ExitCode.FOREIGN_ETCD_DATA,

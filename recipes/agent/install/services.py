@@ -13,11 +13,10 @@ from ..host.system import System, run
 from ..protocol.daemons import CONTROLLER, NETWORK_POLICIES
 from ..protocol.errors import InstallError
 from ..protocol.exit_codes import ExitCode
-from ..protocol.paths import ETCD_DISK_LATENCY
+from ..protocol.paths import CURRENT_PAYLOAD, ETCD_DISK_LATENCY
 from ..status import collect
 from ..status.first_boot import etcd_write
 from .journal import Journal
-from .place import CURRENT
 
 # Services of the operating system whose configuration the artifact extends. Some of them may not be installed.
 _RESTARTED = ("systemd-journald", "systemd-resolved", "systemd-timesyncd", "chrony", "chronyd")
@@ -121,7 +120,7 @@ def stop(units: Sequence[str]) -> None:
     if NETWORK_POLICIES in units:  # its rules outlive it, and would drop connections until the next reboot
         run(["systemctl", "stop", NETWORK_POLICIES], seconds=120)
         for table in ("kube-network-policies", "nodebake-policies"):
-            run([f"{CURRENT}/bin/nft", "delete", "table", "inet", table])
+            run([f"{CURRENT_PAYLOAD}/bin/nft", "delete", "table", "inet", table])
 
 
 def wait_until_healthy(

@@ -10,7 +10,7 @@ from ..content.client import Unavailable, local, parts_of
 from ..host.system import System, run
 from ..protocol.errors import InstallError
 from ..protocol.exit_codes import ExitCode
-from .artifact import RUN
+from ..protocol.paths import FIRST_BOOT_RUNTIME
 from .journal import Journal
 
 _VOLUME = "/dev/disk/by-label/nodebake"
@@ -21,7 +21,7 @@ def share_payloads(system: System, journal: Journal) -> None:
     """Copy all payloads if the volume is attached. Each machine verifies the one that it fetches."""
     if not system.exists(_VOLUME):
         return
-    folder = system.path(f"{RUN}/media/nodebake")
+    folder = system.path(f"{FIRST_BOOT_RUNTIME}/media/nodebake")
     folder.mkdir(parents=True, exist_ok=True)
     if (
         not folder.is_mount()

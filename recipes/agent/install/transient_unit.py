@@ -26,7 +26,7 @@ _PROPERTIES = (
 )
 
 
-class NotStarted(AgentError):
+class NotStartedError(AgentError):
     """The change has not begun. The message has the reason and the remedy."""
 
 
@@ -37,20 +37,20 @@ def run_in_unit(system: System, program: Sequence[str], title: str, *, seconds: 
 
     seconds: time after which the program is killed
 
-    Raises NotStarted if another administrator waits for a change, or if systemd cannot be asked.
+    Raises NotStartedError if another administrator waits for a change, or if systemd cannot be asked.
     """
     try:
         with os.fdopen(os.open(system.path(_LOCK), os.O_WRONLY | os.O_CREAT, 0o600), "w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return _run(program, title, seconds)
     except PermissionError:
-        raise NotStarted("you are not root. Run the same command with sudo") from None
+        raise NotStartedError("you are not root. Run the same command with sudo") from None
     except BlockingIOError:
-        raise NotStarted(
+        raise NotStartedError(
             f"another apply or rollback is running. Wait until it ends, or stop it: systemctl stop {_NAME}"
         ) from None
     except OSError as error:
-        raise NotStarted(str(error)) from error
+        raise NotStartedError(str(error)) from error
 
 
 def _run(program: Sequence[str], title: str, seconds: int | None) -> int:

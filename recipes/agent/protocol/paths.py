@@ -13,6 +13,8 @@ FIRST_BOOT = "/opt/nodebake/first-boot"
 
 KUBERNETES_CA = "/etc/kubernetes/pki/kubernetes-ca.crt"  # only on machines that run an API server or connect to one
 KUBELET_CERTIFICATE = "/var/lib/kubelet/pki/kubelet-client-current.pem"
+KUBELET_SERVING_CERTIFICATE = "/var/lib/kubelet/pki/kubelet-server-current.pem"
+KUBELET_PKI = "/var/lib/kubelet/pki"
 
 # etcd
 
@@ -20,8 +22,15 @@ ETCD_DISK_LATENCY = "/var/lib/nodebake/etcd-disk"
 
 # Installation
 
+PAYLOAD_MOUNTS = "/opt/nodebake"  # one mount point for each payload, named after its release
+CURRENT_PAYLOAD = f"{PAYLOAD_MOUNTS}/current"  # link to the mount point of the active payload
+PAYLOAD_IMAGES = "/var/lib/nodebake/payloads"  # one file RELEASE.img for each payload
 FIRST_BOOT_JOURNAL = "/var/lib/nodebake/journal"
-INSTALLED = "/var/lib/nodebake/installed"
+INSTALLED = "/var/lib/nodebake/installed"  # exists after a complete installation, and has the digest of the node files
+PENDING_ARTIFACT = "/var/lib/nodebake/next"  # the accepted artifact, until its installation is complete
+PREVIOUS_ARTIFACT = "/var/lib/nodebake/previous"  # the release and the configuration that a rollback returns to
+ETCD_DATA_OWNER = "/var/lib/nodebake/etcd-of"  # the cluster and the machine that the data of etcd belongs to
+FIRST_BOOT_RUNTIME = "/run/nodebake"  # in memory: locks, and artifacts that are not accepted yet
 
 # The controller and the content service
 

@@ -10,12 +10,10 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
 from ..host.system import System, run
+from ..protocol.paths import KUBELET_PKI
 
 WARNED = timedelta(days=90)  # warn so long before a certificate from the artifact expires: nothing renews it
 ROTATED = 0.1  # warn if a smaller part of the lifetime is left: a kubelet normally renews its certificates much earlier
-KUBELET = "/var/lib/kubelet/pki"
-CLIENT = f"{KUBELET}/kubelet-client-current.pem"
-SERVER = f"{KUBELET}/kubelet-server-current.pem"
 _PLACES = (
     "etc/kubernetes/pki/*.crt",
     "etc/etcd/pki/*.crt",
@@ -54,7 +52,7 @@ def each(system: System) -> Iterator[tuple[str, bytes]]:
             yield path, pem
 
 
-def look(system: System, now: datetime) -> list[Certificate]:
+def check_all(system: System, now: datetime) -> list[Certificate]:
     """Check all certificates, in the order of each()."""
     results = []
     for path, pem in each(system):
@@ -88,7 +86,7 @@ def _judged(path: str, output: str, now: datetime) -> Certificate:
         problem = f"expired on {end:%Y-%m-%d %H:%M} UTC"
     elif start > now:
         problem = f"is not valid before {start:%Y-%m-%d %H:%M} UTC. Check the clock: timedatectl"
-    elif end - now < ((end - start) * ROTATED if path.startswith(KUBELET) else WARNED):
+    elif end - now < ((end - start) * ROTATED if path.startswith(KUBELET_PKI) else WARNED):
         warning = f"expires on {end:%Y-%m-%d %H:%M} UTC"
     return Certificate(path, subject, start, end, problem, warning)
 

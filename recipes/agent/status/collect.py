@@ -71,14 +71,14 @@ def gather(system: System, now: datetime | None = None) -> Status:
         first_boot = FirstBoot(first_boot.installed, first_boot.steps, waits)
         ways = [answer for answer in answers if answer.name in ("kube-apiserver", "api-balancer")]
         if asked and machine.node and not any(way.problem for way in ways):
-            node = endpoints.ask_node(system, machine.node)
+            node = endpoints.check_node(system, machine.node)
             answers += [node] if node else []
             problems += [f"node: {node.problem}"] if node and node.problem else []
     else:
         problems.append(f"the machine in {system.root} is off, so its units were not checked")
     if not first_boot.installed:
         problems.insert(0, _not_installed(first_boot))
-    checked = certificates.look(system, now)
+    checked = certificates.check_all(system, now)
     problems += [f"{certificate.path} {certificate.problem}" for certificate in checked if certificate.problem]
     warnings += [f"{certificate.path} {certificate.warning}" for certificate in checked if certificate.warning]
     if asked and system.exists(paths.KUBERNETES_CA):
@@ -172,7 +172,7 @@ def _health(system: System, wanted: list[str]) -> tuple[list[Unit], list[Endpoin
     problems += [joining] if joining else []
     warnings = []
     kubelet = any(unit.name == "kubelet.service" for unit in asked)
-    if kubelet and not joining and system.exists(certificates.SERVER) is False:
+    if kubelet and not joining and system.exists(paths.KUBELET_SERVING_CERTIFICATE) is False:
         warnings.append("the kubelet has no serving certificate yet: kubectl logs and exec do not work for this node")
     return asked, answers, problems, warnings
 
@@ -180,7 +180,7 @@ def _health(system: System, wanted: list[str]) -> tuple[list[Unit], list[Endpoin
 def _joining(system: System, asked: list[Unit], answers: list[Endpoint]) -> str | None:
     """Return what the kubelet is waiting for, or None if it has joined the cluster."""
     names = {unit.name for unit in asked}
-    if "kubelet.service" not in names or system.exists(certificates.CLIENT) is not False:
+    if "kubelet.service" not in names or system.exists(paths.KUBELET_CERTIFICATE) is not False:
         return None
     ways = names & {"kube-apiserver.service", "api-balancer.service"}
     if not ways and (server := api_server(system)):

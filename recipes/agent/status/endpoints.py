@@ -50,7 +50,7 @@ def ask(system: System, units: Iterable[str]) -> list[Endpoint]:
     return [Endpoint(daemon.name, _url(daemon), problem) for daemon, problem in zip(wanted, problems, strict=True)]
 
 
-def ask_node(system: System, name: str) -> Endpoint | None:
+def check_node(system: System, name: str) -> Endpoint | None:
     """Check this machine's Node at the API server, with the kubelet's certificate.
 
     Returns None if the kubelet has no certificate.

@@ -47,7 +47,7 @@ def check_cluster(api: Api, update: Manifest, *, has_new_keys: bool) -> list[str
         warnings.append(f"clients have used APIs that {new} does not serve: {abbreviate(removed)}")
     if versions.needs_drain("worker", installed, update.versions):
         warnings += _drain_warnings(api)
-    expiring = [entry for entry in certificates.look(System(), datetime.now(UTC)) if entry.warning]
+    expiring = [entry for entry in certificates.check_all(System(), datetime.now(UTC)) if entry.warning]
     return warnings + [f"{entry.path} {entry.warning}" for entry in expiring[:1]]
 
 

@@ -15,13 +15,11 @@ from ..host.crypto import decrypt
 from ..host.files import fsync
 from ..host.system import System, run
 from ..install import fetch
-from ..install.artifact import PAYLOADS
-from ..install.place import IMAGES
 from ..protocol import manifest, rotation, versions
 from ..protocol.daemons import CONTENT_PORT
 from ..protocol.errors import UpdateError
 from ..protocol.manifest import Manifest, Target
-from ..protocol.paths import FIRST_BOOT, PROGRAMS
+from ..protocol.paths import FIRST_BOOT, PAYLOAD_IMAGES, PAYLOAD_MOUNTS, PROGRAMS
 from . import switch
 from .switch import ARTIFACT, FOLDER
 
@@ -63,7 +61,7 @@ def prepare(update: Manifest, planes: Sequence[Client]) -> None:
     checked = run([FIRST_BOOT, "check", "--media", switch.medium()], seconds=1800, errors=True)
     if checked.code != 0:
         raise UpdateError(switch.last_message(checked.text) or checked.trouble)
-    _import_images(Path(PAYLOADS, target.release))
+    _import_images(Path(PAYLOAD_MOUNTS, target.release))
 
 
 def discard() -> None:
@@ -93,7 +91,7 @@ def _check(machine: identity.Machine, target: Target, update: Manifest) -> None:
 
 
 def _fetch_payload(target: Target, size: int, planes: Sequence[Client]) -> None:
-    image = Path(IMAGES, f"{target.release}.img")
+    image = Path(PAYLOAD_IMAGES, f"{target.release}.img")
     part = FOLDER / f"{target.release}.part"
     if image.exists():
         with image.open("rb") as file:

@@ -14,10 +14,10 @@ from ..host.files import fsync, set_link
 from ..host.system import System, run
 from ..kube.as_node import connect_as_node
 from ..kube.client import ApiError
+from ..protocol import paths
 from ..protocol.daemons import NETWORK_POLICIES
 from ..protocol.errors import UpdateError
 from ..protocol.types import Json
-from ..status import certificates
 
 _REQUESTS = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
 _CLIENTS = {"kubelet.service", "kube-proxy.service", "flanneld.service", NETWORK_POLICIES}
@@ -32,17 +32,17 @@ def renew(system: System, pods: Collection[str], seconds: int) -> None:
     """
     end = time.monotonic() + seconds
     pem = _new_client_certificate(system, end)
-    file = Path(certificates.KUBELET, f"kubelet-client-{datetime.now(UTC):%Y-%m-%d-%H-%M-%S}.pem")
+    file = Path(paths.KUBELET_PKI, f"kubelet-client-{datetime.now(UTC):%Y-%m-%d-%H-%M-%S}.pem")
     file.touch(0o600)
     file.write_bytes(pem)
     fsync(file)
-    set_link(Path(certificates.CLIENT), str(file))
+    set_link(Path(paths.KUBELET_CERTIFICATE), str(file))
     # A kubelet that starts requests a serving certificate if it has none, and new tokens for all pods.
     for serving in file.parent.glob("kubelet-server-*.pem"):
         serving.unlink()
     old_tokens = _tokens(system, pods)
     run(["systemctl", "restart", *_CLIENTS.intersection(systemd.names(system))], seconds=seconds)
-    while not system.exists(certificates.SERVER):
+    while not system.exists(paths.KUBELET_SERVING_CERTIFICATE):
         _pause(end, "the kubelet has got no serving certificate. See: kubectl get csr")
     while old_tokens & _tokens(system, pods):
         _pause(end, "the kubelet has not replaced the tokens of its pods. See: journalctl -u kubelet")

@@ -21,13 +21,12 @@ from ..etcd import client as etcd
 from ..host import files, identity
 from ..host.system import System, run
 from ..install import place, transient_unit
-from ..install.artifact import PAYLOADS
 from ..kube import as_node
 from ..kube.as_node import connect_as_node
 from ..kube.client import ApiError
 from ..protocol import paths, versions
 from ..protocol.errors import UpdateError
-from ..protocol.paths import FIRST_BOOT, INSTALLED
+from ..protocol.paths import FIRST_BOOT, INSTALLED, PAYLOAD_MOUNTS
 from ..status import collect, endpoints
 from . import renewal
 
@@ -97,7 +96,7 @@ def load() -> Switch:
 
 def current() -> tuple[str, str]:
     """Return the name of the payload, and the digest of the node files, which is "" during an installation."""
-    return Path(place.CURRENT).readlink().name, (System().text(INSTALLED) or "").strip()
+    return Path(paths.CURRENT_PAYLOAD).readlink().name, (System().text(INSTALLED) or "").strip()
 
 
 def emulated() -> str:
@@ -124,7 +123,7 @@ def begin(switch: Switch) -> None:
 def resume(switch: Switch) -> None:
     """Install the unit, and start it unless it is running."""
     if not _UNIT.exists():
-        folder = Path(PAYLOADS, switch.release)
+        folder = Path(PAYLOAD_MOUNTS, switch.release)
         files.set_link(_WANTED, f"../{_UNIT.name}")
         files.write_atomic(_UNIT, _UNIT_TEXT.format(folder=folder, python=next(folder.glob("bin/python3.*"))))
         run(["systemctl", "daemon-reload"], seconds=120)
@@ -142,8 +141,8 @@ def main(arguments: Sequence[str]) -> None:
             _change(system, switch)
             switch = _store(replace(switch, phase="done"))
             shutil.rmtree(_SAVED, ignore_errors=True)  # it has the replaced keys
-    except (UpdateError, OSError, transient_unit.NotStarted) as error:
-        is_unchanged = switch.phase == "saving" or isinstance(error, transient_unit.NotStarted)
+    except (UpdateError, OSError, transient_unit.NotStartedError) as error:
+        is_unchanged = switch.phase == "saving" or isinstance(error, transient_unit.NotStartedError)
         switch = replace(switch, phase="failed" if is_unchanged else "reverting", reason=str(error)[:300])
         with suppress(OSError):  # on a full disk, try to go back anyway
             _store(switch)
@@ -190,7 +189,7 @@ def _revert(system: System, switch: Switch) -> str:
         if switch.action == "finish":
             run(["systemctl", "restart", *_EMULATING], seconds=switch.timeout)
         _install(system, _installer("--saved", str(_SAVED)), switch.timeout)
-    except (UpdateError, OSError, transient_unit.NotStarted) as error:
+    except (UpdateError, OSError, transient_unit.NotStartedError) as error:
         return f"Going back has not helped: {error}"
     shutil.rmtree(_SAVED, ignore_errors=True)
     return "It has returned to what it ran before"
@@ -212,7 +211,7 @@ def _problems(system: System, expected: Sequence[str], restarted: datetime) -> l
     """Return why the machine is not healthy yet. expected: UIDs of pods that have to be ready unless they have ended"""
     if problems := collect.health(system):
         return problems
-    if (answer := endpoints.ask_node(system, identity.identity(system).node)) and answer.problem:
+    if (answer := endpoints.check_node(system, identity.identity(system).node)) and answer.problem:
         return [f"node: {answer.problem}"]
     try:
         if answer and _last_heartbeat(system) < restarted:  # until then, Ready is what the old kubelet has reported

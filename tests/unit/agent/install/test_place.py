@@ -14,10 +14,9 @@ import pytest
 from recipes.agent.host.files import replace_folder
 from recipes.agent.host.systemd import PLACED
 from recipes.agent.install import main, place
-from recipes.agent.install.artifact import NEXT, PAYLOADS, Artifact
-from recipes.agent.install.place import CURRENT
-from recipes.agent.install.preflight import ETCD_OF
+from recipes.agent.install.artifact import Artifact
 from recipes.agent.protocol.daemons import BALANCER
+from recipes.agent.protocol.paths import CURRENT_PAYLOAD, ETCD_DATA_OWNER, PAYLOAD_MOUNTS, PENDING_ARTIFACT
 from recipes.credentials.kubeconfig import Credential, kubeconfig
 from tests.support.machine import UNITS, WANTS, Killed, Machine, power_failure
 
@@ -93,7 +92,7 @@ def test_the_installed_artifact_cancels_an_interrupted_one(machine: Machine) -> 
     machine.install(machine.artifact("a"))
     machine.artifact("b").commit()
     assert machine.install(machine.artifact("a")) == 0
-    assert machine.release == "a" and not machine.path(NEXT).exists()
+    assert machine.release == "a" and not machine.path(PENDING_ARTIFACT).exists()
 
 
 @pytest.mark.parametrize("name", [ENVIRONMENT, f"{WANTS}/kubelet.service"])
@@ -131,7 +130,7 @@ DAMAGES: dict[str, tuple[str, Callable[[Path], object]]] = {
     "mode": (KEY, partial(Path.chmod, mode=0o644)),
     "link": (f"{WANTS}/kubelet.service", redirect),
     "missing file": (f"{UNITS}/kubelet.service", Path.unlink),
-    "payload": (CURRENT, Path.unlink),
+    "payload": (CURRENT_PAYLOAD, Path.unlink),
     "mount unit": (f"{UNITS}/opt-nodebake-{'a' * 16}.mount", Path.unlink),
 }
 
@@ -225,7 +224,7 @@ def test_an_interrupted_rollback_can_be_repeated(machine: Machine, monkeypatch: 
         with monkeypatch.context() as patch, pytest.raises(Killed):
             patch.setattr(module, step, Mock(side_effect=Killed))
             main.main(["--previous"])
-        assert machine.path(f"{NEXT}/media").exists() == is_committed and machine.release == "b"
+        assert machine.path(f"{PENDING_ARTIFACT}/media").exists() == is_committed and machine.release == "b"
     assert main.main(["--previous"]) == 0 and machine.release == "a"
 
 
@@ -253,7 +252,7 @@ def test_rollback_after_a_renewal_restores_the_api_address_with_the_newest_token
     assert (machine.release, machine.path(name).read_text()) == ("a", config("a", "3"))
 
 
-@pytest.mark.parametrize("name", [PLACED, ETCD_OF])
+@pytest.mark.parametrize("name", [PLACED, ETCD_DATA_OWNER])
 def test_damaged_records_do_not_prevent_an_update(machine: Machine, name: str) -> None:
     etcd = {f"{WANTS}/etcd.service": ""}
     machine.install(machine.artifact("a", etcd))
@@ -266,7 +265,7 @@ def test_rollback_needs_a_previous_payload(machine: Machine, capsys: pytest.Capt
     machine.install(machine.artifact("a"))
     assert main.main(["--previous"]) == 66 and "no previous payload" in capsys.readouterr().err
     machine.install(machine.artifact("b"))
-    shutil.rmtree(machine.path(f"{PAYLOADS}/{'a' * 16}"))
+    shutil.rmtree(machine.path(f"{PAYLOAD_MOUNTS}/{'a' * 16}"))
     assert main.main(["--previous"]) == 74
     assert f"systemctl start opt-nodebake-{'a' * 16}.mount" in capsys.readouterr().err and machine.release == "b"
 

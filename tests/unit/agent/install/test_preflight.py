@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from recipes.agent.install import preflight as checks
-from recipes.agent.protocol import rotation
+from recipes.agent.protocol import paths, rotation
 from recipes.agent.protocol.errors import InstallError
 from recipes.agent.protocol.exit_codes import FIRST_BOOT_REASONS
 from tests.support.machine import WANTS, Machine
@@ -41,7 +41,7 @@ def joined_with_another_name(machine: Machine) -> None:
 
 def etcd_of_another_machine(machine: Machine) -> None:
     machine.write("/var/lib/etcd/member/x", "")
-    machine.write(checks.ETCD_OF, "c worker-9\n")
+    machine.write(paths.ETCD_DATA_OWNER, "c worker-9\n")
 
 
 SWAPS = "Filename Type Size\n/dev/vda2 partition 1000\n"
