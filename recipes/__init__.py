@@ -1,4 +1,4 @@
-"""The code that builds the artifacts. README.md says what each folder holds."""
+"""The code that builds the artifacts. docs/explanation/architecture.md describes each folder."""
 
 import os
 

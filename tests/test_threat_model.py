@@ -8,13 +8,13 @@ from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
-README = ROOT / "recipes" / "README.md"
+README = ROOT / "recipes" / "docs" / "explanation" / "threat-model.md"
 NAMED = re.compile(r"`([\w/.]+\.py)::(\w+)`")
 
 
 def model() -> str:
     """The section, which is the last one there."""
-    return README.read_text().partition("\n## Threat model\n")[2]
+    return README.read_text()
 
 
 @cache
@@ -59,7 +59,7 @@ def test_every_row_says_what_remains_and_names_a_test() -> None:
 
 
 def test_it_is_found() -> None:
-    assert "(recipes/README.md#threat-model)" in (ROOT / "README.md").read_text()
+    assert "(recipes/docs/explanation/threat-model.md#threat-model)" in (ROOT / "README.md").read_text()
 
 
 def test_its_links_lead_somewhere() -> None:

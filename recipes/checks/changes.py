@@ -24,7 +24,7 @@ from recipes.render import objects, operator_objects
 from recipes.sources.components import COMPONENTS, load_components
 from recipes.util.errors import BakeError, BakeErrors, Location
 
-PROCEDURES: Final = '"Changing a running cluster" in recipes/clusters/README.md'
+PROCEDURES: Final = '"Changing a running cluster" in recipes/docs/reference/cluster-file.md'
 
 # Fields that the API server does not change in an existing object, with their default values.
 # tests/integration/test_running_cluster.py tries each one.
@@ -158,7 +158,7 @@ def _versions(before: Mapping[str, str], now: Mapping[str, str]) -> Iterator[Bak
                 f"cannot change {name} of a running cluster from {before[name]} to {version}",
                 where=COMPONENTS,
                 remedy="build and apply each minor version in turn, never an earlier one: "
-                "recipes/clusters/runbook/update-the-cluster.md",
+                "recipes/docs/runbook/update-the-cluster.md",
             )
 
 

@@ -30,7 +30,7 @@ MAX_WORKERS: Final = 5000  # what Kubernetes is tested with
 # Longest list of something that concerns every machine. Validation takes time for each item and machine.
 MAX_ITEMS: Final = 32
 MAX_UPSTREAMS: Final = 15  # CoreDNS does not start with more (plugin forward)
-REFERENCE: Final = "recipes/clusters/README.md"
+REFERENCE: Final = "recipes/docs/reference/cluster-file.md"
 _LIFETIMES: Final = Lifetimes()
 
 

@@ -1,5 +1,5 @@
 # Three control planes, which also run etcd, and three workers. Each worker has a load balancer for the API servers.
-# README.md in this folder explains every key.
+# recipes/docs/reference/cluster-file.md explains every key.
 name: ha
 machineNetwork:
   subnet: 192.168.10.0/24

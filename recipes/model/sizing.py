@@ -1,7 +1,7 @@
 """Calculate settings, loads and recommended machines from the number of nodes.
 
 The templates in overlays/ take their values from this module. It also generates the tables in
-recipes/clusters/README.md.
+recipes/docs/reference/sizes.md.
 
 Settings in payloads change only at the steps of cluster.SCALES, so that adding one worker changes no payload. Values
 outside of payloads, such as loads and recommended machines, follow the exact number of nodes.

@@ -1,4 +1,4 @@
-"""Render overlays: directory trees with the files for the machines (see overlays/README.md).
+"""Render overlays: directory trees with the files for the machines (see recipes/docs/reference/overlays.md).
 
 The path of a file in its tree is its path on the machine. Files that end in `.j2` are Jinja templates. Templates of a
 payload can use cluster, sizing, role, arch and image. Templates of the node files (the tree `per-node`) can use
@@ -30,7 +30,7 @@ PER_NODE = "per-node"  # the only tree whose templates can use `node`
 TRUST = "trust"  # files for the OS image; in no payload
 CURRENT = "/opt/nodebake/current"  # where a machine has the contents of its payload
 AGENT = OVERLAYS.parent / "recipes" / "agent"
-RUNBOOK = OVERLAYS.parent / "recipes" / "clusters" / "runbook"  # copied to machines, which may be offline
+RUNBOOK = OVERLAYS.parent / "recipes" / "docs" / "runbook"  # copied to machines, which may be offline
 SNIPPETS = "snippets"  # parts that several templates include; never copied to a machine
 
 # TLS 1.2 cipher suites with forward secrecy and authenticated encryption. Go programs cannot choose those of TLS 1.3.

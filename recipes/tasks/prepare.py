@@ -56,7 +56,7 @@ def _warnings(build: Build) -> list[str]:
         warnings.append(
             f"choices.json is missing in {build.store_dir}. This build selects the sources of components and the "
             "versions of Debian packages again, so payloads may differ from those of installed machines "
-            "(recipes/clusters/runbook/restore-the-secret-store.md)"
+            "(recipes/docs/runbook/restore-the-secret-store.md)"
         )
     warnings += build.cluster.warnings
     expired = [node.name for node in build.cluster.nodes if build.secrets.life(node.name).install_by <= build.now]

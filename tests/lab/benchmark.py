@@ -11,9 +11,9 @@ from pathlib import Path
 from recipes.lab import host
 from recipes.lab.container import Container
 from recipes.lab.host import LAB, LabError
-from recipes.render.overlays import OVERLAYS
 from recipes.sources.golang import find_go
 from recipes.util.locks import locked
+from tests.support.runbook import REFERENCE
 
 PROFILE = "cis-1.12"
 _MODULE = "github.com/aquasecurity/kube-bench@v0.15.6"
@@ -42,8 +42,8 @@ def run_checks(machine: Container, *targets: str) -> dict[str, str]:
 
 
 def explained_checks() -> set[str]:
-    """Return the checks that overlays/README.md explains: those for which kube-bench warns on Nodebake's machines."""
-    return set(re.findall(r"^\| (\d+\.\d+\.\d+) \|", (OVERLAYS / "README.md").read_text(), re.MULTILINE))
+    """Return the checks that hardening.md explains: those for which kube-bench warns on Nodebake's machines."""
+    return set(re.findall(r"^\| (\d+\.\d+\.\d+) \|", (REFERENCE / "hardening.md").read_text(), re.MULTILINE))
 
 
 def _obtain(folder: Path = LAB / "kube-bench") -> Path:

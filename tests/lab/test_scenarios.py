@@ -118,7 +118,7 @@ def run_benchmark(
 ) -> Counter[str]:
     """Run kube-bench on a machine, and return the number of checks for each result.
 
-    Assert that no check fails or is skipped, and that overlays/README.md explains exactly the checks that warn.
+    Assert that no check fails or is skipped, and that hardening.md explains exactly the checks that warn.
 
     selects: returns whether to consider a check; all by default
     """

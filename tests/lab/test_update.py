@@ -40,7 +40,7 @@ def test_each_role_is_updated_and_goes_back(bake: Baker, lab_project: Project) -
         before = releases(lab)
         original = lab.cluster.file.read_text()
         workload.archive(lab_project.clusters / "new.tar", "lab.local/new:1")
-        page = lab_project.clusters / "runbook/README.md"  # it is in every payload
+        page = lab_project.root / "recipes/docs/runbook/README.md"  # it is in every payload
         page.write_text(page.read_text() + "\n")
         file = carry(plane, build(lab, lab_project, "maxPods: 90", "images: [busybox.tar, new.tar]"))
         lab.cluster.file.write_text(original)

@@ -6,7 +6,9 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
-RUNBOOK = Path(__file__).parents[2] / "recipes" / "clusters" / "runbook"
+DOCS = Path(__file__).parents[2] / "recipes" / "docs"
+REFERENCE = DOCS / "reference"
+RUNBOOK = DOCS / "runbook"
 
 
 class Step(NamedTuple):

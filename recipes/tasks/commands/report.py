@@ -195,7 +195,7 @@ def _addons(cluster: Cluster) -> str:
 def _size_of(cluster: Cluster) -> list[tuple[str, str]]:
     """Describe the limits and loads that follow from the number of nodes, and the recommended machines.
 
-    "Sizes" in recipes/clusters/README.md explains the values.
+    recipes/docs/reference/sizes.md explains the values.
     """
     size = sizing.for_cluster(cluster)
     nodes = len(cluster.kubelets)

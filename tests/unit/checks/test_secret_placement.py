@@ -25,6 +25,7 @@ from recipes.model.cluster import Cluster, Node, Registry
 from recipes.model.files import File
 from recipes.util.errors import BakeErrors
 from tests.support import artifacts, samples
+from tests.support.runbook import REFERENCE
 
 PASSWORD = "long-enough-password"
 OBJECTS = "/etc/nodebake/objects/10-cluster.yaml"
@@ -397,7 +398,7 @@ def test_the_audit_of_a_machine_does_not_slow_down_with_the_cluster(parts: artif
 
 
 def test_the_documentation_has_the_table() -> None:
-    text = (Path(__file__).parents[3] / "recipes" / "README.md").read_text()
+    text = (REFERENCE / "secrets.md").read_text()
     assert secret_placement.table() in text
 
 

@@ -20,6 +20,7 @@ from recipes.clusterfile import validation
 from recipes.model.cluster import BaseImage, Cluster, Endpoint, Link
 from recipes.util.errors import BakeError, BakeErrors, Location
 from tests.support import samples
+from tests.support.runbook import REFERENCE
 
 CLUSTERS = Path(validation.__file__).parent.parent / "clusters"
 NOW = datetime(2026, 11, 23, 12, tzinfo=UTC)
@@ -953,7 +954,7 @@ def test_any_values_under_known_keys(values: dict[str, Any], tmp_path: Path) -> 
 
 
 def test_the_reference_names_every_key() -> None:
-    reference = (CLUSTERS / "README.md").read_text()
+    reference = (REFERENCE / "cluster-file.md").read_text()
     schema = clusterfile.json_schema()
     shapes = [schema, *schema["$defs"].values()]
     keys = {key for shape in shapes for key in shape.get("properties", {})}
@@ -961,7 +962,7 @@ def test_the_reference_names_every_key() -> None:
 
 
 @pytest.mark.parametrize(
-    "document", [CLUSTERS.parent.parent / "README.md", CLUSTERS / "README.md"], ids=["project", "clusters"]
+    "document", [CLUSTERS.parent.parent / "README.md", REFERENCE / "cluster-file.md"], ids=["project", "clusters"]
 )
 def test_cluster_files_in_the_documentation_are_valid(document: Path, tmp_path: Path) -> None:
     examples = [

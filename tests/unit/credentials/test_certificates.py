@@ -25,6 +25,7 @@ from recipes.model.cluster import Cluster, Endpoint, KeyType, Node
 from recipes.model.files import File
 from recipes.model.lifetimes import Lifetimes
 from tests.support import samples
+from tests.support.runbook import REFERENCE
 
 NOW = datetime.now(UTC)  # handshakes use the computer's clock
 PLANE = samples.ha().control_planes[0]
@@ -677,5 +678,5 @@ def test_every_component_has_its_own_certificate() -> None:
 
 
 def test_the_documentation_has_the_table() -> None:
-    text = (Path(__file__).parents[3] / "recipes" / "README.md").read_text()
+    text = (REFERENCE / "certificates.md").read_text()
     assert f"\n\n{certificates.profile_table()}\n" in f"{text}\n"

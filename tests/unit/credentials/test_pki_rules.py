@@ -26,6 +26,7 @@ from recipes.credentials.store import Secrets
 from recipes.model.cluster import Cluster, Endpoint, KeyType
 from recipes.model.lifetimes import Lifetimes
 from tests.support import samples
+from tests.support.runbook import REFERENCE
 from tests.unit.credentials.test_certificates import data, embedded
 
 NOW = datetime(2026, 11, 23, 12, 0, tzinfo=UTC)
@@ -191,7 +192,7 @@ def test_each_bit_of_a_serial_number_depends_on_the_seed(tmp_path: Path) -> None
 
 
 def test_the_documentation_has_the_default_lifetimes() -> None:
-    text = (Path(__file__).parents[3] / "recipes" / "clusters" / "README.md").read_text()
+    text = (REFERENCE / "certificates.md").read_text()
     listed = dict(re.findall(r"^\| [^|]+ \| (\d+) days \| `([\w.]+)` \|$", text, re.MULTILINE))
     expected = {f"validity.{field.name}": getattr(Lifetimes(), field.name) for field in fields(Lifetimes)}
     expected["installBy"] = samples.ha().install_by

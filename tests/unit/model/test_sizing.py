@@ -6,7 +6,6 @@ import re
 from collections import Counter
 from dataclasses import replace
 from ipaddress import ip_network
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,8 +15,9 @@ from recipes.model import distribution, sizing
 from recipes.model.cluster import SCALES, Cluster, Node, Role, scale_of
 from tests.support import samples
 from tests.support.layout import payload
+from tests.support.runbook import REFERENCE
 
-README = (Path(__file__).parents[3] / "recipes" / "clusters" / "README.md").read_text()
+SIZES = (REFERENCE / "sizes.md").read_text()
 
 
 def of_size(workers: int) -> Cluster:
@@ -79,7 +79,7 @@ def test_the_documentation_has_what_the_kubelet_reserves() -> None:
     cpus = sum(int(entry["cpu"].removesuffix("m")) for entry in reserved) / 1000
     amounts = [*(entry["memory"] for entry in reserved), kubelet["evictionHard"]["memory.available"]]
     assert (cpus, sum(int(amount.removesuffix("Mi")) for amount in amounts)) == sizing.WORKER_OVERHEAD
-    assert f"{cpus} CPUs and {sizing.WORKER_OVERHEAD[1]} MiB" in README
+    assert f"{cpus} CPUs and {sizing.WORKER_OVERHEAD[1]} MiB" in SIZES
 
 
 def test_loads() -> None:
@@ -148,7 +148,7 @@ def test_recommended_machines_grow_with_the_nodes() -> None:
 
 
 def test_the_documentation_has_the_tables() -> None:
-    assert sizing.table() in README
-    assert sizing.machine_table() in README
-    assert sizing.payload_table() in README
-    assert f"less than {sizing.SYNC_LIMIT} ms" in README
+    assert sizing.table() in SIZES
+    assert sizing.machine_table() in SIZES
+    assert sizing.payload_table() in (REFERENCE / "thin-media.md").read_text()
+    assert f"less than {sizing.SYNC_LIMIT} ms" in SIZES
