@@ -3,7 +3,7 @@
 `doit` builds the whole cluster, `doit node:NAME` one machine. `doit list` lists the tasks.
 
 Arguments: cluster=FILE  secrets=DIR  key=FILE  source=release|modules  mirror=URL-or-DIR  images=DIR (doit lab)
-           registry=oci://HOST/REPOSITORY (doit publish)  include=all (doit update)  round=0|1|2
+           include=all (doit update)  round=0|1|2
 """
 
 from functools import partial
@@ -17,7 +17,7 @@ from recipes.tasks.prepare import prepare_build
 from recipes.tasks.steps.admin import AdminFiles, Schema
 from recipes.tasks.steps.disks import Bases, Disks
 from recipes.tasks.steps.machines import Renewals, Seeds
-from recipes.tasks.steps.payloads import Payloads, Publication, Volume
+from recipes.tasks.steps.payloads import Payloads, Volume
 from recipes.tasks.steps.sources import Binaries, Images, Packages
 from recipes.tasks.steps.update import UpdateFile
 
@@ -29,7 +29,6 @@ images = Images(build)
 payloads = Payloads(build)
 seeds = Seeds(build)
 bases = Bases(build)
-publication = Publication(build, argument("registry"))
 lab = LabCommands(build, argument("images"))
 
 DOIT_CONFIG = {
@@ -48,7 +47,6 @@ def task__store() -> Task:
 def task__check() -> Tasks:
     """fail before a long build instead of after it"""
     yield {"name": "base", "actions": [action(bases.check, machines("disk") or build.cluster.nodes)]}
-    yield {"name": "registry", "actions": [action(publication.repository)]}
     yield {"name": "lab", "actions": [action(lab.check)]}
 
 
@@ -101,11 +99,6 @@ def task_disk() -> Tasks:
 def task_volume() -> Tasks:
     """write the ISO with all payloads, for machines with thin media"""
     return tasks(Volume(build), needs=[payloads])
-
-
-def task_publish() -> Tasks:
-    """push the payloads to an OCI registry: the cluster file's payloadServer, or registry=oci://HOST/REPOSITORY"""
-    return tasks(publication, needs=[payloads], after=["_check:registry"])
 
 
 def task_admin() -> Task:

@@ -424,19 +424,6 @@ def url(text: str) -> str:
     return text
 
 
-def payload_server(text: str) -> str:
-    """Parse the URL of an HTTP server's folder, or a registry's repository: oci://host[:port]/repository, or
-    oci+http://... without TLS. Names are those of the OCI distribution specification."""
-    scheme, _, rest = text.partition("://")
-    if scheme not in ("oci", "oci+http"):
-        return url(text)
-    registry, _, repository = rest.partition("/")
-    if not re.fullmatch(_REPOSITORY, repository) or len(repository) > 255:
-        remedy = "Write it like oci://registry.example.internal:5000/nodebake, in lower case and without a tag."
-        raise Malformed(f"{_quote(text)} is not a repository of a registry", remedy)
-    return f"{scheme}://{registry_host(registry)}/{repository}"
-
-
 def registry_user(text: str) -> str:
     """Parse a user name for HTTP Basic authentication (RFC 7617), which ends at the first colon."""
     if ":" in text or not text.isprintable() or not text.strip():

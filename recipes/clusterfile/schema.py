@@ -85,8 +85,7 @@ Addresses = Annotated[AddressRange, *_text(fields.address_range, examples=["192.
 UserName = Annotated[str, *_text(fields.user_name, maxLength=32)]
 SshKey = Annotated[str, *_text(fields.ssh_key)]
 Url = Annotated[str, *_text(fields.url, format="uri")]
-_PAYLOAD_SERVERS: Final = ["http://192.168.10.2:8080", "oci://registry.example.internal/nodebake"]
-PayloadServer = Annotated[str, *_text(fields.payload_server, examples=_PAYLOAD_SERVERS)]
+PayloadServer = Annotated[str, *_text(fields.url, examples=["http://192.168.10.2:8080"])]
 RegistryHost = Annotated[str, *_text(fields.registry_host, examples=["registry.example.internal:5000"])]
 RegistryUser = Annotated[str, *_text(fields.registry_user)]
 Sha256 = Annotated[str, *_text(fields.sha256, pattern="^[0-9a-f]{64}$")]
@@ -257,7 +256,7 @@ class ClusterFile(Section):
     arch: Arch = Field("amd64", description="Processor architecture")
     media: Media = Field("full", description="What a machine's ISO contains. full: everything; thin: no payload")
     payload_server: PayloadServer | None = Field(
-        None, description="Where machines with thin media download the payload: a URL, or a repository in a registry"
+        None, description="URL of the folder from which machines with thin media download the payload"
     )
     pod_network: Literal["flannel", "none"] = Field(
         "flannel", description="Network of the pods. none: install your own with extraObjects"

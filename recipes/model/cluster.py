@@ -206,7 +206,7 @@ class Cluster:
     dns_domain: str
     dns_upstream: tuple[str, ...]  # empty: CoreDNS forwards no queries
     ntp: tuple[str, ...]
-    payload_server: str | None  # for thin media: URL of the folder with the payloads, or oci://host/repository
+    payload_server: str | None  # for thin media: URL of the folder with the payloads
     pod_network: Literal["flannel", "none"]
     flannel_backend: Literal["vxlan", "host-gw"]
     node_cidr_mask: int

@@ -26,32 +26,6 @@ class Fetch:
     after: int
 
 
-@dataclass(frozen=True, slots=True)
-class Repository:
-    """A repository in an OCI registry (OCI distribution specification v1.1)."""
-
-    registry: str  # "https://registry.example.internal:5000"
-    name: str
-
-    @property
-    def host(self) -> str:
-        return self.registry.partition("://")[2]
-
-    @property
-    def url(self) -> str:
-        """The base URL of the repository's blobs, manifests and uploads."""
-        return f"{self.registry}/v2/{self.name}"
-
-
-def repository(server: str) -> Repository | None:
-    """Return the repository that a payloadServer refers to, or None if it is a plain HTTP server."""
-    scheme, _, rest = server.partition("://")
-    host, _, name = rest.partition("/")
-    if scheme not in ("oci", "oci+http"):
-        return None
-    return Repository(f"{'http' if scheme == 'oci+http' else 'https'}://{host}", name)
-
-
 def fetch(cluster: Cluster, node: Node, *, sha256: str, size: int) -> Fetch | None:
     """Return how a machine downloads its payload, or None if it has full media, or nobody could serve it.
 
@@ -63,11 +37,7 @@ def fetch(cluster: Cluster, node: Node, *, sha256: str, size: int) -> Fetch | No
         planes = [plane.address for plane in cluster.control_planes if plane.name != node.name]
         urls = " ".join(f"https://{address}:{CONTENT_PORT}/payloads/{sha256}" for address in planes)
         return Fetch(urls, sha256, size, _after(cluster, node, size)) if urls else None
-    registry = repository(cluster.payload_server)
-    if registry is None:
-        url = f"{cluster.payload_server.rstrip('/')}/{node.role}-{node.arch}.img"
-    else:
-        url = f"{registry.url}/blobs/sha256:{sha256}"
+    url = f"{cluster.payload_server.rstrip('/')}/{node.role}-{node.arch}.img"
     return Fetch(url, sha256, size, _after(cluster, node, size))
 
 

@@ -67,13 +67,10 @@ class HttpClient:
     def close(self) -> None:
         self._session.close()
 
-    def request(
-        self, method: str, url: str, *accepted: int, retry: bool = True, **options: Any
-    ) -> tuple[requests.Response, bytes]:
+    def request(self, method: str, url: str, *accepted: int, **options: Any) -> tuple[requests.Response, bytes]:
         """Send a request. Return the response and the first MiB of its body.
 
         accepted: status codes
-        retry: send the request again after temporary errors; otherwise raise TemporaryError
         options: see requests.Session.request()
 
         Raises the exceptions of open() and check().
@@ -91,8 +88,6 @@ class HttpClient:
                     self.check(response, *accepted, details=_details(body))
                     return response, body
             except TemporaryError as error:
-                if not retry:
-                    raise
                 attempts += 1
                 self.wait(attempts, error)
 

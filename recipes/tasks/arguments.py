@@ -20,7 +20,7 @@ from recipes.tasks.fingerprint import PACKAGE, source_code
 from recipes.util.progress import for_this_terminal
 from recipes.util.statefile import StateFile
 
-ARGUMENTS = ("cluster", "secrets", "key", "source", "mirror", "images", "registry", "include", "round")
+ARGUMENTS = ("cluster", "secrets", "key", "source", "mirror", "images", "include", "round")
 
 
 def read_build() -> Build:

@@ -42,7 +42,6 @@ KINDS = (
     "node",
     "packages",
     "payload",
-    "publish",
     "schema",
     "volume",
 )
@@ -308,9 +307,6 @@ def test_a_build_ends_with_a_summary_and_the_next_steps(first: FirstBuild) -> No
         (("source=relaese",), ["source=relaese", "release, modules"]),
         (("secrets=",), ["cannot use secrets=: the value is empty"]),
         (("info", "worker-9"), ["no node worker-9", "worker-1 to worker-2"]),
-        (("publish",), ["no registry is named", "add registry=oci://HOST/REPOSITORY"]),
-        (("publish", "registry=http://r.test"), ["http://r.test is not a registry"]),
-        (("publish", "registry=oci://r.test"), ["cannot publish to registry=oci://r.test: ", "is not a repository"]),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, tuple) else "",
 )

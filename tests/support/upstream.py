@@ -20,7 +20,6 @@ _MODULES = {
     "cert-manager": ("cert-manager/cert-manager@v1.21.3", "s5xNJPfWSiBWLAxMmXw8runfcXMVVWM4kcMpZ1OODbY="),
     # The modules of later releases do not contain the programs.
     "cert-manager 1.11": ("cert-manager/cert-manager@v1.11.5", "K2LurvwIE4hIhODQZnkOW6ljYe3lVMAliS/to+gI05o="),
-    "distribution": ("distribution/distribution/v3@v3.1.2", "/Bv2YIqqSR00HiO49FT93hovy6r9IlrzwUDsJjCN5qg="),
     "katib": ("kubeflow/katib@v0.19.0", "uexj303nRkGtTFtTkY4McCt6J0TCtnerX3i3E7TRA5M="),
     "kube-prometheus": ("prometheus-operator/kube-prometheus@v0.18.0", "NHWLvZ1soAeLRC5BICwlga2p2Y33ICK4FXc4nxQ65T0="),
     "podinfo": (

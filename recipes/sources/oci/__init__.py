@@ -1,1 +1,1 @@
-"""Pull, push, write and check OCI images."""
+"""Pull, write and check OCI images."""

@@ -9,11 +9,10 @@ from typing import Any, get_args
 
 from recipes.formats import untrusted
 from recipes.model.cluster import Arch
-from recipes.model.distribution import Repository
 from recipes.sources.build_host import BuildHost
 from recipes.sources.download import LARGEST
 from recipes.sources.oci.reference import parse, server_of
-from recipes.sources.oci.registry import MANIFEST, Registry
+from recipes.sources.oci.registry import MANIFEST, Registry, Repository
 from recipes.util.errors import BakeError
 
 

@@ -9,15 +9,15 @@ import base64
 import re
 from collections.abc import Callable, Mapping
 from contextlib import closing
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, TypeVar
 from urllib.parse import urlsplit
 
 from recipes.formats import untrusted
-from recipes.model.distribution import Repository
 from recipes.sources.build_host import BuildHost
 from recipes.sources.download import fetch, fetch_unpinned, mirror_url
-from recipes.sources.http_client import HttpClient, NotServed, same_origin
+from recipes.sources.http_client import HttpClient, NotServed
 
 MANIFEST = "application/vnd.oci.image.manifest.v1+json"
 _TYPES = (
@@ -26,8 +26,25 @@ _TYPES = (
     MANIFEST,
     "application/vnd.docker.distribution.manifest.v2+json",
 )
-ACCEPT = {"Accept": ", ".join(_TYPES)}
+_ACCEPT = {"Accept": ", ".join(_TYPES)}
 Result = TypeVar("Result")
+
+
+@dataclass(frozen=True, slots=True)
+class Repository:
+    """A repository in an OCI registry (OCI distribution specification v1.1)."""
+
+    registry: str  # "https://registry.example.internal:5000"
+    name: str
+
+    @property
+    def host(self) -> str:
+        return self.registry.partition("://")[2]
+
+    @property
+    def url(self) -> str:
+        """The base URL of the repository's blobs and manifests."""
+        return f"{self.registry}/v2/{self.name}"
 
 
 class Registry:
@@ -35,7 +52,6 @@ class Registry:
 
     credentials: user and password. They are sent only over TLS, and only to the registry and to the token service that
         it names. Mirrors and the targets of redirects do not get them.
-    actions: what a token must permit
     """
 
     def __init__(
@@ -43,12 +59,10 @@ class Registry:
         repository: Repository,
         build_host: BuildHost,
         credentials: tuple[str, str] | None = None,
-        actions: Literal["pull", "pull,push"] = "pull",
     ) -> None:
         self.repository = repository
         self._build_host = build_host
         self._credentials = credentials if build_host.mirror is None else None
-        self._actions = actions
         self._login: dict[str, str] = {}  # the Authorization header, once the registry has required it
 
     def fetch(self, kind: Literal["blobs", "manifests"], digest: str, limit: int) -> Path:
@@ -60,9 +74,9 @@ class Registry:
         """
         url = f"{self.repository.url}/{kind}/{digest}"
         title = f"{self.repository.host}/{self.repository.name} ({kind.removesuffix('s')})"
-        accept = ACCEPT if kind == "manifests" else {}
-        return self.authorize(
-            url, lambda login: fetch(url, digest, self._build_host, title=title, headers=accept | login, limit=limit)
+        accept = _ACCEPT if kind == "manifests" else {}
+        return self._authorize(
+            lambda login: fetch(url, digest, self._build_host, title=title, headers=accept | login, limit=limit)
         )
 
     def fetch_tag(self, tag: str) -> bytes:
@@ -70,17 +84,15 @@ class Registry:
         url = f"{self.repository.url}/manifests/{tag}"
         limit = untrusted.LARGEST_DOCUMENT
         title = f"{self.repository.host}/{self.repository.name}:{tag}"
-        return self.authorize(
-            url, lambda login: fetch_unpinned(url, self._build_host, title=title, headers=ACCEPT | login, limit=limit)
+        return self._authorize(
+            lambda login: fetch_unpinned(url, self._build_host, title=title, headers=_ACCEPT | login, limit=limit)
         )
 
-    def authorize(self, url: str, send: Callable[[dict[str, str]], Result]) -> Result:
-        """Call send() with the Authorization header for a request to url, or without headers if none is needed.
+    def _authorize(self, send: Callable[[dict[str, str]], Result]) -> Result:
+        """Call send() with the Authorization header of the last login, or without headers before the first login.
 
         If the registry requires a login, log in and call send() again.
         """
-        if not same_origin(url, self.repository.url):  # an upload may continue on another host
-            return send({})
         try:
             return send(self._login)
         except NotServed as refusal:
@@ -119,7 +131,7 @@ class Registry:
 
     def _get_token(self, service: str, challenge: Mapping[str, str], password: dict[str, str]) -> dict[str, str]:
         """Return the Authorization header with a new token from a token service."""
-        scope = challenge.get("scope", f"repository:{self.repository.name}:{self._actions}")
+        scope = challenge.get("scope", f"repository:{self.repository.name}:pull")
         query = {"service": challenge.get("service", ""), "scope": scope}
         action = f"get a token for {self.repository.name}"
         remedies = {401: "check the user and the password for the registry"}

@@ -310,10 +310,9 @@ def _next_steps(build: Build) -> list[str]:
     if any(node.media == "thin" for node in build.cluster.nodes):
         server = build.cluster.payload_server or ""
         volume = _short(build.paths.volume)
-        upload = "doit publish" if server.startswith("oci") else f"copy {_short(build.paths.volume.parent)} there"
         steps.append(
             f"Machines with thin media also need {volume}, the same for all, or download their payload "
-            f"from {server} ({upload})."
+            f"from {server} (copy {_short(build.paths.volume.parent)} there)."
             if server
             else f"Attach {volume} to one control plane too. It serves the machines with thin media."
         )

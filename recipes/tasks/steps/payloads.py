@@ -1,4 +1,4 @@
-"""Steps that build, copy and publish payloads. All machines of one role and architecture share a payload."""
+"""Steps that build payloads and their ISO. All machines of one role and architecture share a payload."""
 
 from __future__ import annotations
 
@@ -8,19 +8,15 @@ from contextlib import ExitStack
 from functools import cached_property
 from pathlib import Path
 
-from recipes.clusterfile import fields
-from recipes.model import addons, distribution
-from recipes.model.distribution import Repository
+from recipes.model import addons
 from recipes.model.files import Fetched
 from recipes.render import overlays
 from recipes.sources import records
 from recipes.tasks import inputs
-from recipes.tasks.context import Build
 from recipes.tasks.fingerprint import digest_of_files
 from recipes.tasks.inputs import digest_of_overlays
 from recipes.tasks.steps.step import ClusterStep, PayloadKey, PayloadStep
 from recipes.util import atomic
-from recipes.util.errors import BakeError
 
 
 class Payloads(PayloadStep):
@@ -126,45 +122,3 @@ class Volume(ClusterStep):
         payloads = self.build.cluster.payloads
         images = {f"{role}-{arch}": built_payload(self.build, role, arch).path for role, arch in payloads}
         seed.write_payloads(images, self.build.paths.volume, mtime=self.build.mtime)
-
-
-class Publication(PayloadStep):
-    """Pushes payloads to an OCI registry.
-
-    registry: oci://HOST/REPOSITORY; None: the cluster file's payloadServer
-    """
-
-    def __init__(self, build: Build, registry: str | None) -> None:
-        super().__init__(build)
-        self._registry = registry
-
-    def repository(self) -> Repository:
-        """Return the registry that payloads are pushed to. Raises BakeError if the payload server is not a registry."""
-        try:
-            server = fields.payload_server(self._registry) if self._registry else self.build.cluster.payload_server
-        except fields.Malformed as error:
-            raise BakeError(
-                f"cannot publish to registry={self._registry}: {error.problem}", remedy=error.remedy
-            ) from error
-        repository = distribution.repository(server or "")
-        if repository is None:
-            raise BakeError(
-                f"cannot publish: {server} is not a registry" if server else "cannot publish: no registry is named",
-                where=None if self._registry else self.build.cluster.file,
-                remedy="add registry=oci://HOST/REPOSITORY to the command, or payloadServer: oci://HOST/REPOSITORY to "
-                "the cluster file",
-            )
-        return repository
-
-    def inputs(self, key: PayloadKey) -> None:
-        return None  # run each time, because only the registry knows what it already has
-
-    def outputs(self, key: PayloadKey) -> Sequence[Path]:
-        return []
-
-    def run(self, key: PayloadKey) -> None:
-        from recipes.artifacts import publish
-        from recipes.tasks.nodefiles import built_payload
-
-        payload = built_payload(self.build, *key)
-        print(publish.publish(self.build.cluster, *key, payload, self.repository(), self.build.host))

@@ -431,9 +431,9 @@ OUT_OF_REACH: dict[str, tuple[str, str, tuple[int, int], str, str]] = {
     ),
     "payload server by name": (
         SERVED,
-        "media: thin\npayloadServer: oci://registry.example.internal/nodebake",
+        "media: thin\npayloadServer: https://files.example.internal/nodebake",
         (9, 16),
-        "cannot reach the payload server registry.example.internal",
+        "cannot reach the payload server files.example.internal",
         "nameservers:",
     ),
     "payload server elsewhere": (

@@ -10,12 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from recipes.model.distribution import Repository
 from recipes.sources.build_host import BuildHost
 from recipes.sources.download import fetch
 from recipes.sources.http_client import NotServed
 from recipes.sources.oci.pull import pull_image
-from recipes.sources.oci.registry import Registry
 from recipes.util.errors import BakeError
 from recipes.util.progress import Lines
 from recipes.util.statefile import StateFile
@@ -123,18 +121,6 @@ def test_another_host_cannot_request_the_password_after_a_redirect(
     with pytest.raises(NotServed, match="401"):
         pull_image(f"{host(registry)}/team/app:1", DIGEST, "amd64", build_host, credentials=CREDENTIALS)
     assert registry.paths() == [PATH]
-
-
-def test_an_upload_that_continues_elsewhere_gets_no_login(
-    build_host: BuildHost, registry: Server, other: Server
-) -> None:
-    """It can continue on another host, or on the same host without TLS, as behind some proxies."""
-    registry.answers[PATH] = [protected(body(INDEX), 'Basic realm="x"', BASIC)]
-    client = Registry(Repository(registry.url, "team/app"), build_host, CREDENTIALS)
-    client.fetch("manifests", DIGEST, len(INDEX))
-    assert client.authorize(f"{registry.url}/upload", dict) == {"Authorization": BASIC}
-    assert client.authorize(f"{other.url}/upload", dict) == {}
-    assert client.authorize(f"http://{host(registry)}/upload", dict) == {}
 
 
 def test_passwords_from_netrc_are_not_sent(build_host: BuildHost, registry: Server, other: Server) -> None:
