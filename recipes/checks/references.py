@@ -179,9 +179,14 @@ def _paths(file: File, text: str) -> Iterator[Requirement]:
 
 
 def _commands(file: File, text: str) -> Iterator[Requirement]:
-    for name in sorted(shell.commands(text) - system_list("programs")):
-        places = tuple(f"{folder}/{name}" for folder in (f"{CURRENT}/bin", "/usr/bin", "/usr/sbin"))
-        yield Requirement(f"this file calls the program {name}, which is not in the artifact", file.path, places)
+    try:
+        names = shell.commands(text)
+    except shell.InvalidScript as error:
+        yield Requirement(f"cannot parse this shell script: {error}", file.path, remedy="correct the script's syntax")
+        return
+    for name in sorted(names - system_list("programs")):
+        paths = tuple(f"{folder}/{name}" for folder in (f"{CURRENT}/bin", "/usr/bin", "/usr/sbin"))
+        yield Requirement(f"this file calls the program {name}, which is not in the artifact", file.path, paths)
 
 
 def _unit(file: File, text: str) -> Iterator[Requirement]:

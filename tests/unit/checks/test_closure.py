@@ -235,6 +235,12 @@ def test_a_script_that_calls_a_missing_program_is_an_error(
 
 
 @in_both_parts
+def test_a_script_with_a_syntax_error_is_an_error(plane: list[File], in_node_files: bool, errors_of: Errors) -> None:
+    script = File("/usr/local/lib/tried", data=b"#!/bin/sh\nif true; then\n", mode=0o755)
+    assert "cannot parse this shell script: 2:" in errors_of([*plane, script], in_node_files=in_node_files)
+
+
+@in_both_parts
 def test_a_drop_in_without_its_unit_is_an_error(plane: list[File], in_node_files: bool, errors_of: Errors) -> None:
     part = File("/etc/systemd/system/absent.service.d/10.conf", data=b"[Service]\n")
     assert "extends the unit absent.service," in errors_of([*plane, part], in_node_files=in_node_files)

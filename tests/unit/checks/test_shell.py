@@ -1,10 +1,15 @@
-"""Test the parser of shell programs that the closure check uses."""
+"""Test how the closure check finds the programs that a shell script calls."""
 
 from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from recipes.checks import shell
+from recipes.util.errors import BakeError
 
 
 @pytest.mark.parametrize(
@@ -30,8 +35,31 @@ from recipes.checks import shell
             "cat <<END <<'RAW'\nnot; this $(alpha) `beta`\nEND\n$(nor-this)\nRAW\ngamma",
             {"cat", "alpha", "beta", "gamma"},
         ),
+        ("time alpha; \\beta; . ./file; [ -e x ] || :", {"alpha", "beta"}),
+        ("", set()),
         ("diff <(alpha) <(beta x) > >(gamma)", {"diff", "alpha", "beta", "gamma"}),
     ],
 )
 def test_names_in_command_position(text: str, names: set[str]) -> None:
     assert shell.commands(text) == names
+
+
+def test_a_syntax_error_is_reported_with_its_position() -> None:
+    with pytest.raises(shell.InvalidScript, match=r"^2:\d+: "):
+        shell.commands("alpha\nif beta; then")
+
+
+def test_shfmt_is_found_without_path_and_runs_once_per_script(monkeypatch: pytest.MonkeyPatch) -> None:
+    run = Mock(wraps=subprocess.run)
+    monkeypatch.setattr(subprocess, "run", run)
+    monkeypatch.setenv("PATH", "")
+    shell.commands.cache_clear()
+    assert shell.commands("alpha") == shell.commands("alpha") == {"alpha"}
+    assert run.call_count == 1
+
+
+def test_a_missing_shfmt_is_reported_with_a_remedy(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(shell, "_SHFMT", tmp_path / "shfmt")
+    shell.commands.cache_clear()
+    with pytest.raises(BakeError, match=r"(?s)cannot run shfmt.*pip install"):
+        shell.commands("alpha")
