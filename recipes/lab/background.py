@@ -203,12 +203,26 @@ def run_lab(build: Path, cluster_file: Path) -> None:
             write(folder / "ready", b"")
             while lab.namespaces.is_running:
                 time.sleep(1)
-                for machine in lab.machines.values():
-                    if machine.wants_reboot:
-                        machine.power_on()
-                        write(folder / "processes", processes(lab))
+                if restart_rebooted(lab):
+                    write(folder / "processes", processes(lab))
     finally:
         _remove_state_files(folder)
+
+
+def restart_rebooted(lab: Lab) -> bool:
+    """Switch on each machine that went off for a reboot. Return whether a machine was switched on.
+
+    An error is only logged, and the next call tries again. Ending the lab would delete the disks of all machines.
+    """
+    restarted = False
+    for machine in lab.machines.values():
+        if machine.wants_reboot:
+            try:
+                machine.power_on()
+                restarted = True
+            except (BakeError, OSError) as error:
+                log(f"cannot switch {machine.name} on again: {error}")
+    return restarted
 
 
 def _end(*_: object) -> None:
@@ -234,11 +248,12 @@ def boot(lab: Lab) -> None:
     steps = dict.fromkeys(lab.machines, progress.BOOTING)
 
     def all_ready() -> bool:
+        restart_rebooted(lab)
         nodes: dict[str, bool] = {}
         with suppress(LabError):  # no API server answers yet
             nodes = _nodes(lab, "--request-timeout=3s")  # a starting API server would block much longer
         for name, machine in lab.machines.items():
-            if not machine.is_on:
+            if not machine.is_on and not machine.wants_reboot:
                 raise WentOff(f"the machine went off\n{machine.console[-2000:]}", where=name)
             step = progress.step(machine.console, nodes.get(name))
             if step != steps[name]:
@@ -270,10 +285,18 @@ def processes(lab: Lab) -> bytes:
     """Return the file in which the lab's commands look up machines.
 
     Each line has a name, a PID and a network namespace. The first line, with the name "-", is the lab itself.
+    Machines that are off, or are going off, have no line.
     """
-    pids = {"-": lab.namespaces.pid} | {name: machine.pid for name, machine in lab.machines.items() if machine.is_on}
-    lines = [f"{name} {pid} {Path(f'/proc/{pid}/ns/net').readlink()}\n" for name, pid in pids.items()]
+    lines = [_process_line("-", lab.namespaces.pid)]
+    for name, machine in lab.machines.items():
+        # A machine can go off at any moment, so asking first whether it is on would not prevent these errors.
+        with suppress(BakeError, OSError):
+            lines.append(_process_line(name, machine.pid))
     return "".join(lines).encode()
+
+
+def _process_line(name: str, pid: int) -> str:
+    return f"{name} {pid} {Path(f'/proc/{pid}/ns/net').readlink()}\n"
 
 
 def kubeconfig(admin_conf: Path, port: int) -> bytes:

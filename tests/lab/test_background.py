@@ -1,4 +1,4 @@
-"""Tests of `doit lab` from an operator's view. Only the last tests boot a machine."""
+"""Tests of `doit lab` from an operator's view."""
 
 from __future__ import annotations
 
@@ -6,14 +6,9 @@ import gzip
 import json
 import os
 import re
-import shlex
 import shutil
 import signal
-import socket
 import subprocess
-import sys
-import threading
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -21,13 +16,12 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-import yaml
 
 from recipes.clusterfile import validation
-from recipes.lab import background, host, progress, relay, rootfs
+from recipes.lab import background, host, rootfs
 from recipes.lab.host import LabError
 from recipes.lab.machine import wait
-from tests.conftest import ROOT, Project, copy_project
+from tests.conftest import Project, copy_project
 from tests.lab import workload
 from tests.lab.outside import Host
 
@@ -36,138 +30,15 @@ name: trial
 machineNetwork: {subnet: 192.168.10.0/24}
 nodes:
   - {name: only, role: control-plane, address: 192.168.10.11, mac: "52:54:00:00:10:0b"}
+  - {name: worker-1, role: worker, address: 192.168.10.21, mac: "52:54:00:00:10:15"}
 """
-ADMIN = {
-    "apiVersion": "v1",
-    "kind": "Config",
-    "clusters": [
-        {"name": f"c-{name}", "cluster": {"server": f"https://{name}:6443", "certificate-authority-data": "Q0E="}}
-        for name in ("one", "two")
-    ],
-    "contexts": [{"name": name, "context": {"cluster": f"c-{name}", "user": "admin"}} for name in ("one", "two")],
-    "current-context": "two",
-    "users": [{"name": "admin", "user": {"client-key-data": "S0VZ"}}],
-}
-
-
-# ---- tests that boot no machine
-
-
-def test_the_kubeconfig_points_to_the_loopback_address(tmp_path: Path) -> None:
-    (tmp_path / "admin.conf").write_text(yaml.safe_dump(ADMIN))
-    config = yaml.safe_load(background.kubeconfig(tmp_path / "admin.conf", 4711))
-    assert config["clusters"] == [
-        {"name": "c-one", "cluster": {"server": "https://127.0.0.1:4711", "certificate-authority-data": "Q0E="}}
-    ]
-    assert [context["name"] for context in config["contexts"]] == [config["current-context"]] == ["one"]
-    assert config["users"] == ADMIN["users"]
-
-
-def test_image_archives_are_found_by_their_suffix(tmp_path: Path) -> None:
-    for name in ("b.tar", "a.tar.gz", "c.tgz", "notes.txt", "d.tar.sig"):
-        (tmp_path / name).touch()
-    assert [path.name for path in background.archives(tmp_path)] == ["a.tar.gz", "b.tar", "c.tgz"]
 
 
 def test_unsupported_architectures_are_reported(tmp_path: Path) -> None:
-    (tmp_path / "arm.yaml").write_text(CLUSTER.replace("role:", "arch: arm64, role:"))
+    (tmp_path / "arm.yaml").write_text(CLUSTER.replace("role:", "arch: arm64, role:", 1))
     cluster = validation.load(tmp_path / "arm.yaml", now=datetime.now(UTC))
     with pytest.raises(LabError, match=r"supports only amd64, not only \(arm64\)"):
         background.check(cluster, None)
-
-
-def test_the_current_step_is_read_from_the_console() -> None:
-    console = (
-        "[  OK  ] Reached target basic.target.\r\n[   12.1] sh[297]: first-boot: checking that this machine is only\r\n"
-    )
-    assert progress.step("", None) == "booting"
-    assert progress.step(console, None) == "checking that this machine is only"
-    console += "[   12.2] sh[297]: first-boot: WARNING: etcd's disk is slow\r\n"
-    assert progress.step(console, None) == "checking that this machine is only"
-    console += "[   12.3] sh[297]: first-boot: swap is on: /dev/vdb\r\n[   12.3] sh[297]:   -> turn it off\r\n"
-    assert progress.step(console, None) == "swap is on: /dev/vdb -> turn it off"
-    console += "[   12.4] sh[297]: first-boot: waiting since 2026-12-01 10:00 UTC: etcd is starting\r\n"
-    assert progress.step(console, None) == "waiting: etcd is starting"
-    assert progress.step(console, False) == "joined the cluster, not Ready yet"
-    assert progress.step(console, True) == "Ready"
-
-
-SHOW = """
-from recipes.lab.progress import Display
-with Display(["one", "two"]) as display:
-    for line in ("preparing", "one: booting", "two: booting", "one: booting", "one: Ready"):
-        display.show(line)
-"""
-
-
-def test_a_terminal_shows_one_line_for_each_machine() -> None:
-    shown = shown_on_a_terminal(TERM="xterm")
-    last = shown.rpartition("\x1b[2K")[2]  # the last redraw
-    assert "preparing" in shown
-    assert re.search(r"^one  \x1b\[32mReady after \d+ s", last) and re.search(r"\ntwo  booting, \d+ s", last)
-    assert "\x1b[32m" not in shown_on_a_terminal(TERM="xterm", NO_COLOR="1")
-
-
-def shown_on_a_terminal(**environment: str) -> str:
-    command = ["script", "--quiet", "--return", "--command", shlex.join([sys.executable, "-c", SHOW]), "/dev/null"]
-    return subprocess.run(command, cwd=ROOT, env={**os.environ, **environment}, capture_output=True, text=True).stdout
-
-
-def test_a_log_has_one_line_for_each_step() -> None:
-    result = subprocess.run([sys.executable, "-c", SHOW], cwd=ROOT, capture_output=True, text=True)
-    assert re.sub(r"\d+ s", "N s", result.stdout).splitlines() == [
-        "preparing",
-        "one: booting (N s)",
-        "two: booting (N s)",
-        "one: Ready (N s)",
-    ]
-
-
-def test_the_port_depends_only_on_the_clusters_name() -> None:
-    with relay.listen("one") as first, relay.listen("one") as second, relay.listen("two") as other:
-        port = first.getsockname()[1]
-        assert len({port, second.getsockname()[1], other.getsockname()[1]}) == 3
-    with relay.listen("one") as again:
-        assert again.getsockname()[1] == port
-
-
-@pytest.fixture
-def relayed() -> Iterator[socket.socket]:
-    """A connection through the relay to a server that returns all data after the client has finished sending.
-
-    The relay first tries another control plane, which does not answer.
-    """
-
-    def serve(server: socket.socket) -> None:
-        connection, _ = server.accept()
-        with connection:
-            data = b"".join(iter(lambda: connection.recv(1 << 16), b""))
-            connection.sendall(b"received " + data)
-
-    with socket.create_server(("127.0.0.99", 6443)) as plane, socket.create_server(("127.0.0.1", 0)) as server:
-        threading.Thread(target=serve, args=(plane,), daemon=True).start()
-        threading.Thread(target=relay.serve, args=(server.dup(), ["127.0.0.98", "127.0.0.99"]), daemon=True).start()
-        with socket.create_connection(server.getsockname(), timeout=10) as client:
-            yield client
-
-
-def test_the_relay_copies_data_in_both_directions(relayed: socket.socket) -> None:
-    sent = os.urandom(3_000_000)
-    relayed.sendall(sent)
-    relayed.shutdown(socket.SHUT_WR)
-    assert b"".join(iter(lambda: relayed.recv(1 << 16), b"")) == b"received " + sent
-
-
-def test_the_relay_keeps_idle_connections_open(relayed: socket.socket) -> None:
-    """A Kubernetes watch may be silent for longer than the relay's connection timeout."""
-    relayed.sendall(b"a")
-    time.sleep(3.5)
-    relayed.sendall(b"b")
-    relayed.shutdown(socket.SHUT_WR)
-    assert b"".join(iter(lambda: relayed.recv(1 << 16), b"")) == b"received ab"
-
-
-# ---- tests with a machine
 
 
 @dataclass(frozen=True)
@@ -308,7 +179,7 @@ def test_a_lab_starts_after_an_interrupted_and_a_killed_one(operator: Trial, tmp
     (tmp_path / "busybox.tar.gz").write_bytes(gzip.compress(workload.archive(tmp_path / "busybox").read_bytes(), 1))
     output = operator.doit("lab", f"images={tmp_path}")
     assert "only: booting (" in output and "only: Ready (" in output and "loading busybox.tar.gz on only" in output
-    assert "only   Ready    control-plane" in output, "the output of kubectl get nodes is missing"
+    assert re.search(r"only +Ready +control-plane", output), "the output of kubectl get nodes is missing"
     assert (operator.folder / "kubeconfig").stat().st_mode & 0o777 == 0o600
 
     output = operator.doit("lab", fails=True)
@@ -324,15 +195,25 @@ def test_a_lab_starts_after_an_interrupted_and_a_killed_one(operator: Trial, tmp
     workload.archive(tmp_path / "later.tar", name="lab.local/later:1")
     operator.run("load", f"{tmp_path}/later.tar")
     assert "lab.local/later" in operator.run("shell", "only", "crictl", "images")
-    assert operator.run("run", "kubectl", "get", "nodes", "-o", "name") == "node/only\n"
+    assert operator.run("run", "kubectl", "get", "nodes", "-o", "name") == "node/only\nnode/worker-1\n"
     assert operator.project.host.connect("192.168.10.11", 6443) == "connected\n"
 
-    before = (operator.folder / "processes").read_text()
-    operator.run("shell", "only", "systemctl", "reboot")
-    wait(lambda: (operator.folder / "processes").read_text() != before, 120, "the machine boots again")
-    assert operator.run("shell", "only", "hostname") == "only\n"
+    reboot_all_machines(operator)
 
     assert "The lab has stopped." in operator.doit("lab:down")
     assert operator.processes() == [] and not (operator.folder / "kubeconfig").exists()
     assert "This cluster has no running lab." in operator.doit("lab:down")
     shutil.rmtree(tmp_path)
+
+
+def reboot_all_machines(operator: Trial) -> None:
+    """Reboot the machines at the same time. The lab must start them again, with their disks."""
+    machines = ("only", "worker-1")
+    for name in machines:
+        operator.run("shell", name, "touch", "/root/kept", "/run/before-reboot")
+    for name in machines:
+        operator.run("shell", name, "systemd-run", "--on-active=2", "systemctl", "reboot")
+    has_rebooted = "test -e /root/kept && test ! -e /run/before-reboot && hostname"
+    for name in machines:
+        output = wait(partial(operator.run, "shell", name, "sh", "-c", has_rebooted), 180, f"{name} has rebooted")
+        assert output == f"{name}\n"

@@ -1,0 +1,190 @@
+"""The parts of `doit lab` that need no machine: kubeconfig, progress, relay, and the list of machines."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+from typing import cast
+
+import pytest
+import yaml
+
+from recipes.lab import background, progress, relay
+from recipes.lab.host import LabError
+from recipes.lab.lab import Lab
+from recipes.lab.machine import WentOff
+from tests.conftest import ROOT
+
+ADMIN = {
+    "apiVersion": "v1",
+    "kind": "Config",
+    "clusters": [
+        {"name": f"c-{name}", "cluster": {"server": f"https://{name}:6443", "certificate-authority-data": "Q0E="}}
+        for name in ("one", "two")
+    ],
+    "contexts": [{"name": name, "context": {"cluster": f"c-{name}", "user": "admin"}} for name in ("one", "two")],
+    "current-context": "two",
+    "users": [{"name": "admin", "user": {"client-key-data": "S0VZ"}}],
+}
+
+
+def test_the_kubeconfig_points_to_the_loopback_address(tmp_path: Path) -> None:
+    (tmp_path / "admin.conf").write_text(yaml.safe_dump(ADMIN))
+    config = yaml.safe_load(background.kubeconfig(tmp_path / "admin.conf", 4711))
+    assert config["clusters"] == [
+        {"name": "c-one", "cluster": {"server": "https://127.0.0.1:4711", "certificate-authority-data": "Q0E="}}
+    ]
+    assert [context["name"] for context in config["contexts"]] == [config["current-context"]] == ["one"]
+    assert config["users"] == ADMIN["users"]
+
+
+def test_image_archives_are_found_by_their_suffix(tmp_path: Path) -> None:
+    for name in ("b.tar", "a.tar.gz", "c.tgz", "notes.txt", "d.tar.sig"):
+        (tmp_path / name).touch()
+    assert [path.name for path in background.archives(tmp_path)] == ["a.tar.gz", "b.tar", "c.tgz"]
+
+
+def test_the_current_step_is_read_from_the_console() -> None:
+    console = (
+        "[  OK  ] Reached target basic.target.\r\n[   12.1] sh[297]: first-boot: checking that this machine is only\r\n"
+    )
+    assert progress.step("", None) == "booting"
+    assert progress.step(console, None) == "checking that this machine is only"
+    console += "[   12.2] sh[297]: first-boot: WARNING: etcd's disk is slow\r\n"
+    assert progress.step(console, None) == "checking that this machine is only"
+    console += "[   12.3] sh[297]: first-boot: swap is on: /dev/vdb\r\n[   12.3] sh[297]:   -> turn it off\r\n"
+    assert progress.step(console, None) == "swap is on: /dev/vdb -> turn it off"
+    console += "[   12.4] sh[297]: first-boot: waiting since 2026-12-01 10:00 UTC: etcd is starting\r\n"
+    assert progress.step(console, None) == "waiting: etcd is starting"
+    assert progress.step(console, False) == "joined the cluster, not Ready yet"
+    assert progress.step(console, True) == "Ready"
+
+
+SHOW = """
+from recipes.lab.progress import Display
+with Display(["one", "two"]) as display:
+    for line in ("preparing", "one: booting", "two: booting", "one: booting", "one: Ready"):
+        display.show(line)
+"""
+
+
+def test_a_terminal_shows_one_line_for_each_machine() -> None:
+    shown = shown_on_a_terminal(TERM="xterm")
+    last = shown.rpartition("\x1b[2K")[2]  # the last redraw
+    assert "preparing" in shown
+    assert re.search(r"^one  \x1b\[32mReady after \d+ s", last) and re.search(r"\ntwo  booting, \d+ s", last)
+    assert "\x1b[32m" not in shown_on_a_terminal(TERM="xterm", NO_COLOR="1")
+
+
+def shown_on_a_terminal(**environment: str) -> str:
+    command = ["script", "--quiet", "--return", "--command", shlex.join([sys.executable, "-c", SHOW]), "/dev/null"]
+    return subprocess.run(command, cwd=ROOT, env={**os.environ, **environment}, capture_output=True, text=True).stdout
+
+
+def test_a_log_has_one_line_for_each_step() -> None:
+    result = subprocess.run([sys.executable, "-c", SHOW], cwd=ROOT, capture_output=True, text=True)
+    assert re.sub(r"\d+ s", "N s", result.stdout).splitlines() == [
+        "preparing",
+        "one: booting (N s)",
+        "two: booting (N s)",
+        "one: Ready (N s)",
+    ]
+
+
+def test_the_port_depends_only_on_the_clusters_name() -> None:
+    with relay.listen("one") as first, relay.listen("one") as second, relay.listen("two") as other:
+        port = first.getsockname()[1]
+        assert len({port, second.getsockname()[1], other.getsockname()[1]}) == 3
+    with relay.listen("one") as again:
+        assert again.getsockname()[1] == port
+
+
+@pytest.fixture
+def relayed() -> Iterator[socket.socket]:
+    """A connection through the relay to a server that returns all data after the client has finished sending.
+
+    The relay first tries another control plane, which does not answer.
+    """
+
+    def serve(server: socket.socket) -> None:
+        connection, _ = server.accept()
+        with connection:
+            data = b"".join(iter(lambda: connection.recv(1 << 16), b""))
+            connection.sendall(b"received " + data)
+
+    with socket.create_server(("127.0.0.99", 6443)) as plane, socket.create_server(("127.0.0.1", 0)) as server:
+        threading.Thread(target=serve, args=(plane,), daemon=True).start()
+        threading.Thread(target=relay.serve, args=(server.dup(), ["127.0.0.98", "127.0.0.99"]), daemon=True).start()
+        with socket.create_connection(server.getsockname(), timeout=10) as client:
+            yield client
+
+
+def test_the_relay_copies_data_in_both_directions(relayed: socket.socket) -> None:
+    sent = os.urandom(3_000_000)
+    relayed.sendall(sent)
+    relayed.shutdown(socket.SHUT_WR)
+    assert b"".join(iter(lambda: relayed.recv(1 << 16), b"")) == b"received " + sent
+
+
+def test_the_relay_keeps_idle_connections_open(relayed: socket.socket) -> None:
+    """A Kubernetes watch may be silent for longer than the relay's connection timeout."""
+    relayed.sendall(b"a")
+    time.sleep(3.5)
+    relayed.sendall(b"b")
+    relayed.shutdown(socket.SHUT_WR)
+    assert b"".join(iter(lambda: relayed.recv(1 << 16), b"")) == b"received ab"
+
+
+@dataclass
+class RebootingMachine:
+    """A machine in one of the states that a reboot passes through. `init` is a PID, or the error of looking for it."""
+
+    name: str
+    init: int | Exception
+    wants_reboot: bool = False
+    is_on: bool = True
+
+    @property
+    def pid(self) -> int:
+        if isinstance(self.init, Exception):
+            raise self.init
+        return self.init
+
+    def power_on(self) -> None:
+        if isinstance(self.init, Exception):
+            raise self.init
+        self.wants_reboot = False
+
+
+def lab_of(*machines: RebootingMachine) -> Lab:
+    namespaces = SimpleNamespace(pid=os.getpid())
+    return cast(Lab, SimpleNamespace(namespaces=namespaces, machines={machine.name: machine for machine in machines}))
+
+
+def test_machines_that_are_going_off_are_not_listed() -> None:
+    with subprocess.Popen(["true"]) as ended:
+        ended.wait()
+    lab = lab_of(
+        RebootingMachine("init-has-ended", ended.pid),
+        RebootingMachine("ended-while-starting", WentOff("the machine went off")),
+        RebootingMachine("running", os.getpid()),
+    )
+    assert [line.split()[0] for line in background.processes(lab).decode().splitlines()] == ["-", "running"]
+
+
+def test_a_machine_that_cannot_restart_does_not_end_the_lab(capsys: pytest.CaptureFixture[str]) -> None:
+    failing = RebootingMachine("failing", LabError("no network card"), wants_reboot=True)
+    other = RebootingMachine("other", os.getpid(), wants_reboot=True)
+    assert background.restart_rebooted(lab_of(failing, other))
+    assert failing.wants_reboot and not other.wants_reboot
+    assert "cannot switch failing on again: no network card" in capsys.readouterr().out
