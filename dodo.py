@@ -16,7 +16,7 @@ from recipes.tasks.doit_plugin import Task, Tasks, action, argument, task, tasks
 from recipes.tasks.prepare import prepare_build
 from recipes.tasks.steps.admin import AdminFiles, Schema
 from recipes.tasks.steps.disks import Bases, Disks
-from recipes.tasks.steps.machines import Renewals, Seeds
+from recipes.tasks.steps.machines import Seeds
 from recipes.tasks.steps.payloads import Payloads, Volume
 from recipes.tasks.steps.sources import Binaries, Images, Packages
 from recipes.tasks.steps.update import UpdateFile
@@ -79,11 +79,6 @@ def task_update() -> Task:
     """write the one file that updates a running cluster: update.iso, and the same as update.tar"""
     step = UpdateFile(build, is_complete=argument("include", one_of=["all"]) is not None)
     return task(step, after=["node", "volume", "admin"])
-
-
-def task_certs() -> Tasks:
-    """build a small tarball with new certificates for a running machine"""
-    return tasks(Renewals(build), needs=[payloads], keys=machines("certs"))
 
 
 def task_base() -> Tasks:

@@ -53,9 +53,6 @@ class Paths:
     def seed(self, node: Node) -> Path:
         return self.seeds / f"{node.name}.iso"
 
-    def certs(self, node: Node) -> Path:
-        return self.folder / "certs" / f"{node.name}.tar"
-
     def base(self, arch: Arch) -> Path:
         """The base disk of disk images, if it is built here and not the operator's own."""
         return self.folder / "bases" / f"{arch}.raw"
@@ -92,7 +89,7 @@ class Paths:
     @property
     def artifacts(self) -> list[Path]:
         """All existing files in the build folder that steps have written, including those of removed machines."""
-        folders = (self.folder / kind for kind in ("payloads", "nodes", "seeds", "bases", "disks", "certs"))
+        folders = (self.folder / kind for kind in ("payloads", "nodes", "seeds", "bases", "disks"))
         others = (
             self.folder / RECORD,
             *self.folder.glob("*.conf"),

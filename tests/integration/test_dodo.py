@@ -35,7 +35,6 @@ from tests.unit.formats.test_gpt import partitioned
 KINDS = (
     "base",
     "binaries",
-    "certs",
     "admin",
     "disk",
     "images",
@@ -342,7 +341,7 @@ def test_the_error_of_a_failed_task_is_reported_once(small: BuildHost) -> None:
     assert len(starts) == 1 and re.match(r"ERROR: \S+signing\.key: .*damaged", starts[0])
 
 
-# ---- rekey and certs ------------------------------------------------------------------------------------------------
+# ---- rekey ----------------------------------------------------------------------------------------------------------
 
 
 def read_from(tarball: Path, path: str) -> bytes:
@@ -384,29 +383,18 @@ def test_rekeying_a_worker_rebuilds_it_and_the_control_planes(small: BuildHost) 
     assert small.digests() == digests, "the same store gives the same bytes"
 
 
-def test_a_renewal_has_only_the_node_files(small: BuildHost) -> None:
+def test_rekeying_a_control_plane_and_an_administrator_renews_their_files(small: BuildHost) -> None:
     before = small.times()
     output = small.doit("rekey", "control-1", "admin.conf")
     assert re.search(r"control-1 +11, until 20\d\d-\d\d-\d\d +[a-z0-9]{6} -> [a-z0-9]{6}", output), output
     assert re.search(r"admin\.conf +1, until 20\d\d-\d\d-\d\d", output), output
     admin = (small.build / "admin.conf").read_bytes()
-    output = small.doit("certs:control-1", "certs:worker-1")
-    assert tasks_in(output) == {"certs:control-1", "certs:worker-1"}
-    assert "nodebake apply DIR" in output and re.search(r"control-1 +\S+certs/control-1.tar +\d", output), output
     assert small.times() == before
     small.doit()
     assert (small.build / "admin.conf").read_bytes() != admin
-    for name in ("control-1", "worker-1"):
-        assert sha256(small.build / f"certs/{name}.tar") == sha256(small.build / f"nodes/{name}.tar")
-        assert (small.build / f"certs/{name}.tar").stat().st_mode & 0o777 == 0o600
-    output = small.doit("verify", str(small.build / "certs/control-1.tar"))
+    assert artifacts_of("control-1") <= changed(before, small.times())
+    output = small.doit("verify", str(small.build / "nodes/control-1.tar"))
     assert "control-1 (control-plane, amd64) of the cluster small, intact" in output
-
-
-def test_a_machine_with_full_media_has_a_small_renewal(apart: BuildHost) -> None:
-    apart.doit("certs:etcd-1")
-    assert (apart.build / "certs/etcd-1.tar").stat().st_size < 200_000
-    assert "etcd-1 (etcd, amd64)" in apart.doit("verify", str(apart.build / "certs/etcd-1.tar"))
 
 
 def test_wrong_names_for_rekey_are_reported(small: BuildHost) -> None:

@@ -110,9 +110,9 @@ def finish(build: Build, selected: Sequence[str]) -> None:
 
     selected: names of doit tasks, such as node, node:worker-3 or disk
     """
-    if "lab" in selected or {"node", "disk", "certs", "update"} & {name.partition(":")[0] for name in selected}:
+    if "lab" in selected or {"node", "disk", "update"} & {name.partition(":")[0] for name in selected}:
         history.remember(build)
-    for kind, describe in (("node", report.summary), ("disk", report.disks), ("certs", report.renewals)):
+    for kind, describe in (("node", report.summary), ("disk", report.disks)):
         names = {name for task in selected for part, _, name in [task.partition(":")] if part == kind}
         if names:
             nodes = [node for node in build.cluster.nodes if kind in selected or node.name in names]

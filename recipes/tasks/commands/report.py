@@ -81,24 +81,6 @@ def update(build: Build) -> str:
     )
 
 
-def renewals(build: Build, nodes: Sequence[Node]) -> str:
-    """Describe the tarballs with new certificates: sizes, expiry dates, and how to apply them."""
-
-    def row(node: Node) -> Sequence[str]:
-        renewal = build.paths.certs(node)
-        return node.name, _short(renewal), _size(renewal), _first_expiry(build, node)
-
-    lines = ["", *_machine_table(("MACHINE", "RENEWAL", "SIZE", "CERTIFICATES EXPIRE"), nodes, row), ""]
-    lines += [
-        "Next, on one machine at a time:",
-        "  1. Copy its renewal to a folder DIR of the machine, and name the copy node.tar.",
-        "  2. Run nodebake apply DIR",
-        "A renewal works only on a machine that has the payload of the last build.",
-        "Renewals contain secrets, like the seeds.",
-    ]
-    return "\n".join(lines)
-
-
 def _machine_table(head: Sequence[str], nodes: Sequence[Node], row: Callable[[Node], Sequence[str]]) -> list[str]:
     """Return a table with one row for each machine, and a last line if the table is cut."""
     shown = nodes if len(nodes) <= ROWS else nodes[: ROWS // 2]

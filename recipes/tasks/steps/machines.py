@@ -17,7 +17,9 @@ if TYPE_CHECKING:
     from recipes.tasks.nodefiles import NodeFiles
 
 
-class _NodeFilesStep(MachineStep):
+class Seeds(MachineStep):
+    """Builds a machine's tarball and its seed ISO."""
+
     def inputs(self, key: Node) -> Mapping[str, object]:
         build = self.build
         token = build.secrets.tokens.get(key.name)
@@ -53,10 +55,6 @@ class _NodeFilesStep(MachineStep):
 
         return NodeFiles(self.build)
 
-
-class Seeds(_NodeFilesStep):
-    """Builds a machine's tarball and its seed ISO."""
-
     def outputs(self, key: Node) -> Sequence[Path]:
         return [self.build.paths.seed(key), self.build.paths.tarball(key)]
 
@@ -79,18 +77,3 @@ class Seeds(_NodeFilesStep):
         full = key.media == "full"
         node.write(packed, paths.tarball(key), build.secrets, mtime=build.mtime, payload=payload, full=full)
         seed.write(documents, paths.tarball(key), paths.seed(key), mtime=build.mtime)
-
-
-class Renewals(_NodeFilesStep):
-    """Builds a tarball with new certificates for a running machine. It has only the node files, and no payload."""
-
-    def outputs(self, key: Node) -> Sequence[Path]:
-        return [self.build.paths.certs(key)]
-
-    def run(self, key: Node) -> None:
-        from recipes.artifacts import node
-
-        build = self.build
-        payload = self.files.payload_of(key)
-        packed = node.pack(self.files.checked(key), mtime=build.mtime)
-        node.write(packed, build.paths.certs(key), build.secrets, mtime=build.mtime, payload=payload, full=False)
