@@ -252,13 +252,6 @@ class Cluster:
         remedy = f"{suggestion}Use one of {join_ranges(names)}."
         raise BakeError(f"the cluster {self.name} has no node {name}", where=self.file, remedy=remedy)
 
-    @property
-    def files(self) -> tuple[Path, ...]:
-        """Absolute paths of all files on the build host that the cluster file refers to."""
-        texts = (*self.images, *(image.location for image in self.base_images))
-        of_registries = (path for registry in self.registries for path in (registry.ca, registry.password_file) if path)
-        return (*self.extra_objects, *of_registries, *(Path(text) for text in texts if text.startswith("/")))
-
     def with_role(self, role: Role) -> tuple[Node, ...]:
         return tuple(node for node in self.nodes if node.role == role)
 

@@ -9,14 +9,14 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import cast, get_args
 
-from recipes.clusterfile import cached
+from recipes.clusterfile import validation
 from recipes.credentials import store
 from recipes.credentials.encryption import Key
 from recipes.model.cluster import Node, Source
 from recipes.sources.build_host import BuildHost
 from recipes.tasks.context import Build
 from recipes.tasks.doit_plugin import BUILD, argument, check_argument_names, requested_names
-from recipes.tasks.fingerprint import PACKAGE, source_code
+from recipes.tasks.fingerprint import PACKAGE
 from recipes.util.progress import for_this_terminal
 from recipes.util.statefile import StateFile
 
@@ -38,7 +38,7 @@ def read_build() -> Build:
         progress=for_this_terminal(),
         choices=StateFile(store_dir / "choices.json"),
     )
-    cluster = cached.load(file, now=now, code=source_code(host.build), store=store_dir)
+    cluster = validation.load(file, now=now)
     atexit.register(_return_to_user, store_dir)
     return Build(
         cluster,

@@ -91,7 +91,6 @@ def bench(project: Project, rounds: int) -> Result:
             1.5,
             "hashing, packing and writing the same files once",
         ),
-        Goal("no-op", median(run.seconds for run in small["no-op"]), imports, 3, "importing libraries"),
         Goal(
             "one changed node, thin media",
             median(run.seconds for run in small["changed, thin"]),

@@ -14,7 +14,6 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from recipes.clusterfile import cached
 from tests.bench import measure, table
 from tests.bench.measure import Goal, Run
 from tests.conftest import ROOT, Project, copy_project
@@ -24,8 +23,6 @@ LARGEST = SIZES[-1]
 FULL = 50  # workers with full media: 20 GB
 ROUNDS = 5
 SMALL = 3  # builds of each smaller size in a round, because the cost of one machine is a small difference there
-WORKER = "node:worker-3"
-PYTHON = [sys.executable, "-c", "pass"]
 
 
 def main(build_host: str) -> None:
@@ -38,8 +35,8 @@ def main(build_host: str) -> None:
         runs = [(workers, whole(project, workers)) for workers in (*SIZES[:-1] * SMALL, LARGEST) * ROUNDS]
         bakes = {size: min((run for of, run in runs if of == size), key=lambda run: run.seconds) for size in SIZES}
         size = on_disk(project.root / "build" / f"large-{LARGEST}")
-        edits = small(project)
-        goals = [*summed_up(bakes, size, edits), full_media(project)]
+        edit = replace_a_worker(project)
+        goals = [*summed_up(bakes, size, edit), full_media(project)]
     costs = per_machine(bakes)
     text = markdown(goals, bakes, costs, build_host)
     (folder / "scale.md").write_text(text)
@@ -72,30 +69,18 @@ def whole(project: Project, workers: int) -> Run:
         shutil.rmtree(before, ignore_errors=True)
     project.remember(file.stem)
     project.doit(f"cluster={file}", "binaries", "packages", "images")  # what is in the cache is looked up once
-    (file.with_name(f"{file.name}.secrets") / cached.NAME).unlink()  # so that the cluster file is read, too
     measure.sync_pending()
     tell(f"{workers} workers")
     return measure.run(project.command(f"cluster={file}"), project.root)
 
 
-def small(project: Project) -> Mapping[str, Run]:
-    """Measure commands after a build of the largest cluster, and Python's start alone."""
-    file = cluster_file(project, LARGEST)
-    fastest: dict[str, Run] = {}
-    for name, command in {
-        "python": PYTHON,
-        "no-op": project.command(f"cluster={file}"),
-        WORKER: project.command(f"cluster={file}", WORKER),
-        "list": project.command(f"cluster={file}", "list"),
-    }.items():
-        tell(name)
-        measure.run(command, project.root)  # fills caches
-        fastest[name] = min((measure.run(command, project.root) for _ in range(5)), key=lambda run: run.seconds)
-    cluster_file(project, LARGEST, late=1)
+def replace_a_worker(project: Project) -> Run:
+    """Measure a build of the largest cluster after one of its workers was replaced by another."""
+    file = cluster_file(project, LARGEST, late=1)
     tell("another worker")
-    fastest["another worker"] = measure.run(project.command(f"cluster={file}"), project.root)
+    run = measure.run(project.command(f"cluster={file}"), project.root)
     shutil.rmtree(project.root / "build" / file.stem)
-    return fastest
+    return run
 
 
 def full_media(project: Project) -> Goal:
@@ -139,19 +124,15 @@ def per_machine(bakes: Mapping[int, Run]) -> dict[str, float]:
     return {f"{few} to {many}": (bakes[many].seconds - bakes[few].seconds) / (many - few) for few, many in steps}
 
 
-def summed_up(bakes: Mapping[int, Run], size: int, edits: Mapping[str, Run]) -> list[Goal]:
-    start = edits["python"].seconds
+def summed_up(bakes: Mapping[int, Run], size: int, edit: Run) -> list[Goal]:
     largest = bakes[LARGEST]
     few, many = per_machine(bakes).values()
     return [
         Goal(f"full bake, {LARGEST} workers", largest.seconds, 60, 1, "the goal"),
-        Goal("peak memory of it", largest.peak, 500e6, 1, "500 MB", "MB"),
+        Goal("peak memory of it", largest.peak, 300e6, 1, "300 MB", "MB"),
         Goal("disk that it takes", size, 3e9, 1, "3000 MB", "MB"),
         Goal("a thousand machines more, at 5,000", 1000 * many, 1000 * few, 1.2, "at 500"),
-        Goal("no-op, beyond Python's start", edits["no-op"].seconds - start, 1.5, 1, "the goal"),
-        Goal(f"doit {WORKER}, beyond Python's start", edits[WORKER].seconds - start, 0.3, 1, "the goal"),
-        Goal("doit list, beyond Python's start", edits["list"].seconds - start, 0.5, 1, "at once"),
-        Goal("another worker, with the control planes", edits["another worker"].seconds - start, 5, 1, "a few seconds"),
+        Goal("another worker, with the control planes", edit.seconds, 5, 1, "a few seconds"),
     ]
 
 
@@ -159,7 +140,7 @@ def markdown(goals: Sequence[Goal], bakes: Mapping[int, Run], costs: Mapping[str
     lines = [
         *table.rows(goals),
         "",
-        f"The fastest of {ROUNDS} full bakes ({ROUNDS * SMALL} of the smaller ones), of five other runs; {build_host}.",
+        f"The fastest of {ROUNDS} full bakes ({ROUNDS * SMALL} of the smaller ones); {build_host}.",
         "",
         *(
             f"- {size} workers: {run.seconds:.1f} s, {run.processor:.1f} s of processor, {run.peak / 1e6:.0f} MB"

@@ -27,24 +27,11 @@ def test_the_cluster_has_as_many_workers_and_keeps_their_addresses(tmp_path: Pat
 def test_a_machine_costs_what_it_adds() -> None:
     bakes = {50: Run(10, 0, 0), 500: Run(14.5, 0, 0), 5_000: Run(82, 0, 600_000_000)}
     assert scale.per_machine(bakes) == {"50 to 500": 0.01, "500 to 5000": 0.015}
-    edits = {
-        name: Run(seconds, 0, 0)
-        for name, seconds in (
-            ("python", 0.1),
-            ("no-op", 1.5),
-            (scale.WORKER, 0.5),
-            ("list", 0.2),
-            ("another worker", 2),
-        )
-    }
-    goals = {goal.name: goal for goal in scale.summed_up(bakes, 2_000_000_000, edits)}
+    goals = {goal.name: goal for goal in scale.summed_up(bakes, 2_000_000_000, Run(2, 0, 0))}
     assert {name: goal.met for name, goal in goals.items()} == {
         "full bake, 5000 workers": False,
         "peak memory of it": False,
         "disk that it takes": True,
         "a thousand machines more, at 5,000": False,
-        "no-op, beyond Python's start": True,
-        "doit node:worker-3, beyond Python's start": False,
-        "doit list, beyond Python's start": True,
         "another worker, with the control planes": True,
     }

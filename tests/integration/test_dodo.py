@@ -15,7 +15,6 @@ import signal
 import sqlite3
 import struct
 import subprocess
-import sys
 import termios
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -25,7 +24,6 @@ from pathlib import Path
 
 import pytest
 
-from recipes.clusterfile import cached
 from recipes.credentials.profiles import PROFILES
 from recipes.sources.components import load_components
 from recipes.util.atomic import WORTH_KEEPING
@@ -131,8 +129,8 @@ class BuildHost:
         return {path.relative_to(self.build).as_posix(): path.stat().st_mtime_ns for path in paths}
 
     def store_times(self) -> dict[Path, int]:
-        """Return the modification time of each file in the secret store, except the cached cluster file."""
-        return {path: path.stat().st_mtime_ns for path in self.store.rglob("*") if path.name != cached.NAME}
+        """Return the modification time of each file in the secret store."""
+        return {path: path.stat().st_mtime_ns for path in self.store.rglob("*")}
 
     def digests(self) -> dict[str, str]:
         return {name: sha256(self.build / name) for name in self.times()}
@@ -265,16 +263,6 @@ def test_a_second_run_builds_nothing(small: BuildHost) -> None:
     output = small.doit()
     assert tasks_in(output) == set()
     assert small.times() == before
-
-
-def test_an_unchanged_cluster_file_is_not_parsed_again(editing: BuildHost) -> None:
-    command = [sys.executable, "-X", "importtime", "-m", "doit", "list", f"cluster={editing.file}"]
-    editing.doit("list")
-    for is_edited in (False, True):
-        if is_edited:
-            editing.file.write_text(f"{editing.file.read_text()}# edited\n")
-        result = subprocess.run(command, cwd=editing.project.root, capture_output=True, text=True, check=True)
-        assert ("pydantic" in result.stderr) == is_edited
 
 
 def test_a_build_ends_with_a_summary_and_the_next_steps(first: FirstBuild) -> None:
