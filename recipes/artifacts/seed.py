@@ -202,7 +202,7 @@ def write(contents: Mapping[str, bytes], tarball: Path, target: Path, *, mtime: 
     contents: file name -> content, from documents().
     mtime: seconds since 1970.
     """
-    return write_iso({**contents, "node.tar": tarball}, target, label=LABEL, mtime=mtime, keep=True)
+    return write_iso({**contents, "node.tar": tarball}, target, label=LABEL, mtime=mtime)
 
 
 def write_payloads(images: Mapping[str, Path], target: Path, *, mtime: int) -> Seed:
@@ -215,20 +215,15 @@ def write_payloads(images: Mapping[str, Path], target: Path, *, mtime: int) -> S
     return write_iso(contents, target, label=PAYLOAD_LABEL, mtime=mtime)
 
 
-def write_iso(
-    contents: Mapping[str, bytes | Path], target: Path, *, label: str, mtime: int, keep: bool = False
-) -> Seed:
+def write_iso(contents: Mapping[str, bytes | Path], target: Path, *, label: str, mtime: int) -> Seed:
     """Write an ISO 9660 volume (interchange level 3, Joliet, Rock Ridge). The same files always give the same bytes.
 
     contents: file name -> content, or the path of a file to copy. Copied files come last in the volume.
     label: the volume label.
     mtime: seconds since 1970.
-    keep: reuse an existing volume at `target`. The first copied file is then written only from the first byte that
-    differs.
     """
     ordered = sorted(contents.items(), key=lambda item: (isinstance(item[1], Path), item[0]))
-    small = sum(isinstance(content, bytes) for content in contents.values())
-    with atomic_write(target, reuse=keep, defer_sync=True) as out, ExitStack() as opened, _pinned_clock(mtime):
+    with atomic_write(target, defer_sync=True) as out, ExitStack() as opened, _pinned_clock(mtime):
         iso = pycdlib.PyCdlib()
         iso.new(interchange_level=3, joliet=3, rock_ridge="1.09", vol_ident=label, app_ident_str="NODEBAKE")
         for number, (name, content) in enumerate(ordered):
@@ -243,10 +238,6 @@ def write_iso(
                 joliet_path=f"/{name}",
                 file_mode=mode,
             )
-        iso.force_consistency()
-        # pycdlib seeks over areas that have to be zero. With `keep` the file holds an older volume, so clear
-        # these areas first.
-        out.write(bytes(iso.get_record(iso_path=_name(small)).extent_location() * SECTOR))
         iso.write_fp(cast(BinaryIO, out), blocksize=1 << 40)  # large enough for one read() for each file, see _Direct
         iso.close()
         out.seek(0, 2)
@@ -261,9 +252,8 @@ def _name(number: int) -> str:
 class _Direct(FileIO):
     """A file that is copied to `out` inside the kernel, not through pycdlib.
 
-    When pycdlib calls read(), `out` is at the position where the file belongs. read() copies the bytes that `out` does
-    not have there already, and returns nothing. pycdlib takes the short read for the end of the file, adds the padding
-    and continues.
+    When pycdlib calls read(), `out` is at the position where the file belongs. read() copies the bytes and returns
+    nothing. pycdlib takes the short read for the end of the file, adds the padding and continues.
     """
 
     def __init__(self, path: Path, out: IO[bytes]) -> None:
@@ -271,8 +261,7 @@ class _Direct(FileIO):
         self._out = out
 
     def read(self, size: int | None = -1, /) -> bytes:
-        length = size or 0
-        filecopy.copy_range(self, self._out, length - filecopy.keep_alike(self, self._out, length))
+        filecopy.copy_range(self, self._out, size or 0)
         return b""
 
 

@@ -129,16 +129,15 @@ def write(seal: bytes, node_files: bytes, target: Path, *, mtime: int, payload: 
     mtime: modification time of all members, in seconds since 1970
     payload: the payload image, if the tarball shall contain it
     """
-    with atomic_write(target, reuse=payload is not None, defer_sync=True) as out:
+    with atomic_write(target, defer_sync=True) as out:
         if payload is not None:
             with payload.open("rb") as source:
                 size = os.fstat(source.fileno()).st_size
                 out.write(_header(PAYLOAD, size, mtime))
-                filecopy.copy_range(source, out, size - filecopy.keep_alike(source, out, size))
+                filecopy.copy_range(source, out, size)
                 out.write(_padding(size))
         out.write(_header(NODE, len(node_files), mtime) + node_files + _padding(len(node_files)))
         out.write(_header(SEAL, TEXT, mtime) + seal + _END)
-        out.truncate()
 
 
 def read(tarball: Path) -> Seal | None:

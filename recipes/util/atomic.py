@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
-import stat
 import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -15,7 +13,6 @@ from typing import IO
 from recipes.util.errors import BakeError
 
 WORTH_SYNCING_ALL = 16  # files; above this, one os.sync() is faster, though it also writes other programs' data
-WORTH_KEEPING = 16 << 20  # bytes; writing a smaller file from scratch takes no longer than comparing it
 
 _unsynced: list[Path] = []  # written, but not yet synced
 
@@ -46,16 +43,12 @@ def disk_errors(where: Path) -> Iterator[None]:
 
 
 @contextmanager
-def atomic_write(
-    target: Path, *, mode: int = 0o600, reuse: bool = False, defer_sync: bool = False
-) -> Iterator[IO[bytes]]:
+def atomic_write(target: Path, *, mode: int = 0o600, defer_sync: bool = False) -> Iterator[IO[bytes]]:
     """Open a temporary file beside `target`. When the block ends, sync the file and rename it to `target`.
 
     If the block fails, the temporary file is removed.
 
     mode: permissions of the new file
-    reuse: open the old content of a large target instead of an empty file, so that only differences need be written.
-        The block must check or overwrite every byte, and truncate the file. If the block fails, the target is lost.
     defer_sync: leave syncing to sync_pending(). Syncing many files together takes hardly longer than syncing one.
 
     The names of temporary files are unique, so two builds can run at the same time. They begin with ".". A killed build
@@ -65,17 +58,14 @@ def atomic_write(
     Raises BakeError like disk_errors().
     """
     with disk_errors(target.parent):
-        yield from _write_beside(target, mode, reuse, defer_sync)
+        yield from _write_beside(target, mode, defer_sync)
 
 
-def _write_beside(target: Path, mode: int, reuse: bool, defer_sync: bool) -> Iterator[IO[bytes]]:
+def _write_beside(target: Path, mode: int, defer_sync: bool) -> Iterator[IO[bytes]]:
     target.parent.mkdir(parents=True, exist_ok=True)
     descriptor, name = tempfile.mkstemp(prefix=f".{target.name}.", dir=target.parent)
     temporary = Path(name)
     try:
-        if reuse and _is_reusable(target):
-            os.close(descriptor)
-            descriptor = _take_over(target, temporary)
         with os.fdopen(descriptor, "r+b") as out:
             os.fchmod(descriptor, mode)
             yield out
@@ -115,39 +105,6 @@ def sync_pending() -> None:
             with suppress(FileNotFoundError):
                 _sync(path)
     _unsynced.clear()
-
-
-def _is_reusable(target: Path) -> bool:
-    """Return whether the target can be changed in place: a large regular file of this user without other hard links.
-
-    Another hard link may be a backup, which must not change.
-    """
-    try:
-        status = target.lstat()
-    except OSError:
-        return False
-    is_exclusive = stat.S_ISREG(status.st_mode) and status.st_nlink == 1 and status.st_uid == os.geteuid()
-    return is_exclusive and status.st_size >= WORTH_KEEPING
-
-
-def _take_over(target: Path, temporary: Path) -> int:
-    """Rename target to the temporary name, and return its open descriptor.
-
-    If another process has the target open, leave it alone and return the descriptor of a new, empty file. A virtual
-    machine may be booting from the target, and must not see it change.
-    """
-    target.replace(temporary)
-    descriptor = os.open(temporary, os.O_RDWR)
-    try:
-        # The kernel grants a write lease only if no other process has the file open. After the renaming, none opens it.
-        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_WRLCK)
-        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-    except OSError:  # the file is open elsewhere, or the file system does not support leases
-        os.close(descriptor)
-        temporary.replace(target)
-        return os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
-    _sync(target.parent)  # otherwise a power failure could leave a half-changed file under the target's name
-    return descriptor
 
 
 def _sync(path: Path) -> None:

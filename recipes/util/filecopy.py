@@ -9,27 +9,6 @@ from typing import IO
 from recipes.util.errors import BakeError
 
 CHUNK = 1 << 20  # bytes read at once
-PIECE = 1 << 16  # bytes compared at once: small enough for the processor's cache
-
-
-def keep_alike(source: IO[bytes] | FileIO, out: IO[bytes], length: int) -> int:
-    """Keep the bytes of `out` that already equal those of `source`, so that only the rest has to be copied.
-
-    Compare at most `length` bytes from the current positions of both files. Truncate `out` after the equal bytes, and
-    move both positions there. Return the number of equal bytes.
-    """
-    out.flush()
-    start = source.tell()
-    to = out.tell()
-    kept = 0
-    while data := os.pread(source.fileno(), min(PIECE, length - kept), start + kept):
-        if data != os.pread(out.fileno(), len(data), to + kept):
-            break
-        kept += len(data)
-    os.ftruncate(out.fileno(), to + kept)
-    source.seek(start + kept)
-    out.seek(to + kept)
-    return kept
 
 
 def copy_range(source: IO[bytes] | FileIO, out: IO[bytes], length: int) -> None:

@@ -702,30 +702,6 @@ def test_first_boot_accepts_built_artifacts(baked: Project, thin: Thin) -> None:
     output("sh", program, "verify", thin.node("balanced", "balancer-2"), payload_image)
 
 
-# -- an artifact of an edited machine ---------------------------------------------------------------------------------
-
-
-def test_artifacts_of_an_edited_machine_are_updated_in_place(rebaking: Project) -> None:
-    names = ("nodes/worker-1.tar", "seeds/worker-1.iso")
-    file = rebaking.clusters / "ha.yaml"
-
-    def bake(mac: str) -> list[tuple[int, str]]:
-        text = re.sub(r'(name: worker-1,.*mac: ")[0-9a-f:]+"', rf'\g<1>{mac}"', file.read_text())
-        file.write_text(text)
-        rebaking.doit("node:worker-1")
-        return [((ha(rebaking) / name).stat().st_ino, sha256(ha(rebaking) / name)) for name in names]
-
-    before = [((ha(rebaking) / name).stat().st_ino, sha256(ha(rebaking) / name)) for name in names]
-    first = bake("52:54:00:00:10:a1")  # creates new files: these are hard links to another project
-    second = bake("52:54:00:00:10:a2")
-    assert [number for number, _ in second] == [number for number, _ in first]
-    for name in names:
-        (ha(rebaking) / name).unlink()
-    fresh = bake("52:54:00:00:10:a2")
-    assert [digest for _, digest in fresh] == [digest for _, digest in second]
-    assert len({*before, *first, *second}) == 6
-
-
 # -- the closure check of real files ----------------------------------------------------------------------------------
 
 

@@ -26,7 +26,6 @@ import pytest
 
 from recipes.credentials.profiles import PROFILES
 from recipes.sources.components import load_components
-from recipes.util.atomic import WORTH_KEEPING
 from tests.conftest import REMEMBERED, Project, copy_project
 from tests.unit.formats.test_gpt import partitioned
 
@@ -621,7 +620,6 @@ def test_changed_links_and_execute_bits_in_overlays_rebuild_payloads(editing: Bu
         assert tasks_in(editing.doit("payload")) == set()
         program.chmod(0o755)
         assert tasks_in(editing.doit("payload")) == {"payload:control-plane-amd64"}
-        link.unlink()
         link.symlink_to("/run/missing-on-the-build-host")
         assert tasks_in(editing.doit("payload")) == {"payload:control-plane-amd64"}
         listing = subprocess.run(
@@ -813,41 +811,11 @@ def test_the_next_run_continues_after_an_interrupted_parallel_build(many: BuildH
     assert not list(many.build.glob("*/.*"))
 
 
-@pytest.mark.parametrize("partial_file", ["nodes/.etcd-1.tar.*", "seeds/.etcd-1.iso.*"], ids=["node", "seed"])
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL], ids=lambda number: number.name)
-def test_the_next_run_continues_after_an_interrupted_update_of_an_artifact(
-    apart: BuildHost, number: signal.Signals, partial_file: str
-) -> None:
-    """Large artifacts are updated in place. Until this is complete, they have a temporary name."""
-    before = apart.digests()
-    folder, _, name = partial_file.removesuffix(".*").partition("/.")
-    target = apart.build / folder / name
-    assert target.stat().st_size > WORTH_KEEPING
-
-    def change_serial(text: str) -> str:
-        return text.replace("192.168.10.31}", f"192.168.10.31, serial: A{time.monotonic_ns()}}}")
-
-    for _ in range(20):  # the update takes a few milliseconds, so the signal may come too late
-        with edited(apart.file, change_serial):
-            code, output = interrupt(apart, partial_file, number)
-            if code:
-                break
-    assert code == (-9 if number == signal.SIGKILL else 130), output
-    assert not target.exists(), "an unfinished file must not have the final name"
-    assert tasks_in(apart.doit("node:etcd-1")) == {"node:etcd-1"}
-    assert apart.digests() == before
-    assert not list(apart.build.glob("*/.*"))
-
-
 def test_an_interrupted_task_runs_again_even_if_its_inputs_are_restored(apart: BuildHost) -> None:
     """The build is killed between tarball and ISO. The tarball has the edited input, and the ISO the original one."""
     before = apart.digests()
-    for name in ("nodes/etcd-1.tar", "seeds/etcd-1.iso"):  # with a second link, large files are not updated in place
-        os.link(apart.build / name, apart.build / f"{name}.kept")
     with edited(apart.file, lambda text: text.replace("192.168.10.31}", "192.168.10.31, serial: CUT}")):
         code, output = interrupt(apart, "seeds/.etcd-1.iso.*", signal.SIGKILL)
-    for link in apart.build.glob("*/*.kept"):
-        link.unlink()
     assert code == -9, output
     assert (apart.build / "seeds/etcd-1.iso").exists()
     assert tasks_in(apart.doit("node:etcd-1")) == {"node:etcd-1"}

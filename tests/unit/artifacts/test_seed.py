@@ -17,9 +17,7 @@ import yaml
 
 from recipes.artifacts import seed
 from recipes.model.cluster import Cluster, Link, Network, Node
-from recipes.util import atomic, filecopy
 from tests.support import artifacts, samples
-from tests.support.copies import copied_lengths
 from tests.support.needs import require
 
 NAMES = {
@@ -112,39 +110,6 @@ def test_direct_copies_give_the_same_iso_as_pycdlib(tmp_path: Path, monkeypatch:
         plain = seed.write_iso(contents, tmp_path / "plain.iso", label="cidata", mtime=1)
     assert direct.path.read_bytes() == plain.path.read_bytes()
     assert direct.size == plain.size == direct.path.stat().st_size
-
-
-@pytest.mark.parametrize("old", ["alike", "longer", "shorter", "more before it", "other", "another volume"])
-def test_reusing_an_older_iso_gives_the_same_bytes(tmp_path: Path, old: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """pycdlib skips zeros instead of writing them. Data of the older volume must not stay there."""
-    head = os.urandom(300_000)
-    tarball = tmp_path / "new.tar"
-    other = tmp_path / "old.tar"
-    small: dict[str, bytes | Path] = {"a": b"small", "z": b"document"}
-
-    def written(path: Path, name: str, **more: bytes | Path) -> Path:
-        return seed.write_iso({**small, "n": path, **more}, tmp_path / name, label="cidata", mtime=1).path
-
-    tarball.write_bytes(head + b"new tail")
-    fresh = written(tarball, "fresh.iso").read_bytes()
-    target = tmp_path / "kept.iso"
-    if old == "other":
-        target.write_bytes(b"\xff" * 900_000)
-    else:
-        tails = {"longer": os.urandom(90_000), "shorter": b""}
-        other.write_bytes(head + tails.get(old, b"\xff\xfftail"))
-        more: dict[str, dict[str, bytes | Path]] = {
-            "more before it": {"b": b"\xff" * 5000},
-            "another volume": {"o": other},
-        }
-        written(other, "kept.iso", **more.get(old, {}))
-    monkeypatch.setattr(atomic, "WORTH_KEEPING", 1)
-    number = target.stat().st_ino
-    copied = copied_lengths(monkeypatch)
-    iso_file = seed.write_iso({**small, "n": tarball}, target, label="cidata", mtime=1, keep=True)
-    assert target.read_bytes() == fresh and iso_file.size == len(fresh)
-    assert target.stat().st_ino == number
-    assert (sum(copied) < filecopy.PIECE) == (old in ("alike", "longer", "shorter", "another volume"))
 
 
 def test_tarballs_over_4_gib_are_complete(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,9 +13,7 @@ import pytest
 from recipes.credentials import pki
 from recipes.formats import seal
 from recipes.formats.seal import Layout, NodeFiles, Payload
-from recipes.util import atomic
 from recipes.util.errors import BakeError
-from tests.support.copies import copied_lengths
 
 MTIME = 1_700_000_000
 RELEASE = "0123456789abcdef"
@@ -140,32 +138,6 @@ def test_node_files_that_machines_would_refuse_are_not_sealed() -> None:
     assert text(unpacked=limit)
     with pytest.raises(BakeError, match="which machines refuse"):
         text(unpacked=limit + 1)
-
-
-@pytest.mark.parametrize("old", ["another node's", "another payload's", "thin", "longer", "damaged", "other"])
-def test_reusing_an_older_tarball_gives_the_same_bytes(
-    old: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    payload = os.urandom(300_000)
-    target = tmp_path / "kept.tar"
-    fresh = write(tmp_path / "fresh.tar", payload=payload).read_bytes()
-    if old == "another node's":
-        write(target, payload=payload, node=b"other files" * 99)
-    elif old == "another payload's":
-        write(target, payload=os.urandom(299_000))
-    elif old == "thin":
-        write(target, full=False)
-    else:
-        damaged = fresh[:70_000] + bytes([fresh[70_000] ^ 1]) + fresh[70_001:]
-        target.write_bytes({"longer": fresh + bytes(90_000), "damaged": damaged, "other": b"\xff" * 900_000}[old])
-    monkeypatch.setattr(atomic, "WORTH_KEEPING", 1)
-    number = target.stat().st_ino
-    copied = copied_lengths(monkeypatch)
-    write(target, payload=payload)
-    assert target.read_bytes() == fresh
-    assert target.stat().st_ino == number
-    if old in ("another node's", "longer"):
-        assert copied == [0], "the payload in the older tarball is kept"
 
 
 def test_payloads_over_8_gib_have_a_header_that_tar_reads() -> None:

@@ -1,8 +1,7 @@
-"""Files that are there whole or not at all, and what is kept of the file that was there before."""
+"""A file has either its old content or all of its new content."""
 
 from __future__ import annotations
 
-import fcntl
 import os
 import signal
 import subprocess
@@ -19,85 +18,43 @@ NEW = b"new"
 
 
 @pytest.fixture
-def target(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A file in a folder of its own that is large enough to be kept."""
-    monkeypatch.setattr(atomic, "WORTH_KEEPING", len(OLD))
+def target(tmp_path: Path) -> Path:
+    """A file in a folder of its own."""
     (tmp_path / "out").mkdir()
     (tmp_path / "out" / "file").write_bytes(OLD)
     return tmp_path / "out" / "file"
 
 
-def kept(target: Path) -> bytes:
-    """Return the file that atomic_write() offered for reuse while it replaced the target with NEW."""
-    with atomic.atomic_write(target, reuse=True) as out:
-        content = out.read()
-        out.seek(0)
+def replace(target: Path) -> None:
+    """Replace the content of the target by NEW, and check the result."""
+    with atomic.atomic_write(target) as out:
         out.write(NEW)
-        out.truncate()
+        out.flush()
+        assert target.read_bytes() == OLD
     assert target.read_bytes() == NEW
     assert target.stat().st_mode & 0o777 == 0o600
     assert [path.name for path in target.parent.iterdir()] == [target.name]
-    return content
-
-
-def test_a_large_file_is_reused_under_a_temporary_name(target: Path) -> None:
-    before = target.stat().st_ino
-    with atomic.atomic_write(target, reuse=True) as out:
-        assert not target.exists()
-        assert out.read() == OLD
-    assert target.read_bytes() == OLD and target.stat().st_ino == before
-    assert kept(target) == OLD
-    assert target.stat().st_ino == before
-
-
-def test_files_are_reused_only_on_request(target: Path) -> None:
-    with atomic.atomic_write(target) as out:
-        assert target.read_bytes() == OLD and out.read() == b""
-
-
-def test_a_small_file_is_not_reused(target: Path) -> None:
-    target.write_bytes(OLD[1:])
-    assert kept(target) == b""
 
 
 def test_a_file_with_another_hard_link_is_not_changed(target: Path, tmp_path: Path) -> None:
     os.link(target, tmp_path / "copy")
-    assert kept(target) == b""
+    replace(target)
     assert (tmp_path / "copy").read_bytes() == OLD
 
 
 def test_the_target_of_a_symbolic_link_is_not_changed(target: Path, tmp_path: Path) -> None:
     target.rename(tmp_path / "elsewhere")
     target.symlink_to(tmp_path / "elsewhere")
-    assert kept(target) == b""
+    replace(target)
     assert (tmp_path / "elsewhere").read_bytes() == OLD and not target.is_symlink()
 
 
-def test_a_file_that_another_process_has_open_is_not_changed(target: Path) -> None:
-    reader = subprocess.Popen(
-        ["sh", "-c", 'exec 3<"$1"; echo; read go; cat <&3', "sh", target],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-    )
-    assert reader.stdout is not None and reader.stdout.readline() == b"\n"
-    assert kept(target) == b""
-    seen, _ = reader.communicate(b"\n", timeout=60)
-    assert seen == OLD
-
-
-def test_without_leases_files_are_not_reused(target: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(*_: object) -> int:
-        raise OSError("not here")
-
-    monkeypatch.setattr(fcntl, "fcntl", refuse)
-    assert kept(target) == b""
-
-
-def test_an_error_removes_a_changed_file(target: Path) -> None:
-    with pytest.raises(KeyboardInterrupt), atomic.atomic_write(target, reuse=True) as out:
+def test_an_error_keeps_the_old_file(target: Path) -> None:
+    with pytest.raises(KeyboardInterrupt), atomic.atomic_write(target) as out:
         out.write(NEW)
         raise KeyboardInterrupt
-    assert list(target.parent.iterdir()) == []
+    assert list(target.parent.iterdir()) == [target]
+    assert target.read_bytes() == OLD
 
 
 def test_a_killed_process_leaves_no_half_changed_file(target: Path) -> None:
@@ -106,17 +63,16 @@ import os, signal, sys
 from pathlib import Path
 from recipes.util import atomic
 from recipes.util.errors import BakeError
-atomic.WORTH_KEEPING = 1
-with atomic.atomic_write(Path(sys.argv[1]), reuse=True) as out:
+with atomic.atomic_write(Path(sys.argv[1])) as out:
     out.write(b"new")
     out.flush()
     os.kill(os.getpid(), signal.SIGKILL)
 """
     done = subprocess.run([sys.executable, "-c", program, target])
     assert done.returncode == -signal.SIGKILL
-    assert not target.exists()
-    [left] = target.parent.iterdir()
-    assert left.name.startswith(".file.") and left.read_bytes() == NEW + OLD[3:]
+    assert target.read_bytes() == OLD
+    [left] = set(target.parent.iterdir()) - {target}
+    assert left.name.startswith(".file.") and left.read_bytes() == NEW
 
 
 def test_a_full_disk_is_an_error_and_keeps_the_old_file(tmp_path: Path) -> None:
