@@ -28,9 +28,6 @@ from tests.bench.table import Result, written
 from tests.conftest import REMEMBERED, ROOT, Project, copy_project
 
 CLUSTER = "ha"
-THIN = "thin"  # the same cluster on thin media: nothing large is written for a machine
-NODE = "worker-3"
-IMPORTS = [sys.executable, "-c", "import doit, jinja2, pydantic"]
 
 
 def main() -> None:
@@ -70,18 +67,10 @@ def bench(project: Project, rounds: int) -> Result:
     project.remember(CLUSTER)
     tell("baking once, so that the cache is filled and the secrets are generated")
     project.doit()
-    text = (
-        (project.clusters / f"{CLUSTER}.yaml").read_text().replace(f"name: {CLUSTER}\n", "name: thin\nmedia: thin\n", 1)
-    )
-    (project.clusters / f"{THIN}.yaml").write_text(text)
-    project.remember(THIN)
-    project.doit(f"cluster=recipes/clusters/{THIN}.yaml")
     if not REMEMBERED.exists():
         REMEMBERED.parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(project.clusters / f"{CLUSTER}.yaml.secrets" / "choices.json", REMEMBERED)
     bakes, floors = rebakes(project, rounds)
-    small = small_runs(project, rounds)
-    imports = median(run.seconds for run in small["imports"])
     seconds = median(run.seconds for run in bakes)
     goals = [
         Goal(
@@ -91,14 +80,6 @@ def bench(project: Project, rounds: int) -> Result:
             1.5,
             "hashing, packing and writing the same files once",
         ),
-        Goal(
-            "one changed node, thin media",
-            median(run.seconds for run in small["changed, thin"]),
-            imports,
-            4,
-            "the same",
-        ),
-        Goal("one changed node, full media", median(run.seconds for run in small["changed"]), imports, 4, "the same"),
         Goal("peak memory", max(run.peak for run in bakes), 300e6, 1, "300 MB", "MB"),
     ]
     parts = {
@@ -107,7 +88,6 @@ def bench(project: Project, rounds: int) -> Result:
         "floor: writing, synced": median(floor.writing for floor in floors),
         "processor, build": median(run.processor for run in bakes),
         "processor, floor": median(floor.processor for floor in floors),
-        **{f"processor, {name}": median(run.processor for run in runs) for name, runs in small.items()},
     }
     return Result(goals, parts, build_host(), rounds, sum(path.stat().st_size for path in artifacts(project)))
 
@@ -137,28 +117,6 @@ def rebakes(project: Project, rounds: int) -> tuple[list[Run], list[Floor]]:
             floors.append(measure.floor(read, payloads, copied, tools.pack, project.root / "build" / "floor"))
     shutil.rmtree(unpacked)
     return bakes, floors
-
-
-def small_runs(project: Project, rounds: int) -> dict[str, list[Run]]:
-    """Measure imports, builds without a change, and builds after the MAC address of a machine was edited, in turns."""
-    runs: dict[str, list[Run]] = {"imports": [], "no-op": [], "changed": [], "changed, thin": []}
-    full, thin = (project.clusters / f"{name}.yaml" for name in (CLUSTER, THIN))
-    for number in range(-1, 2 * rounds):
-        tell(f"small runs {number + 1} of {2 * rounds}")
-        for file in (full, thin):
-            file.write_text(measure.change_mac(file.read_text(), NODE))
-        measure.warm(artifacts(project))
-        measure.sync_pending()
-        turn = {
-            "imports": measure.run(IMPORTS, project.root),
-            "changed": measure.run(project.command(), project.root),
-            "no-op": measure.run(project.command(), project.root),
-            "changed, thin": measure.run(project.command(f"cluster={thin}"), project.root),
-        }
-        for name, run in turn.items():
-            if number >= 0:  # the first turn fills caches
-                runs[name].append(run)
-    return runs
 
 
 def artifacts(project: Project) -> list[Path]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-import re
 import shutil
 import subprocess
 import time
@@ -129,15 +128,6 @@ def floor(
         return Floor(hashing, packing, writing, _processor_time() - before)
     finally:
         shutil.rmtree(target)
-
-
-def change_mac(text: str, node: str) -> str:
-    """A cluster file's text with one machine's MAC address changed: its last byte counts up."""
-    pattern = re.compile(rf"(name: {re.escape(node)},.*mac: \"(?:..:){{5}})(..)(\")")
-    changed, count = pattern.subn(lambda match: f"{match[1]}{(int(match[2], 16) + 0x40) % 256:02x}{match[3]}", text)
-    if count != 1:
-        raise ValueError(f"{node} has no MAC address in its line")
-    return changed
 
 
 def _timed(work: Callable[[], object]) -> float:

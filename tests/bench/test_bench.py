@@ -79,19 +79,6 @@ def test_warming_reads_all_bytes(tmp_path: Path) -> None:
     assert measure.warm([tmp_path / "file"] * 2) == 6_000_002
 
 
-def test_one_machines_mac_changes_every_time() -> None:
-    text = (ROOT / "recipes" / "clusters" / "ha.yaml").read_text()
-    seen = {text}
-    for _ in range(3):
-        changed = measure.change_mac(text, "worker-3")
-        lines = zip(text.splitlines(), changed.splitlines(), strict=True)
-        assert ["worker-3" in old for old, new in lines if old != new] == [True]
-        assert changed not in seen
-        seen.add(text := changed)
-    with pytest.raises(ValueError, match="worker-9"):
-        measure.change_mac(text, "worker-9")
-
-
 def test_the_table_tells_what_was_missed(tmp_path: Path) -> None:
     goals = [Goal("bake", 3.0, 1.5, 1.5, "floor"), Goal("memory", 150e6, 300e6, 1, "300 MB", "MB")]
     text = table.written(table.Result(goals, {"hashing": 0.5}, "a build host", 5, 10**9), tmp_path)
