@@ -1,6 +1,7 @@
-"""Create ConfigMaps one after the other, and print the result of each write. This program runs on a lab machine.
+"""Create ConfigMaps one after the other, and print the result of each write.
 
-Arguments: URL of the API, CA certificate, and either client certificate and key (PEM files) or a file with a token
+Arguments: URLs of the API, CA certificate, and either client certificate and key (PEM files) or a file with a token.
+URLs are separated by commas. After a failed write, the program continues with the next URL.
 
 It prints a line for each write: seconds since 1970, the write's number, and "ok" or the error. A write is acknowledged
 if the API server answers 201.
@@ -9,6 +10,7 @@ if the API server answers 201.
 from __future__ import annotations
 
 import http.client
+import itertools
 import json
 import select
 import ssl
@@ -20,13 +22,13 @@ from urllib.parse import urlsplit
 PATH = "/api/v1/namespaces/default/configmaps"
 
 
-def main(url: str, authority: str, credential: str, key: str = "") -> None:
+def main(urls: str, authority: str, credential: str, key: str = "") -> None:
     context = ssl.create_default_context(cafile=authority)
     if key:
         context.load_cert_chain(credential, key)
     headers = {"Content-Type": "application/json"}
     reread = 0.0
-    address = urlsplit(url)
+    addresses = itertools.cycle(map(urlsplit, urls.split(",")))
     connection: http.client.HTTPSConnection | None = None
     number = 0
     while True:
@@ -40,6 +42,7 @@ def main(url: str, authority: str, credential: str, key: str = "") -> None:
             if connection is not None and connection.sock and select.select([connection.sock], [], [], 0)[0]:
                 connection.close()
             if connection is None:
+                address = next(addresses)
                 connection = http.client.HTTPSConnection(
                     str(address.hostname), address.port, timeout=5, context=context
                 )
@@ -49,8 +52,8 @@ def main(url: str, authority: str, credential: str, key: str = "") -> None:
             result = "ok" if answer.status == 201 else f"HTTP {answer.status}"
         except (OSError, http.client.HTTPException) as error:
             result = repr(error)
-            if connection is not None:
-                connection.close()
+        if result != "ok" and connection is not None:
+            connection.close()
             connection = None
         print(f"{time.time():.3f} {number} {result}", flush=True)
         time.sleep(0.05)

@@ -1,0 +1,15 @@
+# The smallest highly available cluster, with a test image, a storage label and a local volume.
+name: lifecycle
+machineNetwork: {subnet: 192.168.10.0/24}
+images: [busybox.tar]
+storageClasses: [local-nvme]
+nodes:
+  - {name: control-1, role: control-plane, address: 192.168.10.11, mac: "52:54:00:00:10:0b"}
+  - {name: control-2, role: control-plane, address: 192.168.10.12, mac: "52:54:00:00:10:0c"}
+  - {name: control-3, role: control-plane, address: 192.168.10.13, mac: "52:54:00:00:10:0d"}
+  - name: worker-1
+    role: worker
+    address: 192.168.10.21
+    mac: "52:54:00:00:10:15"
+    storage: nvme
+    volumes: [{name: data, path: /srv/data, size: 5Gi}]

@@ -1,0 +1,182 @@
+"""One cluster's whole life, under a write load. `.ci/run` runs this test for every change."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import time
+from dataclasses import dataclass
+from functools import partial
+
+import pytest
+
+from recipes.lab.lab import Lab
+from tests.conftest import Project
+from tests.lab import checks, workload
+from tests.lab.ledger import Ledger
+from tests.lab.operators import Operator
+from tests.lab.scenario import BOOT, Baker, etcdctl, power_on, report, switched_on, wait_settled
+from tests.lab.updates import WHOLE, build, built_releases, carry, releases
+
+CONTROL_PLANES = ("control-1", "control-2", "control-3")
+WORKER = "worker-1"
+BROKEN_KUBELET = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\nmaxPods: many\n"
+
+
+@dataclass(frozen=True)
+class Site:
+    """A running cluster, the project that has built it, and the client that writes to it."""
+
+    lab: Lab
+    project: Project
+    ledger: Ledger
+
+
+@pytest.mark.timeout(1800)  # seconds; twice the budget, so that a slow host does not fail the test
+def test_a_cluster_lives_its_life_and_loses_no_write(bake: Baker) -> None:
+    with switched_on(bake, "lifecycle") as lab:
+        site = Site(lab, bake("lifecycle"), Ledger(lab))
+        for stage in (install, update, fail_an_update, replace_a_disk, restore_a_backup, cut_the_power):
+            started = time.monotonic()
+            stage(site)
+            wait_healthy(lab)
+            writes = site.ledger.check()
+            report(f"{stage.__name__}: {time.monotonic() - started:.0f} s; {writes} writes so far, none lost")
+        checks.check_nothing_was_sent_outside(lab)
+
+
+def install(site: Site) -> None:
+    """Switch all machines on. Pods, Services, DNS and a volume must work."""
+    wait_settled(site.lab, power_on(site.lab))
+
+
+def update(site: Site) -> None:
+    """Bring a new payload and a new setting to all machines. No container may restart."""
+    lab = site.lab
+    old_releases = releases(lab)
+    containers = web_containers(lab)
+    runbook = site.project.root / "recipes/docs/runbook/README.md"  # every payload has it
+    runbook.write_text(f"{runbook.read_text()}\nA new line.\n")
+    plane = lab.machine("control-1")
+    bundle = carry(plane, build(lab, site.project, "maxPods: 90"))
+
+    result = plane.run(f"nodebake update {bundle} --yes", check=False, timeout=WHOLE)
+
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert activated_machines(result.stdout) == [*CONTROL_PLANES, WORKER], result.stdout
+    assert releases(lab) == built_releases(lab)
+    assert set(old_releases.values()).isdisjoint(releases(lab).values())
+    lab.wait(lambda: max_pods(lab) == {"90"}, 60, "every Node reports the new setting")
+    assert web_containers(lab) == containers
+
+
+def fail_an_update(site: Site) -> None:
+    """Bring a kubelet configuration that cannot work. The worker must roll back, and the rollout must halt."""
+    lab = site.lab
+    old_releases = releases(lab)
+    containers = web_containers(lab)
+    on_machine = "etc/kubernetes/kubelet.conf.d/50-broken.conf"
+    broken = site.project.root / "overlays/load-balancer" / on_machine  # a layer that control planes do not have
+    broken.parent.mkdir(parents=True)
+    broken.write_text(BROKEN_KUBELET)
+    plane = lab.machine("control-2")
+    bundle = carry(plane, build(lab, site.project))
+    broken.unlink()
+
+    result = plane.run(f"nodebake update {bundle} --yes --timeout=45", check=False, timeout=WHOLE)
+
+    assert result.returncode == 1, result.stdout + result.stderr
+    assert re.search(f"halted at {WORKER}: .*kubelet.* was rolled back", result.stdout), result.stdout
+    assert activated_machines(result.stdout) == [WORKER], result.stdout
+    assert releases(lab) == old_releases
+    lab.machine(WORKER).run(f"test ! -e /{on_machine}")
+    assert web_containers(lab) == containers
+
+
+def replace_a_disk(site: Site) -> None:
+    """Give a control plane an empty disk. With its ISO alone, it must become a new voting member of etcd."""
+    lab = site.lab
+    old_members = voting_members(lab)
+    lab.machine("control-1").crash()
+    lab.reinstall("control-1").power_on()
+
+    checks.wait_installed(lab, BOOT)
+
+    lab.wait(lambda: len(voting_members(lab)) == 3, 60, "three members of etcd vote")
+    assert len(voting_members(lab) - old_members) == 1
+
+
+def restore_a_backup(site: Site) -> None:
+    """Make a backup, lose the disks of all control planes, and restore the backup as the runbook says."""
+    lab = site.lab
+    operator = Operator(lab, site.project)
+    containers = web_containers(lab)
+    lab.kubectl("create", "secret", "generic", "before-backup", "--from-literal=key=value")
+    backup_started = time.time()
+    output = operator.follow("back-up-etcd", "control-2", by_hand={2: None})
+    [backup] = re.findall(r"/\S+\.age", output)
+    copy = shutil.copyfile(f"/proc/{lab.machine('control-2').pid}/root{backup}", lab.folder / "backup.age")
+    lab.kubectl("create", "secret", "generic", "after-backup")
+    for name in CONTROL_PLANES:
+        lab.machine(name).crash()
+    for name in CONTROL_PLANES:
+        lab.reinstall(name).power_on()
+    plane = lab.machine("control-3")
+    plane.wait(lambda: "nodebake restore" in plane.console, BOOT, "the console asks for a backup")
+    # The writes end with the old disks. Any write that is acknowledged from now on must be kept.
+    site.ledger.rewind(backup_started, time.time())
+
+    by_hand = dict.fromkeys((1, 2, 4))
+    operator.follow("restore-etcd-from-a-backup", plane.name, by_hand, FILE=carry(plane, copy))
+
+    checks.wait_installed(lab, BOOT)
+    lab.wait(lambda: len(voting_members(lab)) == 3, 60, "three members of etcd vote")
+    secrets = lab.wait(lambda: checks.items(lab, "secrets"), 60, "the API server lists Secrets")
+    assert {secret["metadata"]["name"]: secret["data"] for secret in secrets} == {"before-backup": {"key": "dmFsdWU="}}
+    assert web_containers(lab) == containers
+
+
+def cut_the_power(site: Site) -> None:
+    """Cut the power of all machines. Afterwards the Service must answer, and a new pod must find the volume's data."""
+    lab = site.lab
+    old_releases = releases(lab)
+    for machine in lab.machines.values():
+        machine.crash()
+
+    checks.wait_ready(lab, BOOT, None, power_on(lab))
+
+    wait_healthy(lab)
+    assert releases(lab) == old_releases
+    address = checks.get(lab, "service", "web")["spec"]["clusterIP"]
+    checks.wait_machine_reaches(lab, "control-1", f"http://{address}/", [WORKER])
+    checks.apply(lab, workload.pod_with_claim("after-power-cut", "busybox cat /data/file"))
+    checks.wait_phase(lab, "after-power-cut", "Succeeded", 120)
+    assert lab.kubectl("logs", "after-power-cut").stdout == "kept\n"
+
+
+def wait_healthy(lab: Lab) -> None:
+    for machine in lab.machines.values():
+        machine.wait(partial(machine.run, "nodebake status >&2"), BOOT, "the machine is healthy")
+    checks.wait_ready(lab, BOOT)
+
+
+def activated_machines(output: str) -> list[str]:
+    """Return the machines that `nodebake update` has reported as activating, in their order."""
+    return list(dict.fromkeys(re.findall(r"^activating the update on (\S+)", output, re.MULTILINE)))
+
+
+def max_pods(lab: Lab) -> set[str]:
+    return {node["status"]["capacity"]["pods"] for node in checks.items(lab, "nodes")}
+
+
+def voting_members(lab: Lab) -> set[int]:
+    members = json.loads(etcdctl(lab.machine("control-2"), "member list --write-out=json"))["members"]
+    return {member["ID"] for member in members if not member.get("isLearner")}
+
+
+def web_containers(lab: Lab) -> set[str]:
+    """Return the IDs of the workload's containers. The worker's runtime is asked, because the API may be down."""
+    containers = set(lab.machine(WORKER).run("bash", "-lc", "crictl ps --quiet --name=^main$").stdout.split())
+    assert containers
+    return containers
