@@ -24,7 +24,7 @@ from recipes.sources.golang import native_arch
 from recipes.sources.records import read_fetched
 from recipes.util.progress import Lines
 from recipes.util.statefile import StateFile
-from tests.support import samples
+from tests.support import results, samples
 from tests.support.needs import programs_required, require
 
 ROOT = Path(__file__).parent.parent
@@ -43,6 +43,12 @@ settings.load_profile("untimed")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--update-golden", action="store_true", help="write tests/golden from the templates")
+    parser.addoption("--record", action="store_true", help="record passes of long tests in tests/lab/results.md")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.option.record:
+        config.pluginmanager.register(results.Recorder())
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int | None:
@@ -56,18 +62,26 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int | None:
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark tests of tests/lab with `lab`, and tests that need real components or compile Go programs with `built`."""
+    """Mark tests of tests/lab with `lab`, and tests that need real components or compile Go programs with `built`.
+
+    The tests of tests/lab are also `long`, except the test of a cluster's life.
+    """
     for item in items:
         if {"baked", "binaries", "go", "unsquashfs"} & set(getattr(item, "fixturenames", ())):
             item.add_marker("built")
         if ROOT / "tests" / "lab" in item.path.parents:
             item.add_marker("lab")
-        if item.get_closest_marker("matrix"):
-            item.add_marker(pytest.mark.timeout(7200))  # seconds; five emulated machines need almost an hour
+            if item.path.name != "test_lifecycle.py":
+                item.add_marker("long")
+        if item.get_closest_marker("long"):
+            hours = 2 if item.get_closest_marker("vm") else 1
+            item.add_marker(pytest.mark.timeout(hours * 3600))
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_setup(item: pytest.Item) -> Generator[None]:
+    if (cores := results.required_cores(item)) > len(os.sched_getaffinity(0)):
+        pytest.skip(f"this test needs {cores} cores: run it on a larger host")
     for marker in item.iter_markers("needs"):
         require(*marker.args)
     with programs_required():

@@ -22,7 +22,7 @@ from tests.lab.checks import apply, get, items
 from tests.lab.scenario import BOOT, Baker, power_on, report, switched_on
 from tests.lab.test_apply import copy_tarball, status
 
-pytestmark = pytest.mark.matrix  # compiling Traefik takes ten minutes
+pytestmark = pytest.mark.long  # compiling Traefik takes ten minutes
 
 WORKERS = ("worker-1", "worker-2")
 # Arguments: an address, and for HTTPS a host name and a CA file. Prints the body.

@@ -21,7 +21,7 @@ from tests.lab.scenario import BOOT, CLUSTERS, Baker, power_on, report_times, sw
 from tests.lab.test_apply import copy_tarball, status
 from tests.support.needs import unavailable
 
-pytestmark = pytest.mark.matrix
+pytestmark = pytest.mark.long
 
 API = "cert-manager.io/v1"
 # These objects can be applied only after cert-manager's definitions, and only when its webhook answers.

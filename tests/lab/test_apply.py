@@ -191,7 +191,7 @@ def damaged_copy(tarball: Path, folder: Path) -> Path:
     return damaged
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_a_later_artifact_is_applied_to_running_machines(project: Project, tmp_path: Path) -> None:
     earlier = build_cluster(project, "lab-earlier.service", 1, 100)
     cluster = validation.load(project.clusters / f"{CLUSTER}.yaml", now=datetime.now(UTC))
@@ -250,7 +250,7 @@ def pods_of(lab: Lab, node: str) -> set[str]:
     return {pod["metadata"]["name"] for pod in items(lab, "pods", "-A") if pod["spec"].get("nodeName") == node}
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_nodes_follow_the_api_to_another_address(project: Project) -> None:
     """The API's address changes. The kubelet's kubeconfig must get the new address, but its certificate must remain."""
     build_cluster(project, "lab-earlier.service", 1, 100)

@@ -18,7 +18,7 @@ from tests.lab.scenario import BOOT, Baker, report_times
 from tests.lab.virtual import VirtualMachine
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_a_worker_on_arm64_joins_a_control_plane_on_amd64(bake: Baker) -> None:
     project = bake("arm")
     file = project.clusters / "arm.yaml"

@@ -32,7 +32,7 @@ UNUSED = (
 )
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_tokens_stay_valid_without_a_control_plane_and_with_a_shifted_clock(bake: Baker) -> None:
     """Only control-3 has a clock of its own. The others are containers, which is much faster."""
     with switched_on(bake, "five", VirtualMachine, {"control-1": Container, "control-2": Container}) as lab:

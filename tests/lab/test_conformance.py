@@ -14,7 +14,7 @@ from tests.lab.scenario import BOOT, Baker, power_on, report, switched_on
 from tests.lab.virtual import VirtualMachine
 from tests.support import upstream
 
-pytestmark = pytest.mark.matrix
+pytestmark = pytest.mark.long
 
 SOURCES = Path(__file__).with_name("conformance")
 IMAGE = "registry.k8s.io/e2e-test-images/agnhost:2.66.1"  # test/utils/image/manifest.go, Kubernetes 1.37

@@ -13,7 +13,7 @@ from tests.lab.scenario import BOOT, Baker, power_on, switched_on, wait_settled
 from tests.lab.test_machines import virtual
 from tests.lab.virtual import VirtualMachine
 
-pytestmark = pytest.mark.matrix
+pytestmark = pytest.mark.long
 SIZE = 12 << 30  # size of the machine's disk in bytes
 
 

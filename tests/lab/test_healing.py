@@ -18,7 +18,7 @@ from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, advised_command, etcdctl, power_on, report_times, switched_on
 from tests.lab.test_apply import status
 
-pytestmark = pytest.mark.matrix
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module", params=["stacked", "separate"])

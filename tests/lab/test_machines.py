@@ -213,7 +213,7 @@ def check_kernel_settings(machine: Machine) -> None:
     assert {name: " ".join(value.split()) for name, value in zip(expected, values, strict=True)} == expected
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_a_full_disk_does_not_delete_images_of_the_artifact(lab: Lab, tmp_path: Path) -> None:
     """If less than 15 % of the disk is free, the kubelet deletes old images, but never those of the artifact."""
     machine = lab.machine(WORKER)
@@ -236,7 +236,7 @@ def test_a_full_disk_does_not_delete_images_of_the_artifact(lab: Lab, tmp_path: 
     checks.wait_pods(lab, "app=web", 1)
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_an_installed_machine_ignores_foreign_media_when_it_reboots(lab: Lab, tmp_path: Path) -> None:
     """Before the reboot, the machine's own ISO is replaced by one from an attacker."""
     machine = lab.machine(WORKER)

@@ -12,7 +12,7 @@ from tests.lab.scenario import BOOT, MESSAGES, Baker, cut_power_at, power_on, sw
 from tests.lab.test_machines import virtual
 from tests.lab.virtual import SlowVirtualMachine, VirtualMachine
 
-pytestmark = pytest.mark.matrix
+pytestmark = pytest.mark.long
 
 
 def test_power_is_cut_at_each_step(bake: Baker) -> None:

@@ -27,7 +27,7 @@ from tests.lab.scenario import (
 from tests.lab.test_clocks import check_shifted_clock
 from tests.lab.virtual import SlowVirtualMachine
 
-pytestmark = pytest.mark.matrix
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")

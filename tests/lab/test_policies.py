@@ -14,7 +14,7 @@ from tests.lab.policies import Pods, policy, start_pods
 from tests.lab.scenario import BOOT, Baker, power_on, report, switched_on
 from tests.lab.virtual import VirtualMachine
 
-pytestmark = pytest.mark.matrix
+pytestmark = pytest.mark.long
 
 POD_B = {"podSelector": {"matchLabels": {"pod": "b"}}}
 IN_Y = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "y"}}}

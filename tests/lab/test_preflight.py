@@ -55,7 +55,7 @@ def begin(machine: VirtualMachine) -> None:
     machine.wait_booted()
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_missing_requirements_are_reported_before_the_machine_is_changed(bake: Baker) -> None:
     with switched_on(bake, "single", VirtualMachine) as lab:
         machine = virtual(lab, "only")

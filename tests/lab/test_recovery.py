@@ -24,7 +24,7 @@ from tests.conftest import copy_project
 from tests.lab import checks, workload
 from tests.lab.scenario import BOOT, CLUSTERS, MESSAGES, Debian12
 
-pytestmark = pytest.mark.matrix
+pytestmark = pytest.mark.long
 DISKS = {"/opt": "16M", "/usr/local/lib/nodebake": "16M", "/var/lib/nodebake": "1500M"}
 IN_MEMORY = "/run/update"  # like /tmp on Debian 13
 KEY = "/etc/etcd/pki/server.key"

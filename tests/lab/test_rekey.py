@@ -70,7 +70,7 @@ def tokens(lab: Lab) -> dict[str, str]:
     }
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_rekey_renews_certificates_without_downtime_and_replaces_unused_tokens(lab: Lab, project: Project) -> None:
     cluster = "cluster=recipes/clusters/ha.yaml"
     build = project.root / "build" / "ha"

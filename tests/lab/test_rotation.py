@@ -32,7 +32,7 @@ from tests.lab.scenario import (
     writing,
 )
 
-pytestmark = pytest.mark.matrix
+pytestmark = pytest.mark.long
 
 AUTHORITIES = [
     f"/etc/kubernetes/pki/{name}-ca.crt" for name in ("kubernetes", "kubelet-serving", "etcd", "front-proxy")

@@ -20,7 +20,7 @@ from tests.lab.scenario import BOOT, members, power_on
 from tests.lab.test_apply import wait_max_pods
 from tests.lab.test_rekey import serials, tokens
 
-pytestmark = pytest.mark.matrix
+pytestmark = pytest.mark.long
 
 HEAD = "name: life\nmachineNetwork: {subnet: 192.168.10.0/24}\nmetrics: false\nlocalStorage: false\n"
 NUMBERS = {"control-1": 11, "control-2": 12, "control-3": 13, "worker-1": 21, "worker-2": 22}

@@ -106,7 +106,7 @@ def test_only_root_can_read_the_kubeconfig_on_a_machine(ha: Lab) -> None:
         machine.write(path, original)
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_all_findings_of_the_cis_benchmark_are_explained(ha: Lab) -> None:
     count = run_benchmark(ha, "control-1", "master", "etcd", "controlplane", "node")
     assert count["PASS"] >= 87 and count["WARN"] == len(benchmark.explained_checks())
@@ -208,7 +208,7 @@ def test_a_reinstalled_machine_joins_again_and_renews_its_certificates(ha: Lab) 
 # ---- machines that are refused
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_a_machine_with_another_machines_iso_is_refused(bake: Baker) -> None:
     """Boot worker-1 from the ISO of worker-2.
 
@@ -256,7 +256,7 @@ def test_a_single_machine(bake: Baker) -> None:
         assert not machine.run("ls -A /run/nodebake/payloads").stdout, "the payload is still in memory"
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [Debian12, Container, Debian14], ids=lambda kind: kind.root.suite)
 def test_six_machines_with_the_same_distribution(bake: Baker, kind: type[Container]) -> None:
     """No package is installed or upgraded, and no program of the payload loads a library of the machine."""
@@ -275,7 +275,7 @@ def test_six_machines_with_the_same_distribution(bake: Baker, kind: type[Contain
             assert libraries and [path for path in libraries if not path.startswith("/opt/nodebake/")] == []
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_workers_start_first_and_the_last_control_plane_much_later(bake: Baker) -> None:
     with switched_on(bake, "ha") as lab:
         clock = power_on(lab, "worker-1", "worker-2", "worker-3")
@@ -290,7 +290,7 @@ def test_workers_start_first_and_the_last_control_plane_much_later(bake: Baker) 
         wait_settled(lab, clock)
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_control_planes_start_one_at_a_time(bake: Baker) -> None:
     with switched_on(bake, "ha") as lab:
         clock = power_on(lab, "control-1")
@@ -304,7 +304,7 @@ def test_control_planes_start_one_at_a_time(bake: Baker) -> None:
         wait_settled(lab, clock)
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_group_mode_approves_every_request_with_a_valid_token(bake: Baker) -> None:
     with switched_on(bake, "group") as lab:
         wait_settled(lab, power_on(lab))
@@ -312,7 +312,7 @@ def test_group_mode_approves_every_request_with_a_valid_token(bake: Baker) -> No
         assert {request["status"]["conditions"][0]["reason"] for request in requests} == {"AutoApproved"}
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_images_survive_garbage_collection(bake: Baker) -> None:
     """Make the kubelet collect images as if the disk were full. The payload's images are pinned and remain."""
     with switched_on(bake, "single") as lab:
@@ -329,7 +329,7 @@ def test_images_survive_garbage_collection(bake: Baker) -> None:
         check_cluster(lab)
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_external_etcd(bake: Baker) -> None:
     with switched_on(bake, "external") as lab:
         wait_settled(lab, power_on(lab))
@@ -345,7 +345,7 @@ def test_external_etcd(bake: Baker) -> None:
         assert members["PASS"] + planes["PASS"] >= 87
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_the_virtual_ip_moves_to_the_second_load_balancer(bake: Baker) -> None:
     with switched_on(bake, "balanced") as lab:
         wait_settled(lab, power_on(lab))
@@ -372,7 +372,7 @@ def has_virtual_ip(lab: Lab, name: str) -> bool:
     return "192.168.10.9/" in lab.machine(name).run("ip -o -4 address").stdout
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_thin_media_get_the_payload_from_a_second_iso(bake: Baker) -> None:
     with switched_on(bake, "thin") as lab:
         for machine in lab.machines.values():
@@ -382,7 +382,7 @@ def test_thin_media_get_the_payload_from_a_second_iso(bake: Baker) -> None:
         report_times(clock)
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_thin_media_get_the_payload_from_a_web_server(bake: Baker) -> None:
     with switched_on(bake, "thin") as lab:
         assert lab.serve(lab.build / "payloads").rstrip("/") == lab.cluster.payload_server
@@ -391,7 +391,7 @@ def test_thin_media_get_the_payload_from_a_web_server(bake: Baker) -> None:
         report_times(clock)
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_a_tarball_can_be_installed_without_cloud_init(bake: Baker) -> None:
     with switched_on(bake, "single") as lab:
         machine = lab.machine("only")
@@ -434,7 +434,7 @@ def cut_at_each_step(machine: Machine) -> None:
         cut_power_at(machine, message)
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_first_boot_continues_after_power_cuts_on_each_role(bake: Baker) -> None:
     with switched_on(bake, "roles") as lab:
         with ThreadPoolExecutor() as pool:
@@ -442,7 +442,7 @@ def test_first_boot_continues_after_power_cuts_on_each_role(bake: Baker) -> None
         wait_settled(lab, power_on(lab))
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_pods_keep_running_while_etcd_has_no_majority(ha: Lab) -> None:
     address = get(ha, "service", "web")["spec"]["clusterIP"]
     ha.machine("control-1").crash()
@@ -456,7 +456,7 @@ def test_pods_keep_running_while_etcd_has_no_majority(ha: Lab) -> None:
     report_times(clock)
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_no_write_is_lost_when_the_etcd_leader_fails(ha: Lab) -> None:
     leader = etcd_leader(ha)
     with writing(ha, "worker-1") as load:
@@ -493,7 +493,7 @@ def etcd_leader(lab: Lab) -> str:
     return wait(leader, 60, "etcd has a leader")
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_pods_of_a_killed_worker_move_to_other_nodes(ha: Lab) -> None:
     replicas = {
         "apiVersion": "apps/v1",
@@ -538,7 +538,7 @@ def test_pods_of_a_killed_worker_move_to_other_nodes(ha: Lab) -> None:
     ha.kubectl("delete", "deployment", "moving")
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_the_cluster_recovers_after_a_power_cut_of_all_machines(ha: Lab) -> None:
     for machine in ha.machines.values():
         machine.crash()

@@ -139,7 +139,7 @@ def lab(project: Project) -> Iterator[Lab]:
         yield lab
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_a_stolen_iso_gives_the_access_of_one_worker_until_it_is_denied(
     project: Project, lab: Lab, tmp_path: Path
 ) -> None:
@@ -281,7 +281,7 @@ def check_real_machine_is_refused(lab: Lab) -> None:
     lab.wait(lambda: re.search(message, control.journal), BOOT, "a second key is refused")
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_a_stolen_iso_is_useless_after_its_machine_has_joined(lab: Lab, tmp_path: Path) -> None:
     thief = Thief(lab, "worker-2", tmp_path / "thief")
     outcome, message = thief.outcome(thief.send_request("worker-2"))

@@ -89,7 +89,7 @@ def assert_refused(machine: Machine, iso: Path, message: str) -> None:
     machine.crash()
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_a_system_with_the_clusters_key_refuses_foreign_media(project: Project, lab: Lab, tmp_path: Path) -> None:
     machine = lab.machine("only")
     own_iso = lab.build / "seeds" / "only.iso"

@@ -19,7 +19,7 @@ from tests.lab.scenario import BOOT, Baker, power_on, report_times, switched_on
 from tests.lab.test_apply import damaged_copy, wait_max_pods
 from tests.lab.updates import WHOLE, assert_refused, build, built_releases, carry, progress, releases, wait_message
 
-pytestmark = pytest.mark.matrix
+pytestmark = pytest.mark.long
 
 
 def run_image(lab: Lab, image: str, *nodes: str) -> None:

@@ -20,7 +20,7 @@ from tests.lab import checks, updates, workload
 from tests.lab.checks import get, items
 from tests.lab.scenario import BOOT, CLUSTERS, power_on, report, stored_writes, writing
 
-pytestmark = pytest.mark.matrix
+pytestmark = pytest.mark.long
 
 OLD = "v1.36.8"
 KUBERNETES = load_components()["kubernetes"]

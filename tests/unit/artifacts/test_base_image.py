@@ -1,4 +1,4 @@
-"""The disk that disk images begin with. Made for real, which takes minutes, only with `-m matrix`."""
+"""The disk that disk images begin with. Made for real, which takes minutes, only with `-m long`."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def test_a_base_image_with_another_digest_is_refused(tmp_path: Path) -> None:
 # ---- built from Debian packages -------------------------------------------------------------------------------------
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 def test_two_build_hosts_make_the_same_base_image(tmp_path: Path) -> None:
     """Both use the same locked packages. The image contains no machine's ID, host keys or random seed."""
     arch: Arch = "amd64"
