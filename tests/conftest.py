@@ -6,6 +6,7 @@ build/tests/choices.json records which versions are in the cache, as a cluster's
 
 from __future__ import annotations
 
+import logging
 import os
 import shutil
 import subprocess
@@ -17,6 +18,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from recipes.agent.host.log import AGENT_LOGGER
 from recipes.formats import squashfs
 from recipes.sources.build_host import BuildHost
 from recipes.sources.debian import packages as debian
@@ -39,6 +41,15 @@ settings.register_profile(
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture],
 )
 settings.load_profile("untimed")
+
+
+@pytest.fixture(autouse=True)
+def _reset_agent_logging() -> Generator[None]:
+    """Undo the agent's logging configuration, whose handler writes to the captured output of one test."""
+    yield
+    logger = logging.getLogger(AGENT_LOGGER)
+    logger.handlers = []
+    logger.setLevel(logging.NOTSET)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

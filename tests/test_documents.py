@@ -7,7 +7,7 @@ import subprocess
 import tomllib
 from pathlib import Path
 
-from recipes.agent.cli import main as cli
+from recipes.agent.cli import parser
 from recipes.sources.components import load_components
 from tests.support.runbook import REFERENCE, RUNBOOK, steps
 
@@ -75,7 +75,7 @@ def test_documents_name_commands_that_exist() -> None:
     plugins = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["doit"]["plugins"]["command"]
     options = ["cluster", "key", "mirror", "secrets", "source"]
     assert set(re.findall(r"\bdoit ([a-z]+)", text)) <= {*tasks, *plugins, *options, "list"}
-    commands = re.findall(r"^    ([a-z-]+)", cli._parser().format_help(), re.MULTILINE)
+    commands = re.findall(r"^    ([a-z-]+)", parser.build().format_help(), re.MULTILINE)
     assert set(re.findall(r"\bnodebake ([a-z-]+)", text)) <= set(commands)
 
 

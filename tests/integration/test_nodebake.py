@@ -29,6 +29,7 @@ from typing import Any
 
 import pytest
 
+from recipes.agent.cli import apply
 from recipes.agent.cli import main as program
 from recipes.agent.host import systemd
 from recipes.agent.host.identity import identity
@@ -903,7 +904,7 @@ def test_apply_starts_first_boot_and_shows_why_it_fails(
     (tmp_path / "run").mkdir()
     with monkeypatch.context() as patched:
         patched.setattr(subprocess, "run", called)
-        patched.setattr(program, "System", lambda *_: System(tmp_path))
+        patched.setattr(apply, "System", lambda *_: System(tmp_path))
         assert program.main(["apply", str(tmp_path)]) == 73
     assert capfd.readouterr().err == "output of journalctl\n"
     assert calls.count(["systemctl", "stop", "nodebake-first-boot.service"]) == 1
@@ -942,7 +943,7 @@ def test_apply_shows_the_state_of_cluster_objects(
 ) -> None:
     """The command waits until the controller has processed the new artifact."""
     report_objects(plane, artifact="of the artifact before", problems=["no"])
-    monkeypatch.setattr(program, "System", lambda *_: plane.system)
+    monkeypatch.setattr(apply, "System", lambda *_: plane.system)
     monkeypatch.setattr(subprocess, "run", lambda command, **_: subprocess.CompletedProcess(command, 0))
     for problems, code in (([], 0), (["this machine's artifact is ignored"], 1)):
         monkeypatch.setattr(time, "sleep", lambda _, reported=problems: report_objects(plane, problems=reported))
@@ -1248,7 +1249,7 @@ def test_path_of_the_diagnostic_archive(worker: Baked, tmp_path: Path, monkeypat
     assert re.fullmatch(r"nodebake-worker-1-\d{8}T\d{6}Z\.tar\.gz", diagnosis.path.name)
     assert diagnosis.path.parent == tmp_path
     said = nodebake("diagnose", "--root", worker.root, "--output", tmp_path / "no" / "d.tar.gz", fails=1)
-    assert said.startswith("nodebake: cannot write the archive: No such file or directory")
+    assert said.startswith("nodebake: cannot write the archive: ") and "No such file or directory" in said
 
 
 def test_diagnose_continues_if_a_part_fails(worker: Baked, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

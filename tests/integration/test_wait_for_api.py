@@ -66,7 +66,7 @@ def ask(waits: ModuleType, monkeypatch: pytest.MonkeyPatch, server: Server, *wor
     """Run the program until it ends, and return the pauses between its requests in seconds."""
     monkeypatch.setattr(waits, "Connection", server.connection)
     monkeypatch.setattr(time, "sleep", server.pauses.append)
-    waits.main(list(words))
+    waits.main(*words)
     assert server.left == []
     return server.pauses
 
@@ -162,9 +162,9 @@ def test_a_worker_names_the_api_servers_behind_its_load_balancer(
     bootstrap(waits, "https://127.0.0.1:6443")
     (tmp_path / "api-servers").write_text("# a comment\ncontrol-1 127.0.0.2\n")
     monkeypatch.setenv("ROLE", "worker")
-    monkeypatch.setattr(waits.servers, "LIST", str(tmp_path / "api-servers"))
+    monkeypatch.setattr(waits.api_servers, "LIST", str(tmp_path / "api-servers"))
     monkeypatch.setattr(
-        waits.servers, "problems", lambda asked, authority: [f"{address}: no answer" for address in asked]
+        waits.api_servers, "problems", lambda asked, authority: [f"{address}: no answer" for address in asked]
     )
     server = Server(*[NOBODY] * 99, 200)
     monkeypatch.setattr(time, "monotonic", lambda: 1 + sum(server.pauses))

@@ -13,6 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from recipes.agent.cli import main as cli
 from recipes.agent.host.system import System
 from recipes.agent.install import cleanup, main
 from recipes.agent.install.artifact import Artifact
@@ -103,7 +104,7 @@ class Machine:
 
     def install(self, artifact: Artifact | None = None) -> int:
         """Start the agent like first-boot does. Without an artifact, it continues."""
-        return main.main([str(artifact.folder)] if artifact else [])
+        return cli.main(["install", str(artifact.folder)] if artifact else ["install"])
 
     @property
     def release(self) -> str:

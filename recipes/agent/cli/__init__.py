@@ -1,1 +1,1 @@
-"""The command `nodebake`: its arguments, and the commands that administrators type."""
+"""The program `nodebake`: its argument parser, its entry point, and the commands that administrators type."""

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import shutil
 import ssl
 import threading
 import time
-from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
@@ -26,16 +24,12 @@ _USERS = Path("/etc/nodebake/content-users.json")
 _PAUSE_S = 15
 
 
-def main(arguments: Sequence[str]) -> NoReturn:
-    parser = argparse.ArgumentParser(prog="nodebake serve")
-    for option in ("--address", "--certificate", "--key", "--workers-key"):
-        parser.add_argument(option, required=True)
-    options = parser.parse_args(arguments)
+def main(address: str, certificate: Path, key: Path, workers_key: Path) -> NoReturn:
     users = json.loads(_USERS.read_text())
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.verify_mode = ssl.CERT_OPTIONAL
     context.num_tickets = 0
-    context.load_cert_chain(options.certificate, options.key)
+    context.load_cert_chain(certificate, key)
     for authority in (AUTHORITY, CLIENTS):
         context.load_verify_locations(authority)
     others = [
@@ -43,12 +37,12 @@ def main(arguments: Sequence[str]) -> NoReturn:
         for plane in api_servers.listed(Path(api_servers.LIST).read_text())
         if plane.name != os.environ["NODE_NAME"]
     ]
-    peers = [Client(plane.host, trust(options.certificate, options.key), 600) for plane in others]
+    peers = [Client(plane.host, trust(certificate, key), 600) for plane in others]
     store = Store(Path(FOLDER), _limit(Path(FOLDER)))
     replication = Replication(store, peers)
-    relay = Relay(store, Path(options.workers_key), len(users["nodes"]))
+    relay = Relay(store, workers_key, len(users["nodes"]))
     routes = [*relay.routes, *_Blobs(store, replication).routes, *Registry(store, replication).routes]
-    server = Server(options.address, context, routes, users["admins"], users["nodes"])
+    server = Server(address, context, routes, users["admins"], users["nodes"])
     threading.Thread(target=server.serve_forever, daemon=True).start()
     print(f"serving {FOLDER}", flush=True)
     while True:

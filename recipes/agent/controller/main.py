@@ -1,8 +1,7 @@
-"""Parse the controller's arguments, start its threads, and report to systemd when it is ready."""
+"""Start the controller's threads, and report to systemd when it is ready."""
 
 from __future__ import annotations
 
-import argparse
 import logging
 import os
 import signal
@@ -10,7 +9,7 @@ import socket
 import threading
 import time
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from types import FrameType
@@ -33,21 +32,31 @@ from .tokens import SECRETS, TYPE, Token, Tokens
 log = logging.getLogger(__name__)
 
 
-def main(arguments: Sequence[str]) -> NoReturn:
-    options = _parser().parse_args(arguments)
-    runtime: Path = options.runtime
+def main(
+    *,
+    server: str,
+    authority: Path,
+    authority_key: Path,
+    seal_key: Path,
+    artifact: Path,
+    runtime: Path,
+    node: str,
+    forfeit_after: float,
+    retire_after: float,
+) -> NoReturn:
+    """Run the controller. `nodebake controller --help` explains the parameters."""
     runtime.mkdir(mode=0o700, parents=True, exist_ok=True)
     for leftover in runtime.glob("*.pem"):  # from an earlier process that was killed
         leftover.unlink()
     place = Place(
-        server=options.server,
-        authority=Authority(options.authority, options.authority_key),
-        seal_key=options.seal_key,
-        artifact=options.artifact,
+        server=server,
+        authority=Authority(authority, authority_key),
+        seal_key=seal_key,
+        artifact=artifact,
         runtime=runtime,
-        node=options.node,
+        node=node,
     )
-    controller = Controller(place, options.retire_after, options.forfeit_after)
+    controller = Controller(place, retire_after, forfeit_after)
 
     def end(number: int, frame: FrameType | None) -> None:
         controller.applier.stop()
@@ -56,40 +65,6 @@ def main(arguments: Sequence[str]) -> NoReturn:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, end)
     controller.run()
-
-
-def _parser() -> argparse.ArgumentParser:
-    def folder_of(name: str) -> Path:
-        """Return the folder that systemd created for the unit, from the environment variable `name`."""
-        return Path(os.environ.get(name, "/nonexistent").partition(":")[0])
-
-    parser = argparse.ArgumentParser(
-        prog="nodebake controller",
-        description="Apply the cluster's objects, approve kubelets' certificates, manage tokens and labels.",
-    )
-    add = parser.add_argument
-    add("--server", required=True, help="this machine's API server, https://host:port")
-    add("--authority", type=Path, required=True, help="certificate of the cluster's CA, PEM")
-    add("--authority-key", type=Path, default=folder_of("CREDENTIALS_DIRECTORY") / "kubernetes-ca.key")
-    add("--seal-key", type=Path, default=folder_of("CREDENTIALS_DIRECTORY") / "seal.key")
-    add("--artifact", type=Path, required=True, help="folder with inventory.json and objects/")
-    add("--runtime", type=Path, default=folder_of("RUNTIME_DIRECTORY"), help="folder in memory, for certificates")
-    add("--node", default=os.environ.get("NODE_NAME", socket.gethostname()), help="this machine's name")
-    add(
-        "--forfeit-after",
-        type=float,
-        default=60,
-        metavar="SECONDS",
-        help="after which another key may use a token if no Node joined",
-    )
-    add(
-        "--retire-after",
-        type=float,
-        default=60,
-        metavar="SECONDS",
-        help="after which the token of a Ready Node is deleted",
-    )
-    return parser
 
 
 class Controller:

@@ -19,10 +19,10 @@ from pathlib import Path
 
 from ..host.files import fsync
 from ..host.system import System
-from ..protocol.paths import INSTALLED, PROGRAMS
+from ..protocol.paths import ETCD_BACKUPS, INSTALLED, PROGRAMS
 from .client import API_SERVER, CLIENT, OWN_URL, Etcd, EtcdError, revision_of, run_tool
 
-FOLDER = "/var/lib/nodebake-backups"
+FOLDER = ETCD_BACKUPS
 KEY = "/etc/etcd/pki/backup.key"
 TIMER = "nodebake-backup.timer"
 _NAME = "etcd-%Y%m%d-%H%M%S.db.gz.age"  # UTC

@@ -10,12 +10,11 @@ from __future__ import annotations
 import json
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-SIZE = 100 << 20  # maximum bytes of a file
 EARLIER = 4  # number of rotated files
 SHARE = 20  # each source may fill 1/20 of a file
 REJECTED = "all rejected requests"
@@ -104,9 +103,8 @@ def follow(path: Path, idle: Callable[[], None]) -> Iterator[bytes]:
                 replaced = not path.exists() or path.stat().st_ino != number
 
 
-def main(words: Sequence[str]) -> None:
-    log, copied, *size = words
-    copy = Copy(Path(copied), int(size[0]) if size else SIZE)
+def main(source: Path, target: Path, size: int) -> None:
+    copy = Copy(target, size)
     last_copied = copy.last  # time of the last event that was copied before this program restarted
 
     def idle() -> None:
@@ -114,7 +112,7 @@ def main(words: Sequence[str]) -> None:
         last_copied = ""
         copy.flush()
 
-    for line in follow(Path(log), idle):
+    for line in follow(source, idle):
         event = parse(line)
         if event is not None and event[1] > last_copied:
             copy.add(event[0], line)

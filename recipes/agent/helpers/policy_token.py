@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import shutil
 import time
-from collections.abc import Sequence
 
 from ..host.system import System
 from ..kube.as_node import connect_as_node
@@ -22,7 +21,7 @@ _REQUEST = "/api/v1/namespaces/nodebake-policies/serviceaccounts/network-policie
 _REMEDY = ". The cluster may have networkPolicy: false. Bring all machines to the same build: doit update"
 
 
-def main(arguments: Sequence[str]) -> None:
+def main() -> None:
     """Try until an API server answers. That may take hours, because control planes may still be off."""
     system = System()
     report = WaitLog()

@@ -7,7 +7,6 @@ installBy. The kubelet renews the certificate like any other.
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
@@ -18,17 +17,17 @@ from ..kube.client_certificates import AUTHORITY, issue, write_private
 from . import wait_for_api
 
 
-def main(arguments: Sequence[str]) -> None:
+def main(hours: int) -> None:
     """Issue the certificate unless the kubelet has a valid one."""
     with suppress(OSError, ValueError):
         present = x509.load_pem_x509_certificate(wait_for_api.JOINED.read_bytes())
         if present.not_valid_before_utc <= datetime.now(UTC) < present.not_valid_after_utc:
             return
-    wait_for_api.main([])  # a kubelet that starts before its API server retries more and more slowly
+    wait_for_api.main()  # a kubelet that starts before its API server retries more and more slowly
     now = datetime.now(UTC)
     user = f"system:node:{os.environ['NODE_NAME']}"
     start = now - timedelta(minutes=5)
-    end = now + timedelta(hours=int(arguments[0]))
+    end = now + timedelta(hours=hours)
     file = wait_for_api.JOINED.with_name(f"kubelet-client-{now:%Y-%m-%d-%H-%M-%S}.pem")
     file.parent.mkdir(parents=True, exist_ok=True)
     write_private(file, issue(AUTHORITY, user, "system:nodes", start, end))

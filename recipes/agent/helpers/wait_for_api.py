@@ -47,7 +47,7 @@ UNKNOWN = (
 )
 
 
-def main(words: list[str]) -> None:
+def main(condition: str = "ready") -> None:
     server = f"https://127.0.0.1:{API_PORT}"
     path = "/readyz"
     headers = {}
@@ -56,17 +56,17 @@ def main(words: list[str]) -> None:
     first = 0.1
     last = 1.0
     growth = 1.05
-    if words == ["token"] and joined():
+    if condition == "token" and joined():
         return
     context = ssl.create_default_context(cafile=KUBERNETES_CA)
-    if words:
-        file = BOOTSTRAP if words == ["token"] else FLANNELD
+    if condition != "ready":
+        file = BOOTSTRAP if condition == "token" else FLANNELD
         config = dict(re.findall(r'^\s+(server|token): "([^"]*)"$', file.read_text(), re.MULTILINE))
         server = config["server"]
         first = 0.25
         last = 5.0
         growth = 1.2  # thousands of machines ask a few API servers
-        if words == ["token"]:
+        if condition == "token":
             path = SIGNER_LEASE
             headers = {"Authorization": f"Bearer {config['token']}"}
         else:
@@ -91,13 +91,13 @@ def main(words: list[str]) -> None:
         before = answered
         try:
             answer = connection.ask("GET", path, headers=headers)
-            if answer.status == 200 and (words != ["subnet"] or json.loads(answer.body)["spec"].get("podCIDR")):
+            if answer.status == 200 and (condition != "subnet" or json.loads(answer.body)["spec"].get("podCIDR")):
                 return
             answered = True  # the API server is not ready, or does not know the token or the Node's subnet yet
             if answer.status not in (HTTPStatus.OK, HTTPStatus.UNAUTHORIZED) and report.due():
                 no_signer = path == SIGNER_LEASE and answer.status == HTTPStatus.NOT_FOUND
                 report.say(NO_SIGNER if no_signer else f"{server} answers {answer.status}")
-            if words == ["token"] and answer.status == HTTPStatus.UNAUTHORIZED:
+            if condition == "token" and answer.status == HTTPStatus.UNAUTHORIZED:
                 refused = refused or time.monotonic()
                 if time.monotonic() - refused > REFUSED:
                     print(UNKNOWN.replace("NAME", os.environ.get("NODE_NAME", "NAME")), flush=True)

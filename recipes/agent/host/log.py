@@ -1,7 +1,8 @@
 """Configure the standard module `logging` for the terminal and for systemd's journal.
 
 Each module logs through `logging.getLogger(__name__)`. Log lines go to standard error. Only the result of a command,
-such as a status or a table, goes to standard output.
+such as a status or a table, goes to standard output. A message is one line. To add lines below a message, pass
+`extra={"details": LINES}`.
 """
 
 from __future__ import annotations
@@ -12,21 +13,24 @@ import sys
 
 from ..protocol.errors import AgentError
 
+AGENT_LOGGER = __name__.removesuffix(".host.log")  # the parent of the loggers of all modules
 DEBUG_VARIABLE = "NODEBAKE_DEBUG"
 _MAX_LINE = 2000  # characters
 _SYSLOG_PRIORITIES = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3}
 
 
-def configure(*, debug: bool = False) -> None:
-    """Send all log lines to standard error.
+def configure(*, debug: bool = False, prefix: str = "") -> None:
+    """Send the agent's log lines to standard error.
 
     Args:
         debug: Also log debug messages. Setting the environment variable NODEBAKE_DEBUG has the same effect.
+        prefix: Text before each message, such as "first-boot: ".
     """
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(_Formatter(for_journal=_is_stderr_the_journal()))
-    level = logging.DEBUG if debug or os.environ.get(DEBUG_VARIABLE) else logging.INFO
-    logging.basicConfig(level=level, handlers=[handler], force=True)
+    handler.setFormatter(_Formatter(prefix, for_journal=_is_stderr_the_journal()))
+    logger = logging.getLogger(AGENT_LOGGER)
+    logger.handlers = [handler]
+    logger.setLevel(logging.DEBUG if debug or os.environ.get(DEBUG_VARIABLE) else logging.INFO)
 
 
 def printable(text: object, limit: int = 200) -> str:
@@ -50,18 +54,22 @@ def describe(error: Exception) -> str:
 class _Formatter(logging.Formatter):
     """Format each message as one line, so that untrusted text in a message cannot forge another log line."""
 
-    def __init__(self, *, for_journal: bool) -> None:
+    def __init__(self, prefix: str, *, for_journal: bool) -> None:
         super().__init__()
+        self._prefix = prefix
         self._for_journal = for_journal
 
     def format(self, record: logging.LogRecord) -> str:
-        lines = [record.getMessage()]
+        message = record.getMessage()
+        if record.levelno == logging.DEBUG:
+            message = f"debug: {record.name.removeprefix(f'{AGENT_LOGGER}.')}: {message}"
+        lines = [self._prefix + message, *getattr(record, "details", ())]
         if record.exc_info:
             lines += self.formatException(record.exc_info).splitlines()
-        prefix = ""
+        priority = ""
         if self._for_journal:  # the journal stores this prefix as the priority of the line, see sd-daemon(3)
-            prefix = f"<{_SYSLOG_PRIORITIES.get(record.levelno, 3)}>"
-        return "\n".join(prefix + printable(line, _MAX_LINE) for line in lines)
+            priority = f"<{_SYSLOG_PRIORITIES.get(record.levelno, 3)}>"
+        return "\n".join(priority + printable(line, _MAX_LINE) for line in lines)
 
 
 def _is_stderr_the_journal() -> bool:

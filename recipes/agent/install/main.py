@@ -10,8 +10,7 @@ from __future__ import annotations
 import fcntl
 import os
 import shutil
-import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -33,13 +32,25 @@ _PROGRAM = "/var/lib/nodebake/first-boot"  # nodebake-first-boot.service runs it
 _RESTART = "/var/lib/nodebake/restart"
 
 
-def main(arguments: Sequence[str]) -> int:
-    """Install, continue, or go back. Return the exit code."""
+def main(
+    folder: Path | None = None, *, check: Path | None = None, previous: bool = False, saved: Path | None = None
+) -> None:
+    """Install an artifact. Without an argument, continue an interrupted installation.
+
+    Args:
+        folder: A verified, unpacked artifact to install.
+        check: An artifact for which the machine is only checked.
+        previous: Roll back to the previous payload.
+        saved: A folder of place.save() to restore.
+
+    Raises:
+        InstallError: The installation has stopped. The folder of the artifact is removed.
+    """
     os.umask(0o022)
     system = System()
     journal = Journal(system)
     try:
-        _run(system, arguments, journal)
+        _run(system, journal, folder, check=check, previous=previous, saved=saved)
     except OSError as error:  # a full disk is reported without a file name
         where = error.filename or "to this machine's disk"
         refused = InstallError(
@@ -48,36 +59,36 @@ def main(arguments: Sequence[str]) -> int:
     except InstallError as error:
         refused = error
     else:
-        return 0
+        return
     journal.note("refused", refused.problem.partition("\n")[0])
-    print(f"first-boot: {refused.problem}\n  -> {refused.remedy}", file=sys.stderr, flush=True)
-    for folder in filter(os.path.isabs, arguments):
-        shutil.rmtree(folder, ignore_errors=True)
+    source = folder or check or saved
+    if source is not None and source.is_absolute():
+        shutil.rmtree(source, ignore_errors=True)
     # A new machine keeps the payload, because first boot would copy it again every 20 seconds.
     if system.exists(INSTALLED) and system.exists(paths.CURRENT_PAYLOAD):
         with suppress(OSError):
             place.remove_old_payloads(system)
-    return refused.exit_code
+    raise refused
 
 
-def _run(system: System, arguments: Sequence[str], journal: Journal) -> None:
+def _run(
+    system: System, journal: Journal, folder: Path | None, *, check: Path | None, previous: bool, saved: Path | None
+) -> None:
     unfinished = Artifact(system, system.path(PENDING_ARTIFACT))
-    if not arguments:
-        _install(system, unfinished, journal)
-    elif arguments[0] == "--check":
-        preflight.check(
-            system, Artifact(system, Path(arguments[1])), is_new=system.exists(paths.ETCD_DATA_OWNER) is False
-        )
-    elif arguments == ["--previous"]:
+    if check is not None:
+        preflight.check(system, Artifact(system, check), is_new=system.exists(paths.ETCD_DATA_OWNER) is False)
+    elif previous:
         with _locked(system):
             journal.say("returning to the previous payload")
             is_repeated = unfinished.media == Path(paths.PREVIOUS_ARTIFACT)  # a second rollback would go forward again
             _install(system, unfinished if is_repeated else _commit(system, place.rollback(system)), journal)
-    elif arguments[0] == "--saved":
+    elif saved is not None:
         with _locked(system):
-            if not _is_installed(system, artifact := place.staged_copy(system, Path(arguments[1])), journal):
+            if not _is_installed(system, artifact := place.staged_copy(system, saved), journal):
                 _install(system, _commit(system, artifact, is_undo=True), journal)
-    elif not _is_installed(system, artifact := Artifact(system, Path(arguments[0])), journal):
+    elif folder is None:
+        _install(system, unfinished, journal)
+    elif not _is_installed(system, artifact := Artifact(system, folder), journal):
         journal.say("checking programs, users, kernel and ports")
         preflight.check(system, artifact, is_new=system.exists(paths.ETCD_DATA_OWNER) is False)
         _install(system, _commit(system, artifact), journal)

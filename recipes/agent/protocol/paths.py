@@ -6,7 +6,10 @@ from pathlib import Path
 
 # The payload
 
-PROGRAMS = Path(__file__).parents[2] / "bin"  # of the payload that this agent runs from
+OWN_PAYLOAD = Path(__file__).parents[2]  # the payload that this agent runs from
+PROGRAMS = OWN_PAYLOAD / "bin"
+NODEBAKE = "/usr/local/bin/nodebake"
+RUNBOOK = "/opt/nodebake/runbook"
 FIRST_BOOT = "/opt/nodebake/first-boot"
 
 # Kubernetes
@@ -18,6 +21,7 @@ KUBELET_PKI = "/var/lib/kubelet/pki"
 
 # etcd
 
+ETCD_BACKUPS = "/var/lib/nodebake-backups"
 ETCD_DISK_LATENCY = "/var/lib/nodebake/etcd-disk"
 
 # Installation

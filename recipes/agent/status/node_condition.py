@@ -15,7 +15,6 @@ from ..protocol.types import Json
 from .collect import Status
 
 CONDITION = "NodebakeWarning"  # in `kubectl describe node`
-PRIORITY = "<4>"  # prefix that gives a line the priority "warning" in the journal, see sd-daemon(3)
 _ANSWER_S = 20.0
 
 

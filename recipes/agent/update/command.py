@@ -8,11 +8,10 @@ from __future__ import annotations
 import sys
 import tempfile
 import time
-from argparse import Namespace
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -35,7 +34,18 @@ Say = Callable[[str], None]
 _NOT_STARTED = "checked, but not started"
 
 
-def run(options: Namespace, content: Client, say: Say) -> bool:
+@dataclass(frozen=True)
+class Options:
+    """The arguments of `nodebake update`."""
+
+    file: str
+    dry_run: bool
+    yes: bool
+    wave: int
+    timeout: int
+
+
+def run(options: Options, content: Client, say: Say) -> bool:
     """Run the command. Return whether it has succeeded."""
     with tempfile.TemporaryDirectory(dir="/run") as folder:
         record = RolloutConfigMap(Path(folder))
@@ -133,7 +143,7 @@ def _start(
     rounds: Mapping[str, Manifest],
     record: RolloutConfigMap,
     content: Client,
-    options: Namespace,
+    options: Options,
     warnings: list[str],
     say: Say,
 ) -> Rollout | None:

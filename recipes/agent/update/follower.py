@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from .coordinator import Coordinator
 
 
-def main(arguments: Sequence[str]) -> None:
+def main() -> None:
     """Follow updates. A control plane coordinates them too. If either ends, systemd starts both again."""
     machine = identity.identity(System())
     switch.FOLDER.mkdir(mode=0o700, exist_ok=True)

@@ -1,4 +1,4 @@
-"""Switch this machine, and put everything back if it does not become healthy: nodebake switch
+"""Switch this machine, and put everything back if it does not become healthy: nodebake activate
 
 The program runs in a unit of its own, from the payload that is being replaced, which is known to work. After a power
 failure systemd starts it again, and it repeats the step that was interrupted.
@@ -47,7 +47,7 @@ After=network-online.target
 
 [Service]
 Environment=OPENSSL_CONF=/dev/null
-ExecStart={python} -BI {folder}/agent switch
+ExecStart={python} -BI {folder}/agent activate
 Restart=on-failure
 RestartSec=20
 """
@@ -130,7 +130,7 @@ def resume(switch: Switch) -> None:
     run(["systemctl", "--no-block", "start", _UNIT.name])
 
 
-def main(arguments: Sequence[str]) -> None:
+def main() -> None:
     switch = load()
     system = System()
     try:

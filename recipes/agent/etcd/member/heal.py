@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
@@ -17,9 +17,9 @@ _PAUSE_S = 4
 _PATIENCE_S = 15  # how long a member has no majority before it acts; members that are starting need less
 
 
-def main(arguments: Sequence[str]) -> NoReturn:
-    """Check the member again and again. arguments: paths of the peer certificate, its key, and the CA"""
-    healer = _Healer(os.environ["NODE_NAME"], Credentials(*map(Path, arguments)))
+def main(certificate: Path, key: Path, authority: Path) -> NoReturn:
+    """Check the member again and again. The parameters are the member's peer credentials."""
+    healer = _Healer(os.environ["NODE_NAME"], Credentials(certificate, key, authority))
     reported = ""
     while True:
         time.sleep(_PAUSE_S)

@@ -22,12 +22,12 @@ _LISTEN_S = 0.25  # a running etcd calls each of its members ten times in a seco
 CONFIRMED = data.FOLDER / "confirmed"  # words for the parameter `confirmed` of decide()
 
 
-def main(command: Sequence[str]) -> NoReturn:
+def main(etcd_command: Sequence[str]) -> NoReturn:
     """Start etcd as soon as it is safe.
 
-    command: etcd's command line, each flag as --name=value
+    etcd_command: etcd's command line, each flag as --name=value
     """
-    flags = dict(word.removeprefix("--").split("=", 1) for word in command[1:] if "=" in word)
+    flags = dict(word.removeprefix("--").split("=", 1) for word in etcd_command[1:] if "=" in word)
     name = flags["name"]
     machines = roster.read()
     credentials = Credentials(*(Path(flags[f"peer-{kind}-file"]) for kind in ("cert", "key", "trusted-ca")))
@@ -41,7 +41,7 @@ def main(command: Sequence[str]) -> NoReturn:
     _report("")
     more = [f"--initial-cluster={step.cluster}", f"--initial-cluster-state={step.state}"]
     more += [f"--initial-cluster-token={step.token}"] if step.token else []
-    os.execv(command[0], [*command, *more])  # noqa: S606
+    os.execv(etcd_command[0], [*etcd_command, *more])  # noqa: S606
 
 
 def _replace_data(name: str, machines: roster.Roster, credentials: Credentials) -> None:

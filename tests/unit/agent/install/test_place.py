@@ -11,9 +11,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from recipes.agent.cli import main as cli
 from recipes.agent.host.files import replace_folder
 from recipes.agent.host.systemd import PLACED
-from recipes.agent.install import main, place
+from recipes.agent.install import place
 from recipes.agent.install.artifact import Artifact
 from recipes.agent.protocol.daemons import BALANCER
 from recipes.agent.protocol.paths import CURRENT_PAYLOAD, ETCD_DATA_OWNER, PAYLOAD_MOUNTS, PENDING_ARTIFACT
@@ -194,12 +195,12 @@ def test_rollback_returns_the_payload_and_keeps_the_newest_credentials(machine: 
     extra = "/etc/kubernetes/kubelet.conf.d/10-node.conf"
     machine.install(machine.artifact("a", {ENVIRONMENT: denials("none") + "OLD=1\n", extra: "a"}))
     machine.install(machine.artifact("b", {ENVIRONMENT: denials("'--stolen=\\1'"), extra: "b"}))
-    assert main.main(["--previous"]) == 0
+    assert cli.main(["install", "--previous"]) == 0
     assert machine.release == machine.path(CONFIG).read_text() == machine.path(extra).read_text() == "a"
     assert machine.path(KEY).read_text() == "key b" and machine.path(KEY).stat().st_mode & 0o777 == 0o600
     assert machine.path(ENVIRONMENT).read_text() == denials("'--stolen=\\1'") + "OLD=1\n"
     assert machine.path(f"{UNITS}/only-a.service").exists() and not machine.path(f"{UNITS}/only-b.service").exists()
-    assert main.main(["--previous"]) == 0
+    assert cli.main(["install", "--previous"]) == 0
     assert machine.release == machine.path(extra).read_text() == "b", "the second time goes forward"
     assert machine.path(ENVIRONMENT).read_text() == denials("'--stolen=\\1'")
 
@@ -212,7 +213,7 @@ def test_rollback_during_an_installation_returns_to_the_last_healthy_payload(mac
         machine.install(machine.artifact("b"))
     services.wait_until_healthy.side_effect = None
     assert machine.release == "b" and not machine.is_installed
-    assert main.main(["--previous"]) == 0
+    assert cli.main(["install", "--previous"]) == 0
     assert machine.release == "a" and machine.is_installed
 
 
@@ -223,9 +224,9 @@ def test_an_interrupted_rollback_can_be_repeated(machine: Machine, monkeypatch: 
     for module, step, is_committed in ((Artifact, "commit", False), (place, "put_in_place", True)):
         with monkeypatch.context() as patch, pytest.raises(Killed):
             patch.setattr(module, step, Mock(side_effect=Killed))
-            main.main(["--previous"])
+            cli.main(["install", "--previous"])
         assert machine.path(f"{PENDING_ARTIFACT}/media").exists() == is_committed and machine.release == "b"
-    assert main.main(["--previous"]) == 0 and machine.release == "a"
+    assert cli.main(["install", "--previous"]) == 0 and machine.release == "a"
 
 
 def test_rollback_keeps_the_keys_of_an_interrupted_update(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -234,7 +235,7 @@ def test_rollback_keeps_the_keys_of_an_interrupted_update(machine: Machine, monk
     with monkeypatch.context() as patch, pytest.raises(Killed):
         patch.setattr(place, "store_previous", Mock(side_effect=Killed))
         machine.install(machine.artifact("c"))
-    assert main.main(["--previous"]) == 0
+    assert cli.main(["install", "--previous"]) == 0
     assert (machine.release, machine.path(KEY).read_text()) == ("b", "key c")
 
 
@@ -248,7 +249,7 @@ def test_rollback_after_a_renewal_restores_the_api_address_with_the_newest_token
         artifact = machine.artifact(release, {name: config(release, token)})
         (artifact.folder / "digest").write_text(token)
         machine.install(artifact)
-    assert main.main(["--previous"]) == 0
+    assert cli.main(["install", "--previous"]) == 0
     assert (machine.release, machine.path(name).read_text()) == ("a", config("a", "3"))
 
 
@@ -263,10 +264,10 @@ def test_damaged_records_do_not_prevent_an_update(machine: Machine, name: str) -
 
 def test_rollback_needs_a_previous_payload(machine: Machine, capsys: pytest.CaptureFixture[str]) -> None:
     machine.install(machine.artifact("a"))
-    assert main.main(["--previous"]) == 66 and "no previous payload" in capsys.readouterr().err
+    assert cli.main(["install", "--previous"]) == 66 and "no previous payload" in capsys.readouterr().err
     machine.install(machine.artifact("b"))
     shutil.rmtree(machine.path(f"{PAYLOAD_MOUNTS}/{'a' * 16}"))
-    assert main.main(["--previous"]) == 74
+    assert cli.main(["install", "--previous"]) == 74
     assert f"systemctl start opt-nodebake-{'a' * 16}.mount" in capsys.readouterr().err and machine.release == "b"
 
 

@@ -1,0 +1,44 @@
+"""The commands that change only this machine: `nodebake apply` and `rollback`."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from pathlib import Path
+
+from ..host.system import System
+from ..install import transient_unit
+from ..protocol import paths
+from ..protocol.errors import UsageError
+from ..protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
+from ..status import objects
+
+log = logging.getLogger(__name__)
+
+
+def apply(folder: Path) -> ExitCode:
+    """Install the artifact node.tar that is in the folder."""
+    if not folder.is_dir():
+        raise UsageError(f"cannot read {folder}: no such directory", "Name the directory that contains node.tar")
+    return _change([paths.FIRST_BOOT, "install", "--medium", str(folder.absolute())], "Applying the artifact")
+
+
+def rollback() -> ExitCode:
+    """Roll back to the previous payload."""
+    return _change([paths.NODEBAKE, "install", "--previous"], "Returning to the previous payload")
+
+
+def _change(program: Sequence[str], title: str) -> ExitCode:
+    """Run an installation in a systemd unit. Then wait until the controller has applied the cluster's objects."""
+    system = System()
+    code = transient_unit.run_in_unit(system, program, title)
+    if code != ExitCode.OK:
+        return ExitCode(code) if code in FIRST_BOOT_REASONS else ExitCode.FAILURE
+    applied = objects.wait(system)
+    if applied.state:
+        print(f"cluster objects: {applied.state}")
+    for problem in applied.problems:
+        log.error("%s", problem)
+    for warning in applied.warnings:
+        log.warning("%s", warning)
+    return ExitCode.FAILURE if applied.problems else ExitCode.OK

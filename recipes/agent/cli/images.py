@@ -1,0 +1,29 @@
+"""The command `nodebake images`, which manages the container images that the control planes serve."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from ..content import images
+from .requirements import local_content_service
+
+
+def show() -> None:
+    """Print all images, and the disk space that they use."""
+    images.show(local_content_service(), print)
+
+
+def add(archives: Sequence[Path]) -> None:
+    """Add the images of the archives."""
+    content = local_content_service()
+    for archive in archives:
+        images.add(content, archive, print)
+
+
+def remove(names: Sequence[str]) -> None:
+    """Remove images, each named as NAME:TAG."""
+    content = local_content_service()
+    for name in names:
+        images.remove(content, name)
+        print(f"removed {name}. Nodes keep their copies while pods use them")

@@ -1,0 +1,295 @@
+"""The agent's only argument parser: all commands of `nodebake`, including the programs that systemd units run.
+
+Each command names the function that runs it. That function gets the command's arguments as keyword parameters. Its
+module is imported only when the command runs: units start often, and only control planes have `cryptography`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import socket
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from .. import __version__
+from ..host.log import DEBUG_VARIABLE
+from ..protocol import paths
+
+_DEBUG_HELP = f"also log debug messages and tracebacks, like {DEBUG_VARIABLE}=1"
+
+
+@dataclass(frozen=True)
+class Command:
+    """A command of `nodebake`.
+
+    Attributes:
+        function: "MODULE:FUNCTION" within the agent. The function returns an ExitCode, or None for success.
+        action: What the command does. The text follows "cannot" in error messages.
+        log_prefix: Text before each log line.
+    """
+
+    function: str
+    action: str
+    log_prefix: str
+
+
+@dataclass(frozen=True)
+class Invocation:
+    """A parsed command line.
+
+    Attributes:
+        command: The command to run.
+        parameters: Keyword arguments for the command's function.
+        debug: Whether `--debug` was given.
+    """
+
+    command: Command
+    parameters: dict[str, Any]
+    debug: bool
+
+
+def parse(arguments: Sequence[str] | None = None) -> Invocation:
+    """Parse a command line, by default that of this process.
+
+    Raises:
+        SystemExit: After `--help` or `--version`, or with ExitCode.USAGE if the arguments are wrong.
+    """
+    parameters = vars(build().parse_args(arguments))
+    command = parameters.pop("command")
+    debug = parameters.pop("debug")
+    return Invocation(command, parameters, debug)
+
+
+def build() -> argparse.ArgumentParser:
+    """Return the parser with all commands."""
+    parser = argparse.ArgumentParser(
+        prog="nodebake",
+        description="Show, diagnose and update this machine of a Nodebake cluster.",
+        epilog=f"If something fails, read the runbook: less {paths.RUNBOOK}/README.md",
+        allow_abbrev=False,
+    )
+    parser.add_argument("--version", action="version", version=_version(), help="show the version and the payload")
+    parser.add_argument("--debug", action="store_true", help=_DEBUG_HELP)
+    commands = _Commands(parser, "COMMAND", required=True)
+    _add_status_commands(commands)
+    _add_apply_commands(commands)
+    _add_update_command(commands)
+    _add_images_commands(commands)
+    _add_etcd_commands(commands)
+    _add_install_program(commands)
+    _add_controller_program(commands)
+    _add_daemon_programs(commands)
+    _add_helper_programs(commands)
+    return parser
+
+
+class _Commands:
+    """The subcommands of a parser."""
+
+    def __init__(self, parser: argparse.ArgumentParser, metavar: str, *, required: bool) -> None:
+        self._subparsers = parser.add_subparsers(required=required, metavar=metavar)
+
+    def add(self, name: str, function: str, action: str, **help_texts: Any) -> argparse.ArgumentParser:
+        """Add a command for administrators. `help_texts` are argparse's `help`, `description` and `epilog`."""
+        return self._add(name, Command(function, action, "nodebake: "), help_texts)
+
+    def add_program(self, name: str, function: str, action: str, log_prefix: str = "") -> argparse.ArgumentParser:
+        """Add a program that a systemd unit runs. `nodebake --help` does not list it."""
+        description = f"A systemd unit runs this program to {action}."
+        return self._add(name, Command(function, action, log_prefix), {"description": description})
+
+    def _add(self, name: str, command: Command, help_texts: dict[str, Any]) -> argparse.ArgumentParser:
+        parser = self._subparsers.add_parser(name, **help_texts)
+        parser.set_defaults(command=command)
+        # A default here would override a --debug that stands before the command.
+        parser.add_argument("--debug", action="store_true", default=argparse.SUPPRESS, help=_DEBUG_HELP)
+        return parser
+
+
+def _add_status_commands(commands: _Commands) -> None:
+    status = commands.add(
+        "status",
+        "cli.status:status",
+        "show the status",
+        help="show problems, progress of first boot, services and certificates",
+        epilog="Exit code: 0 installed and healthy, 1 not installed or not healthy, 2 wrong usage.",
+    )
+    status.add_argument("--json", dest="as_json", action="store_true", help="print JSON")
+    commands.add(
+        "health",
+        "cli.status:health",
+        "check this machine's health",
+        help="print one line for each problem. Exit code: 0 no problem, 1 problems",
+    )
+    diagnose = commands.add(
+        "diagnose", "cli.status:diagnose", "write the archive", help="write an archive for support, without secrets"
+    )
+    diagnose.add_argument(
+        "--output", metavar="FILE", type=Path, help="default: nodebake-<node>-<time>.tar.gz in /root, or here"
+    )
+    for parser in (status, diagnose):
+        parser.add_argument(
+            "--root", metavar="DIR", type=Path, default="/", help="examine a machine that is off, mounted at DIR"
+        )
+    commands.add_program("warn", "cli.status:warn", "report this machine's warnings")
+
+
+def _add_apply_commands(commands: _Commands) -> None:
+    apply = commands.add("apply", "cli.apply:apply", "apply the artifact", help="update this machine from an artifact")
+    apply.add_argument("folder", metavar="DIR", type=Path, help="directory that contains node.tar")
+    commands.add(
+        "rollback",
+        "cli.apply:rollback",
+        "roll back this machine",
+        help="return to the previous payload and its settings",
+        description="Return to the previous payload and its settings. Certificates, keys, tokens and"
+        " denials stay the newest.",
+    )
+
+
+def _add_update_command(commands: _Commands) -> None:
+    update = commands.add(
+        "update",
+        "cli.update:update",
+        "update the cluster",
+        help="update the whole cluster from one file, or show the progress",
+    )
+    add = update.add_argument
+    add("file", nargs="?", metavar="FILE|DEVICE|pause|continue|back", help="a file of `doit update`, or what to do")
+    add("--dry-run", action="store_true", help="distribute and check, but switch no machine")
+    add("--yes", action="store_true", help="start without asking")
+    add("--wave", type=_positive, default=10, metavar="PERCENT", help="workers that switch together (default: 10)")
+    add("--timeout", type=_positive, default=600, metavar="SECONDS", help="for a machine to recover (default: 600)")
+    add("--json", dest="as_json", action="store_true", help="print the progress as JSON")
+
+
+def _add_images_commands(commands: _Commands) -> None:
+    images = commands.add(
+        "images",
+        "cli.images:show",
+        "list the cluster's images",
+        help="list, add or remove container images that all nodes can pull",
+    )
+    actions = _Commands(images, "ACTION", required=False)
+    add = actions.add("add", "cli.images:add", "add the images", help="add the images of archives")
+    add.add_argument("archives", nargs="+", metavar="FILE", type=Path, help="an archive of `docker save`")
+    remove = actions.add("remove", "cli.images:remove", "remove the image", help="remove images")
+    remove.add_argument("names", nargs="+", metavar="NAME:TAG", help="an image that `nodebake images` lists")
+
+
+def _add_etcd_commands(commands: _Commands) -> None:
+    commands.add(
+        "backup", "cli.etcd:backup", "back up etcd", help=f"write an encrypted backup of etcd to {paths.ETCD_BACKUPS}"
+    )
+    restore = commands.add(
+        "restore", "cli.etcd:restore", "restore the backup", help="return the whole cluster to a backup of etcd"
+    )
+    restore.add_argument("file", metavar="FILE", type=Path, help="a file of `nodebake backup`")
+    restore.add_argument("--replace", action="store_true", help="also if etcd works; all later changes are lost")
+    confirm_empty = commands.add(
+        "confirm-empty",
+        "cli.etcd:confirm_empty",
+        "start etcd without these members",
+        help="start etcd although some members are off",
+        description="Let etcd start without the members NAME, which join later. Name only machines that are off and "
+        "have no data of this cluster: they were never switched on, or their disks are lost.",
+    )
+    confirm_empty.add_argument("names", metavar="NAME", nargs="+", help="an etcd member that is off and has no data")
+    confirm_new = commands.add(
+        "confirm-new",
+        "cli.etcd:confirm_new",
+        "start an empty cluster",
+        help="start an empty cluster instead of restoring a backup",
+        description="Let etcd start without data, although the cluster has run before. Nodes then end all their pods.",
+    )
+    confirm_new.add_argument("names", metavar="NAME", nargs="*", help="an etcd member that is off and has no data")
+    commands.add(
+        "repair-etcd",
+        "cli.etcd:repair",
+        "free space in etcd's database",
+        help="compact and defragment etcd's database, so that etcd accepts writes again",
+    )
+    commands.add_program("maintain-etcd", "cli.etcd:maintain", "maintain etcd's database")
+
+
+def _add_install_program(commands: _Commands) -> None:
+    install = commands.add_program("install", "install.main:main", "install this machine", "first-boot: ")
+    source = install.add_mutually_exclusive_group()
+    add = source.add_argument
+    add("folder", nargs="?", type=Path, metavar="DIR", help="a verified artifact. Default: continue the installation")
+    add("--check", type=Path, metavar="DIR", help="only check that this machine can run the artifact")
+    add("--previous", action="store_true", help="roll back to the previous payload")
+    add("--saved", type=Path, metavar="DIR", help="restore the files that were saved before an update")
+
+
+def _add_controller_program(commands: _Commands) -> None:
+    controller = commands.add_program("controller", "controller.main:main", "run the cluster's controller")
+    credentials = _unit_folder("CREDENTIALS_DIRECTORY")
+    add = controller.add_argument
+    add("--server", required=True, help="this machine's API server, https://host:port")
+    add("--authority", type=Path, required=True, help="certificate of the cluster's CA, PEM")
+    add("--authority-key", type=Path, default=credentials / "kubernetes-ca.key", help="key of the cluster's CA, PEM")
+    add("--seal-key", type=Path, default=credentials / "seal.key", help="key for the HMAC of the inventory")
+    add("--artifact", type=Path, required=True, help="folder with inventory.json and objects/")
+    add("--runtime", type=Path, default=_unit_folder("RUNTIME_DIRECTORY"), help="folder in memory, for certificates")
+    add("--node", default=os.environ.get("NODE_NAME", socket.gethostname()), help="this machine's name")
+    add("--forfeit-after", type=float, default=60, help="seconds until another key may use a token if no Node joined")
+    add("--retire-after", type=float, default=60, help="seconds until the token of a Ready Node is deleted")
+
+
+def _add_daemon_programs(commands: _Commands) -> None:
+    serve = commands.add_program("serve", "content.main:main", "serve payloads, images and updates")
+    serve.add_argument("--address", required=True, help="IP address to listen on")
+    serve.add_argument("--certificate", type=Path, required=True, help="the server's certificate, PEM")
+    serve.add_argument("--key", type=Path, required=True, help="key of the server's certificate, PEM")
+    serve.add_argument("--workers-key", type=Path, required=True, help="key that decrypts the workers' node files")
+
+    commands.add_program("follow-updates", "update.follower:main", "follow the cluster's rollouts")
+    commands.add_program("activate", "update.switch:main", "activate an update on this machine")
+
+    start = commands.add_program("start-etcd", "etcd.member.start:main", "start this machine's etcd member")
+    start.add_argument("etcd_command", nargs=argparse.REMAINDER, help="etcd's command line, each flag as --name=value")
+    heal = commands.add_program("heal-etcd", "etcd.member.heal:main", "repair etcd's membership")
+    heal.add_argument("certificate", type=Path, help="the member's peer certificate, PEM")
+    heal.add_argument("key", type=Path, help="key of the peer certificate, PEM")
+    heal.add_argument("authority", type=Path, help="certificate of etcd's CA, PEM")
+
+
+def _add_helper_programs(commands: _Commands) -> None:
+    audit = commands.add_program("keep-audit", "helpers.copy_audit_log:main", "copy the API server's audit log")
+    audit.add_argument("source", type=Path, help="the API server's audit log")
+    audit.add_argument("target", type=Path, help="the copy")
+    audit.add_argument("size", nargs="?", type=_positive, default=100 << 20, help="bytes of each file of the copy")
+
+    commands.add_program("policy-token", "helpers.policy_token:main", "get a token for kube-network-policies")
+
+    sign = commands.add_program("sign-kubelet", "helpers.sign_kubelet:main", "issue the kubelet's first certificate")
+    sign.add_argument("hours", type=int, help="lifetime of the certificate")
+
+    wait = commands.add_program("wait-for-api", "helpers.wait_for_api:main", "wait for an API server")
+    wait.add_argument(
+        "condition",
+        nargs="?",
+        choices=("ready", "token", "subnet"),
+        default="ready",
+        help="ready: this machine's API server is ready. token: the kubelet can join. subnet: the Node has a subnet",
+    )
+
+
+def _version() -> str:
+    is_payload = (paths.OWN_PAYLOAD / "files").is_dir()
+    return f"nodebake {__version__}, payload {paths.OWN_PAYLOAD.name}" if is_payload else f"nodebake {__version__}"
+
+
+def _unit_folder(variable: str) -> Path:
+    """Return the folder that systemd has created for the unit, and named in an environment variable."""
+    return Path(os.environ.get(variable, "/nonexistent").partition(":")[0])
+
+
+def _positive(text: str) -> int:
+    if not text.isdecimal() or not int(text):
+        raise argparse.ArgumentTypeError("must be a whole number above 0")
+    return int(text)
