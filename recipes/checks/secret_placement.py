@@ -38,7 +38,7 @@ from recipes.model.cluster import Cluster, Node
 from recipes.model.files import File
 from recipes.util.errors import BakeError, BakeErrors
 
-_ROLES: tuple[Holder, ...] = ("control-plane", "etcd-member", "worker", "load-balancer")
+ROLES: tuple[Holder, ...] = ("control-plane", "etcd-member", "worker", "load-balancer")
 _KUBELETS: tuple[Holder, ...] = ("control-plane", "worker")
 # These rules hold whatever the profile table says: only these CAs sign in the datacenter, only these machines have
 # private keys of certificates, and no machine has an administrator's key.
@@ -98,7 +98,7 @@ _SERVICE_ACCOUNT = Kind("service account key", (SecretLocation("control-plane", 
 _ENCRYPTION = Kind("encryption key for Secrets", (SecretLocation("control-plane", "/etc/kubernetes/encryption.yaml"),))
 _BACKUP = Kind("key of backups", tuple(SecretLocation(holder, BACKUP_KEY) for holder in _HOLDERS_OF_KEYS))
 _UPDATE = Kind(
-    "key of updates", tuple(SecretLocation(role, UPDATE_KEY) for role in _ROLES if role != "worker"), per_machine=True
+    "key of updates", tuple(SecretLocation(role, UPDATE_KEY) for role in ROLES if role != "worker"), per_machine=True
 )
 _WORKERS = Kind("key of the workers' updates", (SecretLocation("control-plane", WORKERS_KEY),))
 _SEAL = Kind("key of the control planes' ConfigMaps", (SecretLocation("control-plane", SEAL_KEY),))
@@ -115,7 +115,7 @@ _REGISTRY = Kind(
     "registry password",
     (*(SecretLocation(holder, "/var/lib/kubelet/config.json") for holder in _KUBELETS), _OPERATOR_OBJECTS),
 )
-_SSH = Kind("baked SSH host key", tuple(SecretLocation(role, node.HOST_KEY) for role in _ROLES), per_machine=True)
+_SSH = Kind("baked SSH host key", tuple(SecretLocation(role, node.HOST_KEY) for role in ROLES), per_machine=True)
 _OPERATOR_SECRETS = Kind("secrets in the operator's objects", (_OPERATOR_OBJECTS,))
 _MANIFESTS = Kind("signing key of manifests")
 _SERIALS = Kind("seed of serial numbers")
@@ -252,24 +252,3 @@ def _raise(violations: Sequence[tuple[str, str]], name: str) -> None:
             'remove the secret from the overlay or recipe; see "Who may have what" in recipes/docs/reference/secrets.md'
         )
         raise BakeErrors([BakeError(problem, where=f"{name}:{path}", remedy=remedy) for path, problem in violations])
-
-
-def table() -> str:
-    """Return the table in Markdown, for the documentation."""
-    rows = [("secret", *_ROLES, "file (only this user can read it)"), ("---",) * (len(_ROLES) + 2)]
-    rows += [(kind.name, *(_cell(kind, role) for role in _ROLES), _files(kind)) for kind in TABLE]
-    return "".join(f"| {' | '.join(row)} |\n" for row in rows)
-
-
-def _cell(kind: Kind, role: Holder) -> str:
-    cells = (
-        "all machines'" if location.of_all_machines else "its own" if kind.per_machine else "yes"
-        for location in kind.locations
-        if location.holder == role
-    )
-    return ", ".join(dict.fromkeys(cells))
-
-
-def _files(kind: Kind) -> str:
-    files = dict.fromkeys(f"`{location.path}` ({location.owner})" for location in kind.locations)
-    return "<br>".join(files) or "in no artifact"

@@ -24,14 +24,13 @@ from recipes.credentials.profiles import (
     admin_owner,
     holds,
     leaf_end,
-    profile_table,
     profiles_of,
 )
 from recipes.credentials.store import Secrets
 from recipes.model.cluster import Cluster, Node
 from recipes.model.files import File, Origin
 
-__all__ = ["PROFILES", "admin_conf", "for_node", "kubeconfig", "profile_table"]
+__all__ = ["PROFILES", "admin_conf", "for_node", "kubeconfig"]
 
 _OWN_API_SERVER = "https://127.0.0.1:6443"
 _ADMIN = next(spec for spec in PROFILES if spec.holder == "build-host")

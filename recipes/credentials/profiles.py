@@ -1,7 +1,7 @@
 """The table of all certificates: the CA, names and use of each certificate, and its path on the machines.
 
-The secret store generates keys from this table, and certificates.py issues certificates from it. profile_table() prints
-it for the documentation. This module contains no keys and does no I/O.
+The secret store generates keys from this table, and certificates.py issues certificates from it.
+This module contains no keys and does no I/O.
 """
 
 from __future__ import annotations
@@ -352,41 +352,3 @@ def leaf_owners(cluster: Cluster) -> Iterator[tuple[str, CertificateSpec]]:
     for spec in PROFILES:
         if spec.holder == "build-host":
             yield from ((admin_owner(name), spec) for name in cluster.admins)
-
-
-def _row(*cells: str) -> str:
-    return "| " + " | ".join(cells) + " |"
-
-
-def profile_table() -> str:
-    """Return the tables of CAs and of certificates in Markdown, for the documentation."""
-    lines = [
-        _row("CA", "signs", "certificate", "private key"),
-        _row("---", "---", "---", "---"),
-    ]
-    for authority in AUTHORITIES:
-        where = "<br>".join(f"`{path}` ({', '.join(holders)})" for path, holders in authority.certificates)
-        key = f"`{authority.key}` (control-plane)" if authority.key else "the build host only"
-        lines.append(_row(f"`{authority.common_name}`", authority.signs, where, key))
-    lines += [
-        "",
-        _row("certificate", "CA", "CN", "O", "use", "SAN", "on", "files", "purpose"),
-        _row(*["---"] * 9),
-    ]
-    for spec in PROFILES:
-        use = ", ".join(name for name, enabled in (("server", spec.server), ("client", spec.client)) if enabled)
-        files = f"`{spec.path}.crt`, `.key`" if spec.form == "pair" else f"`{spec.path}.conf`"
-        lines.append(
-            _row(
-                spec.name,
-                spec.authority,
-                f"`{spec.common_name}`",
-                f"`{spec.organization}`" if spec.organization else "",
-                use,
-                spec.sans.text if spec.sans else "",
-                spec.holder,
-                files,
-                spec.purpose,
-            )
-        )
-    return "\n".join(lines) + "\n"

@@ -1,7 +1,6 @@
 """Calculate settings, loads and recommended machines from the number of nodes.
 
-The templates in overlays/ take their values from this module. It also generates the tables in
-recipes/docs/reference/sizes.md.
+The templates in overlays/ take their values from this module.
 
 Settings in payloads change only at the steps of cluster.SCALES, so that adding one worker changes no payload. Values
 outside of payloads, such as loads and recommended machines, follow the exact number of nodes.
@@ -16,7 +15,6 @@ Sources are cited by these short names:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from math import ceil
 
@@ -36,7 +34,7 @@ class Sizing:
     max_mutating_requests_inflight: int
     probes: tuple[int, int]  # interval of a worker's balancer for probing an API server: while up, while down
 
-    # These are the same for every size. table() gives the reasons.
+    # These are the same for every size. recipes/docs/reference/sizes.md gives the reasons.
     balancer_probes: tuple[int, int] = (2, 1)  # like probes, on machines with the role load-balancer
     client_qps: int = 200  # controller-manager and scheduler
     client_burst: int = 400
@@ -54,7 +52,7 @@ class Sizing:
         return self.max_requests_inflight + self.max_mutating_requests_inflight
 
 
-_SIZES = {
+SIZES = {
     size.workers: size
     for size in (
         Sizing(100, max_requests_inflight=400, max_mutating_requests_inflight=200, probes=(2, 1)),
@@ -62,11 +60,11 @@ _SIZES = {
         Sizing(5_000, max_requests_inflight=3_000, max_mutating_requests_inflight=1_000, probes=(30, 5)),
     )
 }
-_LARGEST = _SIZES[SCALES[-1]]
+_LARGEST = SIZES[SCALES[-1]]
 
 
 def for_cluster(cluster: Cluster) -> Sizing:
-    return _SIZES[cluster.scale]
+    return SIZES[cluster.scale]
 
 
 # ---- loads, calculated
@@ -146,7 +144,6 @@ def ingress_replicas(nodes: int) -> int:
 
 BANDWIDTH = 117_500_000  # bytes of payload per second at 1 Gbit/s; Ethernet, IP and TCP headers take the other 6 %
 AT_ONCE = 100  # up to this number, all machines begin to download at once
-PAYLOAD = 181_000_000  # bytes of a worker's payload, for the tables in the documentation
 _LONGEST_SPREAD = 900  # seconds; limited because a machine that is replaced later waits just as long
 
 
@@ -198,7 +195,7 @@ class Hardware:
 # - etcd: the examples for 50, 250, 1,000 and 3,000 nodes in etcd.io, hardware.
 # - Disks: kube-up, get-master-disk-size, but at least 80 GB (etcd.io, FAQ).
 # - Load balancers: five connections per node, each with two buffers of 16 kB (HAProxy, tune.bufsize).
-_MACHINES = {
+MACHINES = {
     10: (Hardware(2, 8, 80), Hardware(2, 8, 80), Hardware(2, 1)),
     50: (Hardware(4, 16, 80), Hardware(2, 8, 80), Hardware(2, 1)),
     100: (Hardware(8, 32, 80), Hardware(4, 16, 80), Hardware(2, 1)),
@@ -211,151 +208,11 @@ _MACHINES = {
 def machines(cluster: Cluster) -> dict[Role, Hardware]:
     """Return the recommended machine for each role of this cluster except workers, whose size depends on their pods."""
     nodes = len(cluster.kubelets)
-    plane, etcd, balancer = next((row for step, row in _MACHINES.items() if nodes <= step), _MACHINES[SCALES[-1]])
+    plane, etcd, balancer = next((row for step, row in MACHINES.items() if nodes <= step), MACHINES[SCALES[-1]])
     if cluster.etcd == "external":
         plane = replace(plane, disk=None)
     recommended: dict[Role, Hardware] = {"control-plane": plane, "etcd": etcd, "load-balancer": balancer}
     return {role: machine for role, machine in recommended.items() if cluster.with_role(role)}
-
-
-# ---- documentation
-
-
-def table() -> str:
-    """Return two tables in Markdown: the values that depend on the cluster's size, and those that do not."""
-    sizes = [_SIZES[scale] for scale in SCALES]
-    scaled = [
-        ("", *(f"up to {size.workers:,} workers" for size in sizes), "reason and source"),
-        _row(
-            "API server: `--max-requests-inflight`",
-            (f"{size.max_requests_inflight:,}" for size in sizes),
-            "kube-up: 1,500 for more than 500 nodes, 3,000 for more than 3,000; otherwise the default. The limit holds"
-            " for each API server, so that one can carry the whole load",
-        ),
-        _row(
-            "API server: `--max-mutating-requests-inflight`",
-            (f"{size.max_mutating_requests_inflight:,}" for size in sizes),
-            "kube-up, in the same steps",
-        ),
-        _row(
-            "API server: concurrent requests",
-            (f"{size.requests:,}" for size in sizes),
-            "the sum of both limits, which API Priority and Fairness divides (kube-apiserver's help)",
-        ),
-        _row(
-            "interval at which each worker probes an API server",
-            (_probes(size.probes) for size in sizes),
-            "every worker probes each API server, and an answer takes about 1 ms",
-        ),
-        _row(
-            "probes that each API server answers",
-            (f"{size.workers / size.probes[0]:.0f}/s" for size in sizes),
-            "calculated",
-        ),
-        _row(
-            "heartbeats of all nodes",
-            (f"{heartbeats(size.workers):,.0f} writes/s" for size in sizes),
-            "calculated: each node renews a lease every 10 s, and writes its unchanged Node every 5 min",
-        ),
-        _row(
-            "flannel: Node events that all API servers send",
-            (f"{_rate(size.workers)}" for size in sizes),
-            f"calculated: nodes x nodes / 5 min, with {NODE_OBJECT // 1000} kB for each Node. That is a Node with many"
-            " images and volumes (KEP-589); most are smaller",
-        ),
-        _row(
-            "flannel: data that each flanneld reads when it starts",
-            (_mb(size.workers * NODE_OBJECT) for size in sizes),
-            f"calculated: all Nodes, {NODE_OBJECT // 1000} kB each",
-        ),
-        _row(
-            "CoreDNS: replicas; memory limit of each",
-            (f"{dns_replicas(size.workers)}; {dns_memory(size.workers * 100)} MiB" for size in sizes),
-            "one replica for 16 nodes, at least two (kube-up, addons/dns-horizontal-autoscaler). Memory: 54 MB, 1 MB"
-            " for each 1,000 Pods and Services (coredns/deployment, Scaling_CoreDNS.md), plus a third. The table has"
-            " 100 Pods per node. These values follow the exact number of nodes",
-        ),
-        _row(
-            "smallest `podSubnet` with `nodeCIDRMaskSize: 24`",
-            (f"/{pod_prefix(size.workers + 5, 24)}" for size in sizes),
-            "calculated, with 5 control planes. A smaller network is an error",
-        ),
-    ]
-    size = _LARGEST
-    revisions = _mb(2 * size.etcd_compaction * size.workers * NODE_OBJECT / size.status_report)
-    constant = [
-        ("the same for every size", "value", "reason and source"),
-        (
-            "controller-manager, scheduler: requests per second, burst",
-            f"{size.client_qps}, {size.client_burst}",
-            "a margin above the 100, 100 of Kubernetes' tests with 5,000 nodes (kubernetes/test-infra, sig-scalability"
-            " presets). The defaults are 20, 30 and 50, 100. More does no harm: only one of each is active, and the API"
-            " servers' limits still hold",
-        ),
-        (
-            "etcd: `--quota-backend-bytes`",
-            f"{size.etcd_quota >> 30} GiB",
-            "the largest value for which etcd prints no warning (etcd.io, FAQ; etcd v3.7, server/storage/quota.go)",
-        ),
-        (
-            "API server: `--etcd-compaction-interval`",
-            f"{size.etcd_compaction // 60} min",
-            "the default. One API server does it for all. etcd keeps old revisions for up to twice as long. With 5,000"
-            f" nodes these are about {revisions} of Nodes",
-        ),
-        (
-            "etcd: `--auto-compaction-retention`",
-            f"{size.etcd_retention} h",
-            "for times when no API server runs. Otherwise the API servers compact first",
-        ),
-        (
-            "kubelet: `nodeLeaseDurationSeconds`, `nodeStatusReportFrequency`",
-            f"{size.lease_duration} s, {size.status_report // 60} min",
-            "the defaults (KEP-589), also in Kubernetes' tests with 5,000 nodes. With longer times, a dead node is"
-            " noticed later",
-        ),
-        (
-            "kube-proxy: tracked connections",
-            f"{size.conntrack_per_core:,} per core, at least {size.conntrack_min:,}",
-            "the defaults. A node tracks only the connections of its own pods",
-        ),
-        (
-            "interval at which load balancers probe an API server",
-            _probes(size.balancer_probes),
-            "there are only a few load balancers",
-        ),
-        (
-            "`maxPods`, `nodeCIDRMaskSize`",
-            "from the cluster file",
-            "never calculated: the mask cannot change in a running cluster",
-        ),
-        (
-            "images that machines pull",
-            "none",
-            "all images are in the artifact, except those that your workloads pull from `registries`",
-        ),
-    ]
-    return f"{_markdown(scaled)}\n{_markdown(constant)}"
-
-
-def payload_table() -> str:
-    """Return a table in Markdown: how much one server sends to machines with thin media, and how long that takes."""
-    head = (
-        "machines",
-        "bytes",
-        "at 1 Gbit/s",
-        "at 10 Gbit/s",
-        "servers with 1 Gbit/s, to finish in an hour",
-        "all workers begin within",
-    )
-    rows: list[tuple[str, ...]] = [head]
-    for machines in (50, *SCALES):
-        count = machines * PAYLOAD
-        spread_over = fetch_window_s(machines, PAYLOAD)
-        begin = duration(spread_over) if spread_over else "at once"
-        times = (duration(transfer_s(count, gigabits)) for gigabits in (1, 10))
-        rows.append((f"{machines:,}", f"{count / 1e9:,.0f} GB", *times, str(servers(count)), begin))
-    return _markdown(rows)
 
 
 def duration(seconds: float) -> str:
@@ -363,33 +220,3 @@ def duration(seconds: float) -> str:
     if seconds < 90:
         return f"{seconds:.0f} s"
     return f"{seconds / 60:.0f} min" if seconds < 90 * 60 else f"{seconds / 3600:.1f} h"
-
-
-def machine_table() -> str:
-    """Return a table of the recommended machines in Markdown."""
-    rows: list[tuple[str, ...]] = [
-        ("nodes", "each control plane (disk only with stacked etcd)", "each etcd machine", "each load balancer")
-    ]
-    rows += [(f"up to {nodes:,}", *map(str, row)) for nodes, row in _MACHINES.items()]
-    return _markdown(rows)
-
-
-def _row(name: str, values: Iterable[str], source: str) -> tuple[str, ...]:
-    return (name, *values, source)
-
-
-def _probes(intervals: tuple[int, int]) -> str:
-    return f"{intervals[0]} s ({intervals[1]} s while it is down)"
-
-
-def _rate(nodes: int) -> str:
-    return f"{watch_events(nodes):,.0f}/s, {_mb(watch_bytes(nodes))}/s"
-
-
-def _mb(count: float) -> str:
-    return f"{count / 1e6:,.1f} MB" if count < 1e7 else f"{count / 1e6:,.0f} MB"
-
-
-def _markdown(rows: Sequence[tuple[str, ...]]) -> str:
-    lines = [rows[0], ("---",) * len(rows[0]), *rows[1:]]
-    return "".join(f"| {' | '.join(line)} |\n" for line in lines)

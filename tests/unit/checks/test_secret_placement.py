@@ -24,7 +24,7 @@ from recipes.credentials.profiles import AUTHORITIES, PROFILES, admin_owner
 from recipes.model.cluster import Cluster, Node, Registry
 from recipes.model.files import File
 from recipes.util.errors import BakeErrors
-from tests.support import artifacts, samples
+from tests.support import artifacts, samples, tables
 from tests.support.runbook import REFERENCE
 
 PASSWORD = "long-enough-password"
@@ -399,7 +399,7 @@ def test_the_audit_of_a_machine_does_not_slow_down_with_the_cluster(parts: artif
 
 def test_the_documentation_has_the_table() -> None:
     text = (REFERENCE / "secrets.md").read_text()
-    assert secret_placement.table() in text
+    assert tables.secrets_table() in text
 
 
 def test_every_secret_of_a_store_is_in_the_table(ha: BuildHost) -> None:

@@ -24,7 +24,7 @@ from recipes.credentials.store import Secrets
 from recipes.model.cluster import Cluster, Endpoint, KeyType, Node
 from recipes.model.files import File
 from recipes.model.lifetimes import Lifetimes
-from tests.support import samples
+from tests.support import samples, tables
 from tests.support.runbook import REFERENCE
 
 NOW = datetime.now(UTC)  # handshakes use the computer's clock
@@ -663,7 +663,7 @@ def test_names_that_yaml_would_misread_stay_text(tmp_path: Path) -> None:
 
 
 def test_the_documentation_shows_every_profile() -> None:
-    table = certificates.profile_table()
+    table = tables.profile_table()
     for spec in PROFILES:
         line = next(line for line in table.splitlines() if line.startswith(f"| {spec.name} |"))
         assert spec.path in line
@@ -679,4 +679,4 @@ def test_every_component_has_its_own_certificate() -> None:
 
 def test_the_documentation_has_the_table() -> None:
     text = (REFERENCE / "certificates.md").read_text()
-    assert f"\n\n{certificates.profile_table()}\n" in f"{text}\n"
+    assert f"\n\n{tables.profile_table()}\n" in f"{text}\n"

@@ -13,7 +13,7 @@ import yaml
 
 from recipes.model import distribution, sizing
 from recipes.model.cluster import SCALES, Cluster, Node, Role, scale_of
-from tests.support import samples
+from tests.support import samples, tables
 from tests.support.layout import payload
 from tests.support.runbook import REFERENCE
 
@@ -148,7 +148,7 @@ def test_recommended_machines_grow_with_the_nodes() -> None:
 
 
 def test_the_documentation_has_the_tables() -> None:
-    assert sizing.table() in SIZES
-    assert sizing.machine_table() in SIZES
-    assert sizing.payload_table() in (REFERENCE / "thin-media.md").read_text()
+    assert tables.sizes_table() in SIZES
+    assert tables.machine_table() in SIZES
+    assert tables.payload_table() in (REFERENCE / "thin-media.md").read_text()
     assert f"less than {sizing.SYNC_LIMIT} ms" in SIZES
