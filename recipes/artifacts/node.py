@@ -19,7 +19,7 @@ from recipes.agent.protocol import rotation
 from recipes.artifacts import sbom
 from recipes.artifacts.payload import BuiltPayload, title
 from recipes.credentials import certificates, store, tokens
-from recipes.formats import seal, targz
+from recipes.formats import signed_tarball, targz
 from recipes.model.cluster import Cluster, Node
 from recipes.model.distribution import Fetch
 from recipes.model.files import File
@@ -113,15 +113,15 @@ def write(
     packed: from pack().
     mtime: seconds since 1970.
     payload: the machine's payload.
-    full: include the payload. Otherwise only the seal names it.
+    full: include the payload. Otherwise only the signature block names it.
     """
-    text = seal.text(
-        seal.Payload(payload.size, payload.sha256, payload.release),
-        seal.NodeFiles(len(packed.data), packed.sha256, packed.unpacked),
+    text = signed_tarball.signature_block(
+        signed_tarball.Payload(payload.size, payload.sha256, payload.release),
+        signed_tarball.NodeFiles(len(packed.data), packed.sha256, packed.unpacked),
         secrets.signing.public_pem,
         partial(store.sign, secrets),
     )
-    seal.write(text, packed.data, target, mtime=mtime, payload=payload.path if full else None)
+    signed_tarball.write(text, packed.data, target, mtime=mtime, payload=payload.path if full else None)
 
 
 def known_hosts(cluster: Cluster, secrets: store.Secrets) -> bytes:

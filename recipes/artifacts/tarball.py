@@ -1,4 +1,4 @@
-"""Check a node tarball against its seal, on the build host and without unpacking it.
+"""Check a node tarball against its signature block, on the build host and without unpacking it.
 
 First boot makes the same checks on the machine. Here, the bytes between the signed parts are checked too.
 """
@@ -15,8 +15,8 @@ from typing import IO, Any
 
 from recipes.artifacts.node import ABOUT
 from recipes.credentials import pki, store
-from recipes.formats import seal
-from recipes.formats.seal import Payload
+from recipes.formats import signed_tarball
+from recipes.formats.signed_tarball import Payload
 from recipes.util.errors import BakeError
 from recipes.util.filecopy import CHUNK
 
@@ -44,11 +44,13 @@ def check(tarball: Path, where: Path, key: bytes) -> Contents:
 
     where: the path of the tarball in error messages.
     key: the cluster's public signing key, PEM.
-    Raises BakeError if the tarball has no seal, if another key signed it, or if any byte is not as it was built.
+    Raises BakeError if the tarball is not signed, if another key signed it, or if any byte is not as it was built.
     """
-    candidate = seal.read(tarball)
+    candidate = signed_tarball.read_signature_block(tarball)
     if candidate is None:
-        problem = "cannot check this tarball: it does not end with a seal, so it is damaged or not from Nodebake"
+        problem = (
+            "cannot check this tarball: it does not end with a signature block, so it is damaged or not from Nodebake"
+        )
         raise BakeError(problem, where=where, remedy=_REMEDY)
     if candidate.key != key:
         raise BakeError(
@@ -63,7 +65,7 @@ def check(tarball: Path, where: Path, key: bytes) -> Contents:
         "this tarball is damaged: its content differs from the signed content", where=where, remedy=_REMEDY
     )
     with tarball.open("rb") as file:
-        layout = seal.layout(file, candidate)
+        layout = signed_tarball.layout(file, candidate)
         if layout is None:
             raise damaged
         if layout.payload is not None and _sha256(file, layout.payload, candidate.payload.size) != (

@@ -16,7 +16,7 @@ from recipes.agent.protocol.manifest import MANIFEST
 from recipes.artifacts import payload
 from recipes.credentials import store
 from recipes.credentials.profiles import update_owner
-from recipes.formats import seal
+from recipes.formats import signed_tarball
 from recipes.model.cluster import Cluster, Node
 from recipes.util import filecopy
 from recipes.util.atomic import atomic_write
@@ -42,7 +42,7 @@ class Update:
 
     def add(self, node: Node, tarball: Path, image: payload.BuiltPayload) -> None:
         """Add a machine, with its node files encrypted. Raises BakeError if its tarball was changed."""
-        sealed, thin = seal.without_payload(tarball)
+        block, thin = signed_tarball.without_payload(tarball)
         key = self._secrets.update_keys[update_owner(node)]
         encrypted = pyrage.encrypt(thin, [pyrage.x25519.Identity.from_str(key.decode().strip()).to_public()])
         self.payloads[image.sha256] = image
@@ -50,7 +50,7 @@ class Update:
             role=node.role,
             arch=node.arch,
             address=str(node.address),
-            node_files=sealed.node.sha256,
+            node_files=block.node.sha256,
             tarball=_digest(thin),
             payload=image.sha256,
             release=image.release,

@@ -17,7 +17,7 @@ from statistics import median
 
 from recipes.credentials import pki
 from recipes.credentials.profiles import AUTHORITIES, profiles_of
-from recipes.formats import seal
+from recipes.formats import signed_tarball
 from recipes.model.cluster import Address
 from tests.bench import images, measure, scale, table
 from tests.bench.measure import Goal, Run
@@ -125,7 +125,7 @@ def stage(build: Path, staged: Path, tools: images.Tools) -> None:
 
 def unpack_node_files(tarball: Path, root: Path) -> None:
     """Unpack the node files of a node tarball into an existing folder."""
-    packed = subprocess.run(["tar", "-xOf", tarball, seal.NODE], check=True, capture_output=True).stdout
+    packed = subprocess.run(["tar", "-xOf", tarball, signed_tarball.NODE], check=True, capture_output=True).stdout
     subprocess.run(["tar", "-xz", "-C", root], input=packed, check=True)
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from recipes.artifacts.seed import FIRST_BOOT
 from recipes.credentials import store
-from recipes.formats import seal
+from recipes.formats import signed_tarball
 from recipes.render import overlays
 from tests.support import artifacts, samples
 
@@ -84,14 +84,14 @@ def test_only_the_payload_of_the_same_build_belongs_to_a_thin_tarball(tarballs: 
     assert done.returncode == DAMAGED and "or not the payload of" in done.stderr, done.stderr
 
 
-SEAL_PARTS = (b"Nodebake seal", b"payload ", b"node ", b"BEGIN PUBLIC", b"\nMFkw", b"END PUBLIC", b"\nsignature ")
+SIGNATURE_PARTS = (b"Nodebake seal", b"payload ", b"node ", b"BEGIN PUBLIC", b"\nMFkw", b"END PUBLIC", b"\nsignature ")
 
 
-@pytest.mark.parametrize("part", [b"hsqs", b"\x1f\x8b\x08", *SEAL_PARTS], ids=repr)
+@pytest.mark.parametrize("part", [b"hsqs", b"\x1f\x8b\x08", *SIGNATURE_PARTS], ids=repr)
 def test_a_changed_byte_is_found(tarballs: Tarballs, tmp_path: Path, part: bytes) -> None:
-    """The byte is in the payload, in the node files, or in any part of the seal."""
+    """The byte is in the payload, in the node files, or in any part of the signature block."""
     data = bytearray(tarballs.full.read_bytes())
-    start = data.rindex(part) if part in SEAL_PARTS else data.index(part)
+    start = data.rindex(part) if part in SIGNATURE_PARTS else data.index(part)
     for place in (start + 1, start + len(part) + 6):
         changed = data.copy()
         changed[place] ^= 1
@@ -101,24 +101,24 @@ def test_a_changed_byte_is_found(tarballs: Tarballs, tmp_path: Path, part: bytes
         assert "is intact" not in done.stdout
 
 
-def sealed(tarball: Path, folder: Path, key: bytes, signer: store.Secrets) -> Path:
-    """Copy a full node tarball with a new seal."""
-    old = seal.read(tarball)
+def signed_again(tarball: Path, folder: Path, key: bytes, signer: store.Secrets) -> Path:
+    """Copy a full node tarball with a new signature block."""
+    old = signed_tarball.read_signature_block(tarball)
     assert old is not None
     with tarfile.open(tarball) as tar:
-        node_files = tar.extractfile(seal.NODE)
-        payload = tar.extractfile(seal.PAYLOAD)
+        node_files = tar.extractfile(signed_tarball.NODE)
+        payload = tar.extractfile(signed_tarball.PAYLOAD)
         assert node_files is not None and payload is not None
-        text = seal.text(old.payload, old.node, key, partial(store.sign, signer))
+        text = signed_tarball.signature_block(old.payload, old.node, key, partial(store.sign, signer))
         (folder / "payload.img").write_bytes(payload.read())
-        target = folder / "sealed.tar"
-        seal.write(text, node_files.read(), target, mtime=artifacts.MTIME, payload=folder / "payload.img")
+        target = folder / "signed-again.tar"
+        signed_tarball.write(text, node_files.read(), target, mtime=artifacts.MTIME, payload=folder / "payload.img")
     return target
 
 
 def test_a_forged_signature_is_refused(tarballs: Tarballs, stranger: store.Secrets, tmp_path: Path) -> None:
-    """The seal names the cluster's key, but another key signed it."""
-    forged = sealed(tarballs.full, tmp_path, tarballs.secrets.signing.public_pem, stranger)
+    """The signature block names the cluster's key, but another key signed it."""
+    forged = signed_again(tarballs.full, tmp_path, tarballs.secrets.signing.public_pem, stranger)
     done = run("verify", forged)
     assert done.returncode == FORGED and f"the signature of {forged} is not valid" in done.stderr, done.stderr
 
@@ -128,7 +128,7 @@ def test_another_key_is_refused_if_the_fingerprint_is_known(
 ) -> None:
     """Without a fingerprint, this computer has nothing to compare the key with, and only prints it."""
     key = stranger.signing.public_pem
-    copied = sealed(tarballs.full, tmp_path, key, stranger)
+    copied = signed_again(tarballs.full, tmp_path, key, stranger)
     done = run("verify", copied)
     assert done.returncode == 0 and f"signed with the key {store.fingerprint_of(key)}" in done.stdout, done.stderr
     done = run("verify", "--fingerprint", store.fingerprint_of(tarballs.secrets.signing.public_pem), copied)

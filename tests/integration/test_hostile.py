@@ -26,7 +26,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from recipes.artifacts import disk, tarball
-from recipes.formats import gpt, iso, seal, untrusted
+from recipes.formats import gpt, iso, signed_tarball, untrusted
 from recipes.formats.untrusted import InvalidArchive
 from recipes.model.files import Fetched, Origin
 from recipes.render import objects, operator_objects
@@ -203,12 +203,15 @@ def test_any_image_archive_is_accepted_or_rejected(data: bytes, work_dir: Path) 
 @few
 @given(data=tarballs(), key=st.sampled_from([KEY, b"AAAA", b"A", b"=", b"\n"]), signature=st.binary(max_size=80))
 def test_a_foreign_tarball_is_rejected(data: bytes, key: bytes, signature: bytes, work_dir: Path) -> None:
-    """The same data is checked without a seal, and with a seal that has a valid form but no valid signature."""
+    """The same data is checked without a signature block, and with a well-formed block whose signature is invalid."""
     key_here, other = (b"-----BEGIN PUBLIC KEY-----\n" + text + b"\n-----END PUBLIC KEY-----\n" for text in (KEY, key))
-    payload = seal.Payload(1, "0" * 64, "0" * 16)
-    node_files = seal.NodeFiles(1, "0" * 64, 1)
+    payload = signed_tarball.Payload(1, "0" * 64, "0" * 16)
+    node_files = signed_tarball.NodeFiles(1, "0" * 64, 1)
     path = work_dir / "node.tar"
-    for content in (data, data + seal.text(payload, node_files, other, lambda _: signature) + bytes(1024)):
+    for content in (
+        data,
+        data + signed_tarball.signature_block(payload, node_files, other, lambda _: signature) + bytes(1024),
+    ):
         path.write_bytes(content)
         assert not accepts(lambda: tarball.check(path, path, key_here))
 

@@ -21,7 +21,7 @@ from pathlib import Path
 import pytest
 
 from recipes.credentials import store
-from recipes.formats import seal, targz
+from recipes.formats import signed_tarball, targz
 from recipes.lab import host, rootfs
 from recipes.model.cluster import Cluster, Node
 from recipes.model.files import File
@@ -272,11 +272,11 @@ def test_only_root_can_install(machine: Machine) -> None:
 
 
 def test_a_trusted_key_is_accepted(machine: Machine, tarballs: dict[str, Path]) -> None:
-    sealed = seal.read(tarballs["worker"])
-    assert sealed is not None
+    block = signed_tarball.read_signature_block(tarballs["worker"])
+    assert block is not None
     another_trust(machine)
-    machine.write("/etc/nodebake-trust/b.pub", sealed.key.decode())
-    machine.write("/etc/nodebake/signing.pub", sealed.key.decode())
+    machine.write("/etc/nodebake-trust/b.pub", block.key.decode())
+    machine.write("/etc/nodebake/signing.pub", block.key.decode())
     started(machine.first_boot())
 
 
@@ -461,12 +461,14 @@ def test_only_one_run_at_a_time(machine: Machine) -> None:
 
 def attack(machine: Machine, tarball: Path, node_files: bytes, unpacked: int) -> None:
     """Put a tarball with these node files into /media, signed with its own key."""
-    old = seal.read(tarball)
+    old = signed_tarball.read_signature_block(tarball)
     assert old is not None
     secrets = artifacts.secrets(machine.root.parent / "stranger", samples.ha())
-    described = seal.NodeFiles(len(node_files), hashlib.sha256(node_files).hexdigest(), unpacked)
-    text = seal.text(old.payload, described, secrets.signing.public_pem, partial(store.sign, secrets))
-    seal.write(text, node_files, machine.path("/media/node.tar"), mtime=1)
+    described = signed_tarball.NodeFiles(len(node_files), hashlib.sha256(node_files).hexdigest(), unpacked)
+    text = signed_tarball.signature_block(
+        old.payload, described, secrets.signing.public_pem, partial(store.sign, secrets)
+    )
+    signed_tarball.write(text, node_files, machine.path("/media/node.tar"), mtime=1)
 
 
 @pytest.mark.parametrize("target", ["/outside", "../../../../../outside"])
@@ -483,7 +485,7 @@ def test_node_files_cannot_be_written_through_links(machine: Machine, tarballs: 
 def test_a_decompression_bomb_does_not_fill_the_disk(
     machine: Machine, tarballs: dict[str, Path], is_honest: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(seal, "LARGEST_RATIO", 2000)  # an attacker's program has no such limit
+    monkeypatch.setattr(signed_tarball, "LARGEST_RATIO", 2000)  # an attacker's program has no such limit
     bomb, unpacked = targz.pack([File("/zeros", data=bytes(64 << 20))], mtime=1)
     attack(machine, tarballs["thin"], bomb, unpacked if is_honest else 1 << 20)
     machine.program("tar", '/usr/bin/tar "$@"; code=$?; du -sm "$3" >>/used; exit $code')

@@ -18,7 +18,7 @@ import pytest
 
 from recipes.artifacts import payload, seed
 from recipes.credentials import store
-from recipes.formats import seal, targz, untrusted
+from recipes.formats import signed_tarball, targz, untrusted
 from recipes.model.cluster import Cluster, Node
 from recipes.model.files import Fetched, Origin
 from recipes.sources import records
@@ -35,7 +35,9 @@ from tests.support import artifacts, samples
 from tests.unit.formats.test_gpt import partitioned
 
 SECTOR = 2048
-SEAL = tarfile.BLOCKSIZE + seal.TEXT + 2 * tarfile.BLOCKSIZE  # bytes of the last member and the end of the archive
+TRAILER = (
+    tarfile.BLOCKSIZE + signed_tarball.SIGNATURE_SIZE + 2 * tarfile.BLOCKSIZE
+)  # bytes of the last member and the end of the archive
 
 
 @dataclass(frozen=True)
@@ -149,15 +151,24 @@ def header(name: str, size: int = 0) -> bytes:
     "change",
     [
         lambda data: header("etc") + data,
-        lambda data: data[:-SEAL] + header("etc") + data[-SEAL:],
+        lambda data: data[:-TRAILER] + header("etc") + data[-TRAILER:],
         lambda data: data[:-2048] + b"more" + data[-2048:],
         lambda data: data[: len(data) // 2],
-        lambda data: data[: len(data) // 2] + data[-SEAL:],
-        lambda data: data[-SEAL:],
+        lambda data: data[: len(data) // 2] + data[-TRAILER:],
+        lambda data: data[-TRAILER:],
         lambda data: data + bytes(512),
         lambda data: data + b"more",
     ],
-    ids=["member before", "member after", "longer", "half", "half with seal", "only seal", "zeros after", "text after"],
+    ids=[
+        "member before",
+        "member after",
+        "longer",
+        "half",
+        "half with signature block",
+        "only signature block",
+        "zeros after",
+        "text after",
+    ],
 )
 def test_a_tarball_with_more_or_less_data_is_refused(
     built: BuiltCluster, tmp_path: Path, change: Callable[[bytes], bytes]
@@ -172,7 +183,7 @@ def test_parts_of_two_machines_are_refused(built: BuiltCluster, tmp_path: Path) 
     """This cluster has signed both parts, but not together."""
     path = tmp_path / "node.tar"
     full, thin = (built.tarball(node).read_bytes() for node in (built.full, built.thin))
-    path.write_bytes(full[:-SEAL] + thin[-SEAL:])
+    path.write_bytes(full[:-TRAILER] + thin[-TRAILER:])
     assert "differs from the signed content" in built.error(path)
 
 
@@ -180,10 +191,10 @@ def test_nothing_is_parsed_before_the_signature_is_checked(
     built: BuiltCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = bytearray(built.tarball(built.full).read_bytes())
-    data[data.index(b"\nnode ") + 6] ^= 1  # in the seal
+    data[data.index(b"\nnode ") + 6] ^= 1  # in the signature block
     path = tmp_path / "node.tar"
     path.write_bytes(data)
-    monkeypatch.setattr(seal, "layout", lambda *_: pytest.fail("the content was read"))
+    monkeypatch.setattr(signed_tarball, "layout", lambda *_: pytest.fail("the content was read"))
     assert "its signature is invalid" in built.error(path)
 
 

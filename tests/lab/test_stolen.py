@@ -16,7 +16,7 @@ import pytest
 import yaml
 
 from recipes.clusterfile import validation
-from recipes.formats.seal import NODE
+from recipes.formats.signed_tarball import NODE
 from recipes.lab import host
 from recipes.lab.background import ready_nodes
 from recipes.lab.host import Argument

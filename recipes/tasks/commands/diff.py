@@ -16,7 +16,7 @@ from recipes.agent.protocol.daemons import BALANCER, enabled_units
 from recipes.artifacts import node as node_recipe
 from recipes.artifacts import payload
 from recipes.credentials import store
-from recipes.formats import seal
+from recipes.formats import signed_tarball
 from recipes.model import addons, distribution
 from recipes.model.cluster import Arch, Cluster, Role
 from recipes.model.files import File
@@ -102,13 +102,13 @@ def _built(build: Build) -> dict[str, Machine]:
         release, listing = payload.read_record(record, "release", "outline")
         outlines[release] = listing
     for tarball in sorted(build.paths.nodes.glob("*.tar")):
-        sealed, thin = seal.without_payload(tarball)
-        with tarfile.open(fileobj=io.BytesIO(thin[tarfile.BLOCKSIZE :][: sealed.node.size]), mode="r:gz") as tar:
+        block, thin = signed_tarball.without_payload(tarball)
+        with tarfile.open(fileobj=io.BytesIO(thin[tarfile.BLOCKSIZE :][: block.node.size]), mode="r:gz") as tar:
             contents = {f"/{member.name}": file.read() for member in tar if (file := tar.extractfile(member))}
-        if sealed.payload.release in outlines:
+        if block.payload.release in outlines:
             files = _listing(File(path, data=data) for path, data in contents.items())
             role = json.loads(contents[node_recipe.ABOUT])["role"]
-            machines[tarball.stem] = Machine(role, outlines[sealed.payload.release], files)
+            machines[tarball.stem] = Machine(role, outlines[block.payload.release], files)
         elif any(node.name == tarball.stem for node in build.cluster.nodes):
             raise BakeError(
                 f"cannot compare: the last build left out {tarball.stem}",

@@ -70,7 +70,7 @@ class Verifier:
                     return _description(self._check_tarball(path, path))
                 return self._check_iso(path, iso.read(path), path)
         except OSError as error:
-            remedy = "check that the medium is readable, and that build/ has the base disk"
+            remedy = "check that the media can be read, and that build/ has the base disk"
             raise BakeError(f"cannot verify this file: {error}", where=path, remedy=remedy) from error
         except InvalidArchive as error:
             remedy = "name an intact tarball, seed ISO, payload, payloads.iso or disk image (.raw.gz)"

@@ -19,7 +19,7 @@ import pytest
 from recipes.artifacts import seed, trust
 from recipes.credentials import store
 from recipes.credentials.store import Life
-from recipes.formats import seal
+from recipes.formats import signed_tarball
 from recipes.model.cluster import Cluster, Node
 from recipes.render import overlays
 from tests.support import artifacts, samples
@@ -298,7 +298,7 @@ def test_swapped_payload_and_node_tarball_change_nothing(ours: Baked, system: Pa
     before = sorted(system.rglob("*"))
     for command in (("verify", tmp_path), ("install", "--media", tmp_path)):
         done = first_boot(system, *command)
-        assert done.returncode == DAMAGED and "there is no seal at its end" in done.stderr, done.stderr
+        assert done.returncode == DAMAGED and "there is no signature block at its end" in done.stderr, done.stderr
     assert changed(system, before) == set()
     done = first_boot(system, "verify", thin, thin)
     assert done.returncode == DAMAGED and f"{thin} is damaged, or not the payload of" in done.stderr, done.stderr
@@ -316,12 +316,14 @@ def test_an_untrusted_archive_is_not_unpacked(theirs: Baked, system: Path, tmp_p
         tar.addfile(key)
     data = archive.getvalue()
     digest = hashlib.sha256(archive.getvalue()).hexdigest()
-    payload = seal.Payload(1, "0" * 64, "0" * 16)
-    files = seal.NodeFiles(len(data), digest, 10_240)
-    text = seal.text(payload, files, theirs.secrets.signing.public_pem, partial(store.sign, theirs.secrets))
+    payload = signed_tarball.Payload(1, "0" * 64, "0" * 16)
+    files = signed_tarball.NodeFiles(len(data), digest, 10_240)
+    text = signed_tarball.signature_block(
+        payload, files, theirs.secrets.signing.public_pem, partial(store.sign, theirs.secrets)
+    )
     before = sorted(system.rglob("*"))
-    for written, code in ((text, FORGED), (bytes(seal.TEXT), DAMAGED)):
-        seal.write(written, data, tmp_path / "node.tar", mtime=artifacts.MTIME)
+    for written, code in ((text, FORGED), (bytes(signed_tarball.SIGNATURE_SIZE), DAMAGED)):
+        signed_tarball.write(written, data, tmp_path / "node.tar", mtime=artifacts.MTIME)
         done = first_boot(system, "install", "--media", tmp_path)
         assert done.returncode == code, done.stdout + done.stderr
         assert changed(system, before) == set()

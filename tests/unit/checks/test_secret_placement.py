@@ -193,12 +193,12 @@ def test_finished_artifacts_contain_exactly_the_allowed_secrets(
     assert len(secrets) == len(set(secrets.values())) > 15
     for node in built.cluster.nodes:
         tarball, iso = built.bake(node)
-        medium = opened(iso, tmp_path / "media" / node.name)
-        assert (medium / "node.tar").read_bytes() == tarball.read_bytes()
-        members = opened(medium / "node.tar", tmp_path / "members" / node.name)
+        media = opened(iso, tmp_path / "media" / node.name)
+        assert (media / "node.tar").read_bytes() == tarball.read_bytes()
+        members = opened(media / "node.tar", tmp_path / "members" / node.name)
         on_machine = opened(members / "node-files.tar.gz", tmp_path / "machines" / node.name)
-        (medium / "node.tar").unlink()
-        assert secrets_below(medium, secrets) == set()
+        (media / "node.tar").unlink()
+        assert secrets_below(media, secrets) == set()
         assert secrets_below(on_machine, secrets) == expected(built.cluster, node)
         masters = subprocess.run(["grep", "-rl", "system:masters", on_machine / "etc/kubernetes"], capture_output=True)
         assert masters.stdout == b""

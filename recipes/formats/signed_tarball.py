@@ -1,10 +1,10 @@
-"""Node tarballs: what a machine needs, and the signed seal with which it checks every part before it opens it.
+"""Node tarballs: what a machine needs, and the signature block that lets it verify each part first.
 
 A node tarball is an uncompressed tar archive with these members:
 
     payload.img          the payload; missing if the machine has thin media
     node-files.tar.gz    the files that only this machine has
-    seal                 TEXT bytes of text, filled up with empty lines:
+    seal                 the signature block: SIGNATURE_SIZE bytes of text, filled up with empty lines:
 
         Nodebake seal 2
         payload SIZE SHA256 RELEASE
@@ -17,8 +17,8 @@ A node tarball is an uncompressed tar archive with these members:
 SIZE and SHA256 describe the member, RELEASE names the payload's folder on the machine, and UNPACKED is the size of the
 uncompressed node files in bytes. The signature (ECDSA with SHA-256, DER) covers all lines before it.
 
-The seal ends at a fixed place, and the sizes say where the other members begin. So a machine needs to read no tar
-header. `tar -xOf FILE seal` prints the text.
+The signature block has a fixed distance from the end of the file, and its sizes say where the other members begin. So
+a machine needs to read no tar header. `tar -xOf FILE seal` prints the signature block.
 """
 
 from __future__ import annotations
@@ -40,15 +40,15 @@ from recipes.util.errors import BakeError
 
 PAYLOAD = "payload.img"
 NODE = "node-files.tar.gz"
-SEAL = "seal"
-TEXT = 1024  # bytes
+SIGNATURE = "seal"
+SIGNATURE_SIZE = 1024  # bytes
 # First boot refuses node files that unpack to more than LARGEST_RATIO times their size plus ALWAYS_ALLOWED bytes.
 LARGEST_RATIO = 64
 ALWAYS_ALLOWED = 16 << 20
 
 _END = bytes(2 * tarfile.BLOCKSIZE)
-_LENGTH = tarfile.BLOCKSIZE + TEXT + len(_END)
-_SEAL = re.compile(
+_LENGTH = tarfile.BLOCKSIZE + SIGNATURE_SIZE + len(_END)
+_BLOCK = re.compile(
     rb"(Nodebake seal 2\n"
     rb"payload ([1-9]\d{0,12}) ([0-9a-f]{64}) ([0-9a-f]{16})\n"
     rb"node ([1-9]\d{0,12}) ([0-9a-f]{64}) ([1-9]\d{0,12})\n"
@@ -76,10 +76,10 @@ class NodeFiles:
 
 
 @dataclass(frozen=True, slots=True)
-class Seal:
-    """A seal that was read from a tarball. Do not trust its values before the signature of `signed` is checked.
+class SignatureBlock:
+    """The signature block of a tarball. Do not trust its values before the signature of `signed` is verified.
 
-    key: public key (PEM) that the seal names as the signer's; compare it with the cluster's own
+    key: public key (PEM) that the signature block names as the signer's; compare it with the cluster's own
     signed: the lines that the signature covers
     signature: DER
     """
@@ -100,14 +100,14 @@ class Layout:
     mtime: int
 
 
-def text(payload: Payload, node: NodeFiles, key: bytes, sign: Callable[[bytes], bytes]) -> bytes:
-    """Return the text of a seal. key: public, PEM; sign: returns its signature over the data.
+def signature_block(payload: Payload, node: NodeFiles, key: bytes, sign: Callable[[bytes], bytes]) -> bytes:
+    """Return a signature block. key: public, PEM; sign: returns its signature over the data.
 
     Raises BakeError if first boot would refuse the node files because they unpack to too much.
     """
     if node.unpacked > node.size * LARGEST_RATIO + ALWAYS_ALLOWED:
         raise BakeError(
-            f"cannot seal the node files: {node.size} bytes unpack to {node.unpacked}, which machines refuse",
+            f"cannot sign the node files: {node.size} bytes unpack to {node.unpacked}, which machines refuse",
             remedy="remove large files of repeated bytes from your objects",
         )
     lines = (
@@ -116,16 +116,16 @@ def text(payload: Payload, node: NodeFiles, key: bytes, sign: Callable[[bytes], 
         f"node {node.size} {node.sha256} {node.unpacked}\n",
     )
     signed = "\n".join(lines).encode() + key
-    sealed = signed + b"signature " + base64.b64encode(sign(signed)) + b"\n"
-    if len(sealed) > TEXT:
-        raise ValueError(f"the text of a seal has at most {TEXT} bytes, not {len(sealed)}")
-    return sealed.ljust(TEXT, b"\n")
+    block = signed + b"signature " + base64.b64encode(sign(signed)) + b"\n"
+    if len(block) > SIGNATURE_SIZE:
+        raise ValueError(f"a signature block has at most {SIGNATURE_SIZE} bytes, not {len(block)}")
+    return block.ljust(SIGNATURE_SIZE, b"\n")
 
 
-def write(seal: bytes, node_files: bytes, target: Path, *, mtime: int, payload: Path | None = None) -> None:
+def write(block: bytes, node_files: bytes, target: Path, *, mtime: int, payload: Path | None = None) -> None:
     """Write a node tarball. Its mode is 0600, because it contains secrets. Call atomic.sync_pending() to sync it.
 
-    seal: from text()
+    block: from signature_block()
     mtime: modification time of all members, in seconds since 1970
     payload: the payload image, if the tarball shall contain it
     """
@@ -137,16 +137,16 @@ def write(seal: bytes, node_files: bytes, target: Path, *, mtime: int, payload: 
                 filecopy.copy_range(source, out, size)
                 out.write(_padding(size))
         out.write(_header(NODE, len(node_files), mtime) + node_files + _padding(len(node_files)))
-        out.write(_header(SEAL, TEXT, mtime) + seal + _END)
+        out.write(_header(SIGNATURE, SIGNATURE_SIZE, mtime) + block + _END)
 
 
-def read(tarball: Path) -> Seal | None:
-    """Return the seal of a file, not yet checked, or None if the file does not end with one."""
+def read_signature_block(tarball: Path) -> SignatureBlock | None:
+    """Return the signature block of a file, not yet checked, or None if the file does not end with one."""
     with tarball.open("rb") as file:
-        file.seek(max(file.seek(0, os.SEEK_END) - TEXT - len(_END), 0))
+        file.seek(max(file.seek(0, os.SEEK_END) - SIGNATURE_SIZE - len(_END), 0))
         data = file.read()
-    match = _SEAL.fullmatch(data[:TEXT])
-    if match is None or data[TEXT:] != _END:
+    match = _BLOCK.fullmatch(data[:SIGNATURE_SIZE])
+    if match is None or data[SIGNATURE_SIZE:] != _END:
         return None
     signed, payload_size, payload_sha256, release, size, sha256, unpacked, key, signature = match.groups()
     try:
@@ -157,10 +157,10 @@ def read(tarball: Path) -> Seal | None:
     if base64.b64encode(der) != signature:
         return None
     payload = Payload(int(payload_size), payload_sha256.decode(), release.decode())
-    return Seal(payload, NodeFiles(int(size), sha256.decode(), int(unpacked)), key, signed, der)
+    return SignatureBlock(payload, NodeFiles(int(size), sha256.decode(), int(unpacked)), key, signed, der)
 
 
-def layout(file: IO[bytes], seal: Seal) -> Layout | None:
+def layout(file: IO[bytes], block: SignatureBlock) -> Layout | None:
     """Return where the members begin, or None if any byte outside of their contents is not as write() writes it."""
     size = file.seek(0, os.SEEK_END)
     file.seek(0)
@@ -168,8 +168,8 @@ def layout(file: IO[bytes], seal: Seal) -> Layout | None:
         mtime = int(tarfile.TarInfo.frombuf(file.read(tarfile.BLOCKSIZE), "utf-8", "strict").mtime)
     except tarfile.HeaderError:
         return None
-    end = _header(SEAL, TEXT, mtime)
-    both = [(PAYLOAD, seal.payload.size), (NODE, seal.node.size)]
+    end = _header(SIGNATURE, SIGNATURE_SIZE, mtime)
+    both = [(PAYLOAD, block.payload.size), (NODE, block.node.size)]
     for members in (both, both[1:]):
         starts = []
         at = 0
@@ -185,17 +185,19 @@ def layout(file: IO[bytes], seal: Seal) -> Layout | None:
     return None
 
 
-def without_payload(tarball: Path) -> tuple[Seal, bytes]:
-    """Return the seal of a tarball that was built here, and the same tarball without a payload.
+def without_payload(tarball: Path) -> tuple[SignatureBlock, bytes]:
+    """Return the signature block of a tarball that was built here, and the same tarball without a payload.
 
     Raises BakeError if the tarball is damaged.
     """
     with tarball.open("rb") as file:
-        if (seal := read(tarball)) and (places := layout(file, seal)):
-            file.seek(places.node - tarfile.BLOCKSIZE)
+        block = read_signature_block(tarball)
+        offsets = layout(file, block) if block else None
+        if block and offsets:
+            file.seek(offsets.node - tarfile.BLOCKSIZE)
             thin = file.read()
-            if hashlib.sha256(thin[tarfile.BLOCKSIZE :][: seal.node.size]).hexdigest() == seal.node.sha256:
-                return seal, thin
+            if hashlib.sha256(thin[tarfile.BLOCKSIZE :][: block.node.size]).hexdigest() == block.node.sha256:
+                return block, thin
     raise BakeError("cannot read this tarball: it is damaged", where=tarball, remedy="remove it, and run doit again")
 
 

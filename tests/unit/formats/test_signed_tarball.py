@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from recipes.credentials import pki
-from recipes.formats import seal
-from recipes.formats.seal import Layout, NodeFiles, Payload
+from recipes.formats import signed_tarball
+from recipes.formats.signed_tarball import Layout, NodeFiles, Payload
 from recipes.util.errors import BakeError
 
 MTIME = 1_700_000_000
@@ -29,30 +29,30 @@ def described(data: bytes) -> Payload:
 
 def text(payload: bytes = PAYLOAD, node: bytes = NODE, unpacked: int = 10_000) -> bytes:
     files = NodeFiles(len(node), hashlib.sha256(node).hexdigest(), unpacked)
-    return seal.text(described(payload), files, KEY, lambda data: pki.sign(SIGNING, data))
+    return signed_tarball.signature_block(described(payload), files, KEY, lambda data: pki.sign(SIGNING, data))
 
 
 def write(target: Path, *, full: bool = True, payload: bytes = PAYLOAD, node: bytes = NODE) -> Path:
     source = target.with_suffix(".img")
     source.write_bytes(payload)
-    seal.write(text(payload, node), node, target, mtime=MTIME, payload=source if full else None)
+    signed_tarball.write(text(payload, node), node, target, mtime=MTIME, payload=source if full else None)
     return target
 
 
 def layout(tarball: Path) -> Layout | None:
-    """Return the layout of a tarball, or None if it has no seal or is not as seal.write() writes it."""
-    read = seal.read(tarball)
+    """Return the layout of a tarball, or None if it has no signature block or is not as write() writes it."""
+    read = signed_tarball.read_signature_block(tarball)
     if read is None:
         return None
     with tarball.open("rb") as file:
-        return seal.layout(file, read)
+        return signed_tarball.layout(file, read)
 
 
 @pytest.mark.parametrize("full", [True, False], ids=["full", "thin"])
-def test_a_seal_and_its_parts_are_read_back(full: bool, tmp_path: Path) -> None:
+def test_a_signature_block_and_its_parts_are_read_back(full: bool, tmp_path: Path) -> None:
     tarball = write(tmp_path / "n.tar", full=full)
     assert tarball.stat().st_mode & 0o777 == 0o600
-    read = seal.read(tarball)
+    read = signed_tarball.read_signature_block(tarball)
     assert read is not None and read.key == KEY
     assert read.payload == described(PAYLOAD)
     assert read.node == NodeFiles(len(NODE), hashlib.sha256(NODE).hexdigest(), 10_000)
@@ -76,12 +76,12 @@ def test_tar_unpacks_a_node_tarball(full: bool, tmp_path: Path) -> None:
     for name in [*contents][:-1]:
         assert subprocess.run(["tar", "-xOf", tarball, name], capture_output=True, check=True).stdout == contents[name]
     shown = subprocess.run(["tar", "-xOf", tarball, "seal"], capture_output=True, check=True).stdout
-    assert shown.startswith(b"Nodebake seal 2\npayload ") and len(shown) == seal.TEXT
+    assert shown.startswith(b"Nodebake seal 2\npayload ") and len(shown) == signed_tarball.SIGNATURE_SIZE
 
 
 @pytest.mark.parametrize("full", [True, False], ids=["full", "thin"])
 def test_every_changed_byte_around_the_parts_is_noticed(full: bool, tmp_path: Path) -> None:
-    """Digests protect the parts, and the signature protects the seal. So nothing in a tarball can be changed."""
+    """Digests protect the parts, and the signature protects the signature block. So no byte can be changed."""
     tarball = write(tmp_path / "n.tar", full=full)
     data = tarball.read_bytes()
     places = layout(tarball)
@@ -120,21 +120,21 @@ def test_missing_and_additional_bytes_are_noticed(change: bytes, tmp_path: Path)
         (b"PUBLIC KEY-----\n", b"PUBLIC KEY-----\n!"),
     ],
 )
-def test_a_seal_in_another_form_is_not_read(old: bytes, new: bytes, tmp_path: Path) -> None:
-    changed = text().replace(old, new)[: seal.TEXT].ljust(seal.TEXT, b"\n")
+def test_a_signature_block_in_another_form_is_not_read(old: bytes, new: bytes, tmp_path: Path) -> None:
+    changed = text().replace(old, new)[: signed_tarball.SIGNATURE_SIZE].ljust(signed_tarball.SIGNATURE_SIZE, b"\n")
     assert changed != text()
-    seal.write(changed, NODE, tmp_path / "n.tar", mtime=MTIME)
-    assert seal.read(tmp_path / "n.tar") is None
+    signed_tarball.write(changed, NODE, tmp_path / "n.tar", mtime=MTIME)
+    assert signed_tarball.read_signature_block(tmp_path / "n.tar") is None
 
 
 @pytest.mark.parametrize("data", [b"", b"x", bytes(5000), text()], ids=["empty", "short", "zeros", "only the text"])
-def test_other_files_have_no_seal(data: bytes, tmp_path: Path) -> None:
+def test_other_files_have_no_signature_block(data: bytes, tmp_path: Path) -> None:
     (tmp_path / "other").write_bytes(data)
-    assert seal.read(tmp_path / "other") is None
+    assert signed_tarball.read_signature_block(tmp_path / "other") is None
 
 
-def test_node_files_that_machines_would_refuse_are_not_sealed() -> None:
-    limit = len(NODE) * seal.LARGEST_RATIO + seal.ALWAYS_ALLOWED
+def test_node_files_that_machines_would_refuse_are_not_signed() -> None:
+    limit = len(NODE) * signed_tarball.LARGEST_RATIO + signed_tarball.ALWAYS_ALLOWED
     assert text(unpacked=limit)
     with pytest.raises(BakeError, match="which machines refuse"):
         text(unpacked=limit + 1)
@@ -143,5 +143,5 @@ def test_node_files_that_machines_would_refuse_are_not_sealed() -> None:
 def test_payloads_over_8_gib_have_a_header_that_tar_reads() -> None:
     """The size field of a tar header has eleven octal digits."""
     size = (8 << 30) + 5
-    header = tarfile.TarInfo.frombuf(seal._header(seal.PAYLOAD, size, MTIME), "utf-8", "strict")
-    assert (header.name, header.size) == (seal.PAYLOAD, size)
+    header = tarfile.TarInfo.frombuf(signed_tarball._header(signed_tarball.PAYLOAD, size, MTIME), "utf-8", "strict")
+    assert (header.name, header.size) == (signed_tarball.PAYLOAD, size)
