@@ -10,6 +10,9 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from typing import Final
 from urllib.parse import urlsplit
 
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.serialization import load_ssh_public_key
+
 from recipes.model.cluster import AddressRange, Endpoint
 from recipes.model.files import USERS
 
@@ -391,9 +394,6 @@ def user_name(text: str) -> str:
 
 def ssh_key(text: str) -> str:
     """Parse a line of authorized_keys without options."""
-    from cryptography.exceptions import UnsupportedAlgorithm
-    from cryptography.hazmat.primitives.serialization import load_ssh_public_key
-
     if "PRIVATE KEY" in text:
         raise Malformed("this is a private key", "Give the public key (the .pub file), and replace the key pair.")
     try:

@@ -7,14 +7,18 @@ unpack the encrypted file without Nodebake: `age --decrypt secrets.tar.age | tar
 
 from __future__ import annotations
 
+import getpass
 import io
 import os
 import shlex
 import stat
+import tarfile
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+
+import pyrage
 
 from recipes.util.errors import BakeError
 from recipes.util.locks import locked
@@ -46,8 +50,6 @@ class Key:
 
     def decrypt(self, data: bytes, where: Path) -> bytes:
         """Decrypt the data. Raises BakeError if the key does not match. The error does not reveal the key."""
-        import pyrage
-
         for_passphrase = data[:40].split(b"\n", 1)[-1].startswith(b"-> scrypt ")
         try:
             if for_passphrase:
@@ -93,8 +95,6 @@ class Key:
         return [str(identity.to_public()) for identity in identities]
 
     def _identities(self, where: Path) -> list[Any]:
-        import pyrage
-
         content = self._content(where)
         identities = list[Any]()
         try:
@@ -141,8 +141,6 @@ def _is_identity(content: bytes) -> bool:
 
 
 def _ask_passphrase(where: Path, new: bool) -> str:
-    import getpass
-
     try:
         os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
     except OSError:
@@ -252,8 +250,6 @@ class EncryptedFiles(PlainFiles):
         return sorted(name for name in self.files if name != _RECIPIENTS)
 
     def commit(self) -> None:
-        import pyrage
-
         if not self._changed:
             return
         data = _pack(self.files)
@@ -396,8 +392,6 @@ def _parse_recipients(argument: str) -> list[str]:
 
 
 def _parse_recipient(line: str, where: str) -> object:
-    import pyrage
-
     try:
         return (pyrage.ssh if line.startswith("ssh-") else pyrage.x25519).Recipient.from_str(line)
     except pyrage.RecipientError:  # the message omits the line, which may be a private key
@@ -405,8 +399,6 @@ def _parse_recipient(line: str, where: str) -> object:
 
 
 def _pack(files: dict[str, bytes]) -> bytes:
-    import tarfile  # a slow import, like pyrage above, which most builds do not need
-
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w") as tar:
         for name, data in sorted(files.items()):
@@ -418,7 +410,5 @@ def _pack(files: dict[str, bytes]) -> bytes:
 
 
 def _unpack(data: bytes) -> dict[str, bytes]:
-    import tarfile
-
     with tarfile.open(fileobj=io.BytesIO(data)) as tar:
         return {info.name: stream.read() for info in tar if (stream := tar.extractfile(info)) is not None}

@@ -45,7 +45,10 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple, TypedDict
 
+import pyrage
+
 from recipes.agent.protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys
+from recipes.credentials import pki, shared
 from recipes.credentials.encryption import ENCRYPTED, UNDER_WAY, Key, PlainFiles, open_files, prepare
 from recipes.credentials.profiles import (
     ADMIN_USER,
@@ -282,8 +285,6 @@ def sign(cluster_secrets: Secrets, data: bytes) -> bytes:
 
     To verify the signature: `openssl dgst -sha256 -verify signing.pub -signature SIG DATA`.
     """
-    from recipes.credentials import pki  # a slow import, here and below, which most builds do not need
-
     return pki.sign(cluster_secrets.signing.private_pem, data)
 
 
@@ -327,8 +328,6 @@ def _open(files: PlainFiles, cluster: Cluster, now: datetime, generate: bool, cr
 
 def _new_cluster(cluster: Cluster, now: datetime) -> _Contents:
     """Generate the secrets that belong to the cluster as a whole. Raises BakeError if installBy has passed."""
-    from recipes.credentials import shared
-
     if (install_by := _life(cluster, now).install_by) <= now:
         raise BakeError(
             f"installBy has passed: no machine could join this cluster after {install_by:%Y-%m-%d %H:%M} UTC",
@@ -376,8 +375,6 @@ def _rekey(
 
 
 def _rotated(cluster: Cluster, contents: _Contents, kinds: Collection[str], now: datetime) -> _Contents:
-    from recipes.credentials import shared
-
     record = contents.record
     new = shared.generate(cluster, kinds, contents.files, now)
     rotation = _Rotation(id=_random_word(12), kinds=list(kinds), time=now.isoformat(), endBefore=record.authoritiesEnd)
@@ -519,14 +516,10 @@ def _check_authorities(
 
 
 def _new_key(cluster: Cluster) -> bytes:
-    from recipes.credentials import pki
-
     return pki.new_key(cluster.key_type)
 
 
 def _new_age_identity() -> bytes:
-    import pyrage
-
     return f"{pyrage.x25519.Identity.generate()}\n".encode()
 
 
@@ -550,8 +543,6 @@ def _generate_ssh_host_keys(cluster: Cluster, existing: Mapping[str, SshHostKey]
 
 
 def _ssh_host_key(node: str) -> SshHostKey:
-    from recipes.credentials import pki
-
     private, public = pki.new_ssh_host_key()
     return SshHostKey(private, f"{public} root@{node}")
 

@@ -13,17 +13,18 @@ import re
 from collections.abc import Iterable, Mapping
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+import yaml
+from jinja2 import ChoiceLoader, Environment, FileSystemLoader, StrictUndefined, TemplateError
 
 from recipes.model import addons, sizing
 from recipes.model.cluster import Cluster, Node, Role
 from recipes.model.distribution import Fetch
 from recipes.model.files import USERS, File
 from recipes.util.errors import BakeError, Location
+from recipes.util.portable_yaml import LOADER
 from recipes.util.quoting import env_value, quoted, unit_argument, word
-
-if TYPE_CHECKING:  # imported where it is used, so that a build that renders nothing starts faster
-    from jinja2 import Environment
 
 OVERLAYS = Path(__file__).resolve().parents[2] / "overlays"
 PER_NODE = "per-node"  # the only tree whose templates can use `node`
@@ -74,10 +75,6 @@ def vip_role(cluster: Cluster) -> Role | None:
 
 def packages(cluster: Cluster, role: Role, root: Path = OVERLAYS) -> dict[str, list[str]]:
     """Return what the payload of a role takes from Debian packages, from overlays/packages.yaml: package -> paths."""
-    import yaml  # imported here, like jinja2 below, so that a build that renders nothing starts faster
-
-    from recipes.util.portable_yaml import LOADER
-
     text = (root / "packages.yaml").read_text(encoding="utf-8")
     by_layer: dict[str, dict[str, list[str]]] = yaml.load(text, Loader=LOADER)  # noqa: S506 - LOADER is a safe loader
     chosen = {name: paths for layer in layers(cluster, role) for name, paths in by_layer[layer].items()}
@@ -183,8 +180,6 @@ def _walk(tree: Path) -> list[Path]:
 
 @cache  # also keeps the compiled templates, which all machines share
 def _environment(tree: Path) -> Environment:
-    from jinja2 import ChoiceLoader, Environment, FileSystemLoader, StrictUndefined
-
     environment = Environment(  # noqa: S701 - the output is not HTML, and templates quote every value with a filter
         loader=ChoiceLoader([FileSystemLoader(tree), FileSystemLoader(tree.parent / SNIPPETS)]),
         undefined=StrictUndefined,
@@ -198,8 +193,6 @@ def _environment(tree: Path) -> Environment:
 
 
 def _render(environment: Environment, tree: Path, name: str, context: Mapping[str, Any]) -> str:
-    from jinja2 import TemplateError
-
     try:
         return environment.get_template(name).render(**context)
     except (TemplateError, ValueError) as error:

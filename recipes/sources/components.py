@@ -7,8 +7,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal, get_args
 
+import yaml
+
 from recipes.model.cluster import Arch
 from recipes.util.errors import BakeError
+from recipes.util.portable_yaml import LOADER
 
 COMPONENTS = Path(__file__).parent / "components.yaml"
 
@@ -69,10 +72,6 @@ class Component:
 
 def load_components(path: Path = COMPONENTS) -> dict[str, Component]:
     """Return all components by name, in the order of the file. Raises BakeError if the file is malformed."""
-    import yaml  # imported here because the import is slow, and runs with unchanged components do not need it
-
-    from recipes.util.portable_yaml import LOADER
-
     try:
         entries = yaml.load(path.read_text(encoding="utf-8"), Loader=LOADER)  # noqa: S506 - safe
         return {name: _component(name, entry) for name, entry in entries.items()}

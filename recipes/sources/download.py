@@ -9,8 +9,9 @@ from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING
 from urllib.parse import unquote, urlsplit
+
+import requests
 
 from recipes.sources.build_host import BuildHost
 from recipes.sources.cache import Cache
@@ -19,9 +20,6 @@ from recipes.util.atomic import disk_errors
 from recipes.util.errors import BakeError
 from recipes.util.hashing import hash_file
 from recipes.util.locks import locked
-
-if TYPE_CHECKING:  # importing requests is slow, and many runs download nothing
-    import requests
 
 CHUNK = 1 << 20  # bytes; larger chunks are not hashed faster
 NETWORK_CHUNK = 1 << 18  # bytes; a broken connection loses at most one chunk

@@ -5,15 +5,15 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import urlsplit
+
+import requests
+import urllib3.exceptions
 
 from recipes.formats import untrusted
 from recipes.sources.build_host import BuildHost
 from recipes.util.errors import BakeError
-
-if TYPE_CHECKING:  # the functions below import requests themselves: the import is slow, and many runs download nothing
-    import requests
 
 LARGEST_ANSWER = 1 << 20  # bytes of an answer that is kept in memory
 
@@ -75,8 +75,6 @@ class HttpClient:
 
         Raises the exceptions of open() and check().
         """
-        import urllib3.exceptions
-
         attempts = 0
         while True:
             try:
@@ -113,9 +111,6 @@ class HttpClient:
 
     def stream(self, response: requests.Response, chunk_size: int) -> Iterator[bytes]:
         """Yield the body of a response in chunks. Raises TemporaryError if the connection breaks."""
-        import requests
-        import urllib3.exceptions
-
         try:
             yield from response.raw.stream(chunk_size, decode_content=False)
         except (urllib3.exceptions.HTTPError, requests.exceptions.RequestException, ConnectionError) as error:
@@ -177,7 +172,6 @@ def _open_session() -> requests.Session:
     The session sends only the credentials that a request itself sets. A redirect to another origin drops them.
     The default session of requests also sends passwords from .netrc and from URLs, even without TLS.
     """
-    import requests
 
     class Session(requests.Session):
         def rebuild_auth(self, prepared_request: requests.PreparedRequest, response: requests.Response) -> None:
@@ -197,9 +191,6 @@ def _open_session() -> requests.Session:
 
 def _permanent_error(error: Exception, url: str) -> BakeError | None:
     """Return the error to report if a retry cannot help. Return None if the failure may be temporary."""
-    import requests
-    import urllib3.exceptions
-
     host = urlsplit(url).netloc
     reason = getattr(error.args[0], "reason", None) if error.args else None
     if isinstance(error, requests.exceptions.ProxyError):
@@ -232,9 +223,6 @@ def _permanent_error(error: Exception, url: str) -> BakeError | None:
 
 
 def _describe(error: Exception) -> str:
-    import requests
-    import urllib3.exceptions
-
     if isinstance(error, (urllib3.exceptions.ReadTimeoutError, requests.exceptions.ReadTimeout)):
         return "the connection timed out"
     return "the connection broke"

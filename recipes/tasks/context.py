@@ -7,8 +7,8 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from recipes.checks.secret_placement import Audit
 from recipes.credentials import rotation, store
 from recipes.credentials.encryption import Key
 from recipes.model.cluster import Cluster
@@ -18,9 +18,6 @@ from recipes.tasks.fingerprint import source_code
 from recipes.tasks.ownership import Ownership
 from recipes.tasks.paths import Paths
 from recipes.util.errors import BakeError
-
-if TYPE_CHECKING:
-    from recipes.checks.secret_placement import Audit
 
 
 @dataclass(eq=False)  # functions cache results for a Build
@@ -80,8 +77,6 @@ class Build:
 
     @cached_property
     def audit(self) -> Audit:
-        from recipes.checks.secret_placement import Audit
-
         return Audit(self.cluster, self.secrets)
 
     @cached_property

@@ -24,7 +24,7 @@ from contextlib import contextmanager
 from fnmatch import fnmatch
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from doit import cmd_run, doit_cmd, get_var
 from doit.cmd_base import DodoTaskLoader, DoitCmdBase
@@ -36,15 +36,13 @@ from doit.reporter import ConsoleReporter
 from doit.runner import Runner as DoitRunner
 
 from recipes.tasks.fingerprint import digest
+from recipes.tasks.steps.step import Step
 from recipes.util.atomic import defer_syncs, pending_syncs, sync_pending
 from recipes.util.errors import BakeError, BakeErrors
 from recipes.util.hashing import sha256_of
 from recipes.util.interrupts import safe_interrupts
 from recipes.util.locks import locked
 from recipes.util.workers import CORES, WorkerPool
-
-if TYPE_CHECKING:
-    from recipes.tasks.steps.step import Step
 
 Task = dict[str, Any]
 Tasks = Iterator[Task]

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import hashlib
 from functools import cache
-from typing import TYPE_CHECKING
 
+from recipes.checks import changes
+from recipes.checks.changes import RestrictedValues
 from recipes.tasks import inputs
 from recipes.tasks.context import Build
 from recipes.tasks.fingerprint import digest
 from recipes.tasks.ownership import Generation
 from recipes.util.statefile import StateFile
-
-if TYPE_CHECKING:
-    from recipes.checks.changes import RestrictedValues
 
 
 @cache
@@ -55,8 +53,6 @@ def check_changes(build: Build) -> RestrictedValues | None:
     last = _last_build(build).get("last", "bake")
     if last and last["of"] == _digest_of_inputs(build):
         return None
-    from recipes.checks import changes
-
     versions = last["versions"] if last and last["code"] == build.code else changes.versions()
     current = changes.restricted_values(build.cluster, versions, build.secrets.serial_seed, last)
     if last:

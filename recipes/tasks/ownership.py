@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
+from recipes.clusterfile import locations
 from recipes.credentials import store
 from recipes.model.cluster import Cluster
 from recipes.util.errors import BakeError
@@ -124,8 +125,6 @@ class Ownership:
         if self._record.get("cluster", "id") in (None, cluster_id):
             return
         other_store = str(self._record.get("cluster", "store"))
-        from recipes.clusterfile import locations
-
         raise BakeError(
             f"cannot use {self.folder}: it belongs to another cluster named {self.cluster.name}. Its secret store is "
             f"{other_store}, this cluster file's secret store is {self.store}",

@@ -7,6 +7,7 @@ import shutil
 from datetime import datetime
 from pathlib import Path
 
+from recipes.checks import effect
 from recipes.tasks import history
 from recipes.tasks.context import Build
 from recipes.tasks.steps.admin import admin_files
@@ -43,8 +44,6 @@ def _remove_temporary_files(build: Build) -> None:
 def _warnings(build: Build) -> list[str]:
     warnings: list[str] = []
     if history.check_changes(build) is not None and build.cluster.extra_objects:
-        from recipes.checks import effect
-
         warnings += effect.warnings(build.cluster)
     if build.ownership.is_restored():
         warnings.append(

@@ -12,6 +12,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Literal, Protocol
 
+from rich.console import Console
+from rich.progress import BarColumn, TextColumn, TimeElapsedColumn
+from rich.progress import Progress as Live
+
 from recipes.util.errors import printable
 
 Unit = Literal["bytes", "packages", "files", "machines"]
@@ -109,8 +113,6 @@ class Bars:
     """Shows a live bar for each step on a terminal."""
 
     def __init__(self) -> None:
-        from rich.console import Console
-
         self._console = Console(stderr=True)
 
     def note(self, text: str) -> None:
@@ -121,9 +123,6 @@ class Bars:
 
     @contextmanager
     def step(self, title: str, total: int | None, unit: Unit) -> Iterator[Advance]:
-        from rich.progress import BarColumn, TextColumn, TimeElapsedColumn
-        from rich.progress import Progress as Live
-
         columns = (
             TextColumn("{task.description}", markup=False),
             BarColumn(),

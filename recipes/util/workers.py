@@ -6,14 +6,12 @@ import ctypes
 import os
 import signal
 from collections.abc import Callable
-from concurrent.futures import FIRST_COMPLETED, BrokenExecutor, Future, wait
+from concurrent.futures import FIRST_COMPLETED, BrokenExecutor, Future, ProcessPoolExecutor, wait
+from multiprocessing import active_children, get_context
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+from typing import Any, Generic, Self, TypeVar
 
 from recipes.util.errors import BakeError
-
-if TYPE_CHECKING:  # begin() imports it at run time: a build of a few machines does not need this slow import
-    from concurrent.futures import ProcessPoolExecutor
 
 T = TypeVar("T")
 
@@ -56,9 +54,6 @@ class WorkerPool(Generic[T]):
 
     def begin(self, name: str) -> None:
         if self._pool is None:
-            from concurrent.futures import ProcessPoolExecutor
-            from multiprocessing import get_context
-
             self._pool = ProcessPoolExecutor(CORES, get_context("fork"), _begin, (os.getpid(), self._work))
         self._running[self._pool.submit(_do, name)] = name
 
@@ -70,8 +65,6 @@ class WorkerPool(Generic[T]):
         try:
             return name, future.result()
         except BrokenExecutor:
-            from multiprocessing import active_children
-
             # The executor ends the other processes with SIGTERM and waits for them. They ignore SIGTERM.
             for process in active_children():
                 process.kill()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from recipes.lab import background
 from recipes.tasks.context import Build
 
 
@@ -19,17 +20,11 @@ class LabCommands:
 
     def check(self) -> None:
         """Raise LabError if this host cannot boot the cluster."""
-        from recipes.lab import background
-
         background.check(self._build.cluster, self._images)
 
     def up(self) -> None:
-        from recipes.lab import background
-
         background.up(self._build.paths.folder, self._build.cluster, self._images)
 
     def down(self) -> None:
-        from recipes.lab import background
-
         self._build.ownership.check()
         background.down(self._build.paths.folder)

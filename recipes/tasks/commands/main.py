@@ -7,11 +7,15 @@ from dataclasses import replace
 from pathlib import Path
 
 from recipes.agent.protocol.rotation import KINDS
+from recipes.clusterfile import validation
 from recipes.credentials import encryption, store
 from recipes.credentials.profiles import admin_owner
 from recipes.model.cluster import Cluster
 from recipes.tasks import history
 from recipes.tasks.commands import report
+from recipes.tasks.commands.bump import change_version
+from recipes.tasks.commands.diff import describe
+from recipes.tasks.commands.verify import Verifier
 from recipes.tasks.context import Build
 from recipes.util.errors import BakeError, BakeErrors
 
@@ -27,9 +31,6 @@ def info(build: Build, names: Sequence[str]) -> None:
 
 def diff(build: Build, files: Sequence[str]) -> None:
     """Print what would change on the machines, since the last build or since another cluster file."""
-    from recipes.clusterfile import validation
-    from recipes.tasks.commands.diff import describe
-
     if len(files) > 1:
         raise BakeError("cannot compare with several files", remedy="run doit diff OLD-FILE cluster=NEW-FILE")
     build = replace(build, generates=False)
@@ -61,8 +62,6 @@ def _owner(cluster: Cluster, word: str) -> str:
 
 def verify(build: Build, names: Sequence[str]) -> None:
     """Print a line for each intact artifact. Raises BakeErrors for the others."""
-    from recipes.tasks.commands.verify import Verifier
-
     if not names:
         raise BakeError("cannot verify: no file is named", remedy="run doit verify FILE ...")
     verifier = Verifier(replace(build, generates=False))
@@ -78,15 +77,13 @@ def verify(build: Build, names: Sequence[str]) -> None:
 
 def bump(build: Build, words: Sequence[str]) -> None:
     """Move a component to another version, and print what remains to be done."""
-    from recipes.tasks.commands import bump
-
     if len(words) != 2:
         raise BakeError(
             "cannot change a version: name the component and its new version",
             remedy="run doit bump COMPONENT VERSION, for example doit bump kubernetes v1.37.3",
         )
     component, version = words
-    for remaining_task in bump.change_version(component, version, build.host):
+    for remaining_task in change_version(component, version, build.host):
         print(f"- {remaining_task}")
 
 
@@ -112,10 +109,10 @@ def finish(build: Build, selected: Sequence[str]) -> None:
     """
     if "lab" in selected or {"node", "disk", "update"} & {name.partition(":")[0] for name in selected}:
         history.remember(build)
-    for kind, describe in (("node", report.summary), ("disk", report.disks)):
+    for kind, summarize in (("node", report.summary), ("disk", report.disks)):
         names = {name for task in selected for part, _, name in [task.partition(":")] if part == kind}
         if names:
             nodes = [node for node in build.cluster.nodes if kind in selected or node.name in names]
-            print(describe(build, nodes))
+            print(summarize(build, nodes))
     if "update" in selected:
         print(report.update(build))

@@ -8,10 +8,13 @@ from datetime import datetime
 from pathlib import Path
 
 from recipes.agent.protocol.rotation import CA
+from recipes.artifacts import payload
 from recipes.credentials import store
 from recipes.credentials.profiles import admin_owner, expiries, owner_word
 from recipes.model import addons, sizing
 from recipes.model.cluster import SCALES, Cluster, Node
+from recipes.render import operator_objects
+from recipes.render.addons import installed
 from recipes.sources.records import read_fetched, read_images
 from recipes.tasks.context import Build
 from recipes.tasks.steps import disks as disk_steps
@@ -166,9 +169,6 @@ def cluster(build: Build) -> str:
 
 
 def _addons(cluster: Cluster) -> str:
-    from recipes.render import operator_objects
-    from recipes.render.addons import installed
-
     kept = installed(cluster, operator_objects.load(cluster.extra_objects))
     providers = {addon.key: addon.component if addon in kept else "extraObjects" for addon in addons.enabled(cluster)}
     return ", ".join(f"{key} ({provider})" for key, provider in providers.items()) or "none"
@@ -238,8 +238,6 @@ def _contents(build: Build, node: Node) -> list[tuple[str, ...]]:
 
     A machine with thin media gets the same payload from a server or a second volume.
     """
-    from recipes.artifacts import payload
-
     components: dict[tuple[str, str, str], list[int]] = {}
     [files] = payload.read_record(build.paths.payload(node.role, node.arch), "files")
     for entry in files:

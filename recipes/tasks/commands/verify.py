@@ -17,7 +17,7 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 
-from recipes.artifacts import payload, tarball
+from recipes.artifacts import disk, payload, seed, tarball
 from recipes.artifacts.tarball import Contents
 from recipes.credentials import store
 from recipes.credentials.store import Life
@@ -104,8 +104,6 @@ class Verifier:
 
         pycdlib only finds the files. It ignores unused areas, so the whole ISO is compared with one built again.
         """
-        from recipes.artifacts import seed
-
         with self._scratch() as folder:
             payloads: dict[str, Path] = {}
             for number, (start, length) in enumerate(volume.files):
@@ -130,8 +128,6 @@ class Verifier:
 
     def _check_seed(self, path: Path, node_tarball: Path, rebuilt: Path, where: Path) -> Contents:
         """Check a seed ISO, and return the contents of its tarball. rebuilt: path of the ISO to compare it with."""
-        from recipes.artifacts import seed
-
         contents = self._check_tarball(node_tarball, where)
         node = self._build.cluster.node(contents.about["node"])
         sign = partial(store.sign, self._build.secrets)
@@ -147,8 +143,6 @@ class Verifier:
         The seed on the disk is checked first. Then the image is built again from this seed and the base disk in the
         build folder, and compared.
         """
-        from recipes.artifacts import disk
-
         with self._scratch() as folder:
             raw = _unpack(path, folder / "disk.raw")
             try:

@@ -6,6 +6,9 @@ import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from recipes.artifacts import node, trust
+from recipes.clusterfile import schema
+from recipes.credentials import certificates
 from recipes.render import overlays
 from recipes.tasks import inputs
 from recipes.tasks.context import Build
@@ -34,9 +37,6 @@ class AdminFiles(ClusterStep):
         return admin_files(self.build)
 
     def run(self, key: None) -> None:
-        from recipes.artifacts import node, trust
-        from recipes.credentials import certificates
-
         build = self.build
         paths = self.build.paths
         for name, path in paths.kubeconfigs.items():
@@ -53,8 +53,6 @@ class Schema(ClusterStep):
         return [self.build.paths.schema]
 
     def run(self, key: None) -> None:
-        from recipes.clusterfile import schema
-
         text = json.dumps(schema.json_schema(), indent=1)
         atomic.write(self.build.paths.schema, text.encode() + b"\n")
 

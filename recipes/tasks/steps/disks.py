@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from recipes.artifacts import base_image, disk, sbom
+from recipes.artifacts.disk import Layout
 from recipes.model.cluster import Arch, BaseImage, Node
 from recipes.sources import records
 from recipes.tasks.context import Build
@@ -14,9 +15,6 @@ from recipes.tasks.steps.step import ArchitectureStep, MachineStep
 from recipes.util import atomic
 from recipes.util.errors import BakeError
 from recipes.util.hashing import sha256_of
-
-if TYPE_CHECKING:
-    from recipes.artifacts.disk import Layout
 
 
 class Bases(ArchitectureStep):
@@ -38,15 +36,11 @@ class Bases(ArchitectureStep):
 
     def check(self, nodes: Sequence[Node]) -> None:
         """Raise BakeError if the build host lacks a program that the disks of these machines need."""
-        from recipes.artifacts import base_image
-
         for arch in sorted({node.arch for node in nodes}):
             if self.build.cluster.base_image(arch) is None and not self.build.paths.base(arch).exists():
                 base_image.check(arch)
 
     def run(self, key: Arch) -> None:
-        from recipes.artifacts import base_image, sbom
-
         build = self.build
         paths = self.build.paths
         if (image := build.cluster.base_image(key)) is not None:
@@ -66,8 +60,6 @@ class Disks(MachineStep):
         return [self.build.paths.disk(key)]
 
     def run(self, key: Node) -> None:
-        from recipes.artifacts import disk
-
         disk_layout = layout(self.build, key)
         with self.build.host.progress.step(f"disk image of {key.name}", disk_layout.size, "bytes") as advance:
             disk.write(disk_layout, self.build.paths.disk(key), advance)
@@ -78,8 +70,6 @@ def layout(build: Build, node: Node, seed: Path | None = None) -> Layout:
 
     seed: another copy of the machine's seed, to compare a disk image with
     """
-    from recipes.artifacts import disk
-
     [base] = records.read_fetched(build.record("bases", node.arch))
     image = build.cluster.base_image(node.arch)
     if sha256_of(base.path) != base.sha256:

@@ -5,16 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from recipes.artifacts import node, seed
+from recipes.credentials import store
 from recipes.model import sizing
 from recipes.model.cluster import Node
 from recipes.tasks import history, inputs
 from recipes.tasks.fingerprint import digest, stamp
+from recipes.tasks.nodefiles import NodeFiles
 from recipes.tasks.steps.step import MachineStep
-
-if TYPE_CHECKING:
-    from recipes.tasks.nodefiles import NodeFiles
 
 
 class Seeds(MachineStep):
@@ -51,17 +50,12 @@ class Seeds(MachineStep):
 
     @cached_property
     def files(self) -> NodeFiles:
-        from recipes.tasks.nodefiles import NodeFiles
-
         return NodeFiles(self.build)
 
     def outputs(self, key: Node) -> Sequence[Path]:
         return [self.build.paths.seed(key), self.build.paths.tarball(key)]
 
     def run(self, key: Node) -> None:
-        from recipes.artifacts import node, seed
-        from recipes.credentials import store
-
         build = self.build
         paths = self.build.paths
         packed = node.pack(self.files.checked(key), mtime=build.mtime)

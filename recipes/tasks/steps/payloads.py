@@ -8,13 +8,21 @@ from contextlib import ExitStack
 from functools import cached_property
 from pathlib import Path
 
+from recipes.artifacts import payload, sbom, seed
+from recipes.checks import closure
+from recipes.formats import squashfs
 from recipes.model import addons
 from recipes.model.files import Fetched
 from recipes.render import overlays
 from recipes.sources import records
-from recipes.tasks import inputs
+from recipes.sources.debian import packages as debian
+from recipes.sources.debian import runtime
+from recipes.sources.golang import native_arch
+from recipes.tasks import inputs, nodefiles
+from recipes.tasks.commands import diff
 from recipes.tasks.fingerprint import digest_of_files
 from recipes.tasks.inputs import digest_of_overlays
+from recipes.tasks.nodefiles import built_payload
 from recipes.tasks.steps.step import ClusterStep, PayloadKey, PayloadStep
 from recipes.util import atomic
 
@@ -42,11 +50,6 @@ class Payloads(PayloadStep):
     @cached_property
     def _tools(self) -> Path:
         """A folder with the unpacked mksquashfs and Python, which exists until the build ends."""
-        from recipes.formats import squashfs
-        from recipes.sources.debian import packages as debian
-        from recipes.sources.debian import runtime
-        from recipes.sources.golang import native_arch
-
         stack = ExitStack()
         atexit.register(stack.close)
         names = (squashfs.PACKAGE, runtime.PYTHON)
@@ -54,12 +57,6 @@ class Payloads(PayloadStep):
         return stack.enter_context(debian.unpacked(names, "whole", arch, self.build.cluster, self.build.host))
 
     def run(self, key: PayloadKey) -> None:
-        from recipes.artifacts import payload, sbom
-        from recipes.checks import closure
-        from recipes.sources.debian import runtime
-        from recipes.tasks import nodefiles
-        from recipes.tasks.commands import diff
-
         build = self.build
         (role, arch) = key
         cluster = build.cluster
@@ -116,9 +113,6 @@ class Volume(ClusterStep):
         return [self.build.paths.volume]
 
     def run(self, key: None) -> None:
-        from recipes.artifacts import seed
-        from recipes.tasks.nodefiles import built_payload
-
         payloads = self.build.cluster.payloads
         images = {f"{role}-{arch}": built_payload(self.build, role, arch).path for role, arch in payloads}
         seed.write_payloads(images, self.build.paths.volume, mtime=self.build.mtime)

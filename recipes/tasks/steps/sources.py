@@ -9,8 +9,10 @@ from pathlib import Path
 from recipes.model import addons
 from recipes.model.cluster import Arch
 from recipes.render import overlays
-from recipes.sources import records
+from recipes.sources import binaries, definitions, images, records
 from recipes.sources.components import load_components
+from recipes.sources.debian import packages as debian
+from recipes.sources.debian import runtime
 from recipes.tasks.fingerprint import PACKAGE, digest_of_files, stamp
 from recipes.tasks.steps.step import ArchitectureStep, PayloadKey, PayloadStep
 
@@ -30,9 +32,6 @@ class Binaries(ArchitectureStep):
         return records.is_complete(self.build.paths.record("binaries", key), self.build.host.choices)
 
     def run(self, key: Arch) -> None:
-        from recipes.sources import binaries, definitions
-        from recipes.sources.debian import packages as debian
-
         host = self.build.host
         mirror = self.build.cluster.debian_mirror
         unused = addons.unused_components(self.build.cluster)
@@ -64,8 +63,6 @@ class Packages(PayloadStep):
         return records.is_complete(self.build.paths.record("packages", self.name(key)), self.build.host.choices)
 
     def run(self, key: PayloadKey) -> None:
-        from recipes.sources.debian import runtime
-
         cluster = self.build.cluster
         host = self.build.host
         files = runtime.obtain(overlays.packages(cluster, key.role), key.arch, cluster, host)
@@ -87,8 +84,6 @@ class Images(ArchitectureStep):
         return records.is_complete(self.build.paths.record("images", key), self.build.host.choices)
 
     def run(self, key: Arch) -> None:
-        from recipes.sources import images
-
         host = self.build.host
         binaries = records.read_fetched(self.build.record("binaries", key))
         names = {name for entry in load_components().values() if entry.install == "image" for name in entry.files}

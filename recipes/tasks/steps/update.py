@@ -4,18 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from recipes.agent.protocol.manifest import title
+from recipes.artifacts import node, seed, update
+from recipes.artifacts.update import Update
+from recipes.credentials import rotation
 from recipes.model.cluster import Node
 from recipes.tasks import history
 from recipes.tasks.context import Build
 from recipes.tasks.fingerprint import digest
+from recipes.tasks.nodefiles import NodeFiles
 from recipes.tasks.steps.step import ClusterStep
 from recipes.util.errors import BakeError
 from recipes.util.statefile import StateFile
-
-if TYPE_CHECKING:
-    from recipes.artifacts.update import Update
 
 _NOTHING: dict[str, Any] = {"serial": 0, "payloads": [], "keys": 0}  # what a cluster has had before its first update
 
@@ -37,19 +39,14 @@ class UpdateFile(ClusterStep):
         return self.build.paths.updates
 
     def run(self, key: None) -> None:
-        from recipes.agent.protocol.manifest import title
-        from recipes.artifacts import seed, update
-        from recipes.credentials import rotation
-        from recipes.tasks.nodefiles import NodeFiles
-
         build = self.build
         (iso, tar) = self.build.paths.updates
         files = NodeFiles(self.build)
         if build.round is not None:
             raise BakeError("cannot write an update for one round: the file has all of them", remedy="leave out round=")
         content = update.Update(build.cluster, build.secrets, history.generation(build))
-        for node in _machines(build):
-            content.add(node, build.paths.tarball(node), files.payload_of(node))
+        for machine in _machines(build):
+            content.add(machine, build.paths.tarball(machine), files.payload_of(machine))
         record = StateFile(build.store_dir / "last-update.json")
         identity = digest({"tarballs": content.tarballs})
         last = {"identity": "", **_NOTHING, **(record.get("last", "update") or {})}
@@ -73,9 +70,6 @@ class UpdateFile(ClusterStep):
 
 def _round(build: Build) -> Update:
     """Return an update with the files that the machines have in one round of a key rotation."""
-    from recipes.artifacts import node, update
-    from recipes.tasks.nodefiles import NodeFiles
-
     content = update.Update(build.cluster, build.secrets, history.generation(build))
     files = NodeFiles(build)
     machines = _machines(build)
