@@ -20,7 +20,7 @@ def apply(folder: Path) -> ExitCode:
     """Install the artifact node.tar that is in the folder."""
     if not folder.is_dir():
         raise UsageError(f"cannot read {folder}: no such directory", "Name the directory that contains node.tar")
-    return _change([paths.FIRST_BOOT, "install", "--medium", str(folder.absolute())], "Applying the artifact")
+    return _change([paths.FIRST_BOOT, "install", "--media", str(folder.absolute())], "Applying the artifact")
 
 
 def rollback() -> ExitCode:
