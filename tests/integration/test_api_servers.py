@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from recipes.agent.kube import api_servers
 from recipes.agent.kube.api_servers import ApiServer
+from recipes.agent.protocol import paths
 from tests.integration.test_overlays import texts
 from tests.support import samples
 
@@ -153,4 +154,4 @@ def test_every_machine_knows_the_api_servers() -> None:
     for cluster in (samples.external_etcd(), samples.balanced()):
         expected = [ApiServer(node.name, str(node.address)) for node in cluster.control_planes]
         for node in cluster.nodes:
-            assert api_servers.listed(texts(cluster, node)[api_servers.LIST]) == expected
+            assert api_servers.listed(texts(cluster, node)[paths.API_SERVERS]) == expected

@@ -33,6 +33,7 @@ from cryptography.x509.oid import NameOID
 from recipes.agent.controller import csr_approver, csr_rules, inventory, inventory_configmap, labels, tokens
 from recipes.agent.helpers import wait_for_api
 from recipes.agent.kube import client_certificates, workqueue
+from recipes.agent.kube.backoff import KeyedBackoff
 from recipes.agent.kube.client import MERGE, Api, ApiError
 from recipes.agent.kube.informer import Informer
 from recipes.agent.kube.resources import CONFIG_MAPS, NODES
@@ -521,10 +522,10 @@ def test_a_failure_delays_only_its_own_name_with_growing_pauses(monkeypatch: pyt
 def test_repeated_writes_become_less_frequent(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 1000.0
     monkeypatch.setattr(time, "monotonic", lambda: now)
-    pauses = workqueue.Pauses(longest=60, forgotten=600)
+    pauses = KeyedBackoff(maximum=60, reset_after=600)
     writes = 0
     for _ in range(3600 * 10):  # one hour in which each write is reverted at once
-        if pauses.left("node") == 0:
+        if pauses.remaining("node") == 0:
             pauses.extend("node")
             writes += 1
         now += 0.1

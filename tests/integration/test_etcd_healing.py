@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.etcd import backups
+from recipes.agent.protocol import paths
 from recipes.credentials import pki, store
 from tests.support import samples
 from tests.support.layout import on_loopback
@@ -50,7 +50,7 @@ def assert_value(members: Members, value: str, *names: str) -> None:
 def back_up(members: Members, name: str) -> Path:
     done = members.nodebake(name, "backup")
     assert done.returncode == 0, done.stderr
-    return max(members.machines[name].path(backups.FOLDER).glob("*.age"))
+    return max(members.machines[name].path(paths.ETCD_BACKUPS).glob("*.age"))
 
 
 def test_three_empty_members_start_one_cluster_despite_power_cuts(members: Members) -> None:

@@ -85,7 +85,7 @@ def test_a_full_database_accepts_writes_after_repair(binaries: Path, tmp_path: P
         metrics = f"http://{address}:2381/metrics"
         maintain(client, said.append)
         database = etcd.database(metrics)
-        assert database is not None and (database.quota, database.crowded, said) == (QUOTA, False, [])
+        assert database is not None and (database.quota, database.is_nearly_full, said) == (QUOTA, False, [])
 
         fill(client)
         repair(client, said.append)
@@ -147,5 +147,5 @@ def test_no_member_is_defragmented_while_another_is_off(binaries: Path, tmp_path
 @pytest.mark.parametrize(("size", "crowded"), [(5_600, False), (5_800, True)])
 def test_a_database_above_70_percent_causes_a_warning(size: int, crowded: bool) -> None:
     database = Database(size << 20, size << 20, 8 << 30)
-    assert database.crowded == crowded
+    assert database.is_nearly_full == crowded
     assert etcd.warning(database).startswith(f"etcd's database is {database.size / 1e9:.1f} GB of 8.6 GB (")

@@ -24,6 +24,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from recipes.agent.host.files import write_atomic
 from recipes.agent.host.system import System
 from recipes.agent.kube import client_certificates
 from recipes.agent.kube.client import Api, ApiError
@@ -219,7 +220,7 @@ def test_warnings_are_a_condition_of_the_node(stand: Stand) -> None:
     )
     kubelet = stand.machine.path("/var/lib/kubelet/pki/kubelet-client-current.pem")
     kubelet.parent.mkdir(parents=True)
-    client_certificates.write_private(kubelet, pem)
+    write_atomic(kubelet, pem, mode=0o600)
 
     def condition() -> tuple[str, str, str]:
         conditions = stand.admin.call("GET", f"/api/v1/nodes/{name}")["status"]["conditions"]

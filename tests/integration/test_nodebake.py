@@ -35,7 +35,6 @@ from recipes.agent.host import systemd
 from recipes.agent.host.identity import identity
 from recipes.agent.host.system import System, run
 from recipes.agent.kube import api_servers
-from recipes.agent.kube.as_node import _AS_NODE
 from recipes.agent.protocol import paths
 from recipes.agent.protocol.daemons import DAEMONS, Daemon
 from recipes.agent.status import collect, diagnose, endpoints
@@ -155,7 +154,9 @@ def bake(folder: Path, cluster: Cluster, node: Node, parts: artifacts.Parts) -> 
         else:
             content = file.source.read_bytes() if file.source else file.data or b""
             baked.put(file.path, content).chmod(file.mode)
-    baked.put(systemd.PLACED, "".join(f"{file.path}\n" for file in files if not file.path.startswith(overlays.CURRENT)))
+    baked.put(
+        paths.INSTALLED_FILES, "".join(f"{file.path}\n" for file in files if not file.path.startswith(overlays.CURRENT))
+    )
     return baked
 
 
@@ -453,7 +454,7 @@ def test_files_in_proc_can_be_read() -> None:
     """Some of these files refuse a read into a large buffer."""
     system = System()
     assert (system.text("/proc/sys/kernel/pid_max") or "").strip().isdecimal()
-    assert system.unseen == []
+    assert system.unreadable == []
 
 
 def test_a_hanging_program_is_killed(tmp_path: Path) -> None:
@@ -461,10 +462,10 @@ def test_a_hanging_program_is_killed(tmp_path: Path) -> None:
     path.write_text("#!/bin/sh\necho said\nsleep 60 &\nsleep 60\n")
     path.chmod(0o755)
     ran = run([str(path)], seconds=0.3)
-    assert (ran.text, ran.trouble) == ("said\n", f"{path} did not answer within 0 s")
+    assert (ran.text, ran.error) == ("said\n", f"{path} did not answer within 0 s")
     path.write_text("#!/bin/sh\nyes\n")
     ran = run([str(path)], limit=1000)
-    assert len(ran.text) == 1000 and "printed more than 1000 bytes" in ran.trouble
+    assert len(ran.text) == 1000 and "printed more than 1000 bytes" in ran.error
 
 
 # ---- endpoints
@@ -572,7 +573,7 @@ def test_the_state_of_the_node_is_read_with_its_own_certificate(plane: Baked, mo
             self.end_headers()
             self.wfile.write(json.dumps(says).encode())
 
-    config = plane.root / _AS_NODE
+    config = plane.root / paths.KUBE_PROXY_KUBECONFIG
     with server(Api, trust) as port:
         config.write_text(config.read_text().replace("127.0.0.1:6443", f"127.0.0.1:{port}"))
         url = f"https://127.0.0.1:{port}/api/v1/nodes/{node}"

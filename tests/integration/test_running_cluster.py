@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from recipes.agent.host.files import write_atomic
 from recipes.agent.kube import client_certificates
 from recipes.agent.kube.client import APPLY, ApiError
 from recipes.agent.protocol.types import Json
@@ -53,7 +54,7 @@ def certificate_of(plane: Stand, user: str, group: str | None) -> Path:
     now = datetime.now(UTC)
     file = plane.folder / f"{user}.pem"
     pem = client_certificates.issue(plane.authority, user, group, now - timedelta(minutes=1), now + timedelta(hours=1))
-    client_certificates.write_private(file, pem)
+    write_atomic(file, pem, mode=0o600)
     config = plane.folder / f"{user}.conf"
     words = ["config", "set-cluster", "it", f"--server={plane.server}"]
     kubectl(plane, config, *words, f"--certificate-authority={plane.authority.certificate}")

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from recipes.agent.helpers import wait_for_api
-from recipes.agent.kube.client import Answer
+from recipes.agent.kube.client import Response
 
 NOBODY = None
 
@@ -40,13 +40,13 @@ class Server:
         self._address = urlsplit(url)
         return self
 
-    def ask(self, method: str, path: str, headers: dict[str, str]) -> Answer:
+    def exchange(self, method: str, path: str, headers: dict[str, str]) -> Response:
         assert (method, path) == ("GET", self.path)
         self.asked.append((self._address.hostname or "", self._address.port or 0, headers))
         answer = self.left.pop(0)
         if answer is None:
             raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
-        return Answer(200, answer.encode()) if isinstance(answer, str) else Answer(answer)
+        return Response(200, answer.encode()) if isinstance(answer, str) else Response(answer)
 
     def close(self) -> None:
         self.closed += 1
@@ -162,7 +162,7 @@ def test_a_worker_names_the_api_servers_behind_its_load_balancer(
     bootstrap(waits, "https://127.0.0.1:6443")
     (tmp_path / "api-servers").write_text("# a comment\ncontrol-1 127.0.0.2\n")
     monkeypatch.setenv("ROLE", "worker")
-    monkeypatch.setattr(waits.api_servers, "LIST", str(tmp_path / "api-servers"))
+    monkeypatch.setattr(waits.paths, "API_SERVERS", str(tmp_path / "api-servers"))
     monkeypatch.setattr(
         waits.api_servers, "problems", lambda asked, authority: [f"{address}: no answer" for address in asked]
     )

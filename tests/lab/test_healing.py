@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.etcd import backups
+from recipes.agent.protocol import paths
 from recipes.lab.lab import Lab
 from tests.conftest import Project
 from tests.lab import checks, workload
@@ -102,7 +102,7 @@ def test_a_running_cluster_goes_back_to_a_backup(lab: Lab, lab_project: Project)
     Operator(lab, lab_project).follow("back-up-etcd", machine.name, {2: None})
     lab.kubectl("delete", "daemonset/web", "--cascade=foreground")
     clock = Clock()
-    machine.run(f"nodebake restore --replace $(ls {backups.FOLDER}/*.age | tail -1)", timeout=BOOT)
+    machine.run(f"nodebake restore --replace $(ls {paths.ETCD_BACKUPS}/*.age | tail -1)", timeout=BOOT)
     clock.mark("restored")
     wait_healed(lab, clock)
     lab.wait(lambda: web_containers(lab), 120, "the deleted workload runs again")

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from recipes.agent.etcd import backups
+from recipes.agent.protocol import paths
 from recipes.clusterfile import validation
 from recipes.lab.lab import Lab
 from tests.conftest import copy_project
@@ -103,7 +104,7 @@ def test_an_update_is_read_from_a_device(lab: Lab) -> None:
 
 def test_the_timer_makes_a_backup_when_the_last_one_is_six_hours_old(lab: Lab) -> None:
     plane = lab.machine("control-1")
-    listing = f"ls {backups.FOLDER}"
+    listing = f"ls {paths.ETCD_BACKUPS}"
     before = plane.run(listing).stdout
     folder = f"/run/systemd/system/{backups.TIMER}.d"
     plane.run(f"mkdir -p {folder} && cat >{folder}/now.conf", stdin="[Timer]\nRandomizedDelaySec=0\n")

@@ -33,6 +33,8 @@ from cryptography.x509.oid import NameOID
 
 from recipes.agent.controller import csr_approver, csr_rules, tokens
 from recipes.agent.controller import inventory_configmap as record
+from recipes.agent.host.crypto import compute_hmac
+from recipes.agent.host.files import write_atomic
 from recipes.agent.kube import client_certificates
 from recipes.agent.kube.client import MERGE, Api, ApiError
 from recipes.agent.kube.resources import CONFIG_MAPS, NODES
@@ -259,7 +261,7 @@ class Stand:
                 now - timedelta(minutes=1),
                 now + timedelta(hours=1),
             )
-            client_certificates.write_private(file, pem)
+            write_atomic(file, pem, mode=0o600)
             context.load_cert_chain(file)
         data = None if body is None else json.dumps(body).encode()
         asked = urllib.request.Request(f"{self.server}{path}", data=data, method=method)  # noqa: S310
@@ -325,7 +327,7 @@ class Stand:
         return {names[item["metadata"]["name"].removeprefix("bootstrap-token-")] for item in listed}
 
     def seal(self, data: bytes) -> str:
-        return client_certificates.seal(self.machine.path(SEAL_KEY), data)
+        return compute_hmac(self.machine.path(SEAL_KEY), data)
 
     def record(self) -> record.InventoryRecord | None:
         return record.get(self.admin, self.seal)

@@ -12,6 +12,7 @@ from ..etcd.member import confirm
 from ..etcd.member.restore import restore as restore_backup
 from ..host import identity
 from ..host.system import System
+from ..protocol import paths
 from .requirements import require_etcd_key
 
 log = logging.getLogger(__name__)
@@ -19,8 +20,8 @@ log = logging.getLogger(__name__)
 
 def backup() -> None:
     """Write a backup of etcd, and print its path."""
-    require_etcd_key(Path(backups.KEY))
-    file = backups.create(identity.environment(System()), print)
+    require_etcd_key(Path(paths.ETCD_BACKUP_KEY))
+    file = backups.create(identity.environment(System()))
     print(f"Wrote {file}. Copy it to a place outside of the cluster.")
 
 

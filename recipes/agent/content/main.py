@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from ..kube import api_servers
+from ..protocol import paths
 from ..protocol.paths import KUBERNETES_CA as CLIENTS
 from .client import AUTHORITY, Client, trust
 from .registry import Registry
@@ -34,7 +35,7 @@ def main(address: str, certificate: Path, key: Path, workers_key: Path) -> NoRet
         context.load_verify_locations(authority)
     others = [
         plane
-        for plane in api_servers.listed(Path(api_servers.LIST).read_text())
+        for plane in api_servers.listed(Path(paths.API_SERVERS).read_text())
         if plane.name != os.environ["NODE_NAME"]
     ]
     peers = [Client(plane.host, trust(certificate, key), 600) for plane in others]

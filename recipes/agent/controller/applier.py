@@ -29,12 +29,13 @@ from pathlib import Path
 from typing import Any, NoReturn
 from urllib.parse import quote
 
+from ..host.crypto import compute_hmac
+from ..host.files import write_atomic
 from ..host.log import printable
-from ..kube.backoff import RetryLoop
+from ..kube.backoff import KeyedBackoff, RetryLoop
 from ..kube.client import APPLY, METADATA, Api, ApiError, is_unavailable
-from ..kube.client_certificates import Authority, Identity, seal, write_private
+from ..kube.client_certificates import Authority, Identity
 from ..kube.events import warn
-from ..kube.workqueue import Pauses
 from ..protocol.errors import AgentError
 from ..protocol.types import Json
 from . import inventory_configmap
@@ -61,7 +62,7 @@ class Place:
 
     server: URL of the API server
     authority: the cluster's CA
-    seal_key: see credentials.seal()
+    seal_key: see compute_hmac()
     artifact: folder of the installed artifact, /etc/nodebake
     runtime: folder in memory, for certificates and for the report to `nodebake status`
     node: name of this machine
@@ -82,7 +83,7 @@ class Applier:
         identity: the daemon's regular client certificate, with few permissions
         changed: called after another artifact was read
         """
-        self.seal: inventory_configmap.Seal = partial(seal, place.seal_key)
+        self.seal: inventory_configmap.Seal = partial(compute_hmac, place.seal_key)
         self.allowed = threading.Event()  # set once the daemon's regular certificate has its permissions
         self._place = place
         self._changed = changed
@@ -91,7 +92,7 @@ class Applier:
         self._wake = threading.Event()
         self._artifact: DesiredState | None = None
         self._read: object = None
-        self._pauses = Pauses(longest=600.0, forgotten=3600.0)
+        self._pauses = KeyedBackoff(maximum=600.0, reset_after=3600.0)
         self._reported: Json = {}
 
     def artifact(self) -> DesiredState | None:
@@ -140,9 +141,9 @@ class Applier:
             self._report(inventory, held)
             if held.inventory.document != inventory.document or (held.applied and not held.refused):
                 return _AGAIN
-            if held.applied and (left := min(map(self._pauses.left, held.refused))) > 0:
+            if held.applied and (left := min(map(self._pauses.remaining, held.refused))) > 0:
                 return left
-        elif (left := self._pauses.left(inventory_configmap.NAME)) > 0:  # somebody keeps changing the record
+        elif (left := self._pauses.remaining(inventory_configmap.NAME)) > 0:  # somebody keeps changing the record
             return left
         else:
             self._pauses.extend(inventory_configmap.NAME)
@@ -167,7 +168,7 @@ class Applier:
                     f"cannot read the artifact in {self._place.artifact}: {type(error).__name__}"
                 ) from error
             self._read = latest
-            self._pauses = Pauses(longest=600.0, forgotten=3600.0)
+            self._pauses = KeyedBackoff(maximum=600.0, reset_after=3600.0)
             log.info(
                 f"cluster objects: the artifact on this machine has generation {self._artifact.inventory.generation}"
             )
@@ -223,7 +224,7 @@ class Applier:
         refused: dict[str, str] = {}
         kinds: dict[str, Json] = {}
         for title, item in (*artifact.objects.items(), (_PRUNING, None)):
-            if held.applied and (title not in held.refused or self._pauses.left(title) > 0):
+            if held.applied and (title not in held.refused or self._pauses.remaining(title) > 0):
                 continue
             try:
                 if item is None:
@@ -295,7 +296,7 @@ class Applier:
         if report != self._reported:
             if state != self._reported.get("state"):
                 log.info(f"cluster objects: {'; '.join(problems) or state}")
-            write_private(self._place.runtime / "status.json", json.dumps(report).encode())
+            write_atomic(self._place.runtime / "status.json", json.dumps(report).encode(), mode=0o600)
             self._reported = report
 
 

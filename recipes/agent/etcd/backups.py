@@ -9,21 +9,23 @@ from __future__ import annotations
 import fcntl
 import filecmp
 import gzip
+import logging
 import shutil
 import subprocess
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from ..host.files import fsync
 from ..host.system import System
-from ..protocol.paths import ETCD_BACKUPS, INSTALLED, PROGRAMS
+from ..protocol import paths
+from ..protocol.paths import INSTALLED, PROGRAMS
 from .client import API_SERVER, CLIENT, OWN_URL, Etcd, EtcdError, revision_of, run_tool
 
-FOLDER = ETCD_BACKUPS
-KEY = "/etc/etcd/pki/backup.key"
+log = logging.getLogger(__name__)
+
 TIMER = "nodebake-backup.timer"
 _NAME = "etcd-%Y%m%d-%H%M%S.db.gz.age"  # UTC
 _KEPT = 20
@@ -32,7 +34,7 @@ _RESERVE = 1 << 30  # bytes that stay free
 _OVERDUE = timedelta(hours=13)  # two runs of the timer
 
 
-def create(environment: Mapping[str, str], say: Callable[[str], None]) -> Path:
+def create(environment: Mapping[str, str]) -> Path:
     """Write a backup, verify it by reading it again, and delete old backups. Return the new file.
 
     environment: variables of node.env
@@ -44,17 +46,19 @@ def create(environment: Mapping[str, str], say: Callable[[str], None]) -> Path:
     with _workspace() as folder:
         snapshot, encrypted, copy = (folder / name for name in ("snapshot", "encrypted", "copy"))
         if (missing := 3 * size + _RESERVE - shutil.disk_usage(folder).free) > 0:
-            raise EtcdError(f"{FOLDER} needs {(missing >> 20) + 1} MiB more. Free some space, or mount a disk there")
-        say(f"copying {size / 1e6:.0f} MB from {url}")
+            raise EtcdError(
+                f"{paths.ETCD_BACKUPS} needs {(missing >> 20) + 1} MiB more. Free some space, or mount a disk there"
+            )
+        log.info(f"copying {size / 1e6:.0f} MB from {url}")
         tls = f"--cacert={credentials.authority}", f"--cert={credentials.certificate}", f"--key={credentials.key}"
         run_tool("etcdctl", f"--endpoints={url}", *tls, "snapshot", "save", snapshot)
-        say(f"encrypting and verifying revision {revision_of(snapshot)}")
+        log.info(f"encrypting and verifying revision {revision_of(snapshot)}")
         _encrypt(snapshot, encrypted)
         _decrypt(encrypted, copy)
         if not filecmp.cmp(snapshot, copy, shallow=False):
             raise EtcdError("the written file differs from the snapshot. Check the disk: dmesg")
         fsync(encrypted)
-        backup = encrypted.rename(Path(FOLDER, datetime.now(UTC).strftime(_NAME)))
+        backup = encrypted.rename(Path(paths.ETCD_BACKUPS, datetime.now(UTC).strftime(_NAME)))
         fsync(backup.parent)
         prune(System(), backup, budget=_SHARE * shutil.disk_usage(folder).total)
     return backup
@@ -93,7 +97,7 @@ def state(system: System, now: datetime) -> tuple[str, list[str]]:
 def _listed(system: System) -> dict[str, datetime]:
     """Return path -> time of all backups, the oldest first."""
     times = {}
-    for path in system.glob(f"{FOLDER}/*"):
+    for path in system.glob(f"{paths.ETCD_BACKUPS}/*"):
         with suppress(ValueError):
             times[path] = datetime.strptime(Path(path).name, _NAME).replace(tzinfo=UTC)
     return times
@@ -113,8 +117,8 @@ def _source(etcd: Etcd, urls: list[str]) -> tuple[str, int]:
 @contextmanager
 def _workspace() -> Iterator[Path]:
     """Wait for other backups and restores, and yield an empty folder that only this user can open."""
-    folder = Path(FOLDER, ".work")
-    lock = Path(FOLDER, ".lock")
+    folder = Path(paths.ETCD_BACKUPS, ".work")
+    lock = Path(paths.ETCD_BACKUPS, ".lock")
     folder.parent.mkdir(mode=0o755, exist_ok=True)
     lock.touch(0o600)
     with lock.open() as file:
@@ -131,7 +135,9 @@ def _encrypt(source: Path, target: Path) -> None:
     target.touch(0o600)
     with (
         source.open("rb") as plain,
-        subprocess.Popen([PROGRAMS / "age", "--encrypt", "-i", KEY, "-o", target], stdin=subprocess.PIPE) as age,
+        subprocess.Popen(
+            [PROGRAMS / "age", "--encrypt", "-i", paths.ETCD_BACKUP_KEY, "-o", target], stdin=subprocess.PIPE
+        ) as age,
         gzip.GzipFile("", "wb", 1, age.stdin) as compressed,
     ):
         shutil.copyfileobj(plain, compressed)
@@ -139,7 +145,7 @@ def _encrypt(source: Path, target: Path) -> None:
 
 def _decrypt(source: Path, target: Path) -> None:
     """Decrypt and decompress. age authenticates each part before it writes the part."""
-    command = [str(PROGRAMS / "age"), "--decrypt", "-i", KEY]
+    command = [str(PROGRAMS / "age"), "--decrypt", "-i", paths.ETCD_BACKUP_KEY]
     with (
         source.open("rb") as encrypted,
         target.open("wb") as plain,
@@ -149,4 +155,6 @@ def _decrypt(source: Path, target: Path) -> None:
         shutil.copyfileobj(gzip.GzipFile("", "rb", fileobj=age.stdout), plain)
         if age.wait() == 0:
             return
-    raise EtcdError(f"the file is damaged, or not a backup of this cluster. Each control plane has others in {FOLDER}")
+    raise EtcdError(
+        f"the file is damaged, or not a backup of this cluster. Each control plane has others in {paths.ETCD_BACKUPS}"
+    )

@@ -87,7 +87,7 @@ class Database:
     quota: int
 
     @property
-    def crowded(self) -> bool:
+    def is_nearly_full(self) -> bool:
         return self.size >= CROWDED * self.quota
 
     @property

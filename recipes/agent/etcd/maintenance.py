@@ -24,11 +24,13 @@ def maintain(etcd: Etcd, say: Callable[[str], None]) -> None:
         return
     if full:
         say(f"etcd's database is full, and etcd refuses all writes. To make room: {REPAIR_ETCD}")
-    elif mine.database.crowded:
+    elif mine.database.is_nearly_full:
         say(warning(mine.database))
-    if mine.leads and (full or any(member.database and member.database.crowded for member in members)):
+    if mine.leads and (full or any(member.database and member.database.is_nearly_full for member in members)):
         try:
-            _make_room(etcd, say, lambda usage: usage.crowded and usage.wasteful, wait_s=1 if full else _CATCH_UP_S)
+            _make_room(
+                etcd, say, lambda usage: usage.is_nearly_full and usage.wasteful, wait_s=1 if full else _CATCH_UP_S
+            )
         except EtcdError as error:
             say(str(error))
 

@@ -46,4 +46,4 @@ def _request(system: System) -> str:
     body = json.dumps({"spec": {"expirationSeconds": 3600}}).encode()
     headers = {"Content-Type": "application/json", "Impersonate-User": "nodebake:network-policies"}
     with connect_as_node(system, 30) as connection:
-        return str(json.loads(connection.ask("POST", _REQUEST, body, headers).checked())["status"]["token"])
+        return str(json.loads(connection.exchange("POST", _REQUEST, body, headers).checked())["status"]["token"])

@@ -12,8 +12,8 @@ from datetime import UTC, datetime, timedelta
 
 from cryptography import x509
 
-from ..host.files import set_link
-from ..kube.client_certificates import AUTHORITY, issue, write_private
+from ..host.files import set_link, write_atomic
+from ..kube.client_certificates import AUTHORITY, issue
 from . import wait_for_api
 
 
@@ -30,5 +30,5 @@ def main(hours: int) -> None:
     end = now + timedelta(hours=hours)
     file = wait_for_api.JOINED.with_name(f"kubelet-client-{now:%Y-%m-%d-%H-%M-%S}.pem")
     file.parent.mkdir(parents=True, exist_ok=True)
-    write_private(file, issue(AUTHORITY, user, "system:nodes", start, end))
+    write_atomic(file, issue(AUTHORITY, user, "system:nodes", start, end), mode=0o600)
     set_link(wait_for_api.JOINED, str(file))

@@ -29,6 +29,7 @@ from urllib.parse import urlsplit
 
 from ..kube import api_servers
 from ..kube.client import Connection
+from ..protocol import paths
 from ..protocol.daemons import API_PORT
 from ..protocol.paths import KUBERNETES_CA
 
@@ -90,7 +91,7 @@ def main(condition: str = "ready") -> None:
     while True:
         before = answered
         try:
-            answer = connection.ask("GET", path, headers=headers)
+            answer = connection.exchange("GET", path, headers=headers)
             if answer.status == 200 and (condition != "subnet" or json.loads(answer.body)["spec"].get("podCIDR")):
                 return
             answered = True  # the API server is not ready, or does not know the token or the Node's subnet yet
@@ -138,7 +139,7 @@ class WaitLog:
 
 def behind_balancer() -> str:
     """Return why this machine's load balancer reaches no API server."""
-    unreachable = api_servers.problems(api_servers.listed(Path(api_servers.LIST).read_text()), Path(KUBERNETES_CA))
+    unreachable = api_servers.problems(api_servers.listed(Path(paths.API_SERVERS).read_text()), Path(KUBERNETES_CA))
     return "; ".join(unreachable) or "this machine's load balancer has not found one yet"
 
 

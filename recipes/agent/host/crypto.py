@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import hmac
 import subprocess
 import tempfile
 from contextlib import suppress
@@ -12,6 +13,11 @@ from ..protocol.errors import UpdateError
 from ..protocol.manifest import _FORMAT, SIGNING_KEY, Manifest, parse
 from ..protocol.paths import PROGRAMS
 from .system import run
+
+
+def compute_hmac(key: Path, data: bytes) -> str:
+    """Return the HMAC-SHA256 of data in hex. Only control planes have the key, so it proves that one wrote the data."""
+    return hmac.digest(key.read_bytes(), data, "sha256").hex()
 
 
 def verify(signed: bytes, key: Path = SIGNING_KEY) -> Manifest:

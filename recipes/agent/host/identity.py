@@ -9,11 +9,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 
+from ..protocol import paths
 from .system import System
-
-ABOUT = "/etc/nodebake/node.json"
-ENVIRONMENT = "/etc/nodebake/node.env"
-INVENTORY = "/etc/nodebake/inventory.json"  # on control planes only
 
 
 @dataclass(frozen=True)
@@ -32,14 +29,14 @@ class Machine:
 
 def identity(system: System) -> Machine:
     """Return the machine's identity from node.json. If that file is missing or damaged, use node.env."""
-    about = _object(system.text(ABOUT))
+    about = _object(system.text(paths.NODE_JSON))
     variables = environment(system)
 
     def value(key: str, variable: str) -> str:
         return str(about.get(key, variables.get(variable, "")))
 
     role = value("role", "ROLE")
-    generation = _object(system.text(INVENTORY)).get("generation") if role == "control-plane" else None
+    generation = _object(system.text(paths.INVENTORY)).get("generation") if role == "control-plane" else None
     return Machine(
         node=value("node", "NODE_NAME"),
         role=role,
@@ -55,7 +52,7 @@ def identity(system: System) -> Machine:
 def environment(system: System) -> dict[str, str]:
     """Return the variables of node.env, without those that are damaged."""
     variables = {}
-    for name, value in re.findall(r"^(\w+)=(.*)$", system.text(ENVIRONMENT) or "", re.MULTILINE):
+    for name, value in re.findall(r"^(\w+)=(.*)$", system.text(paths.NODE_ENV) or "", re.MULTILINE):
         try:
             variables[name] = " ".join(shlex.split(value))
         except ValueError:

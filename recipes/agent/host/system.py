@@ -19,12 +19,12 @@ class CommandResult:
     """The output of a program.
 
     code: exit code, None if the program could not be started
-    trouble: why the output is missing or incomplete, otherwise ""
+    error: why the output is missing or incomplete, otherwise ""
     """
 
     text: str
     code: int | None = None
-    trouble: str = ""
+    error: str = ""
 
 
 @dataclass
@@ -32,11 +32,11 @@ class System:
     """A machine.
 
     root: the folder at which the machine's disk is mounted, / for the running machine
-    unseen: what could not be read, and why, without duplicates
+    unreadable: what could not be read, and why, without duplicates
     """
 
     root: Path = Path("/")
-    unseen: list[str] = field(default_factory=list)
+    unreadable: list[str] = field(default_factory=list)
 
     @property
     def live(self) -> bool:
@@ -50,17 +50,17 @@ class System:
         """
         return self.root / name.lstrip("/")
 
-    def cannot_see(self, what: str, why: str = "only root may read it") -> None:
+    def record_unreadable(self, what: str, why: str = "only root may read it") -> None:
         line = f"{what}: {why}"
-        if line not in self.unseen:
-            self.unseen.append(line)
+        if line not in self.unreadable:
+            self.unreadable.append(line)
 
     def exists(self, name: str) -> bool | None:
         """Return whether a file exists, or None if this user may not see it."""
         try:
             self.path(name).stat()
         except PermissionError:
-            self.cannot_see(name)
+            self.record_unreadable(name)
             return None
         except OSError:
             return False
@@ -76,12 +76,12 @@ class System:
         name = f"/{name.lstrip('/')}"
         try:
             if not path.resolve().is_relative_to(self.root.resolve()):
-                self.cannot_see(name, f"the link points outside of {self.root}")
+                self.record_unreadable(name, f"the link points outside of {self.root}")
                 return None
             kind = path.stat().st_mode
             if not stat.S_ISREG(kind):
                 if not stat.S_ISDIR(kind):
-                    self.cannot_see(name, "not a regular file")
+                    self.record_unreadable(name, "not a regular file")
                 return None
             with path.open("rb") as file:
                 if tail:
@@ -90,9 +90,9 @@ class System:
         except FileNotFoundError:
             return None
         except PermissionError:
-            self.cannot_see(name)
+            self.record_unreadable(name)
         except (OSError, RuntimeError) as error:  # RuntimeError: a loop of symbolic links
-            self.cannot_see(name, getattr(error, "strerror", None) or str(error))
+            self.record_unreadable(name, getattr(error, "strerror", None) or str(error))
         return None
 
     def text(self, name: str, limit: int = 4 << 20, *, tail: bool = False) -> str | None:
@@ -100,7 +100,7 @@ class System:
         return None if data is None else data.decode(errors="replace")
 
     def glob(self, pattern: str) -> list[str]:
-        """Return the paths of all matching files on the machine, sorted. An unreadable folder is added to `unseen`."""
+        """Return the paths of all matching files on the machine, sorted. Record an unreadable folder."""
         folder = re.split(r"[*?]", pattern.strip("/"), maxsplit=1)[0].rpartition("/")[0]
         try:
             self.path(folder).stat()
@@ -108,7 +108,7 @@ class System:
                 raise PermissionError
             paths = sorted(str(path.relative_to(self.root)) for path in self.root.glob(pattern.strip("/")))
         except PermissionError:
-            self.cannot_see(f"/{folder}")
+            self.record_unreadable(f"/{folder}")
             return []
         except (OSError, RuntimeError):
             return []
@@ -178,12 +178,12 @@ def run(
         timer.cancel()
         if process.stdout is not None:
             process.stdout.close()
-    trouble = ""
+    problem = ""
     if late.is_set():
-        trouble = f"{command[0]} did not answer within {seconds:.0f} s"
+        problem = f"{command[0]} did not answer within {seconds:.0f} s"
     elif len(said) > limit:
-        trouble = f"{command[0]} printed more than {limit} bytes, and the rest is missing"
-    return CommandResult(said[:limit].decode(errors="replace"), code, trouble)
+        problem = f"{command[0]} printed more than {limit} bytes, and the rest is missing"
+    return CommandResult(said[:limit].decode(errors="replace"), code, problem)
 
 
 def kill(process: subprocess.Popen[bytes]) -> None:

@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
+from ..protocol import paths
 from ..protocol.daemons import enabled_units
 from .system import System, run
 
-PLACED = "/etc/nodebake/files"  # lists all files that the artifact has put on the machine's disk
 STARTING = "is starting"
 QUEUED = "is queued to start"
 _PROPERTIES = (
@@ -35,17 +35,17 @@ class Unit:
 
 def names(system: System) -> list[str]:
     """Return the names of the enabled units, sorted. The list is empty until an artifact is installed."""
-    return enabled_units(system.text(PLACED) or "")
+    return enabled_units(system.text(paths.INSTALLED_FILES) or "")
 
 
-def ask(system: System, wanted: list[str]) -> list[Unit]:
+def query(system: System, wanted: list[str]) -> list[Unit]:
     """Return the states of the wanted units, in the same order. The list is empty if systemd does not answer."""
     if not wanted:
         return []
     result = run(["systemctl", "show", "--timestamp=unix", f"--property={_PROPERTIES}", *wanted])
     if result.code != 0:
-        why = result.trouble or "systemd is not running"
-        system.cannot_see("the units", why)
+        why = result.error or "systemd is not running"
+        system.record_unreadable("the units", why)
         return []
     states = {}
     for block in result.text.split("\n\n"):

@@ -16,9 +16,8 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from ..host import files
-from ..host.identity import ABOUT, ENVIRONMENT
 from ..host.system import System
-from ..host.systemd import PLACED
+from ..protocol import paths
 from ..protocol.errors import InstallError
 from ..protocol.exit_codes import ExitCode
 from ..protocol.paths import (
@@ -35,13 +34,13 @@ from .artifact import Artifact, files_below, payload_files
 _OVERHEAD = 8192  # bytes that a file may need beyond its size: the rest of its last block, and a folder
 # Node files that go back with the payload, except for the lines that begin so.
 _NEWEST_LINES = {
-    ENVIRONMENT: ("APISERVER_AUTHORIZATION=",),  # denies machines
+    paths.NODE_ENV: ("APISERVER_AUTHORIZATION=",),  # denies machines
     "/etc/kubernetes/bootstrap-kubelet.conf": ("    token:", "    certificate-authority-data:"),
 }
 # All node files that go back with the payload. Certificates, keys, tokens and denials stay the newest.
 CONFIGURATION = (
     *_NEWEST_LINES,
-    ABOUT,
+    paths.NODE_JSON,
     "/etc/nodebake/node.cdx.json",
     "/etc/nodebake/fetch-payload",
     "/etc/nodebake/keepalived.conf",
@@ -103,16 +102,18 @@ def put_in_place(system: System, artifact: Artifact, stop: Callable[[list[str]],
     """
     wanted = artifact.files()
     before = _placed(system)
-    _write_list(system.path(PLACED), [*before, *wanted])  # an interrupted run leaves files of two artifacts
+    _write_list(
+        system.path(paths.INSTALLED_FILES), [*before, *wanted]
+    )  # an interrupted run leaves files of two artifacts
     removed = sorted({*before} - wanted.keys())
     folders = {str(folder) for path in wanted for folder in Path(path).parents}
     for path in folders.intersection(removed):
         files.remove(system.path(path))
     # Links come last, because they enable units.
-    paths = sorted(wanted, key=lambda path: (wanted[path].is_symlink(), path))
-    changed = [path for path in paths if not files.is_same(wanted[path], system.path(path))]
+    names = sorted(wanted, key=lambda path: (wanted[path].is_symlink(), path))
+    changed = [path for path in names if not files.is_same(wanted[path], system.path(path))]
     # Write all files before the first one is replaced. Otherwise a full disk could separate a certificate from its key.
-    for path in paths:
+    for path in names:
         files.temporary(system.path(path)).unlink(missing_ok=True)  # of an interrupted run
     for path in changed:
         target = system.path(path)
@@ -127,7 +128,7 @@ def put_in_place(system: System, artifact: Artifact, stop: Callable[[list[str]],
     stop([name for path in removed if (name := _unit_of(path))])
     for path in removed:
         files.remove(system.path(path))
-    _write_list(system.path(PLACED), wanted)
+    _write_list(system.path(paths.INSTALLED_FILES), wanted)
     files.sync(system)
 
 
@@ -142,7 +143,7 @@ def keep_previous(system: System, artifact: Artifact) -> None:
     if digest is None or release is None or release == artifact.release:
         return
     configuration = [path for path in _node_files(system, release) if _is_configuration(path)]
-    if not {ENVIRONMENT, ABOUT} <= {*configuration} or not all(
+    if not {paths.NODE_ENV, paths.NODE_JSON} <= {*configuration} or not all(
         os.path.lexists(system.path(path)) for path in configuration
     ):
         return
@@ -265,7 +266,9 @@ def _current(system: System) -> str | None:
 
 def _placed(system: System) -> list[str]:
     """Return the installed files. Ignore damaged lines, so that the artifact can repair the list too."""
-    return [line for line in (system.text(PLACED) or "").splitlines() if re.fullmatch(r"(/[ -.0-~]+)+", line)]
+    return [
+        line for line in (system.text(paths.INSTALLED_FILES) or "").splitlines() if re.fullmatch(r"(/[ -.0-~]+)+", line)
+    ]
 
 
 def _node_files(system: System, release: str) -> list[str]:
@@ -277,8 +280,8 @@ def _is_configuration(path: str) -> bool:
     return any(fnmatchcase(path, pattern) for pattern in CONFIGURATION)
 
 
-def _write_list(target: Path, paths: Iterable[str]) -> None:
-    files.write_atomic(target, "".join(f"{path}\n" for path in sorted({*paths})))
+def _write_list(target: Path, names: Iterable[str]) -> None:
+    files.write_atomic(target, "".join(f"{path}\n" for path in sorted({*names})))
 
 
 def _remove_folder(folder: Path, old: Iterable[str], system: System) -> None:

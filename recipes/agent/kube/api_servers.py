@@ -17,7 +17,6 @@ from ..protocol.daemons import API_PORT
 from .client import Connection
 
 NAME = "kubernetes"  # in the certificate of every API server
-LIST = "/etc/nodebake/api-servers"
 DIFFERENCE = 10  # seconds between two clocks from which on to warn; API servers reject tokens from 60 seconds on
 _RESOLVERS = ("/run/systemd/resolve/resolv.conf", "/etc/resolv.conf")
 _SECONDS = 5.0  # longer than the kernel searches for a machine that is off, so that the error is always the same
@@ -37,7 +36,7 @@ class ApiServer:
 
 
 def listed(text: str) -> list[ApiServer]:
-    """Return the servers in the text of LIST."""
+    """Return the servers in the text of paths.API_SERVERS."""
     lines = [line.split() for line in text.splitlines() if not line.startswith("#")]
     return [ApiServer(words[0], words[1]) for words in lines if len(words) == 2]
 
@@ -83,7 +82,7 @@ def _all(ask: Callable[[ApiServer], _T], servers: Iterable[ApiServer]) -> list[_
 def _problem(server: ApiServer, authority: Path) -> str | None:
     try:
         with _connection(server, ssl.create_default_context(cafile=authority)) as connection:
-            status = connection.ask("GET", "/readyz").status
+            status = connection.exchange("GET", "/readyz").status
     except OSError as error:
         return f"{server}: {reason(error, server.host)}"
     return None if status == 200 else f"{server}: not ready (answers {status})"
@@ -100,7 +99,7 @@ def _difference(server: ApiServer, authority: Path) -> float | None:
         with _connection(server, context) as connection:
             connection.connect()
             before = time.time()
-            date = connection.ask("GET", "/livez").date
+            date = connection.exchange("GET", "/livez").date
             after = time.time()
         theirs = parsedate_to_datetime(date).timestamp()
     except (OSError, ValueError):

@@ -8,12 +8,12 @@ from contextlib import closing
 from typing import Any
 
 from ..host.system import System
+from ..protocol import paths
 from ..protocol.paths import KUBELET_CERTIFICATE, KUBERNETES_CA
 from . import api_servers
 from .client import Connection
 
 TIMEOUT_S = 3.0
-_AS_NODE = "/etc/kubernetes/kube-proxy.conf"  # kubeconfig with the API server's URL and this machine's Node as user
 
 
 def is_ready(item: dict[str, Any]) -> bool:
@@ -33,7 +33,7 @@ def connect_as_node(system: System, seconds: float = TIMEOUT_S) -> closing[Conne
 
 
 def node_url(system: System, name: str) -> str | None:
-    config = system.text(_AS_NODE) or ""
+    config = system.text(paths.KUBE_PROXY_KUBECONFIG) or ""
     server = re.search(r'^ +server: "(https://[^"]+)"$', config, re.MULTILINE)
     return f"{server[1]}/api/v1/nodes/{name}" if server and system.exists(KUBELET_CERTIFICATE) else None
 
@@ -46,5 +46,7 @@ def node_context(system: System) -> ssl.SSLContext:
 
 def api_server(system: System) -> api_servers.ApiServer | None:
     """Return the server that this machine's kubelet speaks to: a load balancer, or its own machine."""
-    match = re.search(r'^ +server: "https://([^":]+):([0-9]+)"$', system.text(_AS_NODE) or "", re.MULTILINE)
+    match = re.search(
+        r'^ +server: "https://([^":]+):([0-9]+)"$', system.text(paths.KUBE_PROXY_KUBECONFIG) or "", re.MULTILINE
+    )
     return api_servers.ApiServer("", match[1], int(match[2])) if match else None

@@ -3,41 +3,88 @@
 from __future__ import annotations
 
 import logging
+import math
 import random
 import time
+from collections import OrderedDict
+from typing import NamedTuple
 
 from ..host.log import describe
 
 log = logging.getLogger(__name__)
 
 _REPEAT_S = 300.0  # time after which a persistent failure is logged again
-_JITTER = 0.2  # machines that fail together must not retry together
 
 
 class Backoff:
-    """Delays that grow exponentially. Each delay varies randomly by 20%.
+    """Delays that grow exponentially.
 
     Args:
         initial: First delay in seconds.
         maximum: Seconds at which the delays stop growing.
         factor: Ratio of a delay to the one before.
+        jitter: Fraction by which each delay varies randomly. Machines that fail together must not retry together.
     """
 
-    def __init__(self, initial: float = 0.5, maximum: float = 15.0, factor: float = 2.0) -> None:
+    def __init__(self, initial: float = 0.5, maximum: float = 15.0, factor: float = 2.0, jitter: float = 0.2) -> None:
         self._initial = initial
         self._maximum = maximum
         self._factor = factor
-        self._delay = initial
+        self._jitter = jitter
+        self._delay = min(initial, maximum)
 
-    def next_delay(self) -> float:
-        """Return the seconds to wait before the next attempt."""
-        delay = min(self._delay, self._maximum)
-        self._delay = delay * self._factor
-        return delay * random.uniform(1 - _JITTER, 1 + _JITTER)  # noqa: S311 - not a secret
+    def next_delay(self, limit: float = math.inf) -> float:
+        """Return the seconds to wait before the next attempt. `limit` is a lower maximum for this delay only."""
+        delay = min(self._delay, limit)
+        self._delay = min(self._delay * self._factor, self._maximum)
+        return delay * random.uniform(1 - self._jitter, 1 + self._jitter)  # noqa: S311 - not a secret
 
     def reset(self) -> None:
         """Start again with the initial delay."""
-        self._delay = self._initial
+        self._delay = min(self._initial, self._maximum)
+
+
+class _Pause(NamedTuple):
+    backoff: Backoff
+    end: float  # of time.monotonic()
+
+
+class KeyedBackoff:
+    """A separate backoff for each key: pauses of 0.25, 0.5, 1, 2 ... seconds.
+
+    The pauses limit the number of writes if somebody keeps reverting an object, or if every write of an object fails.
+
+    Args:
+        maximum: Seconds at which the pauses stop growing.
+        reset_after: Seconds after the end of a pause until the key's next pause is short again.
+    """
+
+    def __init__(self, maximum: float = 60.0, reset_after: float = 600.0) -> None:
+        self._maximum = maximum
+        self._reset_after = reset_after
+        self._pauses: OrderedDict[str, _Pause] = OrderedDict()  # the pause that was extended last comes last
+
+    def extend(self, key: str) -> float:
+        """Start the key's next pause, and return its length in seconds."""
+        now = time.monotonic()
+        while self._pauses and self._is_expired(next(iter(self._pauses.values())), now):
+            self._pauses.popitem(last=False)
+        previous = self._pauses.pop(key, None)
+        if previous is None or self._is_expired(previous, now):
+            backoff = Backoff(0.25, self._maximum, jitter=0)
+        else:
+            backoff = previous.backoff
+        length = backoff.next_delay()
+        self._pauses[key] = _Pause(backoff, now + length)
+        return length
+
+    def remaining(self, key: str) -> float:
+        """Return the seconds until the key's pause ends, or 0 if there is none."""
+        pause = self._pauses.get(key)
+        return 0.0 if pause is None else max(0.0, pause.end - time.monotonic())
+
+    def _is_expired(self, pause: _Pause, now: float) -> bool:
+        return pause.end + self._reset_after < now
 
 
 class RetryLoop:

@@ -50,7 +50,7 @@ def is_unavailable(error: Exception) -> bool:
     return isinstance(error, OSError) or (isinstance(error, ApiError) and error.status in (429, 503))
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     """An HTTP response. date: its header Date, or "" """
 
     status: int
@@ -88,7 +88,7 @@ class Connection(http.client.HTTPConnection):
         if self._tls is not None:
             self.sock = self._tls.wrap_socket(self.sock, server_hostname=self._name)
 
-    def ask(
+    def exchange(
         self,
         method: str,
         target: str,
@@ -96,7 +96,7 @@ class Connection(http.client.HTTPConnection):
         headers: Mapping[str, str] | None = None,
         *,
         limit: int | None = _LARGEST,
-    ) -> Answer:
+    ) -> Response:
         """Send a request, and return the answer, whatever its status.
 
         target: path and query
@@ -107,7 +107,7 @@ class Connection(http.client.HTTPConnection):
         try:
             self.request(method, target, data, headers or {})
             response = self.getresponse()
-            return Answer(response.status, response.read(limit), response.headers.get("Date", ""))
+            return Response(response.status, response.read(limit), response.headers.get("Date", ""))
         except http.client.HTTPException as error:
             self.close()
             raise _broken(error) from error
@@ -247,9 +247,9 @@ class Api:
             self._version = version
         return self._kept is not None and self._kept.sock is not None
 
-    def _ask(self, method: str, target: str, data: bytes | None, headers: dict[str, str]) -> Answer:
+    def _ask(self, method: str, target: str, data: bytes | None, headers: dict[str, str]) -> Response:
         self._kept = self._kept or Connection(self._server, self._context, self._answered)
-        return self._kept.ask(method, target, data, headers, limit=None)  # lists grow with the cluster
+        return self._kept.exchange(method, target, data, headers, limit=None)  # lists grow with the cluster
 
 
 def _broken(error: Exception) -> OSError:

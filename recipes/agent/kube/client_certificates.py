@@ -5,8 +5,6 @@ The controller signs them itself. Every control plane already has the CA key, be
 
 from __future__ import annotations
 
-import hmac
-import os
 import threading
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -17,6 +15,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from ..host.files import write_atomic
 
 LIFETIME = timedelta(minutes=10)
 _BACKDATED = timedelta(seconds=30)
@@ -69,7 +69,7 @@ class Identity:
         now = datetime.now(UTC).replace(microsecond=0)
         start = now - _BACKDATED
         end = now + LIFETIME
-        write_private(self.file, issue(self._authority, self._common_name, self._organization, start, end))
+        write_atomic(self.file, issue(self._authority, self._common_name, self._organization, start, end), mode=0o600)
         self._version += 1
         self._good = (start, end - LIFETIME / 2)
 
@@ -103,20 +103,6 @@ def issue(authority: Authority, common_name: str, organization: str | None, star
     )
     private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     return certificate.public_bytes(Encoding.PEM) + private
-
-
-def seal(key: Path, data: bytes) -> str:
-    """Return an HMAC of data, which proves that a control plane wrote the data. key: a file of all control planes"""
-    return hmac.digest(key.read_bytes(), data, "sha256").hex()
-
-
-def write_private(path: Path, data: bytes) -> None:
-    """Replace a file atomically, with mode 0600. Readers see either the old content or the new content."""
-    temporary = path.with_name(f".{path.name}.new")
-    temporary.unlink(missing_ok=True)
-    with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as out:
-        out.write(data)
-    temporary.replace(path)
 
 
 AUTHORITY = Authority(Path("/etc/kubernetes/pki/kubernetes-ca.crt"), Path("/etc/kubernetes/pki/kubernetes-ca.key"))

@@ -7,50 +7,16 @@ import logging
 import random
 import threading
 import time
-from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import NoReturn
 
 from ..host.log import describe
-from .backoff import RetryLoop
+from .backoff import KeyedBackoff, RetryLoop
 from .client import ApiError, is_unavailable
 
 log = logging.getLogger(__name__)
 
 _NOW = float("-inf")
-
-
-class Pauses:
-    """A pause for each name. It doubles each time that it is extended.
-
-    Pauses limit the number of writes if somebody keeps reverting an object, or if every write of an object fails.
-    """
-
-    def __init__(self, longest: float = 60.0, forgotten: float = 600.0) -> None:
-        """Start without pauses.
-
-        longest: maximum length of a pause in seconds
-        forgotten: seconds after the end of a pause until the next pause is short again
-        """
-        self._longest = longest
-        self._forgotten = forgotten
-        self._pauses: OrderedDict[str, tuple[int, float]] = OrderedDict()  # name -> (times, end), latest extension last
-
-    def extend(self, name: str) -> float:
-        """Start the next pause. Returns its length in seconds: 0.25, 0.5, 1, 2 ..."""
-        now = time.monotonic()
-        while self._pauses and next(iter(self._pauses.values()))[1] + self._forgotten < now:
-            self._pauses.popitem(last=False)
-        times, end = self._pauses.pop(name, (0, now))
-        times = times if end + self._forgotten >= now else 0
-        length = min(0.25 * 2.0 ** min(times, 20), self._longest)
-        self._pauses[name] = (times + 1, now + length)
-        return length
-
-    def left(self, name: str) -> float:
-        """Return the seconds until the pause ends, or 0 if there is none."""
-        _, end = self._pauses.get(name, (0, 0.0))
-        return max(0.0, end - time.monotonic())
 
 
 class WorkQueue:
@@ -67,7 +33,7 @@ class WorkQueue:
         self._ready: list[tuple[float, str]] = []
         self._count = 0
         self._changed = threading.Condition()
-        self._pauses = Pauses()
+        self._pauses = KeyedBackoff()
         self._failures: dict[str, str] = {}  # name -> what was logged last
 
     def add(self, name: str, delay: float = 0.0) -> None:
@@ -128,7 +94,7 @@ class WorkQueue:
         retry = RetryLoop(self._what, maximum=1.0)
         while True:
             name = self.take()
-            if (left := self._pauses.left(name)) > 0:
+            if (left := self._pauses.remaining(name)) > 0:
                 self.add(name, left)
                 continue
             try:

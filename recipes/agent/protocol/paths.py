@@ -12,15 +12,35 @@ NODEBAKE = "/usr/local/bin/nodebake"
 RUNBOOK = "/opt/nodebake/runbook"
 FIRST_BOOT = "/opt/nodebake/first-boot"
 
+# Node files
+
+NODE_JSON = "/etc/nodebake/node.json"
+NODE_ENV = "/etc/nodebake/node.env"
+INVENTORY = "/etc/nodebake/inventory.json"  # only on control planes
+API_SERVERS = "/etc/nodebake/api-servers"  # one line "NAME ADDRESS" for each control plane
+INSTALLED_FILES = "/etc/nodebake/files"  # lists all files that the artifact has put on the machine's disk
+
 # Kubernetes
 
+KUBERNETES_PKI = "/etc/kubernetes/pki"
 KUBERNETES_CA = "/etc/kubernetes/pki/kubernetes-ca.crt"  # only on machines that run an API server or connect to one
+KUBERNETES_CA_KEY = "/etc/kubernetes/pki/kubernetes-ca.key"  # only on control planes
+BOOTSTRAP_KUBECONFIG = "/etc/kubernetes/bootstrap-kubelet.conf"
+FLANNELD_KUBECONFIG = "/etc/kubernetes/flanneld.conf"
+KUBE_PROXY_KUBECONFIG = "/etc/kubernetes/kube-proxy.conf"  # uses the kubelet's certificate
+POLICY_CREDENTIALS = "/run/secrets/kubernetes.io/serviceaccount"  # kube-network-policies reads its token there
 KUBELET_CERTIFICATE = "/var/lib/kubelet/pki/kubelet-client-current.pem"
 KUBELET_SERVING_CERTIFICATE = "/var/lib/kubelet/pki/kubelet-server-current.pem"
 KUBELET_PKI = "/var/lib/kubelet/pki"
 
 # etcd
 
+ETCD_DATA = "/var/lib/etcd"
+ETCD_MEMBER_DATA = f"{ETCD_DATA}/member"
+ETCD_ROSTER = "/etc/etcd/roster.json"
+ETCD_PKI = "/etc/etcd/pki"
+ETCD_KUBELET_CA = f"{ETCD_PKI}/kubelet-serving-ca.crt"
+ETCD_BACKUP_KEY = f"{ETCD_PKI}/backup.key"
 ETCD_BACKUPS = "/var/lib/nodebake-backups"
 ETCD_DISK_LATENCY = "/var/lib/nodebake/etcd-disk"
 

@@ -56,7 +56,7 @@ def _workloads(system: System, namespace: str) -> Iterator[tuple[str, int, int]]
     """Yield the name of each workload, and its numbers of ready and of wanted pods."""
     with connect_as_node(system) as connection:
         for kind, ready in (("deployments", "readyReplicas"), ("daemonsets", "numberReady")):
-            answer = connection.ask("GET", f"/apis/apps/v1/namespaces/{namespace}/{kind}")
+            answer = connection.exchange("GET", f"/apis/apps/v1/namespaces/{namespace}/{kind}")
             for item in json.loads(answer.checked())["items"]:
                 wanted = item["spec"].get("replicas", item["status"].get("desiredNumberScheduled", 0))
                 yield item["metadata"]["name"], item["status"].get(ready, 0), wanted

@@ -59,7 +59,7 @@ def check_all(system: System, now: datetime) -> list[Certificate]:
         if output := describe(pem, "-subject", "-startdate", "-enddate"):
             results.append(_judged(path, output, now))
         elif run(["openssl", "version"]).code != 0:
-            system.cannot_see("the certificates", "openssl is not installed")
+            system.record_unreadable("the certificates", "openssl is not installed")
             break
         else:
             results.append(Certificate(path, "", None, None, "is not a valid certificate file"))

@@ -83,7 +83,7 @@ def gather(system: System, now: datetime | None = None) -> Status:
     warnings += [f"{certificate.path} {certificate.warning}" for certificate in checked if certificate.warning]
     if asked and system.exists(paths.KUBERNETES_CA):
         others = [
-            server for server in api_servers.listed(system.text(api_servers.LIST) or "") if server.name != machine.node
+            server for server in api_servers.listed(system.text(paths.API_SERVERS) or "") if server.name != machine.node
         ]
         warnings += api_servers.clock_warnings(others, system.path(paths.KUBERNETES_CA))
     if system.live and "kubelet.service" in wanted and (unconfined := apparmor.warning(system)):
@@ -95,7 +95,7 @@ def gather(system: System, now: datetime | None = None) -> Status:
             f" than {SLOW}. Use a local SSD with few other writes"
         )
     database = etcd.database() if system.live and "etcd.service" in wanted else None
-    if database is not None and database.crowded:
+    if database is not None and database.is_nearly_full:
         warnings.append(etcd.warning(database))
     applied = objects.look(system)
     problems += applied.problems
@@ -115,7 +115,7 @@ def gather(system: System, now: datetime | None = None) -> Status:
         checked,
         problems,
         warnings,
-        system.unseen,
+        system.unreadable,
         etcd_write,
         applied.state,
         enabled,
@@ -147,7 +147,7 @@ def _health(system: System, wanted: list[str]) -> tuple[list[Unit], list[Endpoin
         return [], [], ["no artifact is installed"], []
     if not system.live:
         return [], [], [], []
-    asked = units.ask(system, wanted)
+    asked = units.query(system, wanted)
     if not asked:
         return [], [], ["cannot read the state of the units from systemd"], []
     # Skip the endpoints of units that do not run. A unit that is starting may already report what it is waiting for.
@@ -157,7 +157,7 @@ def _health(system: System, wanted: list[str]) -> tuple[list[Unit], list[Endpoin
     endpoint_problems = {answer.name: answer.problem for answer in answers if answer.problem}
     if "api-balancer" in endpoint_problems:  # the load balancer is only as healthy as the API servers behind it
         unreachable = api_servers.problems(
-            api_servers.listed(system.text(api_servers.LIST) or ""), system.path(paths.KUBERNETES_CA)
+            api_servers.listed(system.text(paths.API_SERVERS) or ""), system.path(paths.KUBERNETES_CA)
         )
         endpoint_problems["api-balancer"] = "; ".join([endpoint_problems["api-balancer"], *unreachable])
     joining = _joining(system, asked, answers)

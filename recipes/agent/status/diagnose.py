@@ -187,7 +187,7 @@ def write(system: System, target: Path | None) -> Diagnosis:
             archive = _Archive(tar, name, Scrubber.of(system))
             for part in (_status, _files, _listing, _certificates, _systemd, _journals, _commands, _versions):
                 archive.attempt(system, part)
-            for line in system.unseen:
+            for line in system.unreadable:
                 archive.lacks(line)
             archive.finish()
         temporary.replace(target)
@@ -220,8 +220,8 @@ class _Archive:
     def answer(self, name: str, command: list[str], *, seconds: float = 20) -> None:
         """Add the output of a program, including its errors."""
         ran = run(command, seconds=seconds, limit=_MOST, errors=True)
-        if ran.trouble:
-            self.lacks(f"{name}: {ran.trouble}")
+        if ran.error:
+            self.lacks(f"{name}: {ran.error}")
         elif ran.code:
             self.lacks(f"{name}: {command[0]} failed with exit code {ran.code}")
         if ran.text:
@@ -325,7 +325,7 @@ def _versions(system: System, archive: _Archive) -> None:
     text = ""
     for command in _version_commands(system):
         ran = run(command, errors=True, limit=1 << 16)
-        text += f"{' '.join(command)}\n{ran.trouble or ran.text.strip()}\n\n"
+        text += f"{' '.join(command)}\n{ran.error or ran.text.strip()}\n\n"
     archive.add("versions.txt", text)
 
 

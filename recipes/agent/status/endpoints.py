@@ -63,7 +63,7 @@ def _ask_node(system: System, url: str) -> str | None:
     address = urlsplit(url)
     try:
         with closing(Connection(url, node_context(system), TIMEOUT_S)) as connection:
-            answer = connection.ask("GET", address.path)
+            answer = connection.exchange("GET", address.path)
     except ssl.SSLCertVerificationError as error:
         return f"cannot verify the certificate of {url}: {error.verify_message}"
     except OSError as error:
@@ -94,7 +94,7 @@ def _ask(system: System, daemon: Daemon) -> str | None:
     url = _url(daemon)
     try:
         with closing(Connection(url, _trust(system, daemon), TIMEOUT_S, name=api_servers.NAME)) as connection:
-            answer = connection.ask("GET", daemon.path)
+            answer = connection.exchange("GET", daemon.path)
     except ssl.SSLCertVerificationError as error:
         return f"cannot verify the certificate of {url}: {error.verify_message}"
     except OSError:

@@ -37,9 +37,9 @@ def set_condition(system: System, node: str, lines: Sequence[str], now: datetime
     url, context = access
     path = urlsplit(url).path
     with closing(Connection(url, context, _ANSWER_S)) as connection:
-        conditions = json.loads(connection.ask("GET", path).checked())["status"].get("conditions", ())
+        conditions = json.loads(connection.exchange("GET", path).checked())["status"].get("conditions", ())
         patch = json.dumps({"status": {"conditions": [_condition(conditions, lines, now)]}}).encode()
-        connection.ask("PATCH", f"{path}/status", patch, {"Content-Type": STRATEGIC_MERGE}).checked()
+        connection.exchange("PATCH", f"{path}/status", patch, {"Content-Type": STRATEGIC_MERGE}).checked()
 
 
 def _condition(conditions: Sequence[Json], lines: Sequence[str], now: datetime) -> Json:

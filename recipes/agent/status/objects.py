@@ -7,8 +7,8 @@ import json
 import time
 from dataclasses import dataclass, field
 
-from ..host.identity import INVENTORY
 from ..host.system import System
+from ..protocol import paths
 
 _REPORT = "/run/nodebake-controller/status.json"
 _SECONDS = 120  # maximum time for the controller to notice an artifact and apply its objects
@@ -27,7 +27,7 @@ class Objects:
 
 
 def look(system: System) -> Objects:
-    inventory = system.read(INVENTORY)
+    inventory = system.read(paths.INVENTORY)
     if inventory is None:
         return Objects()
     try:
@@ -42,7 +42,7 @@ def look(system: System) -> Objects:
 def wait(system: System) -> Objects:
     """Wait until the controller has processed a new artifact. Return immediately on machines without a controller."""
     deadline = time.monotonic() + _SECONDS
-    while not (reported := look(system)).state and system.exists(INVENTORY):
+    while not (reported := look(system)).state and system.exists(paths.INVENTORY):
         if time.monotonic() > deadline:
             return Objects("not applied yet. To see when they are: nodebake status")
         time.sleep(1)

@@ -174,7 +174,7 @@ def _start(
             return None
         if not options.yes and not _confirmed():
             raise UpdateError("it was not confirmed. Answer y, or add --yes")
-        say(f"etcd is backed up in {backups.create(identity.environment(System()), lambda text: None)}")
+        say(f"etcd is backed up in {backups.create(identity.environment(System()))}")
         content.call("PUT", "/entries/update/started?spread=yes", [last, *rounds[last].sizes])
         return _change(
             record, lambda orders: replace(ours(orders), mode="forward", keys=update.keys.number, message="starting")

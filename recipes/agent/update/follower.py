@@ -15,14 +15,13 @@ from threading import Thread
 from typing import TYPE_CHECKING, NoReturn
 
 from ..content.client import Client, Unavailable, local, trust
-from ..helpers.wait_for_api import JOINED
 from ..host import identity
 from ..host.crypto import verify
 from ..host.files import write_atomic
 from ..host.system import System
 from ..kube import api_servers
 from ..kube.client import ApiError
-from ..protocol import manifest, versions
+from ..protocol import manifest, paths, versions
 from ..protocol.errors import UpdateError
 from ..protocol.manifest import Manifest
 from ..protocol.paths import INSTALLED
@@ -92,7 +91,7 @@ class _Follower:
     def step(self) -> float:
         if (last := switch.load()).is_running:  # begin() may have been interrupted
             switch.resume(last)
-        if self._machine.role == "worker" and not JOINED.exists():
+        if self._machine.role == "worker" and not Path(paths.KUBELET_CERTIFICATE).exists():
             return self._interval
         planes = self._planes()
         with ThreadPoolExecutor(len(planes)) as pool:
@@ -122,14 +121,16 @@ class _Follower:
 
     def _planes(self) -> list[Client]:
         """Return clients for the control planes of the payload and of the update. Any of them may lead."""
-        addresses = {server.host for server in api_servers.listed(Path(api_servers.LIST).read_text())}
+        addresses = {server.host for server in api_servers.listed(Path(paths.API_SERVERS).read_text())}
         if self._update:
             addresses |= {
                 target.address for target in self._update[1].machines.values() if target.role == "control-plane"
             }
         is_worker = self._machine.role == "worker"
         context, token = (
-            (trust(JOINED), "") if is_worker else (trust(), manifest.token(Path(manifest.KEY).read_bytes()))
+            (trust(Path(paths.KUBELET_CERTIFICATE)), "")
+            if is_worker
+            else (trust(), manifest.token(Path(manifest.KEY).read_bytes()))
         )
         return [Client(address, context, 10, token) for address in sorted(addresses)]
 
@@ -195,7 +196,7 @@ class _Follower:
             )
         if is_updated:
             is_renewed = (last.action, last.phase, last.renewed) == ("renew", "done", update.keys.number)
-            is_stale = update.keys.needs_renewal and JOINED.exists() and not is_renewed
+            is_stale = update.keys.needs_renewal and Path(paths.KUBELET_CERTIFICATE).exists() and not is_renewed
             return MachineReport(
                 phase="emulating" if switch.emulated() else "stale" if is_stale else "done", is_final=is_final
             )

@@ -60,7 +60,7 @@ def prepare(update: Manifest, planes: Sequence[Client]) -> None:
     fsync(ARTIFACT)
     checked = run([FIRST_BOOT, "check", "--media", switch.medium()], seconds=1800, errors=True)
     if checked.code != 0:
-        raise UpdateError(switch.last_message(checked.text) or checked.trouble)
+        raise UpdateError(switch.last_message(checked.text) or checked.error)
     _import_images(Path(PAYLOAD_MOUNTS, target.release))
 
 
@@ -104,7 +104,7 @@ def _fetch_payload(target: Target, size: int, planes: Sequence[Client]) -> None:
         [sys.executable, "-BI", fetch.__file__, urls, target.payload, str(size), "0", str(part)], seconds=3600
     )
     if fetched.code != 0:
-        raise Unavailable(f"cannot fetch the payload: {fetched.trouble or fetched.text.strip()}")
+        raise Unavailable(f"cannot fetch the payload: {fetched.error or fetched.text.strip()}")
     fsync(part)
     part.replace(image)
 

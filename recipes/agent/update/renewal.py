@@ -72,10 +72,10 @@ def _new_client_certificate(system: System, end: float) -> bytes:
 def _submit_or_read(system: System, request: Json) -> Json:
     with connect_as_node(system, 15) as connection:
         if name := request["metadata"].get("name"):
-            answer = connection.ask("GET", f"{_REQUESTS}/{name}")
+            answer = connection.exchange("GET", f"{_REQUESTS}/{name}")
         else:
             body = json.dumps(request).encode()
-            answer = connection.ask("POST", _REQUESTS, body, {"Content-Type": "application/json"})
+            answer = connection.exchange("POST", _REQUESTS, body, {"Content-Type": "application/json"})
     return dict(json.loads(answer.checked()))
 
 

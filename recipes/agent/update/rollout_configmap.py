@@ -12,8 +12,9 @@ import time
 from dataclasses import asdict, replace
 from pathlib import Path
 
+from ..host.crypto import compute_hmac
 from ..kube.client import Api, ApiError
-from ..kube.client_certificates import AUTHORITY, Identity, seal
+from ..kube.client_certificates import AUTHORITY, Identity
 from ..kube.resources import CONFIG_MAPS
 from ..protocol.daemons import API_PORT
 from ..protocol.rollout import Rollout
@@ -48,7 +49,7 @@ class RolloutConfigMap:
             stored = {}
         self._metadata = stored.get("metadata", {})
         text, sealed = (stored.get("data", {}).get(key, "").encode() for key in ("orders", "seal"))
-        if not text.startswith(b"{") or not hmac.compare_digest(sealed, seal(_SEAL_KEY, text).encode()):
+        if not text.startswith(b"{") or not hmac.compare_digest(sealed, compute_hmac(_SEAL_KEY, text).encode()):
             return None
         orders = Rollout.parse(json.loads(text))
         if orders.sequence < self._sequence:  # replayed, or from a backup of etcd
@@ -59,7 +60,7 @@ class RolloutConfigMap:
     def write(self, orders: Rollout) -> bool:
         """Store the orders. Return False if the ConfigMap has changed since the last read()."""
         text = json.dumps(asdict(replace(orders, sequence=max(time.time_ns(), self._sequence + 1))))
-        data = {"message": orders.summary, "orders": text, "seal": seal(_SEAL_KEY, text.encode())}
+        data = {"message": orders.summary, "orders": text, "seal": compute_hmac(_SEAL_KEY, text.encode())}
         method, path = ("PUT", f"{CONFIG_MAPS}/{_NAME}") if self._metadata else ("POST", CONFIG_MAPS)
         try:
             self.api.call(method, path, {"metadata": {**self._metadata, "name": _NAME}, "data": data})

@@ -228,7 +228,7 @@ def _problems(system: System, expected: Sequence[str], restarted: datetime) -> l
 def _last_heartbeat(system: System) -> datetime:
     path = f"/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{identity.identity(system).node}"
     with connect_as_node(system, 15) as connection:
-        return datetime.fromisoformat(json.loads(connection.ask("GET", path).checked())["spec"]["renewTime"])
+        return datetime.fromisoformat(json.loads(connection.exchange("GET", path).checked())["spec"]["renewTime"])
 
 
 def _ready_pods(system: System) -> list[str]:
@@ -244,7 +244,7 @@ def _pods(system: System) -> list[tuple[str, str, bool]]:
         return []
     selector = f"spec.nodeName={identity.identity(system).node},status.phase!=Succeeded,status.phase!=Failed"
     with connect_as_node(system, 15) as connection:
-        pods = json.loads(connection.ask("GET", f"/api/v1/pods?fieldSelector={selector}").checked())["items"]
+        pods = json.loads(connection.exchange("GET", f"/api/v1/pods?fieldSelector={selector}").checked())["items"]
     return [
         (pod["metadata"]["uid"], f"{pod['metadata']['namespace']}/{pod['metadata']['name']}", as_node.is_ready(pod))
         for pod in pods

@@ -60,7 +60,7 @@ def revision(url: str, credentials: Credentials) -> int:
     The request is that of etcd's corruption check (etcdserver/corrupt.go, v3.7). It reads the whole database.
     """
     with closing(Connection(url, credentials.context(ssl.PROTOCOL_TLS_CLIENT), 600)) as connection:
-        answer = connection.ask("GET", "/members/hashkv", b"{}")
+        answer = connection.exchange("GET", "/members/hashkv", b"{}")
     if answer.status != 200:
         raise EtcdError(f"{url} does not report its revision")
     return int(json.loads(answer.body)["header"]["revision"])

@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import NoReturn
 
-from .. import backups
+from ...protocol import paths
 from ..client import Credentials, EtcdError
 from . import data, evidence, lineage, peers, roster
 from .decide import NEW_CLUSTER, Agree, Empty, Enrol, Running, Start, Wait, decide
@@ -97,8 +97,8 @@ def _objection(machines: roster.Roster) -> str:
     """Return a reason to doubt that the cluster is new, or ""."""
     if node := evidence.find_node(machines.kubelets):
         return f"{node} has been a node of this cluster"
-    if any(Path(backups.FOLDER).glob("*.age")):
-        return f"there are backups in {backups.FOLDER}"
+    if any(Path(paths.ETCD_BACKUPS).glob("*.age")):
+        return f"there are backups in {paths.ETCD_BACKUPS}"
     return "installBy has passed" if datetime.now(UTC) >= machines.install_by else ""
 
 

@@ -9,12 +9,13 @@ import pytest
 
 from recipes.agent.etcd import backups
 from recipes.agent.host.system import System
+from recipes.agent.protocol import paths
 
 
 @pytest.fixture
 def files(tmp_path: Path) -> list[Path]:
     """One backup of ten bytes for each day of January, and a file of the operator."""
-    folder = System(tmp_path).path(backups.FOLDER)
+    folder = System(tmp_path).path(paths.ETCD_BACKUPS)
     folder.mkdir(parents=True)
     for name in (*(f"etcd-202701{day:02}-000000.db.gz.age" for day in range(1, 32)), "etcd-mine.db.gz.age"):
         (folder / name).write_bytes(bytes(10))

@@ -13,9 +13,9 @@ import pytest
 
 from recipes.agent.cli import main as cli
 from recipes.agent.host.files import replace_folder
-from recipes.agent.host.systemd import PLACED
 from recipes.agent.install import place
 from recipes.agent.install.artifact import Artifact
+from recipes.agent.protocol import paths
 from recipes.agent.protocol.daemons import BALANCER
 from recipes.agent.protocol.paths import CURRENT_PAYLOAD, ETCD_DATA_OWNER, PAYLOAD_MOUNTS, PENDING_ARTIFACT
 from recipes.credentials.kubeconfig import Credential, kubeconfig
@@ -101,7 +101,7 @@ def test_a_file_can_replace_a_folder_of_the_earlier_artifact(machine: Machine, n
     machine.install(machine.artifact("a"))
     machine.path(name).unlink()
     machine.write(f"{name}/inner/old", "old")
-    placed = machine.path(PLACED)
+    placed = machine.path(paths.INSTALLED_FILES)
     placed.write_text(placed.read_text().replace(f"{name}\n", f"{name}/inner/old\n"))
     assert machine.install(machine.artifact("b")) == 0
     assert not machine.path(name).is_dir()
@@ -253,7 +253,7 @@ def test_rollback_after_a_renewal_restores_the_api_address_with_the_newest_token
     assert (machine.release, machine.path(name).read_text()) == ("a", config("a", "3"))
 
 
-@pytest.mark.parametrize("name", [PLACED, ETCD_DATA_OWNER])
+@pytest.mark.parametrize("name", [paths.INSTALLED_FILES, ETCD_DATA_OWNER])
 def test_damaged_records_do_not_prevent_an_update(machine: Machine, name: str) -> None:
     etcd = {f"{WANTS}/etcd.service": ""}
     machine.install(machine.artifact("a", etcd))
