@@ -45,7 +45,7 @@ class Build:
 
     @cached_property
     def code(self) -> str:
-        return source_code(self.host.build)
+        return source_code()
 
     @cached_property
     def secrets(self) -> store.Secrets:

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import ast
 import dataclasses
 import hashlib
 import json
 import os
 from collections.abc import Iterable, Mapping
 from datetime import date, timedelta
-from functools import cache
 from importlib.metadata import version
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
 from typing import Any
-
-from recipes.util import atomic
 
 PACKAGE = Path(__file__).parent.parent
 LIBRARIES = ("cryptography", "deflate", "jinja2", "pycdlib", "pyyaml")  # their versions can change artifacts
@@ -67,38 +63,9 @@ def stamp(path: Path) -> tuple[str, int, int]:
     return str(path), stat.st_size, stat.st_mtime_ns
 
 
-@cache
-def source_code(build: Path) -> str:
-    """Return the digest of Nodebake's source code, data files and libraries.
-
-    Comments and docstrings do not count: they change no artifact.
-
-    build: the build folder, which keeps the digests of parsed files, since parsing takes about a second
-    """
-    cache_file = build / ".source-code.json"
-    try:
-        cached = json.loads(cache_file.read_text())
-    except (OSError, ValueError):
-        cached = {}
-    digests = {}
+def source_code() -> str:
+    """Return the digest of Nodebake's source code, data files and libraries."""
     # The lab only runs artifacts, and does not change them. The agent is an input of the payloads alone.
     modules = [path for path in PACKAGE.rglob("*.py") if path.relative_to(PACKAGE).parts[0] not in ("agent", "lab")]
-    for path in sorted(modules):
-        content = path.read_bytes()
-        name = hashlib.sha256(content).hexdigest()
-        digests[name] = cached[name] if isinstance(cached, dict) and name in cached else _digest_of_syntax(content)
-    if digests != cached:
-        atomic.write(cache_file, json.dumps(digests).encode())
-    data = digest_of_files([*PACKAGE.glob("checks/*.yaml"), *PACKAGE.glob("sources/*.yaml")], PACKAGE)
-    return digest(
-        {"code": list(digests.values()), "data": data, "libraries": {name: version(name) for name in LIBRARIES}}
-    )
-
-
-@cache
-def _digest_of_syntax(source: bytes) -> str:
-    tree = ast.parse(source)
-    for part in ast.walk(tree):
-        if isinstance(part, ast.Module | ast.ClassDef | ast.FunctionDef) and ast.get_docstring(part, clean=False):
-            del part.body[0]
-    return hashlib.sha256(ast.dump(tree).encode()).hexdigest()
+    files = [*modules, *PACKAGE.glob("checks/*.yaml"), *PACKAGE.glob("sources/*.yaml")]
+    return digest({"files": digest_of_files(files, PACKAGE), "libraries": {name: version(name) for name in LIBRARIES}})

@@ -885,11 +885,6 @@ def test_a_log_has_plain_lines(apart: BuildHost) -> None:
 # ---- a newer Nodebake ----------------------------------------------------------------------------------------------
 
 
-def test_a_changed_comment_rebuilds_nothing(small: BuildHost) -> None:
-    with edited(small.project.root / "recipes/render/objects.py", lambda text: f"# A comment.\n{text}"):
-        assert tasks_in(small.doit()) == set()
-
-
 def test_changed_code_rebuilds_a_worker_with_the_same_bytes(small: BuildHost) -> None:
     """The changed code affects only control planes. This is the last test, because it leaves much to build again."""
     digests = small.digests()

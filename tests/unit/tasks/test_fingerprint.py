@@ -13,16 +13,6 @@ from recipes.tasks import fingerprint
 from recipes.tasks.fingerprint import digest, source_code
 from tests.support import samples
 
-SOURCE = '''"""A module."""
-
-LIMIT = 3  # bytes
-
-
-def read(text: str) -> str:
-    """Return a text."""
-    return text[:LIMIT]
-'''
-
 
 @dataclass(frozen=True)
 class Size:
@@ -58,29 +48,22 @@ def test_a_value_without_json_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "changes"),
+    ("name", "changes"),
     [
-        ("# bytes", "# characters", False),
-        ("Return a text.", "Return the start of a text.", False),
-        ('"""A module."""\n', "", False),
-        ("LIMIT = 3", "LIMIT = 4", True),
-        ("text[:LIMIT]", "text[:LIMIT] + 'x'", True),
+        ("render/objects.py", True),
+        ("checks/system.yaml", True),
+        ("sources/components.yaml", True),
+        ("agent/update/follower.py", False),
+        ("lab/machine.py", False),
     ],
 )
-def test_comments_and_docstrings_change_no_digest(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, old: str, new: str, changes: bool
+def test_the_digest_of_the_source_code_covers_what_the_build_uses(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, changes: bool
 ) -> None:
-    monkeypatch.setattr(fingerprint, "PACKAGE", tmp_path / "package")
-    digests = []
-    for number, text in enumerate((SOURCE, SOURCE.replace(old, new))):
-        (tmp_path / "package").mkdir(exist_ok=True)
-        (tmp_path / "package" / "module.py").write_text(text)
-        digests.append(source_code(tmp_path / f"build{number}"))
-    assert (digests[0] != digests[1]) is changes
-
-
-def test_a_damaged_record_of_parsed_files_is_replaced(tmp_path: Path) -> None:
-    before = source_code(tmp_path / "a")
-    (tmp_path / "b").mkdir()
-    (tmp_path / "b" / ".source-code.json").write_text('["damaged"]')
-    assert source_code(tmp_path / "b") == before
+    monkeypatch.setattr(fingerprint, "PACKAGE", tmp_path)
+    file = tmp_path / name
+    file.parent.mkdir(parents=True)
+    file.write_text("old")
+    before = source_code()
+    file.write_text("new")
+    assert (source_code() != before) is changes
