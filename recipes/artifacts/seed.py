@@ -33,7 +33,6 @@ from recipes.util.atomic import atomic_write
 
 LABEL = "cidata"  # cloud-init finds the seed ISO by this volume label
 PAYLOAD_LABEL = "nodebake"  # first boot finds a payload volume by this label
-CLOUD_INIT_FILES = ("user-data", "meta-data", "network-config")  # the files of a seed that cloud-init reads
 FIRST_BOOT = "opt/nodebake/first-boot"  # path in the overlay "common"
 _PROGRAM = "/var/lib/nodebake/first-boot"
 _UNIT = "nodebake-first-boot.service"

@@ -12,7 +12,6 @@ from __future__ import annotations
 import atexit
 import difflib
 import gc
-import inspect
 import os
 import shutil
 import signal
@@ -380,10 +379,6 @@ class _UpToDate:
 
     doit calls the check just before it would run the task, when everything that the task depends on has run.
     """
-
-    __signature__ = inspect.Signature(  # doit inspects the signature before each call; a ready one saves time
-        [inspect.Parameter(name, inspect.Parameter.POSITIONAL_OR_KEYWORD) for name in ("task", "values")]
-    )
 
     def __init__(self, step: Step[Any], key: Any) -> None:
         self._step = step

@@ -9,7 +9,7 @@ import os
 from collections.abc import Iterable, Mapping
 from datetime import date, timedelta
 from importlib.metadata import version
-from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +27,7 @@ def digest(inputs: Mapping[str, object]) -> str:
 
 
 def _as_json(value: object) -> Any:
-    if type(value) in _WRITTEN_AS_TEXT:
+    if isinstance(value, Path | IPv4Address | IPv4Network):
         return str(value)
     if dataclasses.is_dataclass(value):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
@@ -38,8 +38,6 @@ def _as_json(value: object) -> Any:
     raise TypeError(f"cannot write {type(value).__name__} as JSON")
 
 
-# A set of exact types, because a cluster may have thousands of machines, and isinstance() is slower.
-_WRITTEN_AS_TEXT = {type(Path()), IPv4Address, IPv4Interface, IPv4Network}
 _encode = json.JSONEncoder(default=_as_json, sort_keys=True, separators=(",", ":")).encode
 
 

@@ -53,8 +53,7 @@ def check_changes(build: Build) -> RestrictedValues | None:
     last = _last_build(build).get("last", "bake")
     if last and last["of"] == _digest_of_inputs(build):
         return None
-    versions = last["versions"] if last and last["code"] == build.code else changes.versions()
-    current = changes.restricted_values(build.cluster, versions, build.secrets.serial_seed, last)
+    current = changes.restricted_values(build.cluster, changes.versions(), build.secrets.serial_seed, last)
     if last:
         changes.check(build.cluster, last, current, _last_build(build).path)
     return current
@@ -63,7 +62,7 @@ def check_changes(build: Build) -> RestrictedValues | None:
 def remember(build: Build) -> None:
     """Record what was built, for the next build to compare with."""
     if (current := check_changes(build)) is not None:
-        record = {"of": _digest_of_inputs(build), "code": build.code, **current._asdict()}
+        record = {"of": _digest_of_inputs(build), **current._asdict()}
         _last_build(build).remember("last", "bake", record)
 
 

@@ -233,6 +233,7 @@ WORDS = (
     "none",
     "any",
 )
+CLOUD_INIT_FILES = ("user-data", "meta-data", "network-config")  # the files of a seed that cloud-init reads
 PIECES = (
     "\n",
     "\r",
@@ -423,7 +424,7 @@ def render(cluster: Cluster, secrets: store.Secrets) -> dict[str, File]:
         fetch = distribution.fetch(cluster, machine, sha256="0" * 64, size=1)
         files_of[str(number)] = [
             *node.node_files(cluster, machine, secrets, BUILT, fetch=fetch, image=IMAGES, generation=7),
-            *(File(name, data=data) for name, data in documents.items() if name in seed.CLOUD_INIT_FILES),
+            *(File(name, data=data) for name, data in documents.items() if name in CLOUD_INIT_FILES),
         ]
     files_of["admin"] = [
         File(f"/etc/kubernetes/{name}.conf", data=certificates.admin_conf(cluster, secrets, name))

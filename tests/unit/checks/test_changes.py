@@ -186,7 +186,7 @@ def test_minor_versions_cannot_be_skipped(host: Host, name: str, last: str, acce
     record = host.root / "c.yaml.secrets/last-bake.json"
     content = json.loads(record.read_text())
     content["last"]["bake"]["versions"][name] = last
-    content["last"]["bake"] |= {"code": "other", "of": "other"}
+    content["last"]["bake"] |= {"of": "other"}
     record.write_text(json.dumps(content))
     if accepted:
         bake(host)
