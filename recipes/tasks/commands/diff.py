@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import hashlib
 import io
 import json
 import tarfile
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -17,42 +16,20 @@ from recipes.artifacts import node as node_recipe
 from recipes.artifacts import payload
 from recipes.credentials import store
 from recipes.formats import signed_tarball
-from recipes.model import addons, distribution
-from recipes.model.cluster import Arch, Cluster, Role
+from recipes.model import distribution
+from recipes.model.cluster import Cluster
 from recipes.model.files import File
-from recipes.render import overlays, registries
 from recipes.sources import definitions, records
-from recipes.sources.components import load_components
 from recipes.tasks.context import Build
+from recipes.tasks.outline import PLACEHOLDER, Listing, listing_of, outline
 from recipes.util.errors import BakeError
-from recipes.util.hashing import sha256_of
 from recipes.util.progress import abbreviate
-
-Listing = dict[str, str]  # path -> digest, or name of an ingredient -> its version
-_PLACEHOLDER = "example.invalid/not-built:0"
 
 
 class Machine(NamedTuple):
     role: str
     payload: Listing
     node_files: Listing
-
-
-def outline(cluster: Cluster, role: Role, arch: Arch) -> Listing:
-    """Return what a payload is made of, without building it. Debian's packages have no versions here."""
-    files = overlays.payload(cluster.payload_view, role, arch, defaultdict(lambda: _PLACEHOLDER))
-    files += [*payload.wanted_links(files), *payload.runbook()]
-    listing = payload.versions(cluster) | {f"package {name}": "" for name in overlays.packages(cluster, role)}
-    if role in ("control-plane", "worker"):
-        files += registries.registry_files(cluster)
-        unused = {addon.component for addon in addons.ALL if addon not in addons.enabled(cluster)}
-        listing |= {name: component.version for name, component in load_components().items() if name not in unused}
-        for image in cluster.images:
-            is_archive = image.startswith("/")
-            listing[f"image {Path(image).name if is_archive else image}"] = (
-                sha256_of(Path(image))[:12] if is_archive else ""
-            )
-    return listing | _listing(files)
 
 
 def describe(build: Build, other: Cluster | None) -> Iterator[str]:
@@ -106,7 +83,7 @@ def _built(build: Build) -> dict[str, Machine]:
         with tarfile.open(fileobj=io.BytesIO(thin[tarfile.BLOCKSIZE :][: block.node.size]), mode="r:gz") as tar:
             contents = {f"/{member.name}": file.read() for member in tar if (file := tar.extractfile(member))}
         if block.payload.release in outlines:
-            files = _listing(File(path, data=data) for path, data in contents.items())
+            files = listing_of(File(path, data=data) for path, data in contents.items())
             role = json.loads(contents[node_recipe.ABOUT])["role"]
             machines[tarball.stem] = Machine(role, outlines[block.payload.release], files)
         elif any(node.name == tarball.stem for node in build.cluster.nodes):
@@ -121,7 +98,7 @@ def _planned(build: Build, cluster: Cluster) -> dict[str, Machine]:
     """Render all machines, with the last build's payloads and generation, so that only real changes show."""
     secrets = store.preview(build.store_dir, cluster, now=build.now, key=build.key)
     generation = build.ownership.last().number + build.secrets.keys.number
-    images: dict[str, str] = defaultdict(lambda: _PLACEHOLDER)
+    images: dict[str, str] = defaultdict(lambda: PLACEHOLDER)
     images |= {
         image.name: image.reference
         for path in build.paths.folder.glob("images/*.json")
@@ -139,7 +116,7 @@ def _planned(build: Build, cluster: Cluster) -> dict[str, Machine]:
         files = node_recipe.node_files(
             view, node, secrets, image, fetch=fetch, image=images, definitions=custom, generation=generation
         )
-        machines[node.name] = Machine(node.role, listing, _listing(files))
+        machines[node.name] = Machine(node.role, listing, listing_of(files))
     return machines
 
 
@@ -147,7 +124,3 @@ def _last_payload(path: Path) -> payload.BuiltPayload:
     if not path.exists():
         return payload.BuiltPayload(path, 1, "0" * 64, "0" * 16)
     return payload.BuiltPayload(path, path.stat().st_size, *payload.read_record(path, "sha256", "release"))
-
-
-def _listing(files: Iterable[File]) -> Listing:
-    return {file.path: hashlib.sha256(file.data or b"").hexdigest() for file in files}

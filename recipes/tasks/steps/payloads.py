@@ -19,10 +19,10 @@ from recipes.sources.debian import packages as debian
 from recipes.sources.debian import runtime
 from recipes.sources.golang import native_arch
 from recipes.tasks import inputs, nodefiles
-from recipes.tasks.commands import diff
 from recipes.tasks.fingerprint import digest_of_files
 from recipes.tasks.inputs import digest_of_overlays
 from recipes.tasks.nodefiles import built_payload
+from recipes.tasks.outline import outline
 from recipes.tasks.steps.step import ClusterStep, PayloadKey, PayloadStep
 from recipes.util import atomic
 
@@ -93,7 +93,7 @@ class Payloads(PayloadStep):
                 title=title,
                 mtime=build.mtime,
                 progress=build.host.progress,
-                beside={"closure": checked_payload.as_record(), "outline": diff.outline(cluster, role, arch)},
+                beside={"closure": checked_payload.as_record(), "outline": outline(cluster, role, arch)},
             )
         for path in (paths.payload(*key), paths.payload_record(*key)):
             records.remember(path, build.host.choices)
