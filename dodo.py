@@ -8,11 +8,12 @@ Arguments: cluster=FILE  secrets=DIR  key=FILE  source=release|modules  mirror=U
 
 from functools import partial
 
-from recipes.tasks import doit_plugin
 from recipes.tasks.arguments import read_build, requested_machines
 from recipes.tasks.commands import main as commands
 from recipes.tasks.commands.lab import LabCommands
-from recipes.tasks.doit_plugin import Task, Tasks, action, argument, task, tasks
+from recipes.tasks.doit_plugin import runner
+from recipes.tasks.doit_plugin.loader import argument
+from recipes.tasks.doit_plugin.tasks import Task, Tasks, action, task, tasks
 from recipes.tasks.prepare import prepare_build
 from recipes.tasks.steps.admin import AdminFiles, Schema
 from recipes.tasks.steps.disks import Bases, Disks
@@ -32,11 +33,11 @@ bases = Bases(build)
 lab = LabCommands(build, argument("images"))
 
 DOIT_CONFIG = {
-    **doit_plugin.CONFIG,
+    **runner.CONFIG,
     "dep_file": str(build.paths.folder / ".state.db"),
     "default_tasks": ["binaries", "packages", "images", "payload", "node", "volume", "admin", "schema"],
 }
-doit_plugin.Reporter.at_end = partial(commands.finish, build)
+runner.Reporter.at_end = partial(commands.finish, build)
 
 
 def task__store() -> Task:

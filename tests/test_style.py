@@ -172,7 +172,7 @@ def test_only_the_plugin_imports_doit() -> None:
         for path in (ROOT / "recipes").rglob("*.py")
         if "import doit" in path.read_text() or "from doit" in path.read_text()
     ]
-    assert [path.name for path in users] == ["doit_plugin.py"]
+    assert {path.parent.name for path in users} == {"doit_plugin"}
 
 
 def test_the_top_level_is_as_fixed() -> None:

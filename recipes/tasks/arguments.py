@@ -15,8 +15,9 @@ from recipes.credentials.encryption import Key
 from recipes.model.cluster import Node, Source
 from recipes.sources.build_host import BuildHost
 from recipes.tasks.context import Build
-from recipes.tasks.doit_plugin import BUILD, argument, check_argument_names, requested_names
+from recipes.tasks.doit_plugin.loader import argument, check_argument_names, requested_names
 from recipes.tasks.fingerprint import PACKAGE
+from recipes.tasks.paths import BUILD
 from recipes.util.progress import for_this_terminal
 from recipes.util.statefile import StateFile
 

@@ -100,3 +100,6 @@ class Paths:
         )
         in_folders = [path for folder in folders if folder.is_dir() for path in sorted(folder.iterdir())]
         return [*in_folders, *(path for path in others if path.exists())]
+
+
+BUILD = Path("build")

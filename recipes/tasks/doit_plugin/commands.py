@@ -1,0 +1,110 @@
+"""The commands of `doit` that run no tasks, such as `doit info` and `doit clean`."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import sys
+from typing import Any
+
+from doit.cmd_base import DoitCmdBase
+from doit.cmd_clean import Clean as DoitClean
+
+from recipes.tasks.doit_plugin.errors import without_traceback
+from recipes.tasks.paths import BUILD
+from recipes.util.locks import locked
+
+
+class Clean(DoitClean):  # type: ignore[misc]
+    """`doit clean`. Wait for a running build first. The secret store and the cache are not targets, so they stay."""
+
+    def execute(self, params: Any, args: list[str]) -> Any:
+        if not args:  # clean every task, also those that `doit` without arguments does not run
+            params["cleanall"] = True
+        with without_traceback(), locked(BUILD / ".lock", waiting=report_waiting):
+            result = super().execute(params, args)
+            targets = {target for task in self.task_list for target in task.targets}
+            artifacts = [] if args else self.loader.namespace["build"].paths.artifacts
+            for path in [path for path in artifacts if str(path) not in targets]:
+                self.outstream.write(f"file of an earlier build - removing '{path}'\n")
+                if not params["dryrun"]:
+                    shutil.rmtree(path) if path.is_dir() else path.unlink()
+            return result
+
+    def clean_tasks(self, tasks: Any, dryrun: bool, cleanforget: bool) -> None:
+        self.loader.namespace["build"].ownership.check()
+        super().clean_tasks(tasks, dryrun, cleanforget)
+
+
+def report_waiting() -> None:
+    print("Another build is running in this folder. Waiting for it to finish.", file=sys.stderr, flush=True)
+
+
+class Command(DoitCmdBase):  # type: ignore[misc]
+    """A command that runs no tasks. It calls the function of the same name in recipes/tasks/commands/main.py."""
+
+    doc_description = None
+    execute_tasks = False
+
+    def _execute(self, pos_args: list[str]) -> int:
+        signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # `doit info | head` must not end with a traceback
+        with without_traceback():
+            getattr(self.loader.namespace["commands"], self.get_name())(self.loader.namespace["build"], pos_args)
+        return 0
+
+
+class Info(Command):
+    """`doit info [NODE]`: show the contents, sources and expiry dates of the cluster or of one machine's artifact."""
+
+    doc_purpose = "show the cluster or one machine: contents, sources and expiry dates"
+    doc_usage = "[NODE]"
+
+
+class _ExclusiveCommand(Command):
+    """A command that waits for a running build, and keeps other builds waiting."""
+
+    def _execute(self, pos_args: list[str]) -> int:
+        with without_traceback(), locked(BUILD / ".lock", waiting=report_waiting):
+            return super()._execute(pos_args)
+
+
+class Rekey(_ExclusiveCommand):
+    """`doit rekey NODE ...`: generate new keys, tokens and dates in the secret store, for the next build."""
+
+    doc_purpose = "generate new keys, tokens and dates for machines, administrators or the whole cluster"
+    doc_usage = "NODE|ADMIN.conf|ca|service-account|encryption ..."
+
+
+class Encrypt(_ExclusiveCommand):
+    """`doit encrypt [RECIPIENT ...]`: encrypt the secret store into one file with age."""
+
+    doc_purpose = "encrypt the secret store with a passphrase, with key=FILE, or for age recipients"
+    doc_usage = "[RECIPIENT ...]"
+
+
+class Decrypt(_ExclusiveCommand):
+    """`doit decrypt`: write the plain files of the secret store again."""
+
+    doc_purpose = "decrypt the secret store into plain files"
+    doc_usage = ""
+
+
+class Bump(_ExclusiveCommand):
+    """`doit bump COMPONENT VERSION`: change the version of a component in components.yaml and modules/."""
+
+    doc_purpose = "change the version of a component, with its digests, Go modules and pins"
+    doc_usage = "COMPONENT VERSION"
+
+
+class Diff(_ExclusiveCommand):
+    """`doit diff [FILE]`: show what an update would change."""
+
+    doc_purpose = "show what would change on the machines since the last build, or since another cluster file"
+    doc_usage = "[FILE]"
+
+
+class Verify(_ExclusiveCommand):
+    """`doit verify FILE ...`: check that artifacts are unchanged and belong to this cluster."""
+
+    doc_purpose = "check that artifacts are unchanged and belong to this cluster"
+    doc_usage = "FILE ..."

@@ -1,0 +1,87 @@
+"""Create doit's tasks from the steps of a build."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache
+from pathlib import Path
+from typing import Any, TypeVar
+
+from doit.exceptions import TaskFailed
+
+from recipes.tasks.doit_plugin.errors import error_message
+from recipes.tasks.fingerprint import digest
+from recipes.tasks.steps.step import Step
+from recipes.util.errors import BakeError
+
+Task = dict[str, Any]
+Tasks = Iterator[Task]
+Key = TypeVar("Key")
+PARALLEL: dict[str, str] = {}  # the `meta` of tasks that may run in parallel; compared by identity
+
+
+def tasks(
+    step: Step[Key], *, needs: Sequence[Step[Any]] = (), after: Sequence[str] = (), keys: Iterable[Key] | None = None
+) -> Tasks:
+    """Yield one doit task for each key of a step.
+
+    needs: steps whose outputs this step reads
+    after: names of tasks that have to run before
+    keys: the keys to create tasks for; None for all. Creating 5,000 tasks takes longer than building one machine.
+    """
+    for key in step.keys() if keys is None else keys:
+        yield {"name": step.name(key), **_task(step, key, needs, after)}
+
+
+def task(step: Step[None], *, after: Sequence[str] = ()) -> Task:
+    """Return the doit task of a step that runs once."""
+    return _task(step, None, (), after)
+
+
+def _task(step: Step[Any], key: Any, needs: Sequence[Step[Any]], after: Sequence[str]) -> Task:
+    return {
+        "actions": [action(step.run, key)],
+        "task_dep": list(after),
+        "file_dep": [_first_output(earlier, earlier_key) for earlier in needs for earlier_key in earlier.keys_for(key)],
+        "targets": list(step.outputs(key)),
+        "uptodate": [_UpToDate(step, key)],
+        "clean": True,
+        "meta": PARALLEL if step.parallel else None,
+    }
+
+
+@cache  # thousands of machines need the same payload
+def _first_output(step: Step[Key], key: Key) -> Path:
+    return step.outputs(key)[0]
+
+
+class _UpToDate:
+    """Check for doit's `uptodate`: whether the inputs are those of the last run, and the outputs are intact.
+
+    doit calls the check just before it would run the task, when everything that the task depends on has run.
+    """
+
+    def __init__(self, step: Step[Any], key: Any) -> None:
+        self._step = step
+        self._key = key
+
+    def __call__(self, task: Any, values: dict[str, Any]) -> bool:
+        inputs = self._step.inputs(self._key)
+        if inputs is None:
+            return False
+        current = digest({"code": self._step.build.code, **inputs})
+        task.value_savers.append(lambda: {"inputs": current})
+        return values.get("inputs") == current and self._step.is_intact(self._key)
+
+
+def action(run: Callable[..., object], *arguments: object) -> Callable[[], TaskFailed | None]:
+    """Return a doit action. A BakeError fails the task with its message, any other exception with a traceback."""
+
+    def act() -> TaskFailed | None:
+        try:
+            run(*arguments)
+        except BakeError as error:
+            return TaskFailed(error_message(error))
+        return None
+
+    return act
