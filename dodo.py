@@ -9,8 +9,8 @@ Arguments: cluster=FILE  secrets=DIR  key=FILE  source=release|modules  mirror=U
 from functools import partial
 
 from recipes.tasks.arguments import read_build, requested_machines
-from recipes.tasks.commands import main as commands
 from recipes.tasks.commands.lab import LabCommands
+from recipes.tasks.commands.main import finish
 from recipes.tasks.doit_plugin import runner
 from recipes.tasks.doit_plugin.loader import argument
 from recipes.tasks.doit_plugin.tasks import Task, Tasks, action, task, tasks
@@ -37,7 +37,7 @@ DOIT_CONFIG = {
     "dep_file": str(build.paths.folder / ".state.db"),
     "default_tasks": ["binaries", "packages", "images", "payload", "node", "volume", "admin", "schema"],
 }
-runner.Reporter.at_end = partial(commands.finish, build)
+runner.Reporter.at_end = partial(finish, build)
 
 
 def task__store() -> Task:

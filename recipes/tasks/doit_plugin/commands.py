@@ -5,14 +5,23 @@ from __future__ import annotations
 import shutil
 import signal
 import sys
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import Any
 
 from doit.cmd_base import DoitCmdBase
 from doit.cmd_clean import Clean as DoitClean
 
+from recipes.tasks.commands import main
+from recipes.tasks.context import Build
 from recipes.tasks.doit_plugin.errors import without_traceback
 from recipes.tasks.paths import BUILD
 from recipes.util.locks import locked
+
+
+def build_lock() -> AbstractContextManager[object]:
+    """Return the lock that admits one build or command at a time to the build folder."""
+    return locked(BUILD / ".lock", waiting=_report_waiting)
 
 
 class Clean(DoitClean):  # type: ignore[misc]
@@ -21,7 +30,7 @@ class Clean(DoitClean):  # type: ignore[misc]
     def execute(self, params: Any, args: list[str]) -> Any:
         if not args:  # clean every task, also those that `doit` without arguments does not run
             params["cleanall"] = True
-        with without_traceback(), locked(BUILD / ".lock", waiting=report_waiting):
+        with without_traceback(), build_lock():
             result = super().execute(params, args)
             targets = {target for task in self.task_list for target in task.targets}
             artifacts = [] if args else self.loader.namespace["build"].paths.artifacts
@@ -36,20 +45,25 @@ class Clean(DoitClean):  # type: ignore[misc]
         super().clean_tasks(tasks, dryrun, cleanforget)
 
 
-def report_waiting() -> None:
+def _report_waiting() -> None:
     print("Another build is running in this folder. Waiting for it to finish.", file=sys.stderr, flush=True)
 
 
 class Command(DoitCmdBase):  # type: ignore[misc]
-    """A command that runs no tasks. It calls the function of the same name in recipes/tasks/commands/main.py."""
+    """A command that runs no tasks.
+
+    Attributes:
+        implementation: Called with the build and the words after the command's name.
+    """
 
     doc_description = None
     execute_tasks = False
+    implementation: Callable[[Build, Sequence[str]], None]
 
     def _execute(self, pos_args: list[str]) -> int:
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # `doit info | head` must not end with a traceback
         with without_traceback():
-            getattr(self.loader.namespace["commands"], self.get_name())(self.loader.namespace["build"], pos_args)
+            self.implementation(self.loader.namespace["build"], pos_args)
         return 0
 
 
@@ -58,13 +72,14 @@ class Info(Command):
 
     doc_purpose = "show the cluster or one machine: contents, sources and expiry dates"
     doc_usage = "[NODE]"
+    implementation = staticmethod(main.info)
 
 
 class _ExclusiveCommand(Command):
     """A command that waits for a running build, and keeps other builds waiting."""
 
     def _execute(self, pos_args: list[str]) -> int:
-        with without_traceback(), locked(BUILD / ".lock", waiting=report_waiting):
+        with without_traceback(), build_lock():
             return super()._execute(pos_args)
 
 
@@ -73,6 +88,7 @@ class Rekey(_ExclusiveCommand):
 
     doc_purpose = "generate new keys, tokens and dates for machines, administrators or the whole cluster"
     doc_usage = "NODE|ADMIN.conf|ca|service-account|encryption ..."
+    implementation = staticmethod(main.rekey)
 
 
 class Encrypt(_ExclusiveCommand):
@@ -80,6 +96,7 @@ class Encrypt(_ExclusiveCommand):
 
     doc_purpose = "encrypt the secret store with a passphrase, with key=FILE, or for age recipients"
     doc_usage = "[RECIPIENT ...]"
+    implementation = staticmethod(main.encrypt)
 
 
 class Decrypt(_ExclusiveCommand):
@@ -87,6 +104,7 @@ class Decrypt(_ExclusiveCommand):
 
     doc_purpose = "decrypt the secret store into plain files"
     doc_usage = ""
+    implementation = staticmethod(main.decrypt)
 
 
 class Bump(_ExclusiveCommand):
@@ -94,6 +112,7 @@ class Bump(_ExclusiveCommand):
 
     doc_purpose = "change the version of a component, with its digests, Go modules and pins"
     doc_usage = "COMPONENT VERSION"
+    implementation = staticmethod(main.bump)
 
 
 class Diff(_ExclusiveCommand):
@@ -101,6 +120,7 @@ class Diff(_ExclusiveCommand):
 
     doc_purpose = "show what would change on the machines since the last build, or since another cluster file"
     doc_usage = "[FILE]"
+    implementation = staticmethod(main.diff)
 
 
 class Verify(_ExclusiveCommand):
@@ -108,3 +128,4 @@ class Verify(_ExclusiveCommand):
 
     doc_purpose = "check that artifacts are unchanged and belong to this cluster"
     doc_usage = "FILE ..."
+    implementation = staticmethod(main.verify)

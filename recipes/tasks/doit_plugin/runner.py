@@ -16,7 +16,7 @@ from doit.exceptions import InvalidTask
 from doit.reporter import ConsoleReporter
 from doit.runner import Runner as DoitRunner
 
-from recipes.tasks.doit_plugin.commands import report_waiting
+from recipes.tasks.doit_plugin.commands import build_lock
 from recipes.tasks.doit_plugin.errors import error_message
 from recipes.tasks.doit_plugin.state import Checker, State
 from recipes.tasks.doit_plugin.tasks import PARALLEL
@@ -24,7 +24,6 @@ from recipes.tasks.paths import BUILD
 from recipes.util.atomic import defer_syncs, pending_syncs
 from recipes.util.errors import BakeError
 from recipes.util.interrupts import safe_interrupts
-from recipes.util.locks import locked
 from recipes.util.workers import CORES, WorkerPool
 
 MIN_PARALLEL_TASKS = 20  # fewer are finished before a pool of processes has started
@@ -40,7 +39,7 @@ class Run(DoitRun):  # type: ignore[misc]
 
     def execute(self, params: Any, args: list[str]) -> int:
         try:
-            with safe_interrupts(), locked(BUILD / ".lock", waiting=report_waiting):
+            with safe_interrupts(), build_lock():
                 return int(super().execute(params, args))
         except (BakeError, sqlite3.OperationalError) as error:  # State raises the second
             if not isinstance(error, BakeError):
