@@ -31,6 +31,7 @@ HOST_KEY = "/etc/ssh/ssh_host_ed25519_key"
 ABOUT = "/etc/nodebake/node.json"
 SIGNING_KEY = "/etc/nodebake/signing.pub"
 FETCH = "/etc/nodebake/fetch-payload"
+FETCH_SOURCE = overlays.AGENT / "install" / "fetch.py"
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +85,7 @@ def node_files(
         File(ABOUT, data=_about(cluster, node, secrets, payload)),
     ]
     if fetch is not None:
-        files.append(File(FETCH, data=(overlays.AGENT / "install" / "fetch.py").read_bytes(), mode=0o755))
+        files.append(File(FETCH, data=FETCH_SOURCE.read_bytes(), mode=0o755))
     if node.runs_kubelet:
         files.append(tokens.bootstrap_kubeconfig(cluster, node, secrets))
         files += [registries.default_hosts(cluster, node), *registries.registry_credentials(cluster)]

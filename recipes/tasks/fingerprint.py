@@ -62,8 +62,17 @@ def stamp(path: Path) -> tuple[str, int, int]:
 
 
 def source_code() -> str:
-    """Return the digest of Nodebake's source code, data files and libraries."""
-    # The lab only runs artifacts, and does not change them. The agent is an input of the payloads alone.
-    modules = [path for path in PACKAGE.rglob("*.py") if path.relative_to(PACKAGE).parts[0] not in ("agent", "lab")]
-    files = [*modules, *PACKAGE.glob("checks/*.yaml"), *PACKAGE.glob("sources/*.yaml")]
-    return digest({"files": digest_of_files(files, PACKAGE), "libraries": {name: version(name) for name in LIBRARIES}})
+    """Return the digest of the source code, data files and libraries that build the artifacts."""
+    libraries = {name: version(name) for name in LIBRARIES}
+    return digest({"files": digest_of_files(source_files(), PACKAGE), "libraries": libraries})
+
+
+def source_files() -> set[Path]:
+    """Return the modules and data files that build the artifacts.
+
+    The lab only runs artifacts. Most of the agent is an input of the payloads alone, but the build host imports
+    protocol/ and copies fetch.py into node files.
+    """
+    files = {*PACKAGE.rglob("*.py"), *PACKAGE.glob("checks/*.yaml"), *PACKAGE.glob("sources/*.yaml")}
+    files -= {*PACKAGE.glob("lab/**/*.py"), *PACKAGE.glob("agent/**/*.py")}
+    return files | {*PACKAGE.glob("agent/protocol/**/*.py"), *PACKAGE.glob("agent/install/fetch.py")}

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from recipes.artifacts import node
 from recipes.tasks import fingerprint
 from recipes.tasks.fingerprint import digest, source_code
 from tests.support import samples
@@ -53,6 +54,8 @@ def test_a_value_without_json_is_rejected() -> None:
         ("render/objects.py", True),
         ("checks/system.yaml", True),
         ("sources/components.yaml", True),
+        ("agent/protocol/manifest.py", True),
+        ("agent/install/fetch.py", True),
         ("agent/update/follower.py", False),
         ("lab/machine.py", False),
     ],
@@ -67,3 +70,7 @@ def test_the_digest_of_the_source_code_covers_what_the_build_uses(
     before = source_code()
     file.write_text("new")
     assert (source_code() != before) is changes
+
+
+def test_the_program_that_node_files_contain_is_a_source_file() -> None:
+    assert node.FETCH_SOURCE in {path.resolve() for path in fingerprint.source_files()}
