@@ -25,8 +25,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from recipes.agent.kube import api_servers
 from recipes.agent.kube.api_servers import ApiServer
 from recipes.agent.protocol import paths
-from tests.integration.test_overlays import texts
 from tests.support import samples
+from tests.support.rendered import texts
 
 YEAR = timedelta(days=365)
 

@@ -8,7 +8,6 @@ import shutil
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
@@ -26,30 +25,14 @@ from recipes.sources.download import WrongBytes
 from recipes.sources.http_client import NotServed
 from recipes.util.errors import BakeError
 from recipes.util.hashing import hash_file
-from recipes.util.progress import Advance, Unit
 from recipes.util.statefile import StateFile
 from tests.support import samples
+from tests.support.progress import RecordedProgress
 
 needs_apt = pytest.mark.skipif(
     any(shutil.which(program) is None for program in ("apt-get", "dpkg-deb", "gpg")),
     reason="needs apt, dpkg-deb and gpg",
 )
-
-
-@dataclass
-class RecordedProgress:
-    """A Progress that keeps its warnings."""
-
-    warnings: list[str] = field(default_factory=list)
-
-    def note(self, text: str) -> None: ...
-
-    def warn(self, text: str) -> None:
-        self.warnings.append(text)
-
-    @contextmanager
-    def step(self, title: str, total: int | None, unit: Unit) -> Iterator[Advance]:
-        yield lambda _: None
 
 
 @dataclass

@@ -27,7 +27,7 @@ import pytest
 from recipes.credentials.profiles import PROFILES
 from recipes.sources.components import load_components
 from tests.conftest import REMEMBERED, Project, copy_project
-from tests.unit.formats.test_gpt import partitioned
+from tests.support.disk_images import partitioned
 
 KINDS = (
     "base",

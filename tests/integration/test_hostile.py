@@ -44,9 +44,9 @@ from recipes.util.errors import BakeError
 from recipes.util.progress import Lines
 from recipes.util.statefile import StateFile
 from tests.support import samples
+from tests.support.disk_images import partitioned
+from tests.support.image_archives import docker, oci, tar_of
 from tests.support.servers import Request, Server, serving, status
-from tests.unit.formats.test_gpt import partitioned
-from tests.unit.sources.test_images import docker, oci, tar_of
 
 HANGS = 300.0  # seconds; an example that takes longer is in an endless loop, even on a busy machine
 few = settings(max_examples=80)

@@ -25,10 +25,10 @@ from recipes.render import overlays, registries
 from recipes.sources.oci.reference import NAME, REF_NAME, containerd_name
 from tests.support import samples
 from tests.support.artifacts import Parts
+from tests.support.certificates import private_ca
 from tests.support.layout import Layout, on_loopback
 from tests.support.needs import require
 from tests.support.servers import serving, status
-from tests.unit.sources.test_download import private_ca
 
 PROGRAM = "usr/local/lib/nodebake/import-images"
 UNITS = overlays.OVERLAYS / "kubelet/etc/systemd/system"

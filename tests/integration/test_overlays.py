@@ -34,6 +34,7 @@ from recipes.model.files import File
 from recipes.render import objects, overlays
 from tests.support import samples
 from tests.support.layout import IMAGES, Layout, Running, node_files, on_loopback, payload
+from tests.support.rendered import texts
 
 UNITS = "/etc/systemd/system/"
 BARE = samples.ha(
@@ -61,11 +62,6 @@ COMPLAINTS = re.compile(
     r"|will be removed|invalid configuration|strict decoding",
     re.IGNORECASE,
 )
-
-
-def texts(cluster: Cluster, node: Node) -> dict[str, str]:
-    files = {file.path: file for file in [*payload(cluster, node.role), *node_files(cluster, node)]}
-    return {path: file.data.decode() for path, file in files.items() if file.data is not None}
 
 
 def having(path: str) -> list[Any]:

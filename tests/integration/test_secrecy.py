@@ -25,7 +25,7 @@ from recipes.credentials.encryption import ENCRYPTED, Key
 from recipes.credentials.store import Secrets
 from tests.conftest import REMEMBERED, ROOT, Project, copy_project
 from tests.support.samples import SSH_KEY
-from tests.unit.checks.test_secret_placement import PASSWORD, forms, values
+from tests.support.secret_values import PASSWORD, forms, values
 
 pytestmark = pytest.mark.built
 CLUSTER = f"""\

@@ -32,7 +32,7 @@ from recipes.util.progress import Lines
 from recipes.util.statefile import StateFile
 from tests.conftest import Project
 from tests.support import artifacts, samples
-from tests.unit.formats.test_gpt import partitioned
+from tests.support.disk_images import partitioned
 
 SECTOR = 2048
 TRAILER = (

@@ -107,3 +107,8 @@ def single() -> Cluster:
     """Return a cluster with one machine: a control plane that runs etcd and accepts workloads."""
     only = node("only", "control-plane", 11, runs_etcd=True, taints=())
     return ha(name="single", nodes=(only,))
+
+
+def with_new_machines(cluster: Cluster) -> Cluster:
+    plane = node("ca", "control-plane", 14, runs_etcd=True)  # also the name of a folder in the store
+    return replace(cluster, nodes=(*cluster.nodes, plane, node("worker-4", "worker", 24)))

@@ -21,9 +21,9 @@ from recipes.sources.debian import packages as debian
 from recipes.util.errors import BakeError
 from recipes.util.hashing import hash_file
 from recipes.util.statefile import StateFile
-from tests.integration.test_debian import RecordedProgress
 from tests.support import samples
-from tests.unit.formats.test_gpt import partitioned
+from tests.support.disk_images import partitioned
+from tests.support.progress import RecordedProgress
 
 MTIME = int(datetime(2026, 11, 1, tzinfo=UTC).timestamp())
 

@@ -17,7 +17,7 @@ from recipes.artifacts import disk, seed
 from recipes.formats import gpt
 from recipes.formats.gpt import SECTOR
 from recipes.util.errors import BakeError
-from tests.unit.formats.test_gpt import SECTORS, partitioned
+from tests.support.disk_images import SECTORS, partitioned
 
 OWNER = "3f0c/worker-1"
 

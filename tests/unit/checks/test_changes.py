@@ -11,7 +11,7 @@ import pytest
 from recipes.checks import changes
 from recipes.tasks.prepare import prepare_build
 from recipes.util.errors import BakeErrors, Location
-from tests.unit.tasks.test_ownership import Host
+from tests.support.build_host import Host
 
 CLUSTER = """\
 name: c

@@ -11,7 +11,7 @@ import pytest
 from recipes.checks import effect
 from recipes.render import operator_objects
 from tests.support import samples
-from tests.unit.tasks.test_ownership import FILE, Host
+from tests.support.build_host import FILE, Host
 
 CONTAINER = {"name": "app", "image": "example.internal/app:1"}
 CAPABILITY = {"securityContext": {"capabilities": {"add": ["NET_ADMIN"]}}}

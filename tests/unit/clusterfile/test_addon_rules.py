@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from recipes.model import addons
-from tests.unit.clusterfile.test_validation import cluster, errors, load, node
+from tests.support.cluster_files import cluster, errors, load, node
 
 
 @pytest.mark.parametrize(

@@ -18,44 +18,13 @@ from hypothesis import strategies as st
 from recipes.clusterfile import schema as clusterfile
 from recipes.clusterfile import validation
 from recipes.model.cluster import BaseImage, Cluster, Endpoint, Link
-from recipes.util.errors import BakeError, BakeErrors, Location
+from recipes.util.errors import BakeError
 from tests.support import samples
+from tests.support.cluster_files import NOW, cluster, errors, load, node
 from tests.support.runbook import REFERENCE
 
 CLUSTERS = Path(validation.__file__).parent.parent / "clusters"
-NOW = datetime(2026, 11, 23, 12, tzinfo=UTC)
 DIGEST = f"sha256:{'0123456789abcdef' * 4}"
-
-
-def load(directory: Path, text: str) -> Cluster:
-    file = directory / "c.yaml"
-    file.write_text(text, encoding="utf-8")
-    return validation.load(file, now=NOW)
-
-
-def errors(directory: Path, text: str) -> list[tuple[int | None, int | None, str, str]]:
-    """Return line, column, message and remedy of every error in a cluster file."""
-    with pytest.raises(BakeErrors) as caught:
-        load(directory, text)
-    result = []
-    for error in caught.value.errors:
-        assert isinstance(error.where, Location)
-        result.append((error.where.line, error.where.column, error.what, error.remedy or ""))
-    return result
-
-
-def cluster(
-    *lines: str, planes: int = 3, workers: int = 1, network: str = "subnet: 192.168.10.0/24, interface: eno1"
-) -> str:
-    """Return a valid cluster file with these lines at the end. The nodes begin in line 4."""
-    nodes = [f"- {{name: p{i}, role: control-plane, address: 192.168.10.{10 + i}}}" for i in range(1, planes + 1)]
-    nodes += [f"- {{name: w{i}, role: worker, address: 192.168.10.{20 + i}}}" for i in range(1, workers + 1)]
-    return "\n".join(["name: c", f"machineNetwork: {{{network}}}", "nodes:", *nodes, *lines, ""])
-
-
-def node(entry: str) -> str:
-    """Return a node for cluster(), which becomes line 8."""
-    return f"- {{name: x, role: worker, address: 192.168.10.99, {entry}}}"
 
 
 # lines for cluster(), line and column of the error, part of the message, part of the remedy

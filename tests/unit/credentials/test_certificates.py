@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import itertools
 import os
-import ssl
 import subprocess
 import time
 from dataclasses import replace
@@ -25,6 +24,7 @@ from recipes.model.cluster import Cluster, Endpoint, KeyType, Node
 from recipes.model.files import File
 from recipes.model.lifetimes import Lifetimes
 from tests.support import samples, tables
+from tests.support.certificates import Pair, Refused, data, embedded, handshake
 from tests.support.runbook import REFERENCE
 
 NOW = datetime.now(UTC)  # handshakes use the computer's clock
@@ -46,15 +46,6 @@ def by_path(cluster: Cluster, node: Node, secrets: Secrets) -> dict[str, File]:
     result = {file.path: file for file in files}
     assert len(result) == len(files)
     return result
-
-
-def data(file: File) -> bytes:
-    assert file.data is not None
-    return file.data
-
-
-def embedded(config: bytes, kind: str) -> bytes:
-    return base64.b64decode(yaml.safe_load(config)["users"][0]["user"][f"client-{kind}-data"])
 
 
 def pairs(cluster: Cluster, node: Node, secrets: Secrets) -> dict[str, tuple[bytes, bytes]]:
@@ -271,56 +262,6 @@ def test_extensions(key_type: KeyType, enciphers: bool, tmp_path: Path) -> None:
 
 
 # --- TLS handshakes
-
-
-class Refused(Exception):
-    """One side refused the handshake."""
-
-
-Pair = tuple[bytes, bytes]
-
-
-def context(side: int, pair: Pair | None, ca: bytes, tmp_path: Path) -> ssl.SSLContext:
-    result = ssl.SSLContext(side)
-    result.verify_mode = ssl.CERT_REQUIRED
-    result.verify_flags |= ssl.VERIFY_X509_STRICT
-    result.load_verify_locations(cadata=ca.decode())
-    if pair is not None:
-        file = tmp_path / "chain.pem"
-        file.write_bytes(pair[1] + pair[0])
-        result.load_cert_chain(file)
-    return result
-
-
-def handshake(
-    server: Pair, client: Pair | None, *, server_ca: bytes, client_ca: bytes, name: str, tmp_path: Path
-) -> None:
-    """Run a mutual TLS handshake in memory. Raises Refused if it fails.
-
-    server_ca, client_ca: the CAs of the server's and of the client's certificate, trusted by the other side.
-    name: the name or address that the client connects to.
-    """
-    to_server = ssl.MemoryBIO()
-    to_client = ssl.MemoryBIO()
-    server_side = context(ssl.PROTOCOL_TLS_SERVER, server, client_ca, tmp_path).wrap_bio(
-        to_server, to_client, server_side=True
-    )
-    client_side = context(ssl.PROTOCOL_TLS_CLIENT, client, server_ca, tmp_path).wrap_bio(
-        to_client, to_server, server_hostname=name
-    )
-    unfinished = [client_side, server_side]
-    for _ in range(10):
-        for side in [*unfinished]:
-            try:
-                side.do_handshake()
-                unfinished.remove(side)
-            except ssl.SSLWantReadError:
-                pass
-            except ssl.SSLError as error:
-                raise Refused(error.reason) from error
-    assert not unfinished
-    client_side.write(b"hello")
-    assert server_side.read() == b"hello"
 
 
 @pytest.fixture(scope="module")

@@ -25,7 +25,7 @@ from recipes.credentials.encryption import ENCRYPTED, Key
 from recipes.util.errors import BakeError
 from tests.support import samples
 from tests.support.kills import copies_at_each_step
-from tests.unit.credentials.test_store import with_new_machines
+from tests.support.samples import with_new_machines
 
 NOW = datetime(2026, 11, 23, 12, 0, tzinfo=UTC)
 CLUSTER = samples.single()

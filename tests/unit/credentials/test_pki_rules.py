@@ -26,8 +26,8 @@ from recipes.credentials.store import Secrets
 from recipes.model.cluster import Cluster, Endpoint, KeyType
 from recipes.model.lifetimes import Lifetimes
 from tests.support import samples
+from tests.support.certificates import data, embedded
 from tests.support.runbook import REFERENCE
-from tests.unit.credentials.test_certificates import data, embedded
 
 NOW = datetime(2026, 11, 23, 12, 0, tzinfo=UTC)
 LINTER = certificate.create_pkix_certificate_validator_container(

@@ -13,7 +13,7 @@ from recipes.agent.protocol.rotation import CA, KINDS, SERVICE_ACCOUNT, UNFINISH
 from recipes.credentials import certificates, rotation, store
 from recipes.credentials.profiles import ETCD_PKI, PKI
 from tests.support import samples
-from tests.unit.credentials.test_certificates import Refused, handshake
+from tests.support.certificates import Refused, handshake
 
 CLUSTER = samples.ha()
 NOW = datetime.now(UTC)

@@ -18,10 +18,10 @@ import pytest
 
 from recipes.credentials import encryption, pki, store
 from recipes.credentials.profiles import PROFILES, admin_owner
-from recipes.model.cluster import Cluster
 from recipes.util.errors import BakeError
 from tests.support import samples
 from tests.support.kills import copies_at_each_step
+from tests.support.samples import with_new_machines
 
 ADMIN = admin_owner("admin")
 NOW = datetime(2026, 11, 23, 12, 0, 0, 250, tzinfo=UTC)
@@ -48,11 +48,6 @@ def existing(original: Path, directory: Path) -> Path:
 
 def contents(directory: Path) -> dict[str, bytes]:
     return {str(path.relative_to(directory)): path.read_bytes() for path in directory.rglob("*") if path.is_file()}
-
-
-def with_new_machines(cluster: Cluster) -> Cluster:
-    plane = samples.node("ca", "control-plane", 14, runs_etcd=True)  # also the name of a folder in the store
-    return replace(cluster, nodes=(*cluster.nodes, plane, samples.node("worker-4", "worker", 24)))
 
 
 def test_the_store_is_beside_the_cluster_file() -> None:

@@ -17,8 +17,8 @@ from recipes.sources.oci.pull import pull_image
 from recipes.util.errors import BakeError
 from recipes.util.progress import Lines
 from recipes.util.statefile import StateFile
+from tests.support.certificates import private_ca
 from tests.support.servers import Answer, Request, Server, body, serving, status
-from tests.unit.sources.test_download import private_ca
 
 CREDENTIALS = ("robot", "hunter2")
 BASIC = f"Basic {base64.b64encode(b'robot:hunter2').decode()}"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import ipaddress
 import json
 import os
 import socket
@@ -12,14 +11,9 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.x509.oid import NameOID
 
 from recipes.sources.build_host import BuildHost
 from recipes.sources.cache import Cache
@@ -30,6 +24,7 @@ from recipes.sources.retries import RetryPolicy
 from recipes.util.errors import BakeError
 from recipes.util.progress import Lines
 from recipes.util.statefile import StateFile
+from tests.support.certificates import private_ca
 from tests.support.servers import Answer, Request, Server, body, serving, status
 
 DATA = bytes(range(256)) * 8192  # 2 MiB
@@ -216,30 +211,6 @@ def test_redirect(build_host: BuildHost, server: Server) -> None:
     server.answers["/round"] = [status(302, Location="/round")]
     with pytest.raises(NotServed, match="too many redirects"):
         fetch(f"{server.url}/round", "sha256:" + "0" * 64, build_host)
-
-
-def private_ca(folder: Path, name: str) -> tuple[Path, Path]:
-    """Write a self-signed certificate for a host name or address. Return the paths of the certificate and its key."""
-    key = ec.generate_private_key(ec.SECP256R1())
-    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-    try:
-        san: x509.GeneralName = x509.IPAddress(ipaddress.ip_address(name))
-    except ValueError:
-        san = x509.DNSName(name)
-    now = datetime.now(UTC)
-    builder = x509.CertificateBuilder(subject, subject, key.public_key(), x509.random_serial_number())
-    certificate = (
-        builder.not_valid_before(now - timedelta(hours=1))
-        .not_valid_after(now + timedelta(hours=1))
-        .add_extension(x509.SubjectAlternativeName([san]), critical=False)
-        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .sign(key, hashes.SHA256())
-    )
-    plain = serialization.NoEncryption()
-    encoded = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, plain)
-    (folder / "ca.pem").write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
-    (folder / "key.pem").write_bytes(encoded)
-    return folder / "ca.pem", folder / "key.pem"
 
 
 @pytest.mark.parametrize("variable", ["REQUESTS_CA_BUNDLE", "SSL_CERT_FILE"])

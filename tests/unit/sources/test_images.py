@@ -36,9 +36,8 @@ from recipes.util.hashing import hash_file
 from recipes.util.progress import Advance, Unit
 from recipes.util.statefile import StateFile
 from tests.support import artifacts, samples
+from tests.support.image_archives import MANIFEST, docker, oci, tar_of
 
-MANIFEST = "application/vnd.oci.image.manifest.v1+json"
-INDEX = "application/vnd.oci.image.index.v1+json"
 NAME = "io.containerd.image.name"
 DIGEST = f"sha256:{'a' * 64}"
 
@@ -237,46 +236,6 @@ def test_images_are_pulled_with_the_registrys_password(sources: Sources) -> None
         "harbor.test.invalid:5000/team/app:1.0",
     ]
     assert len({entry["digest"] for entry in entries}) == 1
-
-
-def tar_of(path: Path, members: dict[str, bytes], *extra: tarfile.TarInfo) -> Path:
-    with tarfile.open(path, "w") as tar:
-        for name, data in members.items():
-            info = tarfile.TarInfo(name)
-            info.size = len(data)
-            tar.addfile(info, io.BytesIO(data))
-        for info in extra:
-            tar.addfile(info)
-    return path
-
-
-def docker(tags: list[str], arch: str = "amd64") -> dict[str, bytes]:
-    """Return the files of an archive that `docker save` writes."""
-    config = json.dumps({"architecture": arch}).encode()
-    manifest = [{"Config": "c.json", "RepoTags": tags, "Layers": ["l/layer.tar"]}]
-    return {"c.json": config, "l/layer.tar": b"layer", "manifest.json": json.dumps(manifest).encode()}
-
-
-def oci(name: str, arch: str = "amd64", *, nested: bool = False) -> dict[str, bytes]:
-    """Return the files of an archive that skopeo writes.
-
-    nested: add an index that also lists an image outside the archive, as buildx does
-    """
-    members = {"oci-layout": b'{"imageLayoutVersion":"1.0.0"}'}
-
-    def blob(media_type: str, data: bytes) -> dict[str, Any]:
-        digest = hashlib.sha256(data).hexdigest()
-        members[f"blobs/sha256/{digest}"] = data
-        return {"mediaType": media_type, "digest": f"sha256:{digest}", "size": len(data)}
-
-    config = blob("config", json.dumps({"architecture": arch}).encode())
-    top = blob(MANIFEST, json.dumps({"config": config, "layers": [blob("layer", b"layer")]}).encode())
-    if nested:
-        absent = {"mediaType": MANIFEST, "digest": "sha256:" + "0" * 64, "size": 1}
-        top = blob(INDEX, json.dumps({"manifests": [absent, top]}).encode())
-    annotations = {"org.opencontainers.image.ref.name": name}
-    members["index.json"] = json.dumps({"manifests": [{**top, "annotations": annotations}]}).encode()
-    return members
 
 
 @pytest.mark.parametrize(

@@ -4,58 +4,16 @@ from __future__ import annotations
 
 import json
 import shutil
-from dataclasses import dataclass, replace
-from datetime import UTC, datetime
+from dataclasses import replace
 from pathlib import Path
 
 import pyrage
 import pytest
 
-from recipes.clusterfile import validation
 from recipes.credentials import encryption, store
-from recipes.sources.build_host import BuildHost
-from recipes.tasks import history
-from recipes.tasks.context import Build
 from recipes.tasks.prepare import prepare_build
 from recipes.util.errors import BakeError
-from recipes.util.progress import Lines
-from recipes.util.statefile import StateFile
-
-NOW = datetime(2026, 12, 1, tzinfo=UTC)
-FILE = """\
-name: ha
-machineNetwork: {subnet: 192.168.10.0/24, interface: eno1}
-users: []
-nodes:
-  - {name: control-1, role: control-plane, address: 192.168.10.11}
-"""
-
-
-@dataclass
-class Host:
-    """A build host on which only the first step of a build runs."""
-
-    root: Path
-
-    def file(self, name: str, text: str = FILE) -> Path:
-        path = self.root / name
-        path.write_text(text)
-        return path
-
-    def create_build(self, file: Path, secrets: Path | None = None) -> Build:
-        store_dir = secrets or store.default_directory(file)
-        build_host = BuildHost(
-            build=self.root / "build", progress=Lines(), choices=StateFile(store_dir / "choices.json")
-        )
-        return Build(validation.load(file, now=NOW), build_host, store_dir, NOW)
-
-    def build(self, file: Path, secrets: Path | None = None) -> int:
-        """Run the first step of a build, and return the number of the build's generation."""
-        build = self.create_build(file, secrets)
-        prepare_build(build)
-        generation = history.generation(build)
-        history.remember(build)
-        return generation
+from tests.support.build_host import FILE, NOW, Host
 
 
 @pytest.fixture

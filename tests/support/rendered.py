@@ -1,0 +1,11 @@
+"""Render the files of a machine as texts."""
+
+from __future__ import annotations
+
+from recipes.model.cluster import Cluster, Node
+from tests.support.layout import node_files, payload
+
+
+def texts(cluster: Cluster, node: Node) -> dict[str, str]:
+    files = {file.path: file for file in [*payload(cluster, node.role), *node_files(cluster, node)]}
+    return {path: file.data.decode() for path, file in files.items() if file.data is not None}
