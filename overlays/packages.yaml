@@ -15,6 +15,11 @@ control-plane:
   python3-cryptography: # nodebake-controller parses and signs certificates
     - usr/lib/python3/dist-packages/cryptography
     - usr/lib/python3/dist-packages/_cffi_backend*
+  python3-cheroot: # the HTTP server of nodebake-content, and the two packages that it imports
+    - usr/lib/python3/dist-packages/cheroot/*.py
+    - usr/lib/python3/dist-packages/cheroot/workers/*.py
+    - usr/lib/python3/dist-packages/jaraco/functools/*.py
+    - usr/lib/python3/dist-packages/more_itertools/*.py
 load-balancer:
   haproxy: [usr/sbin/haproxy]
 virtual-address:

@@ -20,10 +20,10 @@ import pytest
 
 from recipes.agent.content import images
 from recipes.agent.content.client import Unavailable
-from recipes.agent.content.store import Rejected, Store
+from recipes.agent.content.store import RequestError, Store
 from recipes.agent.install import fetch
 from recipes.agent.protocol import manifest
-from recipes.agent.protocol.errors import UpdateError
+from recipes.agent.protocol.errors import AgentError, UpdateError
 from recipes.agent.protocol.rollout import MachineReport, Rollout
 from recipes.agent.update.bundle import Bundle
 from recipes.artifacts import seed
@@ -61,9 +61,9 @@ def archive(tmp_path: Path) -> Path:
 def test_images_are_copied_and_stay_removed(planes: list[Layout], archive: Path) -> None:
     first, second, third = planes
     with pytest.raises(Unavailable, match="only this control plane has a copy"):
-        images.add(client(first), archive, print)
+        images.add(client(first), archive)
     with serving(second):
-        images.add(client(second), archive, print)
+        images.add(client(second), archive)
     digest = json.loads(client(first, NODE).send("GET", MANIFEST))["layers"][0]["digest"]
     assert len(client(first, NODE).send("GET", f"/v2/team/app/blobs/{digest}")) > 3 << 20
     for user, path in ((NODE, MANIFEST.replace("ghcr", "quay")), ("", f"/payloads/{digest[7:]}")):
@@ -94,7 +94,7 @@ def test_a_real_client_pushes_and_pulls(planes: list[Layout], archive: Path, tmp
         subprocess.run(
             [*copy, f"docker://{second.node.address}:6444/app:2", f"docker-archive:{saved}:app:3"], check=True
         )
-        images.add(client(first), saved, print)
+        images.add(client(first), saved)
     subprocess.run([*copy, f"docker://{first.node.address}:6444/app:3", f"dir:{tmp_path}/pulled"], check=True)
     assert any((tmp_path / "data").read_bytes() in file.read_bytes() for file in (tmp_path / "pulled").iterdir())
     client(first, NODE).send("HEAD", "/v2/library/app/manifests/2?ns=docker.io")
@@ -115,13 +115,13 @@ def test_a_real_client_pushes_and_pulls(planes: list[Layout], archive: Path, tmp
 )
 def test_requests_need_the_right_certificate(planes: list[Layout], user: str, line: str) -> None:
     method, path = line.split()
-    with pytest.raises(Unavailable, match="needs the certificate"):
+    with pytest.raises(Unavailable, match="needs the client certificate"):
         client(planes[0], user).send(method, path)
 
 
 def test_an_untrusted_client_cannot_send_large_headers(planes: list[Layout]) -> None:
     client(planes[0], "", "x" * 1000).send("GET", "/healthz")
-    with pytest.raises(Unavailable, match="does not answer"):
+    with pytest.raises(Unavailable, match=r"does not answer|cannot process the request"):
         client(planes[0], "", "x" * 60000).send("GET", "/healthz")
 
 
@@ -129,20 +129,20 @@ def test_damaged_archives_are_refused(planes: list[Layout], archive: Path) -> No
     content = archive.read_bytes()
     for damaged in (b"", content[: 1 << 20], content[: 1 << 20] + bytes(8) + content[(1 << 20) + 8 :]):
         archive.write_bytes(damaged)
-        with pytest.raises(Unavailable, match="is damaged, or not an image archive"):
-            images.add(client(planes[0]), archive, print)
+        with pytest.raises(AgentError, match="is damaged, or not an image archive"):
+            images.add(client(planes[0]), archive)
 
 
 def test_a_full_store_refuses_images_but_not_updates(tmp_path: Path) -> None:
     files = Store(tmp_path, limit=10)
     digest = hashlib.sha256(bytes(11)).hexdigest()
-    with pytest.raises(Rejected, match="is full"):
+    with pytest.raises(RequestError, match="is full"):
         files.add(digest, [bytes(6), bytes(5)], is_image=True)
     assert files.used() == 0
     files.add(digest, [bytes(11)])
     os.utime(files.path(digest), (0, 0))
     files.put("update", digest, [digest])
-    files.collect()
+    files.collect_garbage()
     assert files.used() == 11
 
 

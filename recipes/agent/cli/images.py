@@ -11,14 +11,19 @@ from .requirements import local_content_service
 
 def show() -> None:
     """Print all images, and the disk space that they use."""
-    images.show(local_content_service(), print)
+    content = local_content_service()
+    for line in images.listing(content):
+        print(line)
+    summary, _ = images.usage(content)
+    print(summary)
 
 
 def add(archives: Sequence[Path]) -> None:
     """Add the images of the archives."""
     content = local_content_service()
     for archive in archives:
-        images.add(content, archive, print)
+        for name in images.add(content, archive):
+            print(f"added the container image {name} to the cluster's registry")
 
 
 def remove(names: Sequence[str]) -> None:
@@ -26,4 +31,4 @@ def remove(names: Sequence[str]) -> None:
     content = local_content_service()
     for name in names:
         images.remove(content, name)
-        print(f"removed {name}. Nodes keep their copies while pods use them")
+        print(f"removed the container image {name} from the cluster's registry. Nodes keep it while pods use it")

@@ -4,74 +4,101 @@ from __future__ import annotations
 
 import http.client
 import json
+import logging
 import ssl
 from collections.abc import Iterable, Iterator
 from contextlib import closing
 from functools import partial
+from http import HTTPStatus
 from pathlib import Path
 from typing import IO, Any
 
 from ..kube.client import Connection
+from ..protocol import paths
 from ..protocol.daemons import CONTENT_PORT
+from ..protocol.errors import AgentError
 
-AUTHORITY = Path("/etc/nodebake/content-ca.crt")
-_OWN = Path("/etc/kubernetes/pki/content.crt"), Path("/etc/kubernetes/pki/content.key")
-_CONNECT_S = 3.0
+log = logging.getLogger(__name__)
+
+_CONNECT_TIMEOUT_S = 3.0
 
 
-class Unavailable(OSError):
-    """The service does not answer, or rejects a request. The message has the reason."""
+class Unavailable(AgentError, OSError):
+    """The content service does not answer, or rejects a request."""
 
 
 def parts_of(file: IO[bytes]) -> Iterator[bytes]:
+    """Return the rest of a file in parts of 1 MiB."""
     return iter(partial(file.read, 1 << 20), b"")
 
 
-def trust(*certificate: Path, authority: Path = AUTHORITY) -> ssl.SSLContext:
-    """Return a TLS context for the service. certificate: the client's certificate and key, if it has any"""
+def trust(*certificate: str | Path, authority: str | Path = paths.CONTENT_CA) -> ssl.SSLContext:
+    """Return a TLS context for a client of the content service.
+
+    Args:
+        certificate: The files with the client's certificate and key: two files, one file with both, or none.
+        authority: The file with the CA that has signed the service's certificate.
+    """
     context = ssl.create_default_context(cafile=authority)
     if certificate:
         context.load_cert_chain(certificate[0], certificate[-1])
     return context
 
 
-def local(seconds: float = 3600) -> Client:
-    """Return a client with all rights for the service of this control plane. Only root can read its key."""
-    return Client("127.0.0.1", trust(*_OWN), seconds)
+def local(timeout_s: float = 3600) -> Client:
+    """Return a client with all permissions for the service on this control plane. Only root can read its key."""
+    return Client("127.0.0.1", trust(paths.CONTENT_CERTIFICATE, paths.CONTENT_KEY), timeout_s)
 
 
 class Client:
-    """A thread-safe client. All methods raise Unavailable.
+    """A thread-safe client. All methods raise Unavailable if a request fails.
 
-    seconds: time limit for each part of an answer
-    token: proves the name of a machine that has no certificate
+    Args:
+        address: IP address of the control plane.
+        context: The TLS context, with the client's certificate if it has one.
+        timeout_s: Seconds to wait for each part of an answer.
+        token: Bearer token of a machine that has no client certificate.
     """
 
-    def __init__(self, address: str, context: ssl.SSLContext, seconds: float, token: str = "") -> None:
+    def __init__(self, address: str, context: ssl.SSLContext, timeout_s: float, token: str = "") -> None:
         self.address = address
         self._context = context
-        self._seconds = seconds
+        self._timeout_s = timeout_s
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
 
     def stream(self, method: str, path: str, body: bytes | Iterable[bytes] | None = None) -> Iterator[bytes]:
         """Send a request, and yield the parts of the answer."""
+        url = f"https://{self.address}:{CONTENT_PORT}"
+        log.debug("sending the request %s %s%s", method, url, path)
         try:
-            with closing(Connection(f"https://{self.address}:{CONTENT_PORT}", self._context, _CONNECT_S)) as connection:
+            with closing(Connection(url, self._context, _CONNECT_TIMEOUT_S)) as connection:
                 connection.connect()
-                connection.sock.settimeout(self._seconds)
+                connection.sock.settimeout(self._timeout_s)
                 connection.request(method, path, body, self._headers)
-                answer = connection.getresponse()
-                if answer.status < 300:
-                    yield from parts_of(answer)
+                response = connection.getresponse()
+                if response.status < HTTPStatus.MULTIPLE_CHOICES:
+                    yield from parts_of(response)
                     return
-                reason = json.loads(answer.read(1 << 16))["errors"][0]["message"]
-        except (OSError, http.client.HTTPException, ValueError, LookupError) as error:
-            raise Unavailable(f"nodebake-content on {self.address} does not answer: {error}") from error
-        raise Unavailable(reason)
+                message = self._error_message(response)
+        except (OSError, http.client.HTTPException, ValueError) as error:
+            raise Unavailable(
+                f"the service nodebake-content on the control plane {self.address} does not answer: {error}"
+            ) from error
+        raise Unavailable(message)
 
     def send(self, method: str, path: str, body: bytes | Iterable[bytes] | None = None) -> bytes:
+        """Send a request, and return the whole answer."""
         return b"".join(self.stream(method, path, body))
 
     def call(self, method: str, path: str, body: object = None) -> Any:
         """Send JSON, and return the answer's JSON."""
         return json.loads(self.send(method, path, json.dumps(body).encode()) or "null")
+
+    def _error_message(self, response: http.client.HTTPResponse) -> str:
+        try:
+            return str(json.loads(response.read(1 << 16))["errors"][0]["message"])
+        except (ValueError, LookupError, TypeError):  # errors of the HTTP server itself have no JSON
+            return (
+                f"the service nodebake-content on the control plane {self.address} cannot process the request:"
+                f" HTTP status {response.status}"
+            )

@@ -6,6 +6,7 @@ import hashlib
 import json
 import time
 from dataclasses import asdict, replace
+from http import HTTPStatus
 from pathlib import Path
 
 from ..host.crypto import decrypt
@@ -13,8 +14,8 @@ from ..protocol import manifest
 from ..protocol.errors import UpdateError
 from ..protocol.manifest import Manifest, Target
 from ..protocol.rollout import MachineReport, Rollout, poll_interval
-from .server import Rank, Request, Route
-from .store import Rejected, Store
+from .request import AccessLevel, Request, Route
+from .store import RequestError, Store
 
 _FRESH_S = 20  # older orders are withheld, because this control plane may be cut off from the others
 
@@ -34,11 +35,11 @@ class Relay:
         self._since = self._refreshed = -float(_FRESH_S)  # monotonic: since when, and when last, orders have come
         self._reports: dict[str, tuple[float, MachineReport]] = {}
         self.routes = [
-            Route("PUT /update/orders", Rank.CONTROL_PLANE, self._put_orders),
-            Route("GET /update/reports", Rank.CONTROL_PLANE, self._get_reports),
-            Route(r"POST /update/reports/([\w.-]+)", Rank.ANYBODY, self._exchange),
-            Route(r"GET /update/manifest/([\w.-]+)", Rank.ANYBODY, self._get_manifest),
-            Route(r"GET /update/files/([\w.-]+)", Rank.ANYBODY, self._get_files),
+            Route("PUT /update/orders", AccessLevel.CONTROL_PLANE, self._put_orders),
+            Route("GET /update/reports", AccessLevel.CONTROL_PLANE, self._get_reports),
+            Route(r"POST /update/reports/([\w.-]+)", AccessLevel.ANYBODY, self._exchange),
+            Route(r"GET /update/manifest/([\w.-]+)", AccessLevel.ANYBODY, self._get_manifest),
+            Route(r"GET /update/files/([\w.-]+)", AccessLevel.ANYBODY, self._get_files),
         ]
 
     def _put_orders(self, request: Request) -> None:
@@ -56,7 +57,7 @@ class Relay:
     def _get_reports(self, request: Request) -> None:
         """Send a report for every machine of the update. Reports that are old or missing are replaced."""
         if self._current is None:
-            raise Rejected(503, "this control plane has no orders yet")
+            raise RequestError(HTTPStatus.SERVICE_UNAVAILABLE, "this control plane has no orders yet")
         (orders, update) = self._current
         now = time.monotonic()
         reports = {}
@@ -84,20 +85,20 @@ class Relay:
 
     def _get_manifest(self, request: Request, name: str) -> None:
         if self._current is None or self._target(request, name) is None:
-            raise Rejected(403, f"this control plane has no update for {name}")
+            raise RequestError(HTTPStatus.FORBIDDEN, f"this control plane has no update for {name}")
         request.answer_file(self._store.path(self._current[0].manifest))
 
     def _get_files(self, request: Request, name: str) -> None:
         """Send a machine's node tarball. A worker has no key, so its tarball is decrypted here."""
         if self._current is None or (target := self._target(request, name)) is None:
-            raise Rejected(403, f"only {name} may read its files")
+            raise RequestError(HTTPStatus.FORBIDDEN, f"only {name} may read its files")
         with self._store.path(self._current[1].files).open("rb") as file:
             file.seek(target.offset)
             encrypted = file.read(target.size)
         try:
             request.answer(200, decrypt(encrypted, self._key) if target.role == "worker" else encrypted)
         except UpdateError as error:
-            raise Rejected(500, str(error)) from error
+            raise RequestError(HTTPStatus.INTERNAL_SERVER_ERROR, str(error)) from error
 
     def _interval_of(self, target: Target | None) -> float:
         """Only workers report less often in a large cluster. The gates need recent reports of all other machines."""
@@ -107,6 +108,6 @@ class Relay:
         """Return a machine's part of the update, if the request proves that it comes from this machine."""
         target = self._current[1].machines.get(name) if self._current else None
         if target is None or target.role == "worker":
-            return target if request.user == f"system:node:{name}" else None
-        token = request.headers.get("Authorization", "").removeprefix("Bearer ")
+            return target if request.peer.user == f"system:node:{name}" else None
+        token = request.header("Authorization").removeprefix("Bearer ")
         return target if hashlib.sha256(token.encode()).hexdigest() == target.token_digest else None

@@ -1,20 +1,25 @@
-"""Copy entries between control planes. Each one fetches from the others what it lacks."""
+"""Copy entries between control planes. Each control plane pulls from the others what it lacks."""
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from functools import partial
+from http import HTTPStatus
 
 from .client import Client, Unavailable
-from .store import Rejected, Store, parse_entries
+from .store import Entry, RequestError, Store, parse_entries
+
+log = logging.getLogger(__name__)
 
 
 class Replication:
-    """The exchange between one store and its peers.
+    """The exchange between one store and the stores of the other control planes, its peers.
 
-    problems: name of an entry -> why it could not be copied last time
+    Attributes:
+        problems: Name of an entry -> why the last pull could not copy the entry.
     """
 
     def __init__(self, store: Store, peers: Sequence[Client]) -> None:
@@ -23,38 +28,59 @@ class Replication:
         self._lock = threading.Lock()
         self.problems: dict[str, str] = {}
 
-    def fetch(self) -> None:
-        """Copy all later entries of the peers that answer, and blobs that this store has lost."""
-        store = self._store
-        problems = {}
+    def pull(self) -> None:
+        """Copy all newer entries from the peers that answer, and the blobs that this store has lost."""
         with self._lock:
+            problems: dict[str, str] = {}
             for peer in self._peers:
-                try:
-                    entries = parse_entries(peer.send("GET", "/entries"))
-                except (Unavailable, ValueError):
-                    continue
-                for name, entry in entries.items():
-                    if not store.is_later(name, entry) and entry != store.entries[name]:
-                        continue
-                    try:
-                        for digest in entry.blobs:
-                            if not store.path(digest).exists():
-                                store.add(digest, peer.stream("GET", f"/blobs/{digest}"))
-                        store.merge(name, entry)
-                    except (OSError, Rejected) as error:
-                        problems[name] = str(error)
+                problems |= self._pull_from(peer)
+            for name, reason in problems.items() - self.problems.items():
+                log.warning("cannot copy %s from another control plane: %s; trying again", name, reason)
             self.problems = problems
 
-    def spread(self, name: str) -> None:
-        """Wait until all peers that answer have an entry. Raises Rejected if there are peers, and none has it."""
-        written = self._store.entries[name].time
+    def replicate(self, name: str) -> None:
+        """Make all peers that answer pull an entry, and wait for them.
 
-        def has_copy(peer: Client) -> bool:
-            with suppress(Unavailable, KeyError, ValueError):
-                return parse_entries(peer.send("POST", "/entries"))[name].time >= written
-            return False
-
+        Raises:
+            RequestError: There are peers, and none of them has copied the entry.
+        """
+        request_copy = partial(_request_copy, name, self._store.entries[name])
         with ThreadPoolExecutor() as pool:
-            copies = list(pool.map(has_copy, self._peers))
-        if copies and not any(copies):
-            raise Rejected(503, "only this control plane has a copy so far. On the others, run: nodebake status")
+            copied = list(pool.map(request_copy, self._peers))
+        if copied and not any(copied):
+            raise RequestError(
+                HTTPStatus.SERVICE_UNAVAILABLE,
+                f"cannot copy {name} to any other control plane: only this control plane has a copy so far",
+                "On the other control planes, run: sudo nodebake status",
+            )
+
+    def _pull_from(self, peer: Client) -> dict[str, str]:
+        """Copy from one peer. Return name of an entry -> why the entry could not be copied."""
+        try:
+            entries = parse_entries(peer.send("GET", "/entries"))
+        except (Unavailable, ValueError) as error:
+            log.debug("cannot list the content of the control plane %s: %s", peer.address, error)
+            return {}
+        problems = {}
+        for name, entry in entries.items():
+            if self._store.is_newer(name, entry) or entry == self._store.entries[name]:
+                try:
+                    self._copy(peer, name, entry)
+                except (OSError, RequestError) as error:
+                    problems[name] = str(error)
+        return problems
+
+    def _copy(self, peer: Client, name: str, entry: Entry) -> None:
+        for digest in entry.blobs:
+            if not self._store.path(digest).exists():
+                log.debug("copying the blob %s of %s from the control plane %s", digest, name, peer.address)
+                self._store.add(digest, peer.stream("GET", f"/blobs/{digest}"))
+        self._store.merge(name, entry)
+
+
+def _request_copy(name: str, entry: Entry, peer: Client) -> bool:
+    """Make a peer pull. Return whether the peer then has this entry or a newer one."""
+    try:
+        return parse_entries(peer.send("POST", "/entries"))[name].time >= entry.time
+    except (Unavailable, KeyError, ValueError):
+        return False

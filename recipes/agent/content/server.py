@@ -1,241 +1,244 @@
-"""The HTTPS server of the content service: who is asking, what they may do, and how much at a time."""
+"""The HTTPS server of the content service: TLS, client certificates, and limits for connections.
+
+cheroot accepts connections, parses HTTP and decodes request bodies. Two of its parts are replaced, because anybody on
+the network can connect. Its TLS handshake runs in the only thread that accepts connections, so one silent client would
+block all others. Its pool has a fixed number of threads, which a few slow clients would occupy. Here each connection
+gets its own thread, and that thread performs the handshake.
+"""
 
 from __future__ import annotations
 
 import io
-import json
-import re
-import socketserver
+import logging
 import ssl
 import sys
 import threading
 import time
-from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from enum import IntEnum
-from http.server import BaseHTTPRequestHandler
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+from http import HTTPStatus
 from pathlib import Path
-from typing import Any, NamedTuple
-from urllib.parse import parse_qsl, urlsplit
+from typing import Any
 
-from ..protocol.daemons import CONTENT_PORT
-from .client import parts_of
-from .store import Rejected
+from cheroot.server import Gateway, HTTPConnection, HTTPServer
 
-_HANDSHAKE_S = 10
-_IDLE_S = 60
-_CODES = {401: "UNAUTHORIZED", 403: "DENIED", 404: "NAME_UNKNOWN", 413: "DENIED"}  # OCI distribution 1.1
+from .request import AccessLevel, Peer, Request, Route, dispatch
+from .store import RequestError
 
+log = logging.getLogger(__name__)
 
-class Rank(IntEnum):
-    """Kinds of clients. Each may do what the ones before it may do."""
-
-    ANYBODY = 0
-    NODE = 1
-    ADMINISTRATOR = 2
-    CONTROL_PLANE = 3
+_UNTRUSTED_REQUEST_BYTES = 32 << 10  # headers and body together
+_HEADER_BYTES = 64 << 10
+_CHUNK_BYTES = 16 << 20  # cheroot holds each chunk of a body in memory
 
 
-class Route(NamedTuple):
-    """A kind of request. pattern: matches "METHOD /path"; handle() gets the Request and the pattern's groups."""
+@dataclass(frozen=True)
+class Limits:
+    """Limits for connections. Clients below AccessLevel.ADMINISTRATOR are untrusted.
 
-    pattern: str
-    rank: Rank
-    handle: Callable[..., None]
+    Attributes:
+        connections: Open connections of all clients together.
+        connections_per_address: Open connections from one IP address.
+        handshake_s: Seconds for the whole TLS handshake.
+        untrusted_request_s: Seconds in which an untrusted client must send its whole request.
+        idle_s: Seconds for which a client may neither send nor receive.
+    """
+
+    connections: int = 4096
+    connections_per_address: int = 64
+    handshake_s: float = 10
+    untrusted_request_s: float = 10
+    idle_s: float = 60
 
 
-class Slots:
-    """A limit for all clients together, and for each address, so that one client cannot lock the others out."""
+class ConcurrencyLimit:
+    """A limit for all clients together and for each address, so that one client cannot lock the others out.
+
+    The total does not apply to this machine, so that its own commands work during a flood.
+    """
 
     def __init__(self, total: int, per_address: int) -> None:
         self._total = total
         self._per_address = per_address
-        self._taken = Counter[str]()
+        self._active = Counter[str]()
         self._lock = threading.Lock()
 
-    def take(self, address: str) -> bool:
+    def acquire(self, address: str) -> bool:
+        """Count one more use by an IP address. Return False instead if a limit is reached."""
         with self._lock:
-            is_full = self._taken.total() >= self._total and address != "127.0.0.1"
-            if is_full or self._taken[address] >= self._per_address:
+            is_full = self._active.total() >= self._total and address != "127.0.0.1"
+            if is_full or self._active[address] >= self._per_address:
                 return False
-            self._taken[address] += 1
+            self._active[address] += 1
             return True
 
     def release(self, address: str) -> None:
         with self._lock:
-            self._taken[address] -= 1
-            if not self._taken[address]:
-                del self._taken[address]
+            self._active[address] -= 1
+            if not self._active[address]:
+                del self._active[address]
 
 
-class Server(socketserver.ThreadingTCPServer):
-    """The server.
+def tls_context(certificate: str | Path, key: str | Path, client_authorities: Iterable[str | Path]) -> ssl.SSLContext:
+    """Return the server's TLS context. A client may have no certificate, or a certificate from one of these CAs."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.verify_mode = ssl.CERT_OPTIONAL
+    context.num_tickets = 0
+    context.load_cert_chain(certificate, key)
+    for authority in client_authorities:
+        context.load_verify_locations(authority)
+    return context
 
-    admins, nodes: user names whose certificates count. Certificates cannot be revoked, so all others count as none.
+
+class ContentServer(HTTPServer):  # type: ignore[misc]
+    """The server. `prepare()` opens the port, and `serve()` accepts connections until `stop()`.
+
+    Certificates cannot be revoked. So a certificate gives access only while its user name is listed here.
+
+    Args:
+        address: IP address and port to listen on.
+        context: The result of tls_context().
+        routes: The requests that the server answers.
+        admins: User names of the current administrators.
+        nodes: User names of the current nodes.
+        limits: Limits for connections.
     """
 
-    allow_reuse_address = True
-    daemon_threads = True
     request_queue_size = 1024
+    max_request_header_size = _HEADER_BYTES
 
     def __init__(
         self,
-        address: str,
+        address: tuple[str, int],
         context: ssl.SSLContext,
         routes: Sequence[Route],
         admins: Collection[str],
         nodes: Collection[str],
+        limits: Limits,
     ) -> None:
+        super().__init__(address, _Gateway, server_name="nodebake-content")
+        self.requests.min = 0  # start no threads in cheroot's pool
         self.routes = routes
         self._context = context
-        self._connections = Slots(4096, 64)
-        self.ranks = {("front-proxy-ca", "nodebake-content"): Rank.CONTROL_PLANE}  # (issuer, subject) -> rank
-        self.ranks |= {("kubernetes-ca", name): Rank.ADMINISTRATOR for name in admins}
-        self.ranks |= {("kubernetes-ca", name): Rank.NODE for name in nodes}
-        super().__init__((address, CONTENT_PORT), Request)
+        self._limits = limits
+        self._open_connections = ConcurrencyLimit(limits.connections, limits.connections_per_address)
+        # (common name of the issuer, common name of the subject) -> access level
+        self._access = {("front-proxy-ca", "nodebake-content"): AccessLevel.CONTROL_PLANE}
+        self._access |= {("kubernetes-ca", name): AccessLevel.ADMINISTRATOR for name in admins}
+        self._access |= {("kubernetes-ca", name): AccessLevel.NODE for name in nodes}
 
-    def verify_request(self, request: Any, client_address: Any) -> bool:
-        return self._connections.take(client_address[0])
-
-    def finish_request(self, request: Any, client_address: Any) -> None:
+    def process_conn(self, conn: HTTPConnection) -> None:
+        """Start a thread for a new TCP connection, or close the connection if a limit is reached."""
+        address = conn.remote_addr
+        if not self._open_connections.acquire(address):
+            log.debug("closing a new connection from %s: too many connections are open", address)
+            conn.socket.close()
+            return
         try:
-            request.settimeout(_HANDSHAKE_S)
-            with self._context.wrap_socket(request, server_side=True) as connection:
-                super().finish_request(connection, client_address)
+            threading.Thread(target=self._serve_connection, args=(conn,), daemon=True).start()
+        except RuntimeError as error:
+            log.debug("cannot start a thread for a connection from %s: %s", address, error)
+            self._open_connections.release(address)
+            conn.socket.close()
+
+    def error_log(self, msg: str = "", level: int = logging.INFO, traceback: bool = False) -> None:
+        """Log cheroot's errors only for debugging, because anybody on the network could fill the journal with them."""
+        log.debug("cannot serve an HTTP connection: %s", msg, exc_info=sys.exception() if traceback else None)
+
+    def _serve_connection(self, accepted: HTTPConnection) -> None:
+        address = accepted.remote_addr
+        try:
+            accepted.socket.settimeout(self._limits.handshake_s)
+            with self._context.wrap_socket(accepted.socket, server_side=True) as tls:
+                tls.settimeout(self._limits.idle_s)
+                connection = _TlsConnection(self, tls, self._identify(tls, address), self._limits)
+                while connection.communicate():  # answers one request
+                    pass
+        except OSError as error:
+            log.debug("the connection from %s has failed: %s", address, error)
         finally:
-            self._connections.release(client_address[0])
+            self._open_connections.release(address)
 
-    def handle_error(self, request: Any, client_address: Any) -> None:
-        if not isinstance(sys.exception(), OSError):  # anybody on the network can cause those
-            super().handle_error(request, client_address)
+    def _identify(self, tls: ssl.SSLSocket, address: str) -> Peer:
+        certificate = tls.getpeercert() or {}
+        issuer = _common_name(certificate.get("issuer", ()))
+        subject = _common_name(certificate.get("subject", ()))
+        if (issuer, subject) not in self._access:
+            return Peer(address, "", AccessLevel.ANYBODY)
+        return Peer(address, subject, self._access[issuer, subject])
 
 
-class _SmallRequest(io.RawIOBase):
-    """The input of an untrusted client, who could otherwise send huge headers, or one byte in a minute."""
+class _TlsConnection(HTTPConnection):  # type: ignore[misc]
+    """A connection after the TLS handshake."""
 
-    def __init__(self, connection: ssl.SSLSocket) -> None:
-        self._connection = connection
-        self._left = 1 << 15
-        self._end = time.monotonic() + _HANDSHAKE_S
+    def __init__(self, server: ContentServer, tls: ssl.SSLSocket, peer: Peer, limits: Limits) -> None:
+        super().__init__(server, tls)
+        self.peer = peer
+        self.rfile = _BoundedReader(_Input(tls) if peer.is_trusted else _UntrustedInput(tls, limits))
+
+
+class _Gateway(Gateway):  # type: ignore[misc]
+    """Passes each request that cheroot has parsed to its route."""
+
+    def respond(self) -> None:
+        dispatch(Request(self.req, self.req.conn.peer), self.req.server.routes)
+
+
+class _Input(io.RawIOBase):
+    """The bytes that a client sends."""
+
+    def __init__(self, tls: ssl.SSLSocket) -> None:
+        self._tls = tls
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: Any) -> int:
-        if self._left <= 0 or (seconds := self._end - time.monotonic()) <= 0:
-            raise TimeoutError
-        self._connection.settimeout(seconds)
-        count = self._connection.recv_into(buffer)
-        self._connection.settimeout(_IDLE_S)
-        self._left -= count
+        return self._tls.recv_into(buffer)
+
+
+class _UntrustedInput(_Input):
+    """The bytes of an untrusted client, which could otherwise send a huge request, or one byte in a minute."""
+
+    def __init__(self, tls: ssl.SSLSocket, limits: Limits) -> None:
+        super().__init__(tls)
+        self._idle_s = limits.idle_s
+        self._deadline = time.monotonic() + limits.untrusted_request_s
+        self._remaining_bytes = _UNTRUSTED_REQUEST_BYTES
+
+    def readinto(self, buffer: Any) -> int:
+        remaining_s = self._deadline - time.monotonic()
+        if self._remaining_bytes <= 0 or remaining_s <= 0:
+            raise ConnectionAbortedError("the request is too large or too slow")
+        self._tls.settimeout(remaining_s)
+        count = super().readinto(buffer)
+        self._tls.settimeout(self._idle_s)
+        self._remaining_bytes -= count
         return count
 
 
-class Request(BaseHTTPRequestHandler):
-    """One request, and the means to answer it.
+class _BoundedReader(io.BufferedReader):
+    """Limits single reads. cheroot reads chunks, their size lines and trailers with any length that a client sends."""
 
-    user: the name in the client's certificate, if that counts
-    body: the parts of the request's body
-    """
+    def read(self, size: int | None = -1) -> bytes:
+        if size is None or size < 0:
+            raise ValueError("negative Content-Length")
+        if size > _CHUNK_BYTES:
+            raise RequestError(
+                HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
+                f"cannot read the HTTP request: a chunk of its body is larger than {_CHUNK_BYTES >> 20} MiB",
+            )
+        return super().read(size)
 
-    protocol_version = "HTTP/1.1"
-    timeout = _IDLE_S
-    disable_nagle_algorithm = True
-    server: Server
-
-    def setup(self) -> None:
-        super().setup()
-        certificate = self.connection.getpeercert() or {}
-        issuer, subject = (_common_name(certificate.get(field, ())) for field in ("issuer", "subject"))
-        self.rank = self.server.ranks.get((issuer, subject), Rank.ANYBODY)
-        self.user = subject if self.rank else ""
-        if self.rank < Rank.ADMINISTRATOR:
-            self.rfile.close()
-            self.rfile = io.BufferedReader(_SmallRequest(self.connection))
-
-    def _dispatch(self) -> None:
-        self.body = self._read_body()
-        try:
-            target = urlsplit(self.path)
-            self.query = dict(parse_qsl(target.query))
-            for route in self.server.routes:
-                if match := re.fullmatch(route.pattern, f"{self.command} {target.path}"):
-                    if self.rank < route.rank:
-                        raise Rejected(403, f"this needs the certificate of a current {route.rank.name.lower()}")
-                    route.handle(self, *match.groups())
-                    return
-            raise Rejected(404, "not found")
-        except Rejected as error:
-            self._reject(error.status, str(error))
-        except FileNotFoundError:
-            self._reject(404, "not found")
-        except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
-            self._reject(400, "the request is malformed")
-
-    do_GET = do_HEAD = do_POST = do_PUT = do_PATCH = do_DELETE = _dispatch
-
-    def content(self, limit: int = 4 << 20) -> bytes:
-        """Return the whole body. Raises Rejected if it has more bytes than the limit."""
-        content = bytearray()
-        for part in self.body:
-            content += part
-            if len(content) > limit:
-                raise Rejected(413, "the request is too large")
-        return bytes(content)
-
-    def answer(self, status: int = 200, content: bytes = b"", headers: Mapping[str, str] = {}) -> None:
-        self._begin(status, len(content), headers)
-        if self.command != "HEAD":
-            self.wfile.write(content)
-
-    def answer_json(self, value: object) -> None:
-        self.answer(200, json.dumps(value).encode(), {"Content-Type": "application/json"})
-
-    def answer_file(self, path: Path, headers: Mapping[str, str] = {}) -> None:
-        """Send a file, or its end if the client continues a download (RFC 9110, section 14)."""
-        with path.open("rb") as file:
-            wanted = re.fullmatch(r"bytes=(\d{1,15})-", self.headers.get("Range", ""))
-            start = int(wanted[1]) if wanted else 0
-            size = file.seek(0, 2)
-            if start and start >= size:
-                raise Rejected(416, "the file is shorter")
-            extent = {"Content-Range": f"bytes {start}-{size - 1}/{size}"} if start else {}
-            self._begin(206 if start else 200, size - file.seek(start), {**headers, **extent})
-            if self.command != "HEAD":
-                self.wfile.writelines(parts_of(file))
-
-    def log_message(self, format: str, *args: Any) -> None:
-        """Log nothing, because anybody on the network could fill the journal."""
-
-    def _begin(self, status: int, length: int, headers: Mapping[str, str]) -> None:
-        if self.rank >= Rank.ADMINISTRATOR:
-            deque(self.body, maxlen=0)  # clients read the answer only after they have sent everything
-        self.send_response_only(status)
-        ending = {"Connection": "close"} if self.rank < Rank.ADMINISTRATOR or status >= 400 else {}
-        for name, value in {"Content-Length": str(length), **headers, **ending}.items():
-            self.send_header(name, value)
-        self.end_headers()
-
-    def _reject(self, status: int, message: str) -> None:
-        errors = json.dumps({"errors": [{"code": _CODES.get(status, "UNKNOWN"), "message": message}]})
-        self.answer(status, errors.encode(), {"Content-Type": "application/json"})
-
-    def _read_body(self) -> Iterator[bytes]:
-        if self.headers.get("Transfer-Encoding") != "chunked":
-            yield from self._read(int(self.headers.get("Content-Length", 0)))
-            return
-        while (size := int(self.rfile.readline(64), 16)) > 0:
-            yield from self._read(size)
-            self.rfile.readline(2)
-        self.rfile.readline(2)
-
-    def _read(self, size: int) -> Iterator[bytes]:
-        while size > 0:
-            if not (part := self.rfile.read(min(size, 1 << 17))):
-                raise ConnectionResetError
-            size -= len(part)
-            yield part
+    def readline(self, size: int | None = -1) -> bytes:
+        line = super().readline(_HEADER_BYTES if size is None or size < 0 else size)
+        if len(line) >= _HEADER_BYTES:
+            raise ValueError("a line of the request is too long")
+        return line
 
 
 def _common_name(name: Any) -> str:
-    return str(dict(pair for group in name for pair in group).get("commonName", ""))
+    """Return the common name in an issuer or subject of SSLSocket.getpeercert()."""
+    attributes = dict(pair for group in name for pair in group)
+    return str(attributes.get("commonName", ""))

@@ -58,4 +58,10 @@ FIRST_BOOT_RUNTIME = "/run/nodebake"  # in memory: locks, and artifacts that are
 
 # The controller and the content service
 
+CONTENT_CA = "/etc/nodebake/content-ca.crt"  # has signed the certificate of the content service
+CONTENT_CERTIFICATE = "/etc/kubernetes/pki/content.crt"
+CONTENT_KEY = "/etc/kubernetes/pki/content.key"
+CONTENT_STORE = "/var/lib/nodebake-content"
+CONTENT_USERS = "/etc/nodebake/content-users.json"  # the administrators and nodes whose certificates give access
+
 # Updates

@@ -1,0 +1,40 @@
+"""Serve payloads and the parts of update bundles to machines.
+
+Anybody may download them. They contain no readable secret, and machines verify what they receive.
+"""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+
+from .request import AccessLevel, Request, Route
+from .server import ConcurrencyLimit
+from .store import IMAGE, RequestError, Store
+
+
+class PayloadDownloads:
+    """The route for downloads, with a limit for simultaneous downloads."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._downloads = ConcurrencyLimit(total=64, per_address=2)
+        self.routes = [Route(r"GET /payloads/(\w+)", AccessLevel.ANYBODY, self._get_payload)]
+
+    def _get_payload(self, request: Request, digest: str) -> None:
+        if not self._is_public(digest):
+            raise RequestError(HTTPStatus.NOT_FOUND, "this control plane does not have the requested payload")
+        if not self._downloads.acquire(request.peer.address):
+            raise RequestError(
+                HTTPStatus.TOO_MANY_REQUESTS,
+                "cannot send the payload now: too many downloads from this control plane are running",
+                "Try again later",
+            )
+        try:
+            request.answer_file(self._store.path(digest))
+        finally:
+            self._downloads.release(request.peer.address)
+
+    def _is_public(self, digest: str) -> bool:
+        """Return whether a blob belongs to an entry other than a container image."""
+        entries = self._store.entries
+        return any(digest in entry.blobs for name, entry in entries.items() if not name.startswith(IMAGE))

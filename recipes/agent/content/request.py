@@ -1,0 +1,197 @@
+"""Requests to the content service: routing, authorization, and answers."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from enum import IntEnum
+from http import HTTPStatus
+from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import parse_qsl, urlsplit
+
+from cheroot.server import HTTPRequest
+
+from .client import parts_of
+from .store import RequestError
+
+log = logging.getLogger(__name__)
+
+_READ_BYTES = 1 << 17
+_JSON = {"Content-Type": "application/json"}
+_OCI_ERROR_CODES = {403: "DENIED", 404: "NAME_UNKNOWN", 413: "DENIED"}  # OCI distribution specification 1.1
+
+
+class AccessLevel(IntEnum):
+    """Kinds of clients. Each level includes the permissions of the lower levels."""
+
+    ANYBODY = 0
+    NODE = 1
+    ADMINISTRATOR = 2
+    CONTROL_PLANE = 3
+
+
+class Peer(NamedTuple):
+    """The client at the other end of a connection.
+
+    Attributes:
+        address: IP address.
+        user: User name in the client certificate. Empty if the client has no certificate of a current user.
+        access: What the client may do.
+    """
+
+    address: str
+    user: str
+    access: AccessLevel
+
+    @property
+    def is_trusted(self) -> bool:
+        """Return whether the client may send large requests, and several requests on one connection."""
+        return self.access >= AccessLevel.ADMINISTRATOR
+
+
+class Route(NamedTuple):
+    """A kind of request.
+
+    Attributes:
+        pattern: Regular expression for "METHOD /path".
+        access: The lowest level that may send this request.
+        handle: Answers the request. Its arguments are the Request and the groups of the pattern.
+    """
+
+    pattern: str
+    access: AccessLevel
+    handle: Callable[..., None]
+
+
+class Request:
+    """One HTTP request, with methods to answer it.
+
+    Attributes:
+        peer: The client.
+        method: GET, PUT and so on.
+        path: Path of the URL, still percent-encoded.
+        query: Parameters of the URL, name -> value.
+        body: The parts of the body. They can be read only once.
+    """
+
+    def __init__(self, http: HTTPRequest, peer: Peer) -> None:
+        self._http = http
+        target = urlsplit(http.uri.decode("latin-1"))
+        self.peer = peer
+        self.method: str = http.method.decode("latin-1")
+        self.path: str = target.path
+        self.query: dict[str, str] = dict(parse_qsl(target.query))
+        self.body = self._read_body()
+
+    def header(self, name: str) -> str:
+        """Return the value of a header, or "" if the request does not have the header."""
+        return str(self._http.inheaders.get(name.title().encode(), b"").decode("latin-1"))
+
+    def content(self, limit: int = 4 << 20) -> bytes:
+        """Return the whole body.
+
+        Raises:
+            RequestError: The body has more than `limit` bytes.
+        """
+        content = bytearray()
+        for part in self.body:
+            content += part
+            if len(content) > limit:
+                raise RequestError(
+                    HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
+                    f"cannot accept the HTTP request: its body is larger than {limit} bytes",
+                )
+        return bytes(content)
+
+    def answer(self, status: int = HTTPStatus.OK, content: bytes = b"", headers: Mapping[str, str] = {}) -> None:
+        self._send(status, headers, len(content), [content])
+
+    def answer_json(self, value: object) -> None:
+        self.answer(HTTPStatus.OK, json.dumps(value).encode(), _JSON)
+
+    def answer_error(self, status: int, message: str) -> None:
+        """Send an error in the format of the OCI distribution specification."""
+        error = {"code": _OCI_ERROR_CODES.get(status, "UNKNOWN"), "message": message}
+        self.answer(status, json.dumps({"errors": [error]}).encode(), _JSON)
+
+    def answer_file(self, path: Path, headers: Mapping[str, str] = {}) -> None:
+        """Send a file, or its end if the client resumes a download (RFC 9110, section 14)."""
+        byte_range = re.fullmatch(r"bytes=(\d{1,15})-", self.header("Range"))
+        start = int(byte_range[1]) if byte_range else 0
+        with path.open("rb") as file:
+            size = os.fstat(file.fileno()).st_size
+            if not start:
+                self._send(HTTPStatus.OK, headers, size, parts_of(file))
+                return
+            if start >= size:
+                raise RequestError(
+                    HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE,
+                    f"cannot resume the download at byte {start}: the file has only {size} bytes",
+                )
+            file.seek(start)
+            headers = {**headers, "Content-Range": f"bytes {start}-{size - 1}/{size}"}
+            self._send(HTTPStatus.PARTIAL_CONTENT, headers, size - start, parts_of(file))
+
+    def _send(self, status: int, headers: Mapping[str, str], length: int, parts: Iterable[bytes]) -> None:
+        http = self._http
+        log.debug("answering %s %s from %s with HTTP status %d", self.method, self.path, self.peer.address, status)
+        if self.peer.is_trusted:
+            for _ in self.body:  # clients read the answer only after they have sent everything
+                pass
+        if not self.peer.is_trusted or status >= HTTPStatus.BAD_REQUEST:
+            http.close_connection = True  # also keeps cheroot from reading the rest of the body
+        http.status = f"{status:d} {HTTPStatus(status).phrase}".encode()
+        for name, value in {"Content-Length": str(length), **headers}.items():
+            http.outheaders.append((name.encode(), value.encode("latin-1")))
+        http.ensure_headers_sent()
+        if self.method != "HEAD":
+            for part in parts:
+                http.conn.socket.sendall(part)  # http.write() copies the rest of a part after each TLS record
+
+    def _read_body(self) -> Iterator[bytes]:
+        reader = self._http.rfile
+        while part := reader.read(_READ_BYTES):
+            yield part
+        if self._http.chunked_read:
+            for _ in reader.read_trailer_lines():  # otherwise the next request would begin with them
+                pass
+        elif reader.remaining:
+            raise ConnectionResetError("the client has closed the connection before the end of the body")
+
+
+def dispatch(request: Request, routes: Iterable[Route]) -> None:
+    """Answer a request through the first route that matches, or answer with an error."""
+    try:
+        _route(request, routes)
+    except RequestError as error:
+        request.answer_error(error.status, str(error))
+    except FileNotFoundError:
+        request.answer_error(HTTPStatus.NOT_FOUND, "this control plane does not have the requested file")
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        log.debug("cannot parse the request %s %s", request.method, request.path, exc_info=True)
+        request.answer_error(HTTPStatus.BAD_REQUEST, "cannot parse the HTTP request: its content is malformed")
+    except OSError:
+        raise  # not logged, because anybody on the network can break a connection
+    except Exception:
+        log.exception("cannot answer the request %s %s: internal error", request.method, request.path)
+        raise
+
+
+def _route(request: Request, routes: Iterable[Route]) -> None:
+    for route in routes:
+        match = re.fullmatch(route.pattern, f"{request.method} {request.path}")
+        if match is None:
+            continue
+        if request.peer.access < route.access:
+            user = route.access.name.lower().replace("_", " ")
+            raise RequestError(
+                HTTPStatus.FORBIDDEN,
+                f"access denied: this request needs the client certificate of a current {user} of the cluster",
+            )
+        route.handle(request, *match.groups())
+        return
+    raise RequestError(HTTPStatus.NOT_FOUND, "nodebake-content does not support this HTTP method and URL")

@@ -1,0 +1,52 @@
+"""Give control planes access to the whole store: for replication, and for the commands of `nodebake`."""
+
+from __future__ import annotations
+
+import json
+from http import HTTPStatus
+
+from .replication import Replication
+from .request import AccessLevel, Request, Route
+from .store import Store
+
+
+class StoreApi:
+    """The routes for blobs, entries and the store's size."""
+
+    def __init__(self, store: Store, replication: Replication) -> None:
+        self._store = store
+        self._replication = replication
+        self.routes = [
+            Route(r"GET /blobs/(\w+)", AccessLevel.CONTROL_PLANE, self._get_blob),
+            Route(r"PUT /blobs/(\w+)", AccessLevel.CONTROL_PLANE, self._put_blob),
+            Route("GET /entries", AccessLevel.CONTROL_PLANE, self._get_entries),
+            Route("POST /entries", AccessLevel.CONTROL_PLANE, self._pull_entries),
+            Route(r"PUT /entries/([\w./-]+)", AccessLevel.CONTROL_PLANE, self._put_entry),
+            Route("GET /usage", AccessLevel.CONTROL_PLANE, self._get_usage),
+        ]
+
+    def _get_blob(self, request: Request, digest: str) -> None:
+        request.answer_file(self._store.path(digest))
+
+    def _put_blob(self, request: Request, digest: str) -> None:
+        self._store.add(digest, request.body)
+        request.answer(HTTPStatus.CREATED)
+
+    def _get_entries(self, request: Request) -> None:
+        request.answer_json(self._store.entries)
+
+    def _pull_entries(self, request: Request) -> None:
+        """Copy new entries from the other control planes, and then send all entries."""
+        self._replication.pull()
+        self._get_entries(request)
+
+    def _put_entry(self, request: Request, name: str) -> None:
+        digests = json.loads(request.content())
+        self._store.put(name, digests[0], digests)
+        if "spread" in request.query:
+            self._replication.replicate(name)
+        request.answer(HTTPStatus.CREATED)
+
+    def _get_usage(self, request: Request) -> None:
+        usage = {"used": self._store.used(), "limit": self._store.limit, "problems": self._replication.problems}
+        request.answer_json(usage)
