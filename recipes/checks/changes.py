@@ -91,12 +91,19 @@ _NOT_A_SOURCE: Final = frozenset(
 
 
 class RestrictedValues(NamedTuple):
-    """The values that cannot change, or only in some ways, once a cluster is installed from a build."""
+    """The values that cannot change, or only in some ways, once a cluster is installed from a build.
 
-    versions: dict[str, str]  # component -> version
-    settings: dict[str, Any]  # key of the cluster file, with dots -> value
-    machines: dict[str, str]  # name -> role, address, and "etcd" if it is a member
-    objects: dict[str, dict[str, str]]  # title -> immutable field -> keyed digest
+    Attributes:
+        versions: Component -> version.
+        settings: Key of the cluster file, with dots -> value.
+        machines: Machine name -> "ROLE ADDRESS", followed by " etcd" for an etcd member.
+        objects: Title of an object -> immutable field -> keyed digest of its value.
+    """
+
+    versions: dict[str, str]
+    settings: dict[str, Any]
+    machines: dict[str, str]
+    objects: dict[str, dict[str, str]]
 
 
 def versions() -> dict[str, str]:
@@ -110,10 +117,13 @@ def restricted_values(
 ) -> RestrictedValues:
     """Return the values of this build that a running cluster restricts.
 
-    key: 32 secret bytes for the digests.
-    before: the same values of the last build, as parsed JSON, or None.
-
     The result includes objects of earlier builds, because nothing removes them from the cluster.
+
+    Args:
+        cluster: The cluster of this build.
+        versions: Component -> version, from versions().
+        key: 32 secret bytes for the keyed digests.
+        before: The restricted values of the last build as parsed JSON, or None for the first build.
     """
     images = dict.fromkeys(("coredns", "pause"), "any")  # no immutable field contains one of these images
     current = {title(item): dict(_digests(item, key)) for item in objects.other_objects(cluster, images)}
@@ -135,14 +145,24 @@ def restricted_values(
 
 
 def check(cluster: Cluster, before: Mapping[str, Any], now: RestrictedValues, record: Path) -> None:
-    """Raise BakeErrors with every change that a running cluster does not support. record: the file with `before`."""
-    compared = _Comparison(cluster)
+    """Check that a running cluster supports all changes since the last build.
+
+    Args:
+        cluster: The cluster of this build.
+        before: The restricted values of the last build, as parsed JSON.
+        now: The restricted values of this build.
+        record: The file that `before` was read from. The remedy names it.
+
+    Raises:
+        BakeErrors: One error for each unsupported change.
+    """
+    comparison = _Comparison(cluster)
     errors = [
         *_versions(before["versions"], now.versions),
-        *compared.settings(before["settings"], now.settings),
-        *compared.machines(before["machines"], now.machines),
+        *comparison.settings(before["settings"], now.settings),
+        *comparison.machines(before["machines"], now.machines),
     ]
-    errors = errors or list(compared.objects(before["objects"], now.objects))
+    errors = errors or list(comparison.objects(before["objects"], now.objects))
     if errors:
         last = errors[-1]
         remedy = f"{last.remedy}\n  -> If the cluster was never installed: rm {shlex.quote(str(record))}"
@@ -152,7 +172,8 @@ def check(cluster: Cluster, before: Mapping[str, Any], now: RestrictedValues, re
 def _versions(before: Mapping[str, str], now: Mapping[str, str]) -> Iterator[BakeError]:
     """Yield an error for each component whose new minor version is neither the same nor the next one."""
     for name, version in now.items():
-        (old_major, old_minor), (major, minor) = (text.lstrip("v").split(".")[:2] for text in (before[name], version))
+        old_major, old_minor = before[name].lstrip("v").split(".")[:2]
+        major, minor = version.lstrip("v").split(".")[:2]
         if major != old_major or int(minor) - int(old_minor) not in (0, 1):
             yield BakeError(
                 f"cannot change {name} of a running cluster from {before[name]} to {version}",
@@ -186,16 +207,17 @@ class _Comparison:
     def machines(self, before: Mapping[str, str], now: Mapping[str, str]) -> Iterator[BakeError]:
         remedy = f"undo this change, or replace the machine with one that has another name: {PROCEDURES}"
         for name, machine in now.items():
-            if (old := before.get(name, machine)) == machine:
+            old = before.get(name, machine)
+            if old == machine:
                 continue
             (old_role, old_address, *_) = old.split()
             (role, address, *etcd) = machine.split()
             if role != old_role:
-                what = f"cannot change the role of {name} in a running cluster from {old_role} to {role}"
-                yield BakeError(what, where=self._place(name, "role"), remedy=remedy)
+                problem = f"cannot change the role of {name} in a running cluster from {old_role} to {role}"
+                yield BakeError(problem, where=self._place(name, "role"), remedy=remedy)
             elif address != old_address and (etcd or role == "control-plane"):
-                what = f"cannot change the address of {name} in a running cluster from {old_address} to {address}"
-                yield BakeError(what, where=self._place(name, "address"), remedy=remedy)
+                problem = f"cannot change the address of {name} in a running cluster from {old_address} to {address}"
+                yield BakeError(problem, where=self._place(name, "address"), remedy=remedy)
         old_members = _etcd_members(before)
         members = _etcd_members(now)
         if old_members and not set(old_members) & set(members):
@@ -223,12 +245,12 @@ class _Comparison:
     def _place(self, name: str, key: str) -> Location:
         """Return the place of a machine's key in the cluster file."""
         spec, document = self._file
-        for at, node in enumerate(spec.nodes):
+        for index, node in enumerate(spec.nodes):
             if node.name == name:
-                return document.place("nodes", at, key)
-        for at, pool in enumerate(spec.pools):
+                return document.place("nodes", index, key)
+        for index, pool in enumerate(spec.pools):
             if pool.name == name.rpartition("-")[0]:
-                return document.place("pools", at, "firstAddress" if key == "address" else key)
+                return document.place("pools", index, "firstAddress" if key == "address" else key)
         return Location(document.file)
 
     def _place_of_object(self, title: str) -> Location:
@@ -264,7 +286,9 @@ def immutable(item: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
         value: Any = item
         for step in path.split("."):
             value = value.get(step) if isinstance(value, Mapping) else None
-        if (value := default if value is None else value) is not None:
+        if value is None:
+            value = default
+        if value is not None:
             yield path, value
     if kind == "PersistentVolume":
         yield from ((f"spec.{name}", value) for name, value in spec.items() if name not in _NOT_A_SOURCE)

@@ -68,9 +68,18 @@ def check_payload(
 ) -> CheckedPayload:
     """Check a payload: the files that all machines of one role and architecture share.
 
-    images: the images of the payload. Each reference must be a name in one of the image archives.
+    Args:
+        files: All files of the payload.
+        cluster: The cluster that the payload is for.
+        role: The role of the machines that get the payload.
+        arch: The architecture of these machines.
+        images: The images of the payload. Each reference must be a name in one of the image archives.
 
-    Raises BakeErrors with every problem that no machine's node files can solve.
+    Returns:
+        The contents of the payload, and the requirements that are left for check_machine().
+
+    Raises:
+        BakeErrors: One error for each problem that no machine's node files can solve.
     """
     requirements = [
         *chain.from_iterable(requirements_of(file, cluster) for file in files),
@@ -90,7 +99,8 @@ def check_payload(
 def check_machine(payload: CheckedPayload, cluster: Cluster, node: Node, node_files: Sequence[File]) -> None:
     """Check one machine: its node files together with its checked payload.
 
-    Raises BakeErrors with every problem in the two together.
+    Raises:
+        BakeErrors: One error for each missing part, and for each file that is in both.
     """
     contents = _contents_of(node_files)
     machine = _Machine(payload.names | contents.names, {**payload.links, **contents.links}, node_files)

@@ -60,9 +60,9 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
         for item in _of_kind(contents, "DaemonSet")
         if (_namespace(item), _pod(item)[1].get("serviceAccountName")) in enforcers
     ]
-    enforced = cluster.network_policy or cluster.pod_network != "flannel" or enforcing
-    balanced = cluster.service_addresses or _accounts_that_may(contents, "services/status", "update", "patch")
-    routed = cluster.ingress or _accounts_that_may(contents, "ingresses/status", "update", "patch")
+    enforces_policies = cluster.network_policy or cluster.pod_network != "flannel" or enforcing
+    has_load_balancer = cluster.service_addresses or _accounts_that_may(contents, "services/status", "update", "patch")
+    has_ingress = cluster.ingress or _accounts_that_may(contents, "ingresses/status", "update", "patch")
     for manifest in manifests:
         item = manifest.content
         kind = manifest.content["kind"]
@@ -87,13 +87,13 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
                 "may enforce network policies, which the nodes do themselves",
                 "If it does, write networkPolicy: false in the cluster file",
             )
-        if kind == "NetworkPolicy" and not enforced:
+        if kind == "NetworkPolicy" and not enforces_policies:
             yield (
                 manifest,
                 "has no effect: flannel does not enforce network policies",
                 "Remove networkPolicy: false from the cluster file",
             )
-        if kind == "Ingress" and not routed:
+        if kind == "Ingress" and not has_ingress:
             yield (
                 manifest,
                 "has no effect: there is no ingress controller",
@@ -105,7 +105,7 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
                 "will be rejected: the API servers do not allow externalIPs",
                 "Remove externalIPs, and use a Service of type NodePort",
             )
-        if kind == "Service" and spec.get("type") == "LoadBalancer" and not balanced:
+        if kind == "Service" and spec.get("type") == "LoadBalancer" and not has_load_balancer:
             yield (
                 manifest,
                 "gets no address: there is no controller for the type LoadBalancer",
@@ -164,7 +164,9 @@ def _storage_classes(cluster: Cluster, contents: Sequence[Mapping[str, Any]]) ->
     """
     if _accounts_that_may(contents, "storageclasses", "create"):
         return None
-    names = {*cluster.storage_classes, *(("", STORAGE_CLASS) if cluster.local_storage else ())}
+    names = set(cluster.storage_classes)
+    if cluster.local_storage:
+        names |= {"", STORAGE_CLASS}
     for item in _of_kind(contents, "StorageClass"):
         names.add(item["metadata"]["name"])
         if (item["metadata"].get("annotations") or {}).get("storageclass.kubernetes.io/is-default-class") == "true":

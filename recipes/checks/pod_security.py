@@ -110,10 +110,15 @@ _RESTRICTED_CONTAINER: Final = {
 
 
 def forbidden(metadata: Mapping[str, Any], pod: Mapping[str, Any], level: str = "baseline") -> list[str]:
-    """Return the fields of a pod that Pod Security forbids, as `field: value`, and the missing ones that it requires.
+    """Check a pod against one level of Pod Security.
 
-    metadata, pod: metadata and spec of the Pod or pod template.
-    level: baseline or restricted.
+    Args:
+        metadata: The metadata of the Pod or pod template.
+        pod: The spec of the Pod or pod template.
+        level: "baseline" or "restricted".
+
+    Returns:
+        Each forbidden field as `field: value`, and each missing field as `container without field: value`.
     """
     restricted = level == "restricted"
     fields = list(_violations(pod, _RESTRICTED_POD if restricted else _POD_RULES, ""))

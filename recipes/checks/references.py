@@ -80,13 +80,18 @@ _CONSTANT = re.compile(r"^\s*(\w+)=(/[\w./-]+)$", re.MULTILINE)
 class Requirement:
     """Something that a file refers to and that the machine must have.
 
-    any_of: paths on the machine, or full names of images. One of them must exist. An empty tuple is never satisfied.
-    reader: name of a user who must be able to read the one path in any_of. A path that is not in the artifact's own
-    files satisfies this.
+    Attributes:
+        problem: The error message if the requirement is not satisfied.
+        where: Path of the file that has the reference.
+        any_of: Paths on the machine, or full names of images. One of them must exist. An empty tuple is never
+            satisfied.
+        reader: Name of a user who must be able to read the one path in any_of. A path that is not in the artifact's own
+            files satisfies this.
+        remedy: The remedy of the error.
     """
 
-    problem: str  # the error message if it is not satisfied
-    where: str  # the file that refers to it
+    problem: str
+    where: str
     any_of: tuple[str, ...] = ()
     reader: str | None = None
     remedy: str = "add the missing part to the artifact, or correct the reference"
@@ -204,9 +209,11 @@ def _unit(file: File, text: str) -> Iterator[Requirement]:
                 elif unit not in system_list("units") and "%" not in unit:
                     problem = f"{key}= refers to the unit {unit}, which is not in the artifact"
                     yield Requirement(problem, file.path, _unit_paths(unit))
-    credentials = dict(
-        value.strip().partition(":")[::2] for key, _, value in settings if key.strip() == "LoadCredential"
-    )
+    credentials = {}
+    for key, _, value in settings:
+        if key.strip() == "LoadCredential":
+            credential, _, path = value.strip().partition(":")
+            credentials[credential] = path
     for path in credentials.values():
         yield Requirement(f"this file refers to {path}, which is not in the artifact", file.path, (path,))
     for credential in sorted(set(_CREDENTIAL.findall(text)) - set(credentials)):
@@ -216,7 +223,9 @@ def _unit(file: File, text: str) -> Iterator[Requirement]:
     if user == "root" or user not in USERS:
         return
     for key, _, value in settings:
-        for _, path, _ in _PATH.findall(value) if key.startswith("Exec") else ():
+        if not key.startswith("Exec"):
+            continue
+        for _, path, _ in _PATH.findall(value):
             problem = f"this unit runs as the user {user}, who cannot read {path}"
             remedy = "change the file's owner or mode, or use LoadCredential="
             yield Requirement(problem, file.path, (path.rstrip("/"),), reader=user, remedy=remedy)
@@ -232,10 +241,11 @@ def _unit_paths(name: str) -> tuple[str, ...]:
 
 
 def _images(file: File) -> Iterator[tuple[str, str, bool]]:
-    """Yield (kind, reference, always_pulled) of each image in containerd's configuration or in cluster objects.
+    """Find the images in containerd's configuration or in cluster objects.
 
-    kind: a noun for error messages, such as "the sandbox image".
-    always_pulled: whether the kubelet asks a registry for the image each time.
+    Yields:
+        A noun for error messages (such as "the sandbox image"), the image's reference, and whether the kubelet asks a
+            registry for the image at each start.
     """
     if file.data is None:
         return
@@ -254,7 +264,9 @@ def _references(value: Any, field: str = "") -> Iterator[tuple[str, bool]]:
     be in any other field, argument or variable. Such a reference is either one text (see _in_text) or split into
     repository and tag. A CustomResourceDefinition refers to no image.
 
-    field: name of the field, argument or variable that has this value.
+    Args:
+        value: A cluster object, or any part of one, as parsed JSON.
+        field: Name of the field, argument or variable that has this value.
     """
     if isinstance(value, str):
         yield from ((reference, False) for reference in _in_text(value, field))

@@ -52,26 +52,44 @@ _MIN_PASSWORD_LENGTH = 16
 
 @dataclass(frozen=True, slots=True)
 class SecretLocation:
-    """A file that may contain a secret, on machines of one kind. Only its owner may read the file (mode 0600)."""
+    """A file that may contain a secret, on machines of one kind. Only its owner may read the file (mode 0600).
+
+    Attributes:
+        holder: The kind of machine.
+        path: Absolute path of the file on the machine.
+        owner: Name of the user who owns the file.
+        of_all_machines: Whether the file may contain the secrets of all machines that may join.
+    """
 
     holder: Holder
     path: str
     owner: str = "root"
-    of_all_machines: bool = False  # whether the file may contain the secrets of all machines that may join
+    of_all_machines: bool = False
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Kind:
-    """A kind of secret. locations: empty if secrets of this kind never leave the build host."""
+    """A kind of secret.
+
+    Attributes:
+        name: A noun for error messages and documents, such as "bootstrap token".
+        locations: The files that may contain such a secret. Empty if the secret never leaves the build host.
+        per_machine: Whether each machine has its own secret of this kind.
+    """
 
     name: str
     locations: tuple[SecretLocation, ...] = ()
-    per_machine: bool = False  # whether each machine has its own secret of this kind
+    per_machine: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Secret:
-    """One secret of the store. machine: the machine that it was generated for, or None if it belongs to no machine."""
+    """One secret of the store.
+
+    Attributes:
+        kind: Its row in TABLE.
+        machine: Name of the machine that the secret was generated for, or None if it belongs to no machine.
+    """
 
     kind: Kind
     machine: str | None = None
@@ -159,7 +177,9 @@ class Audit:
 
         The contents of files from the download cache are not searched: digests or signatures pin these files.
 
-        name: the payload's name in error messages.
+        Args:
+            files: All files of the payload.
+            name: The payload's name in error messages.
         """
         _raise([error for file in files for error in self._violations(file, {}, None)], name)
 
@@ -174,7 +194,9 @@ class Audit:
     def seed(self, documents: Mapping[str, bytes], machine: Node) -> None:
         """Check that the documents of a seed contain no secret. Every user on the machine can read cloud-init's copies.
 
-        documents: file name -> content, without the tarball.
+        Args:
+            documents: File name -> content, without the node tarball.
+            machine: The machine that the seed is for.
         """
         # Every payload also contains the first-boot program, and is checked with it.
         files = [File(f"/{name}", data=data) for name, data in documents.items() if name != "first-boot"]

@@ -44,7 +44,12 @@ _MASTERS = b"system:masters"  # this group's full control of the cluster cannot 
 
 @dataclass(frozen=True, slots=True)
 class Findings(Generic[T]):
-    """The secrets found in some bytes. secrets: values from SecretIndex. unknown: descriptions of unknown secrets."""
+    """The secrets found in some bytes.
+
+    Attributes:
+        secrets: The known secrets, as the values of a SecretIndex.
+        unknown: Descriptions of unknown secrets, such as "a bootstrap token".
+    """
 
     secrets: frozenset[T]
     unknown: frozenset[str]
@@ -67,7 +72,8 @@ class SecretIndex(Generic[T]):
         unknown: set[str] = set()
         for part, runs in _parts(data, _DEPTH):
             if runs is None:
-                secrets |= (keys := self._keys(part))
+                keys = self._keys(part)
+                secrets |= keys
                 if _DER.search(part) and not keys:
                     unknown.add("a private key (DER)")
                 if part.startswith(b"\x30\x82") and _MASTERS in part:
@@ -78,7 +84,8 @@ class SecretIndex(Generic[T]):
             secrets |= {self.words[word] for word in words if word in self.words}
             unknown.update(self._unknown_credentials(part, words))
             for body in _PEM.findall(part) if runs else ():
-                secrets |= (keys := self._keys(_decoded(body)))
+                keys = self._keys(_decoded(body))
+                secrets |= keys
                 if not keys:
                     unknown.add("a private key (PEM)")
         return Findings(frozenset(secrets), frozenset(unknown))

@@ -24,22 +24,25 @@ TOO_MANY_REQUESTS = "nodebake-too-many-csrs"
 def rbac_objects(cluster: Cluster, admins: Iterable[str]) -> list[Object]:
     """Return the roles and bindings, which are applied before everything else.
 
-    admins: user names of the administrators' current certificates (Secrets.admin_user).
+    Args:
+        cluster: The cluster that the objects are for.
+        admins: User names of the administrators' current certificates (Secrets.admin_user).
     """
-    return [
-        *_bindings(cluster, admins),
-        *_joining(),
-        *_controller(),
-        *_updates(),
-        *(_flannel() if cluster.pod_network == "flannel" else ()),
-    ]
+    objects = [*_bindings(cluster, admins), *_joining(), *_controller(), *_updates()]
+    if cluster.pod_network == "flannel":
+        objects += _flannel()
+    return objects
 
 
 def other_objects(cluster: Cluster, image: Mapping[str, str]) -> list[Object]:
     """Return all other objects in the order in which they can be applied: the cluster's, then the operator's.
 
-    image: name -> reference of the images in the payload.
-    Raises BakeErrors if there are mistakes in extraObjects.
+    Args:
+        cluster: The cluster that the objects are for.
+        image: Name -> reference of the images in the payload.
+
+    Raises:
+        BakeErrors: There are mistakes in extraObjects.
     """
     return [
         *_namespaces(),
@@ -57,7 +60,8 @@ def kubelet_serving_ca(certificate: bytes) -> list[Object]:
     Every service account may read the ConfigMap. The certificate is public, and programs in other namespaces need a
     copy of the certificate.
 
-    certificate: PEM.
+    Args:
+        certificate: The CA certificate in PEM.
     """
     name = "kubelet-serving-ca"
     namespace = "kube-system"
@@ -97,8 +101,11 @@ def encryption_configuration(keys: Mapping[int, bytes]) -> Object:
     Secrets that were stored unencrypted stay readable. The alternatives are worse: AES-GCM needs a new key after
     200,000 writes, and AES-CBC is not authenticated.
 
-    keys: number -> key of 32 bytes. The first key encrypts, all keys decrypt.
-    Raises ValueError if a key has another length.
+    Args:
+        keys: Number -> key of 32 bytes. The first key encrypts, and all keys decrypt.
+
+    Raises:
+        ValueError: A key has another length.
     """
     named = []
     for number, key in keys.items():
@@ -222,22 +229,22 @@ def _updates() -> list[Object]:
     """Return the permissions with which control planes lead an update."""
     name = "nodebake:update"
     namespace = "kube-system"
-    everywhere = [
+    cluster_rules = [
         rule("", "nodes", "get list patch"),
         rule("", "pods", "list"),
         rule("", "pods/eviction", "create"),
         rule("policy", "poddisruptionbudgets", "list"),
         {"nonResourceURLs": ["/metrics"], "verbs": ["get"]},
     ]
-    in_namespace = [
+    namespace_rules = [
         rule("", "configmaps", "create"),
         rule("", "configmaps", "get update", resourceNames=["nodebake-update"]),
         rule("", "events", "create patch"),
     ]
     return [
-        resource(f"{RBAC}/v1", "ClusterRole", name, rules=everywhere),
+        resource(f"{RBAC}/v1", "ClusterRole", name, rules=cluster_rules),
         _cluster_binding("update", name, "User", name),
-        resource(f"{RBAC}/v1", "Role", name, namespace=namespace, rules=in_namespace),
+        resource(f"{RBAC}/v1", "Role", name, namespace=namespace, rules=namespace_rules),
         _role_binding(name, namespace, "User", name),
     ]
 
@@ -396,13 +403,15 @@ def corefile(cluster: Cluster) -> str:
         "reload",
         "loadbalance",
     ]
-    blocks = [
-        (" ".join(f"{zone}:53" for zone in cluster_zones), cluster_names),
-        (".:53", ["errors", *other_names, "loadbalance"]),
-    ]
-    return (
-        "\n".join("\n".join([f"{zones} {{", *(f"    {line}" for line in lines), "}"]) for zones, lines in blocks) + "\n"
-    )
+    cluster_block = _server_block(cluster_zones, cluster_names)
+    other_block = _server_block(["."], ["errors", *other_names, "loadbalance"])
+    return cluster_block + other_block
+
+
+def _server_block(zones: Iterable[str], lines: Iterable[str]) -> str:
+    keys = " ".join(f"{zone}:53" for zone in zones)
+    body = "".join(f"    {line}\n" for line in lines)
+    return f"{keys} {{\n{body}}}\n"
 
 
 def _coredns(cluster: Cluster, image: str) -> list[Object]:
@@ -479,7 +488,7 @@ def _coredns_pod(image: str, selector: Mapping[str, str], pods: int) -> Object:
     def probe(path: str, port: str, **fields: int) -> Object:
         return {"httpGet": {"path": path, "port": port, "scheme": "HTTP"}, **fields}
 
-    lost = [
+    node_failures = [
         {"key": f"node.kubernetes.io/{state}", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 30}
         for state in ("not-ready", "unreachable")
     ]
@@ -490,7 +499,7 @@ def _coredns_pod(image: str, selector: Mapping[str, str], pods: int) -> Object:
         "nodeSelector": {"kubernetes.io/os": "linux"},
         "tolerations": [
             {"key": "node-role.kubernetes.io/control-plane", "operator": "Exists", "effect": "NoSchedule"},
-            *lost,
+            *node_failures,
         ],
         # Two replicas never run on the same machine, not even while only one machine has joined.
         "topologySpreadConstraints": [

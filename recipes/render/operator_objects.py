@@ -50,7 +50,8 @@ OWN_GROUPS = frozenset(
 def schema_error(candidate: Object) -> str | None:
     """Return why Kubernetes would reject this object, or None. Objects of other API groups (CRDs) are not checked.
 
-    candidate: an object with a valid apiVersion and kind.
+    Args:
+        candidate: An object with a valid apiVersion and kind.
     """
     group = candidate["apiVersion"].rpartition("/")[0]
     return _schema_error(json.dumps(candidate)) if group in OWN_GROUPS else None
@@ -73,14 +74,19 @@ def _schema_error(text: str) -> str | None:
 
 
 def load(files: Iterable[Path]) -> list[Object]:
-    """Return the operator's objects. Raises BakeErrors like read()."""
+    """Return the operator's objects.
+
+    Raises:
+        BakeErrors: One error for each mistake, with its location.
+    """
     return [manifest.content for manifest in read(files)[0]]
 
 
 def read(files: Iterable[Path]) -> tuple[list[Manifest], list[str]]:
     """Return the objects in the operator's manifests, and warnings.
 
-    Raises BakeErrors with all mistakes and their locations.
+    Raises:
+        BakeErrors: One error for each mistake, with its location.
     """
     valid_manifests: list[Manifest] = []
     warnings: list[str] = []
@@ -114,7 +120,8 @@ def _shape_error(candidate: Any) -> str | None:
     if not isinstance(candidate, dict):
         return "it must be a mapping"
     for field, pattern in (("apiVersion", _API_VERSION), ("kind", _KIND)):
-        if not isinstance(value := candidate.get(field), str):
+        value = candidate.get(field)
+        if not isinstance(value, str):
             return f"{field} is missing"
         if not pattern.fullmatch(value):  # the validator builds file names from both
             return f"{field} has an invalid format"

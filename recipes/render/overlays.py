@@ -84,8 +84,15 @@ def packages(cluster: Cluster, role: Role, root: Path = OVERLAYS) -> dict[str, l
 def payload(cluster: Cluster, role: Role, arch: str, image: Mapping[str, str], root: Path = OVERLAYS) -> list[File]:
     """Render all layers of a role, add the agent, and return the files sorted by path.
 
-    image: name -> reference of the images in the payload.
-    Raises BakeError like render().
+    Args:
+        cluster: The cluster that the payload is for.
+        role: The role of the machines that get the payload.
+        arch: The architecture of these machines.
+        image: Name -> reference of the images in the payload.
+        root: The folder with the layers.
+
+    Raises:
+        BakeError: A layer is missing, or a template cannot be rendered.
     """
     context = {"cluster": cluster, "sizing": sizing.for_cluster(cluster), "role": role, "arch": arch, "image": image}
     files = {file.path: file for layer in layers(cluster, role) for file in render(root / layer, context)}
@@ -112,11 +119,17 @@ def node_files(
 ) -> list[File]:
     """Render the configuration that belongs to the node files of a machine.
 
-    generated: when the machine's keys were generated (ISO 8601, UTC).
-    install_by: until when the machine may join (ISO 8601, UTC).
-    fetch: how the machine gets its payload from a server, or None if the payload comes with its media.
-    generation: number of the build's version of the cluster. Only etcd members need it.
-    Raises BakeError like render().
+    Args:
+        cluster: The cluster that the machine belongs to.
+        node: The machine.
+        generated: When the machine's keys were generated (ISO 8601, UTC).
+        install_by: Until when the machine may join (ISO 8601, UTC).
+        fetch: How the machine gets its payload from a server, or None if the payload comes with its media.
+        generation: Number of the build's version of the cluster. Only etcd members need it.
+        root: The folder with the layers.
+
+    Raises:
+        BakeError: The layer is missing, or a template cannot be rendered.
     """
     return render(
         root / PER_NODE,
@@ -144,7 +157,8 @@ def render(tree: Path, context: Mapping[str, Any]) -> list[File]:
       The umask of the checkout does not matter.
     - Symbolic links stay links.
 
-    Raises BakeError with the location if a template cannot be rendered, or if the tree does not exist.
+    Raises:
+        BakeError: The tree does not exist, or a template cannot be rendered. The error has the location.
     """
     environment = _environment(tree)
     files: list[File] = []
@@ -154,7 +168,7 @@ def render(tree: Path, context: Mapping[str, Any]) -> list[File]:
             files.append(File(path=f"/{name}", link=str(path.readlink())))
             continue
         target = f"/{name.removesuffix('.j2')}"
-        mode = 0o755 if path.stat().st_mode & 0o100 else 0o600 if _ROOT_ONLY.fullmatch(target) else 0o644
+        mode = _mode(path, target)
         if path.suffix != ".j2":
             files.append(File(path=target, data=path.read_bytes(), mode=mode))
             continue
@@ -162,6 +176,15 @@ def render(tree: Path, context: Mapping[str, Any]) -> list[File]:
         if text.strip():
             files.append(File(path=target, data=text.encode(), mode=mode))
     return sorted(files, key=lambda file: file.path)
+
+
+def _mode(source: Path, target: str) -> int:
+    """Return the permissions that a file of a tree gets at its path on the machine."""
+    if source.stat().st_mode & 0o100:
+        return 0o755
+    if _ROOT_ONLY.fullmatch(target):
+        return 0o600
+    return 0o644
 
 
 def _walk(tree: Path) -> list[Path]:

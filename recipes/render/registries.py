@@ -24,7 +24,8 @@ _CERTS = "/etc/containerd/certs.d"
 def registry_files(cluster: Cluster) -> list[File]:
     """Return containerd's hosts.toml and CA certificate for each registry. None of them is secret.
 
-    Raises BakeError if a CA certificate cannot be read or is not PEM.
+    Raises:
+        BakeError: A CA certificate cannot be read, or is not PEM.
     """
     files = []
     for registry in cluster.registries:
@@ -35,13 +36,16 @@ def registry_files(cluster: Cluster) -> list[File]:
         server = server_of(registry.host)
         # containerd tries the registry itself after all mirrors. Its settings are top-level keys, so they have to come
         # before the first TOML table.
-        lines = [f"server = {quoted(f'https://{server}')}", *([f"ca = {quoted(ca)}"] if ca else [])]
+        lines = [f"server = {quoted(f'https://{server}')}"]
+        if ca:
+            lines.append(f"ca = {quoted(ca)}")
         lines += _control_planes(cluster, 0)
         for url in registry.mirrors:
             lines += ["", f"[host.{quoted(url)}]", '  capabilities = ["pull", "resolve"]']
             if re.search(r"/v2(/|$)", urlsplit(url).path):  # a proxy project: containerd must not append /v2
                 lines.append("  override_path = true")
-            lines += [f"  ca = {quoted(ca)}"] if ca else []
+            if ca:
+                lines.append(f"  ca = {quoted(ca)}")
         files.append(File(f"{folder}/hosts.toml", data="\n".join([*lines, ""]).encode()))
     return files
 

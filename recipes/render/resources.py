@@ -15,7 +15,7 @@ LOW_PORTS = {"name": "net.ipv4.ip_unprivileged_port_start", "value": "0"}  # a p
 def resource(
     api: str, kind: str, name: str, *, namespace: str | None = None, labels: Mapping[str, str] = {}, **fields: Any
 ) -> Object:
-    """Return an object with Nodebake's labels. fields: those beside `metadata`, such as spec"""
+    """Return an object with Nodebake's labels. Further keyword arguments become top-level fields, such as spec."""
     metadata: Object = {"name": name, "labels": {**LABELS, **labels}}
     if namespace is not None:
         metadata["namespace"] = namespace
@@ -23,5 +23,12 @@ def resource(
 
 
 def rule(group: str, resources: str, verbs: str, **names: list[str]) -> Object:
-    """Return a rule of a role. resources, verbs: separated by spaces"""
+    """Return a rule of a role.
+
+    Args:
+        group: The API group. "" is the core group.
+        resources: Names of resources, separated by spaces.
+        verbs: Verbs, separated by spaces.
+        **names: Further fields of the rule, such as resourceNames.
+    """
     return {"apiGroups": [group], "resources": resources.split(), "verbs": verbs.split(), **names}

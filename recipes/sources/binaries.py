@@ -65,15 +65,23 @@ def obtain(
 def obtain_all(
     components: Iterable[Component], arch: Arch, build_host: BuildHost, *, headers: HeadersDirectory = None
 ) -> dict[str, list[Fetched]]:
-    """Return the files of each component, in the cache: component name -> files.
+    """Obtain the files of components, by downloading or by compiling them.
 
     Cached and downloadable files are obtained first. If other components remain, the toolchain is checked for all of
     them before the first one is compiled. The source of each component is stored with the cluster, so that later runs
-    use the same source. Components without Go modules are whole images. They are skipped here, see images.py.
+    use the same source.
 
-    headers: directory with libseccomp's headers, or a function that returns it and is called only if needed
+    Args:
+        components: The components. Those without Go modules are whole images, and are skipped (see images.py).
+        arch: The architecture of the machines.
+        build_host: Provides the cache and the download settings.
+        headers: Directory with libseccomp's headers, or a function that returns it and is called only if needed.
 
-    Raises BakeError if a component can neither be downloaded nor built.
+    Returns:
+        Component name -> its files in the cache.
+
+    Raises:
+        BakeError: A component can neither be downloaded nor built.
     """
     files: dict[str, list[Fetched]] = {}
     to_build: list[_Target] = []
@@ -129,7 +137,8 @@ def _build_all(builds: Sequence[_ModuleBuild], build_host: BuildHost) -> Iterato
 def check_toolchain(components: Iterable[Component], arch: Arch) -> None:
     """Check that the build host can build these components. This takes less than a second.
 
-    Raises BakeError if Go or a needed C compiler is missing.
+    Raises:
+        BakeError: Go or a required C compiler is missing.
     """
     recipes = [component.modules for component in components if component.modules is not None]
     if recipes:
@@ -178,7 +187,8 @@ class _Target:
     def download(self) -> list[Fetched] | None:
         """Download the files of upstream's release. Return None if the files have to be built from Go modules.
 
-        Raises BakeError if the download fails and the cluster must use the release.
+        Raises:
+            BakeError: The download fails, and the cluster must use the release.
         """
         if self.source == "modules":
             return None
@@ -200,8 +210,9 @@ class _Target:
     def keep(self, digests: Mapping[str, str], toolchain: str = "") -> list[Fetched]:
         """Store the source and the digests of the files with the cluster. Return the files.
 
-        digests: file -> SHA-256
-        toolchain: identity of the toolchain that built the files; empty for a release
+        Args:
+            digests: File name -> SHA-256 in hex.
+            toolchain: Identity of the toolchain that built the files. Empty for a release.
         """
         source: Source = "modules" if toolchain else "release"
         previous = self.remembered.get("source", source)
@@ -251,7 +262,9 @@ class _Target:
 class _ModuleBuild:
     """The build of one component from Go modules, with the toolchain of the build host.
 
-    headers: see obtain_all()
+    Args:
+        target: The component and its architecture.
+        headers: See obtain_all().
     """
 
     def __init__(self, target: _Target, headers: HeadersDirectory) -> None:
@@ -293,7 +306,8 @@ class _ModuleBuild:
     def run(self, compiled: Callable[[], None]) -> list[Fetched]:
         """Build the files. Compare them with the pins and with earlier builds for this cluster.
 
-        Raises BakeError if the build fails or if the files differ.
+        Raises:
+            BakeError: The build fails, or the files differ.
         """
         title = self._target.title
         identity = self._identity
@@ -328,7 +342,8 @@ class _ModuleBuild:
 def build_for_pins(component: Component, arch: Arch, build_host: BuildHost) -> tuple[str, dict[str, str]]:
     """Build a component from Go modules without changing the source that is stored for the cluster.
 
-    Return the identity of the toolchain, and the digests of the files: file -> SHA-256.
+    Returns:
+        The identity of the toolchain, and the digests of the files: file name -> SHA-256 in hex.
     """
     with build_host.cache.temporary_folder() as folder, ExitStack() as stack:
         choices = StateFile(folder / "choices.json")
@@ -393,11 +408,15 @@ def _download_release(component: Component, arch: Arch, build_host: BuildHost) -
 
 
 def _unpack_layers(layers: Sequence[Blob], members: Mapping[str, str], cache: Cache) -> dict[str, str]:
-    """Copy files from an image into the cache. Return their digests: file -> SHA-256.
+    """Copy files from an image into the cache. If several layers contain a file, the uppermost layer wins.
 
-    If several layers contain a file, the uppermost layer wins.
+    Args:
+        layers: The image's layers, lowest first.
+        members: Path in the image -> file name.
+        cache: Receives the files.
 
-    members: path in the image -> file
+    Returns:
+        File name -> SHA-256 in hex.
     """
     digests: dict[str, str] = {}
     for layer in reversed(layers):
@@ -472,8 +491,8 @@ def _check_version(component: Component, name: str, program: Path) -> None:
     arguments = component.modules.version_arguments.get(name, ("--version",)) if component.modules else ()
     if not arguments:
         return
-    done = subprocess.run([program, *arguments], capture_output=True, text=True, check=False, env={}, timeout=60)
-    output = (done.stdout + done.stderr).strip()
+    result = subprocess.run([program, *arguments], capture_output=True, text=True, check=False, env={}, timeout=60)
+    output = (result.stdout + result.stderr).strip()
     number = component.version.removeprefix("v")
     if not re.search(rf"(?<![\d.]){re.escape(number)}(?![\d.])", output):
         reported = output.partition("\n")[0]

@@ -46,7 +46,9 @@ class Cache:
     def add(self, temp: Path, sha256: str) -> Path:
         """Move a file into the cache, and return its new path. The cache may already have the same file.
 
-        sha256: digest that the caller has just computed from the file
+        Args:
+            temp: The complete file. It does not exist afterwards.
+            sha256: The digest (hex) that the caller has just computed from the file.
         """
         path = self.path(sha256)
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -74,7 +76,8 @@ class Cache:
     def temporary(self) -> Iterator[Path]:
         """Create an empty file on the file system of the cache. It is removed at the end unless it was moved.
 
-        Raises BakeError if the disk is full or not writable, see disk_errors().
+        Raises:
+            BakeError: The disk is full or not writable.
         """
         handle, name = tempfile.mkstemp(dir=self._temporary_root())
         os.close(handle)
@@ -89,7 +92,8 @@ class Cache:
     def temporary_folder(self) -> Iterator[Path]:
         """Create an empty directory on the file system of the cache. It is removed at the end.
 
-        Raises BakeError if the disk is full or not writable, see disk_errors().
+        Raises:
+            BakeError: The disk is full or not writable.
         """
         with disk_errors(self.root), tempfile.TemporaryDirectory(dir=self._temporary_root()) as name:
             yield Path(name)
@@ -115,5 +119,9 @@ def _remove_stale(folder: Path) -> None:
     """Remove the temporary files of killed runs."""
     for path in folder.iterdir():
         with contextlib.suppress(OSError):
-            if time.time() - path.lstat().st_mtime > STALE:
-                shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()
+            if time.time() - path.lstat().st_mtime <= STALE:
+                continue
+            if path.is_dir() and not path.is_symlink():
+                shutil.rmtree(path)
+            else:
+                path.unlink()

@@ -22,15 +22,20 @@ Install = Literal["bin", "cni", "image"]
 class Release:
     """Upstream's release of a component. Component.fill() replaces the placeholders in url, image and member.
 
-    sha256: for a URL, architecture -> file -> digest, with "" as the file if the digest is that of the downloaded file
-        or archive; for an image, the digest of its index
+    Attributes:
+        sha256: For a URL: architecture -> file name -> digest in hex. The file name "" stands for the downloaded file
+            or archive itself. For an image: the digest of its index. Empty if the component has no release.
+        url: Where to download a file or an archive.
+        image: Reference of an image that contains the files.
+        member: Path in the archive or image, usually with {file}.
+        checksums: URL of upstream's list of digests, for `doit bump`.
     """
 
-    sha256: Mapping[Arch, Mapping[str, str]] | str = ""  # empty if the component has no release
+    sha256: Mapping[Arch, Mapping[str, str]] | str = ""
     url: str | None = None
     image: str | None = None
-    member: str | None = None  # path in the archive or image, usually with {file}
-    checksums: str | None = None  # URL of upstream's list of digests, for `doit bump`
+    member: str | None = None
+    checksums: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,14 +69,24 @@ class Component:
         return tuple(self.modules.packages) if self.modules else ()
 
     def fill(self, template: str, **values: str) -> str:
-        """Replace the placeholders in a template of components.yaml. values: arch and file, where they are needed."""
+        """Replace the placeholders in a template of components.yaml.
+
+        Args:
+            template: Text with {version}, {number} (the version without "v"), {major}, {minor}, {arch} or {file}.
+            **values: `arch` and `file`, if the template uses them.
+        """
         number = self.version.removeprefix("v")
-        major, minor, *_ = (*number.split("."), "")
+        major, _, rest = number.partition(".")
+        minor = rest.partition(".")[0]
         return template.format(version=self.version, number=number, major=major, minor=minor, **values)
 
 
 def load_components(path: Path = COMPONENTS) -> dict[str, Component]:
-    """Return all components by name, in the order of the file. Raises BakeError if the file is malformed."""
+    """Return all components by name, in the order of the file.
+
+    Raises:
+        BakeError: The file is malformed.
+    """
     try:
         entries = yaml.load(path.read_text(encoding="utf-8"), Loader=LOADER)  # noqa: S506 - safe
         return {name: _component(name, entry) for name, entry in entries.items()}

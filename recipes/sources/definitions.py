@@ -25,16 +25,20 @@ _SECTION = "definitions"  # of choices.json
 def obtain(component: Component, build_host: BuildHost) -> Fetched:
     """Return a cached file with the definitions, as a Kubernetes List in JSON.
 
-    Raises BakeError if Go is missing or the module does not match go.sum, and Unreachable if the download fails.
+    Raises:
+        Unreachable: The module cannot be downloaded.
+        BakeError: Go is missing, or the module does not match go.sum.
     """
     main = MODULES / component.name
     cache = build_host.cache
     key = " ".join([*component.definitions, hash_file(main / "go.sum")])
     sha256 = build_host.choices.get(_SECTION, key)
     if sha256 is None or cache.find(sha256) is None:
-        module, below = component.definitions
+        module, subfolder = component.definitions
         with cache.temporary_folder() as scratch:
-            files = sorted((golang.module_folder(main, module, scratch, title=component.name) / below).glob("*.yaml"))
+            files = sorted(
+                (golang.module_folder(main, module, scratch, title=component.name) / subfolder).glob("*.yaml")
+            )
             items = [item for file in files for item in yaml.load_all(file.read_bytes(), Loader=LOADER)]
             for item in items:
                 item.pop("status", None)  # the API server writes it
@@ -47,7 +51,11 @@ def obtain(component: Component, build_host: BuildHost) -> Fetched:
 
 
 def read(files: Iterable[Fetched]) -> dict[str, list[Object]]:
-    """Return the definitions among the files of components, by component. Raises BakeError if a file has changed."""
+    """Return the definitions among the files of components: component name -> objects.
+
+    Raises:
+        BakeError: A file has changed in the cache.
+    """
     by_component = {}
     for file in files:
         if file.name == NAME:

@@ -44,12 +44,19 @@ def fetch(
 
     An interrupted download is resumed, also by a later run.
 
-    digest: "sha256:<hex>" or "sha512:<hex>"
-    title: name of the file in messages; default: the last part of the URL's path
-    headers: request headers, also sent to a mirror; a redirect to another origin drops "Authorization"
-    limit: maximum size in bytes
+    Args:
+        url: The upstream URL.
+        digest: "sha256:<hex>" or "sha512:<hex>".
+        build_host: Provides the cache and the mirror.
+        title: Name of the file in messages. The default is the last part of the URL's path.
+        headers: Request headers, also sent to a mirror. A redirect to another origin drops "Authorization".
+        limit: Maximum size in bytes.
 
-    Raises Unreachable, NotServed or WrongBytes. Raises BakeError if the digest is malformed or the mirror is invalid.
+    Raises:
+        Unreachable: The host does not answer.
+        NotServed: The host or the mirror does not have the file.
+        WrongBytes: The file is too large, or has another digest.
+        BakeError: The digest is malformed, or the mirror is invalid.
     """
     algorithm, expected = _parse_digest(digest, url)
     cache = build_host.cache
@@ -106,8 +113,9 @@ def mirror_url(url: str, mirror: str | None) -> str | Path:
     Without a mirror, the result is the upstream URL. For the mirror URL M, https://HOST/PATH becomes M/HOST/PATH.
     For a mirror directory, the result is the Path of the file below that directory.
 
-    Raises BakeError if the mirror URL is malformed or contains a password, if the mirror directory does not exist, or
-    if the path contains "..".
+    Raises:
+        BakeError: The mirror URL is malformed or contains a password, the mirror directory does not exist, or the path
+            contains "..".
     """
     if mirror is None:
         return url
@@ -130,8 +138,8 @@ def mirror_url(url: str, mirror: str | None) -> str | Path:
         raise BakeError('cannot read from the mirror directory: the URL contains ".."', where=url)
     directory = Path(mirror.removeprefix("file://")).expanduser()
     if not directory.is_dir():
-        what = "cannot use mirror=: it is neither a URL nor an existing directory"
-        raise BakeError(what, where=mirror, remedy=remedy)
+        problem = "cannot use mirror=: it is neither a URL nor an existing directory"
+        raise BakeError(problem, where=mirror, remedy=remedy)
     return directory / parts.netloc / path
 
 
@@ -142,9 +150,11 @@ class _Download:
     A JSON file beside the partial file holds the URL and the server's ETag or Last-Modified header. They tell a later
     attempt whether the server still has the same file, so that the download can be resumed.
 
-    partial: path of the partial file
-    algorithm: "sha256" or "sha512"
-    expected: expected digest in hex, or empty if it is not known
+    Attributes:
+        partial: Path of the partial file.
+        algorithm: "sha256" or "sha512".
+        expected: The expected digest in hex, or empty if it is not known.
+        limit: Maximum size in bytes.
     """
 
     url: str
@@ -163,7 +173,10 @@ class _Download:
     def run(self) -> str:
         """Download the whole file. Return the digest (hex) of the received bytes.
 
-        Raises Unreachable, NotServed or WrongBytes.
+        Raises:
+            Unreachable: The host does not answer.
+            NotServed: The host does not have the file.
+            WrongBytes: The file is too large.
         """
         remedies = {401: "use a mirror that needs no password: Nodebake never sends one to a mirror"}
         http = HttpClient(
@@ -179,8 +192,10 @@ class _Download:
                     size = self.partial.stat().st_size if self.partial.exists() else 0
                     # Only a whole chunk counts as progress. Otherwise a server that sends a few bytes per attempt
                     # would keep this loop running forever.
-                    progressed = size >= best_size + NETWORK_CHUNK
-                    best_size, attempts = (size, 1) if progressed else (best_size, attempts + 1)
+                    if size >= best_size + NETWORK_CHUNK:
+                        best_size = size
+                        attempts = 0
+                    attempts += 1
                     http.wait(attempts, error)
                     continue
                 if actual != self.expected and self.resumed:  # the older part may be wrong: download all of it again

@@ -76,11 +76,13 @@ class Go:
 class CCompiler:
     """A C compiler that can link statically.
 
-    identity: version and a digest of the compiler, the linker and STATIC_PARTS
+    Attributes:
+        program: Name of the compiler on PATH.
+        identity: Its version, and a digest of compiler, linker and STATIC_PARTS: "gcc 12.2.0 (3f2a9c01d4e5)".
     """
 
     program: str
-    identity: str  # "gcc 12.2.0 (3f2a9c01d4e5)"
+    identity: str
 
 
 def native_arch() -> Arch | None:
@@ -93,7 +95,8 @@ def native_arch() -> Arch | None:
 def find_go() -> Go:
     """Return the first Go that is new enough: on PATH, or in the directory of the running Python.
 
-    Raises BakeError if there is none.
+    Raises:
+        BakeError: The build host has no such Go.
     """
     candidates = [shutil.which("go"), shutil.which("go", path=str(Path(sys.executable).parent))]
     unsuitable = []
@@ -114,7 +117,8 @@ def find_go() -> Go:
 def find_c_compiler(arch: Arch) -> CCompiler:
     """Return a C compiler for arch, after a test that it can link a static program.
 
-    Raises BakeError if the compiler is missing or if the test fails.
+    Raises:
+        BakeError: The compiler is missing, or the test fails.
     """
     if arch == native_arch():
         program = "gcc"
@@ -149,8 +153,10 @@ def find_c_compiler(arch: Arch) -> CCompiler:
 def library_identity(headers: Path, name: str, arch: Arch) -> str:
     """Return the version and a digest of a static library: "libseccomp 2.5.4 (1b2c3d4e5f60)".
 
-    Programs that link the library have this text in the identity of their toolchain. Raises BakeError if the library
-    is not in the headers directory.
+    Programs that link the library have this text in the identity of their toolchain.
+
+    Raises:
+        BakeError: The library is not in the headers directory.
     """
     folder = headers / "usr/lib" / TRIPLETS[arch]
     try:
@@ -165,8 +171,11 @@ def library_identity(headers: Path, name: str, arch: Arch) -> str:
 class Toolchain:
     """The tools that build Go programs for one architecture.
 
-    compiler: C compiler for cgo packages; programs are then linked statically. None disables cgo.
-    headers: directory with usr/include and usr/lib/<triplet>, for the C libraries that cgo packages need
+    Attributes:
+        go: The Go toolchain.
+        arch: The architecture that the programs are built for.
+        compiler: C compiler for cgo packages. Programs are then linked statically. None disables cgo.
+        headers: Directory with usr/include and usr/lib/<triplet>, for the C libraries that cgo packages need.
     """
 
     go: Go
@@ -196,13 +205,21 @@ class Build:
 def find_packages(
     build: Build, toolchain: Toolchain, scratch: Path, downloaded: Callable[[], None], *, title: str
 ) -> set[str]:
-    """Download and check all modules of a build. Return the packages that are not in Go's build cache yet.
+    """Download and check all modules of a build.
 
-    scratch: an empty directory
-    downloaded: called for each module that go downloads
+    Args:
+        build: The main packages and their go.mod.
+        toolchain: The tools that will compile them.
+        scratch: An empty directory.
+        downloaded: Called for each module that go downloads.
+        title: Name of the component in messages.
 
-    Raises BakeError if go fails, or if the sources of a module do not match go.sum. Raises Unreachable if a module
-    cannot be downloaded.
+    Returns:
+        The packages that are not in Go's build cache yet, each as "IMPORT_PATH MODULE VERSION".
+
+    Raises:
+        Unreachable: A module cannot be downloaded.
+        BakeError: go fails, or the sources of a module do not match go.sum.
     """
     environment = _environment(toolchain, scratch)
     listing = [str(toolchain.go.program), "list", "-deps", "-f", _PACKAGE, *build.flags(toolchain), *build.packages]
@@ -217,8 +234,12 @@ def go_build(build: Build, toolchain: Toolchain, scratch: Path, compiled: Callab
 
     Call find_packages() first, because only find_packages() checks the sources of the modules.
 
-    scratch: an empty directory
-    compiled: called for each package that go has compiled
+    Args:
+        build: The main packages and their go.mod.
+        toolchain: The tools that compile them.
+        scratch: An empty directory.
+        compiled: Called for each package that go has compiled.
+        title: Name of the component in messages.
     """
     environment = _environment(toolchain, scratch)
     binaries = scratch / "bin"
@@ -239,13 +260,16 @@ def module_at(
 ) -> dict[str, str]:
     """Generate the go.mod and go.sum that build main packages of one upstream project at a given version.
 
-    Return file name -> content.
+    Args:
+        current: Content of the present go.mod, which requires the modules of these packages.
+        version: The upstream version, such as "v1.37.1".
+        packages: Import paths of the main packages.
+        scratch: An empty directory.
+        downloaded: Called for each module that go downloads.
+        title: Name of the component in messages.
 
-    current: content of the present go.mod, which requires the modules of these packages
-    version: the upstream version, such as "v1.37.1"
-    packages: import paths of the main packages
-    scratch: an empty directory
-    downloaded: called for each module that go downloads
+    Returns:
+        File name -> content.
     """
     go = find_go()
     folder = scratch / "module"
@@ -262,7 +286,8 @@ def module_at(
 
     upstream_go_mods = run("list", "-m", "-f", "{{.GoMod}}", *upstream).splitlines()
     lines = [current.partition("\nrequire")[0], "require ("]
-    lines += [f"\t{module.replace('@', ' ')}" for module in upstream] + [")\n", "tool (", *packages, ")\n"]
+    lines += [f"\t{module.replace('@', ' ')}" for module in upstream]
+    lines += [")\n", "tool (", *packages, ")\n"]
     if "\nreplace " in current:  # go ignores the replacements of all modules but the main one
         replaced = []
         for entry in json.loads(run("mod", "edit", "-json", upstream_go_mods[0]))["Replace"] or ():
@@ -282,10 +307,15 @@ def module_at(
 def module_folder(main: Path, module: str, scratch: Path, *, title: str) -> Path:
     """Download one module that a go.mod requires, check it against go.sum, and return its directory.
 
-    main: directory with go.mod and go.sum
-    scratch: an empty directory
+    Args:
+        main: Directory with go.mod and go.sum.
+        module: The module's path, without a version.
+        scratch: An empty directory.
+        title: Name of the component in messages.
 
-    Raises the same errors as find_packages().
+    Raises:
+        Unreachable: The module cannot be downloaded.
+        BakeError: go fails, or the sources do not match go.sum.
     """
     go = find_go()
     environment = _environment(Toolchain(go, "amd64"), scratch)
@@ -299,10 +329,13 @@ def module_folder(main: Path, module: str, scratch: Path, *, title: str) -> Path
 def _check_sources(modules: Iterable[tuple[str, ...]], sums: Path, title: str) -> None:
     """Check unpacked modules against go.sum. go itself checks a module only when it downloads the module.
 
-    modules: path, version and directory of each module; modules without a version or directory are skipped
-    sums: path of go.sum
+    Args:
+        modules: Path, version and directory of each module. Modules without a version or directory are skipped.
+        sums: Path of go.sum.
+        title: Name of the component in messages.
 
-    Raises BakeError if a module does not match.
+    Raises:
+        BakeError: A module does not match.
     """
     pinned = set(sums.read_text(encoding="utf-8").splitlines()) if sums.exists() else set()
     for path, version, folder in sorted(module for module in modules if all(module)):
@@ -339,10 +372,17 @@ def _run(
 ) -> str:
     """Run go and return its standard output.
 
-    progress_line: matches the lines on standard error that only report progress; all others are part of error messages
-    advance: called for each progress line
+    Args:
+        command: The program go and its arguments.
+        folder: The working directory.
+        environment: All environment variables.
+        title: Name of the component in messages.
+        progress_line: Matches the lines on standard error that only report progress. All others are error messages.
+        advance: Called for each progress line.
 
-    Raises Unreachable if go reports a network error, and BakeError if go fails for another reason.
+    Raises:
+        Unreachable: go reports a network error.
+        BakeError: go fails for another reason.
     """
     messages: list[str] = []
     with (
@@ -439,6 +479,6 @@ def _quoted(word: str) -> str:
 def _output(command: list[str], environment: Mapping[str, str]) -> str:
     """Return the standard output of a short command, or "" if the command fails."""
     with contextlib.suppress(OSError):
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-        return done.stdout.strip() if done.returncode == 0 else ""
+        result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+        return result.stdout.strip() if result.returncode == 0 else ""
     return ""

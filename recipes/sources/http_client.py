@@ -25,8 +25,9 @@ class Unreachable(BakeError):
 class NotServed(BakeError):
     """The host or the mirror does not serve the file, or requires authentication.
 
-    status: HTTP status code; 0 if there is none, as for a mirror directory
-    challenge: value of the WWW-Authenticate header, or empty
+    Attributes:
+        status: The HTTP status code, or 0 if there is none, as for a mirror directory.
+        challenge: Value of the WWW-Authenticate header, or empty.
     """
 
     def __init__(
@@ -38,7 +39,11 @@ class NotServed(BakeError):
 
 
 class TemporaryError(Exception):
-    """An attempt failed, but a retry may succeed. wait: delay in seconds that the server asked for, or 0."""
+    """An attempt failed, but a retry may succeed.
+
+    Attributes:
+        wait: Delay in seconds that the server asked for, or 0.
+    """
 
     def __init__(self, what: str, wait: float = 0.0) -> None:
         super().__init__(what)
@@ -48,9 +53,14 @@ class TemporaryError(Exception):
 class HttpClient:
     """HTTP client for one server. It tells temporary errors from permanent ones, and waits between attempts.
 
-    action: what the requests are for, as in "cannot ACTION"
-    url: address of the server
-    remedies: HTTP status -> what the operator can do about it
+    Args:
+        action: What the requests are for, as in "cannot ACTION".
+        url: Address of the server.
+        build_host: Provides the retry policy, and the hosts that did not answer.
+        remedies: HTTP status code -> remedy for the operator.
+
+    Raises:
+        Unreachable: The server has already failed in this run.
     """
 
     def __init__(self, action: str, url: str, build_host: BuildHost, remedies: Mapping[int, str] | None = None) -> None:
@@ -68,12 +78,20 @@ class HttpClient:
         self._session.close()
 
     def request(self, method: str, url: str, *accepted: int, **options: Any) -> tuple[requests.Response, bytes]:
-        """Send a request. Return the response and the first MiB of its body.
+        """Send a request, and repeat it after temporary errors.
 
-        accepted: status codes
-        options: see requests.Session.request()
+        Args:
+            method: The HTTP method.
+            url: The full URL.
+            *accepted: The status codes that count as success.
+            **options: Passed to requests.Session.request().
 
-        Raises the exceptions of open() and check().
+        Returns:
+            The response and the first MiB of its body.
+
+        Raises:
+            Unreachable: The server does not answer, or all attempts have failed.
+            NotServed: The server answers with another status code.
         """
         attempts = 0
         while True:
@@ -92,7 +110,9 @@ class HttpClient:
     def open(self, method: str, url: str, **options: Any) -> requests.Response:
         """Send a request once. Return the response before its body has been read.
 
-        Raises TemporaryError if a retry may succeed. Otherwise raises the result of _permanent_error().
+        Raises:
+            TemporaryError: A retry may succeed.
+            BakeError: A retry cannot help, see _permanent_error().
         """
         retries = self._build_host.retries
         try:
@@ -110,7 +130,11 @@ class HttpClient:
         return response
 
     def stream(self, response: requests.Response, chunk_size: int) -> Iterator[bytes]:
-        """Yield the body of a response in chunks. Raises TemporaryError if the connection breaks."""
+        """Yield the body of a response in chunks.
+
+        Raises:
+            TemporaryError: The connection breaks.
+        """
         try:
             yield from response.raw.stream(chunk_size, decode_content=False)
         except (urllib3.exceptions.HTTPError, requests.exceptions.RequestException, ConnectionError) as error:
@@ -135,9 +159,14 @@ class HttpClient:
         )
 
     def wait(self, attempts: int, error: TemporaryError) -> None:
-        """Wait before the next attempt. Raises Unreachable if the retry policy allows no more attempts.
+        """Wait before the next attempt.
 
-        attempts: number of attempts in a row that have failed
+        Args:
+            attempts: Number of attempts in a row that have failed.
+            error: The error of the last attempt.
+
+        Raises:
+            Unreachable: The retry policy allows no more attempts.
         """
         retries = self._build_host.retries
         if attempts >= retries.attempts:

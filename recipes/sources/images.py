@@ -27,11 +27,15 @@ SECTION = "images"  # section of choices.json that holds the source of the pause
 def obtain(cluster: Cluster, arch: Arch, build_host: BuildHost, programs: Sequence[Fetched]) -> list[Image]:
     """Return all images for one architecture: Nodebake's own, then the images of the cluster file in their order.
 
-    programs: files of components, each of which becomes an image
+    Args:
+        cluster: The cluster whose file lists the operator's images.
+        arch: The architecture of the machines.
+        build_host: Provides the cache and the download settings.
+        programs: Files of components, each of which becomes an image.
 
-    Raises BakeError if an image archive is damaged, has no name or is for an architecture that the cluster lacks.
-    Raises BakeError also if two different images have the same name. Downloads raise Unreachable, NotServed or
-    WrongBytes.
+    Raises:
+        BakeError: A download fails, or two different images have the same name. Also if an image archive is damaged,
+            has no name, or is for an architecture that the cluster lacks.
     """
     images = [
         _pause(load_components()["pause"], arch, build_host, cluster.debian_mirror),

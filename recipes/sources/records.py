@@ -38,7 +38,11 @@ def is_intact(path: Path, choices: StateFile) -> bool:
 
 
 def verified(path: Path, choices: StateFile) -> Path:
-    """Return the path if the file is intact. Raises BakeError if it is missing or has changed."""
+    """Return the path if the file is intact.
+
+    Raises:
+        BakeError: The file is missing or has changed.
+    """
     if not is_intact(path, choices):
         remedy = "find out which program changed it. Then remove the file, and run doit again"
         raise BakeError(

@@ -17,9 +17,10 @@ class RetryPolicy:
     pause: float = 0.5  # delay before the second attempt; doubled before each later attempt
 
     def delay(self, attempts: int, retry_after: float) -> float:
-        """Return the delay before the next attempt.
+        """Return the delay before the next attempt, in seconds.
 
-        attempts: number of attempts in a row that have failed
-        retry_after: delay that the server asked for, or 0
+        Args:
+            attempts: Number of attempts in a row that have failed.
+            retry_after: Delay in seconds that the server asked for, or 0.
         """
         return max(self.pause * 2 ** (attempts - 1), min(retry_after, _LONGEST_REQUEST))

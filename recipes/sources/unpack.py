@@ -13,14 +13,20 @@ from recipes.util.errors import BakeError
 
 
 def unpack(archive: Path, names: Mapping[str, str], cache: Cache) -> dict[str, str]:
-    """Extract files from a tar or tar.gz archive into the cache. Return their digests: name -> SHA-256.
+    """Extract files from a tar or tar.gz archive into the cache.
 
-    The paths in the archive never decide where a file is written. Files that the archive lacks are missing from the
-    result.
+    The paths in the archive never decide where a file is written.
 
-    names: path in the archive -> name
+    Args:
+        archive: The archive, which is untrusted input.
+        names: Path in the archive -> name in the result.
+        cache: Receives the files.
 
-    Raises BakeError if the archive is damaged or too large, or if a wanted member is not a regular file.
+    Returns:
+        Name -> SHA-256 in hex. Files that the archive lacks are left out.
+
+    Raises:
+        BakeError: The archive is damaged or too large, or a requested member is not a regular file.
     """
     digests: dict[str, str] = {}
     try:

@@ -19,9 +19,10 @@ _unsynced: list[Path] = []  # written, but not yet synced
 
 @contextmanager
 def disk_errors(where: Path) -> Iterator[None]:
-    """Raise BakeError if the block cannot write below a folder: the disk is full or read-only, or access is denied.
+    """Convert errors of writing below a folder into errors for the user. Any other OSError passes unchanged.
 
-    Any other OSError passes unchanged.
+    Raises:
+        BakeError: The disk is full or read-only, or access to the folder is denied.
     """
     try:
         yield
@@ -48,14 +49,17 @@ def atomic_write(target: Path, *, mode: int = 0o600, defer_sync: bool = False) -
 
     If the block fails, the temporary file is removed.
 
-    mode: permissions of the new file
-    defer_sync: leave syncing to sync_pending(). Syncing many files together takes hardly longer than syncing one.
-
     The names of temporary files are unique, so two builds can run at the same time. They begin with ".". A killed build
     leaves its temporary files behind, and the next build removes them when it begins. Searching for them here would
     take longer with every file in the folder.
 
-    Raises BakeError like disk_errors().
+    Args:
+        target: The file to write. Its folder is created if it is missing.
+        mode: Permissions of the new file.
+        defer_sync: Leave syncing to sync_pending(). Syncing many files together takes hardly longer than syncing one.
+
+    Raises:
+        BakeError: The disk is full or read-only, or access is denied.
     """
     with disk_errors(target.parent):
         yield from _write_beside(target, mode, defer_sync)

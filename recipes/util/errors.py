@@ -28,9 +28,10 @@ def printable(text: str) -> str:
 class BakeError(Exception):
     """An error that the user can correct. It is printed without a traceback.
 
-    what: one sentence that describes the error
-    where: the file (and line), machine or URL
-    remedy: what to do, as an imperative
+    Attributes:
+        what: One sentence that describes the error: "cannot VERB OBJECT: REASON".
+        where: The file (and line), machine or URL that the error is about.
+        remedy: What the user should do, as an imperative.
     """
 
     def __init__(self, what: str, *, where: Location | Path | str | None = None, remedy: str | None = None) -> None:

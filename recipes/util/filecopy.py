@@ -15,27 +15,34 @@ def copy_range(source: IO[bytes] | FileIO, out: IO[bytes], length: int) -> None:
     """Copy `length` bytes from the current position of `source` to that of `out`, and move both positions.
 
     The kernel copies the bytes, or shares them if the file system supports reflinks. If the kernel cannot, this process
-    copies them. Raises BakeError if `source` ends early.
+    copies them.
+
+    Raises:
+        BakeError: `source` ends early.
     """
     out.flush()
-    start = source.tell()
-    to = out.tell()
+    source_offset = source.tell()
+    out_offset = out.tell()
     copied = 0
     while copied < length:
         try:
             count = os.copy_file_range(
-                source.fileno(), out.fileno(), min(length - copied, 1 << 30), start + copied, to + copied
+                source.fileno(),
+                out.fileno(),
+                min(length - copied, 1 << 30),
+                source_offset + copied,
+                out_offset + copied,
             )
         except (OSError, AttributeError):
             break
         if not count:
             break
         copied += count
-    while copied < length and (data := os.pread(source.fileno(), min(CHUNK, length - copied), start + copied)):
-        copied += os.pwrite(out.fileno(), data, to + copied)
+    while copied < length and (data := os.pread(source.fileno(), min(CHUNK, length - copied), source_offset + copied)):
+        copied += os.pwrite(out.fileno(), data, out_offset + copied)
     if copied < length:
         raise BakeError(
             "cannot copy this file: it became shorter in the meantime", where=source.name, remedy="run doit again"
         )
-    source.seek(start + copied)
-    out.seek(to + copied)
+    source.seek(source_offset + copied)
+    out.seek(out_offset + copied)

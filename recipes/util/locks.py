@@ -15,10 +15,14 @@ from recipes.util.errors import BakeError
 def locked(path: Path, waiting: Callable[[], None] | None = None) -> Iterator[None]:
     """Wait for the lock on a file, and hold the lock during the block. The kernel releases it if the process dies.
 
-    waiting: called once if another process or thread holds the lock
-
-    Raises BakeError if the file belongs to another user.
     The lock file is never removed. Otherwise a third process could create and lock a new file of the same name.
+
+    Args:
+        path: The lock file. It is created if it is missing.
+        waiting: Called once if another process or thread holds the lock.
+
+    Raises:
+        BakeError: The lock file belongs to another user.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     try:

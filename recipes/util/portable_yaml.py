@@ -49,7 +49,12 @@ class _Dumper(Emitter):
 
 def _text(dumper: Emitter, text: str) -> yaml.ScalarNode:
     """Represent text with several lines as a block, which is easier to read. Quote an ambiguous word."""
-    style = "|" if "\n" in text else None if is_text(text) else '"'
+    if "\n" in text:
+        style = "|"
+    elif is_text(text):
+        style = None
+    else:
+        style = '"'
     return dumper.represent_scalar("tag:yaml.org,2002:str", text, style=style)
 
 
@@ -78,8 +83,9 @@ _AMBIGUOUS: Final = tuple(
 class AmbiguousScalar:
     """A bare word that not every YAML reader takes for text.
 
-    raw: the word.
-    meaning: what some readers take it for.
+    Attributes:
+        raw: The word as it is written.
+        meaning: What some readers take the word for, such as "an octal number".
     """
 
     raw: str

@@ -65,9 +65,15 @@ def portion(done: int, total: int | None, unit: Unit) -> str:
 
 
 def time_left(done: int, total: int | None, elapsed: float) -> str:
-    """Return ", about 3 min left" for a step that goes on as fast as so far; empty below a minute, or if unknown.
+    """Estimate the remaining time of a step from its speed so far.
 
-    elapsed: seconds
+    Args:
+        done: The amount that is complete.
+        total: The whole amount in the same unit, or None if it is unknown.
+        elapsed: Seconds since the step began.
+
+    Returns:
+        Text such as ", about 3 min left". Empty if less than a minute is left, or if there is no estimate yet.
     """
     if not done or not total or elapsed < 10:
         return ""

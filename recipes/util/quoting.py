@@ -14,7 +14,8 @@ _WORD = re.compile(r"[A-Za-z0-9/][A-Za-z0-9._:/-]*")
 def word(value: object) -> str:
     """Return the value as a bare word, for formats without quotes or with quoting rules of their own.
 
-    Raises ValueError if the value could be read as something other than one word.
+    Raises:
+        ValueError: The value could be read as something other than one word.
     """
     text = str(value)
     if not _WORD.fullmatch(text):
@@ -25,7 +26,8 @@ def word(value: object) -> str:
 def quoted(value: object) -> str:
     """Return the value in double quotes, so that JSON, YAML and TOML read the same string.
 
-    Raises ValueError if the value contains a character that is not printable.
+    Raises:
+        ValueError: The value contains a character that is not printable.
     """
     text = str(value)
     if not text.isprintable():
@@ -36,7 +38,8 @@ def quoted(value: object) -> str:
 def env_value(value: object) -> str:
     """Return the value in single quotes, for an environment file that systemd and sh read the same way.
 
-    Raises ValueError if the value contains a single quote, a backslash or a control character.
+    Raises:
+        ValueError: The value contains a single quote, a backslash or a control character.
     """
     text = str(value)
     if not _PLAIN.fullmatch(text):
@@ -48,7 +51,9 @@ def unit_argument(value: object) -> str:
     """Return the value as one argument for an Exec line of a systemd unit.
 
     "%" and "$" are escaped, so that systemd expands no specifiers and variables.
-    Raises ValueError if the value contains a control character.
+
+    Raises:
+        ValueError: The value contains a control character.
     """
     text = str(value)
     if any(ord(char) < 32 for char in text):

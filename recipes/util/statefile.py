@@ -25,7 +25,11 @@ class StateFile:
         self.path = path
 
     def get(self, section: str, key: str) -> Any | None:
-        """Return a stored JSON value, or None. Raises BakeError if the file is damaged."""
+        """Return a stored JSON value, or None.
+
+        Raises:
+            BakeError: The file is damaged.
+        """
         return self._read().get(section, {}).get(key)
 
     def remember(self, section: str, key: str, value: Any) -> None:

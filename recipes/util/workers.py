@@ -58,7 +58,11 @@ class WorkerPool(Generic[T]):
         self._running[self._pool.submit(_do, name)] = name
 
     def next(self) -> tuple[str, T]:
-        """Wait for a result, and return it with its name. Raises BakeError if a process was killed."""
+        """Wait for a call to finish, and return its name and its result.
+
+        Raises:
+            BakeError: A process was killed.
+        """
         finished, _ = wait(self._running, return_when=FIRST_COMPLETED)
         future = next(iter(finished))
         name = self._running.pop(future)

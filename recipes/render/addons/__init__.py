@@ -32,7 +32,9 @@ def installed(cluster: Cluster, others: Sequence[Object]) -> list[Addon]:
 def objects(inputs: Inputs, others: Sequence[Object]) -> list[Object]:
     """Return the objects of all add-ons.
 
-    others: the remaining objects of the cluster. They replace objects with the same name, and default classes.
+    Args:
+        inputs: The values that the objects contain.
+        others: The remaining objects of the cluster. They replace objects with the same name, and default classes.
     """
     items: list[Object] = []
     for addon in installed(inputs.cluster, others):

@@ -20,9 +20,12 @@ AS_ROOT = {"runAsNonRoot": False, "runAsUser": 0}  # still without capabilities
 class Inputs:
     """The values that the objects of add-ons contain.
 
-    image: name -> reference of the images in the payload
-    definitions: component -> its CustomResourceDefinitions
-    kubelet_ca, front_proxy_ca: certificates, PEM
+    Attributes:
+        cluster: The cluster that the objects are for.
+        image: Name -> reference of the images in the payload.
+        definitions: Component name -> its CustomResourceDefinitions.
+        kubelet_ca: Certificate (PEM) of the CA that signs the kubelets' serving certificates.
+        front_proxy_ca: Certificate (PEM) of the CA that signs the API servers' front proxy certificates.
     """
 
     cluster: Cluster
@@ -38,24 +41,26 @@ def namespace(name: str, level: str) -> Object:
     return resource("v1", "Namespace", name, labels=labels)
 
 
-def account(name: str, home: str, everywhere: list[Object], at_home: Sequence[Object] = ()) -> list[Object]:
-    """Return a ServiceAccount in the namespace `home`, with rules for the whole cluster and for this namespace."""
-    subject = {"kind": "ServiceAccount", "name": name, "namespace": home}
-    return [
-        resource("v1", "ServiceAccount", name, namespace=home),
-        *grant(name, subject, everywhere),
-        *(grant(name, subject, list(at_home), home) if at_home else ()),
-    ]
+def account(
+    name: str, namespace: str, cluster_rules: list[Object], namespace_rules: Sequence[Object] = ()
+) -> list[Object]:
+    """Return a ServiceAccount, with rules for the whole cluster and for its own namespace."""
+    subject = {"kind": "ServiceAccount", "name": name, "namespace": namespace}
+    objects = [resource("v1", "ServiceAccount", name, namespace=namespace)]
+    objects += grant(name, subject, cluster_rules)
+    if namespace_rules:
+        objects += grant(name, subject, list(namespace_rules), namespace)
+    return objects
 
 
-def grant(name: str, subject: Object, rules: list[Object], within: str | None = None) -> list[Object]:
-    """Return a role and its binding. within: a namespace, or None for the whole cluster"""
-    kind = "Role" if within else "ClusterRole"
+def grant(name: str, subject: Object, rules: list[Object], namespace: str | None = None) -> list[Object]:
+    """Return a role and its binding, in a namespace or, without one, for the whole cluster."""
+    kind = "Role" if namespace else "ClusterRole"
     name = f"nodebake:{name}"
     role = {"apiGroup": RBAC, "kind": kind, "name": name}
     return [
-        resource(f"{RBAC}/v1", kind, name, namespace=within, rules=rules),
-        resource(f"{RBAC}/v1", f"{kind}Binding", name, namespace=within, roleRef=role, subjects=[subject]),
+        resource(f"{RBAC}/v1", kind, name, namespace=namespace, rules=rules),
+        resource(f"{RBAC}/v1", f"{kind}Binding", name, namespace=namespace, roleRef=role, subjects=[subject]),
     ]
 
 
@@ -75,9 +80,12 @@ def selector(name: str) -> dict[str, str]:
 def container(name: str, inputs: Inputs, health: Object, *, security: Mapping[str, Any] = {}, **fields: Any) -> Object:
     """Return a container without privileges that runs the image of the same name.
 
-    health: the httpGet of its probes
-    security: changes to its securityContext
-    fields: more fields, which replace the defaults
+    Args:
+        name: Name of the container and of its image.
+        inputs: Provides the image's reference and the size of the cluster.
+        health: The httpGet of its probes.
+        security: Changes to its securityContext.
+        **fields: Further fields of the container, which replace the defaults.
     """
     memory = sizing.controller_memory(len(inputs.cluster.kubelets))
     return {
@@ -108,29 +116,35 @@ def on_control_planes(cluster: Cluster) -> Object:
     }
 
 
-def daemon_set(home: str, main: Object, **pod: Any) -> Object:
-    """Return a DaemonSet with the name and the service account of its container. pod: more fields of its pods"""
-    return resource("apps/v1", "DaemonSet", main["name"], namespace=home, spec=_workload(main, pod))
+def daemon_set(namespace: str, main: Object, **pod: Any) -> Object:
+    """Return a DaemonSet with the name and the service account of its container.
+
+    Args:
+        namespace: The namespace of the DaemonSet.
+        main: Its only container, from container().
+        **pod: Further fields of the pod's spec.
+    """
+    return resource("apps/v1", "DaemonSet", main["name"], namespace=namespace, spec=_workload(main, pod))
 
 
-def deployment(home: str, main: Object, replicas: int, **pod: Any) -> list[Object]:
+def deployment(namespace: str, main: Object, replicas: int, **pod: Any) -> list[Object]:
     """Return a Deployment like daemon_set(). Several replicas run on different nodes, with a disruption budget."""
     name = main["name"]
     pods = {"matchLabels": selector(name)}
-    lost = [
+    node_failures = [
         {"key": f"node.kubernetes.io/{state}", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 30}
         for state in ("not-ready", "unreachable")
     ]
-    apart = {"topologyKey": "kubernetes.io/hostname", "labelSelector": pods}
-    pod["tolerations"] = [*pod.get("tolerations", ()), *lost]
-    pod["affinity"] = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [apart]}}
+    anti_affinity = {"topologyKey": "kubernetes.io/hostname", "labelSelector": pods}
+    pod["tolerations"] = [*pod.get("tolerations", ()), *node_failures]
+    pod["affinity"] = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [anti_affinity]}}
     # No surge: there may be no further node, and single replicas have no leader election.
     strategy = {"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}}
     spec = {**_workload(main, pod), "replicas": replicas, "strategy": strategy}
-    items = [resource("apps/v1", "Deployment", name, namespace=home, spec=spec)]
+    items = [resource("apps/v1", "Deployment", name, namespace=namespace, spec=spec)]
     if replicas > 1:
         budget = {"maxUnavailable": 1, "selector": pods, "unhealthyPodEvictionPolicy": "AlwaysAllow"}
-        items.append(resource("policy/v1", "PodDisruptionBudget", name, namespace=home, spec=budget))
+        items.append(resource("policy/v1", "PodDisruptionBudget", name, namespace=namespace, spec=budget))
     return items
 
 

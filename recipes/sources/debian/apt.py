@@ -70,7 +70,8 @@ class Deb:
         patterns = {"name": r"[a-z0-9][a-z0-9+.-]*", "version": r"[A-Za-z0-9.+~:-]+", "arch": "amd64|arm64|all"}
         patterns |= {"file": r"[A-Za-z0-9.+~:_-]+\.deb", "sha256": "[0-9a-f]{64}"}
         for field, pattern in patterns.items():
-            if not re.fullmatch(pattern, value := str(getattr(self, field))):
+            value = str(getattr(self, field))
+            if not re.fullmatch(pattern, value):
                 raise BakeError(
                     f"cannot use a Debian package: its {field} is malformed: {value!r}",
                     remedy="set `debianMirror:` to another mirror of Debian",
@@ -124,9 +125,12 @@ class Archive:
     def use_first(self, uris: Sequence[str], security_uris: Mapping[str, Sequence[str]]) -> None:
         """Use the first URI that serves a Debian 13 archive with Debian's signature.
 
-        security_uris: for each URI, the possible URIs of its security archive
+        Args:
+            uris: The possible URIs of the archive, the most likely first.
+            security_uris: URI -> the possible URIs of its security archive.
 
-        Raises BakeError if no URI is usable.
+        Raises:
+            BakeError: No URI is usable.
         """
         failures = []
         for uri in uris:
@@ -157,8 +161,13 @@ class Archive:
     def _add_updates(self, main: str, updates: str, security_uris: Sequence[str]) -> None:
         """Add trixie-updates and trixie-security if they exist. Try both at once first, then one by one.
 
-        main, updates: lines for sources.list
-        Raises BakeError if a signature is not Debian's.
+        Args:
+            main: The line of sources.list for trixie.
+            updates: The line of sources.list for trixie-updates.
+            security_uris: The possible URIs of the security archive.
+
+        Raises:
+            BakeError: A signature is not Debian's.
         """
         reason = f"{self.main} has none beside it"
         for uri in security_uris[:1]:
@@ -203,7 +212,9 @@ class Archive:
     def download(self, debs: Sequence[Deb], cache: Cache) -> list[Deb]:
         """Download packages into the cache. Return the packages that the mirror does not have.
 
-        Raises WrongBytes or Unreachable.
+        Raises:
+            WrongBytes: A package does not have the digest that Debian signed.
+            Unreachable: A download fails for another reason.
         """
         if not debs:
             return []
@@ -238,18 +249,28 @@ class Archive:
     def _keep(self, file: Path, deb: Deb, uri: str, errors: str, cache: Cache) -> bool:
         """Move a downloaded package into the cache. Return False if the mirror does not have the package.
 
-        errors: error output of apt-helper
+        Args:
+            file: Where the package was downloaded to.
+            deb: The package's entry in the index.
+            uri: Where the package was downloaded from.
+            errors: Error output of apt-helper.
+            cache: Receives the package.
 
-        Raises WrongBytes if the digest is wrong, and Unreachable if the download failed for another reason.
+        Raises:
+            WrongBytes: The digest is wrong.
+            Unreachable: The download failed for another reason.
         """
         if file.is_file():
             if hash_file(file) == deb.sha256:
                 cache.add(file, deb.sha256)
                 return True
             reason = "Hash Sum mismatch"
+        elif failed := re.search(rf"^E: Failed to fetch {re.escape(uri)}\s+(.*)$", errors, re.MULTILINE):
+            reason = failed[1]
+        elif _is_local(uri):
+            reason = "404"
         else:
-            failed = re.search(rf"^E: Failed to fetch {re.escape(uri)}\s+(.*)$", errors, re.MULTILINE)
-            reason = failed[1] if failed else "404" if _is_local(uri) else first_line(errors)
+            reason = first_line(errors)
         if "Hash Sum mismatch" in reason or "unexpected size" in reason:
             raise WrongBytes(
                 f"cannot use {deb}: its bytes are not those that Debian signed",
@@ -275,9 +296,9 @@ class Archive:
     def _update(self, lines: Sequence[str]) -> None:
         (self.root / "etc/sources.list").write_text("".join(lines))
         with self._progress.step(f"Debian's index ({self._arch})", None, "files"):
-            done = self._call("apt-get", "update", "-q")
-        if done.returncode:
-            raise _UpdateFailed(done.stderr)
+            result = self._call("apt-get", "update", "-q")
+        if result.returncode:
+            raise _UpdateFailed(result.stderr)
 
     @property
     def _environment(self) -> dict[str, str]:
@@ -287,15 +308,15 @@ class Archive:
         return subprocess.run(command, env=self._environment, capture_output=True, text=True, check=False)
 
     def _run(self, *command: str) -> str:
-        done = self._call(*command)
-        if done.returncode:
-            reasons = re.findall(r"^E: (.*)$", done.stderr, re.MULTILINE) or [done.stderr.strip()]
+        result = self._call(*command)
+        if result.returncode:
+            reasons = re.findall(r"^E: (.*)$", result.stderr, re.MULTILINE) or [result.stderr.strip()]
             raise BakeError(
                 f"cannot resolve the Debian packages: {'; '.join(reasons)}",
                 where=self.main,
                 remedy="set `debianMirror:` to a complete mirror of Debian 13 (trixie)",
             )
-        return done.stdout
+        return result.stdout
 
 
 @contextmanager
@@ -303,7 +324,9 @@ def connect(arch: Arch, mirror: str | None, build_host: BuildHost) -> Iterator[A
     """Connect to the first usable Debian archive.
 
     Each architecture has its own private root directory. A lock lets only one process at a time use the directory.
-    Raises BakeError if apt, Debian's archive keys or a usable mirror are missing.
+
+    Raises:
+        BakeError: apt, Debian's archive keys or a usable mirror are missing.
     """
     require_program("apt-get", "apt")
     keyring = next((path for path in KEYRINGS if path.is_file()), None)

@@ -30,11 +30,13 @@ class Source(NamedTuple):
 
 
 def candidates(mirror: str | None) -> tuple[list[str], dict[str, list[str]]]:
-    """Return the URIs that may be Debian's archive, and for each URI the possible URIs of its security archive.
+    """Find the URIs that may be Debian's archive.
 
-    The most likely URI comes first.
+    Args:
+        mirror: URL or directory of the only archive to use, or None to use the build host's apt configuration.
 
-    mirror: URL or directory of the only archive to use. None: use the build host's apt configuration
+    Returns:
+        The URIs, the most likely first, and for each URI the possible URIs of its security archive.
     """
     if mirror is not None:
         uri = f"file:{mirror}" if mirror.startswith("/") else mirror
@@ -57,8 +59,8 @@ def connection_settings() -> str:
     """Return the build host's apt settings for HTTP, HTTPS and date checks, in the format of apt.conf."""
     sections = ("Acquire::http", "Acquire::https", "Acquire::Check-Valid-Until", "Acquire::Check-Date")
     command = ["apt-config", "dump", "--no-empty", *sections]
-    done = subprocess.run(command, capture_output=True, text=True, env={**os.environ, "LC_ALL": "C"}, check=False)
-    return done.stdout if done.returncode == 0 else ""
+    result = subprocess.run(command, capture_output=True, text=True, env={**os.environ, "LC_ALL": "C"}, check=False)
+    return result.stdout if result.returncode == 0 else ""
 
 
 def _usual_security_uris(uri: str) -> list[str]:
@@ -83,7 +85,8 @@ def _deb822_format(file: Path) -> Iterator[Source]:
         for fields in Deb822.iter_paragraphs(lines, strict={"whitespace-separates-paragraphs": False}):
             if "deb" in fields.get("Types", "").split() and fields.get("Enabled") != "no":
                 for uri in fields.get("URIs", "").split():
-                    suites, components = (tuple(fields.get(name, "").split()) for name in ("Suites", "Components"))
+                    suites = tuple(fields.get("Suites", "").split())
+                    components = tuple(fields.get("Components", "").split())
                     yield Source(uri, suites, components)
 
 

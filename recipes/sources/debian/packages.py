@@ -32,7 +32,8 @@ def obtain(names: Sequence[str], arch: Arch, cluster: Cluster, build_host: Build
     the lock. A locked version may be missing from both the cache and the mirror. With `packages: locked`, that is an
     error. Otherwise all packages are resolved again, and a warning shows the old and new version of each change.
 
-    Raises BakeError if apt, a mirror or Debian's archive keys are missing, or if a downloaded file has a wrong digest.
+    Raises:
+        BakeError: apt, a mirror or Debian's archive keys are missing, or a downloaded file has a wrong digest.
     """
     strict = cluster.packages == "locked"
     return _locked(names, "whole", arch, build_host, cluster.debian_mirror, strict)
@@ -89,7 +90,9 @@ def _locked(
 ) -> list[Fetched]:
     """Return the locked packages, from the cache or from the mirror. If there is no lock, resolve and lock them first.
 
-    strict: raise NotServed if the mirror no longer has a locked version, instead of resolving all packages again
+    Raises:
+        NotServed: The mirror lacks a package. If the package is a locked version and `strict` is false, all packages
+            are resolved again instead.
     """
     cache = build_host.cache
     wanted = sorted(set(names))
@@ -130,7 +133,8 @@ def _locked(
 
 def _differences(before: Iterable[Deb], after: Iterable[Deb]) -> Iterator[str]:
     """Yield one message for each package whose version changed: "haproxy 3.0.11-1 -> 3.0.12-1"."""
-    old, new = ({deb.name: deb.version for deb in debs} for debs in (before, after))
+    old = {deb.name: deb.version for deb in before}
+    new = {deb.name: deb.version for deb in after}
     for name in sorted(old | new):
         if old.get(name) != new.get(name):
             yield f"{name} {old.get(name, 'not needed')} -> {new.get(name, 'not needed')}"
@@ -151,12 +155,16 @@ def _unpacked(packages: Sequence[Fetched], build_host: BuildHost) -> Iterator[Pa
 
 
 def unpack(package: Fetched, folder: Path) -> None:
-    """Unpack a package into a folder, without installing it. Raises BakeError if dpkg-deb is missing or fails."""
+    """Unpack a package into a folder, without installing it.
+
+    Raises:
+        BakeError: dpkg-deb is missing or fails.
+    """
     apt.require_program("dpkg-deb", "dpkg")
-    done = subprocess.run(["dpkg-deb", "--extract", package.path, folder], capture_output=True, text=True)
-    if done.returncode:
+    result = subprocess.run(["dpkg-deb", "--extract", package.path, folder], capture_output=True, text=True)
+    if result.returncode:
         raise BakeError(
-            f"cannot unpack this Debian package: {apt.first_line(done.stderr)[:500]}",
+            f"cannot unpack this Debian package: {apt.first_line(result.stderr)[:500]}",
             where=package.path,
             remedy="remove the file and run doit again",
         )

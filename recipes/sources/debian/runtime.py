@@ -47,7 +47,8 @@ def obtain(selection: Selection, arch: Arch, cluster: Cluster, host: BuildHost) 
     In the archive, programs are in bin/, libraries in lib/, and copyright files in licenses/. Python's standard library
     is compiled.
 
-    Raises BakeError as debian.obtain() does, and if a package lacks a selected file or library.
+    Raises:
+        BakeError: The packages cannot be obtained, or a package lacks a selected file or library.
     """
     debs = debian.obtain(list(selection), arch, cluster, host)
     inputs = json.dumps([_VERSION, selection, [deb.sha256 for deb in debs]], sort_keys=True)
@@ -93,7 +94,8 @@ def extract(runtime: Path, folder: Path) -> dict[str, Path]:
     files: dict[str, Path] = {}
     with tarfile.open(runtime) as tar:
         for member in tar:  # not extractall(): Debian 12's Python does not have its filters
-            path = files[member.name] = folder / member.name
+            path = folder / member.name
+            files[member.name] = path
             path.parent.mkdir(parents=True, exist_ok=True)
             with cast(IO[bytes], tar.extractfile(member)) as source, path.open("wb") as target:
                 shutil.copyfileobj(source, target)
@@ -106,10 +108,16 @@ def compile_modules(files: Mapping[str, Path], folder: Path, tools: Path) -> dic
 
     The byte code depends only on the modules, and machines do not compare it with them.
 
-    files: path in the payload -> file
-    folder: a new folder for the byte code
-    tools: folder with the unpacked package PYTHON and its dependencies, for the build host's architecture
-    Return path in the payload -> compiled module. Raises BakeError if a module cannot be compiled.
+    Args:
+        files: Path in the payload -> file on the build host.
+        folder: A new folder for the byte code.
+        tools: Folder with the unpacked package PYTHON and its dependencies, for the build host's architecture.
+
+    Returns:
+        Path in the payload -> compiled module on the build host.
+
+    Raises:
+        BakeError: A module cannot be compiled.
     """
     folder.mkdir()
     for name, path in files.items():
@@ -134,16 +142,19 @@ def compile_modules(files: Mapping[str, Path], folder: Path, tools: Path) -> dic
         folder,
     ]
     environment = {"PYTHONHASHSEED": "0", "LC_ALL": "C.UTF-8", "PATH": os.defpath}
-    done = subprocess.run(command, capture_output=True, text=True, env=environment)
-    if done.returncode:
-        raise BakeError(f"cannot compile Python modules: {(done.stdout + done.stderr).strip()[:500]}", where=folder)
+    result = subprocess.run(command, capture_output=True, text=True, env=environment)
+    if result.returncode:
+        raise BakeError(f"cannot compile Python modules: {(result.stdout + result.stderr).strip()[:500]}", where=folder)
     return {path.relative_to(folder).as_posix(): path for path in sorted(folder.rglob("*.pyc"))}
 
 
 def relocate(files: Mapping[str, Path], folder: str, arch: Arch) -> None:
     """Make the programs in these files load everything from a folder of the machine.
 
-    folder: where bin/ and lib/ will be, such as /opt/nodebake/0123456789abcdef
+    Args:
+        files: Path in the payload -> file on the build host. Programs are changed in place.
+        folder: Where bin/ and lib/ will be on the machine, such as /opt/nodebake/0123456789abcdef.
+        arch: The architecture of the programs.
     """
     for name, path in files.items():
         if name.startswith("bin/") and _is_elf(path):
@@ -193,7 +204,7 @@ def _with_libraries(files: Mapping[str, Path], folder: Path, arch: Arch) -> dict
     """Add all libraries that the files need, by the names under which they are loaded."""
     libraries = {path.name: path for path in sorted(folder.glob(f"*/usr/lib/{_TRIPLET[arch]}/*.so*"))}
     complete = dict(files)
-    waiting = [*(path for path in files.values() if _is_elf(path))]
+    waiting = [path for path in files.values() if _is_elf(path)]
     names = [_LOADER[arch], *_LOADED_LATER]
     while waiting or names:
         for name in names:
@@ -230,7 +241,7 @@ def _is_elf(path: Path) -> bool:
 def _patchelf(*arguments: str | Path) -> str:
     """Run the program of the Python package patchelf. Return its output."""
     program = Path(sysconfig.get_path("scripts")) / "patchelf"
-    done = subprocess.run([program, *arguments], capture_output=True, text=True)
-    if done.returncode:
-        raise BakeError(f"patchelf failed: {done.stderr.strip()[:500]}", where=arguments[-1], remedy="run doit again")
-    return done.stdout
+    result = subprocess.run([program, *arguments], capture_output=True, text=True)
+    if result.returncode:
+        raise BakeError(f"patchelf failed: {result.stderr.strip()[:500]}", where=arguments[-1], remedy="run doit again")
+    return result.stdout
