@@ -2,8 +2,15 @@
 
 `doit` builds the whole cluster, `doit node:NAME` one machine. `doit list` lists the tasks.
 
-Arguments: cluster=FILE  secrets=DIR  key=FILE  source=release|modules  mirror=URL-or-DIR  images=DIR (doit lab)
-           include=all (doit update)  round=0|1|2
+Arguments:
+    cluster=FILE            the cluster file. Default: recipes/clusters/ha.yaml
+    secrets=DIR             the secret store, if it is not beside the cluster file
+    key=FILE                the passphrase or the key of an encrypted secret store
+    source=release|modules  download the components, or build them from Go modules
+    mirror=URL-or-DIR       a mirror, which gets no password: `https://HOST/PATH` becomes `MIRROR/HOST/PATH`
+    images=DIR              for `doit lab`: a folder with image archives to load on all nodes
+    include=all             for `doit update`: also include the payloads and key rotations of earlier bundles
+    round=0|1|2             build artifacts for a cluster that has not finished replacing its keys
 """
 
 from functools import partial

@@ -53,7 +53,7 @@ def _reset_agent_logging() -> Generator[None]:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--update-golden", action="store_true", help="write tests/golden from the templates")
+    parser.addoption("--update-golden", action="store_true", help="write tests/golden and the reference of commands")
     parser.addoption("--record", action="store_true", help="record passes of long tests in tests/lab/results.md")
 
 

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import re
 import subprocess
-import tomllib
 from pathlib import Path
 
-from recipes.agent.cli import parser
+import pytest
+
+from recipes.agent.protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
 from recipes.sources.components import load_components
-from tests.support.runbook import REFERENCE, RUNBOOK, steps
+from recipes.tasks.arguments import ARGUMENTS
+from tests.support import command_reference
+from tests.support.runbook import DOCS, REFERENCE, RUNBOOK, steps
 
 ROOT = Path(__file__).parent.parent
+CHANGELOG = ROOT / ".github" / "CHANGELOG.md"
+RESULTS = ROOT / "tests" / "lab" / "results.md"
 
 
 def files() -> list[Path]:
@@ -20,36 +25,120 @@ def files() -> list[Path]:
     return [path for name in listed.stdout.decode().split("\0") if name and (path := ROOT / name).is_file()]
 
 
+def documents() -> list[Path]:
+    return [path for path in files() if path.suffix == ".md"]
+
+
+def prose(document: Path) -> str:
+    """Return a document without its blocks of code."""
+    return re.sub(r"^ *```.*?^ *```$", "", document.read_text(), flags=re.MULTILINE | re.DOTALL)
+
+
 def anchors(document: Path) -> set[str]:
     """Return the anchors that a code host gives to the headings of a document."""
-    text = re.sub(r"^ *```.*?^ *```$", "", document.read_text(), flags=re.MULTILINE | re.DOTALL)
-    headings = re.findall(r"^#+ (.+)$", text, re.MULTILINE)
+    headings = re.findall(r"^#+ (.+)$", prose(document), re.MULTILINE)
     return {re.sub(r"[^\w -]", "", heading).strip().lower().replace(" ", "-") for heading in headings}
 
 
+def links(document: Path) -> list[tuple[Path, str]]:
+    """Return the file and the anchor of each link of a document, except links to web sites."""
+    targets = []
+    for groups in re.findall(r"\]\(([^)\s]+)\)|(?:src|srcset|href)=\"([^\"]+)\"", prose(document)):
+        path, _, anchor = "".join(groups).partition("#")
+        if not path.startswith(("https:", "http:")):
+            targets.append(((document.parent / path).resolve() if path else document, anchor))
+    return targets
+
+
 def broken_links(document: Path) -> list[str]:
-    """Return the links of a document that lead to no file of the project, or to no heading of it."""
-    broken = []
-    for link in re.findall(r"\]\(([^)\s]+)\)|(?:src|srcset|href)=\"([^\"]+)\"", document.read_text()):
-        path, _, anchor = "".join(link).partition("#")
-        if path.startswith(("https:", "http:")):
-            continue
-        target = (document.parent / path).resolve() if path else document
-        is_there = target.exists() and target.is_relative_to(ROOT)
-        if not is_there or (anchor and anchor not in anchors(target)):
-            broken.append(f"{document.relative_to(ROOT)}: {''.join(link)}")
-    return broken
+    """Return the links of a document that lead to no file, or to no heading of that file."""
+    return [
+        f"{document}: {target}#{anchor}"
+        for target, anchor in links(document)
+        if not target.exists() or (anchor and anchor not in anchors(target))
+    ]
 
 
-def test_links_in_documents_lead_somewhere() -> None:
-    documents = [path for path in files() if path.suffix == ".md"]
-    assert ROOT / "README.md" in documents
-    assert [link for document in documents for link in broken_links(document)] == []
+def test_links_lead_to_files_and_headings_of_the_project() -> None:
+    assert ROOT / "README.md" in documents()
+    assert [link for document in documents() for link in broken_links(document)] == []
+    assert [target for document in documents() for target, _ in links(document) if ROOT not in target.parents] == []
+
+
+def test_broken_links_are_found(tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    page.write_text("# A `title`\n[1](page.md#a-title) [2](#a-title) [3](#gone) [4](gone.md)\n```\n# gone\n```\n")
+    assert broken_links(page) == [f"{page}: {page}#gone", f"{page}: {tmp_path}/gone.md#"]
+
+
+def test_every_page_is_reachable_from_the_index() -> None:
+    """The index links to each page itself, or to the runbook's index, which links to the page."""
+    indexes = [DOCS / "README.md", RUNBOOK / "README.md"]
+    listed = {target for index in indexes for target, _ in links(index)}
+    assert set(DOCS.rglob("*.md")) - listed <= {DOCS / "README.md"}
+    assert DOCS / "README.md" in {target for target, _ in links(ROOT / "README.md")}
+
+
+def test_the_runbook_says_when_a_page_is_not_on_the_machines() -> None:
+    """Machines have only the runbook. Other pages are named by their path, with the words "on the build host"."""
+    for page in RUNBOOK.iterdir():
+        assert [target for target, _ in links(page) if target.parent != RUNBOOK] == [], page.name
+        text = " ".join(page.read_text().split())
+        for path, location in re.findall(r"`((?:recipes|overlays|tests)/[^`]+\.md)`( on the build host)?", text):
+            assert (ROOT / path).is_file(), page.name
+            assert location, f"{page.name}: {path}"
+
+
+def test_table_cells_have_at_most_two_sentences() -> None:
+    long_cells = []
+    for document in documents():
+        rows = re.findall(r"^ *\|.*", re.sub(r"`[^`\n]*`", "CODE", prose(document)), re.MULTILINE)
+        cells = [cell.strip() for row in rows for cell in row.split("|")]
+        long_cells += [f"{document.name}: {cell}" for cell in cells if len(re.findall(r"[^.][.?!] ", cell)) > 1]
+    assert long_cells == []
+
+
+@pytest.mark.parametrize("program", ["doit", "nodebake"])
+def test_the_reference_of_commands_is_current(program: str, request: pytest.FixtureRequest) -> None:
+    text = command_reference.doit_page() if program == "doit" else command_reference.nodebake_page()
+    page = REFERENCE / f"{program}.md"
+    if request.config.getoption("--update-golden"):
+        page.write_text(text)
+    assert page.read_text() == text, "to write the page again: pytest --update-golden tests/test_documents.py"
+
+
+def test_every_argument_of_doit_is_described() -> None:
+    assert {form.partition("=")[0] for form in command_reference.doit_arguments()} == set(ARGUMENTS)
+
+
+def test_every_exit_code_is_described() -> None:
+    rows = "".join(f"| {code} | {reason} |\n" for code, reason in FIRST_BOOT_REASONS.items())
+    assert f"|---|---|\n{rows}" in (RUNBOOK / "codes-of-first-boot.md").read_text()
+    section = (REFERENCE / "exit-codes.md").read_text().partition("## `nodebake`")[2]
+    assert [code for code in ExitCode if code not in FIRST_BOOT_REASONS and f"\n| {code} |" not in section] == []
+
+
+def test_the_architecture_names_every_package_and_only_files_that_exist() -> None:
+    text = (DOCS / "explanation" / "architecture.md").read_text()
+    folders = [ROOT, ROOT / "recipes", ROOT / "recipes" / "agent"]
+    paths = set(re.findall(r"`([\w/]+(?:/|\.py))`", text))
+    assert {path for path in paths if not any((folder / path).exists() for folder in folders)} == set()
+    assert {f"{file.parent.name}/" for folder in folders[1:] for file in folder.glob("*/__init__.py")} <= paths
+
+
+def test_no_document_cites_a_test_that_has_never_passed_for_lack_of_cores() -> None:
+    """tests/lab/ lists such tests, and says that they have not passed."""
+    rows = re.findall(r"^\| `\S+/(\w+\.py)::.*` \| [\w ]+ \| (\d+) \| (\w+) \|", RESULTS.read_text(), re.MULTILINE)
+    assert rows
+    usable = {file for file, cores, commit in rows if int(cores) <= 2 or commit != "never"}
+    unproven = {file for file, _, _ in rows} - usable
+    citing = [document for document in documents() if document.parent != RESULTS.parent]
+    assert [(document, file) for document in citing for file in unproven if file in document.read_text()] == []
 
 
 def test_the_readme_stays_short_and_current() -> None:
     text = (ROOT / "README.md").read_text()
-    assert len(text.splitlines()) <= 200, "move details to the README of the folder that they describe"
+    assert len(text.splitlines()) <= 200, "move details to recipes/docs/"
     assert f"Kubernetes {load_components()['kubernetes'].version}" in text
 
 
@@ -68,15 +157,22 @@ def test_messages_name_procedures_that_exist() -> None:
         assert re.search(rf"^##+ {re.escape(title)}$", (ROOT / path).read_text(), re.MULTILINE), title
 
 
+def test_the_code_names_documents_that_exist() -> None:
+    text = re.sub(r"(/opt/nodebake/runbook|\{(paths\.)?RUNBOOK\})/", "recipes/docs/runbook/", source_text())
+    paths = set(re.findall(r"\b(?:recipes|overlays)/[\w/.-]+\.md", text))
+    assert paths
+    assert {path for path in paths if not (ROOT / path).is_file()} == set()
+
+
 def test_documents_name_commands_that_exist() -> None:
-    documents = [ROOT / "README.md", *RUNBOOK.iterdir(), REFERENCE / "cluster-file.md"]
-    text = "\n".join(path.read_text() for path in documents)
-    tasks = re.findall(r"^def task_([a-z]+)", (ROOT / "dodo.py").read_text(), re.MULTILINE)
-    plugins = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["doit"]["plugins"]["command"]
-    options = ["cluster", "key", "mirror", "secrets", "source"]
-    assert set(re.findall(r"\bdoit ([a-z]+)", text)) <= {*tasks, *plugins, *options, "list"}
-    commands = re.findall(r"^    ([a-z-]+)", parser.build().format_help(), re.MULTILINE)
-    assert set(re.findall(r"\bnodebake ([a-z-]+)", text)) <= set(commands)
+    text = "\n".join(path.read_text() for path in documents() if path != CHANGELOG)
+    doit_words = {*command_reference.doit_tasks(), *command_reference.doit_commands(), *ARGUMENTS}
+    assert set(re.findall(r"[`/]doit ([a-z]+)", text)) <= doit_words
+    commands = command_reference.nodebake_commands()
+    for command, arguments in re.findall(r"(?<![\w/-])nodebake ([a-z][a-z-]*)([^`\n]*)", text):
+        assert command in commands
+        for option in re.findall(r"(?<= )--[a-z-]+", arguments):
+            assert option in commands[command].format_usage(), f"nodebake {command} {option}"
 
 
 def test_the_runbook_quotes_messages_as_they_are() -> None:

@@ -1,4 +1,4 @@
-"""The threat model names tests, and they are there."""
+"""Each section of the threat model says what remains possible, and names tests that exist."""
 
 from __future__ import annotations
 
@@ -7,14 +7,11 @@ import re
 from functools import cache
 from pathlib import Path
 
-ROOT = Path(__file__).parent.parent
-README = ROOT / "recipes" / "docs" / "explanation" / "threat-model.md"
+from tests.support.runbook import DOCS
+
+TESTS = Path(__file__).parent
+MODEL = (DOCS / "explanation" / "threat-model.md").read_text()
 NAMED = re.compile(r"`([\w/.]+\.py)::(\w+)`")
-
-
-def model() -> str:
-    """The section, which is the last one there."""
-    return README.read_text()
 
 
 @cache
@@ -26,44 +23,33 @@ def defined_in(file: Path) -> frozenset[str]:
     )
 
 
-def rows() -> list[list[str]]:
-    """Return the cells of the first table, without its header."""
-    table = model().partition("\n|")[2].partition("\n\n")[0]
-    return [[cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines()[2:]]
-
-
 def missing(text: str) -> list[str]:
     """Return the tests that a text names and that do not exist."""
     return [
         f"{file}::{test}"
         for file, test in NAMED.findall(text)
-        if not (ROOT / "tests" / file).is_file() or test not in defined_in(ROOT / "tests" / file)
+        if not (TESTS / file).is_file() or test not in defined_in(TESTS / file)
     ]
 
 
 def test_every_test_that_it_names_exists() -> None:
-    assert missing(model()) == []
+    assert missing(MODEL) == []
     assert missing("`lab/test_stolen.py::test_nothing` `no.py::test_x`") == [
         "lab/test_stolen.py::test_nothing",
         "no.py::test_x",
     ]
 
 
-def test_every_row_says_what_remains_and_names_a_test() -> None:
-    table = rows()
-    assert len(table) >= 14
-    for who, wants, stops, remains, shown in table:
-        assert all((who, wants, stops, remains)), who
-        assert NAMED.findall(shown), who
-        assert NAMED.sub("", shown).replace("<br>", "").strip() == "", f"{who}: {shown}"
+def test_every_attacker_has_a_remaining_risk_and_a_test() -> None:
+    sections = re.findall(r"^### (.+)\n((?:(?!#).*\n)*)", MODEL, re.MULTILINE)
+    assert len(sections) >= 22
+    for title, text in sections:
+        for label in ("Goal", "Defence", "What remains possible"):
+            assert re.search(rf"^\*\*{label}:\*\* \S", text, re.MULTILINE), f"{title}: {label}"
+        lines = text.partition("**Tests:**")[2].strip().splitlines()
+        assert lines, title
+        assert [line for line in lines if not NAMED.fullmatch(line.removeprefix("- "))] == [], title
 
 
-def test_it_is_found() -> None:
-    assert "(recipes/docs/explanation/threat-model.md#threat-model)" in (ROOT / "README.md").read_text()
-
-
-def test_its_links_lead_somewhere() -> None:
-    for path, anchor in re.findall(r"\]\(([^)#]*)#([^)]+)\)", model()):
-        text = ((README.parent / path) if path else README).read_text()
-        heads = [re.sub(r"[^\w -]", "", head).strip().lower() for head in re.findall(r"^#+ (.*)$", text, re.MULTILINE)]
-        assert anchor in {head.replace(" ", "-") for head in heads}, anchor
+def test_the_readme_links_to_it() -> None:
+    assert "(recipes/docs/explanation/threat-model.md)" in (TESTS.parent / "README.md").read_text()

@@ -77,8 +77,7 @@ def sizes_table() -> str:
             "CoreDNS: replicas; memory limit of each",
             (f"{dns_replicas(size.workers)}; {dns_memory(size.workers * 100)} MiB" for size in sizes),
             "one replica for 16 nodes, at least two (kube-up, addons/dns-horizontal-autoscaler). Memory: 54 MB, 1 MB"
-            " for each 1,000 Pods and Services (coredns/deployment, Scaling_CoreDNS.md), plus a third. The table has"
-            " 100 Pods per node. These values follow the exact number of nodes",
+            " for each 1,000 Pods and Services (coredns/deployment, Scaling_CoreDNS.md), plus a third",
         ),
         _row(
             "smallest `podSubnet` with `nodeCIDRMaskSize: 24`",
@@ -94,8 +93,8 @@ def sizes_table() -> str:
             "controller-manager, scheduler: requests per second, burst",
             f"{size.client_qps}, {size.client_burst}",
             "a margin above the 100, 100 of Kubernetes' tests with 5,000 nodes (kubernetes/test-infra, sig-scalability"
-            " presets). The defaults are 20, 30 and 50, 100. More does no harm: only one of each is active, and the API"
-            " servers' limits still hold",
+            " presets); the defaults are 20, 30 and 50, 100. Only one of each is active, and the API servers' limits"
+            " still hold",
         ),
         (
             "etcd: `--quota-backend-bytes`",
@@ -105,8 +104,8 @@ def sizes_table() -> str:
         (
             "API server: `--etcd-compaction-interval`",
             f"{size.etcd_compaction // 60} min",
-            "the default. One API server does it for all. etcd keeps old revisions for up to twice as long. With 5,000"
-            f" nodes these are about {revisions} of Nodes",
+            "the default; one API server does it for all. etcd keeps old revisions for up to twice as long: with 5,000"
+            f" nodes about {revisions} of Nodes",
         ),
         (
             "etcd: `--auto-compaction-retention`",

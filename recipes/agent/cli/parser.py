@@ -275,7 +275,7 @@ def _add_helper_programs(commands: _Commands) -> None:
         nargs="?",
         choices=("ready", "token", "subnet"),
         default="ready",
-        help="ready: this machine's API server is ready. token: the kubelet can join. subnet: the Node has a subnet",
+        help="ready: this machine's API server is ready; token: the kubelet can join; subnet: the Node has a subnet",
     )
 
 

@@ -1,0 +1,175 @@
+"""Generate the reference pages of `doit` and `nodebake` from the code.
+
+The pages do not use argparse's own help, whose text depends on the version of Python and on the terminal's width.
+"""
+
+from __future__ import annotations
+
+import argparse
+import ast
+import pkgutil
+import re
+import tomllib
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from recipes.agent.cli import parser as agent_parser
+
+ROOT = Path(__file__).parents[2]
+FIRST_BOOT = ROOT / "overlays/common/opt/nodebake/first-boot"
+NOTICE = "<!-- Generated from the code. To write this page again: pytest --update-golden tests/test_documents.py -->"
+
+# Commands of the build tool whose own descriptions do not say what they do in Nodebake.
+BUILT_IN_COMMANDS = {
+    "run": ("[TASK ...]", "run tasks. The word `run` can be left out"),
+    "clean": ("[TASK ...]", "remove what was built, but never the secret store or the download cache"),
+    "list": ("", "list the tasks"),
+    "help": ("[COMMAND]", "show the build tool's help, with its own options of a command"),
+}
+
+
+def doit_tasks() -> dict[str, str]:
+    """Return the descriptions of the public tasks in dodo.py, by name."""
+    tasks = {}
+    for function in ast.parse((ROOT / "dodo.py").read_text()).body:
+        if isinstance(function, ast.FunctionDef) and re.match(r"task_[a-z]", function.name):
+            basename = re.search(r"'basename': '(.+?)'", ast.unparse(function))
+            name = basename[1] if basename else function.name.removeprefix("task_")
+            tasks[name] = ast.get_docstring(function) or ""
+    return tasks
+
+
+def doit_commands() -> dict[str, tuple[str, str]]:
+    """Return the usage and the description of each command, by name."""
+    plugins = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["doit"]["plugins"]["command"]
+    commands = {}
+    for name, location in plugins.items():
+        command = pkgutil.resolve_name(location)
+        commands[name] = (command.doc_usage, command.doc_purpose)
+    return dict(sorted((commands | BUILT_IN_COMMANDS).items()))
+
+
+def doit_arguments() -> dict[str, str]:
+    """Return the descriptions of the arguments in dodo.py's docstring, by their form NAME=VALUE."""
+    docstring = ast.get_docstring(ast.parse((ROOT / "dodo.py").read_text())) or ""
+    return dict(re.findall(r"^ +(\w+=\S+) +(.+)$", docstring, re.MULTILINE))
+
+
+def doit_page() -> str:
+    """Return recipes/docs/reference/doit.md."""
+    commands = doit_commands().items()
+    paragraphs = [
+        NOTICE,
+        "# `doit`",
+        "[doit](https://pydoit.org) is a build tool like make: it builds only what has changed. Run it on the build\n"
+        "host, in the folder with Nodebake's source.",
+        "```text\n.venv/bin/doit [TASK ...] [NAME=VALUE ...]\n.venv/bin/doit COMMAND ... [NAME=VALUE ...]\n```",
+        "You can interrupt a build at any time, and the next one continues. Proxies and private CAs come from the\n"
+        "usual environment variables. See also the [exit codes](exit-codes.md#doit).",
+        "## Tasks",
+        "Without a task, `doit` builds all machines and the administrators' files. A task runs the tasks that it\n"
+        "needs. `node:NAME` and `disk:NAME` build one machine.",
+        _table("task", ((f"doit {name}", text) for name, text in doit_tasks().items())),
+        "## Commands",
+        _table("command", ((f"doit {name} {usage}".strip(), text) for name, (usage, text) in commands)),
+        "## Arguments",
+        _table("argument", doit_arguments().items()),
+    ]
+    return "\n\n".join(paragraphs) + "\n"
+
+
+def nodebake_commands() -> dict[str, argparse.ArgumentParser]:
+    """Return the parser of each command of `nodebake`, by name."""
+    return {name: parser for name, parser, _ in _subcommands(agent_parser.build())}
+
+
+def nodebake_page() -> str:
+    """Return recipes/docs/reference/nodebake.md."""
+    root = agent_parser.build()
+    commands = list(_subcommands(root))
+    paragraphs = [
+        NOTICE,
+        "# `nodebake`",
+        f"{root.description} Run the commands on the machine, as root.",
+        "See also the [exit codes](exit-codes.md#nodebake).",
+        "```text\nnodebake [OPTION ...] COMMAND ...\n```",
+        _table("option", (_describe(action) for action in root._actions if action.option_strings)),
+        "`--help` and `--debug` also work after each command.",
+        "## Commands for administrators",
+    ]
+    for name, parser, summary in commands:
+        if summary:
+            paragraphs += _section(f"nodebake {name}", parser, summary)
+    paragraphs += ["## Programs of units", "[Systemd units](services.md) run these commands. Do not run them by hand."]
+    for name, parser, summary in commands:
+        if not summary:
+            paragraphs += _section(f"nodebake {name}", parser, summary)
+    usage = "\n".join(re.findall(r"^#   (.+)$", FIRST_BOOT.read_text().partition("\n\n")[0], re.MULTILINE))
+    paragraphs += [
+        "## `first-boot`",
+        "This shell program is on each ISO. It works before the agent is installed.",
+        f"```text\n{usage}\n```",
+    ]
+    return "\n\n".join(paragraphs) + "\n"
+
+
+def _subcommands(parser: argparse.ArgumentParser) -> Iterator[tuple[str, argparse.ArgumentParser, str]]:
+    """Yield the name, the parser and the summary of each subcommand. Programs of units have an empty summary."""
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            summaries = {choice.dest: choice.help for choice in action._choices_actions}
+            for name, subparser in action.choices.items():
+                yield name, subparser, summaries.get(name) or ""
+
+
+def _section(command: str, parser: argparse.ArgumentParser, summary: str) -> list[str]:
+    """Return the paragraphs about a command and its subcommands."""
+    actions = [
+        action
+        for action in parser._actions
+        if action.dest not in ("help", "debug") and not isinstance(action, argparse._SubParsersAction)
+    ]
+    usage = " ".join([command, *map(_usage, actions)])
+    description = parser.description or f"{summary[0].upper()}{summary[1:]}."
+    paragraphs = [f"### `{command}`", f"```text\n{usage}\n```", _escape(description)]
+    if actions:
+        paragraphs.append(_table("argument", map(_describe, actions)))
+    if parser.epilog:
+        paragraphs.append(_escape(parser.epilog))
+    for name, subparser, subsummary in _subcommands(parser):
+        paragraphs += _section(f"{command} {name}", subparser, subsummary)
+    return paragraphs
+
+
+def _form(action: argparse.Action) -> str:
+    """Return an argument as it is typed, such as `--timeout SECONDS` or `FILE ...`."""
+    value = "|".join(action.choices) if action.choices else str(action.metavar or action.dest.upper())
+    if action.nargs in ("+", "*", argparse.REMAINDER):
+        value += " ..."
+    if not action.option_strings:
+        return value
+    flag = action.option_strings[-1]
+    return flag if action.nargs == 0 else f"{flag} {value}"
+
+
+def _usage(action: argparse.Action) -> str:
+    # Python 3.12 changed `required` of positional arguments, so nargs decides for them.
+    is_required = action.required if action.option_strings else action.nargs not in ("?", "*")
+    return _form(action) if is_required else f"[{_form(action)}]"
+
+
+def _describe(action: argparse.Action) -> tuple[str, str]:
+    return _form(action), (action.help or "") % vars(action)
+
+
+def _escape(text: str) -> str:
+    """Keep Markdown from reading placeholders such as <node> as HTML."""
+    return re.sub(r"`[^`]*`|<", lambda match: r"\<" if match[0] == "<" else match[0], text)
+
+
+def _table(kind: str, rows: Iterable[tuple[str, str]]) -> str:
+    lines = [f"| {kind} | meaning |", "|---|---|"]
+    for name, meaning in rows:
+        cells = (cell.replace("|", r"\|") for cell in (f"`{name}`", _escape(meaning)))
+        lines.append(f"| {' | '.join(cells)} |")
+    return "\n".join(lines)
