@@ -27,7 +27,7 @@ from recipes.tasks.steps.disks import Bases, Disks
 from recipes.tasks.steps.machines import Seeds
 from recipes.tasks.steps.payloads import Payloads, Volume
 from recipes.tasks.steps.sources import Binaries, Images, Packages
-from recipes.tasks.steps.update import UpdateFile
+from recipes.tasks.steps.update import UpdateBundle
 
 build = read_build()
 machines = partial(requested_machines, build)
@@ -84,8 +84,8 @@ def task_node() -> Tasks:
 
 
 def task_update() -> Task:
-    """write the one file that updates a running cluster: update.iso, and the same as update.tar"""
-    step = UpdateFile(build, is_complete=argument("include", one_of=["all"]) is not None)
+    """write the update bundle for a running cluster: update.iso, and the same as update.tar"""
+    step = UpdateBundle(build, is_complete=argument("include", one_of=["all"]) is not None)
     return task(step, after=["node", "volume", "admin"])
 
 

@@ -104,7 +104,8 @@ _HOOKS = (
 def check(arch: Arch) -> None:
     """Check that this build host can build a base image, before any long step begins.
 
-    Raises BakeError if programs, subordinate user IDs or the emulation of a foreign architecture are missing.
+    Raises:
+        BakeError: If programs, subordinate user IDs or the emulation of a foreign architecture are missing.
     """
     missing_programs = [] if shutil.which("mmdebstrap") else ["mmdebstrap"]
     if os.geteuid() != 0 and not shutil.which("newuidmap"):
@@ -143,7 +144,8 @@ def _has_subordinate_ids() -> bool:
 def fetched(image: BaseImage, build_host: BuildHost) -> Fetched:
     """Return the operator's own base image, from a URL or a local path.
 
-    Raises BakeError if the image cannot be fetched, has another SHA-256 than in the cluster file, or has no valid GPT.
+    Raises:
+        BakeError: If the image cannot be fetched, has another SHA-256 than in the cluster file, or has no valid GPT.
     """
     url = image.location
     path = fetch(url, f"sha256:{image.sha256}", build_host) if url.startswith("http") else Path(url)
@@ -163,8 +165,11 @@ def make(cluster: Cluster, arch: Arch, target: Path, build_host: BuildHost, *, m
 
     The same packages give the same bytes on any build host.
 
-    mtime: seconds since 1970.
-    Raises BakeError as check() does, if a package cannot be installed, or if the file system cannot be created.
+    Args:
+        mtime: Seconds since 1970.
+
+    Raises:
+        BakeError: If check() fails, a package cannot be installed, or the file system cannot be created.
     """
     check(arch)
     system = _system(cluster, arch, build_host)
@@ -175,7 +180,7 @@ def make(cluster: Cluster, arch: Arch, target: Path, build_host: BuildHost, *, m
         with build_host.progress.step(f"install {len(system)} Debian packages ({arch})", None, "packages"):
             _install(system, arch, Path(folder), tarball, mtime)
         root = ALIGN + ESP_SIZE // SECTOR
-        length = _whole(tarball.stat().st_size * 5 // 4 + FREE) // SECTOR
+        length = _round_up_to_mib(tarball.stat().st_size * 5 // 4 + FREE) // SECTOR
         table = Table(
             _guid(arch, "disk"),
             {
@@ -212,8 +217,11 @@ def _install(system: Sequence[Fetched], arch: Arch, folder: Path, tarball: Path,
 
     mmdebstrap reads them from a Debian archive that is created in `folder`. It uses no other source.
 
-    mtime: seconds since 1970.
-    Raises BakeError if mmdebstrap fails.
+    Args:
+        mtime: Seconds since 1970.
+
+    Raises:
+        BakeError: If mmdebstrap fails.
     """
     archive = folder / "archive"
     archive.mkdir()
@@ -253,13 +261,17 @@ def _install(system: Sequence[Fetched], arch: Arch, folder: Path, tarball: Path,
         )
 
 
-def _make_file_system(tools: Path, tarball: Path, disk: int, at: int, size: int, arch: Arch, mtime: int) -> None:
+def _make_file_system(tools: Path, tarball: Path, disk: int, offset: int, size: int, arch: Arch, mtime: int) -> None:
     """Write an ext4 file system with the contents of `tarball` into a disk image, using the mke2fs in `tools`.
 
-    disk: file descriptor of the image.
-    at, size: where the file system begins in the image, and its size, in bytes.
-    mtime: seconds since 1970.
-    Raises BakeError if mke2fs fails or prints an error.
+    Args:
+        disk: File descriptor of the image.
+        offset: Start of the file system in the image, in bytes.
+        size: Size of the file system, in bytes.
+        mtime: Seconds since 1970.
+
+    Raises:
+        BakeError: If mke2fs fails or prints an error.
     """
     loader = next(tools.glob("usr/lib/*/ld-linux-*.so.*"))
     guid = _guid(arch, "file system")
@@ -279,7 +291,7 @@ def _make_file_system(tools: Path, tarball: Path, disk: int, at: int, size: int,
         "-U",
         str(guid),
         "-E",
-        f"offset={at},hash_seed={guid},root_owner=0:0,nodiscard",
+        f"offset={offset},hash_seed={guid},root_owner=0:0,nodiscard",
         "-d",
         tarball,
         f"/dev/fd/{disk}",
@@ -316,7 +328,7 @@ def _loader_files(loaders: Path, arch: Arch) -> dict[str, bytes]:
     }
 
 
-def _whole(size: int) -> int:
+def _round_up_to_mib(size: int) -> int:
     """Return a size in bytes, rounded up to whole MiB."""
     return -(-size // (1 << 20)) << 20
 

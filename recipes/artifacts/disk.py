@@ -28,9 +28,10 @@ SEED = "seed"  # name of the partition; programs find it by its volume label ins
 class Layout:
     """The layout of a machine's disk.
 
-    table: the partition table.
-    sectors: size of the disk, in sectors of 512 bytes.
-    sources: partition number -> file with its contents, offset in the file and length, both in bytes.
+    Attributes:
+        table: The partition table.
+        sectors: Size of the disk, in sectors of 512 bytes.
+        sources: Partition number -> file with its contents, offset in the file and length, both in bytes.
     """
 
     table: Table
@@ -48,11 +49,14 @@ def layout(base: Path, seed: Path, arch: Arch, owner: str, *, renew: bool) -> La
 
     All partitions of the base image keep their numbers. All except the root partition keep their places.
 
-    base: raw disk image.
-    owner: "<cluster ID>/<node>". New GUIDs are derived from it.
-    renew: give the disk and all partitions new GUIDs. Otherwise only the seed's partition gets one, because the boot
-    loader of the base image may search for the old GUIDs.
-    Raises BakeError if the base image has no valid GPT, no free partition number, or no clear root partition.
+    Args:
+        base: Raw disk image.
+        owner: "<cluster ID>/<node>". New GUIDs are derived from it.
+        renew: Give the disk and all partitions new GUIDs. Otherwise only the seed's partition gets one, because the
+            boot loader of the base image may search for the old GUIDs.
+
+    Raises:
+        BakeError: If the base image has no valid GPT, no free partition number, or no clear root partition.
     """
     before = gpt.read(base)
     root = _root(before, base, arch)
@@ -86,8 +90,11 @@ def write(disk: Layout, target: Path, advance: Advance = lambda _: None) -> None
 
     No partition is read into memory as a whole. Empty areas of the disk add almost nothing to the file's size.
 
-    advance: called with the number of bytes of the uncompressed disk that were added.
-    Raises BakeError if a source file became shorter in the meantime.
+    Args:
+        advance: Called with the number of bytes of the uncompressed disk that were added.
+
+    Raises:
+        BakeError: If a source file became shorter in the meantime.
     """
     with atomic_write(target) as out, GzipStream(out, advance) as stream:
         stream.put(disk.table.head(disk.sectors))
@@ -107,7 +114,10 @@ def _root(table: Table, base: Path, arch: Arch) -> int:
     """Return the number of the root partition.
 
     This is the partition with the root type of the architecture. If there is none, it is the only partition with the
-    general Linux type. Raises BakeError if this rule does not give exactly one partition.
+    general Linux type.
+
+    Raises:
+        BakeError: If this rule does not give exactly one partition.
     """
     for kind in (gpt.ROOT[arch], gpt.LINUX):
         candidates = [number for number, part in table.partitions.items() if part.kind == kind]

@@ -36,7 +36,11 @@ FETCH_SOURCE = overlays.AGENT / "install" / "fetch.py"
 
 @dataclass(frozen=True, slots=True)
 class Packed:
-    """Node files as a tar.gz. unpacked: bytes of the tar archive."""
+    """Node files as a tar.gz.
+
+    Attributes:
+        unpacked: Bytes of the tar archive.
+    """
 
     data: bytes
     unpacked: int
@@ -62,10 +66,11 @@ def node_files(
 
     The result depends on the arguments, the overlays, and the operator's files with registry passwords and objects.
 
-    fetch: how the machine gets its payload from a server, or None if the payload comes with its media.
-    image: name -> reference of the images in the payload. Only control planes need it, for the cluster's objects.
-    definitions: component -> its CustomResourceDefinitions. Only control planes need them.
-    generation: number of the current version of the cluster. Only control planes and etcd machines need it.
+    Args:
+        fetch: How the machine gets its payload from a server, or None if the payload comes with its media.
+        image: Name -> reference of the images in the payload. Only control planes need it, for the cluster's objects.
+        definitions: Component -> its CustomResourceDefinitions. Only control planes need them.
+        generation: Number of the current version of the cluster. Only control planes and etcd machines need it.
     """
     life = secrets.life(node.name)
     files = [
@@ -73,8 +78,8 @@ def node_files(
         *overlays.node_files(
             cluster,
             node,
-            generated=_iso(life.generated),
-            install_by=_iso(life.install_by),
+            generated=_rfc3339(life.generated),
+            install_by=_rfc3339(life.install_by),
             fetch=fetch,
             generation=generation,
         ),
@@ -101,7 +106,11 @@ def node_files(
 
 
 def pack(files: Sequence[File], *, mtime: int) -> Packed:
-    """Pack the files from node_files(). mtime: seconds since 1970."""
+    """Pack the files from node_files().
+
+    Args:
+        mtime: Seconds since 1970.
+    """
     data, unpacked = targz.pack(files, mtime=mtime)
     return Packed(data, unpacked)
 
@@ -111,10 +120,11 @@ def write(
 ) -> None:
     """Write the node tarball.
 
-    packed: from pack().
-    mtime: seconds since 1970.
-    payload: the machine's payload.
-    full: include the payload. Otherwise only the signature block names it.
+    Args:
+        packed: From pack().
+        mtime: Seconds since 1970.
+        payload: The machine's payload.
+        full: Include the payload. Otherwise only the signature block names it.
     """
     text = signed_tarball.signature_block(
         signed_tarball.Payload(payload.size, payload.sha256, payload.release),
@@ -143,27 +153,29 @@ def inventory_document(cluster: Cluster, secrets: store.Secrets, generation: int
 
     It holds no secret: it has the IDs of the bootstrap tokens, but not the tokens.
     """
-    by = {node.name: _iso(secrets.life(node.name).install_by) for node in cluster.kubelets}
-    latest = max(by.values())
+    install_by = {node.name: _rfc3339(secrets.life(node.name).install_by) for node in cluster.kubelets}
+    latest = max(install_by.values())
+    kubelets = []
+    for node in cluster.kubelets:
+        entry = {
+            "name": node.name,
+            "role": node.role,
+            "addresses": [str(address) for address in node.addresses],
+            "tokenId": secrets.tokens[node.name].id,
+            "labels": dict(node.labels),
+            "storage": node.storage,
+            "denied": node.denied,
+        }
+        if install_by[node.name] != latest:
+            entry["installBy"] = install_by[node.name]
+        kubelets.append(entry)
     return {
         "clusterId": secrets.cluster_id,
         "cluster": cluster.name,
         "generation": generation,
         "approval": cluster.approval,
         "installBy": latest,
-        "kubelets": [
-            {
-                "name": node.name,
-                "role": node.role,
-                "addresses": [str(address) for address in node.addresses],
-                "tokenId": secrets.tokens[node.name].id,
-                "labels": dict(node.labels),
-                "storage": node.storage,
-                "denied": node.denied,
-                **({"installBy": by[node.name]} if by[node.name] != latest else {}),
-            }
-            for node in cluster.kubelets
-        ],
+        "kubelets": kubelets,
     }
 
 
@@ -192,14 +204,12 @@ def _control_plane(
             [*objects.kubelet_serving_ca(kubelet_ca), *addons.objects(inputs, others), *others]
         ),
     }
+    # Only nodebake-controller may read them, because the operator's objects may be secret.
     applied = [
-        # Only nodebake-controller may read them, because the operator's objects may be secret.
-        *(
-            File(f"/etc/nodebake/objects/{name}", data=data, mode=0o600, owner="nodebake")
-            for name, data in documents.items()
-        ),
-        tokens.for_control_plane(cluster, secrets),
+        File(f"/etc/nodebake/objects/{name}", data=data, mode=0o600, owner="nodebake")
+        for name, data in documents.items()
     ]
+    applied.append(tokens.for_control_plane(cluster, secrets))
     # Files are put in place one after the other. With these digests nodebake-controller can tell whether the inventory
     # and the objects come from the same artifact.
     digests = {PurePosixPath(file.path).name: targz.entry_of(file).sha256 for file in applied}
@@ -227,12 +237,12 @@ def _about(cluster: Cluster, node: Node, secrets: store.Secrets, payload: BuiltP
         "node": node.name,
         "role": node.role,
         "arch": node.arch,
-        "generated": _iso(life.generated),
-        "installBy": _iso(life.install_by),
+        "generated": _rfc3339(life.generated),
+        "installBy": _rfc3339(life.install_by),
         "release": payload.release,
     }
     return json.dumps(document, indent=2, sort_keys=True).encode() + b"\n"
 
 
-def _iso(moment: datetime) -> str:
-    return moment.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+def _rfc3339(time: datetime) -> str:
+    return time.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
@@ -40,9 +41,10 @@ _CONTROL_PLANE = ("kube-apiserver", "kube-controller-manager", "kube-scheduler",
 class BuiltPayload:
     """A payload on the build host. Later tasks read the record beside it, see record_beside().
 
-    size: bytes of the image.
-    sha256: SHA-256 (hex) of the image.
-    release: name of the folder below /opt/nodebake where machines mount the image.
+    Attributes:
+        size: Bytes of the image.
+        sha256: SHA-256 (hex) of the image.
+        release: Name of the folder below /opt/nodebake where machines mount the image.
     """
 
     path: Path
@@ -92,17 +94,19 @@ def files(
 ) -> list[File]:
     """Return all files of the payload except its bill of materials, sorted by their paths on the machine.
 
-    binaries: component -> its files for this architecture.
-    runtime: path below /opt/nodebake/current -> file, for Debian's programs and their libraries.
-    Raises BakeError if `binaries` lacks a program that the role needs.
+    Args:
+        binaries: Component -> its files for this architecture.
+        runtime: Path below /opt/nodebake/current -> file, for Debian's programs and their libraries.
+
+    Raises:
+        BakeError: If `binaries` lacks a program that the role needs.
     """
-    component_files = _component_files(
-        cluster, role, arch, binaries, images if role in ("control-plane", "worker") else ()
-    )
+    runs_kubelet = role in ("control-plane", "worker")
+    component_files = _component_files(cluster, role, arch, binaries, images if runs_kubelet else ())
     rendered = overlays.payload(cluster, role, arch, {image.name: image.reference for image in images})
     listed = File(agent_versions.FILE, data=json.dumps(versions(cluster), indent=1).encode() + b"\n")
     contents = [*component_files, *rendered, *runbook(), listed, *map(_runtime_file, runtime.items())]
-    if role in ("control-plane", "worker"):
+    if runs_kubelet:
         contents += [_image_list(images), *registries.registry_files(cluster)]
     return sorted([*contents, *wanted_links(contents)], key=lambda file: file.path)
 
@@ -125,22 +129,28 @@ def write(
     title: str,
     mtime: int,
     progress: Progress,
-    beside: Mapping[str, Any] = MappingProxyType({}),
+    record_extras: Mapping[str, Any] = MappingProxyType({}),
 ) -> BuiltPayload:
     """Write the image, and a JSON record beside it that lists its files.
 
-    contents: from files().
-    target: path of the image, <role>-<arch>.img.
-    tools: see squashfs.write().
-    release: from release_of(), before any program was changed for its place on the machine.
-    mtime: seconds since 1970.
-    beside: additional keys of the record.
+    Args:
+        contents: From files().
+        target: Path of the image, <role>-<arch>.img.
+        tools: See squashfs.write().
+        release: From release_of(), before any program was changed for its place on the machine.
+        mtime: Seconds since 1970.
+        record_extras: Additional keys of the record.
     """
     total = sum(_size(file) for file in contents)
     with progress.step(f"pack the payload {title}", total, "bytes") as advance:
         entries = squashfs.write(map(_in_image, contents), target, tools, mtime=mtime, advance=advance)
         sha256 = sha256_of(target)
-    document = {"release": release, "sha256": sha256, "files": [_described(entry) for entry in entries], **beside}
+    document = {
+        "release": release,
+        "sha256": sha256,
+        "files": [_described(entry) for entry in entries],
+        **record_extras,
+    }
     atomic.write(record_beside(target), json.dumps(document, indent=1, sort_keys=True).encode() + b"\n")
     return BuiltPayload(target, target.stat().st_size, sha256, release)
 
@@ -153,7 +163,8 @@ def record_beside(target: Path) -> Path:
 def read_record(target: Path, *keys: str) -> list[Any]:
     """Return the values of these keys from the record beside a payload.
 
-    Raises BakeError if the record is missing or damaged, or lacks a key.
+    Raises:
+        BakeError: If the record is missing or damaged, or lacks a key.
     """
     record = record_beside(target)
     try:
@@ -214,7 +225,11 @@ def install_section(text: str) -> dict[str, tuple[str, ...]]:
 def _component_files(
     cluster: Cluster, role: Role, arch: Arch, binaries: Mapping[str, Sequence[Fetched]], images: Sequence[Image]
 ) -> list[File]:
-    """Return the components' programs and the image archives. Raises BakeError if a program is missing."""
+    """Return the components' programs and the image archives.
+
+    Raises:
+        BakeError: If a program is missing.
+    """
     components = load_components()
     by_name = {
         file.name: file for name, files in binaries.items() if components[name].install == "bin" for file in files
@@ -223,7 +238,8 @@ def _component_files(
     placed = [(f"bin/{name}", 0o755, by_name[name]) for name in programs(cluster, role) if name in by_name]
     if role in ("control-plane", "worker"):
         plugins = [file for name, files in binaries.items() if components[name].install == "cni" for file in files]
-        missing += [] if plugins else ["CNI plugins"]
+        if not plugins:
+            missing.append("CNI plugins")
         placed += [(f"cni/{fetched.name}", 0o755, fetched) for fetched in plugins]
     if missing:
         raise BakeError(
@@ -279,11 +295,10 @@ def _archives(images: Sequence[Image]) -> dict[str, Fetched]:
     for image in images:
         if image.archive.sha256 in {fetched.sha256 for fetched in archives.values()}:
             continue
-        allowed = (char if char.isascii() and (char.isalnum() or char in "._-") else "_" for char in image.archive.name)
-        name = "".join(allowed).removesuffix(".tar").lstrip(".")
-        archives[f"{name}.tar" if f"{name}.tar" not in archives else f"{name}-{image.archive.sha256[:12]}.tar"] = (
-            image.archive
-        )
+        name = re.sub(r"[^A-Za-z0-9._-]", "_", image.archive.name).removesuffix(".tar").lstrip(".")
+        if f"{name}.tar" in archives:
+            name += f"-{image.archive.sha256[:12]}"
+        archives[f"{name}.tar"] = image.archive
     return archives
 
 

@@ -48,11 +48,12 @@ def payload(
 ) -> File:
     """Return the bill of materials of a payload.
 
-    title: the payload's title.
-    release: the digest that names the payload's folder, used as the version.
-    binaries: component -> its files. They are the contents of images that Nodebake builds.
-    packages: the Debian packages from which the payload has programs and libraries.
-    mtime: seconds since 1970.
+    Args:
+        title: The payload's title.
+        release: The digest that names the payload's folder, used as the version.
+        binaries: Component -> its files. They are the contents of images that Nodebake builds.
+        packages: The Debian packages from which the payload has programs and libraries.
+        mtime: Seconds since 1970.
     """
     document = _Document(arch)
     for file in contents:
@@ -74,8 +75,9 @@ def node_files(title: str, payload_title: str, sha256: str, created: datetime) -
 
     None of them is a fetched file. So the document lists only the payload that the node files belong to.
 
-    sha256: SHA-256 (hex) of the payload image.
-    created: when the machine's keys were generated.
+    Args:
+        sha256: SHA-256 (hex) of the payload image.
+        created: When the machine's keys were generated.
     """
     # The prefixes are necessary, because a machine and a payload may have the same title.
     machine_ref = f"machine:{title}"
@@ -94,7 +96,8 @@ def node_files(title: str, payload_title: str, sha256: str, created: datetime) -
 def system(title: str, release: str, arch: Arch, debs: Iterable[Fetched], *, mtime: int) -> bytes:
     """Return the bill of materials of a system that consists of these Debian packages.
 
-    mtime: seconds since 1970.
+    Args:
+        mtime: Seconds since 1970.
     """
     document = _Document(arch)
     for deb in debs:
@@ -107,13 +110,19 @@ def purl(
 ) -> str:
     """Return a package URL (ECMA-427).
 
-    name: may begin with a namespace ("debian/bash").
-    qualifiers: those without a value are left out.
+    Args:
+        name: May begin with a namespace ("debian/bash").
+        qualifiers: Those without a value are left out.
     """
-    url = f"pkg:{kind}/{quote(name)}" + (f"@{quote(release, safe=':')}" if release else "")
+    url = f"pkg:{kind}/{quote(name)}"
+    if release:
+        url += f"@{quote(release, safe=':')}"
     pairs = sorted((key, value) for key, value in (qualifiers or {}).items() if value)
-    url += "?" + "&".join(f"{key}={quote(value, safe=':/')}" for key, value in pairs) if pairs else ""
-    return url + (f"#{quote(subpath)}" if subpath else "")
+    if pairs:
+        url += "?" + "&".join(f"{key}={quote(value, safe=':/')}" for key, value in pairs)
+    if subpath:
+        url += f"#{quote(subpath)}"
+    return url
 
 
 class _Document:
@@ -124,7 +133,7 @@ class _Document:
         self._components: dict[str, Entry] = {}
         self._needs: dict[str, set[str]] = {}
         self._unknown: set[str] = set()  # references of components with unknown contents
-        self._known = load_components()
+        self._catalog = load_components()
 
     def add_deb(self, deb: Fetched) -> None:
         """Add a Debian package from its file."""
@@ -151,8 +160,8 @@ class _Document:
         module = build_info.module_of(build_info.package) if build_info is not None else None
         url = purl("generic", f"{origin.component}/{name}", origin.version)
         fields = Entry()
-        if origin.source == "release" and origin.component in self._known:
-            url, fields = self._from_release(self._known[origin.component], name) or (url, fields)
+        if origin.source == "release" and origin.component in self._catalog:
+            url, fields = self._from_release(self._catalog[origin.component], name) or (url, fields)
         elif build_info is not None and module is not None:
             subpath = build_info.package.removeprefix(module.path).lstrip("/")
             url = purl("golang", module.path, module.version, subpath)
@@ -189,7 +198,8 @@ class _Document:
     def as_json(self, title: str, release: str, mtime: int) -> bytes:
         """Return the document.
 
-        mtime: seconds since 1970.
+        Args:
+            mtime: Seconds since 1970.
         """
         root_ref = f"{title}@{release}"
         needs = {
@@ -235,13 +245,13 @@ class _Document:
         release = component.release
         if release.image is not None and isinstance(release.sha256, str):
             reference = f"{component.fill(release.image)}@sha256:{release.sha256}"
-            return purl("generic", f"{component.name}/{name}", component.version), _fetched_from(
-                f"oci:{reference}", release.sha256
-            )
+            package_url = purl("generic", f"{component.name}/{name}", component.version)
+            return package_url, _fetched_from(f"oci:{reference}", release.sha256)
         if release.url is None or isinstance(release.sha256, str):
             return None
         digests = release.sha256[self._arch]
-        if (digest := digests.get("") or digests.get(name)) is None:
+        digest = digests.get("") or digests.get(name)
+        if digest is None:
             return None
         url = component.fill(release.url, arch=self._arch, file=name)
         member = component.fill(release.member, arch=self._arch, file=name) if release.member else ""
@@ -258,11 +268,12 @@ def _document_json(
 ) -> bytes:
     """Return a document.
 
-    subject: the component that the document describes.
-    components: reference -> component.
-    needs: reference -> references of the components in it.
-    created: the document's time stamp.
-    unknown: references of components with unknown contents.
+    Args:
+        subject: The component that the document describes.
+        components: Reference -> component.
+        needs: Reference -> references of the components in it.
+        created: The document's time stamp.
+        unknown: References of components with unknown contents.
     """
     document: Entry = {
         "bomFormat": "CycloneDX",

@@ -47,7 +47,11 @@ test -e config_scripts_user && test -e {_WANTS}/{_UNIT} || rm -f config_*
 
 @dataclass(frozen=True, slots=True)
 class Seed:
-    """A written ISO. size: bytes."""
+    """A written ISO.
+
+    Attributes:
+        size: Bytes of the ISO.
+    """
 
     path: Path
     size: int
@@ -121,8 +125,9 @@ def _common_overlay(path: str) -> str:
 def meta_data(node: Node, digest: str) -> bytes:
     """Return the meta-data document.
 
-    digest: SHA-256 (hex) over the artifact. It is part of the instance ID, so cloud-init treats a machine with a new
-    artifact as a new instance.
+    Args:
+        digest: SHA-256 (hex) over the artifact. It is part of the instance ID, so cloud-init treats a machine with a
+            new artifact as a new instance.
     """
     return portable_yaml.document({"instance-id": f"{node.name}-{digest[:16]}", "local-hostname": node.name})
 
@@ -161,10 +166,11 @@ def documents(
 ) -> dict[str, bytes]:
     """Return the files of the ISO except for the tarball: name -> content.
 
-    life: when the machine's keys were generated, and until when it may join.
-    sha256: SHA-256 (hex) of the packed node files. It changes with every file in the tarball.
-    sign: returns the signature over its argument. Systems that have the cluster's public key check this signature
-    before cloud-init reads the files. It also covers the machine and the time for which the files are valid.
+    Args:
+        life: When the machine's keys were generated, and until when it may join.
+        sha256: SHA-256 (hex) of the packed node files. It changes with every file in the tarball.
+        sign: Returns the signature over its argument. Systems that have the cluster's public key check this signature
+            before cloud-init reads the files. It also covers the machine and the time for which the files are valid.
     """
     user = user_data(cluster)
     network = network_config(cluster, node)
@@ -197,8 +203,9 @@ def write(contents: Mapping[str, bytes], tarball: Path, target: Path, *, mtime: 
     The tarball is never read into memory as a whole, and may be larger than 4 GiB. Call atomic.sync_pending() to sync
     the ISO to the disk.
 
-    contents: file name -> content, from documents().
-    mtime: seconds since 1970.
+    Args:
+        contents: File name -> content, from documents().
+        mtime: Seconds since 1970.
     """
     return write_iso({**contents, "node.tar": tarball}, target, label=LABEL, mtime=mtime)
 
@@ -206,8 +213,9 @@ def write(contents: Mapping[str, bytes], tarball: Path, target: Path, *, mtime: 
 def write_payloads(images: Mapping[str, Path], target: Path, *, mtime: int) -> Seed:
     """Write the payload volume, an ISO that machines with thin media share.
 
-    images: "<role>-<arch>" -> payload.
-    mtime: seconds since 1970.
+    Args:
+        images: "<role>-<arch>" -> payload.
+        mtime: Seconds since 1970.
     """
     contents: dict[str, bytes | Path] = {f"{name}.img": path for name, path in images.items()}
     return write_iso(contents, target, label=PAYLOAD_LABEL, mtime=mtime)
@@ -216,9 +224,10 @@ def write_payloads(images: Mapping[str, Path], target: Path, *, mtime: int) -> S
 def write_iso(contents: Mapping[str, bytes | Path], target: Path, *, label: str, mtime: int) -> Seed:
     """Write an ISO 9660 volume (interchange level 3, Joliet, Rock Ridge). The same files always give the same bytes.
 
-    contents: file name -> content, or the path of a file to copy. Copied files come last in the volume.
-    label: the volume label.
-    mtime: seconds since 1970.
+    Args:
+        contents: File name -> content, or the path of a file to copy. Copied files come last in the volume.
+        label: The volume label.
+        mtime: Seconds since 1970.
     """
     ordered = sorted(contents.items(), key=lambda item: (isinstance(item[1], Path), item[0]))
     with atomic_write(target, defer_sync=True) as out, ExitStack() as opened, _pinned_clock(mtime):
@@ -267,16 +276,17 @@ _clock = threading.Lock()
 
 
 @contextmanager
-def _pinned_clock(moment: int) -> Iterator[None]:
+def _pinned_clock(mtime: int) -> Iterator[None]:
     """Make pycdlib use a fixed time, in UTC, inside the `with` block.
 
     Otherwise the ISO would contain the current time and the build host's time zone. The `time` module is replaced in
     pycdlib's modules only. A lock admits one thread at a time.
 
-    moment: seconds since 1970.
+    Args:
+        mtime: Seconds since 1970.
     """
     fixed = SimpleNamespace(
-        time=lambda: float(moment),
+        time=lambda: float(mtime),
         gmtime=time.gmtime,
         localtime=time.gmtime,
         strftime=time.strftime,

@@ -27,10 +27,11 @@ _REMEDY = "do not use this file: copy it again, or build it again"
 class Contents:
     """The contents of an intact node tarball.
 
-    about: the machine's node.json, see node.py.
-    payload: the payload that belongs to it. A tarball for thin media does not contain it.
-    sha256: SHA-256 (hex) of the packed node files.
-    mtime: modification time of all members, in seconds since 1970.
+    Attributes:
+        about: The machine's node.json, see node.py.
+        payload: The payload that belongs to it. A tarball for thin media does not contain it.
+        sha256: SHA-256 (hex) of the packed node files.
+        mtime: Modification time of all members, in seconds since 1970.
     """
 
     about: dict[str, Any]
@@ -42,9 +43,12 @@ class Contents:
 def check(tarball: Path, where: Path, key: bytes) -> Contents:
     """Check every byte of a node tarball, and return its contents.
 
-    where: the path of the tarball in error messages.
-    key: the cluster's public signing key, PEM.
-    Raises BakeError if the tarball is not signed, if another key signed it, or if any byte is not as it was built.
+    Args:
+        where: The path of the tarball in error messages.
+        key: The cluster's public signing key, PEM.
+
+    Raises:
+        BakeError: If the tarball is not signed, if another key signed it, or if any byte is not as it was built.
     """
     candidate = signed_tarball.read_signature_block(tarball)
     if candidate is None:

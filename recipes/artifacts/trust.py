@@ -28,6 +28,7 @@ def files(cluster: Cluster, secrets: Secrets) -> list[File]:
 def write(cluster: Cluster, secrets: Secrets, target: Path, *, mtime: int) -> None:
     """Write the tarball to unpack in the root directory of an OS image. The same cluster always gives the same bytes.
 
-    mtime: seconds since 1970.
+    Args:
+        mtime: Seconds since 1970.
     """
     targz.write(files(cluster, secrets), target, mtime=mtime)

@@ -1,4 +1,4 @@
-"""Write the update file. recipes/agent/update/bundle.py and manifest.py describe its format."""
+"""Write the update bundle. recipes/agent/update/bundle.py and manifest.py describe its format."""
 
 from __future__ import annotations
 
@@ -41,7 +41,11 @@ class Update:
         return [target.tarball for target in self._machines.values()]
 
     def add(self, node: Node, tarball: Path, image: payload.BuiltPayload) -> None:
-        """Add a machine, with its node files encrypted. Raises BakeError if its tarball was changed."""
+        """Add a machine, with its node files encrypted.
+
+        Raises:
+            BakeError: If its tarball was changed.
+        """
         block, thin = signed_tarball.without_payload(tarball)
         key = self._secrets.update_keys[update_owner(node)]
         encrypted = pyrage.encrypt(thin, [pyrage.x25519.Identity.from_str(key.decode().strip()).to_public()])
@@ -59,17 +63,20 @@ class Update:
             token_digest="" if node.role == "worker" else _digest(manifest.token(key).encode()),
         )
 
-    def write(self, target: Path, *, serial: int, without: Collection[str], earlier: Sequence[Update] = ()) -> None:
+    def write(
+        self, target: Path, *, serial: int, omitted_payloads: Collection[str], earlier: Sequence[Update] = ()
+    ) -> None:
         """Write the tar archive. It contains no readable secret.
 
-        without: digests of payloads that the cluster has already
-        earlier: the rounds of a key rotation that come before this update, with the same payloads
+        Args:
+            omitted_payloads: Digests of payloads that the cluster has already.
+            earlier: The rounds of a key rotation that come before this update, with the same payloads.
         """
         blobs = {"node-files.age": self._files.getvalue()}
         for number, update in enumerate(earlier, 1):
             blobs[f"round-{number}.age"] = update._files.getvalue()
         manifests = {f"round-{number}": update._signed(serial) for number, update in enumerate(earlier, 1)}
-        included = [image for digest, image in self.payloads.items() if digest not in without]
+        included = [image for digest, image in self.payloads.items() if digest not in omitted_payloads]
         sizes = {_digest(blob): len(blob) for blob in (blobs | manifests).values()}
         sizes |= {image.sha256: image.size for image in included}
         signed = self._signed(serial, sizes, list(map(_digest, manifests.values())))
@@ -90,7 +97,11 @@ class Update:
             out.write(bytes(2 * tarfile.BLOCKSIZE))
 
     def _signed(self, serial: int, included: Mapping[str, int] = {}, earlier: Sequence[str] = ()) -> bytes:
-        """Return the manifest. included: digest -> bytes of the blobs that follow it in the file"""
+        """Return the manifest.
+
+        Args:
+            included: Digest -> bytes of the blobs that follow it in the file.
+        """
         return manifest.Manifest(
             serial=serial,
             generation=self._generation,

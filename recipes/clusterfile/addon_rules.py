@@ -40,8 +40,8 @@ def findings(spec: ClusterFile, machines: Sequence[Machine]) -> Iterator[Finding
 def _storage(spec: ClusterFile, folder: PurePosixPath, machines: Sequence[Machine]) -> Iterator[Finding]:
     if STORAGE_CLASS in spec.storage_classes:
         problem = f"{STORAGE_CLASS} is the StorageClass of localStorage"
-        place = ("storageClasses", spec.storage_classes.index(STORAGE_CLASS))
-        yield Finding(problem, "Choose another name, or write localStorage: false.", place)
+        class_loc = ("storageClasses", spec.storage_classes.index(STORAGE_CLASS))
+        yield Finding(problem, "Choose another name, or write localStorage: false.", class_loc)
     for node, loc, _ in first_of_each_entry(machines):
         for at, volume in enumerate(node.volumes):
             if folder.is_relative_to(volume.path):
@@ -55,16 +55,17 @@ def _addresses(spec: ClusterFile, machines: Sequence[Machine]) -> Iterator[Findi
     networks = sorted({address.network for node in nodes for address in node.network.addresses})
     used = list(_used_addresses(spec, machines))
     for at, addresses in enumerate(spec.service_addresses):
-        place = ("serviceAddresses", at)
-        (first, last) = addresses
+        loc = ("serviceAddresses", at)
+        first, last = addresses
+        conflicts = [f"{address} ({owner})" for address, owner in used if addresses.includes(address)]
         if not any(network[0] < first and last < network[-1] for network in networks):
             remedy = f"Use host addresses of {' or '.join(map(str, networks[:5]))}."
-            yield Finding(f"{addresses} is not within a network of the nodes", remedy, place)
-        elif conflict := next((f"{address} ({owner})" for address, owner in used if addresses.includes(address)), ""):
-            yield Finding(f"{addresses} contains {conflict}", "Choose unused addresses.", place)
+            yield Finding(f"{addresses} is not within a network of the nodes", remedy, loc)
+        elif conflicts:
+            yield Finding(f"{addresses} contains {conflicts[0]}", "Choose unused addresses.", loc)
         for earlier in spec.service_addresses[:at]:
             if earlier.first <= last and first <= earlier.last:
-                yield Finding(f"{addresses} overlaps {earlier}", "List each address once.", place)
+                yield Finding(f"{addresses} overlaps {earlier}", "List each address once.", loc)
 
 
 def _used_addresses(spec: ClusterFile, machines: Sequence[Machine]) -> Iterator[tuple[IPv4Address, str]]:

@@ -133,7 +133,11 @@ _SSH_KEYS: Final = (
 
 
 class Malformed(ValueError):
-    """A text that does not have the format of its field. remedy: what to write instead, as an imperative."""
+    """A text that does not have the format of its field.
+
+    Args:
+        remedy: What to write instead, as an imperative.
+    """
 
     def __init__(self, problem: str, remedy: str) -> None:
         super().__init__(problem)
@@ -291,7 +295,7 @@ def registry_host(text: str) -> str:
 
 
 def mac(text: str) -> str:
-    """Parse a unicast MAC address. Returns it in lower case with colons."""
+    """Parse a unicast MAC address, and return it in lower case with colons."""
     parsed = text.lower().replace("-", ":")
     if not re.fullmatch("[0-9a-f]{2}(:[0-9a-f]{2}){5}", parsed):
         raise Malformed(f"{_quote(text)} is not a MAC address", 'Write it like "52:54:00:00:10:11", in quotes.')
@@ -342,7 +346,7 @@ def label_key(text: str) -> str:
 
 
 def taint(text: str) -> str:
-    """Parse key=value:Effect or key:Effect. Returns key=value:Effect."""
+    """Parse key=value:Effect or key:Effect, and return key=value:Effect."""
     subject, _, effect = text.rpartition(":")
     key, _, value = subject.partition("=")
     if effect not in ("NoSchedule", "PreferNoSchedule", "NoExecute"):

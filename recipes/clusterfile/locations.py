@@ -32,10 +32,11 @@ _NO_CHILDREN: Final[Mapping[str | int, YamlValue]] = {}
 class YamlValue:
     """A value of the file.
 
-    value: plain data: dict, list, str, int, bool or AmbiguousScalar.
-    raw: a scalar as it is written, without quotes.
-    children: the values of a mapping by key, or of a list by index.
-    key: the key of this value, if it is in a mapping.
+    Attributes:
+        value: Plain data: dict, list, str, int, bool or AmbiguousScalar.
+        raw: A scalar as it is written, without quotes.
+        children: The values of a mapping by key, or of a list by index.
+        key: The key of this value, if it is in a mapping.
     """
 
     value: Any
@@ -63,7 +64,7 @@ class Document:
     root: YamlValue
 
     def place(self, *loc: str | int, key: bool = False) -> Location:
-        """Return the place of a value, or of its key. What is not in the file has the place of what is around it."""
+        """Return the location of a value, or of its key. A missing value has the location of its parent."""
         nodes = self.root.path(loc)
         node = nodes[-1]
         if key and len(nodes) > len(loc):
@@ -76,7 +77,11 @@ class Document:
 
 
 def parse(file: Path) -> Document:
-    """Parse a file that holds one mapping. Raises BakeError for the first error."""
+    """Parse a file that holds one mapping.
+
+    Raises:
+        BakeError: For the first error.
+    """
     try:
         data = file.read_bytes()
     except (OSError, ValueError) as error:
@@ -86,11 +91,11 @@ def parse(file: Path) -> Document:
     try:
         text = data.decode("utf-8-sig")
     except UnicodeDecodeError as error:
-        where = _place(file, data.decode("utf-8", "replace"), len(data[: error.start].decode("utf-8", "replace")))
+        where = _location_of(file, data.decode("utf-8", "replace"), len(data[: error.start].decode("utf-8", "replace")))
         raise BakeError(f"cannot read the file: {error}", where=where, remedy="Save the file as UTF-8.") from None
     if invisible := _NOT_IN_FILE.search(text):
         problem = f"the invisible character U+{ord(invisible[0]):04X} is not allowed"
-        raise BakeError(problem, where=_place(file, text, invisible.start()), remedy="Remove the character.")
+        raise BakeError(problem, where=_location_of(file, text, invisible.start()), remedy="Remove the character.")
     try:
         root = _Parser(file, text).document()
     except yaml.YAMLError as error:
@@ -104,11 +109,12 @@ def parse(file: Path) -> Document:
     if root is None or not isinstance(root.value, dict):
         problem = "the file is empty" if root is None else "the file must begin with a key, such as name:"
         remedy = "Start from one of the examples in recipes/clusters."
-        raise BakeError(problem, where=Location(file, *((root.line, root.column) if root else (1, 1))), remedy=remedy)
+        where = Location(file, root.line, root.column) if root else Location(file, 1, 1)
+        raise BakeError(problem, where=where, remedy=remedy)
     return Document(file, root)
 
 
-def _place(file: Path, text: str, offset: int) -> Location:
+def _location_of(file: Path, text: str, offset: int) -> Location:
     return Location(file, text.count("\n", 0, offset) + 1, offset - text.rfind("\n", 0, offset))
 
 
@@ -143,9 +149,8 @@ class _Parser:
             if invisible := _NOT_IN_VALUE.search(raw):
                 problem = f"the text contains the invisible character U+{ord(invisible[0]):04X}"
                 raise self._error(event, problem, "Write the text on one line, without that character.")
-            return YamlValue(
-                resolve(raw) if event.implicit[0] and not event.style else raw, line, column, raw, _NO_CHILDREN
-            )
+            is_bare_word = event.implicit[0] and not event.style
+            return YamlValue(resolve(raw) if is_bare_word else raw, line, column, raw, _NO_CHILDREN)
         if depth == MAX_DEPTH:
             raise self._error(event, f"nested deeper than {MAX_DEPTH} levels", "Check brackets and indentation.")
         children: dict[str | int, YamlValue] = {}

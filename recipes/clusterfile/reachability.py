@@ -28,7 +28,14 @@ class Machine(NamedTuple):
 
 
 class Finding(NamedTuple):
-    """fatal: the cluster cannot work. Otherwise it works in part, or after a change outside the cluster file."""
+    """An error or a warning about the cluster file.
+
+    Attributes:
+        problem: The text of the message.
+        remedy: The correction, as an imperative.
+        loc: Keys and indices that lead to the value.
+        fatal: True if the cluster cannot work. False if it works in part, or after a change outside the cluster file.
+    """
 
     problem: str
     remedy: str
@@ -39,8 +46,9 @@ class Finding(NamedTuple):
 class _Server(NamedTuple):
     """A server that machines need.
 
-    hosts: one of them is enough.
-    fatal: how many of the machines must be unable to reach the server for an error instead of a warning.
+    Attributes:
+        hosts: One of them is enough.
+        fatal: How many of the machines must be unable to reach the server for an error instead of a warning.
     """
 
     kind: str
@@ -82,7 +90,9 @@ def _find_unreachable_machines(spec: ClusterFile, machines: Sequence[Machine]) -
     by_network = sorted(machines, key=lambda machine: networks[_network(machine)])
     for machine in sorted(by_network, key=lambda machine: machine.node.role == "control-plane"):
         node = machine.node
-        for peer in () if node.network.gateway else peers.values():
+        if node.network.gateway:
+            continue
+        for peer in peers.values():
             if peer.name not in isolated and _must_connect(spec, node, peer) and not _reaches(node, peer.address):
                 isolated.add(node.name)
                 problem = f"{node.name} cannot reach {peer.name} at {peer.address}: {node.name} has no gateway"
@@ -150,7 +160,8 @@ def _cluster_network(spec: ClusterFile, host: Host) -> str | None:
 def _find_misplaced(spec: ClusterFile, names: Mapping[IPv4Address, str], server: _Server) -> Finding | None:
     """Return why the server cannot have this address, wherever the machines are.
 
-    names: address -> name of the machine that has it.
+    Args:
+        names: Address -> name of the machine that has it.
     """
     host = server.hosts[0]
     loc = server.loc

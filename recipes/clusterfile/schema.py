@@ -327,7 +327,9 @@ def json_schema() -> dict[str, Any]:
 def read(file: Path) -> tuple[ClusterFile, Document]:
     """Read a cluster file and check it against the schema.
 
-    Raises BakeError if the file cannot be read or is not valid YAML, and BakeErrors with every schema error.
+    Raises:
+        BakeError: If the file cannot be read or is not valid YAML.
+        BakeErrors: With every violation of the schema.
     """
     document = locations.parse(file)
     try:
@@ -423,6 +425,6 @@ def _nearest_key(loc: tuple[str | int, ...]) -> str:
                 model = get_args(model)[0]
     keys = {re.sub("[-_]", "", field.alias).lower(): field.alias for field in model.model_fields.values()}
     close = difflib.get_close_matches(re.sub("[-_]", "", str(loc[-1])).lower(), keys, n=1, cutoff=0.7)
-    return (
-        f"Did you mean {keys[close[0]]}?" if close else f"Remove it, or use one of {', '.join(sorted(keys.values()))}."
-    )
+    if close:
+        return f"Did you mean {keys[close[0]]}?"
+    return f"Remove it, or use one of {', '.join(sorted(keys.values()))}."

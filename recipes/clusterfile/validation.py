@@ -14,6 +14,7 @@ from datetime import datetime, timedelta
 from fnmatch import fnmatchcase
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
+from itertools import chain
 from pathlib import Path, PurePosixPath
 from typing import Any, Final, TypeVar
 from urllib.parse import urlsplit
@@ -57,10 +58,13 @@ _DIVIDE: Final = "Divide them into several clusters."
 def load(path: Path, *, now: datetime) -> Cluster:
     """Read a cluster file.
 
-    now: the current time with a time zone, which installBy is compared with.
+    Args:
+        now: The current time with a time zone, which installBy is compared with.
 
-    Raises BakeError if the file is not valid YAML, and BakeErrors with every schema error or, if there is none, with
-    every other error. Each error has its place in the file.
+    Raises:
+        BakeError: If the file is not valid YAML.
+        BakeErrors: With every violation of the schema or, if there is none, with every other error. Each error has its
+            line and column.
     """
     rules = _Rules(*schema.read(path), now)
     cluster = rules.cluster()
@@ -83,8 +87,8 @@ class _Rules:
 
     def error(self, problem: str, remedy: str, *loc: str | int, key: bool = False) -> None:
         """Report an error. The same remedy is given once at each place: thousands of machines may share a mistake."""
-        place = self.document.place(*loc, key=key)
-        self.errors.setdefault((place, remedy), BakeError(problem, where=place, remedy=remedy))
+        location = self.document.place(*loc, key=key)
+        self.errors.setdefault((location, remedy), BakeError(problem, where=location, remedy=remedy))
 
     def warn(self, problem: str, remedy: str, *loc: str | int) -> None:
         """Warn of something at a place in the file."""
@@ -109,11 +113,9 @@ class _Rules:
         base_images = tuple(self._base_images())
         objects = [self._file(text, "extraObjects", at) for at, text in enumerate(spec.extra_objects)]
         if not self.errors:  # an error may be the reason why something is out of reach
-            for problem, remedy, loc, fatal in (
-                *reachability.findings(spec, machines),
-                *addon_rules.findings(spec, machines),
-            ):
-                (self.error if fatal else self.warn)(problem, remedy, *loc)
+            for finding in chain(reachability.findings(spec, machines), addon_rules.findings(spec, machines)):
+                report = self.error if finding.fatal else self.warn
+                report(finding.problem, finding.remedy, *finding.loc)
         if self.errors:
             return None
         # Most settings have the same name in the cluster file and in Cluster.
@@ -189,7 +191,8 @@ class _Rules:
         """Yield the machines of one entry, or nothing if they have no valid addresses."""
         spec = self.spec
         shared = self.spec.machine_network
-        for at, _ in _duplicates([(taint.partition("=")[0], taint.rpartition(":")[2]) for taint in taints]):
+        keys_and_effects = [(taint.partition("=")[0], taint.rpartition(":")[2]) for taint in taints]
+        for at, _ in _duplicates(keys_and_effects):
             self.error(f"duplicate taint {taints[at]}", "Remove one of them.", *loc, "taints", at)
         subnet = entry.subnet or shared.subnet
         if subnet is None or subnet.prefixlen > 30:
@@ -294,8 +297,10 @@ class _Rules:
             self.error(f"two volumes have the path {path}", "Change one of them.", *loc, "volumes", at, "path")
 
     def _links(self, entry: NodeEntry | Pool, loc: Loc) -> tuple[tuple[Link, ...], str | None]:
-        """Return the network cards and the bonding mode. An entry's own links, MAC address or interface replace the
-        shared ones as a whole."""
+        """Return the network cards and the bonding mode.
+
+        An entry's own links, MAC address or interface replace the shared ones as a whole.
+        """
         shared = self.spec.machine_network
         mac = "macs" if isinstance(entry, Pool) else "mac"
         has_mac = bool(getattr(entry, mac))
@@ -366,7 +371,8 @@ class _Rules:
     def _check_unique_values(self, machines: Sequence[Machine]) -> None:
         gateways = (machine.node.network.gateway for machine in first_of_each_entry(machines))
         taken: dict[Hashable, str] = {gateway: "the gateway" for gateway in gateways if gateway}
-        if (virtual_ip := self.spec.virtual_ip) in taken:
+        virtual_ip = self.spec.virtual_ip
+        if virtual_ip in taken:
             self.error(f"virtualIP {virtual_ip} is also the gateway", "Choose an unused address.", "virtualIP")
         taken[virtual_ip] = "virtualIP"
         addresses = ((address.ip, machine) for machine in machines for address in machine.node.network.addresses)
@@ -385,7 +391,11 @@ class _Rules:
     def _check_unique(
         self, kind: str, key: str, values: Iterable[tuple[Hashable, Machine]], owners: dict[Hashable, str] | None = None
     ) -> None:
-        """Report values that two machines have. owners: values that are taken already, and what has them."""
+        """Report values that two machines have.
+
+        Args:
+            owners: Values that are taken already, and what has them.
+        """
         owners = owners or {}
         for value, machine in values:
             if value in owners:
@@ -413,8 +423,13 @@ class _Rules:
                 "etcd",
             )
         for machine in first_of_each_entry([*etcd, *balancers]):
-            setting = "etcd: external" if machine.node.role == "etcd" else "loadBalancer: nodes"
-            if (spec.etcd if machine.node.role == "etcd" else spec.load_balancer) != setting.partition(": ")[2]:
+            if machine.node.role == "etcd":
+                setting = "etcd: external"
+                is_set = spec.etcd == "external"
+            else:
+                setting = "loadBalancer: nodes"
+                is_set = spec.load_balancer == "nodes"
+            if not is_set:
                 problem = f"{machine.entry.name} has the role {machine.node.role}, which needs {setting}"
                 self.error(problem, f"Add {setting}, or change the role.", *machine.loc, "role")
             for key in ("labels", "taints", "volumes", "storage", "denied"):
@@ -493,7 +508,8 @@ class _Rules:
             problem = f"podSubnet {pods} has {parts} networks of /{mask}, but each of the {nodes} nodes needs one"
             remedy = f"Use /{mask - (nodes - 1).bit_length()} or wider, or a larger nodeCIDRMaskSize."
             self.error(problem, remedy, "networking", "podSubnet")
-        if spec.max_pods > (room := 2 ** (32 - mask) - RESERVED_PER_NODE):
+        room = 2 ** (32 - mask) - RESERVED_PER_NODE
+        if spec.max_pods > room:
             where = ("maxPods",) if self.document.contains("maxPods") else ("networking", "nodeCIDRMaskSize")
             problem = f"a node has room for {room} pods in its /{mask}, but maxPods is {spec.max_pods}"
             self.error(problem, "Lower maxPods or nodeCIDRMaskSize.", *where)
@@ -600,10 +616,10 @@ class _Rules:
         """Return the absolute path of a file that the cluster file names, or None after an error."""
         path = self._resolve(text)
         try:
-            reason = "" if path.is_file() else "it is not a regular file" if path.exists() else "there is no such file"
-            if not reason:
+            if path.is_file():
                 path.open("rb").close()
                 return path
+            reason = "it is not a regular file" if path.exists() else "there is no such file"
         except (OSError, ValueError) as error:
             reason = getattr(error, "strerror", None) or str(error)
         remedy = "Give the path of a readable file, relative to the cluster file."

@@ -25,7 +25,11 @@ ARGUMENTS = ("cluster", "secrets", "key", "source", "mirror", "images", "include
 
 
 def read_build() -> Build:
-    """Read name=value arguments and the cluster file. Raises BakeErrors if they are invalid."""
+    """Read name=value arguments and the cluster file.
+
+    Raises:
+        BakeErrors: If they are invalid.
+    """
     check_argument_names(*ARGUMENTS)
     now = datetime.now(UTC)
     file = Path(argument("cluster") or PACKAGE / "clusters" / "ha.yaml")
@@ -54,7 +58,8 @@ def read_build() -> Build:
 def requested_machines(build: Build, *kinds: str, needed_by: Collection[str] = ()) -> list[Node] | None:
     """Return the machines that the command line names as `doit KIND:MACHINE`; None if all may be needed.
 
-    needed_by: names of tasks that need all machines
+    Args:
+        needed_by: Names of tasks that need all machines.
     """
     names = requested_names(*kinds, needed_by=needed_by)
     return None if names is None else [build.cluster.node(name) for name in names]

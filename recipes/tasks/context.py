@@ -24,11 +24,12 @@ from recipes.util.errors import BakeError
 class Build:
     """A cluster, the build host and the secret store.
 
-    store_dir: the secret store's folder
-    now: current time with time zone; new certificates and tokens are valid from then on
-    key: opens the secret store if it is encrypted
-    generates: whether missing secrets are generated; False to look at a cluster without changing it
-    round: build with the keys of this round of the last key rotation; 0 for the keys from before it
+    Attributes:
+        store_dir: The secret store's folder.
+        now: Current time with time zone; new certificates and tokens are valid from then on.
+        key: Opens the secret store if it is encrypted.
+        generates: Whether missing secrets are generated; False to look at a cluster without changing it.
+        round: Build with the keys of this round of the last key rotation; 0 for the keys from before it.
     """
 
     cluster: Cluster
@@ -51,7 +52,8 @@ class Build:
     def secrets(self) -> store.Secrets:
         """The content of the secret store. Missing secrets are generated, unless `generates` is false.
 
-        Raises BakeError if the store is damaged or belongs to another cluster.
+        Raises:
+            BakeError: If the store is damaged or belongs to another cluster.
         """
         secrets = store.open(
             self.store_dir, self.cluster, now=self.now, generate=self.generates, key=self.key, creating=self._create
@@ -96,5 +98,9 @@ class Build:
         return int(epoch)
 
     def record(self, kind: str, name: str) -> Path:
-        """Return the path of an earlier step's record. Raises BakeError if the record was changed since."""
+        """Return the path of an earlier step's record.
+
+        Raises:
+            BakeError: If the record was changed since.
+        """
         return records.verified(self.paths.record(kind, name), self.host.choices)

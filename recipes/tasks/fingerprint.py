@@ -20,8 +20,9 @@ LIBRARIES = ("cryptography", "deflate", "jinja2", "pycdlib", "pyyaml")  # their 
 def digest(inputs: Mapping[str, object]) -> str:
     """Return the SHA-256 (hex) of the inputs as JSON.
 
-    inputs: name -> value. Values may be data classes, named tuples, paths, times, addresses and all JSON types.
-    Names of classes are not part of the JSON, so renaming one rebuilds nothing.
+    Args:
+        inputs: Name -> value. Values may be data classes, named tuples, paths, times, addresses and all JSON types.
+            Names of classes are not part of the JSON, so renaming one rebuilds nothing.
     """
     return hashlib.sha256(_encode(inputs).encode()).hexdigest()
 

@@ -48,7 +48,8 @@ def check_changes(build: Build) -> RestrictedValues | None:
 
     Return None if the cluster file and the operator's manifests have not changed since the last build.
 
-    Raises BakeErrors for changes that a running cluster cannot take.
+    Raises:
+        BakeErrors: For changes that a running cluster cannot take.
     """
     last = _last_build(build).get("last", "bake")
     if last and last["of"] == _digest_of_inputs(build):

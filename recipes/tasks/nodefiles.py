@@ -19,7 +19,8 @@ from recipes.tasks.context import Build
 def render(build: Build, node: Node, payload: BuiltPayload, *, fetch: Fetch | None = None) -> list[File]:
     """Return the files of one machine.
 
-    fetch: the download of its payload; None if the machine does not use the payload server
+    Args:
+        fetch: The download of its payload; None if the machine does not use the payload server.
     """
     if node.role not in ("control-plane", "etcd"):
         return node_recipe.node_files(build.cluster.payload_view, node, build.secrets, payload, fetch=fetch)
@@ -38,7 +39,11 @@ def render(build: Build, node: Node, payload: BuiltPayload, *, fetch: Fetch | No
 
 
 def built_payload(build: Build, role: Role, arch: Arch) -> BuiltPayload:
-    """Return a payload that was built. Raises BakeError if the image or its record has changed since."""
+    """Return a payload that was built.
+
+    Raises:
+        BakeError: If the image or its record has changed since.
+    """
     records.verified(build.paths.payload_record(role, arch), build.host.choices)
     path = records.verified(build.paths.payload(role, arch), build.host.choices)
     sha256, release = payload_recipe.read_record(path, "sha256", "release")
@@ -55,8 +60,9 @@ class NodeFiles:
     def checked(self, node: Node) -> list[File]:
         """Return the files of one machine.
 
-        Raises BakeErrors if they refer to something that neither they nor the payload contain, or if they contain a
-        secret that the machine must not have.
+        Raises:
+            BakeErrors: If they refer to something that neither they nor the payload contain, or if they contain a
+                secret that the machine must not have.
         """
         build = self._build
         checked, built = self._payload(node.role, node.arch)

@@ -29,10 +29,10 @@ def outline(cluster: Cluster, role: Role, arch: Arch) -> Listing:
         unused = {addon.component for addon in addons.ALL if addon not in addons.enabled(cluster)}
         listing |= {name: component.version for name, component in load_components().items() if name not in unused}
         for image in cluster.images:
-            is_archive = image.startswith("/")
-            listing[f"image {Path(image).name if is_archive else image}"] = (
-                sha256_of(Path(image))[:12] if is_archive else ""
-            )
+            if image.startswith("/"):  # an archive
+                listing[f"image {Path(image).name}"] = sha256_of(Path(image))[:12]
+            else:
+                listing[f"image {image}"] = ""
     return listing | listing_of(files)
 
 

@@ -22,13 +22,15 @@ from recipes.util.errors import BakeError
 from recipes.util.statefile import StateFile
 
 RECORD = "cluster.json"  # in the build folder
-COUNT = "generation.json"  # in the secret store
+GENERATION_FILE = "generation.json"  # in the secret store
 
 
 class Generation(NamedTuple):
     """The generation of the last build's data.
 
-    digest: of everything that control planes bring into the cluster; None if the next build must increase the number
+    Attributes:
+        digest: Digest of everything that control planes bring into the cluster. None if the next build must
+            increase the number.
     """
 
     number: int
@@ -46,53 +48,61 @@ class Ownership:
     def create(self) -> None:
         """Prepare the secret store for a new cluster.
 
-        Raises BakeError if the store belonged to a cluster and its keys are missing, or if the build folder belongs to
-        another cluster.
+        Raises:
+            BakeError: If the store belonged to a cluster and its keys are missing, or if the build folder belongs to
+                another cluster.
         """
-        if self._count.get("cluster", "id") or self._last_in_store().number:
+        if self._store_record.get("cluster", "id") or self._last_in_store().number:
             raise BakeError(
                 "cannot open the secret store: it belongs to a cluster, and its keys are missing",
                 where=self.store,
                 remedy="restore the whole folder from a backup. To create a new cluster instead, move the folder away",
             )
         self._compare(None)
-        self._count.remember("generation", "objects", {"of": None, "number": 0})
+        self._store_record.remember("generation", "objects", {"of": None, "number": 0})
 
     def check(self) -> None:
         """Raise BakeError if the build folder holds another cluster's artifacts. Works with an encrypted store."""
-        cluster_id = self._count.get("cluster", "id")
+        cluster_id = self._store_record.get("cluster", "id")
         if cluster_id or not store.has_secrets(self.store):
             self._compare(cluster_id)
 
     def claim(self, cluster_id: str) -> None:
         """Record that the secret store and the build folder belong to this cluster.
 
-        Raises BakeError if one of them belongs to another cluster, or if the store has no generation.
+        Raises:
+            BakeError: If one of them belongs to another cluster, or if the store has no generation.
         """
-        if self._count.get("cluster", "id") not in (None, cluster_id):
+        if self._store_record.get("cluster", "id") not in (None, cluster_id):
             raise BakeError(
-                f"cannot determine the generation of this build: {COUNT} belongs to another cluster's secret store",
-                where=self.store / COUNT,
+                f"cannot determine the generation of this build: {GENERATION_FILE} belongs to another cluster's "
+                "secret store",
+                where=self.store / GENERATION_FILE,
                 remedy="restore this file and the keys from the same backup",
             )
         self._compare(cluster_id)
         self.last()
-        self._count.remember("cluster", "id", cluster_id)
-        self._record.remember("cluster", "id", cluster_id)
-        self._record.remember("cluster", "store", str(self.store.absolute()))
+        self._store_record.remember("cluster", "id", cluster_id)
+        self._build_record.remember("cluster", "id", cluster_id)
+        self._build_record.remember("cluster", "store", str(self.store.absolute()))
 
     def last(self) -> Generation:
-        """Return the last build's generation. Raises BakeError if the secret store was used before and has none."""
+        """Return the last build's generation.
+
+        Raises:
+            BakeError: If the secret store was used before and has none.
+        """
         in_store = self._last_in_store()
         number_of_artifacts = self._number_of_artifacts()
-        if self._count.get("generation", "objects") is None:
+        if self._store_record.get("generation", "objects") is None:
+            quoted_path = shlex.quote(str(self.store / GENERATION_FILE))
             raise BakeError(
-                f"cannot determine the generation of this build: {COUNT} does not contain the last one. Control planes "
-                "ignore changes whose generation is not higher",
-                where=self.store / COUNT,
+                f"cannot determine the generation of this build: {GENERATION_FILE} does not contain the last one. "
+                "Control planes ignore changes whose generation is not higher",
+                where=self.store / GENERATION_FILE,
                 remedy="restore generation.json and choices.json from the same backup as the keys. "
                 "Without a backup, replace N by the cluster's generation (0 if it was never installed) and run: "
-                f"""echo '{{"generation": {{"objects": {{"number": N}}}}}}' >{shlex.quote(str(self.store / COUNT))}\n"""
+                f"""echo '{{"generation": {{"objects": {{"number": N}}}}}}' >{quoted_path}\n"""
                 "  -> To get the cluster's generation: kubectl -n kube-system get configmap nodebake-inventory "
                 "-o jsonpath={.data.generation}",
             )
@@ -103,28 +113,28 @@ class Ownership:
         return self._last_in_store().number < self._number_of_artifacts()
 
     def remember(self, generation: Generation) -> None:
-        self._count.remember("generation", "objects", {"of": generation.digest, "number": generation.number})
-        self._record.remember("generation", "number", generation.number)
+        self._store_record.remember("generation", "objects", {"of": generation.digest, "number": generation.number})
+        self._build_record.remember("generation", "number", generation.number)
 
     @property
-    def _count(self) -> StateFile:
-        return StateFile(self.store / COUNT)
+    def _store_record(self) -> StateFile:
+        return StateFile(self.store / GENERATION_FILE)
 
     @property
-    def _record(self) -> StateFile:
+    def _build_record(self) -> StateFile:
         return StateFile(self.folder / RECORD)
 
     def _last_in_store(self) -> Generation:
-        last = self._count.get("generation", "objects") or {}
+        last = self._store_record.get("generation", "objects") or {}
         return Generation(int(last.get("number", 0)), last.get("of"))
 
     def _number_of_artifacts(self) -> int:
-        return int(self._record.get("generation", "number") or 0)
+        return int(self._build_record.get("generation", "number") or 0)
 
     def _compare(self, cluster_id: str | None) -> None:
-        if self._record.get("cluster", "id") in (None, cluster_id):
+        if self._build_record.get("cluster", "id") in (None, cluster_id):
             return
-        other_store = str(self._record.get("cluster", "store"))
+        other_store = str(self._build_record.get("cluster", "store"))
         raise BakeError(
             f"cannot use {self.folder}: it belongs to another cluster named {self.cluster.name}. Its secret store is "
             f"{other_store}, this cluster file's secret store is {self.store}",

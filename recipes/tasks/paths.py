@@ -70,7 +70,7 @@ class Paths:
 
     @property
     def updates(self) -> tuple[Path, Path]:
-        """The file that updates a running cluster: as an ISO, and as a tar archive."""
+        """The update bundle: as an ISO, and as a tar archive."""
         return self.folder / "update.iso", self.folder / "update.tar"
 
     @property

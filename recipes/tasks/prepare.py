@@ -17,7 +17,10 @@ from recipes.util.progress import abbreviate
 def prepare_build(build: Build) -> None:
     """Generate missing secrets, print warnings, and remove temporary files of builds that were killed.
 
-    No other build may run in this folder. Raises BakeError if the store or the build folder belong to another cluster.
+    No other build may run in this folder.
+
+    Raises:
+        BakeError: If the store or the build folder belong to another cluster.
     """
     build.ownership.claim(build.secrets.cluster_id)
     _remove_temporary_files(build)

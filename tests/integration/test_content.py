@@ -177,7 +177,7 @@ def file(planes: list[Layout], secrets: store.Secrets) -> Path:
     for node in cluster.nodes:
         tarball = artifacts.bake(folder, cluster, node, parts, secrets)[1]
         update.add(node, tarball, artifacts.fake_payload(folder, cluster, node, parts))
-    update.write(folder / "update.tar", serial=7, without=())
+    update.write(folder / "update.tar", serial=7, omitted_payloads=())
     (folder / "signing.pub").write_bytes(secrets.signing.public_pem)
     return folder / "update.tar"
 

@@ -59,8 +59,9 @@ def build_image(
 ) -> Image:
     """Build an image with one layer, and return its archive in the cache.
 
-    members: files of the layer
-    config: the `config` object of the OCI image configuration, such as User and Entrypoint
+    Args:
+        members: Files of the layer.
+        config: The `config` object of the OCI image configuration, such as User and Entrypoint.
     """
     with build_host.cache.temporary_folder() as folder:
         with (folder / "layer").open("wb") as out:
@@ -138,9 +139,10 @@ def _blob_path(digest: str) -> str:
 class ArchivedImage:
     """An image in an archive.
 
-    names: as containerd will name the image; empty if it has no name
-    architectures: those in the archive; several if the image is an index
-    digest: "sha256:<hex>" of the manifest or index; empty in an archive of `docker save`
+    Attributes:
+        names: As containerd will name the image; empty if it has no name.
+        architectures: Those in the archive; several if the image is an index.
+        digest: "sha256:<hex>" of the manifest or index; empty in an archive of `docker save`.
     """
 
     names: tuple[str, ...]
@@ -153,9 +155,11 @@ def read_archive(path: Path, *, check_blobs: bool = False) -> list[ArchivedImage
 
     If the archive has both formats, the image layout is read, as containerd does.
 
-    check_blobs: also compare the content of every blob with its digest
+    Args:
+        check_blobs: Also compare the content of every blob with its digest.
 
-    Raises InvalidArchive if the archive is damaged or unsafe, or if a part of an image is missing.
+    Raises:
+        InvalidArchive: If the archive is damaged or unsafe, or if a part of an image is missing.
     """
     with untrusted.opened(path) as tar:
         members: dict[str, tarfile.TarInfo] = {}
@@ -182,8 +186,9 @@ def inspect_archive(path: Path, arch: Arch) -> tuple[str, str]:
 
     If the image exists for several architectures and `arch` is one of them, the result has `arch`.
 
-    Raises InvalidArchive like read_archive(). Raises it also if the archive does not contain exactly one image, or if
-    pods could not use the image by its name.
+    Raises:
+        InvalidArchive: If read_archive() rejects the archive, if the archive does not contain exactly one image, or if
+            pods could not use the image by its name.
     """
     images = read_archive(path, check_blobs=True)
     names = {next(iter(image.names), "") for image in images}
@@ -250,7 +255,8 @@ def _from_layout(documents: _Documents, entry: dict[str, Any]) -> ArchivedImage:
 def _configs(documents: _Documents, entries: Sequence[dict[str, Any]], depth: int = 0) -> Iterator[dict[str, Any]]:
     """Yield the image configuration of every image in the archive that `entries` lead to, also through nested indices.
 
-    Raises InvalidArchive if a part of such an image is missing.
+    Raises:
+        InvalidArchive: If a part of such an image is missing.
     """
     for entry in entries:
         name = _blob_path(entry["digest"])

@@ -45,12 +45,16 @@ def pull_image(
 ) -> ImageParts:
     """Download the image for linux/arch into the cache.
 
-    reference: names the registry and the repository; its tag is ignored, because a tag can move to another image
-    digest: "sha256:<hex>" of the image's index or manifest
-    credentials: user and password
+    Args:
+        reference: Names the registry and the repository; its tag is ignored, because a tag can move to another image.
+        digest: "sha256:<hex>" of the image's index or manifest.
+        credentials: User and password.
 
-    Raises Unreachable, NotServed or WrongBytes as fetch() does. Raises BakeError if the image does not exist for this
-    architecture, or if it violates the specification.
+    Raises:
+        Unreachable: If the registry does not answer.
+        NotServed: If the registry refuses a request.
+        WrongBytes: If a download does not match its digest.
+        BakeError: If the image does not exist for this architecture, or violates the specification.
     """
     registry = Registry(_repository(reference), build_host, credentials)
     try:
@@ -76,8 +80,10 @@ def pull_image(
 def find_index(reference: str, build_host: BuildHost) -> str:
     """Return the SHA-256 (hex) of the index that a tag names now.
 
-    Raises BakeError if the tag names no index, or if the index lacks an architecture that Nodebake supports. Raises
-    Unreachable and NotServed as fetch() does.
+    Raises:
+        Unreachable: If the registry does not answer.
+        NotServed: If the registry refuses a request.
+        BakeError: If the tag names no index, or the index lacks an architecture that Nodebake supports.
     """
     content = Registry(_repository(reference), build_host).fetch_tag(parse(reference).tag)
     try:
@@ -95,7 +101,11 @@ def _repository(reference: str) -> Repository:
 
 
 def _document(registry: Registry, digest: str) -> tuple[Blob, dict[str, Any]]:
-    """Download a manifest or an index. Return it as a blob and as parsed JSON. Raises ValueError if it is neither."""
+    """Download a manifest or an index. Return it as a blob and as parsed JSON.
+
+    Raises:
+        ValueError: If it is neither.
+    """
     path = registry.fetch("manifests", digest, untrusted.LARGEST_DOCUMENT)
     document = untrusted.document(path.read_bytes())
     if not isinstance(document, dict) or not ("manifests" in document or {"config", "layers"} <= document.keys()):
@@ -110,7 +120,11 @@ def _blob(registry: Registry, descriptor: dict[str, Any], limit: int) -> Blob:
 
 
 def _for_arch(index: dict[str, Any], arch: Arch, reference: str) -> str:
-    """Return the digest of the manifest for linux/arch. Raises BakeError if the index has none."""
+    """Return the digest of the manifest for linux/arch.
+
+    Raises:
+        BakeError: If the index has none.
+    """
     platforms = [(entry.get("platform", {}), entry["digest"]) for entry in index["manifests"]]
     for platform, digest in platforms:
         if (platform.get("os"), platform.get("architecture")) == ("linux", arch):

@@ -26,7 +26,9 @@ class ImageName(NamedTuple):
 
     def __str__(self) -> str:
         """The full reference: registry/repository[:tag][@digest]."""
-        return f"{self.registry}/{self.repository}{self.tag and f':{self.tag}'}{self.digest and f'@{self.digest}'}"
+        tag = f":{self.tag}" if self.tag else ""
+        digest = f"@{self.digest}" if self.digest else ""
+        return f"{self.registry}/{self.repository}{tag}{digest}"
 
 
 def parse(reference: str) -> ImageName:
@@ -61,7 +63,10 @@ def containerd_name(reference: str) -> str:
 def containerd_names(reference: str) -> list[str]:
     """Return all names that an image needs in containerd, so that pods can use its digest, its tag or both."""
     name = parse(reference)
-    return [containerd_name(reference), *([str(name._replace(digest=""))] if name.digest and name.tag else [])]
+    names = [containerd_name(reference)]
+    if name.digest and name.tag:
+        names.append(str(name._replace(digest="")))
+    return names
 
 
 def annotated_name(annotations: Mapping[str, str]) -> str:

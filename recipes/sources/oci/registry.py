@@ -50,8 +50,9 @@ class Repository:
 class Registry:
     """One repository of a registry, with the login that it requires.
 
-    credentials: user and password. They are sent only over TLS, and only to the registry and to the token service that
-        it names. Mirrors and the targets of redirects do not get them.
+    Args:
+        credentials: User and password. They are sent only over TLS, and only to the registry and to the token service
+            that it names. Mirrors and the targets of redirects do not get them.
     """
 
     def __init__(
@@ -68,9 +69,13 @@ class Registry:
     def fetch(self, kind: Literal["blobs", "manifests"], digest: str, limit: int) -> Path:
         """Return the path of a blob, manifest or index in the cache. If the cache lacks it, download it.
 
-        limit: maximum size in bytes
+        Args:
+            limit: Maximum size in bytes.
 
-        Raises the exceptions of download.fetch().
+        Raises:
+            Unreachable: If the registry does not answer.
+            NotServed: If the registry refuses a request.
+            WrongBytes: If a download does not match its digest.
         """
         url = f"{self.repository.url}/{kind}/{digest}"
         title = f"{self.repository.host}/{self.repository.name} ({kind.removesuffix('s')})"
@@ -80,7 +85,12 @@ class Registry:
         )
 
     def fetch_tag(self, tag: str) -> bytes:
-        """Return the manifest or index that a tag names now. Raises the exceptions of download.fetch_unpinned()."""
+        """Return the manifest or index that a tag names now.
+
+        Raises:
+            Unreachable: If the registry does not answer.
+            NotServed: If the registry refuses a request.
+        """
         url = f"{self.repository.url}/manifests/{tag}"
         limit = untrusted.LARGEST_DOCUMENT
         title = f"{self.repository.host}/{self.repository.name}:{tag}"
@@ -107,12 +117,14 @@ class Registry:
         The registry's challenge asks either for the password ("Basic"), or for a token from the service that the
         challenge names ("Bearer").
 
-        Raises the refusal itself if the challenge cannot be answered. Raises NotServed if the password would be sent
-        without TLS, or if the service returns no token.
+        Raises:
+            NotServed: The refusal itself, if the challenge cannot be answered. Also if the password would be sent
+                without TLS, or if the service returns no token.
         """
         scheme, _, parameters = refusal.challenge.partition(" ")
         challenge = {key.lower(): value for key, value in re.findall(r'(\w+)="([^"]*)"', parameters)}
-        url = service = str(refusal.where)
+        url = str(refusal.where)
+        service = url
         if scheme.lower() == "bearer" and "realm" in challenge:
             service = str(mirror_url(challenge["realm"], self._build_host.mirror))
         elif scheme.lower() != "basic" or self._credentials is None:

@@ -32,7 +32,9 @@ def change_version(name: str, version: str, host: BuildHost) -> Sequence[str]:
     """Change every file that pins a component. Return a line for each task that remains.
 
     If the component already has this version, only compile it for each architecture and pin the digests of its files.
-    Raises BakeError, and changes nothing, if a part of the new version cannot be found.
+
+    Raises:
+        BakeError: If a part of the new version cannot be found. No file is changed then.
     """
     components = load_components()
     if name not in components:
@@ -142,14 +144,11 @@ def _go_modules(component: Component, host: BuildHost) -> dict[Path, str]:
 def _without_pins(component: Component) -> str:
     pins = binaries.load_pins()
     label = f"{component.name} {component.version}"
-    return pins_as_text(
-        {
-            toolchain: {
-                arch: {name: files for name, files in names.items() if name != label} for arch, names in archs.items()
-            }
-            for toolchain, archs in pins.items()
-        }
-    )
+    remaining = {toolchain: {**archs} for toolchain, archs in pins.items()}
+    for archs in remaining.values():
+        for arch, names in archs.items():
+            archs[arch] = {name: files for name, files in names.items() if name != label}
+    return pins_as_text(remaining)
 
 
 def _with_new_pins(component: Component, host: BuildHost) -> str:
@@ -194,7 +193,9 @@ def replace_files(files: Mapping[Path, str]) -> None:
 def _mentions(old: Component, version: str) -> Iterator[str]:
     """Yield the lines that name the component with its old version."""
     old_parts, new_parts = (text.removeprefix("v").split(".") for text in (old.version, version))
-    numbers = [".".join(old_parts), *([".".join(old_parts[:2])] if old_parts[:2] != new_parts[:2] else [])]
+    numbers = [".".join(old_parts)]
+    if old_parts[:2] != new_parts[:2]:
+        numbers.append(".".join(old_parts[:2]))
     old_version = re.compile(rf"(?<![\d.])({'|'.join(map(re.escape, numbers))})(?!\.?\d)")
     files = [*ROOT.glob("*.md"), *ROOT.glob("*.toml")]
     files += [path for top in ("recipes", "overlays", "tests") for path in sorted((ROOT / top).rglob("*.*"))]

@@ -35,7 +35,8 @@ class Machine(NamedTuple):
 def describe(build: Build, other: Cluster | None) -> Iterator[str]:
     """Yield the differences between the last build, or another cluster file, and the cluster file.
 
-    Raises BakeError if the cluster has not been built, or if its artifacts are damaged.
+    Raises:
+        BakeError: If the cluster has not been built, or if its artifacts are damaged.
     """
     if not any(build.paths.nodes.glob("*.tar")):
         raise BakeError("cannot compare: this cluster has not been built here", remedy="run doit, then change the file")

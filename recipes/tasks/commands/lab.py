@@ -11,7 +11,8 @@ from recipes.tasks.context import Build
 class LabCommands:
     """Boots the cluster on this host.
 
-    images: a folder with more image archives to load; None if there are none
+    Args:
+        images: A folder with more image archives to load; None if there are none.
     """
 
     def __init__(self, build: Build, images: str | None) -> None:

@@ -34,7 +34,8 @@ def diff(build: Build, files: Sequence[str]) -> None:
     if len(files) > 1:
         raise BakeError("cannot compare with several files", remedy="run doit diff OLD-FILE cluster=NEW-FILE")
     build = replace(build, generates=False)
-    print(*describe(build, validation.load(Path(files[0]), now=build.now) if files else None), sep="\n")
+    old_cluster = validation.load(Path(files[0]), now=build.now) if files else None
+    print(*describe(build, old_cluster), sep="\n")
     history.check_changes(build)
 
 
@@ -55,13 +56,18 @@ def rekey(build: Build, names: Sequence[str]) -> None:
 def _owner(cluster: Cluster, word: str) -> str:
     """Return the owner of the keys that a word refers to: a machine, or an administrator (alice or alice.conf)."""
     is_machine = any(node.name == word for node in cluster.nodes)
-    if not is_machine and (name := word.removesuffix(".conf")) in cluster.admins:
+    name = word.removesuffix(".conf")
+    if not is_machine and name in cluster.admins:
         return admin_owner(name)
     return cluster.node(word).name
 
 
 def verify(build: Build, names: Sequence[str]) -> None:
-    """Print a line for each intact artifact. Raises BakeErrors for the others."""
+    """Print a line for each intact artifact.
+
+    Raises:
+        BakeErrors: With an error for each file that is not an intact artifact.
+    """
     if not names:
         raise BakeError("cannot verify: no file is named", remedy="run doit verify FILE ...")
     verifier = Verifier(replace(build, generates=False))
@@ -105,14 +111,15 @@ def decrypt(build: Build, words: Sequence[str]) -> None:
 def finish(build: Build, selected: Sequence[str]) -> None:
     """Print what was built, and what to do next.
 
-    selected: names of doit tasks, such as node, node:worker-3 or disk
+    Args:
+        selected: Names of doit tasks, such as node, node:worker-3 or disk.
     """
-    if "lab" in selected or {"node", "disk", "update"} & {name.partition(":")[0] for name in selected}:
+    kinds = {task.partition(":")[0] for task in selected}
+    if "lab" in selected or kinds & {"node", "disk", "update"}:
         history.remember(build)
     for kind, summarize in (("node", report.summary), ("disk", report.disks)):
-        names = {name for task in selected for part, _, name in [task.partition(":")] if part == kind}
-        if names:
-            nodes = [node for node in build.cluster.nodes if kind in selected or node.name in names]
+        if kind in kinds:
+            nodes = [node for node in build.cluster.nodes if kind in selected or f"{kind}:{node.name}" in selected]
             print(summarize(build, nodes))
     if "update" in selected:
         print(report.update(build))

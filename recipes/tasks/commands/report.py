@@ -75,10 +75,11 @@ def disks(build: Build, nodes: Sequence[Node]) -> str:
 
 
 def update(build: Build) -> str:
-    """Describe the update file, and how to use it."""
+    """Describe the update bundle, and how to use it."""
     iso, tar = build.paths.updates
     return (
-        f"\nWrote {_short(iso)} ({_size(iso)}), and the same as {tar.name}. Its secrets are encrypted.\n"
+        f"\nWrote the update bundle {_short(iso)} ({_size(iso)}), and the same as {tar.name}.\n"
+        "Its secrets are encrypted.\n"
         "Next, on any one control plane: sudo nodebake update FILE-or-DEVICE\n"
         f"The ISOs in {_short(build.paths.seeds)} are new too. Use them for machines that you install after the update."
     )
@@ -88,14 +89,18 @@ def _machine_table(head: Sequence[str], nodes: Sequence[Node], row: Callable[[No
     """Return a table with one row for each machine, and a last line if the table is cut."""
     shown = nodes if len(nodes) <= ROWS else nodes[: ROWS // 2]
     hidden = len(nodes) - len(shown)
-    return [table(head, map(row, shown)), *([f"... and {hidden} more machines"] if hidden else [])]
+    lines = [table(head, map(row, shown))]
+    if hidden:
+        lines.append(f"... and {hidden} more machines")
+    return lines
 
 
 def rekeyed(build: Build, owners: Sequence[str], before: store.Secrets) -> str:
     """Describe the result of `doit rekey`: new keys, objects that change in a running cluster, and the next steps.
 
-    owners: names of machines, or profiles.admin_owner() of administrators
-    before: the secrets before the command, to name the old tokens
+    Args:
+        owners: Names of machines, or profiles.admin_owner() of administrators.
+        before: The secrets before the command, to name the old tokens.
     """
     rows = []
     changes = list[str]()
@@ -118,7 +123,9 @@ def rekeyed(build: Build, owners: Sequence[str], before: store.Secrets) -> str:
             if not node.denied:
                 changes.append(f"Secret bootstrap-token-{token_ids[-1]}: is created, unless {owner} is a Node already")
     kinds = build.secrets.keys.kinds if build.secrets.keys != before.keys else ()
-    rows += [(kind, f"until {_day(build.secrets.authorities_end)}" if kind == CA else "-", "-", "-") for kind in kinds]
+    for kind in kinds:
+        certificates = f"until {_day(build.secrets.authorities_end)}" if kind == CA else "-"
+        rows.append((kind, certificates, "-", "-"))
     steps = [
         "Run doit update, or doit if the cluster is not installed yet",
         "On any one control plane: sudo nodebake update FILE",
@@ -262,7 +269,10 @@ def _components(build: Build) -> list[tuple[str, str, str]]:
         components |= {(f"image {image.reference}", "", image.archive.origin.source) for image in images}
     records = (build.paths.folder / "packages").glob("*.json")
     debs = {file.name for record in records for file in read_fetched(record)[1:]}  # the first one is their contents
-    return [*sorted(components), *([(f"{len(debs)} packages", "", "debian")] if debs else [])]
+    rows = sorted(components)
+    if debs:
+        rows.append((f"{len(debs)} packages", "", "debian"))
+    return rows
 
 
 def _sources(build: Build) -> str:
@@ -290,12 +300,13 @@ def _next_steps(build: Build) -> list[str]:
     if any(node.media == "thin" for node in build.cluster.nodes):
         server = build.cluster.payload_server or ""
         volume = _short(build.paths.volume)
-        steps.append(
-            f"Machines with thin media also need {volume}, the same for all, or download their payload "
-            f"from {server} (copy {_short(build.paths.volume.parent)} there)."
-            if server
-            else f"Attach {volume} to one control plane too. It serves the machines with thin media."
-        )
+        if server:
+            steps.append(
+                f"Machines with thin media also need {volume}, the same for all, or download their payload "
+                f"from {server} (copy {_short(build.paths.volume.parent)} there)."
+            )
+        else:
+            steps.append(f"Attach {volume} to one control plane too. It serves the machines with thin media.")
     steps += [
         "Switch the machines on, in any order.",
         f"Check the nodes: kubectl --kubeconfig {_short(build.paths.kubeconfigs[build.cluster.admins[0]])} get nodes",
@@ -313,7 +324,9 @@ def _first_expiry(build: Build, node: Node) -> str:
     A kubelet's certificates are not built: the cluster issues and renews them.
     """
     days = [day for name, day in _expiries(build, node) if not name.endswith("-ca")]
-    return min(days) if days else "issued when it joins" if node.runs_kubelet else "-"
+    if days:
+        return min(days)
+    return "issued when it joins" if node.runs_kubelet else "-"
 
 
 def _credentials(build: Build) -> Iterable[tuple[str, str, str]]:
@@ -345,7 +358,8 @@ def _issued(build: Build, node: Node) -> list[tuple[str, str]]:
 def _expiries(build: Build, holder: Node | str) -> list[tuple[str, str]]:
     """Return name and expiry date of the certificates built for a machine, or of an administrator's and the CAs.
 
-    holder: a machine, or profiles.admin_owner()
+    Args:
+        holder: A machine, or profiles.admin_owner().
     """
     secrets = build.secrets
     node = holder if isinstance(holder, Node) else None
@@ -354,8 +368,8 @@ def _expiries(build: Build, holder: Node | str) -> list[tuple[str, str]]:
     return [(name, _day(date)) for name, date in dates]
 
 
-def _day(moment: datetime) -> str:
-    return moment.strftime("%Y-%m-%d")
+def _day(time: datetime) -> str:
+    return time.strftime("%Y-%m-%d")
 
 
 def _file(path: Path) -> str:

@@ -1,8 +1,8 @@
 """Check that artifacts are unchanged, byte for byte, and belong to this cluster: `doit verify FILE ...`.
 
-Everything in a node tarball is signed, and the seal names the payload's digest. An ISO or a disk image also has bytes
-outside of its tarball. These depend only on the cluster, the tarball and, for a disk image, the base disk. They are
-therefore built again and compared.
+Everything in a node tarball is signed, and the signature block names the payload's digest. An ISO or a disk image also
+has bytes outside of its tarball. These depend only on the cluster, the tarball and, for a disk image, the base disk.
+They are therefore built again and compared.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ _TAR = b"ustar"
 class Verifier:
     """Checks artifacts of one cluster.
 
-    A payload is intact if its digest is in the seal of a tarball that was checked before, or if it is the one in the
-    build folder.
+    A payload is intact if its digest is in the signature block of a tarball that was checked before, or if the build
+    folder has the same payload.
     """
 
     def __init__(self, build: Build) -> None:
@@ -52,7 +52,8 @@ class Verifier:
     def verify(self, path: Path) -> str:
         """Return a description of an intact artifact.
 
-        Raises BakeError if it was changed, if it belongs to another cluster, or if it is not an artifact.
+        Raises:
+            BakeError: If it was changed, if it belongs to another cluster, or if it is not an artifact.
         """
         try:
             with path.open("rb") as file:
@@ -83,13 +84,21 @@ class Verifier:
                 yield payload.read_record(path, "sha256")[0], f"{role}-{arch}"
 
     def _check_tarball(self, path: Path, where: Path) -> Contents:
-        """Check a node tarball, and return its contents. where: the path that error messages name."""
+        """Check a node tarball, and return its contents.
+
+        Args:
+            where: The path that error messages name.
+        """
         contents = tarball.check(path, where, self._key)
         self._payloads[contents.payload.sha256] = f"{contents.about['role']}-{contents.about['arch']}"
         return contents
 
     def _check_payload(self, path: Path, where: Path) -> str:
-        """Check a payload, and return its description. where: the path that error messages name."""
+        """Check a payload, and return its description.
+
+        Args:
+            where: The path that error messages name.
+        """
         name = self._payloads.get(hash_file(path))
         if name is None:
             raise BakeError(
@@ -127,7 +136,11 @@ class Verifier:
             return f"payloads {', '.join(payloads)} of the cluster {self._build.cluster.name}, intact"
 
     def _check_seed(self, path: Path, node_tarball: Path, rebuilt: Path, where: Path) -> Contents:
-        """Check a seed ISO, and return the contents of its tarball. rebuilt: path of the ISO to compare it with."""
+        """Check a seed ISO, and return the contents of its tarball.
+
+        Args:
+            rebuilt: Path of the ISO to compare it with.
+        """
         contents = self._check_tarball(node_tarball, where)
         node = self._build.cluster.node(contents.about["node"])
         sign = partial(store.sign, self._build.secrets)
@@ -157,10 +170,10 @@ class Verifier:
             raw.unlink()
             volume = iso.read(seed)
             os.truncate(seed, volume.size)
-            place = next((place for place in volume.files if _is_tar(seed, place[0])), None)
-            if place is None:
+            extent = next((extent for extent in volume.files if _is_tar(seed, extent[0])), None)
+            if extent is None:
                 raise no_seed
-            contents = self._check_seed(seed, _cut(seed, *place, folder / "node.tar"), folder / "rebuilt.iso", path)
+            contents = self._check_seed(seed, _cut(seed, *extent, folder / "node.tar"), folder / "rebuilt.iso", path)
             node = self._build.cluster.node(contents.about["node"])
             if not self._build.paths.record("bases", node.arch).exists():
                 raise BakeError(
@@ -219,7 +232,11 @@ def _unpack(path: Path, target: Path) -> Path:
 
 
 def _compare(path: Path, rebuilt: Path, where: Path, part: str) -> None:
-    """Raise BakeError if a file differs from the one that was built again. part: the part that would then differ."""
+    """Raise BakeError if a file differs from the one that was built again.
+
+    Args:
+        part: The part that would then differ.
+    """
     if not filecmp.cmp(path, rebuilt, shallow=False):
         raise BakeError(
             f"{part} differs from a new build: either the artifact or the cluster file was changed",

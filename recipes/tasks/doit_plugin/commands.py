@@ -36,8 +36,12 @@ class Clean(DoitClean):  # type: ignore[misc]
             artifacts = [] if args else self.loader.namespace["build"].paths.artifacts
             for path in [path for path in artifacts if str(path) not in targets]:
                 self.outstream.write(f"file of an earlier build - removing '{path}'\n")
-                if not params["dryrun"]:
-                    shutil.rmtree(path) if path.is_dir() else path.unlink()
+                if params["dryrun"]:
+                    continue
+                if path.is_dir():
+                    shutil.rmtree(path)
+                else:
+                    path.unlink()
             return result
 
     def clean_tasks(self, tasks: Any, dryrun: bool, cleanforget: bool) -> None:

@@ -21,7 +21,8 @@ COMMANDS = ("bump", "clean", "decrypt", "diff", "encrypt", "help", "info", "list
 def argument(name: str, *, one_of: Sequence[str] = ()) -> str | None:
     """Return the value of `name=value` on doit's command line, or None.
 
-    Raises BakeError if the value is empty, or not in one_of.
+    Raises:
+        BakeError: If the value is empty, or not in one_of.
     """
     value: str | None = get_var(name)
     if value is not None and one_of and value not in one_of:
@@ -34,7 +35,8 @@ def argument(name: str, *, one_of: Sequence[str] = ()) -> str | None:
 def check_argument_names(*allowed: str) -> None:
     """Check the names of all name=value arguments, so that a misspelled one is not silently ignored.
 
-    Raises BakeErrors with an error for each unknown name.
+    Raises:
+        BakeErrors: With an error for each unknown name.
     """
     arguments: dict[str, str] = doit_cmd._CMDLINE_VARS or {}
     names = [f"{name}=" for name in allowed]
@@ -56,8 +58,9 @@ def _suggestion(name: str, valid_names: Sequence[str]) -> str:
 class Loader(DodoTaskLoader):  # type: ignore[misc]
     """Load dodo.py and report user errors without a traceback.
 
-    requested: the tasks on the command line; None if any task may be needed. dodo.py creates sub-tasks for these only:
-    creating those of 5,000 machines takes longer than building one machine.
+    Attributes:
+        requested: The tasks on the command line; None if any task may be needed. dodo.py creates sub-tasks for these
+            only: creating those of 5,000 machines takes longer than building one machine.
     """
 
     requested: tuple[str, ...] | None = None
@@ -85,8 +88,9 @@ class Loader(DodoTaskLoader):  # type: ignore[misc]
 def requested_names(*kinds: str, needed_by: Collection[str] = ()) -> list[str] | None:
     """Return NAME of each `kind:NAME` on the command line, or None if all sub-tasks of these kinds may be needed.
 
-    kinds: names of tasks, such as "node"
-    needed_by: names of tasks that depend on every sub-task of these kinds
+    Args:
+        kinds: Names of tasks, such as "node".
+        needed_by: Names of tasks that depend on every sub-task of these kinds.
     """
     if Loader.requested is None or not {*kinds, *needed_by}.isdisjoint(Loader.requested):
         return None

@@ -41,11 +41,13 @@ class Run(DoitRun):  # type: ignore[misc]
         try:
             with safe_interrupts(), build_lock():
                 return int(super().execute(params, args))
-        except (BakeError, sqlite3.OperationalError) as error:  # State raises the second
-            if not isinstance(error, BakeError):
-                remedy = "free some disk space, or repair the file system, then run doit again"
-                error = BakeError(f"cannot write the build state: {error}", where=BUILD, remedy=remedy)
+        except BakeError as error:
             print(f"ERROR: {error_message(error)}", file=sys.stderr)
+            return 2
+        except sqlite3.OperationalError as error:  # from State
+            remedy = "free some disk space, or repair the file system, then run doit again"
+            state_error = BakeError(f"cannot write the build state: {error}", where=BUILD, remedy=remedy)
+            print(f"ERROR: {state_error}", file=sys.stderr)
             return 2
         except KeyboardInterrupt:
             print("Interrupted. Run doit again to continue: it builds unfinished files again.", file=sys.stderr)
@@ -111,7 +113,8 @@ cmd_run.Runner = Runner  # doit has no option for this
 class Reporter(ConsoleReporter):  # type: ignore[misc]
     """Print a line for each task that runs, and errors in Nodebake's format.
 
-    at_end: called with the names of the selected tasks after a build without failures
+    Attributes:
+        at_end: Called with the names of the selected tasks after a build without failures.
     """
 
     desc = "one line for each task that runs"

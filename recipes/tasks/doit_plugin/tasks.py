@@ -25,9 +25,10 @@ def tasks(
 ) -> Tasks:
     """Yield one doit task for each key of a step.
 
-    needs: steps whose outputs this step reads
-    after: names of tasks that have to run before
-    keys: the keys to create tasks for; None for all. Creating 5,000 tasks takes longer than building one machine.
+    Args:
+        needs: Steps whose outputs this step reads.
+        after: Names of tasks that have to run before.
+        keys: The keys to create tasks for; None for all. Creating 5,000 tasks takes longer than building one machine.
     """
     for key in step.keys() if keys is None else keys:
         yield {"name": step.name(key), **_task(step, key, needs, after)}

@@ -68,7 +68,8 @@ class Disks(MachineStep):
 def layout(build: Build, node: Node, seed: Path | None = None) -> Layout:
     """Return the layout of a machine's disk.
 
-    seed: another copy of the machine's seed, to compare a disk image with
+    Args:
+        seed: Another copy of the machine's seed, to compare a disk image with.
     """
     [base] = records.read_fetched(build.record("bases", node.arch))
     image = build.cluster.base_image(node.arch)

@@ -58,7 +58,7 @@ class Payloads(PayloadStep):
 
     def run(self, key: PayloadKey) -> None:
         build = self.build
-        (role, arch) = key
+        role, arch = key
         cluster = build.cluster
         paths = build.paths
         components: dict[str, list[Fetched]] = {}
@@ -93,7 +93,7 @@ class Payloads(PayloadStep):
                 title=title,
                 mtime=build.mtime,
                 progress=build.host.progress,
-                beside={"closure": checked_payload.as_record(), "outline": outline(cluster, role, arch)},
+                record_extras={"closure": checked_payload.as_record(), "outline": outline(cluster, role, arch)},
             )
         for path in (paths.payload(*key), paths.payload_record(*key)):
             records.remember(path, build.host.choices)

@@ -21,7 +21,8 @@ class PayloadKey(NamedTuple):
 class Step(ABC, Generic[Key]):
     """Builds one kind of artifact, once for each key.
 
-    parallel: whether processes may run it for several keys at a time
+    Attributes:
+        parallel: Whether processes may run it for several keys at a time.
     """
 
     parallel: ClassVar[bool] = False
@@ -41,7 +42,8 @@ class Step(ABC, Generic[Key]):
     def keys_for(self, consumer: Any) -> Sequence[Key]:
         """Return the keys whose outputs a later step needs.
 
-        consumer: the later step's key; None if that step runs for the whole cluster
+        Args:
+            consumer: The later step's key; None if that step runs for the whole cluster.
         """
 
     def inputs(self, key: Key) -> Mapping[str, object] | None:
@@ -61,7 +63,11 @@ class Step(ABC, Generic[Key]):
 
     @abstractmethod
     def run(self, key: Key) -> None:
-        """Write the outputs. Raises BakeError if that is impossible."""
+        """Write the outputs.
+
+        Raises:
+            BakeError: If that is impossible.
+        """
 
 
 class ArchitectureStep(Step[Arch]):

@@ -1,4 +1,4 @@
-"""The step that writes the file which updates a running cluster."""
+"""The step that writes the update bundle."""
 
 from __future__ import annotations
 
@@ -22,10 +22,11 @@ from recipes.util.statefile import StateFile
 _NOTHING: dict[str, Any] = {"serial": 0, "payloads": [], "keys": 0}  # what a cluster has had before its first update
 
 
-class UpdateFile(ClusterStep):
+class UpdateBundle(ClusterStep):
     """Writes update.tar and update.iso.
 
-    is_complete: also include the payloads and the rounds of key rotations that earlier updates had
+    Args:
+        is_complete: Also include the payloads and the rounds of key rotations that earlier updates had.
     """
 
     def __init__(self, build: Build, *, is_complete: bool) -> None:
@@ -33,56 +34,59 @@ class UpdateFile(ClusterStep):
         self._is_complete = is_complete
 
     def inputs(self, key: None) -> None:
-        return None  # run each time: a cluster that finds a file too old needs one with a later serial
+        return None  # run each time: a cluster that rejects a bundle as too old needs one with a later serial
 
     def outputs(self, key: None) -> Sequence[Path]:
         return self.build.paths.updates
 
     def run(self, key: None) -> None:
         build = self.build
-        (iso, tar) = self.build.paths.updates
+        iso, tar = self.build.paths.updates
         files = NodeFiles(self.build)
         if build.round is not None:
-            raise BakeError("cannot write an update for one round: the file has all of them", remedy="leave out round=")
-        content = update.Update(build.cluster, build.secrets, history.generation(build))
+            raise BakeError(
+                "cannot write an update bundle for one round: a bundle contains all rounds of a key rotation",
+                remedy="run doit update without round=",
+            )
+        bundle = update.Update(build.cluster, build.secrets, history.generation(build))
         for machine in _machines(build):
-            content.add(machine, build.paths.tarball(machine), files.payload_of(machine))
+            bundle.add(machine, build.paths.tarball(machine), files.payload_of(machine))
         record = StateFile(build.store_dir / "last-update.json")
-        identity = digest({"tarballs": content.tarballs})
+        identity = digest({"tarballs": bundle.tarballs})
         last = {"identity": "", **_NOTHING, **(record.get("last", "update") or {})}
-        # Building the same update again must not drop anything: the first file may never have left the build host.
+        # Building the same update again must not drop anything: the first bundle may never have left the build host.
         base = last["base"] if last["identity"] == identity else {name: last[name] for name in _NOTHING}
         delivered = _NOTHING if self._is_complete else base
         serial = max(int(build.now.timestamp()), last["serial"] + 1)
-        without = content.payloads.keys() & delivered["payloads"]
+        omitted = bundle.payloads.keys() & delivered["payloads"]
         rounds = rotation.rounds(build.secrets)[delivered["keys"] + 1 : -1]
         earlier = [_round(build.with_secrets(secrets)) for secrets in rounds if secrets.authorities_end > build.now]
-        content.write(tar, serial=serial, without=without, earlier=earlier)
+        bundle.write(tar, serial=serial, omitted_payloads=omitted, earlier=earlier)
         seed.write_iso({tar.name: tar}, iso, label=update.LABEL, mtime=serial)
-        brought = {"serial": serial, "payloads": [*content.payloads], "keys": build.secrets.keys.number}
-        record.remember("last", "update", {"identity": identity, **brought, "base": base})
-        if without:
+        included = {"serial": serial, "payloads": [*bundle.payloads], "keys": build.secrets.keys.number}
+        record.remember("last", "update", {"identity": identity, **included, "base": base})
+        if omitted:
             build.host.progress.warn(
-                f"the file leaves out {len(without)} payloads that the {title(base['serial'])} had. If that update "
-                "never reached the cluster: doit update include=all"
+                f"this update bundle is incremental: it leaves out {len(omitted)} payloads that the "
+                f"{title(base['serial'])} had. If you skipped that update, build a full bundle: doit update include=all"
             )
 
 
 def _round(build: Build) -> Update:
     """Return an update with the files that the machines have in one round of a key rotation."""
-    content = update.Update(build.cluster, build.secrets, history.generation(build))
+    bundle = update.Update(build.cluster, build.secrets, history.generation(build))
     files = NodeFiles(build)
     machines = _machines(build)
     tarball = build.paths.nodes / ".round.tar"  # prepare_build() removes a leftover
     with build.host.progress.step(f"files that {build.secrets.keys.step} keys", len(machines), "machines") as advance:
-        for done, machine in enumerate(machines, 1):
+        for count, machine in enumerate(machines, 1):
             packed = node.pack(files.checked(machine), mtime=build.mtime)
             payload = files.payload_of(machine)
             node.write(packed, tarball, build.secrets, mtime=build.mtime, payload=payload, full=False)
-            content.add(machine, tarball, payload)
-            advance(done)
+            bundle.add(machine, tarball, payload)
+            advance(count)
     tarball.unlink()
-    return content
+    return bundle
 
 
 def _machines(build: Build) -> list[Node]:

@@ -169,7 +169,7 @@ def write(files: list[File], target: Path, script: str) -> payload.BuiltPayload:
         title="ha/worker-amd64",
         mtime=artifacts.MTIME,
         progress=Lines(),
-        beside={"closure": "checked"},
+        record_extras={"closure": "checked"},
     )
 
 
