@@ -15,7 +15,7 @@ from pathlib import Path, PurePosixPath
 from types import MappingProxyType
 from typing import Any
 
-from recipes.agent.protocol import rotation
+from recipes.agent.protocol import paths as agent_paths
 from recipes.artifacts import sbom
 from recipes.artifacts.payload import BuiltPayload, title
 from recipes.credentials import certificates, store, tokens
@@ -221,7 +221,7 @@ def _control_plane(
             data=objects.document([objects.encryption_configuration(secrets.encryption_keys)]),
             mode=0o600,
         ),
-        File(rotation.FILE, data=json.dumps(secrets.keys._asdict()).encode() + b"\n"),
+        File(agent_paths.KEY_STATE, data=json.dumps(secrets.keys._asdict()).encode() + b"\n"),
         *applied,
         content_users(cluster, secrets),
         File("/etc/nodebake/inventory.json", data=inventory.encode() + b"\n", mode=0o600, owner="nodebake"),

@@ -15,6 +15,7 @@ from pathlib import Path, PurePosixPath
 from types import MappingProxyType
 from typing import Any
 
+from recipes.agent.protocol import paths as agent_paths
 from recipes.agent.protocol import versions as agent_versions
 from recipes.formats import squashfs
 from recipes.formats.targz import Entry
@@ -104,7 +105,7 @@ def files(
     runs_kubelet = role in ("control-plane", "worker")
     component_files = _component_files(cluster, role, arch, binaries, images if runs_kubelet else ())
     rendered = overlays.payload(cluster, role, arch, {image.name: image.reference for image in images})
-    listed = File(agent_versions.FILE, data=json.dumps(versions(cluster), indent=1).encode() + b"\n")
+    listed = File(agent_paths.VERSIONS, data=json.dumps(versions(cluster), indent=1).encode() + b"\n")
     contents = [*component_files, *rendered, *runbook(), listed, *map(_runtime_file, runtime.items())]
     if runs_kubelet:
         contents += [_image_list(images), *registries.registry_files(cluster)]
@@ -283,7 +284,7 @@ def _image_list(images: Sequence[Image]) -> File:
         for image in images
         for reference in containerd_names(image.reference)
     ]
-    return File("/etc/nodebake/images", data="".join(sorted(set(lines))).encode())
+    return File(agent_paths.IMAGE_LIST, data="".join(sorted(set(lines))).encode())
 
 
 def _archives(images: Sequence[Image]) -> dict[str, Fetched]:

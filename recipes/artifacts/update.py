@@ -12,7 +12,6 @@ from pathlib import Path
 import pyrage
 
 from recipes.agent.protocol import manifest
-from recipes.agent.protocol.manifest import MANIFEST
 from recipes.artifacts import payload
 from recipes.credentials import store
 from recipes.credentials.profiles import update_owner
@@ -60,7 +59,7 @@ class Update:
             release=image.release,
             offset=self._files.tell(),
             size=self._files.write(encrypted),
-            token_digest="" if node.role == "worker" else _digest(manifest.token(key).encode()),
+            token_digest="" if node.role == "worker" else _digest(manifest.report_token(key).encode()),
         )
 
     def write(
@@ -80,7 +79,7 @@ class Update:
         sizes = {_digest(blob): len(blob) for blob in (blobs | manifests).values()}
         sizes |= {image.sha256: image.size for image in included}
         signed = self._signed(serial, sizes, list(map(_digest, manifests.values())))
-        members: dict[str, bytes | Path] = {MANIFEST: signed, **blobs, **manifests}
+        members: dict[str, bytes | Path] = {manifest.MEMBER_NAME: signed, **blobs, **manifests}
         members |= {image.path.name: image.path for image in included}
         with atomic_write(target, mode=0o644) as out:
             for name, content in members.items():
@@ -107,8 +106,8 @@ class Update:
             generation=self._generation,
             versions=payload.versions(self._cluster),
             keys=self._secrets.keys,
-            earlier=list(earlier),
-            files=_digest(self._files.getvalue()),
+            earlier_rounds=list(earlier),
+            tarballs_blob=_digest(self._files.getvalue()),
             sizes={**included, **{digest: image.size for digest, image in self.payloads.items()}},
             included=list(included),
             machines=self._machines,

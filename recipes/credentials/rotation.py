@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from recipes.agent.protocol.rotation import RotationStep
 from recipes.credentials.store import Secrets
 from recipes.util.errors import BakeError
 
@@ -28,8 +29,8 @@ def rounds(secrets: Secrets) -> list[Secrets]:
     readable = {**old.encryption_keys, **secrets.encryption_keys}
     return [
         *rounds(old),
-        replace(old, trusted=both, encryption_keys=readable, keys=secrets.keys._replace(step="trust")),
-        replace(secrets, trusted=both, keys=secrets.keys._replace(step="use")),
+        replace(old, trusted=both, encryption_keys=readable, keys=secrets.keys._replace(step=RotationStep.TRUST)),
+        replace(secrets, trusted=both, keys=secrets.keys._replace(step=RotationStep.USE)),
         secrets,
     ]
 

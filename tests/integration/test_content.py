@@ -1,4 +1,4 @@
-"""Test the content service and the update file: who gets what, and that copies outlive a control plane."""
+"""Test the content service and the update bundle: who gets what, and that copies outlive a control plane."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ def test_a_real_client_pushes_and_pulls(planes: list[Layout], archive: Path, tmp
         (NODE, "POST /v2/app/blobs/uploads/"),
         (NODE, f"PUT {MANIFEST}"),
         (NODE, f"DELETE {MANIFEST}"),
-        (NODE, "PUT /update/orders"),
+        (NODE, "PUT /update/rollout"),
         ("nodebake:admin:admin:former", "POST /v2/app/blobs/uploads/"),
         ("nodebake-content", "GET /entries"),  # the right name from the wrong CA
     ],
@@ -160,7 +160,7 @@ def test_a_download_continues_at_whichever_control_plane_answers(planes: list[La
     assert part.read_bytes() == content and b"starting again" not in done.stderr
 
 
-# ---- the update file
+# ---- the update bundle
 
 
 @pytest.fixture(scope="module")
@@ -183,15 +183,18 @@ def file(planes: list[Layout], secrets: store.Secrets) -> Path:
 
 
 def read(content: bytes, key: Path) -> tuple[Bundle, dict[str, bytes]]:
-    carried = Bundle(io.BytesIO(content), key)
-    return carried, {digest: b"".join(carried.parts(digest)) for digest in carried.manifest.included}
+    bundle = Bundle(io.BytesIO(content), key)
+    return bundle, {digest: b"".join(bundle.read_blob(digest)) for digest in bundle.manifest.included}
 
 
 def test_the_iso_and_the_tar_archive_have_the_same_content(file: Path) -> None:
     iso = seed.write_iso({file.name: file}, file.with_suffix(".iso"), label=LABEL, mtime=7).path
-    carried, blobs = read(iso.read_bytes(), file.with_name("signing.pub"))
+    bundle, blobs = read(iso.read_bytes(), file.with_name("signing.pub"))
     with tarfile.open(file) as tar:
-        assert [part.read() for member in tar if (part := tar.extractfile(member))] == [carried.signed, *blobs.values()]
+        assert [part.read() for member in tar if (part := tar.extractfile(member))] == [
+            bundle.signed_manifest,
+            *blobs.values(),
+        ]
 
 
 def test_changed_and_foreign_files_are_refused(file: Path, secrets: store.Secrets, tmp_path: Path) -> None:
@@ -209,9 +212,9 @@ def test_changed_and_foreign_files_are_refused(file: Path, secrets: store.Secret
 
 def test_only_one_key_opens_the_files_of_a_machine(planes: list[Layout], file: Path, secrets: store.Secrets) -> None:
     Audit(planes[0].cluster, secrets).payload([File("/update", data=file.read_bytes())], "the update")
-    carried, blobs = read(file.read_bytes(), file.with_name("signing.pub"))
-    targets = carried.manifest.machines
-    encrypted = blobs[carried.manifest.files]
+    bundle, blobs = read(file.read_bytes(), file.with_name("signing.pub"))
+    targets = bundle.manifest.machines
+    encrypted = blobs[bundle.manifest.tarballs_blob]
     assert sum(target.size for target in targets.values()) == len(encrypted)
     for name, target in targets.items():
         part = encrypted[target.offset :][: target.size]
@@ -227,29 +230,29 @@ def test_only_one_key_opens_the_files_of_a_machine(planes: list[Layout], file: P
 def test_a_machine_gets_only_its_own_files_and_reports_only_for_itself(
     planes: list[Layout], file: Path, secrets: store.Secrets
 ) -> None:
-    carried, blobs = read(file.read_bytes(), file.with_name("signing.pub"))
+    bundle, blobs = read(file.read_bytes(), file.with_name("signing.pub"))
     root = client(planes[0])
-    orders = Rollout(carried.digest, 7, 1.0, 10, 60)
-    for digest, content in {carried.digest: carried.signed, **blobs}.items():
+    rollout = Rollout(bundle.digest, 7, 1.0, 10, 60)
+    for digest, content in {bundle.digest: bundle.signed_manifest, **blobs}.items():
         root.send("PUT", f"/blobs/{digest}", content)
-    root.call("PUT", "/update/orders", asdict(orders))
+    root.call("PUT", "/update/rollout", asdict(rollout))
     clients = {
         "worker-1": client(planes[0], NODE),
-        "control-2": client(planes[0], "", manifest.token(secrets.update_keys["control-2"])),
-        "finder": client(planes[0], "", carried.manifest.machines["control-1"].token_digest),
+        "control-2": client(planes[0], "", manifest.report_token(secrets.update_keys["control-2"])),
+        "finder": client(planes[0], "", bundle.manifest.machines["control-1"].token_digest),
         "nobody": client(planes[0], ""),
     }
     for owner, machine in clients.items():
-        for name in carried.manifest.machines:
+        for name in bundle.manifest.machines:
             answer = machine.call(
-                "POST", f"/update/reports/{name}", asdict(MachineReport(orders.ticket, "failed", "a\x1bb"))
+                "POST", f"/update/reports/{name}", asdict(MachineReport(rollout.attempt_id, "failed", "a\x1bb"))
             )
-            assert bool(answer["orders"]) == (name == owner)
+            assert bool(answer["rollout"]) == (name == owner)
             if name != owner:
                 with pytest.raises(Unavailable, match=f"only {name} may read"):
                     machine.send("GET", f"/update/files/{name}")
     tarball = clients["worker-1"].send("GET", "/update/files/worker-1")
-    assert hashlib.sha256(tarball).hexdigest() == carried.manifest.machines["worker-1"].tarball
+    assert hashlib.sha256(tarball).hexdigest() == bundle.manifest.machines["worker-1"].tarball
     assert clients["control-2"].send("GET", "/update/files/control-2").startswith(b"age-encryption.org")
     reasons = {
         name: report["reason"] for name, report in root.call("GET", "/update/reports").items() if report["reason"]

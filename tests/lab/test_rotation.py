@@ -109,14 +109,17 @@ def test_each_role_gets_new_cas_although_a_worker_is_off_and_the_file_is_replace
         worker.crash()
         lab_project.doit("rekey", "ca", cluster)
         plane.start("nodebake", "update", updates.carry(plane, updates.build(lab, lab_project)), "--yes")
-        assert updates.wait_message(plane, "waiting for worker-1 (off): every Node needs")["round"] == 1
+        assert updates.wait_message(plane, "waiting for worker-1 (offline): every Node needs")["round"] == 1
         worker.power_on()
         updates.wait_message(plane, "renewing certificates and tokens on control-1")
         plane.run("nodebake update pause")
         lab_project.doit("admin", "round=2", cluster)
         lab.wait(lambda: checks.api_ready(lab) and updates.progress(plane)["state"] == "halted", BOOT, "it has paused")
         file = updates.carry(plane, updates.build(lab, lab_project))
-        assert "That takes 2 rounds" in plane.run(f"nodebake update {file} --yes", timeout=updates.WHOLE).stdout
+        assert (
+            "The key rotation takes 2 rounds"
+            in plane.run(f"nodebake update {file} --yes", timeout=updates.WHOLE).stdout
+        )
         check_kubelets_and_metrics(lab)
 
 
@@ -163,7 +166,7 @@ def test_the_new_key_encrypts_all_secrets(lab: Lab, rotation: Rotation) -> None:
 
 def test_the_same_file_does_not_bring_the_old_keys_back(lab: Lab, rotation: Rotation) -> None:
     plane = lab.machine("control-1")
-    updates.assert_refused(plane, "back", "the new keys are in use")
+    updates.assert_refused(plane, "rollback", "already signs with the new keys")
     output = plane.run("nodebake update /root/update.iso --yes", timeout=BOOT).stdout
     assert f"unchanged: {', '.join(lab.machines)}" in output and "round" not in output
 

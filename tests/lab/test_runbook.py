@@ -81,7 +81,7 @@ def test_install_with_a_new_token(operator: Operator, lab: Lab) -> None:
     [
         ("control-1", "versions", r'"kubernetes": "[^"]*/"kubernetes": "v1.30.0', "minor version"),
         ("control-1", "versions", r'"etcd": "[^"]*/"etcd": "v3.3.0', "minor version"),
-        ("worker-1", "node", "amd64/arm64", "it is a worker on arm64"),
+        ("worker-1", "node", "amd64/arm64", "the machine is a worker on arm64"),
     ],
     ids=["kubernetes", "etcd", "architecture"],
 )

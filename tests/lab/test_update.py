@@ -49,11 +49,11 @@ def test_each_role_is_updated_and_goes_back(bake: Baker, lab_project: Project) -
         assert releases(lab) == before
         run_image(lab, "lab.local/new:1", "worker-1")
         output = plane.run(f"nodebake update {file} --yes", timeout=WHOLE).stdout
-        assert re.findall(r"^switching (\S+)", output, re.MULTILINE)[-1] == "worker-1", output
+        assert re.findall(r"^activating the update on (\S+)", output, re.MULTILINE)[-1] == "worker-1", output
         assert releases(lab) == built_releases(lab) and not set(before.values()) & set(releases(lab).values())
         wait_max_pods(lab, "worker-1", 90)
-        plane.run("nodebake update back")
-        wait_message(lab.machine("balancer-1"), "finished going back")
+        plane.run("nodebake update rollback")
+        wait_message(lab.machine("balancer-1"), "finished rolling back")
         assert releases(lab) == before
 
 
@@ -89,10 +89,14 @@ def test_wrong_files_and_a_full_disk_change_nothing(lab: Lab, lab_project: Proje
     before = releases(lab)
     iso = build(lab, lab_project, "maxPods: 90")
     assert_refused(plane, carry(plane, damaged_copy(iso, tmp_path)), "incomplete or damaged")
-    assert_refused(plane, carry(plane, lab.build / "seeds/worker-1.iso"), "not an update file")
+    assert_refused(plane, carry(plane, lab.build / "seeds/worker-1.iso"), "not an update bundle")
     assert progress(worker) == {"state": "none"}
     worker.run("mount -t tmpfs -o size=20m,mode=700 full /var/lib/nodebake/update")
-    assert_refused(plane, f"{carry(plane, iso)} --yes", "worker-2: not enough space")
+    assert_refused(
+        plane,
+        f"{carry(plane, iso)} --yes",
+        "worker-2 has refused the bundle: cannot prepare the update: not enough disk space",
+    )
     worker.run("umount /var/lib/nodebake/update")
     plane.run("rm /root/damaged.tar; cp /root/update.iso /root/first.iso")
     assert releases(lab) == before
@@ -103,25 +107,25 @@ def test_an_update_survives_its_leader_a_power_cut_and_a_second_file(lab: Lab) -
     lab.machine("worker-3").crash()
     before = releases(lab)
     first.start("nodebake", "update", "/root/update.iso", "--yes")
-    wait_message(worker, "switching control-1")
+    wait_message(worker, "activating the update on control-1")
     assert_refused(third, carry(third, lab.build / "update.tar"), "is running")
     third.run("nodebake update pause")
     lab.wait(lambda: progress(worker)["state"] == "halted", BOOT, "control-1 has finished")
     assert [name for name, release in releases(lab).items() if release != before[name]] == ["control-1"]
-    third.run("nodebake update continue")
+    third.run("nodebake update resume")
     second.wait(lambda: second.run("test -e /var/lib/nodebake/next"), BOOT, "it has begun to replace its files")
     second.crash()
     second.power_on()
-    leader = lab.machine(wait_message(worker, "switching worker-1")["leader"])
+    leader = lab.machine(wait_message(worker, "activating the update on worker-1")["leader"])
     leader.crash()
-    assert wait_message(worker, f"waiting for {leader.name}: it is off")["leader"] != leader.name
+    assert wait_message(worker, f"waiting for {leader.name}: the machine is offline")["leader"] != leader.name
     leader.power_on()
-    assert wait_message(worker, "finished")["machines"] == {"done": 5, "off": 1}
+    assert wait_message(worker, "finished")["machines"] == {"done": 5, "offline": 1}
     lab.machine("worker-3").power_on()
     lab.wait(lambda: progress(worker)["machines"] == {"done": 6}, 2 * BOOT, "worker-3 has followed")
     assert releases(lab) == built_releases(lab)
     assert get(lab, "node/worker-2")["metadata"]["annotations"]["nodebake.local/update"].startswith("done: ")
-    assert "switching worker-2" in [event["message"] for event in items(lab, "events", "-n=kube-system")]
+    assert "activating the update on worker-2" in [event["message"] for event in items(lab, "events", "-n=kube-system")]
 
 
 def test_a_kubelet_that_cannot_start_stops_the_update_at_the_first_worker(lab: Lab, lab_project: Project) -> None:
@@ -134,8 +138,10 @@ def test_a_kubelet_that_cannot_start_stops_the_update_at_the_first_worker(lab: L
     file = carry(plane, build(lab, lab_project))
     broken.unlink()
     done = plane.run(f"nodebake update {file} --yes --timeout=60", check=False, timeout=WHOLE)
-    assert done.returncode == 1 and re.search("stopped at worker-1: .*kubelet.* It has returned", done.stdout), done
-    assert re.findall(r"^switching (\S+)", done.stdout, re.MULTILINE) == ["worker-1"]
+    assert done.returncode == 1 and re.search(
+        "halted at worker-1: .*kubelet.* The machine was rolled back", done.stdout
+    ), done
+    assert re.findall(r"^activating the update on (\S+)", done.stdout, re.MULTILINE) == ["worker-1"]
     assert releases(lab) == before and checks.containers(lab) == containers
     lab.machine("worker-1").run("nodebake status")
     assert_refused(plane, "/root/first.iso", "older")

@@ -96,7 +96,7 @@ def test_a_drain_waits_for_a_budget_and_the_old_version_is_emulated(tmp_path: Pa
         project.doit("rekey", *lab.machines, f"cluster={file}")
         plane.start("nodebake", "update", updates.carry(plane, updates.build(lab, project)), "--yes")
         lab.wait(lambda: '"emulationMinor": "36"' in lab.kubectl("get", "--raw=/version").stdout, BOOT, "it emulates")
-        updates.wait_message(plane, "draining worker-1: the pod default/kept stays")
+        updates.wait_message(plane, "draining worker-1: cannot evict the pod default/kept")
         assert '"emulationMinor": "37"' in lab.kubectl("get", "--raw=/version").stdout
         assert get(lab, "node/worker-1")["spec"]["unschedulable"]
         lab.kubectl("delete", "pdb/kept")
@@ -134,9 +134,9 @@ def test_a_minor_update_loses_nothing(tmp_path: Path) -> None:
         nodes = items(lab, "nodes")
         assert {node["status"]["nodeInfo"]["kubeletVersion"] for node in nodes} == {KUBERNETES.version}
         assert [node["metadata"]["name"] for node in nodes if node["spec"].get("unschedulable")] == ["control-2"]
-        assert len(re.findall("^activating the new Kubernetes", output, re.MULTILINE)) == 3
+        assert len(re.findall("^ending the emulation", output, re.MULTILINE)) == 3
         version = json.loads(lab.kubectl("get", "--raw=/version").stdout)
         assert version["emulationMinor"] == version["minor"]
         for pod in checks.wait_pods(lab, "app=web", 2):
             assert pod["metadata"]["name"] not in before and pod["status"]["containerStatuses"][0]["restartCount"] == 0
-        updates.assert_refused(plane, "back", "a new minor version has stored data")
+        updates.assert_refused(plane, "rollback", "a new minor version has stored data")

@@ -155,14 +155,32 @@ def _add_update_command(commands: _Commands) -> None:
         "update",
         "cli.update:update",
         "update the cluster",
-        help="update the whole cluster from one file, or show the progress",
+        help="update the whole cluster from an update bundle, or show the progress",
     )
     add = update.add_argument
-    add("file", nargs="?", metavar="FILE|DEVICE|pause|continue|back", help="a file of `doit update`, or what to do")
-    add("--dry-run", action="store_true", help="distribute and check, but switch no machine")
+    add(
+        "argument",
+        nargs="?",
+        metavar="BUNDLE|pause|resume|rollback",
+        help="file or device with the bundle from `doit update`, or a command for the current rollout",
+    )
+    add("--dry-run", action="store_true", help="distribute and check the bundle, but update no machine")
     add("--yes", action="store_true", help="start without asking")
-    add("--wave", type=_positive, default=10, metavar="PERCENT", help="workers that switch together (default: 10)")
-    add("--timeout", type=_positive, default=600, metavar="SECONDS", help="for a machine to recover (default: 600)")
+    add(
+        "--batch",
+        dest="batch_percent",
+        type=_positive,
+        default=10,
+        metavar="PERCENT",
+        help="share of the workers that are updated at the same time (default: 10)",
+    )
+    add(
+        "--timeout",
+        type=_positive,
+        default=600,
+        metavar="SECONDS",
+        help="time for a machine to become healthy before it rolls back (default: 600)",
+    )
     add("--json", dest="as_json", action="store_true", help="print the progress as JSON")
 
 
@@ -248,7 +266,7 @@ def _add_daemon_programs(commands: _Commands) -> None:
     serve.add_argument("--workers-key", type=Path, required=True, help="key that decrypts the workers' node files")
 
     commands.add_program("follow-updates", "update.follower:main", "follow the cluster's rollouts")
-    commands.add_program("activate", "update.switch:main", "activate an update on this machine")
+    commands.add_program("activate", "update.activation:main", "activate an update on this machine")
 
     start = commands.add_program("start-etcd", "etcd.member.start:main", "start this machine's etcd member")
     start.add_argument("etcd_command", nargs=argparse.REMAINDER, help="etcd's command line, each flag as --name=value")

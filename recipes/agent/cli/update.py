@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 import sys
+from pathlib import Path
 
 from ..protocol.errors import UsageError
 from ..protocol.exit_codes import ExitCode
@@ -12,18 +13,36 @@ from ..update import progress
 from .requirements import local_content_service
 
 
-def update(file: str | None, *, dry_run: bool, yes: bool, wave: int, timeout: int, as_json: bool) -> ExitCode:
-    """Start or steer a rollout. Without a file, print the progress."""
-    if file is None:
-        orders = progress.seen()
-        print(json.dumps(progress.document(orders), indent=1) if as_json else "\n".join(progress.lines(orders)))
+def update(
+    argument: str | None, *, dry_run: bool, yes: bool, batch_percent: int, timeout: int, as_json: bool
+) -> ExitCode:
+    """Start, pause, resume or roll back a rollout. Without an argument, print the progress."""
+    if argument is None:
+        _print_progress(as_json=as_json)
         return ExitCode.OK
-    if dry_run and file in ("pause", "continue", "back"):
-        raise UsageError(f"`nodebake update {file}` has no dry run", "Leave out --dry-run")
+    if dry_run and argument in ("pause", "resume", "rollback"):
+        raise UsageError(f"`nodebake update {argument}` has no dry run", "Leave out --dry-run")
     content = local_content_service()
     from ..update import command  # needs the package cryptography, which only control planes have
 
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):  # withdraw an update that has not started
         signal.signal(number, lambda number, frame: sys.exit(128 + number))
-    options = command.Options(file, dry_run, yes, wave, timeout)
-    return ExitCode.OK if command.run(options, content, print) else ExitCode.FAILURE
+    if argument == "pause":
+        command.pause()
+    elif argument == "resume":
+        command.resume()
+    elif argument == "rollback":
+        command.roll_back(content)
+    else:
+        options = command.Options(dry_run=dry_run, yes=yes, batch_percent=batch_percent, timeout=timeout)
+        if not command.start(Path(argument), content, options):
+            return ExitCode.FAILURE
+    return ExitCode.OK
+
+
+def _print_progress(*, as_json: bool) -> None:
+    rollout = progress.last_rollout()
+    if as_json:
+        print(json.dumps(progress.as_json(rollout), indent=1))
+    else:
+        print(*progress.as_lines(rollout), sep="\n")

@@ -1,4 +1,4 @@
-"""Pass the orders of an update to the machines, and their reports to the coordinator. All state is in memory."""
+"""Pass the state of a rollout to the machines, and their reports to the coordinator. All state is in memory."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from ..protocol.rollout import MachineReport, Rollout, poll_interval
 from .request import AccessLevel, Request, Route
 from .store import RequestError, Store
 
-_FRESH_S = 20  # older orders are withheld, because this control plane may be cut off from the others
+_FRESH_S = 20  # an older rollout state is withheld, because this control plane may be cut off from the others
 
 
 class Relay:
@@ -32,23 +32,23 @@ class Relay:
         self._key = key
         self._interval = poll_interval(machines)
         self._current: tuple[Rollout, Manifest] | None = None
-        self._since = self._refreshed = -float(_FRESH_S)  # monotonic: since when, and when last, orders have come
+        self._since = self._refreshed = -float(_FRESH_S)  # monotonic: since when, and when last, the rollout has come
         self._reports: dict[str, tuple[float, MachineReport]] = {}
         self.routes = [
-            Route("PUT /update/orders", AccessLevel.CONTROL_PLANE, self._put_orders),
+            Route("PUT /update/rollout", AccessLevel.CONTROL_PLANE, self._put_rollout),
             Route("GET /update/reports", AccessLevel.CONTROL_PLANE, self._get_reports),
             Route(r"POST /update/reports/([\w.-]+)", AccessLevel.ANYBODY, self._exchange),
             Route(r"GET /update/manifest/([\w.-]+)", AccessLevel.ANYBODY, self._get_manifest),
             Route(r"GET /update/files/([\w.-]+)", AccessLevel.ANYBODY, self._get_files),
         ]
 
-    def _put_orders(self, request: Request) -> None:
-        orders = Rollout.parse(json.loads(request.content()))
+    def _put_rollout(self, request: Request) -> None:
+        rollout = Rollout.parse(json.loads(request.content()))
         now = time.monotonic()
-        if self._current and self._current[0].manifest == orders.manifest:
-            self._current = orders, self._current[1]
+        if self._current and self._current[0].manifest == rollout.manifest:
+            self._current = rollout, self._current[1]
         else:
-            self._current = orders, manifest.parse(self._store.path(orders.manifest).read_bytes())
+            self._current = rollout, manifest.parse(self._store.path(rollout.manifest).read_bytes())
             self._since = now
             self._reports = {}
         self._refreshed = now
@@ -57,31 +57,34 @@ class Relay:
     def _get_reports(self, request: Request) -> None:
         """Send a report for every machine of the update. Reports that are old or missing are replaced."""
         if self._current is None:
-            raise RequestError(HTTPStatus.SERVICE_UNAVAILABLE, "this control plane has no orders yet")
-        (orders, update) = self._current
+            raise RequestError(
+                HTTPStatus.SERVICE_UNAVAILABLE, "this control plane has not received the state of a rollout yet"
+            )
+        (rollout, update) = self._current
         now = time.monotonic()
         reports = {}
         for name, target in update.machines.items():
             received, report = self._reports.get(name, (self._since, MachineReport()))
             silence = now - received - 3 * self._interval_of(target) - 10
             if silence > (0 if name in self._reports else self._interval):
-                report = MachineReport(phase="lost" if silence > orders.timeout else "off")
-            elif report.ticket != orders.ticket:
+                report = MachineReport(phase="lost" if silence > rollout.timeout else "offline")
+            elif report.attempt_id != rollout.attempt_id:
                 report = MachineReport()
             reports[name] = asdict(report)
         request.answer_json(reports)
 
     def _exchange(self, request: Request, name: str) -> None:
         report = MachineReport.parse(json.loads(request.content(8192)))
-        orders = None
+        rollout = None
         target = self._target(request, name)
         if self._current and target:
-            report = replace(report, is_final=report.is_final and target.role != "worker")
+            report = replace(report, is_irreversible=report.is_irreversible and target.role != "worker")
             self._reports[name] = time.monotonic(), report
             if time.monotonic() - self._refreshed < _FRESH_S:
-                turns = self._current[0].turns
-                orders = asdict(replace(self._current[0], turns={name: turns[name]} if name in turns else {}))
-        request.answer_json({"interval": self._interval_of(target), "orders": orders})
+                assignments = self._current[0].assignments
+                own_assignment = {name: assignments[name]} if name in assignments else {}
+                rollout = asdict(replace(self._current[0], assignments=own_assignment))
+        request.answer_json({"interval": self._interval_of(target), "rollout": rollout})
 
     def _get_manifest(self, request: Request, name: str) -> None:
         if self._current is None or self._target(request, name) is None:
@@ -92,7 +95,7 @@ class Relay:
         """Send a machine's node tarball. A worker has no key, so its tarball is decrypted here."""
         if self._current is None or (target := self._target(request, name)) is None:
             raise RequestError(HTTPStatus.FORBIDDEN, f"only {name} may read its files")
-        with self._store.path(self._current[1].files).open("rb") as file:
+        with self._store.path(self._current[1].tarballs_blob).open("rb") as file:
             file.seek(target.offset)
             encrypted = file.read(target.size)
         try:

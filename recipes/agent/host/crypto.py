@@ -1,4 +1,4 @@
-"""Verify signatures and decrypt files with the payload's programs."""
+"""Compute HMACs, verify the signature of an update's manifest with openssl, and decrypt node files with age."""
 
 from __future__ import annotations
 
@@ -9,9 +9,8 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
+from ..protocol import manifest, paths
 from ..protocol.errors import UpdateError
-from ..protocol.manifest import _FORMAT, SIGNING_KEY, Manifest, parse
-from ..protocol.paths import PROGRAMS
 from .system import run
 
 
@@ -20,21 +19,37 @@ def compute_hmac(key: Path, data: bytes) -> str:
     return hmac.digest(key.read_bytes(), data, "sha256").hex()
 
 
-def verify(signed: bytes, key: Path = SIGNING_KEY) -> Manifest:
-    """Verify and parse an untrusted manifest. Raises UpdateError."""
+def verify_manifest(signed: bytes, public_key: Path = Path(paths.SIGNING_PUBLIC_KEY)) -> manifest.Manifest:
+    """Verify and parse an untrusted manifest.
+
+    Raises:
+        UpdateError: The signature is invalid, or the manifest has another format.
+    """
     signature, _, text = signed.partition(b"\n")
-    with tempfile.NamedTemporaryFile(buffering=0) as file:
-        with suppress(ValueError):
-            file.write(base64.b64decode(signature, validate=True))
-        checked = run(["openssl", "dgst", "-sha256", "-verify", str(key), "-signature", file.name], data=text)
-    if checked.code != 0 or not text.startswith(_FORMAT):
-        raise UpdateError("the file is for another cluster, or was changed. Build it with this cluster's secret store")
-    return parse(signed)
+    with tempfile.NamedTemporaryFile(buffering=0) as signature_file:
+        with suppress(ValueError):  # openssl then rejects the empty signature
+            signature_file.write(base64.b64decode(signature, validate=True))
+        command = ["openssl", "dgst", "-sha256", "-verify", str(public_key), "-signature", signature_file.name]
+        result = run(command, data=text)
+    if result.code != 0 or not text.startswith(manifest.FORMAT_LINE):
+        raise UpdateError(
+            "cannot verify the signature of the update bundle: the bundle is for another cluster, or was modified",
+            "On the build host, build the bundle with this cluster's secret store: doit update",
+        )
+    return manifest.parse(signed)
 
 
 def decrypt(encrypted: bytes, key: Path) -> bytes:
-    """Decrypt a node tarball. Raises UpdateError."""
-    done = subprocess.run([PROGRAMS / "age", "--decrypt", "-i", key], input=encrypted, capture_output=True, check=False)
-    if done.returncode != 0:
-        raise UpdateError(f"{key.name} does not open the node files. Repair this machine: nodebake apply DIR")
-    return done.stdout
+    """Decrypt a node tarball with an age key.
+
+    Raises:
+        UpdateError: The key does not fit.
+    """
+    command = [str(paths.PROGRAMS / "age"), "--decrypt", "-i", str(key)]
+    result = subprocess.run(command, input=encrypted, capture_output=True, check=False)
+    if result.returncode != 0:
+        raise UpdateError(
+            f"cannot decrypt the node files in the update bundle: the machine's key {key.name} does not fit",
+            "Copy the machine's node.tar from the build host into a folder DIR, and run there: sudo nodebake apply DIR",
+        )
+    return result.stdout

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from ..host import identity
 from ..host.system import System
-from ..protocol import rotation
+from ..protocol import paths, rotation
 from ..protocol.daemons import DAEMONS
 from ..protocol.errors import InstallError
 from ..protocol.exit_codes import ExitCode
@@ -70,8 +70,8 @@ def check(system: System, artifact: Artifact, *, is_new: bool) -> None:
             _check_apparmor(system)
     if "etcd.service" in units:
         _check_etcd(system, machine)
-    if rotation.FILE in files:
-        _check_keys(system, files[rotation.FILE])
+    if paths.KEY_STATE in files:
+        _check_keys(system, files[paths.KEY_STATE])
     if is_new:
         _check_ports(system, units)
 
@@ -185,7 +185,7 @@ def _check_apparmor(system: System) -> None:
 
 def _check_keys(system: System, file: Path) -> None:
     try:
-        installed = rotation.read(system.path(rotation.FILE))
+        installed = rotation.read(system.path(paths.KEY_STATE))
     except (OSError, ValueError, TypeError):
         return  # a new machine, or one that the artifact repairs
     if rotation.read(file).refusal(installed):

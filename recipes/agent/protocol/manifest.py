@@ -1,4 +1,7 @@
-"""The manifest of an update: a line with its signature (ECDSA with SHA-256, DER, base64), and then JSON."""
+"""The manifest of an update bundle: the signed list of what each machine must run.
+
+A manifest has a line with its signature (ECDSA with SHA-256, DER, base64), a line that names the format, and JSON.
+"""
 
 from __future__ import annotations
 
@@ -9,22 +12,28 @@ import json
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import NamedTuple
 
-from .rotation import Keys
+from .rotation import Keys, RotationStep
 
-KEY = "/etc/nodebake/update.key"  # of this machine; workers have none
-SIGNING_KEY = Path("/etc/nodebake/signing.pub")
-_FORMAT = b"Nodebake update 2\n"  # signed too, so that nothing else with this key's signature is a manifest
+MEMBER_NAME = "nodebake-update"  # of the manifest in the bundle's tar archive
+FORMAT_LINE = b"Nodebake update 3\n"  # signed too, so that nothing else with this key's signature is a manifest
 
 
 class Target(NamedTuple):
-    """The artifact that one machine shall run. Digests are SHA-256 in hex.
+    """The artifact that one machine must run. Digests are SHA-256 in hex.
 
-    node_files, tarball, payload: digests of the packed node files, of the tarball with them, and of the payload
-    offset, size: where the encrypted tarball is in the blob Manifest.files, in bytes
-    token_digest: digest of the token with which the machine reports; "" for workers
+    Attributes:
+        role: The machine's role.
+        arch: The machine's processor architecture.
+        address: The machine's IP address.
+        node_files: Digest of the packed node files.
+        tarball: Digest of the tarball that contains the node files.
+        payload: Digest of the payload.
+        release: Name of the payload.
+        offset: Start of the encrypted tarball in the blob Manifest.tarballs_blob, in bytes.
+        size: Size of the encrypted tarball in bytes.
+        token_digest: Digest of the token with which the machine reports. Empty for workers.
     """
 
     role: str
@@ -41,33 +50,38 @@ class Target(NamedTuple):
 
 @dataclass(frozen=True)
 class Manifest:
-    """An update.
+    """One round of an update. Digests are SHA-256 in hex.
 
-    serial: when it was built, in seconds since 1970; it increases with each update
-    versions: see versions.py
-    keys: the state of the shared keys in the machines' files
-    earlier: digests of the manifests of the rounds before this one, which are blobs. Only the last round has them.
-    files: digest of the blob with all encrypted tarballs
-    sizes: digest -> bytes, of all blobs and payloads
-    included: digests of the blobs in the file, in their order. Earlier updates have brought the others.
+    Attributes:
+        serial: When the bundle was built, in seconds since 1970. It increases with each bundle.
+        generation: Generation of the cluster's inventory.
+        versions: Name of a component or of a fixed setting -> value. See versions.py.
+        keys: State of the shared keys in the node files.
+        earlier_rounds: Digests of the manifests of the earlier rounds, which are blobs. Only the last round has them.
+        tarballs_blob: Digest of the blob with the encrypted tarballs of all machines.
+        sizes: Digest -> bytes, for all blobs and payloads.
+        included: Digests of the blobs in the bundle, in their order. Earlier bundles have delivered the others.
+        machines: Machine name -> artifact.
     """
 
     serial: int
     generation: int
     versions: Mapping[str, str]
     keys: Keys
-    earlier: list[str]
-    files: str
+    earlier_rounds: list[str]
+    tarballs_blob: str
     sizes: Mapping[str, int]
     included: list[str]
     machines: Mapping[str, Target]
 
     def signed(self, sign: Callable[[bytes], bytes]) -> bytes:
-        text = _FORMAT + json.dumps(asdict(self)).encode()
+        """Serialize the manifest, with the signature that `sign` returns."""
+        text = FORMAT_LINE + json.dumps(asdict(self)).encode()
         return base64.b64encode(sign(text)) + b"\n" + text
 
 
 def title(serial: int) -> str:
+    """Return the name of an update for operators, such as "update of 2026-01-31 12:00:00 UTC"."""
     return f"update of {datetime.fromtimestamp(serial, UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
@@ -75,13 +89,11 @@ def parse(signed: bytes) -> Manifest:
     """Parse a manifest whose signature is known to be valid. Fields of later versions are ignored."""
     fields = json.loads(signed.split(b"\n", 2)[2])
     fields["machines"] = {name: Target(*values[: len(Target._fields)]) for name, values in fields["machines"].items()}
-    fields["keys"] = Keys(*fields["keys"][: len(Keys._fields)])
+    rotations, kinds, step, *_ = fields["keys"]
+    fields["keys"] = Keys(rotations, kinds, RotationStep(step))
     return Manifest(**{name: fields[name] for name in Manifest.__dataclass_fields__})
 
 
-def token(key: bytes) -> str:
-    """Return the token with which a machine proves that it has this key."""
-    return hmac.new(key, b"nodebake reports", hashlib.sha256).hexdigest()
-
-
-MANIFEST = "nodebake-update"
+def report_token(update_key: bytes) -> str:
+    """Return the token with which a machine proves in its reports that it has this key."""
+    return hmac.new(update_key, b"nodebake reports", hashlib.sha256).hexdigest()

@@ -65,3 +65,22 @@ CONTENT_STORE = "/var/lib/nodebake-content"
 CONTENT_USERS = "/etc/nodebake/content-users.json"  # the administrators and nodes whose certificates give access
 
 # Updates
+
+SIGNING_PUBLIC_KEY = "/etc/nodebake/signing.pub"  # verifies artifacts and update bundles
+UPDATE_KEY = "/etc/nodebake/update.key"  # decrypts this machine's node files in an update bundle; workers have none
+KEY_STATE = "/etc/nodebake/keys.json"  # progress of key rotations; only on control planes
+VERSIONS = "/etc/nodebake/versions.json"  # name of a component or of a fixed setting -> value
+HMAC_KEY = "/etc/nodebake/seal.key"  # authenticates ConfigMaps that control planes have written
+IMAGE_LIST = "/etc/nodebake/images"
+FRONT_PROXY_CA = "/etc/kubernetes/pki/front-proxy-ca.crt"
+EMULATION = "/var/lib/nodebake/emulation.env"  # exists while a control plane emulates the previous Kubernetes version
+UPDATE_FOLDER = "/var/lib/nodebake/update"
+UPDATE_ARTIFACT = f"{UPDATE_FOLDER}/artifact.tar"  # the prepared node tarball
+UPDATE_MEDIA_TARBALL = f"{UPDATE_FOLDER}/node.tar"  # a copy for first-boot, which deletes it
+UPDATE_MEDIA_PAYLOAD = f"{UPDATE_FOLDER}/payload.img"  # first-boot replaces a damaged payload by this file
+UPDATE_PINNED_IMAGES = f"{UPDATE_FOLDER}/pinned"  # images that were pinned for an artifact that is not installed yet
+UPDATE_SAVED_FILES = f"{UPDATE_FOLDER}/saved"  # the node files from before an activation
+ACTIVATION_STATE = f"{UPDATE_FOLDER}/activation.json"
+ACTIVATION_UNIT = "/etc/systemd/system/nodebake-activate.service"  # in no payload, whose installation would restart it
+UPDATE_RUNTIME = "/run/nodebake-update"
+LAST_ROLLOUT = f"{UPDATE_RUNTIME}/rollout.json"  # the last rollout state that this machine has received

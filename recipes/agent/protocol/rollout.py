@@ -1,31 +1,38 @@
-"""Rollout and reports. Machines with different versions of the agent exchange them, so unknown fields are ignored."""
+"""The state of a rollout, and the report of each machine.
+
+Machines with different versions of the agent exchange both as JSON, so unknown fields are ignored.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Literal, get_args
 
 from .types import Json
 
-RUNTIME = Path("/run/nodebake-update")
-SEEN = RUNTIME / "orders.json"  # the last orders that this machine has received, for `nodebake update`
-PAUSED = "paused"
+PAUSED = "paused"  # Rollout.halt_reason after `nodebake update pause`
+_MAX_TEXT = 500  # characters of each text in a report
 
-Turn = Literal["drain", "switch", "finish", "renew"]
+Mode = Literal["prepare", "forward", "rollback"]
+Assignment = Literal[
+    "drain",  # wait until the coordinator has evicted the machine's pods
+    "activate",  # install the prepared artifact, or the previous payload in a rollback
+    "finalize",  # stop emulating the previous Kubernetes version
+    "renew",  # renew the credentials of the kubelet and the pods
+]
 Phase = Literal[
     "preparing",
-    "refused",  # it cannot install its artifact, and has changed nothing
+    "refused",  # the machine cannot install its artifact, and has changed nothing
     "ready",
-    "switching",
-    "emulating",  # a control plane that runs the new Kubernetes with the behaviour of the old one
-    "stale",  # a node whose kubelet and pods have credentials from the keys that are being replaced
+    "activating",
+    "emulating",  # a control plane runs the new Kubernetes version with the behaviour of the previous version
+    "stale",  # the kubelet and the pods have credentials from the keys that are being replaced
     "done",
-    "failed",  # it did not become healthy
-    "skipped",  # it was installed or changed by hand after the update began
-    "off",  # it does not report
-    "lost",  # the same, for longer than Rollout.timeout
+    "failed",  # the machine did not become healthy
+    "skipped",  # the machine was installed or changed by hand after the rollout began
+    "offline",  # the machine does not report
+    "lost",  # the machine has not reported for longer than Rollout.timeout
 ]
 
 
@@ -36,53 +43,61 @@ def poll_interval(machines: int) -> float:
 
 @dataclass(frozen=True)
 class Rollout:
-    """The orders for all machines.
+    """The state of an update of the whole cluster. The coordinator writes it, and all machines follow it.
 
-    manifest, serial: digest and serial of the manifest
-    started: when this round began, in seconds since 1970
-    wave: percent of the workers that switch at the same time
-    timeout: seconds in which a machine has to become healthy
-    rounds: digests of the manifests of all rounds, this one included
-    keys, keys_done: Keys.number of the last round that has begun, and of the last one that has ended
-    attempt: increases with `continue` and `back`, after which machines that failed try again
-    halt: why no further machine gets its turn, or ""
-    is_tried: whether one worker has had its turn alone
-    is_finished: all machines that are on were done once. Others still get their turn when they come back.
-    counts: phase -> number of machines
-    sequence: increases with each change
+    Attributes:
+        manifest: SHA-256 of the current round's manifest, in hex.
+        serial: Serial of that manifest.
+        started: When the current round began, in seconds since 1970.
+        batch_percent: Percentage of the workers that activate the update at the same time.
+        timeout: Seconds in which a machine has to become healthy.
+        mode: Whether machines only prepare, activate the update, or roll back.
+        rounds: Digests of the manifests of all rounds, including the current round.
+        keys_begun: Keys.number of the last round that has begun.
+        keys_finished: Keys.number of the last round that has finished.
+        attempt: Increases with `resume` and `rollback`, after which machines that failed try again.
+        assignments: Machine name -> what that machine has to do now.
+        halt_reason: Why no further machine gets an assignment, or "".
+        has_canary: Whether a first worker has had an assignment alone.
+        is_finished: Whether all online machines were done once. The others get assignments when they come back.
+        message: The progress, for operators.
+        counts: Phase -> number of machines.
+        leader: Name of the control plane that coordinates.
+        sequence: Increases with each change.
     """
 
     manifest: str
     serial: int
     started: float
-    wave: int
+    batch_percent: int
     timeout: int
-    mode: Literal["prepare", "forward", "back"] = "prepare"
+    mode: Mode = "prepare"
     rounds: Sequence[str] = ()
-    keys: int = 0
-    keys_done: int = 0
+    keys_begun: int = 0
+    keys_finished: int = 0
     attempt: int = 0
-    turns: Mapping[str, Turn] = field(default_factory=dict)
-    halt: str = ""
-    is_tried: bool = False
+    assignments: Mapping[str, Assignment] = field(default_factory=dict)
+    halt_reason: str = ""
+    has_canary: bool = False
     is_finished: bool = False
-    message: str = "the machines are fetching and checking their artifacts"
+    message: str = "the machines are downloading and checking the update"
     counts: Mapping[str, int] = field(default_factory=dict)
     leader: str = ""
     sequence: int = 0
 
     @classmethod
     def parse(cls, fields: Json) -> Rollout:
+        """Return the rollout in a JSON object from a control plane."""
         return cls(**{name: value for name, value in fields.items() if name in cls.__dataclass_fields__})
 
     @property
-    def ticket(self) -> str:
-        """The name of this attempt. A report about another attempt says nothing about this one."""
+    def attempt_id(self) -> str:
+        """The ID of this attempt. Reports about other attempts are ignored."""
         return f"{self.started}/{self.attempt}"
 
     @property
     def round(self) -> int:
-        """The number of this round, from 1."""
+        """The number of the current round, from 1."""
         return self.rounds.index(self.manifest) + 1 if self.rounds else 1
 
     @property
@@ -93,33 +108,50 @@ class Rollout:
 
     @property
     def is_running(self) -> bool:
-        return bool(self.turns) or not (self.mode == "prepare" or self.halt or self.is_finished)
+        """True while machines have assignments, or will get some without an operator's command."""
+        return bool(self.assignments) or not (self.mode == "prepare" or self.halt_reason or self.is_finished)
 
 
 @dataclass(frozen=True)
 class MachineReport:
-    """The state of one machine.
+    """The state of one machine in a rollout.
 
-    reason: why it has refused or failed, or what it waits for
-    problem: why it is not healthy; workers do not report this
-    is_final: it has made a change that cannot be undone
+    Attributes:
+        attempt_id: Rollout.attempt_id of the attempt that the report is about.
+        phase: How far the machine has come.
+        reason: Why the machine has refused or failed, or what it waits for.
+        health_problem: Why the machine is not healthy. Workers leave it empty.
+        needs_drain: Whether the machine's pods have to be evicted before the activation.
+        is_irreversible: Whether the machine may have stored data that its previous versions cannot read.
     """
 
-    ticket: str = ""
+    attempt_id: str = ""
     phase: Phase = "preparing"
     reason: str = ""
-    problem: str = ""
+    health_problem: str = ""
     needs_drain: bool = False
-    is_final: bool = False
+    is_irreversible: bool = False
 
     @classmethod
     def parse(cls, fields: Json) -> MachineReport:
-        """Return an untrusted report with texts that are safe to print. Raises ValueError, KeyError or TypeError."""
+        """Return the report in an untrusted JSON object, with texts that are safe to print.
+
+        Raises:
+            ValueError: The phase is unknown.
+            KeyError: A field is missing.
+            TypeError: The JSON is not an object.
+        """
         if fields["phase"] not in get_args(Phase):
-            raise ValueError
-        ticket, reason, problem = (_printable(str(fields[name])) for name in ("ticket", "reason", "problem"))
-        return cls(ticket, fields["phase"], reason, problem, bool(fields["needs_drain"]), bool(fields["is_final"]))
+            raise ValueError("the machine's update report has an unknown phase")
+        return cls(
+            attempt_id=_printable(fields["attempt_id"]),
+            phase=fields["phase"],
+            reason=_printable(fields["reason"]),
+            health_problem=_printable(fields["health_problem"]),
+            needs_drain=bool(fields["needs_drain"]),
+            is_irreversible=bool(fields["is_irreversible"]),
+        )
 
 
-def _printable(text: str) -> str:
-    return "".join(character if character.isprintable() else " " for character in text[:500])
+def _printable(value: object) -> str:
+    return "".join(character if character.isprintable() else " " for character in str(value)[:_MAX_TEXT])

@@ -1,53 +1,92 @@
-"""Name the state of the cluster's shared keys. recipes/credentials/rotation.py explains the three steps."""
+"""The state of the cluster's shared keys. recipes/credentials/rotation.py explains the three steps of a rotation."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from enum import StrEnum
 from pathlib import Path
-from typing import Literal, NamedTuple, get_args
+from typing import NamedTuple
 
-Step = Literal["trust", "use", "retire"]
-STEPS: tuple[Step, ...] = get_args(Step)
-KINDS = CA, SERVICE_ACCOUNT, ENCRYPTION = "ca", "service-account", "encryption"  # as named in `doit rekey`
-FILE = "/etc/nodebake/keys.json"  # on control planes
-OUTDATED = "the cluster has newer keys than the file. Build it with the newest copy of the secret store"
-UNFINISHED = "the cluster has not finished replacing its keys. Build the file again: doit update include=all"
+from . import paths
+from .errors import UpdateError
+
+# The kinds of shared keys, as named in `doit rekey`
+CA = "ca"
+SERVICE_ACCOUNT = "service-account"
+ENCRYPTION = "encryption"
+KINDS = (CA, SERVICE_ACCOUNT, ENCRYPTION)
+
+
+class RotationStep(StrEnum):
+    """A step of a key rotation. Each step is one round of an update."""
+
+    TRUST = "trust"  # machines accept the new keys, but still use the old keys
+    USE = "use"  # machines use the new keys, and still accept the old keys
+    RETIRE = "retire"  # machines no longer accept the old keys
+
+
+_STEPS = tuple(RotationStep)
+
+
+class OutdatedKeysError(UpdateError):
+    """An update bundle would bring back keys that the cluster has replaced."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "cannot apply the update bundle: the cluster has newer keys than the bundle",
+            "On the build host, build the bundle again with the newest copy of the secret store: doit update",
+        )
+
+
+class UnfinishedRotationError(UpdateError):
+    """An update bundle would skip a step of a key rotation."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "cannot apply the update bundle: the bundle lacks steps of the cluster's unfinished key rotation",
+            "On the build host, build a full bundle: doit update include=all",
+        )
 
 
 class Keys(NamedTuple):
-    """A state of the shared keys. The default is that of a new cluster.
+    """A state of the shared keys. The default is the state of a new cluster.
 
-    rotations: a random ID for each rotation so far. Two copies of a secret store never generate the same ID.
-    kinds, step: what the last rotation replaces, and how far it has come
+    Attributes:
+        rotations: A random ID for each rotation so far. Two copies of a secret store never generate the same ID.
+        kinds: The kinds of keys that the last rotation replaces.
+        step: How far the last rotation has come.
     """
 
     rotations: Sequence[str] = ()
     kinds: Sequence[str] = ()
-    step: Step = "retire"
+    step: RotationStep = RotationStep.RETIRE
 
     @property
     def number(self) -> int:
         """The number of rounds from the cluster's first keys to this state."""
-        return len(STEPS) * (len(self.rotations) - 1) + STEPS.index(self.step) + 1
+        return len(_STEPS) * (len(self.rotations) - 1) + _STEPS.index(self.step) + 1
 
     @property
     def needs_renewal(self) -> bool:
-        """True in the round in which kubelets and pods exchange what the old keys have signed."""
-        return self.step == "use" and not {CA, SERVICE_ACCOUNT}.isdisjoint(self.kinds)
+        """True in the round in which kubelets and pods renew the credentials that the old keys have signed."""
+        return self.step == RotationStep.USE and not {CA, SERVICE_ACCOUNT}.isdisjoint(self.kinds)
 
-    def refusal(self, installed: Keys) -> str | None:
-        """Return why a control plane with the installed keys must not switch to these keys, with the remedy."""
+    def refusal(self, installed: Keys) -> UpdateError | None:
+        """Return why a control plane with the installed keys must not change to these keys, or None if it may."""
         if self.number < installed.number or not set(installed.rotations) <= set(self.rotations):
-            return OUTDATED
+            return OutdatedKeysError()
         if self.number > installed.number + 1:
-            return UNFINISHED
+            return UnfinishedRotationError()
         return None
 
 
-def step_of(number: int) -> Step:
-    return STEPS[(number - 1) % len(STEPS)]
+def step_of(number: int) -> RotationStep:
+    """Return the step of the state with this Keys.number."""
+    return _STEPS[(number - 1) % len(_STEPS)]
 
 
-def read(file: Path = Path(FILE)) -> Keys:
-    return Keys(**json.loads(file.read_text()))
+def read(file: Path = Path(paths.KEY_STATE)) -> Keys:
+    """Read the state of the keys from a control plane's node files."""
+    keys = Keys(**json.loads(file.read_text()))
+    return keys._replace(step=RotationStep(keys.step))

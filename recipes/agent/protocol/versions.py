@@ -9,14 +9,17 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
-FILE = "/etc/nodebake/versions.json"  # in each payload: name of a component or a fixed setting -> value
+from . import paths
+from .errors import UpdateError
+
 COMPONENTS = ("kubernetes", "etcd", "runc")
 KUBELET_SKEW = 3  # minor versions by which a kubelet may be older than the API server
-Versions = Mapping[str, str]
+Versions = Mapping[str, str]  # name of a component or of a fixed setting -> value
 
 
 def installed() -> dict[str, str]:
-    return dict(json.loads(Path(FILE).read_text()))
+    """Return the versions and fixed settings of the installed payload."""
+    return dict(json.loads(Path(paths.VERSIONS).read_text()))
 
 
 def minor(version: str) -> str:
@@ -25,33 +28,48 @@ def minor(version: str) -> str:
 
 
 def distance(old: str, new: str) -> int:
-    """Return by how many minor versions `new` is later. A major version counts as a thousand."""
-    (old_major, old_minor), (new_major, new_minor) = (map(int, minor(version).split(".")) for version in (old, new))
+    """Return by how many minor versions `new` is later than `old`. A major version counts as a thousand."""
+    old_major, old_minor = map(int, minor(old).split("."))
+    new_major, new_minor = map(int, minor(new).split("."))
     return (new_major - old_major) * 1000 + new_minor - old_minor
 
 
-def refusal(role: str, old: Versions, new: Versions) -> str | None:
-    """Return why a machine cannot make this change, with the remedy, or None."""
-    for name in sorted(old.keys() & new.keys() - set(COMPONENTS)):
+def check_change(role: str, old: Versions, new: Versions) -> None:
+    """Check that a machine with this role may change from the old versions and settings to the new ones.
+
+    Raises:
+        UpdateError: A fixed setting changes, or a minor version is lowered or skipped.
+    """
+    fixed_settings = (old.keys() & new.keys()) - set(COMPONENTS)
+    for name in sorted(fixed_settings):
         if old[name] != new[name]:
-            return f"{name} cannot change from {old[name]} to {new[name]}. Restore the value in the cluster file"
+            raise UpdateError(
+                f"cannot change {name} from {old[name]} to {new[name]}: this setting is fixed in a running cluster",
+                "On the build host, restore the old value in the cluster file, and run: doit update",
+            )
     for name in ("kubernetes", "etcd"):
-        steps = distance(old[name], new[name])
-        change = f"{name} cannot go from {old[name]} to {new[name]}"
-        if steps < 0:
-            return f"{change}. Build the update with {minor(old[name])} or the next minor version"
-        if steps > 1 and role in ("control-plane", "etcd"):
-            return f"{change}. Build and apply one update for each minor version in between"
-    return None
+        minor_versions = distance(old[name], new[name])
+        problem = f"cannot update {name} from {old[name]} to {new[name]}"
+        if minor_versions < 0:
+            raise UpdateError(
+                f"{problem}: downgrades to an earlier minor version are not supported",
+                f"On the build host, build the update bundle with {name} {minor(old[name])} or the next minor version",
+            )
+        if minor_versions > 1 and role in ("control-plane", "etcd"):
+            raise UpdateError(
+                f"{problem}: an update must not skip a minor version",
+                "Build and apply one update for each minor version in between",
+            )
 
 
 def needs_drain(role: str, old: Versions, new: Versions) -> bool:
-    """Return whether a machine's pods have to leave first. Containers keep running through all other changes."""
-    is_deep = minor(old["kubernetes"]) != minor(new["kubernetes"]) or old["runc"] != new["runc"]
-    return is_deep and role in ("control-plane", "worker")
+    """Return whether a machine's pods have to be evicted first. Containers keep running through all other changes."""
+    affects_containers = minor(old["kubernetes"]) != minor(new["kubernetes"]) or old["runc"] != new["runc"]
+    return affects_containers and role in ("control-plane", "worker")
 
 
-def is_final(role: str, old: Versions, new: Versions, *, is_emulating: bool) -> bool:
+def is_irreversible(role: str, old: Versions, new: Versions, *, is_emulating: bool) -> bool:
     """Return whether a machine may have stored data that the old versions cannot read."""
     has_new_api = role == "control-plane" and not is_emulating and distance(old["kubernetes"], new["kubernetes"]) != 0
-    return has_new_api or (role in ("control-plane", "etcd") and distance(old["etcd"], new["etcd"]) != 0)
+    has_new_etcd = role in ("control-plane", "etcd") and distance(old["etcd"], new["etcd"]) != 0
+    return has_new_api or has_new_etcd

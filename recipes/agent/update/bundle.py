@@ -1,4 +1,4 @@
-"""Read an update file: a tar archive with the manifest first, and then the blobs that the manifest lists.
+"""Read an update bundle: a tar archive with the manifest first, and then the blobs that the manifest lists.
 
 The ISO contains this archive as its only file, at the beginning of a sector. So nothing has to be mounted. Only the
 archive's first header is parsed: the signed sizes say where the blobs are.
@@ -13,58 +13,106 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from ..host.crypto import verify
+from ..host.crypto import verify_manifest
+from ..protocol import paths
 from ..protocol.errors import UpdateError
-from ..protocol.manifest import MANIFEST, SIGNING_KEY, Manifest, parse
+from ..protocol.manifest import MEMBER_NAME, Manifest, parse
 
-_SECTOR = 2048
-_SEARCHED = 1 << 20
-_LARGEST = 16 << 20  # bytes
-_DAMAGED = "the file is incomplete or damaged. Copy it again from the build host"
+_SECTOR_BYTES = 2048
+_SEARCH_BYTES = 1 << 20  # the archive begins within this part of an ISO
+_MAX_MANIFEST_BYTES = 16 << 20
+_CHUNK_BYTES = 1 << 20
+
+
+class DamagedBundleError(UpdateError):
+    """A bundle is shorter than its manifest says, or a blob has the wrong digest."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "cannot read the update bundle: the file is incomplete or damaged",
+            "Copy the bundle from the build host again",
+        )
 
 
 class Bundle:
-    """An open update file whose manifest is verified. Raises UpdateError if it is not one of this cluster."""
+    """An open update bundle whose manifest is verified.
 
-    def __init__(self, file: BinaryIO, key: Path = SIGNING_KEY) -> None:
+    Args:
+        file: The tar archive, or the ISO that contains it.
+        public_key: The cluster's public signing key.
+
+    Attributes:
+        signed_manifest: The manifest of the last round, as it is stored in the bundle.
+        manifest: The same manifest, parsed.
+        digest: SHA-256 of `signed_manifest`, in hex.
+
+    Raises:
+        UpdateError: The file is not an update bundle of this cluster.
+    """
+
+    def __init__(self, file: BinaryIO, public_key: Path = Path(paths.SIGNING_PUBLIC_KEY)) -> None:
         self._file = file
-        start, size = self._find_manifest()
-        self.signed = b"".join(self._read(start, size))
-        self.manifest = verify(self.signed, key)
-        self.digest = hashlib.sha256(self.signed).hexdigest()
-        self._starts: dict[str, int] = {}
+        offset, size = self._find_manifest()
+        self.signed_manifest = b"".join(self._read(offset, size))
+        self.manifest = verify_manifest(self.signed_manifest, public_key)
+        self.digest = hashlib.sha256(self.signed_manifest).hexdigest()
+        self._offsets: dict[str, int] = {}
         for digest in self.manifest.included:
-            start += size + -size % tarfile.BLOCKSIZE + tarfile.BLOCKSIZE
-            self._starts[digest] = start
+            padding = -size % tarfile.BLOCKSIZE
+            offset += size + padding + tarfile.BLOCKSIZE  # skip the previous member and this blob's header
+            self._offsets[digest] = offset
             size = self.manifest.sizes[digest]
 
     def rounds(self) -> dict[str, Manifest]:
-        """Return digest -> manifest of all rounds, in their order. Raises UpdateError if one is damaged."""
-        earlier = {digest: parse(b"".join(self.parts(digest))) for digest in self.manifest.earlier}
+        """Return digest -> manifest for all rounds, in their order.
+
+        Raises:
+            DamagedBundleError: The manifest of a round is damaged.
+        """
+        earlier = {digest: parse(b"".join(self.read_blob(digest))) for digest in self.manifest.earlier_rounds}
         return {**earlier, self.digest: self.manifest}
 
-    def parts(self, digest: str) -> Iterator[bytes]:
-        """Yield the parts of a blob. Raises UpdateError after the last one if the blob is damaged."""
+    def read_blob(self, digest: str) -> Iterator[bytes]:
+        """Yield a blob in chunks.
+
+        Raises:
+            DamagedBundleError: The blob is damaged. This is known only after the last chunk.
+        """
         actual = hashlib.sha256()
-        for part in self._read(self._starts[digest], self.manifest.sizes[digest]):
-            actual.update(part)
-            yield part
+        for chunk in self._read(self._offsets[digest], self.manifest.sizes[digest]):
+            actual.update(chunk)
+            yield chunk
         if actual.hexdigest() != digest:
-            raise UpdateError(_DAMAGED)
+            raise DamagedBundleError
+
+    def verify_blobs(self) -> None:
+        """Read all blobs, and check their digests.
+
+        Raises:
+            DamagedBundleError: A blob is damaged.
+        """
+        for digest in self.manifest.included:
+            for _ in self.read_blob(digest):
+                pass
 
     def _find_manifest(self) -> tuple[int, int]:
-        beginning = self._file.read(_SEARCHED)
-        for start in range(0, len(beginning), _SECTOR):
+        """Return the offset and the size of the manifest, in bytes."""
+        beginning = self._file.read(_SEARCH_BYTES)
+        for offset in range(0, len(beginning), _SECTOR_BYTES):
             with suppress(tarfile.HeaderError):
-                header = tarfile.TarInfo.frombuf(beginning[start : start + tarfile.BLOCKSIZE], "ascii", "replace")
-                if header.name == MANIFEST and 0 < header.size <= _LARGEST:
-                    return start + tarfile.BLOCKSIZE, header.size
-        raise UpdateError("this is not an update file. Use update.iso or update.tar from: doit update")
+                header = tarfile.TarInfo.frombuf(beginning[offset : offset + tarfile.BLOCKSIZE], "ascii", "replace")
+                if header.name == MEMBER_NAME and 0 < header.size <= _MAX_MANIFEST_BYTES:
+                    return offset + tarfile.BLOCKSIZE, header.size
+        raise UpdateError(
+            "cannot start the update: the file is not an update bundle",
+            "Use the update.iso or update.tar that this command writes on the build host: doit update",
+        )
 
-    def _read(self, start: int, size: int) -> Iterator[bytes]:
-        self._file.seek(start)
+    def _read(self, offset: int, size: int) -> Iterator[bytes]:
+        self._file.seek(offset)
         while size:
-            if not (part := self._file.read(min(size, 1 << 20))):
-                raise UpdateError(_DAMAGED)
-            size -= len(part)
-            yield part
+            chunk = self._file.read(min(size, _CHUNK_BYTES))
+            if not chunk:
+                raise DamagedBundleError
+            size -= len(chunk)
+            yield chunk

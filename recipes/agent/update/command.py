@@ -1,18 +1,17 @@
-"""Implement `nodebake update FILE`, `pause`, `continue` and `back` on a control plane.
+"""Implement `nodebake update BUNDLE`, `pause`, `resume` and `rollback` on a control plane.
 
-All functions raise UpdateError, EtcdError, ApiError or OSError.
+The commands print their progress to standard output. All of them raise UpdateError, EtcdError, ApiError or OSError.
 """
 
 from __future__ import annotations
 
+import logging
 import sys
 import tempfile
 import time
-from collections import deque
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 
 from ..content.client import Client
@@ -21,207 +20,297 @@ from ..etcd import backups
 from ..host import identity
 from ..host.system import System
 from ..kube.client import ApiError
-from ..protocol import rotation, versions
+from ..protocol import paths, rotation
 from ..protocol.errors import UpdateError
 from ..protocol.manifest import Manifest, title
 from ..protocol.rollout import PAUSED, MachineReport, Rollout
-from . import coordinator, preflight, progress, switch
+from ..protocol.rotation import RotationStep
+from . import activation, coordinator, plan, preflight, progress
 from .bundle import Bundle
 from .rollout_configmap import RolloutConfigMap
 from .scheduler import abbreviate
 
-Say = Callable[[str], None]
-_NOT_STARTED = "checked, but not started"
+log = logging.getLogger(__name__)
+
+_NOT_STARTED = "the update bundle was checked, but the rollout was not started"
 
 
 @dataclass(frozen=True)
 class Options:
-    """The arguments of `nodebake update`."""
+    """The options of `nodebake update BUNDLE`.
 
-    file: str
+    Attributes:
+        dry_run: Distribute and check the bundle, but update no machine.
+        yes: Start without asking.
+        batch_percent: Percentage of the workers that activate the update at the same time.
+        timeout: Seconds in which a machine has to become healthy.
+    """
+
     dry_run: bool
     yes: bool
-    wave: int
+    batch_percent: int
     timeout: int
 
 
-def run(options: Options, content: Client, say: Say) -> bool:
-    """Run the command. Return whether it has succeeded."""
+def start(bundle_path: Path, content: Client, options: Options) -> bool:
+    """Check and distribute an update bundle, start the rollout, and print its progress until it ends.
+
+    Args:
+        bundle_path: The file or device with the bundle.
+        content: Client for this control plane's content service.
+        options: The operator's options.
+
+    Returns:
+        Whether the rollout, or the dry run, has succeeded.
+    """
+    with _connect() as (config_map, previous):
+        with bundle_path.open("rb") as file:
+            bundle = Bundle(file)
+            _check_may_start(bundle.manifest, previous)
+            rounds = _remaining_rounds(bundle, previous)
+            warnings = preflight.check_cluster(config_map.api, bundle.manifest, has_new_keys=len(rounds) > 1)
+            _distribute(bundle, content)
+        with _offer(config_map, rounds, options) as offer:
+            reports = _wait_until_prepared(config_map, content, offer)
+            preflight.check_machines(rounds[offer.manifest], reports)
+            print(*plan.describe(list(rounds.values()), reports, options.batch_percent, warnings), sep="\n")
+            if options.dry_run:
+                print("The checks have passed. This was a dry run, so no machine was updated.")
+                return True
+            if not options.yes:
+                _ask_for_confirmation()
+            rollout = _begin_rollout(config_map, content, offer, rounds)
+    return progress.follow(rollout)
+
+
+def pause() -> None:
+    """Give no further assignments. Machines that are activating the update go on."""
+
+    def paused(rollout: Rollout) -> Rollout:
+        return replace(rollout, halt_reason=PAUSED, message="pausing the rollout: no further machine will be updated")
+
+    _change_started_rollout("pause", paused)
+
+
+def resume() -> None:
+    """Continue a paused or halted rollout. Machines that failed try again."""
+    _change_started_rollout("resume", lambda rollout: replace(_next_attempt(rollout), message="resuming the rollout"))
+
+
+def roll_back(content: Client) -> None:
+    """Return all machines to their previous payloads, unless the update has become irreversible."""
+
+    def rolling_back(rollout: Rollout) -> Rollout:
+        _check_reversible(rollout, content)
+        message = "rolling back all machines to their previous payloads"
+        return replace(_next_attempt(rollout), mode="rollback", message=message)
+
+    _change_started_rollout("roll back", rolling_back)
+
+
+@contextmanager
+def _connect() -> Iterator[tuple[RolloutConfigMap, Rollout | None]]:
+    """Yield the rollout's ConfigMap, and the rollout that it contains now."""
     with tempfile.TemporaryDirectory(dir="/run") as folder:
-        record = RolloutConfigMap(Path(folder))
+        config_map = RolloutConfigMap(Path(folder))
         try:
-            earlier = record.read()
+            rollout = config_map.read()
         except (ApiError, OSError) as error:
+            log.debug("cannot read the rollout's ConfigMap: %s", error)
             raise UpdateError(
-                "the API server does not answer, or etcd has no majority. See: nodebake status"
+                "cannot read the state of the rollout: the API server does not answer, or etcd has no majority",
+                "To find the cause, run on each control plane: nodebake status",
             ) from error
-        if options.file in ("pause", "continue", "back"):
-            say(_change(record, partial(_steer, options.file, content)).message)
-            return True
-        with Path(options.file).open("rb") as file:
-            carried = Bundle(file)
-            _check_order(carried.manifest, earlier)
-            rounds = _remaining_rounds(carried, earlier)
-            warnings = preflight.check_cluster(record.api, carried.manifest, has_new_keys=len(rounds) > 1)
-            _distribute(carried, content, say)
-        started = _start(rounds, record, content, options, warnings, say)
-    return started is None or progress.follow(started, say)
+        yield config_map, rollout
 
 
-def _change(record: RolloutConfigMap, change: Callable[[Rollout | None], Rollout]) -> Rollout:
-    while not record.write(orders := change(record.read())):
+def _modify(config_map: RolloutConfigMap, change: Callable[[Rollout | None], Rollout]) -> Rollout:
+    """Apply a change to the stored rollout, and return the result. Repeat if another writer was faster."""
+    while True:
+        rollout = change(config_map.read())
+        if config_map.write(rollout):
+            return rollout
         time.sleep(0.2)
-    return orders
 
 
-def _steer(word: str, content: Client, orders: Rollout | None) -> Rollout:
-    if orders is None or orders.mode == "prepare":
-        raise UpdateError("no update has been started. Start one: sudo nodebake update FILE")
-    if word == "pause":
-        return replace(orders, halt=PAUSED, message="pausing: no further machine gets its turn")
-    again = replace(orders, attempt=orders.attempt + 1, halt="", is_tried=False, is_finished=False)
-    if word == "continue":
-        return replace(again, message="continuing")
-    if orders.round > 1 or rotation.step_of(orders.keys) == "use":
-        raise UpdateError("the new keys are in use. Bring a corrected file: doit update include=all")
-    if "finish" in orders.turns.values() or any(
-        report.is_final for report in coordinator.reports(content, orders).values()
-    ):
-        raise UpdateError("a new minor version has stored data. See /opt/nodebake/runbook/update-the-cluster.md")
-    return replace(again, mode="back", message="going back to the previous payloads")
+def _change_started_rollout(verb: str, change: Callable[[Rollout], Rollout]) -> None:
+    def change_if_started(rollout: Rollout | None) -> Rollout:
+        if rollout is None or rollout.mode == "prepare":
+            raise UpdateError(
+                f"cannot {verb} the update: no update has been started",
+                "To start an update, run on a control plane: sudo nodebake update BUNDLE",
+            )
+        return change(rollout)
+
+    with _connect() as (config_map, _):
+        print(_modify(config_map, change_if_started).message)
 
 
-def _check_order(update: Manifest, earlier: Rollout | None) -> None:
-    if earlier is not None and earlier.is_running:
-        raise UpdateError(f"the {title(earlier.serial)} is running. Wait for it, or first: sudo nodebake update pause")
+def _next_attempt(rollout: Rollout) -> Rollout:
+    return replace(rollout, attempt=rollout.attempt + 1, halt_reason="", has_canary=False, is_finished=False)
+
+
+def _check_reversible(rollout: Rollout, content: Client) -> None:
+    if rollout.round > 1 or rotation.step_of(rollout.keys_begun) == RotationStep.USE:
+        raise UpdateError(
+            "cannot roll back: the cluster already signs with the new keys",
+            "Fix the cause, and apply a new update bundle. Build it on the build host: doit update include=all",
+        )
+    is_finalizing = "finalize" in rollout.assignments.values()
+    if is_finalizing or any(report.is_irreversible for report in coordinator.fetch_reports(content, rollout).values()):
+        raise UpdateError(
+            "cannot roll back: a new minor version has stored data that the previous Kubernetes or etcd cannot read",
+            f"To return to the backup from before the update, follow {paths.RUNBOOK}/update-the-cluster.md",
+        )
+
+
+def _check_may_start(manifest: Manifest, previous: Rollout | None) -> None:
+    if previous is not None and previous.is_running:
+        raise UpdateError(
+            f"cannot start another update: the {title(previous.serial)} is running",
+            "Wait until that update has finished, or pause it first: sudo nodebake update pause",
+        )
     machine = identity.identity(System())
-    latest = earlier.serial if earlier and earlier.mode != "prepare" else 0
-    if update.serial < max(latest, switch.load().serial) or update.generation < (machine.generation or 0):
-        raise UpdateError("the file is older than what the cluster has had. Build it again: doit update")
-    if machine.node not in update.machines:
-        raise UpdateError(f"the file does not list {machine.node}. Run this command on a control plane that stays")
+    previous_serial = previous.serial if previous and previous.mode != "prepare" else 0
+    newest_serial = max(previous_serial, activation.load().update_serial)
+    if manifest.serial < newest_serial or manifest.generation < (machine.generation or 0):
+        raise UpdateError(
+            "cannot start the update: the update bundle is older than a build that the cluster has already received",
+            "On the build host, build a new bundle: doit update",
+        )
+    if machine.node not in manifest.machines:
+        raise UpdateError(
+            f"cannot start the update on {machine.node}: the update bundle does not list this machine",
+            "Run this command on a control plane that stays in the cluster",
+        )
 
 
-def _state_of_keys(earlier: Rollout | None) -> tuple[int, int]:
-    """Return Keys.number of the last round that any machine may have begun, and of the last one that has ended."""
+def _key_progress(previous: Rollout | None) -> tuple[int, int]:
+    """Return Keys.number of the last round that any machine may have begun, and of the last finished round."""
     installed = rotation.read()
-    if earlier is None:
-        return installed.number, installed.number if installed.step == "retire" else 0
-    return max(installed.number, earlier.keys), earlier.keys_done
+    if previous is not None:
+        return max(installed.number, previous.keys_begun), previous.keys_finished
+    finished = installed.number if installed.step == RotationStep.RETIRE else 0
+    return installed.number, finished
 
 
-def _remaining_rounds(carried: Bundle, earlier: Rollout | None) -> dict[str, Manifest]:
-    """Return the file's rounds from the one that the cluster has begun last."""
-    begun, done = _state_of_keys(earlier)
-    rounds = {digest: update for digest, update in carried.rounds().items() if update.keys.number >= begun}
+def _remaining_rounds(bundle: Bundle, previous: Rollout | None) -> dict[str, Manifest]:
+    """Return digest -> manifest for the bundle's rounds, from the round that the cluster has begun last."""
+    begun, finished = _key_progress(previous)
+    rounds = {digest: manifest for digest, manifest in bundle.rounds().items() if manifest.keys.number >= begun}
     if not rounds:
-        raise UpdateError(rotation.OUTDATED)
-    first = next(iter(rounds.values())).keys
-    if first.number > begun > done:
-        raise UpdateError(rotation.UNFINISHED)
-    if reason := first.refusal(rotation.read()):
-        raise UpdateError(reason)
+        raise rotation.OutdatedKeysError
+    first_keys = next(iter(rounds.values())).keys
+    if first_keys.number > begun > finished:
+        raise rotation.UnfinishedRotationError
+    if error := first_keys.refusal(rotation.read()):
+        raise error
     return rounds
 
 
-def _distribute(carried: Bundle, content: Client, say: Say) -> None:
-    update = carried.manifest
+def _distribute(bundle: Bundle, content: Client) -> None:
+    """Verify the bundle's blobs, and copy them to all control planes."""
+    manifest = bundle.manifest
     entries = parse_entries(content.send("GET", "/entries"))
-    if update.sizes.keys() - {digest for entry in entries.values() for digest in entry.blobs} - set(update.included):
-        raise UpdateError("the file needs payloads of an earlier one. Bring that first, or: doit update include=all")
-    say(f"verifying the {title(update.serial)}: {sum(update.sizes[digest] for digest in update.included) / 1e6:.0f} MB")
-    for digest in update.included:
-        deque(carried.parts(digest), maxlen=0)
-    say("copying it to the control planes")
-    for digest in update.included:
-        content.send("PUT", f"/blobs/{digest}", carried.parts(digest))
-    content.send("PUT", f"/blobs/{carried.digest}", carried.signed)
-    content.call("PUT", "/entries/update/offered?spread=yes", [carried.digest, *update.sizes])
+    stored_blobs = {digest for entry in entries.values() for digest in entry.blobs}
+    if manifest.sizes.keys() - stored_blobs - set(manifest.included):
+        raise UpdateError(
+            "cannot start the update: the bundle is incremental, and the cluster lacks an earlier bundle's payloads",
+            "Apply the earlier bundle first, or build a full bundle on the build host: doit update include=all",
+        )
+    megabytes = sum(manifest.sizes[digest] for digest in manifest.included) / 1e6
+    print(f"verifying the {title(manifest.serial)}: {megabytes:.0f} MB")
+    bundle.verify_blobs()
+    print("copying the update bundle to all control planes")
+    for digest in manifest.included:
+        content.send("PUT", f"/blobs/{digest}", bundle.read_blob(digest))
+    content.send("PUT", f"/blobs/{bundle.digest}", bundle.signed_manifest)
+    content.call("PUT", "/entries/update/offered?spread=yes", [bundle.digest, *manifest.sizes])
 
 
-def _start(
-    rounds: Mapping[str, Manifest],
-    record: RolloutConfigMap,
-    content: Client,
-    options: Options,
-    warnings: list[str],
-    say: Say,
-) -> Rollout | None:
-    """Let the machines prepare, show the plan, and start. Return the orders, or None after a dry run."""
-    first = next(iter(rounds))
-    last = list(rounds)[-1]
-    update = rounds[first]
-    offer = Rollout(first, update.serial, time.time(), options.wave, options.timeout)
-    offer = replace(offer, rounds=list(rounds), leader=identity.identity(System()).node)
+@contextmanager
+def _offer(config_map: RolloutConfigMap, rounds: Mapping[str, Manifest], options: Options) -> Iterator[Rollout]:
+    """Store a rollout in which machines only prepare, and yield it. Withdraw it afterwards unless it has started."""
+    digest, manifest = next(iter(rounds.items()))
+    offer = Rollout(
+        manifest=digest,
+        serial=manifest.serial,
+        started=time.time(),
+        batch_percent=options.batch_percent,
+        timeout=options.timeout,
+        rounds=list(rounds),
+        leader=identity.identity(System()).node,
+    )
     while True:
-        _check_order(update, earlier := record.read())
-        begun, done = _state_of_keys(earlier)
-        if record.write(offer := replace(offer, keys=begun, keys_done=done)):
+        previous = config_map.read()
+        _check_may_start(manifest, previous)
+        begun, finished = _key_progress(previous)
+        offer = replace(offer, keys_begun=begun, keys_finished=finished)
+        if config_map.write(offer):
             break
-
-    def ours(orders: Rollout | None) -> Rollout:
-        if orders is None or (orders.started, orders.mode) != (offer.started, "prepare"):
-            raise UpdateError("another administrator has submitted another file. See: nodebake update")
-        return orders
-
     try:
-        reports = _wait_prepared(lambda: coordinator.reports(content, ours(record.read())), say)
-        preflight.check_machines(update, reports)
-        plan = [*_plan_of_keys(list(rounds.values())), *_plan(update, reports, options.wave)]
-        say("\n".join([*plan, *(f"warning: {warning}" for warning in warnings)]))
-        if options.dry_run:
-            say("The checks have passed. No machine was switched.")
-            return None
-        if not options.yes and not _confirmed():
-            raise UpdateError("it was not confirmed. Answer y, or add --yes")
-        say(f"etcd is backed up in {backups.create(identity.environment(System()))}")
-        content.call("PUT", "/entries/update/started?spread=yes", [last, *rounds[last].sizes])
-        return _change(
-            record, lambda orders: replace(ours(orders), mode="forward", keys=update.keys.number, message="starting")
+        yield offer
+    finally:
+        _withdraw(config_map, offer, previous)
+
+
+def _withdraw(config_map: RolloutConfigMap, offer: Rollout, previous: Rollout | None) -> None:
+    """Put the previous rollout back if the offer is still stored, so that offline machines can follow it later."""
+    if previous is not None and previous.mode != "prepare":
+        restored = previous
+    else:
+        restored = replace(offer, halt_reason=_NOT_STARTED, message=_NOT_STARTED)
+    with suppress(UpdateError, ApiError, OSError):
+        _modify(config_map, lambda stored: replace(restored, leader=_require_offer(stored, offer).leader))
+
+
+def _require_offer(stored: Rollout | None, offer: Rollout) -> Rollout:
+    """Return the stored rollout if it is still this command's offer. Otherwise raise UpdateError."""
+    if stored is None or stored.started != offer.started or stored.mode != "prepare":
+        raise UpdateError(
+            "cannot start the update: another administrator has submitted an update bundle in the meantime",
+            "To see the state of that update, run: nodebake update",
         )
-    finally:  # unless it has started: machines that are still off follow the earlier update again
-        withdrawn = (
-            earlier
-            if earlier and earlier.mode != "prepare"
-            else replace(offer, halt=_NOT_STARTED, message=_NOT_STARTED)
-        )
-        with suppress(UpdateError, ApiError, OSError):
-            _change(record, lambda orders: replace(withdrawn, leader=ours(orders).leader))
+    return stored
 
 
-def _confirmed() -> bool:
-    print("Start? [y/N] ", end="", flush=True)
-    return sys.stdin.readline().strip().lower() in ("y", "yes")
-
-
-def _wait_prepared(read: Callable[[], dict[str, MachineReport]], say: Say) -> dict[str, MachineReport]:
-    printed = ""
+def _wait_until_prepared(config_map: RolloutConfigMap, content: Client, offer: Rollout) -> dict[str, MachineReport]:
+    last_line = ""
     while True:
-        reports = read()
-        busy = [name for name, report in reports.items() if report.phase in ("preparing", "switching")]
+        reports = coordinator.fetch_reports(content, _require_offer(config_map.read(), offer))
+        busy = [name for name, report in reports.items() if report.phase in ("preparing", "activating")]
         if not busy:
             return reports
-        line = f"fetching and checking: {abbreviate(busy)} {max(reports[name].reason for name in busy)}".rstrip()
-        if line != printed:
-            say(printed := line)
+        line = f"waiting for machines to download and check the update: {abbreviate(busy)}"
+        if reason := max(reports[name].reason for name in busy):
+            line += f" ({reason})"
+        if line != last_line:
+            print(line)
+            last_line = line
         time.sleep(2)
 
 
-def _plan_of_keys(rounds: list[Manifest]) -> list[str]:
-    kinds = dict.fromkeys(kind for update in rounds[:-1] for kind in update.keys.kinds)
-    return [f"new keys: {', '.join(kinds)}. That takes {len(rounds)} rounds, and this is the first:"] if kinds else []
+def _ask_for_confirmation() -> None:
+    print("Start the update? [y/N] ", end="", flush=True)
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        raise UpdateError(
+            "cannot start the update: the plan was not confirmed",
+            "Run the command again, and answer y or add --yes",
+        )
 
 
-def _plan(update: Manifest, reports: Mapping[str, MachineReport], wave: int) -> list[str]:
-    old = versions.installed()
-    new = update.versions
-    lines = [f"{name}: {old[name]} -> {new[name]}" for name in versions.COMPONENTS if old[name] != new[name]]
-    changing = [name for name, report in reports.items() if report.phase in ("ready", "emulating", "stale")]
-    groups = {
-        "one at a time": [name for name in changing if update.machines[name].role != "worker"],
-        f"then one alone, and {wave}% at a time": [name for name in changing if update.machines[name].role == "worker"],
-        "drained first": [name for name in changing if reports[name].needs_drain],
-        "off, and updated when they are on": [name for name in reports if reports[name].phase in ("off", "lost")],
-        "unchanged": [name for name in reports if reports[name].phase in ("done", "skipped")],
-    }
-    return lines + [f"{text}: {abbreviate(names)}" for text, names in groups.items() if names]
+def _begin_rollout(
+    config_map: RolloutConfigMap, content: Client, offer: Rollout, rounds: Mapping[str, Manifest]
+) -> Rollout:
+    """Back up etcd, and turn the offer into a running rollout."""
+    backup = backups.create(identity.environment(System()))
+    print(f"etcd is backed up in {backup}")
+    last_digest = list(rounds)[-1]
+    content.call("PUT", "/entries/update/started?spread=yes", [last_digest, *rounds[last_digest].sizes])
+    keys_begun = rounds[offer.manifest].keys.number
+
+    def started(stored: Rollout | None) -> Rollout:
+        rollout = _require_offer(stored, offer)
+        return replace(rollout, mode="forward", keys_begun=keys_begun, message="starting the rollout")
+
+    return _modify(config_map, started)

@@ -1,58 +1,77 @@
-"""Drain Nodes, and show their part in an update. All functions raise ApiError or OSError."""
+"""Drain Nodes, and annotate them with their state in a rollout. All functions raise ApiError or OSError."""
 
 from __future__ import annotations
+
+import logging
+from http import HTTPStatus
 
 from ..kube.client import MERGE, Api, ApiError
 from ..kube.resources import NODES
 from ..protocol.types import Json
 
-_STATE = "nodebake.local/update"
-_CORDONED = "nodebake.local/cordoned"  # annotations
+log = logging.getLogger(__name__)
+
+_STATE_ANNOTATION = "nodebake.local/update"
+_CORDONED_ANNOTATION = "nodebake.local/cordoned"  # the rollout has cordoned the Node, and not an administrator
 
 
-def mark(api: Api, name: str, state: str, *, cordon: bool | None = None) -> None:
-    """Annotate a Node, if it exists.
+def annotate(api: Api, name: str, state: str, *, cordon: bool | None = None) -> None:
+    """Write the state of its update into a Node's annotation, if the Node exists.
 
-    cordon: True keeps new pods away. False undoes that, unless an administrator had cordoned the Node.
+    Args:
+        api: Client for the API server.
+        name: Name of the Node.
+        state: Value of the annotation.
+        cordon: True cordons the Node. False uncordons the Node, unless an administrator had cordoned it.
     """
     try:
         node = api.call("GET", f"{NODES}/{name}")
-    except ApiError as refused:
-        if refused.status == 404:
+    except ApiError as error:
+        if error.status == HTTPStatus.NOT_FOUND:
             return
         raise
-    before = node["metadata"].get("annotations", {})
-    annotations: Json = {_STATE: state}
+    old_annotations = node["metadata"].get("annotations", {})
+    annotations: Json = {_STATE_ANNOTATION: state}
     spec: Json = {}
     if cordon and not node["spec"].get("unschedulable"):
-        annotations[_CORDONED] = "true"
+        annotations[_CORDONED_ANNOTATION] = "true"
         spec["unschedulable"] = True
-    elif cordon is False and _CORDONED in before:
-        annotations[_CORDONED] = None
+    elif cordon is False and _CORDONED_ANNOTATION in old_annotations:
+        annotations[_CORDONED_ANNOTATION] = None
         spec["unschedulable"] = None
-    if spec or before.get(_STATE) != state:
+    if spec or old_annotations.get(_STATE_ANNOTATION) != state:
         api.call("PATCH", f"{NODES}/{name}", {"metadata": {"annotations": annotations}, "spec": spec}, kind=MERGE)
 
 
 def drain(api: Api, name: str) -> str | None:
-    """Ask a Node's pods to leave, within their disruption budgets. Return what to wait for, if anything."""
-    mark(api, name, "draining", cordon=True)
+    """Cordon a Node, and request the eviction of its pods.
+
+    Returns:
+        What the drain still waits for, or None if all pods are gone. Static pods and pods of DaemonSets stay.
+    """
+    annotate(api, name, "draining", cordon=True)
     selector = f"spec.nodeName={name},status.phase!=Succeeded,status.phase!=Failed"
-    waiting = None
+    terminating = None
     blocked = None
     for pod in api.call("GET", "/api/v1/pods", query={"fieldSelector": selector})["items"]:
         metadata = pod["metadata"]
         if any(owner["kind"] in ("DaemonSet", "Node") for owner in metadata.get("ownerReferences", ())):
             continue
-        namespace = metadata["namespace"]
-        pod_name = metadata["name"]
-        waiting = f"the pod {namespace}/{pod_name} is ending"
-        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod_name}}
-        try:
-            if "deletionTimestamp" not in metadata:
-                api.call("POST", f"/api/v1/namespaces/{namespace}/pods/{pod_name}/eviction", eviction)
-        except ApiError as refused:
-            if refused.status != 404:
-                reason = "its disruption budget allows no eviction now" if refused.status == 429 else refused
-                blocked = f"the pod {namespace}/{pod_name} stays: {reason}"
-    return blocked or waiting
+        terminating = f"waiting for the pod {metadata['namespace']}/{metadata['name']} to terminate"
+        if "deletionTimestamp" not in metadata:
+            blocked = _evict(api, metadata["namespace"], metadata["name"]) or blocked
+    return blocked or terminating
+
+
+def _evict(api: Api, namespace: str, name: str) -> str | None:
+    """Request the eviction of a pod. Return why the API server has refused it, if it has."""
+    log.debug("requesting the eviction of the pod %s/%s", namespace, name)
+    eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}}
+    try:
+        api.call("POST", f"/api/v1/namespaces/{namespace}/pods/{name}/eviction", eviction)
+    except ApiError as error:
+        if error.status == HTTPStatus.TOO_MANY_REQUESTS:
+            return f"cannot evict the pod {namespace}/{name}: its PodDisruptionBudget allows no eviction now"
+        if error.status != HTTPStatus.NOT_FOUND:
+            return f"cannot evict the pod {namespace}/{name}: {error}"
+    return None

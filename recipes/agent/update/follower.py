@@ -1,9 +1,10 @@
-"""Ask the control planes for orders, act on them, and report: nodebake follow-updates"""
+"""Poll the control planes for the rollout, carry out this machine's assignment, and report: nodebake follow-updates"""
 
 from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import random
 import time
 from collections.abc import Callable, Sequence
@@ -16,53 +17,58 @@ from typing import TYPE_CHECKING, NoReturn
 
 from ..content.client import Client, Unavailable, local, trust
 from ..host import identity
-from ..host.crypto import verify
+from ..host.crypto import verify_manifest
 from ..host.files import write_atomic
 from ..host.system import System
 from ..kube import api_servers
+from ..kube.backoff import RetryLoop
 from ..kube.client import ApiError
-from ..protocol import manifest, paths, versions
+from ..protocol import paths, versions
 from ..protocol.errors import UpdateError
-from ..protocol.manifest import Manifest
-from ..protocol.paths import INSTALLED
-from ..protocol.rollout import SEEN, MachineReport, Phase, Rollout, poll_interval
+from ..protocol.manifest import Manifest, report_token, title
+from ..protocol.rollout import MachineReport, Phase, Rollout, poll_interval
 from ..protocol.types import Json
 from ..status import collect
-from . import prepare, switch
+from . import activation, prepare
+from .activation import Activation
+from .progress import PHASE_DESCRIPTIONS
 
 if TYPE_CHECKING:
     from .coordinator import Coordinator
 
+log = logging.getLogger(__name__)
+
+_MAX_RETRY_S = 3
+
 
 def main() -> None:
-    """Follow updates. A control plane coordinates them too. If either ends, systemd starts both again."""
+    """Follow rollouts. A control plane also coordinates them. If either thread ends, systemd starts both again."""
     machine = identity.identity(System())
-    switch.FOLDER.mkdir(mode=0o700, exist_ok=True)
-    steps = [_Follower(machine).step, *([_Leader(machine.node).step] if machine.role == "control-plane" else [])]
-    threads = [Thread(target=_repeat, args=(step,), daemon=True) for step in steps]
+    Path(paths.UPDATE_FOLDER).mkdir(mode=0o700, exist_ok=True)
+    loops = {"check for cluster updates": Follower(machine).reconcile}
+    if machine.role == "control-plane":
+        loops["coordinate cluster updates"] = _LazyCoordinator(machine.node).reconcile
+    threads = [Thread(target=_repeat, args=loop, daemon=True) for loop in loops.items()]
     for thread in threads:
         thread.start()
     while all(thread.is_alive() for thread in threads):
         time.sleep(10)
 
 
-def _repeat(step: Callable[[], float]) -> NoReturn:
-    """Call a function forever. It returns the seconds until the next call."""
-    reported = ""
+def _repeat(action: str, reconcile: Callable[[], float]) -> NoReturn:
+    """Call a function forever. The function returns the seconds until its next call."""
+    retries = RetryLoop(action, maximum=_MAX_RETRY_S)
     while True:
         try:
-            pause = step()
-            reported = ""
+            delay = reconcile() * random.uniform(0.8, 1)  # noqa: S311 - machines must not poll at the same time
+            retries.succeeded()
         except (OSError, ApiError, UpdateError) as error:
-            if str(error) != reported:
-                print(f"waiting: {error}", flush=True)
-            pause = 3
-            reported = str(error)
-        time.sleep(pause * random.uniform(0.8, 1))  # noqa: S311 - machines must not ask in step
+            delay = retries.failed(error)
+        time.sleep(delay)
 
 
-class _Leader:
-    """Runs the coordinator, once the cluster has had an update. Until then it needs no memory and sends no requests."""
+class _LazyCoordinator:
+    """Runs the coordinator once the cluster has had an update. Until then, it needs no memory and no API requests."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -74,148 +80,187 @@ class _Leader:
 
         return Coordinator(self._name, local(30))
 
-    def step(self) -> float:
+    def reconcile(self) -> float:
         self._is_needed = self._is_needed or "update/offered" in local(30).call("GET", "/entries")
         return 2 if self._is_needed and self._coordinator.reconcile() else 5
 
 
-class _Follower:
+class Follower:
+    """The part of one machine in rollouts."""
+
     def __init__(self, machine: identity.Machine) -> None:
         self._machine = machine
         self._report = MachineReport()
         self._interval = poll_interval(0)
-        self._update: tuple[str, Manifest] | None = None  # with its digest
-        self._preparation: tuple[str, Future[None]] | None = None  # with its ticket
+        self._manifest: tuple[str, Manifest] | None = None  # with its digest
+        self._preparation: tuple[str, Future[None]] | None = None  # with its attempt ID
         self._background = ThreadPoolExecutor(1)
 
-    def step(self) -> float:
-        if (last := switch.load()).is_running:  # begin() may have been interrupted
-            switch.resume(last)
+    def reconcile(self) -> float:
+        """Send the last report, act on the newest rollout, and return the seconds until the next call."""
+        last = activation.load()
+        if last.is_running:  # activation.begin() may have been interrupted
+            activation.start_unit(last)
         if self._machine.role == "worker" and not Path(paths.KUBELET_CERTIFICATE).exists():
             return self._interval
-        planes = self._planes()
-        with ThreadPoolExecutor(len(planes)) as pool:
-            answers = list(filter(None, pool.map(self._exchange, planes)))
+        control_planes = self._control_planes()
+        with ThreadPoolExecutor(len(control_planes)) as pool:
+            answers = list(filter(None, pool.map(self._send_report, control_planes)))
         self._interval = max((answer["interval"] for answer in answers), default=self._interval)
-        offered = [Rollout.parse(answer["orders"]) for answer in answers if answer["orders"]]
-        if not offered:
-            self._report = MachineReport()  # the last one would become outdated
+        rollouts = [Rollout.parse(answer["rollout"]) for answer in answers if answer["rollout"]]
+        if not rollouts:
+            self._report = MachineReport()  # the last report would become outdated
             return self._interval
-        orders = max(offered, key=lambda orders: orders.sequence)
-        before = self._report
-        write_atomic(SEEN, json.dumps(asdict(orders)))
+        rollout = max(rollouts, key=lambda rollout: rollout.sequence)
+        previous = self._report
+        write_atomic(Path(paths.LAST_ROLLOUT), json.dumps(asdict(rollout)))
         try:
-            report = self._act(orders, self._manifest(orders.manifest, planes), planes)
+            report = self.act(rollout, self._fetch_manifest(rollout.manifest, control_planes), control_planes)
         except Unavailable as error:
             report = MachineReport(reason=str(error))
         except (UpdateError, OSError) as error:
             report = MachineReport(phase="refused", reason=str(error))
-        is_watched = self._machine.role != "worker" and not (
-            orders.is_finished or orders.halt or report.phase == "switching"
+        is_health_needed = self._machine.role != "worker" and not (
+            rollout.is_finished or rollout.halt_reason or report.phase == "activating"
         )
-        problem = "; ".join(collect.health(System())) if is_watched else ""
-        self._report = MachineReport.parse(asdict(replace(report, ticket=orders.ticket, problem=problem)))
-        if (report.phase, report.reason) != (before.phase, before.reason):
-            print(f"{manifest.title(orders.serial)}: {report.phase}", report.reason, flush=True)
-        return 0.5 if report.phase != before.phase else self._interval
+        health_problem = "; ".join(collect.health(System())) if is_health_needed else ""
+        report = replace(report, attempt_id=rollout.attempt_id, health_problem=health_problem)
+        self._report = MachineReport.parse(asdict(report))  # cuts long texts, which control planes would reject
+        if (report.phase, report.reason) != (previous.phase, previous.reason):
+            _log_report(rollout, report)
+        return 0.5 if report.phase != previous.phase else self._interval
 
-    def _planes(self) -> list[Client]:
-        """Return clients for the control planes of the payload and of the update. Any of them may lead."""
-        addresses = {server.host for server in api_servers.listed(Path(paths.API_SERVERS).read_text())}
-        if self._update:
-            addresses |= {
-                target.address for target in self._update[1].machines.values() if target.role == "control-plane"
-            }
-        is_worker = self._machine.role == "worker"
-        context, token = (
-            (trust(Path(paths.KUBELET_CERTIFICATE)), "")
-            if is_worker
-            else (trust(), manifest.token(Path(manifest.KEY).read_bytes()))
-        )
-        return [Client(address, context, 10, token) for address in sorted(addresses)]
+    def act(self, rollout: Rollout, manifest: Manifest, control_planes: Sequence[Client]) -> MachineReport:
+        """Begin an activation if this machine has an assignment and is ready for it. Return the machine's report.
 
-    def _exchange(self, plane: Client) -> Json | None:
-        try:
-            return dict(plane.call("POST", f"/update/reports/{self._machine.node}", asdict(self._report)))
-        except (Unavailable, ValueError, TypeError):
-            return None
-
-    def _manifest(self, digest: str, planes: Sequence[Client]) -> Manifest:
-        if self._update is None or self._update[0] != digest:
-            signed = prepare.download(planes, f"/update/manifest/{self._machine.node}")
-            if hashlib.sha256(signed).hexdigest() != digest:
-                raise Unavailable("a control plane has sent the manifest of another update")
-            self._update = digest, verify(signed)
-        return self._update[1]
-
-    def _act(self, orders: Rollout, update: Manifest, planes: Sequence[Client]) -> MachineReport:
-        """Find out what this machine has to do, and begin if it is its turn."""
-        last = switch.load()
+        Raises:
+            Unavailable: A download has failed, and a later call tries again.
+            UpdateError: The machine refuses the update.
+            OSError: The machine's disk fails.
+        """
+        last = activation.load()
         if last.is_running:
-            return MachineReport(phase="switching")
-        report = self._assess(orders, update, last, planes)
-        turn = orders.turns.get(self._machine.node)
-        following = replace(last, ticket=orders.ticket, timeout=orders.timeout)
-        if (report.phase, turn) == ("emulating", "finish"):
-            switch.begin(replace(following, action="finish"))
-        elif (report.phase, turn) == ("stale", "renew"):
-            switch.begin(replace(following, action="renew", renewed=update.keys.number))
-        elif report.phase == "ready" and turn in ("switch", "finish") and orders.mode == "back":
-            switch.begin(replace(following, action="back"))
-        elif report.phase == "ready" and turn in ("switch", "finish"):
-            following = replace(following, serial=update.serial, new=update.versions, old=versions.installed())
-            target = update.machines[self._machine.node].node_files
-            switch.begin(replace(following, action="forward", target=target, old_release=switch.current()[0]))
+            return MachineReport(phase="activating")
+        report = self._assess(rollout, manifest, last, control_planes)
+        assignment = rollout.assignments.get(self._machine.node)
+        may_activate = report.phase == "ready" and assignment in ("activate", "finalize")
+        planned = replace(last, attempt_id=rollout.attempt_id, timeout=rollout.timeout)
+        if report.phase == "emulating" and assignment == "finalize":
+            activation.begin(replace(planned, action="finalize"))
+        elif report.phase == "stale" and assignment == "renew":
+            activation.begin(replace(planned, action="renew", renewed_keys=manifest.keys.number))
+        elif may_activate and rollout.mode == "rollback":
+            activation.begin(replace(planned, action="rollback"))
+        elif may_activate:
+            planned = replace(
+                planned,
+                action="update",
+                update_serial=manifest.serial,
+                target_node_files_digest=manifest.machines[self._machine.node].node_files,
+                target_versions=manifest.versions,
+                previous_versions=versions.installed(),
+                previous_release=activation.installed_release(),
+            )
+            activation.begin(planned)
         else:
             if report.phase in ("done", "skipped") and (self._preparation is None or self._preparation[1].done()):
                 self._preparation = None
                 prepare.discard()
             return report
-        return MachineReport(phase="switching")
+        return MachineReport(phase="activating")
+
+    def _control_planes(self) -> list[Client]:
+        """Return clients for the control planes of the payload and of the update. Any of them may lead."""
+        addresses = {server.host for server in api_servers.listed(Path(paths.API_SERVERS).read_text())}
+        if self._manifest:
+            targets = self._manifest[1].machines.values()
+            addresses |= {target.address for target in targets if target.role == "control-plane"}
+        if self._machine.role == "worker":
+            context = trust(Path(paths.KUBELET_CERTIFICATE))
+            token = ""
+        else:
+            context = trust()
+            token = report_token(Path(paths.UPDATE_KEY).read_bytes())
+        return [Client(address, context, 10, token) for address in sorted(addresses)]
+
+    def _send_report(self, control_plane: Client) -> Json | None:
+        """Send the last report to a control plane. Return the answer, which contains the rollout, or None."""
+        try:
+            return dict(control_plane.call("POST", f"/update/reports/{self._machine.node}", asdict(self._report)))
+        except (Unavailable, ValueError, TypeError) as error:
+            log.debug("cannot send this machine's update report to %s: %s", control_plane.address, error)
+            return None
+
+    def _fetch_manifest(self, digest: str, control_planes: Sequence[Client]) -> Manifest:
+        if self._manifest is None or self._manifest[0] != digest:
+            signed = prepare.download(control_planes, f"/update/manifest/{self._machine.node}")
+            if hashlib.sha256(signed).hexdigest() != digest:
+                raise Unavailable(
+                    "cannot download the update's manifest: a control plane has sent the manifest of another update"
+                )
+            self._manifest = digest, verify_manifest(signed)
+        return self._manifest[1]
 
     def _assess(
-        self, orders: Rollout, update: Manifest, last: switch.Switch, planes: Sequence[Client]
+        self, rollout: Rollout, manifest: Manifest, last: Activation, control_planes: Sequence[Client]
     ) -> MachineReport:
+        """Derive the machine's phase from what is installed, and from its last activation."""
         role = self._machine.role
-        (release, digest) = switch.current()
-        now = versions.installed()
-        if last.phase == "failed" and last.ticket == orders.ticket:
+        release = activation.installed_release()
+        digest = activation.installed_digest()
+        installed = versions.installed()
+        if last.phase == "failed" and last.attempt_id == rollout.attempt_id:
             return MachineReport(phase="failed", reason=last.reason)
         if not digest:
-            raise UpdateError("an installation has not finished there. On that machine: nodebake status")
-        is_updated = digest == update.machines[self._machine.node].node_files
-        has_switched = is_updated and last.target == digest and release != last.old_release
-        is_final = has_switched and versions.is_final(role, last.old, now, is_emulating=bool(switch.emulated()))
-        if orders.mode == "back":
-            if is_final:
-                raise UpdateError("it has stored data in the format of a new minor version, and cannot go back")
-            return (
-                MachineReport(phase="ready", needs_drain=versions.needs_drain(role, now, last.old))
-                if has_switched
-                else MachineReport(phase="done")
+            raise UpdateError(
+                "cannot update the machine: an earlier installation has not finished",
+                f"To see why, run on {self._machine.node}: nodebake status",
+            )
+        is_updated = digest == manifest.machines[self._machine.node].node_files
+        has_new_payload = is_updated and last.target_node_files_digest == digest and release != last.previous_release
+        is_emulating = bool(activation.emulated_version())
+        is_irreversible = has_new_payload and versions.is_irreversible(
+            role, last.previous_versions, installed, is_emulating=is_emulating
+        )
+        if rollout.mode == "rollback":
+            if is_irreversible:
+                raise UpdateError(
+                    "cannot roll back the machine: its new minor version of Kubernetes or etcd has already stored data",
+                    f"To return to the backup from before the update, follow {paths.RUNBOOK}/update-the-cluster.md",
+                )
+            if not has_new_payload:
+                return MachineReport(phase="done")
+            return MachineReport(
+                phase="ready", needs_drain=versions.needs_drain(role, installed, last.previous_versions)
             )
         if is_updated:
-            is_renewed = (last.action, last.phase, last.renewed) == ("renew", "done", update.keys.number)
-            is_stale = update.keys.needs_renewal and Path(paths.KUBELET_CERTIFICATE).exists() and not is_renewed
-            return MachineReport(
-                phase="emulating" if switch.emulated() else "stale" if is_stale else "done", is_final=is_final
-            )
-        is_reverted = (last.phase, last.digest) == ("failed", digest)
-        is_from_last_round = (last.serial, last.target) == (update.serial, digest)
-        if Path(INSTALLED).stat().st_mtime > orders.started and not (is_reverted or is_from_last_round):
+            if is_emulating:
+                return MachineReport(phase="emulating", is_irreversible=is_irreversible)
+            is_renewed = (last.action, last.phase, last.renewed_keys) == ("renew", "done", manifest.keys.number)
+            is_stale = manifest.keys.needs_renewal and Path(paths.KUBELET_CERTIFICATE).exists() and not is_renewed
+            return MachineReport(phase="stale" if is_stale else "done", is_irreversible=is_irreversible)
+        is_reverted = last.phase == "failed" and last.initial_node_files_digest == digest
+        is_from_last_round = last.update_serial == manifest.serial and last.target_node_files_digest == digest
+        if Path(paths.INSTALLED).stat().st_mtime > rollout.started and not (is_reverted or is_from_last_round):
             return MachineReport(phase="skipped")
-        phase: Phase = "ready" if self._is_prepared(orders.ticket, update, planes) else "preparing"
-        return MachineReport(phase=phase, needs_drain=versions.needs_drain(role, now, update.versions))
+        phase: Phase = "ready" if self._is_prepared(rollout.attempt_id, manifest, control_planes) else "preparing"
+        return MachineReport(phase=phase, needs_drain=versions.needs_drain(role, installed, manifest.versions))
 
-    def _is_prepared(self, ticket: str, update: Manifest, planes: Sequence[Client]) -> bool:
-        """Prepare in the background, so that reports go on. Raises the errors of prepare()."""
-        if self._preparation is None or self._preparation[0] != ticket:
-            self._preparation = ticket, self._background.submit(prepare.prepare, update, planes)
-        work = self._preparation[1]
-        if wait([work], timeout=4).not_done:
+    def _is_prepared(self, attempt_id: str, manifest: Manifest, control_planes: Sequence[Client]) -> bool:
+        """Prepare in the background, so that reports go on. The errors of prepare() are raised here."""
+        if self._preparation is None or self._preparation[0] != attempt_id:
+            self._preparation = attempt_id, self._background.submit(prepare.prepare, manifest, control_planes)
+        future = self._preparation[1]
+        if wait([future], timeout=4).not_done:
             return False
-        if error := work.exception():
+        if error := future.exception():
             if isinstance(error, Unavailable):
                 self._preparation = None
             raise error.with_traceback(None)
         return True
+
+
+def _log_report(rollout: Rollout, report: MachineReport) -> None:
+    level = logging.WARNING if report.phase in ("refused", "failed") else logging.INFO
+    reason = f": {report.reason}" if report.reason else ""
+    log.log(level, "%s: this machine %s%s", title(rollout.serial), PHASE_DESCRIPTIONS[report.phase], reason)

@@ -1,4 +1,4 @@
-"""End a round of a key rotation: do what the cluster needs before any machine gets the next keys.
+"""Finish a round of a key rotation: do what the cluster needs before any machine gets the next keys.
 
 Every action can be repeated, so a new leader simply begins again.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import closing
+from http import HTTPStatus
 from pathlib import Path
 
 from ..host.log import printable
@@ -15,74 +16,111 @@ from ..kube.as_node import is_ready
 from ..kube.client import MERGE, METADATA, METADATA_LIST, Api, ApiError
 from ..kube.client_certificates import AUTHORITY, Identity
 from ..kube.resources import CONFIG_MAPS, NODES
+from ..protocol import paths
 from ..protocol.daemons import API_PORT
-from ..protocol.rollout import RUNTIME, MachineReport
-from ..protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys
+from ..protocol.rollout import MachineReport
+from ..protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys, RotationStep
 from ..protocol.types import Json
 from .scheduler import abbreviate
 
-_FRONT_PROXY = Path("/etc/kubernetes/pki/front-proxy-ca.crt")
-_REREAD_S = 65  # Kubernetes' client libraries read a pod's token once in a minute
-_SIGNED = "nodebake.local/rotation"  # so that a token in a Secret is replaced only once
+_TOKEN_RELOAD_S = 65  # Kubernetes' client libraries read a pod's token once in a minute
+_ROTATION_ANNOTATION = "nodebake.local/rotation"  # so that the token in a Secret is replaced only once in a rotation
 
 
-def missing_nodes(api: Api, keys: Keys, reports: Mapping[str, MachineReport]) -> str | None:
-    """Return which Nodes the next round would lock out, if any. Raises ApiError or OSError."""
-    if keys.step == "retire" or not (CA in keys.kinds or keys.needs_renewal):
+def blocker(api: Api, keys: Keys, reports: Mapping[str, MachineReport]) -> str | None:
+    """Return a message about the Nodes that the next round would lock out, or None if there are none.
+
+    Raises:
+        ApiError: The API server has refused a request.
+        OSError: The API server does not answer.
+    """
+    if keys.step == RotationStep.RETIRE or not (CA in keys.kinds or keys.needs_renewal):
         return None
-    behind = {name for name, report in reports.items() if report.phase != "done"}
-    nodes = api.items(NODES, accept=METADATA_LIST) if behind else ()
-    names = sorted(behind & {node["metadata"]["name"] for node in nodes})
+    unfinished = {name for name, report in reports.items() if report.phase != "done"}
+    if not unfinished:
+        return None
+    nodes = {node["metadata"]["name"] for node in api.items(NODES, accept=METADATA_LIST)}
+    names = sorted(unfinished & nodes)
     if CA not in keys.kinds:  # pods get new tokens when their machine starts again
         names = [name for name in names if is_ready(api.call("GET", f"{NODES}/{name}"))]
     if not names:
         return None
     report = reports[names[0]]
     return (
-        f"waiting for {abbreviate(names)} ({report.reason or report.phase}): every Node needs the new keys. "
-        f"To go on, and install it again later: kubectl delete node {names[0]}"
+        f"waiting for {abbreviate(names)} ({report.reason or report.phase}): every Node needs the new keys before the "
+        f"key rotation continues. To continue without {names[0]}, which then has to be installed again: "
+        f"kubectl delete node {names[0]}"
     )
 
 
-def finish(keys: Keys) -> Iterator[str]:
-    """Do the work that follows a round. Yield a message for the operator before each short part of it."""
-    identity = Identity(AUTHORITY, RUNTIME / "rekey.pem", "nodebake:rekey", "system:masters")
+def finish_round(keys: Keys) -> Iterator[str]:
+    """Run update_objects() with a short-lived administrator's certificate."""
+    identity = Identity(AUTHORITY, Path(paths.UPDATE_RUNTIME, "rekey.pem"), "nodebake:rekey", "system:masters")
     try:
         with closing(Api(f"https://127.0.0.1:{API_PORT}", AUTHORITY.certificate, identity, answered=15)) as api:
-            yield from work(api, keys)
+            yield from update_objects(api, keys)
     finally:
         identity.remove()
 
 
-def work(api: Api, keys: Keys) -> Iterator[str]:
-    """Like finish(), with a client that may do everything. Raises ApiError or OSError."""
-    if keys.step == "use" and ENCRYPTION in keys.kinds:
-        paths = _secrets(api)
-        for done, path in enumerate(paths):
-            yield f"encrypting Secrets with the new key: {len(paths) - done} to go"
-            yield from _patch(api, path, {})  # the API server stores an unchanged object again if its key is old
-    if keys.step == "use" and SERVICE_ACCOUNT in keys.kinds:
-        paths = _secrets(api, fieldSelector="type=kubernetes.io/service-account-token")
-        rotation = keys.rotations[-1]
-        change = {"metadata": {"annotations": {_SIGNED: rotation}}, "data": {"token": None}}
-        for path in [path for path, signed in paths.items() if signed != rotation]:
-            yield "replacing the tokens in Secrets"
-            yield from _patch(api, path, change)  # kube-controller-manager signs a new one
-        for _ in range(_REREAD_S):
-            yield "waiting until pods have read their new tokens"
-            time.sleep(1)
-    if keys.step == "retire" and CA in keys.kinds:
-        # Aggregated API servers take their CAs from here. The API servers add CAs, but remove only expired ones.
-        files = {"client-ca-file": AUTHORITY.certificate, "requestheader-client-ca-file": _FRONT_PROXY}
-        data = {name: file.read_text() for name, file in files.items()}
-        yield from _patch(api, f"{CONFIG_MAPS}/extension-apiserver-authentication", {"data": data})
+def update_objects(api: Api, keys: Keys) -> Iterator[str]:
+    """Rewrite the Kubernetes objects that depend on the old keys.
+
+    Args:
+        api: A client that may do everything.
+        keys: The state of the keys in the round that ends.
+
+    Yields:
+        A progress message before each short part of the work. The caller may pause there.
+
+    Raises:
+        ApiError: The API server has refused to list Secrets.
+        OSError: The API server does not answer.
+    """
+    if keys.step == RotationStep.USE and ENCRYPTION in keys.kinds:
+        yield from _encrypt_secrets(api)
+    if keys.step == RotationStep.USE and SERVICE_ACCOUNT in keys.kinds:
+        yield from _replace_tokens(api, keys.rotations[-1])
+    if keys.step == RotationStep.RETIRE and CA in keys.kinds:
+        yield from _remove_old_authorities(api)
 
 
-def _secrets(api: Api, **query: str) -> dict[str, str]:
-    """Return URL path -> the annotation _SIGNED, for all Secrets that match."""
-    listed = (secret["metadata"] for secret in api.items("/api/v1/secrets", accept=METADATA_LIST, **query))
-    path = "/api/v1/namespaces/{namespace}/secrets/{name}"
-    return {path.format(**metadata): metadata.get("annotations", {}).get(_SIGNED, "") for metadata in listed}
+def _encrypt_secrets(api: Api) -> Iterator[str]:
+    secrets = _list_secrets(api)
+    for index, path in enumerate(secrets):
+        yield f"encrypting Secrets with the new key: {len(secrets) - index} to go"
+        yield from _patch(api, path, {})  # the API server stores an unchanged object again if its key is old
+
+
+def _replace_tokens(api: Api, rotation_id: str) -> Iterator[str]:
+    secrets = _list_secrets(api, fieldSelector="type=kubernetes.io/service-account-token")
+    remove_token = {"metadata": {"annotations": {_ROTATION_ANNOTATION: rotation_id}}, "data": {"token": None}}
+    for path, last_rotation_id in secrets.items():
+        if last_rotation_id != rotation_id:
+            yield "replacing the service account tokens in Secrets by tokens signed with the new key"
+            yield from _patch(api, path, remove_token)  # kube-controller-manager then signs a new token
+    for _ in range(_TOKEN_RELOAD_S):
+        yield "waiting a minute, so that pods read their new service account tokens"
+        time.sleep(1)
+
+
+def _remove_old_authorities(api: Api) -> Iterator[str]:
+    """Rewrite the CAs that aggregated API servers trust. The API servers add CAs, but remove only expired CAs."""
+    data = {
+        "client-ca-file": AUTHORITY.certificate.read_text(),
+        "requestheader-client-ca-file": Path(paths.FRONT_PROXY_CA).read_text(),
+    }
+    yield from _patch(api, f"{CONFIG_MAPS}/extension-apiserver-authentication", {"data": data})
+
+
+def _list_secrets(api: Api, **query: str) -> dict[str, str]:
+    """Return URL path -> ID of the rotation that last replaced the token, or "", for all Secrets that match."""
+    secrets = {}
+    for secret in api.items("/api/v1/secrets", accept=METADATA_LIST, **query):
+        metadata = secret["metadata"]
+        path = f"/api/v1/namespaces/{metadata['namespace']}/secrets/{metadata['name']}"
+        secrets[path] = metadata.get("annotations", {}).get(_ROTATION_ANNOTATION, "")
+    return secrets
 
 
 def _patch(api: Api, path: str, change: Json) -> Iterator[str]:
@@ -92,7 +130,7 @@ def _patch(api: Api, path: str, change: Json) -> Iterator[str]:
             api.call("PATCH", path, change, kind=MERGE, accept=METADATA)
             return
         except (ApiError, OSError) as error:
-            if isinstance(error, ApiError) and error.status == 404:
+            if isinstance(error, ApiError) and error.status == HTTPStatus.NOT_FOUND:
                 return
-            yield f"waiting until {path} can be written: {printable(error, 300)}"
+            yield f"cannot rewrite the object {path} for the key rotation: {printable(error, 300)}; trying again"
             time.sleep(2)

@@ -1,4 +1,4 @@
-"""Check before an update whether the cluster can take it."""
+"""Check whether the cluster is ready for an update, before anything changes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from ..host.system import System
 from ..kube.as_node import is_ready
 from ..kube.client import Api
-from ..kube.resources import ROLE
+from ..kube.resources import NODES, ROLE
 from ..protocol import versions
 from ..protocol.errors import UpdateError
 from ..protocol.manifest import Manifest
@@ -19,69 +19,121 @@ from ..status import certificates
 from .scheduler import abbreviate
 
 
-def check_cluster(api: Api, update: Manifest, *, has_new_keys: bool) -> list[str]:
-    """Return warnings. Raises UpdateError if the update must not start, and Refused or OSError."""
+def check_cluster(api: Api, manifest: Manifest, *, has_new_keys: bool) -> list[str]:
+    """Check the versions and the Kubernetes objects of the cluster against an update.
+
+    Args:
+        api: Client for the API server.
+        manifest: The last round of the update.
+        has_new_keys: Whether the update rotates shared keys.
+
+    Returns:
+        Warnings for the operator.
+
+    Raises:
+        UpdateError: The update must not start.
+        ApiError: The API server has refused a request.
+        OSError: The API server does not answer.
+    """
     installed = versions.installed()
-    new = update.versions["kubernetes"]
-    if reason := versions.refusal("control-plane", installed, update.versions):
-        raise UpdateError(reason)
-    old = []
-    not_ready = []
-    for node in api.items("/api/v1/nodes"):
-        name = node["metadata"]["name"]
-        kubelet = node["status"]["nodeInfo"]["kubeletVersion"]
-        is_plane = f"{ROLE}control-plane" in node["metadata"].get("labels", ())
-        if has_new_keys and is_plane and name not in update.machines and is_ready(node):
-            raise UpdateError(
-                f"{name} is not in the file, and would go on signing with the old keys. Switch it off first"
-            )
-        if name in update.machines and re.match(r"v\d+\.\d+\.", kubelet):
-            old += [name] if versions.distance(kubelet, new) > versions.KUBELET_SKEW else []
-            not_ready += [] if is_ready(node) else [name]
-    if old:
-        raise UpdateError(
-            f"the kubelets of {abbreviate(old)} are too old for {new}. Update them, or delete their Nodes"
-        )
-    warnings = [f"not Ready: {abbreviate(not_ready)}"] if not_ready else []
-    if removed := removed_apis(api.text("/metrics"), new):
-        warnings.append(f"clients have used APIs that {new} does not serve: {abbreviate(removed)}")
-    if versions.needs_drain("worker", installed, update.versions):
+    new_version = manifest.versions["kubernetes"]
+    versions.check_change("control-plane", installed, manifest.versions)
+    warnings = _check_nodes(api, manifest, has_new_keys=has_new_keys)
+    if removed := removed_apis(api.text("/metrics"), new_version):
+        warnings.append(f"clients have used APIs that Kubernetes {new_version} no longer serves: {abbreviate(removed)}")
+    if versions.needs_drain("worker", installed, manifest.versions):
         warnings += _drain_warnings(api)
     expiring = [entry for entry in certificates.check_all(System(), datetime.now(UTC)) if entry.warning]
-    return warnings + [f"{entry.path} {entry.warning}" for entry in expiring[:1]]
+    if expiring:
+        warnings.append(f"the certificate {expiring[0].path} {expiring[0].warning}")
+    return warnings
 
 
-def check_machines(update: Manifest, reports: Mapping[str, MachineReport]) -> None:
-    """Raise UpdateError if a machine has refused its artifact, or if the cluster cannot spare one more machine."""
-    if refused := [name for name, report in reports.items() if report.phase == "refused"]:
-        more = f" (also refused: {abbreviate(refused[1:])})" if refused[1:] else ""
-        raise UpdateError(f"{refused[0]}: {reports[refused[0]].reason}{more}")
-    needed = {name: report for name, report in reports.items() if update.machines[name].role != "worker"}
-    if off := [name for name, report in needed.items() if report.phase in ("off", "lost")]:
-        raise UpdateError(f"no answer from {abbreviate(off)}. Only workers may be off: switch on or install the others")
-    unhealthy = [name for name, report in needed.items() if report.problem]
+def check_machines(manifest: Manifest, reports: Mapping[str, MachineReport]) -> None:
+    """Check the reports of the machines after they have prepared an update.
+
+    Raises:
+        UpdateError: A machine has refused its artifact, or the cluster cannot spare one more machine.
+    """
+    refused = [name for name, report in reports.items() if report.phase == "refused"]
+    if refused:
+        name, *others = refused
+        also = f" (as have {abbreviate(others)})" if others else ""
+        raise UpdateError(f"cannot start the update: {name} has refused the bundle{also}: {reports[name].reason}")
+    essential = {name: report for name, report in reports.items() if manifest.machines[name].role != "worker"}
+    offline = [name for name, report in essential.items() if report.phase in ("offline", "lost")]
+    if offline:
+        raise UpdateError(
+            f"cannot start the update: no answer from {abbreviate(offline)}, and only workers may be offline",
+            "Power on or install these machines, and run the command again",
+        )
+    unhealthy = [name for name, report in essential.items() if report.health_problem]
     if len(unhealthy) > 1:
-        raise UpdateError(f"not healthy: {abbreviate(unhealthy)} ({needed[unhealthy[0]].problem}). Repair them first")
+        example = f"{unhealthy[0]}: {essential[unhealthy[0]].health_problem}"
+        raise UpdateError(
+            f"cannot start the update: {abbreviate(unhealthy)} are not healthy ({example})",
+            "Repair these machines first. To see the problems, run on each machine: nodebake status",
+        )
 
 
 def removed_apis(metrics: str, version: str) -> list[str]:
-    """Return the APIs that clients of an API server have used, and that a version of Kubernetes lacks."""
-    lines = re.findall(r"^apiserver_requested_deprecated_apis{(.*)}", metrics, re.MULTILINE)
-    used = [dict(re.findall(r'(\w+)="(.*?)"', line)) for line in lines]
-    gone = [api for api in used if api["removed_release"] and versions.distance(api["removed_release"], version) >= 0]
-    return sorted({f"{api['resource']}.{api['version']}.{api['group']}".rstrip(".") for api in gone})
+    """Return the APIs that clients have used, and that a version of Kubernetes no longer serves.
+
+    Args:
+        metrics: The metrics of an API server, in Prometheus' text format.
+        version: The version of Kubernetes, such as "v1.37.1".
+    """
+    removed = set()
+    for label_text in re.findall(r"^apiserver_requested_deprecated_apis{(.*)}", metrics, re.MULTILINE):
+        labels = dict(re.findall(r'(\w+)="(.*?)"', label_text))
+        if labels["removed_release"] and versions.distance(labels["removed_release"], version) >= 0:
+            removed.add(f"{labels['resource']}.{labels['version']}.{labels['group']}".rstrip("."))
+    return sorted(removed)
+
+
+def _check_nodes(api: Api, manifest: Manifest, *, has_new_keys: bool) -> list[str]:
+    """Raise UpdateError if a Node prevents the update. Otherwise return warnings."""
+    new_version = manifest.versions["kubernetes"]
+    too_old = []
+    not_ready = []
+    for node in api.items(NODES):
+        name = node["metadata"]["name"]
+        kubelet_version = node["status"]["nodeInfo"]["kubeletVersion"]
+        is_control_plane = f"{ROLE}control-plane" in node["metadata"].get("labels", ())
+        if has_new_keys and is_control_plane and name not in manifest.machines and is_ready(node):
+            raise UpdateError(
+                f"cannot rotate the cluster's keys: the control plane {name} is not in the update bundle, "
+                "and would continue to sign with the old keys",
+                f"Power off {name}, and run the command again",
+            )
+        if name not in manifest.machines or not re.match(r"v\d+\.\d+\.", kubelet_version):
+            continue
+        if versions.distance(kubelet_version, new_version) > versions.KUBELET_SKEW:
+            too_old.append(name)
+        if not is_ready(node):
+            not_ready.append(name)
+    if too_old:
+        raise UpdateError(
+            f"cannot update Kubernetes to {new_version}: the kubelets of {abbreviate(too_old)} would be more than "
+            f"{versions.KUBELET_SKEW} minor versions older than the API servers",
+            "Update these machines first, or delete their Nodes: kubectl delete node NAME",
+        )
+    return [f"these Nodes are not Ready: {abbreviate(not_ready)}"] if not_ready else []
 
 
 def _drain_warnings(api: Api) -> Iterator[str]:
-    budgets = api.items("/apis/policy/v1/poddisruptionbudgets")
-    if tight := [
-        _name(item) for item in budgets if item["status"]["expectedPods"] and not item["status"]["disruptionsAllowed"]
-    ]:
-        yield f"drains will wait for disruption budgets that allow nothing now: {abbreviate(tight)}"
+    exhausted_budgets = [
+        _qualified_name(budget)
+        for budget in api.items("/apis/policy/v1/poddisruptionbudgets")
+        if budget["status"]["expectedPods"] and not budget["status"]["disruptionsAllowed"]
+    ]
+    if exhausted_budgets:
+        yield f"drains will wait for PodDisruptionBudgets that allow no eviction now: {abbreviate(exhausted_budgets)}"
     pods = api.items("/api/v1/pods", fieldSelector="status.phase=Running")
-    if bare := [_name(pod) for pod in pods if not pod["metadata"].get("ownerReferences")]:
-        yield f"drains will delete pods that nothing starts again: {abbreviate(bare)}"
+    unmanaged_pods = [_qualified_name(pod) for pod in pods if not pod["metadata"].get("ownerReferences")]
+    if unmanaged_pods:
+        yield f"drains will delete pods that no controller creates again: {abbreviate(unmanaged_pods)}"
 
 
-def _name(item: Json) -> str:
+def _qualified_name(item: Json) -> str:
     return f"{item['metadata']['namespace']}/{item['metadata']['name']}"

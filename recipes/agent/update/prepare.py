@@ -1,8 +1,9 @@
-"""Fetch and check this machine's artifact, and import its images. Nothing that is running changes."""
+"""Download and check this machine's artifact, and import its images. Nothing that is running changes."""
 
 from __future__ import annotations
 
 import hashlib
+import logging
 import random
 import shutil
 import sys
@@ -10,125 +11,159 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ..content.client import Client, Unavailable
-from ..host import identity
+from ..host import files, identity
 from ..host.crypto import decrypt
-from ..host.files import fsync
 from ..host.system import System, run
 from ..install import fetch
-from ..protocol import manifest, rotation, versions
+from ..protocol import paths, rotation, versions
 from ..protocol.daemons import CONTENT_PORT
 from ..protocol.errors import UpdateError
 from ..protocol.manifest import Manifest, Target
-from ..protocol.paths import FIRST_BOOT, PAYLOAD_IMAGES, PAYLOAD_MOUNTS, PROGRAMS
-from . import switch
-from .switch import ARTIFACT, FOLDER
+from . import activation
 
-_RESERVE = 1 << 30  # bytes
-_UNPACKED = 4  # how many times its size an image needs in containerd, with its unpacked layers
-_LIST = "/etc/nodebake/images"
-_PINS = FOLDER / "pinned"  # references that were pinned for an artifact which is not installed yet
-_CTR = (str(PROGRAMS / "ctr"), "--namespace=k8s.io", "images")
-_PINNED = "io.cri-containerd.pinned"
+log = logging.getLogger(__name__)
+
+_RESERVE_BYTES = 1 << 30  # disk space that has to stay free
+_UNPACK_FACTOR = 4  # how many times its size an image needs in containerd, with its unpacked layers
+_CTR_IMAGES = (str(paths.PROGRAMS / "ctr"), "--namespace=k8s.io", "images")
+_PINNED_LABEL = "io.cri-containerd.pinned"
 
 
-def download(planes: Sequence[Client], path: str) -> bytes:
-    """Return a small file from any control plane. Raises Unavailable."""
-    failure = Unavailable("no control plane is known")
-    for plane in random.sample(planes, len(planes)):
+def download(control_planes: Sequence[Client], path: str) -> bytes:
+    """Return a small file from any control plane.
+
+    Raises:
+        Unavailable: No control plane has sent the file.
+    """
+    last_error = Unavailable("cannot download the update: this machine knows no control plane's address")
+    for control_plane in random.sample(control_planes, len(control_planes)):
         try:
-            return plane.send("GET", path)
+            return control_plane.send("GET", path)
         except Unavailable as error:
-            failure = error
-    raise failure
+            log.debug("cannot download %s from %s: %s", path, control_plane.address, error)
+            last_error = error
+    raise last_error
 
 
-def prepare(update: Manifest, planes: Sequence[Client]) -> None:
-    """Make this machine ready to switch.
+def prepare(manifest: Manifest, control_planes: Sequence[Client]) -> None:
+    """Make this machine ready to activate an update.
 
-    Raises Unavailable if a later attempt may work, and otherwise UpdateError or OSError.
+    Raises:
+        Unavailable: A download has failed, and a later attempt may work.
+        UpdateError: The machine refuses the update.
+        OSError: The machine's disk fails.
     """
     machine = identity.identity(System())
-    target = update.machines[machine.node]
-    _check(machine, target, update)
-    tarball = download(planes, f"/update/files/{machine.node}")
-    if target.role != "worker":
-        tarball = decrypt(tarball, Path(manifest.KEY))
-    if hashlib.sha256(tarball).hexdigest() != target.tarball:
-        raise Unavailable("a control plane has sent the files of another update")
-    _fetch_payload(target, update.sizes[target.payload], planes)
-    ARTIFACT.write_bytes(tarball)
-    fsync(ARTIFACT)
-    checked = run([FIRST_BOOT, "check", "--media", switch.medium()], seconds=1800, errors=True)
-    if checked.code != 0:
-        raise UpdateError(switch.last_message(checked.text) or checked.error)
-    _import_images(Path(PAYLOAD_MOUNTS, target.release))
+    target = manifest.machines[machine.node]
+    _check_target(machine, target, manifest)
+    tarball = _download_tarball(machine.node, target, control_planes)
+    _download_payload(target, manifest.sizes[target.payload], control_planes)
+    files.write_atomic(Path(paths.UPDATE_ARTIFACT), tarball, mode=0o600)
+    _check_artifact()
+    _import_images(Path(paths.PAYLOAD_MOUNTS, target.release))
 
 
 def discard() -> None:
     """Delete the prepared tarball, and let the kubelet collect images that the installed payload does not have."""
-    if _PINS.exists():
-        for reference in set(_PINS.read_text().split()) - _images(Path(_LIST)).keys():
-            run([*_CTR, "label", reference, f"{_PINNED}="])
-    for file in (_PINS, *FOLDER.glob("*.tar"), *FOLDER.glob("*.part")):
+    pinned_list = Path(paths.UPDATE_PINNED_IMAGES)
+    if pinned_list.exists():
+        unused = set(pinned_list.read_text().split()) - _listed_images(Path(paths.IMAGE_LIST)).keys()
+        for reference in unused:
+            run([*_CTR_IMAGES, "label", reference, f"{_PINNED_LABEL}="])
+    folder = Path(paths.UPDATE_FOLDER)
+    for file in (pinned_list, *folder.glob("*.tar"), *folder.glob("*.part")):
         file.unlink(missing_ok=True)
 
 
-def _check(machine: identity.Machine, target: Target, update: Manifest) -> None:
+def _check_target(machine: identity.Machine, target: Target, manifest: Manifest) -> None:
     if (target.role, target.arch) != (machine.role, machine.arch):
         raise UpdateError(
-            f"it is a {machine.role} on {machine.arch}, but the update is for a {target.role} on {target.arch}. "
-            "Correct the cluster file"
+            f"cannot prepare the update: the machine is a {machine.role} on {machine.arch}, "
+            f"but the update bundle lists it as a {target.role} on {target.arch}",
+            "On the build host, correct the cluster file, and run: doit update",
         )
-    if update.serial < switch.load().serial or update.generation < (machine.generation or 0):
-        raise UpdateError("it has had a later build. Build the file again: doit update")
-    if machine.role == "control-plane" and (reason := update.keys.refusal(rotation.read())):
-        raise UpdateError(reason)
-    old = versions.installed()
-    if reason := versions.refusal(
-        machine.role, old | {"kubernetes": switch.emulated() or old["kubernetes"]}, update.versions
-    ):
-        raise UpdateError(reason)
+    if manifest.serial < activation.load().update_serial or manifest.generation < (machine.generation or 0):
+        raise UpdateError(
+            "cannot prepare the update: the machine has already received a later build than the update bundle",
+            "On the build host, build a new bundle: doit update",
+        )
+    if machine.role == "control-plane" and (error := manifest.keys.refusal(rotation.read())):
+        raise error
+    effective_versions = versions.installed()
+    if emulated_version := activation.emulated_version():
+        effective_versions["kubernetes"] = emulated_version
+    versions.check_change(machine.role, effective_versions, manifest.versions)
 
 
-def _fetch_payload(target: Target, size: int, planes: Sequence[Client]) -> None:
-    image = Path(PAYLOAD_IMAGES, f"{target.release}.img")
-    part = FOLDER / f"{target.release}.part"
-    if image.exists():
-        with image.open("rb") as file:
+def _download_tarball(name: str, target: Target, control_planes: Sequence[Client]) -> bytes:
+    tarball = download(control_planes, f"/update/files/{name}")
+    if target.role != "worker":  # workers have no key, so the control plane decrypts for them
+        tarball = decrypt(tarball, Path(paths.UPDATE_KEY))
+    if hashlib.sha256(tarball).hexdigest() != target.tarball:
+        raise Unavailable("cannot download the new node files: a control plane has sent the files of another update")
+    return tarball
+
+
+def _download_payload(target: Target, size: int, control_planes: Sequence[Client]) -> None:
+    destination = Path(paths.PAYLOAD_IMAGES, f"{target.release}.img")
+    if destination.exists():
+        with destination.open("rb") as file:
             if hashlib.file_digest(file, "sha256").hexdigest() == target.payload:
+                log.debug("the payload %s is already on this machine", target.release)
                 return
-        image = FOLDER / "payload.img"  # first-boot replaces a damaged payload by this file
-    _check_room(FOLDER, size)
-    urls = " ".join(f"https://{plane.address}:{CONTENT_PORT}/payloads/{target.payload}" for plane in planes)
-    fetched = run(
-        [sys.executable, "-BI", fetch.__file__, urls, target.payload, str(size), "0", str(part)], seconds=3600
-    )
-    if fetched.code != 0:
-        raise Unavailable(f"cannot fetch the payload: {fetched.error or fetched.text.strip()}")
-    fsync(part)
-    part.replace(image)
+        destination = Path(paths.UPDATE_MEDIA_PAYLOAD)
+    _check_free_space(Path(paths.UPDATE_FOLDER), size)
+    log.info("downloading the update's payload %s (%.0f MB) from the control planes", target.release, size / 1e6)
+    partial = Path(paths.UPDATE_FOLDER, f"{target.release}.part")
+    urls = " ".join(f"https://{client.address}:{CONTENT_PORT}/payloads/{target.payload}" for client in control_planes)
+    command = [sys.executable, "-BI", fetch.__file__, urls, target.payload, str(size), "0", str(partial)]
+    result = run(command, seconds=3600)
+    if result.code != 0:
+        raise Unavailable(f"cannot download the update's payload: {result.error or result.text.strip()}")
+    files.rename_durably(partial, destination)
+
+
+def _check_artifact() -> None:
+    """Let first-boot verify the artifact, mount its payload, and check the machine's requirements."""
+    result = run([paths.FIRST_BOOT, "check", "--media", activation.create_media()], seconds=1800, errors=True)
+    if result.code != 0:
+        last_message = " ".join(result.text.rpartition("first-boot: ")[2].split())
+        raise UpdateError(f"cannot prepare the update: {last_message or result.error}")
 
 
 def _import_images(payload: Path) -> None:
-    """Import images with new names, because the first updated control plane brings objects that need them."""
-    present = _images(Path(_LIST))
-    new = {name: archive for name, archive in _images(Path(f"{payload}/files{_LIST}")).items() if name not in present}
-    with _PINS.open("a") as file:
-        print(*new, file=file)
-    for archive in sorted({payload / "images" / name for name in new.values()}):
-        _check_room(Path("/var/lib/containerd"), _UNPACKED * archive.stat().st_size)
-        command = [*_CTR, "import", "--local", "--sync-fs", f"--label={_PINNED}=pinned", "-"]
-        imported = run(["sh", "-c", 'gzip -cdf "$0" | "$@"', str(archive), *command], seconds=3600, errors=True)
-        if imported.code != 0:
-            raise UpdateError(f"cannot import {archive.name}: {imported.text[-200:]}. See journalctl -u containerd")
+    """Import images with new names, because the first updated control plane creates objects that need them."""
+    installed = _listed_images(Path(paths.IMAGE_LIST))
+    listed = _listed_images(Path(f"{payload}/files{paths.IMAGE_LIST}"))
+    new_images = {reference: archive for reference, archive in listed.items() if reference not in installed}
+    with Path(paths.UPDATE_PINNED_IMAGES).open("a") as file:
+        file.write(" ".join(new_images) + "\n")
+    for name in sorted(set(new_images.values())):
+        _import_archive(payload / "images" / name)
 
 
-def _images(listing: Path) -> dict[str, str]:
-    """Return reference -> name of the archive, from a payload's list. Machines without a kubelet have none."""
-    lines = listing.read_text().splitlines() if listing.exists() else []
+def _import_archive(archive: Path) -> None:
+    _check_free_space(Path("/var/lib/containerd"), _UNPACK_FACTOR * archive.stat().st_size)
+    log.info("importing the update's image archive %s into containerd", archive.name)
+    command = [*_CTR_IMAGES, "import", "--local", "--sync-fs", f"--label={_PINNED_LABEL}=pinned", "-"]
+    result = run(["sh", "-c", 'gzip -cdf "$0" | "$@"', str(archive), *command], seconds=3600, errors=True)
+    if result.code != 0:
+        raise UpdateError(
+            f"cannot import the image archive {archive.name} into containerd: {result.text[-200:]}",
+            "Read the log on that machine: journalctl -u containerd",
+        )
+
+
+def _listed_images(image_list: Path) -> dict[str, str]:
+    """Return reference -> name of the archive, from a payload's list. Machines without a kubelet have no list."""
+    lines = image_list.read_text().splitlines() if image_list.exists() else []
     return {reference: archive for _, archive, reference in map(str.split, lines)}
 
 
-def _check_room(folder: Path, size: int) -> None:
-    if (missing := size + _RESERVE - shutil.disk_usage(folder).free) > 0:
-        raise UpdateError(f"not enough space: {folder} needs {(missing >> 20) + 1} MiB more. Free some space")
+def _check_free_space(folder: Path, size: int) -> None:
+    missing_bytes = size + _RESERVE_BYTES - shutil.disk_usage(folder).free
+    if missing_bytes > 0:
+        raise UpdateError(
+            f"cannot prepare the update: not enough disk space in {folder}",
+            f"Free at least {(missing_bytes >> 20) + 1} MiB on that machine",
+        )

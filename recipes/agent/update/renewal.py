@@ -1,16 +1,16 @@
-"""Exchange what the old shared keys have signed on this node: the kubelet's certificates and the pods' tokens."""
+"""Renew the credentials that the old shared keys have signed on this node: kubelet certificates and pod tokens."""
 
 from __future__ import annotations
 
 import base64
 import json
+import logging
 import time
 from collections.abc import Collection
 from datetime import UTC, datetime
 from pathlib import Path
 
-from ..host import identity, systemd
-from ..host.files import fsync, set_link
+from ..host import files, identity, systemd
 from ..host.system import System, run
 from ..kube.as_node import connect_as_node
 from ..kube.client import ApiError
@@ -19,80 +19,103 @@ from ..protocol.daemons import NETWORK_POLICIES
 from ..protocol.errors import UpdateError
 from ..protocol.types import Json
 
-_REQUESTS = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
-_CLIENTS = {"kubelet.service", "kube-proxy.service", "flanneld.service", NETWORK_POLICIES}
+log = logging.getLogger(__name__)
+
+_CSRS = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
+_CSR_REMEDY = "To see whether the request was approved, run: kubectl get csr"
+# The units that authenticate with the kubelet's client certificate
+_CLIENT_UNITS = {"kubelet.service", "kube-proxy.service", "flanneld.service", NETWORK_POLICIES}
 
 
-def renew(system: System, pods: Collection[str], seconds: int) -> None:
-    """Renew the credentials. Containers keep running.
+def renew(system: System, pod_uids: Collection[str], timeout: int) -> None:
+    """Renew the kubelet's certificates and the pods' service account tokens. Containers keep running.
 
-    pods: UIDs of the pods that have to get new tokens
+    Args:
+        system: This machine.
+        pod_uids: The pods that have to get new tokens.
+        timeout: Seconds for the whole renewal.
 
-    Raises UpdateError if that takes longer than the seconds, and OSError.
+    Raises:
+        UpdateError: The renewal takes longer than the timeout.
+        OSError: The machine's disk fails.
     """
-    end = time.monotonic() + seconds
-    pem = _new_client_certificate(system, end)
-    file = Path(paths.KUBELET_PKI, f"kubelet-client-{datetime.now(UTC):%Y-%m-%d-%H-%M-%S}.pem")
-    file.touch(0o600)
-    file.write_bytes(pem)
-    fsync(file)
-    set_link(Path(paths.KUBELET_CERTIFICATE), str(file))
+    deadline = time.monotonic() + timeout
+    _install_client_certificate(_request_client_certificate(system, deadline))
     # A kubelet that starts requests a serving certificate if it has none, and new tokens for all pods.
-    for serving in file.parent.glob("kubelet-server-*.pem"):
-        serving.unlink()
-    old_tokens = _tokens(system, pods)
-    run(["systemctl", "restart", *_CLIENTS.intersection(systemd.names(system))], seconds=seconds)
+    for serving_certificate in Path(paths.KUBELET_PKI).glob("kubelet-server-*.pem"):
+        serving_certificate.unlink()
+    old_tokens = _token_folders(system, pod_uids)
+    log.info("the kubelet has a new client certificate; restarting the services that use the certificate")
+    run(["systemctl", "restart", *_CLIENT_UNITS.intersection(systemd.names(system))], seconds=timeout)
     while not system.exists(paths.KUBELET_SERVING_CERTIFICATE):
-        _pause(end, "the kubelet has got no serving certificate. See: kubectl get csr")
-    while old_tokens & _tokens(system, pods):
-        _pause(end, "the kubelet has not replaced the tokens of its pods. See: journalctl -u kubelet")
+        _sleep_or_fail(deadline, "cannot renew the kubelet's serving certificate: none was issued in time", _CSR_REMEDY)
+    while old_tokens & _token_folders(system, pod_uids):
+        _sleep_or_fail(
+            deadline,
+            "cannot renew the pods' service account tokens: the kubelet has not replaced the tokens in time",
+            "Read the log on that machine: journalctl -u kubelet",
+        )
 
 
-def _new_client_certificate(system: System, end: float) -> bytes:
-    """Request a certificate with the present one, as the kubelet does. Return it with its new key, PEM."""
+def _request_client_certificate(system: System, deadline: float) -> bytes:
+    """Request a certificate with the present certificate, as the kubelet does. Return it with its new key, as PEM."""
     key = _openssl("genpkey", "-algorithm", "EC", "-pkeyopt", "ec_paramgen_curve:P-256")
     subject = f"/O=system:nodes/CN=system:node:{identity.identity(system).node}"
-    pem = _openssl("req", "-new", "-config", "/dev/null", "-key", "/dev/stdin", "-subj", subject, data=key)
+    request = _openssl("req", "-new", "-config", "/dev/null", "-key", "/dev/stdin", "-subj", subject, data=key)
     spec = {
-        "request": base64.b64encode(pem).decode(),
+        "request": base64.b64encode(request).decode(),
         "signerName": "kubernetes.io/kube-apiserver-client-kubelet",
         "usages": ["digital signature", "client auth"],
     }
-    request: Json = {"metadata": {"generateName": "csr-"}, "spec": spec}
-    while not (issued := request.get("status", {}).get("certificate")):
+    csr: Json = {"metadata": {"generateName": "csr-"}, "spec": spec}
+    while not csr.get("status", {}).get("certificate"):
         try:
-            request = _submit_or_read(system, request)
-            reason = "See: kubectl get csr"
+            csr = _submit_or_read(system, csr)
+            reason = "none was issued in time"
         except (OSError, ApiError) as error:
             reason = str(error)
-        _pause(end, f"the kubelet has got no new certificate. {reason}")
-    return base64.b64decode(issued) + key
+        _sleep_or_fail(deadline, f"cannot renew the kubelet's client certificate: {reason}", _CSR_REMEDY)
+    return base64.b64decode(csr["status"]["certificate"]) + key
 
 
-def _submit_or_read(system: System, request: Json) -> Json:
+def _install_client_certificate(pem: bytes) -> None:
+    """Store a certificate as the kubelet does: in a file with the time in its name, and a link to that file."""
+    link = Path(paths.KUBELET_CERTIFICATE)
+    file = link.with_name(f"kubelet-client-{datetime.now(UTC):%Y-%m-%d-%H-%M-%S}.pem")
+    files.write_atomic(file, pem, mode=0o600)
+    files.set_link(link, str(file))
+
+
+def _submit_or_read(system: System, csr: Json) -> Json:
+    """Create the CertificateSigningRequest if it has no name yet. Return its current state."""
     with connect_as_node(system, 15) as connection:
-        if name := request["metadata"].get("name"):
-            answer = connection.exchange("GET", f"{_REQUESTS}/{name}")
+        if name := csr["metadata"].get("name"):
+            response = connection.exchange("GET", f"{_CSRS}/{name}")
         else:
-            body = json.dumps(request).encode()
-            answer = connection.exchange("POST", _REQUESTS, body, {"Content-Type": "application/json"})
-    return dict(json.loads(answer.checked()))
+            response = connection.exchange(
+                "POST", _CSRS, json.dumps(csr).encode(), {"Content-Type": "application/json"}
+            )
+    return dict(json.loads(response.checked()))
 
 
-def _tokens(system: System, pods: Collection[str]) -> set[Path]:
+def _token_folders(system: System, pod_uids: Collection[str]) -> set[Path]:
     """Return the folders with the pods' tokens. The kubelet writes each new token into a new folder."""
-    patterns = [f"var/lib/kubelet/pods/{uid}/volumes/*~projected/kube-api-access-*/..data" for uid in pods]
+    patterns = [f"var/lib/kubelet/pods/{uid}/volumes/*~projected/kube-api-access-*/..data" for uid in pod_uids]
     return {system.path(link).resolve() for pattern in patterns for link in system.glob(pattern)}
 
 
 def _openssl(*arguments: str, data: bytes = b"") -> bytes:
-    done = run(["openssl", *arguments], data=data)
-    if done.code != 0:
-        raise UpdateError(f"openssl {arguments[0]} has failed. Check it on that machine: openssl version")
-    return done.text.encode()
+    result = run(["openssl", *arguments], data=data)
+    if result.code != 0:
+        raise UpdateError(
+            f"cannot create a certificate request for the kubelet: `openssl {arguments[0]}` has failed",
+            "Check that OpenSSL works on that machine: openssl version",
+        )
+    return result.text.encode()
 
 
-def _pause(end: float, problem: str) -> None:
-    if time.monotonic() > end:
-        raise UpdateError(problem)
+def _sleep_or_fail(deadline: float, problem: str, remedy: str) -> None:
+    """Sleep for a second, or raise UpdateError if the monotonic deadline has passed."""
+    if time.monotonic() > deadline:
+        raise UpdateError(problem, remedy)
     time.sleep(1)

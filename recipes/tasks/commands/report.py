@@ -80,7 +80,7 @@ def update(build: Build) -> str:
     return (
         f"\nWrote the update bundle {_short(iso)} ({_size(iso)}), and the same as {tar.name}.\n"
         "Its secrets are encrypted.\n"
-        "Next, on any one control plane: sudo nodebake update FILE-or-DEVICE\n"
+        "Next, on any one control plane: sudo nodebake update BUNDLE\n"
         f"The ISOs in {_short(build.paths.seeds)} are new too. Use them for machines that you install after the update."
     )
 
@@ -128,7 +128,7 @@ def rekeyed(build: Build, owners: Sequence[str], before: store.Secrets) -> str:
         rows.append((kind, certificates, "-", "-"))
     steps = [
         "Run doit update, or doit if the cluster is not installed yet",
-        "On any one control plane: sudo nodebake update FILE",
+        "On any one control plane: sudo nodebake update BUNDLE",
     ]
     if changes:
         changes.append("ConfigMap nodebake-inventory: gets the next generation")

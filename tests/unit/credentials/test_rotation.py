@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.protocol.rotation import CA, KINDS, SERVICE_ACCOUNT, UNFINISHED
+from recipes.agent.protocol.rotation import CA, KINDS, SERVICE_ACCOUNT, UnfinishedRotationError
 from recipes.credentials import certificates, rotation, store
 from recipes.credentials.profiles import ETCD_PKI, PKI
 from tests.support import samples
@@ -78,7 +78,7 @@ def test_only_the_named_keys_change(rounds: list[store.Secrets]) -> None:
 def test_a_control_plane_takes_only_its_round_and_the_next(rounds: list[store.Secrets]) -> None:
     installed = rounds[4].keys
     assert [secrets.keys.number for secrets in rounds if not secrets.keys.refusal(installed)] == [4, 5]
-    assert rounds[6].keys.refusal(installed) == UNFINISHED
+    assert isinstance(rounds[6].keys.refusal(installed), UnfinishedRotationError)
     assert "secret store" in str(installed._replace(rotations=["another", "copy"]).refusal(installed))
 
 

@@ -37,7 +37,7 @@ rules:
         resources: [events]
       - group: coordination.k8s.io
         resources: [leases]
-  # Control planes read the orders of the last update every few seconds.
+  # Control planes read the state of the last rollout every few seconds.
   - level: None
     users: [nodebake:update]
     verbs: [get]

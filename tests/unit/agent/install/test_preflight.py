@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from recipes.agent.install import preflight as checks
-from recipes.agent.protocol import paths, rotation
+from recipes.agent.protocol import paths
 from recipes.agent.protocol.errors import InstallError
 from recipes.agent.protocol.exit_codes import FIRST_BOOT_REASONS
 from tests.support.machine import WANTS, Machine
@@ -106,10 +106,10 @@ def test_checks_depend_on_what_the_machine_runs(machine: Machine) -> None:
 
 
 def test_a_control_plane_skips_no_round_of_a_key_rotation(machine: Machine) -> None:
-    artifact = machine.artifact("a", {**ETCD, rotation.FILE: '{"rotations": ["first"]}'})
+    artifact = machine.artifact("a", {**ETCD, paths.KEY_STATE: '{"rotations": ["first"]}'})
     for accepted in ("damaged", '{"rotations": ["first"], "step": "use"}'):
-        machine.write(rotation.FILE, accepted)
+        machine.write(paths.KEY_STATE, accepted)
         checks.check(machine.system, artifact, is_new=False)
-    machine.write(rotation.FILE, "{}")
+    machine.write(paths.KEY_STATE, "{}")
     with pytest.raises(InstallError, match="another round"):
         checks.check(machine.system, artifact, is_new=False)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import pytest
 
 from recipes.agent.protocol import versions
+from recipes.agent.protocol.errors import UpdateError
 from recipes.agent.update import preflight
 
 OLD = {"kubernetes": "v1.36.8", "etcd": "v3.6.5", "runc": "v1.5.1", "dnsDomain": "cluster.local"}
@@ -17,24 +20,24 @@ OLD = {"kubernetes": "v1.36.8", "etcd": "v3.6.5", "runc": "v1.5.1", "dnsDomain":
         ("control-plane", {"kubernetes": "v1.37.0"}, "", True),
         ("control-plane", {"kubernetes": "v1.38.0"}, "one update for each minor version", True),
         ("control-plane", {"kubernetes": "v2.36.0"}, "one update for each minor version", True),
-        ("control-plane", {"kubernetes": "v1.35.9"}, "kubernetes cannot go from v1.36.8 to v1.35.9", True),
-        ("etcd", {"etcd": "v3.8.0", "runc": "v1.5.2"}, "etcd cannot go from v3.6.5 to v3.8.0", False),
+        ("control-plane", {"kubernetes": "v1.35.9"}, "cannot update kubernetes from v1.36.8 to v1.35.9", True),
+        ("etcd", {"etcd": "v3.8.0", "runc": "v1.5.2"}, "cannot update etcd from v3.6.5 to v3.8.0", False),
         ("worker", {"kubernetes": "v1.39.0"}, "", True),
         ("worker", {"runc": "v1.5.2"}, "", True),
-        ("worker", {"dnsDomain": "other"}, "dnsDomain cannot change from cluster.local to other", False),
+        ("worker", {"dnsDomain": "other"}, "cannot change dnsDomain from cluster.local to other", False),
     ],
 )
 def test_rules(role: str, change: dict[str, str], refusal: str, drains: bool) -> None:
-    reason = versions.refusal(role, OLD, OLD | change)
-    assert refusal in (reason or "") and bool(reason) == bool(refusal)
+    with pytest.raises(UpdateError, match=refusal) if refusal else nullcontext():
+        versions.check_change(role, OLD, OLD | change)
     assert versions.needs_drain(role, OLD, OLD | change) == drains
 
 
 def test_there_is_a_way_back_while_the_old_version_is_emulated() -> None:
     newer = OLD | {"kubernetes": "v1.37.1"}
-    assert not versions.is_final("control-plane", OLD, newer, is_emulating=True)
-    assert versions.is_final("control-plane", OLD, newer, is_emulating=False)
-    assert versions.is_final("control-plane", OLD, newer | {"etcd": "v3.7.0"}, is_emulating=True)
+    assert not versions.is_irreversible("control-plane", OLD, newer, is_emulating=True)
+    assert versions.is_irreversible("control-plane", OLD, newer, is_emulating=False)
+    assert versions.is_irreversible("control-plane", OLD, newer | {"etcd": "v3.7.0"}, is_emulating=True)
 
 
 def test_only_apis_that_the_new_version_lacks_are_named() -> None:

@@ -1,0 +1,57 @@
+"""Describe what an update will do, before the operator confirms it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from ..protocol import versions
+from ..protocol.manifest import Manifest
+from ..protocol.rollout import MachineReport, Phase
+from .scheduler import abbreviate
+
+
+def describe(
+    rounds: Sequence[Manifest], reports: Mapping[str, MachineReport], batch_percent: int, warnings: Sequence[str]
+) -> list[str]:
+    """Return the lines of the plan.
+
+    Args:
+        rounds: The manifests of the rounds that the cluster has still to go through.
+        reports: Machine name -> report, after the machines have prepared the first round.
+        batch_percent: Percentage of the workers that activate the update at the same time.
+        warnings: The warnings of the preflight checks.
+    """
+    lines = _key_rotation(rounds)
+    lines += _version_changes(rounds[0])
+    lines += _machine_groups(rounds[0], reports, batch_percent)
+    lines += [f"warning: {warning}" for warning in warnings]
+    return lines
+
+
+def _key_rotation(rounds: Sequence[Manifest]) -> list[str]:
+    kinds = dict.fromkeys(kind for manifest in rounds[:-1] for kind in manifest.keys.kinds)
+    if not kinds:
+        return []
+    return [f"new keys: {', '.join(kinds)}. The key rotation takes {len(rounds)} rounds. Plan of the first round:"]
+
+
+def _version_changes(manifest: Manifest) -> list[str]:
+    old = versions.installed()
+    new = manifest.versions
+    return [f"{name}: {old[name]} -> {new[name]}" for name in versions.COMPONENTS if old[name] != new[name]]
+
+
+def _machine_groups(manifest: Manifest, reports: Mapping[str, MachineReport], batch_percent: int) -> list[str]:
+    def in_phase(*phases: Phase) -> list[str]:
+        return [name for name, report in reports.items() if report.phase in phases]
+
+    changing = in_phase("ready", "emulating", "stale")
+    workers = [name for name in changing if manifest.machines[name].role == "worker"]
+    groups = {
+        "updated one at a time": [name for name in changing if manifest.machines[name].role != "worker"],
+        f"workers, updated as one canary and then in batches of {batch_percent}%": workers,
+        "drained before their update": [name for name in changing if reports[name].needs_drain],
+        "offline, will be updated when they come back": in_phase("offline", "lost"),
+        "unchanged": in_phase("done", "skipped"),
+    }
+    return [f"{label}: {abbreviate(names)}" for label, names in groups.items() if names]
