@@ -34,8 +34,9 @@ _RECIPIENT_REMEDY = "give age1..., or a file with one recipient per line: age1..
 class Key:
     """The key of an encrypted store.
 
-    file: contains age identities, an OpenSSH private key, or a passphrase in its first line. If None, the user is asked
-    for a passphrase on the terminal, once.
+    Args:
+        file: A file with age identities, an OpenSSH private key, or a passphrase in its first line. If None, the user
+            is asked for a passphrase on the terminal, once.
     """
 
     def __init__(self, file: Path | None = None) -> None:
@@ -49,7 +50,15 @@ class Key:
         return self._file is None
 
     def decrypt(self, data: bytes, where: Path) -> bytes:
-        """Decrypt the data. Raises BakeError if the key does not match. The error does not reveal the key."""
+        """Decrypt data in the age format.
+
+        Args:
+            data: The encrypted bytes.
+            where: The file that the data comes from, for prompts and errors.
+
+        Raises:
+            BakeError: The key does not match. The error does not reveal the key.
+        """
         for_passphrase = data[:40].split(b"\n", 1)[-1].startswith(b"-> scrypt ")
         try:
             if for_passphrase:
@@ -64,9 +73,14 @@ class Key:
         )
 
     def passphrase(self, where: Path, *, new: bool = False) -> str:
-        """Return the passphrase. Raises BakeError if it is empty.
+        """Return the passphrase, from the key file or from the terminal.
 
-        new: whether the user must type the passphrase twice.
+        Args:
+            where: The encrypted file, for prompts and errors.
+            new: Whether the user must type the passphrase twice.
+
+        Raises:
+            BakeError: The passphrase is empty, or cannot be read.
         """
         if self._passphrase is None:
             if self._file is None:
@@ -81,7 +95,8 @@ class Key:
     def recipients(self) -> list[str]:
         """Return the recipients of the identities in the file. Return none for a passphrase, or without a file.
 
-        Raises BakeError for an SSH key, whose recipient is in its .pub file.
+        Raises:
+            BakeError: The file is an SSH private key, whose recipient is in its .pub file.
         """
         if self._file is None or not _is_identity(self._content(self._file)):
             return []
@@ -166,7 +181,12 @@ class PlainFiles:
         self.directory = directory
 
     def read(self, name: str) -> bytes:
-        """Read a file. Raises FileNotFoundError, or BakeError if other users may read the file."""
+        """Return the content of a file of the store.
+
+        Raises:
+            FileNotFoundError: The file does not exist.
+            BakeError: Other users may read the file.
+        """
         path = self.directory / name
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
         with os.fdopen(descriptor, "rb") as stream:
@@ -220,7 +240,10 @@ class EncryptedFiles(PlainFiles):
     def __init__(self, directory: Path, key: Key, files: dict[str, bytes] | None = None) -> None:
         """Decrypt the existing file, or prepare a new one.
 
-        files: name -> content, for a new encrypted file. If None, the existing file is read.
+        Args:
+            directory: The store's directory.
+            key: Decrypts the existing file, and provides the passphrase for encrypting.
+            files: Name -> content, for a new encrypted file. If None, the existing file is read.
         """
         super().__init__(directory)
         self._key = key
@@ -265,7 +288,8 @@ class EncryptedFiles(PlainFiles):
 def prepare(directory: Path) -> None:
     """Create the store's directory if it does not exist.
 
-    Raises BakeError if the path is not a directory, or if another user owns the directory or has any permission for it.
+    Raises:
+        BakeError: The path is not a directory, or another user owns the directory or has any permission for it.
     """
     if not directory.exists():
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -279,7 +303,8 @@ def prepare(directory: Path) -> None:
 def open_files(directory: Path, key: Key) -> PlainFiles:
     """Return the store's files, and remove plain files that an interrupted encrypt() or decrypt() left behind.
 
-    Raises BakeError if a plain file differs from its copy in the encrypted file.
+    Raises:
+        BakeError: A plain file differs from its copy in the encrypted file.
     """
     plain = PlainFiles(directory)
     if not plain.exists(ENCRYPTED):
@@ -300,12 +325,16 @@ def open_files(directory: Path, key: Key) -> PlainFiles:
 def encrypt(directory: Path, key: Key, recipients: Sequence[str]) -> None:
     """Encrypt the store. An empty store can be encrypted, and an encrypted store can be encrypted again.
 
-    key: decrypts the store if it is encrypted. If there are no recipients, the key's identities or passphrase encrypt
-    it. The user is then asked for a new passphrase, unless the key is a file.
-    recipients: age recipients (age1...), or files with age recipients and SSH public keys, one per line.
+    The plain files are removed after the encrypted file has been synced to disk.
 
-    The plain files are removed after the encrypted file has been synced to disk. Raises BakeError if the store, the key
-    or a recipient cannot be used.
+    Args:
+        directory: The store's directory.
+        key: Decrypts the store if it is encrypted. If there are no recipients, the key's identities or passphrase
+            encrypt the store. The user is then asked for a new passphrase, unless the key is a file.
+        recipients: age recipients (age1...), or files with age recipients and SSH public keys, one per line.
+
+    Raises:
+        BakeError: The store, the key or a recipient cannot be used.
     """
     prepare(directory)
     with locked(directory / ".lock"):
@@ -314,7 +343,9 @@ def encrypt(directory: Path, key: Key, recipients: Sequence[str]) -> None:
         lines = [line for argument in recipients for line in _parse_recipients(argument)]
         if isinstance(files, EncryptedFiles) and key.is_typed:
             key = Key()  # forget the old passphrase, so that the user is asked for a new one
-        if lines or (lines := key.recipients()):
+        if not lines:
+            lines = key.recipients()
+        if lines:
             contents[_RECIPIENTS] = "".join(f"{line}\n" for line in lines).encode()
         else:
             key.passphrase(directory / ENCRYPTED, new=True)
@@ -324,7 +355,11 @@ def encrypt(directory: Path, key: Key, recipients: Sequence[str]) -> None:
 
 
 def decrypt(directory: Path, key: Key) -> None:
-    """Replace the encrypted file with plain files. Raises BakeError if the store is not encrypted."""
+    """Replace the encrypted file with plain files.
+
+    Raises:
+        BakeError: The store is not encrypted, or the key does not match.
+    """
     prepare(directory)
     with locked(directory / ".lock"):
         files = open_files(directory, key)

@@ -22,10 +22,13 @@ class Credential:
 def kubeconfig(servers: Mapping[str, str], *, authority: bytes, credential: Credential) -> bytes:
     """Return a kubeconfig with a context for each server. The first context is the current one.
 
-    servers: context name -> https URL, at least one.
-    authority: the CA's certificate, PEM.
+    Args:
+        servers: Context name -> https URL. There must be at least one.
+        authority: The CA's certificate in PEM.
+        credential: The user of all contexts.
 
-    Raises ValueError if a name, URL or token contains a control character.
+    Raises:
+        ValueError: A name, URL or token contains a control character.
     """
     # A YAML library would take milliseconds for each kubeconfig, and a large cluster has thousands.
     ca = _base64(authority)

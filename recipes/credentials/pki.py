@@ -36,7 +36,15 @@ PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """The subject of a certificate, and its uses. sans: DNS names and IPv4 addresses as text."""
+    """The subject of a certificate, and its uses.
+
+    Attributes:
+        common_name: The CN. Kubernetes takes it as the user name.
+        organization: The O. Kubernetes takes it as the user's group.
+        server: Whether the certificate may authenticate a TLS server.
+        client: Whether the certificate may authenticate a TLS client.
+        sans: Subject alternative names: DNS names, and IPv4 addresses as text.
+    """
 
     common_name: str
     organization: str | None = None
@@ -60,7 +68,12 @@ def new_key(key_type: KeyType) -> bytes:
 
 @lru_cache(maxsize=256)
 def load_key(pem: bytes) -> PrivateKey:
-    """Parse a private key in PEM. Raises ValueError or TypeError if it is invalid, or neither ECDSA nor RSA."""
+    """Parse a private key in PEM.
+
+    Raises:
+        ValueError: The key is invalid.
+        TypeError: The key is encrypted, or neither ECDSA nor RSA.
+    """
     # The slow consistency check of RSA keys is not needed: the store compares every key file with its digest.
     key = load_pem_private_key(pem, password=None, unsafe_skip_rsa_key_validation=True)
     if not isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
@@ -100,8 +113,15 @@ def authority(
 ) -> bytes:
     """Return a CA certificate in PEM.
 
-    signs_successor: the CA may sign another CA. Otherwise it may sign only leaf certificates.
-    predecessor: the CA that signs the certificate ("new with old" in RFC 4210, section 4.4). None means self-signed.
+    Args:
+        subject: The CA's name.
+        key_pem: The CA's private key.
+        start: When the certificate becomes valid.
+        end: When the certificate expires.
+        serial_seed: The secret that serial numbers are derived from, 32 bytes.
+        signs_successor: Whether the CA may sign another CA. Otherwise it may sign only leaf certificates.
+        predecessor: The CA that signs the certificate ("new with old" in RFC 4210, section 4.4). None means
+            self-signed.
     """
     key = load_key(key_pem)
     signer = load_key(predecessor.key_pem) if predecessor else key
@@ -126,10 +146,11 @@ def leaf(
     key = load_key(key_pem)
     issuer_key = load_key(issuer.key_pem)
     issuer_certificate = load_certificate(issuer.cert_pem)
-    purposes = [
-        *([ExtendedKeyUsageOID.SERVER_AUTH] if subject.server else []),
-        *([ExtendedKeyUsageOID.CLIENT_AUTH] if subject.client else []),
-    ]
+    purposes = []
+    if subject.server:
+        purposes.append(ExtendedKeyUsageOID.SERVER_AUTH)
+    if subject.client:
+        purposes.append(ExtendedKeyUsageOID.CLIENT_AUTH)
     issuer_identifier = issuer_certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
     builder = (
         _builder(subject, key, start, min(end, issuer_certificate.not_valid_after_utc))
@@ -200,7 +221,8 @@ def _usage(*, signs_certificates: bool = False, enciphers_keys: bool = False) ->
 def sign(key_pem: bytes, data: bytes) -> bytes:
     """Return a deterministic ECDSA signature (RFC 6979) with SHA-256, in DER.
 
-    Raises TypeError if the key is not an elliptic curve key.
+    Raises:
+        TypeError: The key is not an elliptic curve key.
     """
     key = load_key(key_pem)
     if not isinstance(key, ec.EllipticCurvePrivateKey):
@@ -211,7 +233,8 @@ def sign(key_pem: bytes, data: bytes) -> bytes:
 def is_valid_signature(public_pem: bytes, signature: bytes, data: bytes) -> bool:
     """Return whether a signature by sign() is valid for this public key and data.
 
-    Raises TypeError if the key is not an elliptic curve key.
+    Raises:
+        TypeError: The key is not an elliptic curve key.
     """
     key = load_pem_public_key(public_pem)
     if not isinstance(key, ec.EllipticCurvePublicKey):

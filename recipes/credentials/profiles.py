@@ -64,9 +64,12 @@ class KeyPair:
 class AuthoritySpec:
     """One CA.
 
-    certificates: (path, kinds of machines that have the CA's certificate there).
-    key: path of the private key on control planes, where the controller-manager signs with it. None if the key stays on
-    the build host.
+    Attributes:
+        name: The CA's name in the secret store.
+        signs: What the CA signs, for the documentation.
+        certificates: Pairs of a path and the kinds of machines that have the CA's certificate at this path.
+        key: Path of the private key on control planes, where the controller-manager signs with it. None if the key
+            stays on the build host.
     """
 
     name: Authority
@@ -81,7 +84,12 @@ class AuthoritySpec:
 
 @dataclass(frozen=True, slots=True)
 class Sans:
-    """Subject alternative names. text: for the documentation. names: returns DNS names and IPv4 addresses as text."""
+    """The subject alternative names of one kind of certificate.
+
+    Attributes:
+        text: A description for the documentation.
+        names: Returns the DNS names and IPv4 addresses of one machine, as text.
+    """
 
     text: str
     names: Callable[[Cluster, Node], tuple[str, ...]]
@@ -308,11 +316,17 @@ def _profiles(role: Role, runs_etcd: bool) -> tuple[CertificateSpec, ...]:
 
 
 def leaf_end(cluster: Cluster, owner: str, spec: CertificateSpec, generated: datetime) -> datetime:
-    """Return the time when a leaf certificate expires (UTC). owner: as in leaf_owners().
+    """Return the time when a leaf certificate expires (UTC).
 
     The certificates of different control planes expire on different days, by default 17 days apart. The same is true
     for separate etcd members. The certificates of one machine expire an hour apart. So the first certificate that
     nobody renewed stops one machine, and not the cluster.
+
+    Args:
+        cluster: Provides the lifetime and the order of the machines.
+        owner: A machine's name, or a result of admin_owner().
+        spec: The kind of certificate.
+        generated: When the owner's keys were generated (UTC).
     """
     groups = [[node.name for node in group] for group in (cluster.control_planes, cluster.etcd_members)]
     number = next((names.index(owner) for names in groups if owner in names), 0)
@@ -325,9 +339,14 @@ def expiries(
 ) -> list[tuple[str, datetime]]:
     """Return the names of certificates and the times when they expire (UTC), in the table's order.
 
-    node: the machine whose certificates are listed. If None, the list has every CA and an administrator's certificate.
-
     A leaf certificate never expires later than its CA.
+
+    Args:
+        cluster: Provides the lifetime and the order of the machines.
+        node: The machine whose certificates are listed. If None, the list has every CA and an administrator's
+            certificate.
+        generated: When the keys of the leaf certificates were generated (UTC).
+        authorities_end: When the CA certificates expire (UTC).
     """
     authorities = [
         (authority.common_name, authorities_end)

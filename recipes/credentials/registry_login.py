@@ -9,7 +9,10 @@ from recipes.util.errors import BakeError
 def credentials(registry: Registry) -> tuple[str, str] | None:
     """Return the user and password for a registry, or None if the cluster file has none.
 
-    The password is the first line of its file. Raises BakeError if the file cannot be read or the line is empty.
+    The password is the first line of its file.
+
+    Raises:
+        BakeError: The file cannot be read, or its first line is empty.
     """
     if registry.username is None or registry.password_file is None:
         return None

@@ -36,7 +36,11 @@ def rounds(secrets: Secrets) -> list[Secrets]:
 
 
 def in_round(secrets: Secrets, number: int) -> Secrets:
-    """Return the secrets in one round of the last rotation, or before it (0). Raises BakeError if there was none."""
+    """Return the secrets in one round (1 to 3) of the last rotation, or before the rotation (0).
+
+    Raises:
+        BakeError: The cluster's keys were never rotated.
+    """
     if secrets.previous is None:
         raise BakeError("cannot build for a round: the cluster's keys were never replaced", remedy="leave out round=")
     return rounds(secrets)[secrets.previous.keys.number + number]

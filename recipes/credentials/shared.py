@@ -22,12 +22,28 @@ def first(cluster: Cluster, now: datetime) -> dict[str, bytes]:
 
 
 def generate(cluster: Cluster, kinds: Collection[str], present: Mapping[str, bytes], now: datetime) -> dict[str, bytes]:
-    """Return new keys of these kinds. Raises BakeError if the CA among the present files cannot be replaced."""
-    return {
-        **(_authorities(cluster, present, now) if CA in kinds else {}),
-        **(_pair("service-account", cluster.key_type) if SERVICE_ACCOUNT in kinds else {}),
-        **({"encryption.key": _random_line()} if ENCRYPTION in kinds else {}),
-    }
+    """Generate new shared keys.
+
+    Args:
+        cluster: Provides the key type and the lifetime of CAs.
+        kinds: The keys to generate, from keys.KINDS.
+        present: The files that the store has: path -> content.
+        now: When the lifetime of new CAs begins (UTC).
+
+    Returns:
+        The new files of the store: path -> content.
+
+    Raises:
+        BakeError: The present CA cannot sign a successor.
+    """
+    files: dict[str, bytes] = {}
+    if CA in kinds:
+        files |= _authorities(cluster, present, now)
+    if SERVICE_ACCOUNT in kinds:
+        files |= _pair("service-account", cluster.key_type)
+    if ENCRYPTION in kinds:
+        files["encryption.key"] = _random_line()
+    return files
 
 
 def _authorities(cluster: Cluster, present: Mapping[str, bytes], now: datetime) -> dict[str, bytes]:

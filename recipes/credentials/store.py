@@ -135,7 +135,7 @@ class Secrets:
     later: Mapping[str, Life]  # owners whose secrets were generated after the cluster's first ones, or replaced
 
     def life(self, owner: str) -> Life:
-        """Return the times of an owner's secrets. owner: a machine's name, or a result of profiles.admin_owner()."""
+        """Return the times of an owner's secrets. An owner is a machine's name, or a result of admin_owner()."""
         return self.later.get(owner, self._first)
 
     def admin_user(self, name: str) -> str:
@@ -154,7 +154,14 @@ class Secrets:
 
 
 class _Rotation(TypedDict):
-    """One replacement of shared keys. endBefore: when the CAs from before it expire"""
+    """One replacement of shared keys.
+
+    Attributes:
+        id: Name of the folder below retired/ that has the replaced files.
+        kinds: The replaced keys, from keys.KINDS.
+        time: When the keys were replaced (ISO 8601).
+        endBefore: When the CAs from before the rotation expire (ISO 8601).
+    """
 
     id: str
     kinds: list[str]
@@ -204,16 +211,20 @@ def open(
 ) -> Secrets:
     """Return the cluster's secrets. Generate missing ones.
 
-    now: the time of generation, an aware datetime.
-    generate: whether to generate missing secrets. If False, they are missing in the mappings.
-    key: decrypts an encrypted store. If None, the user is asked for the passphrase of an encrypted store.
-    creating: called before the secrets of a new cluster are stored. It may raise BakeError to prevent that.
-
     Several processes may call this function at once, and each may be killed at any time.
 
-    Raises BakeError if the store is damaged, readable by other users, or belongs to another cluster. With
-    generate=True, also raises BakeError if certificates have expired, or if installBy has passed for a new cluster.
-    With generate=False, also raises BakeError if the store is empty.
+    Args:
+        directory: The store's directory.
+        cluster: The cluster that the store belongs to.
+        now: The time of generation, with a time zone.
+        generate: Whether to generate missing secrets. If False, they are missing in the mappings.
+        key: Decrypts an encrypted store. If None, the user is asked for the passphrase of an encrypted store.
+        creating: Called before the secrets of a new cluster are stored. It may raise BakeError to prevent that.
+
+    Raises:
+        BakeError: The store is damaged, readable by other users, or belongs to another cluster. With generate=True also
+            if certificates have expired, or if installBy has passed for a new cluster. With generate=False also if the
+            store is empty.
     """
     with _locked_files(directory, key, create=generate) as files:
         if generate and not (directory / ".gitignore").exists():
@@ -222,7 +233,11 @@ def open(
 
 
 def preview(directory: Path, cluster: Cluster, *, now: datetime, key: Key | None = None) -> Secrets:
-    """Return the secrets that a build would have. Missing ones are generated, but not stored. Raises BakeError."""
+    """Return the secrets that a build would have. Missing ones are generated, but not stored.
+
+    Raises:
+        BakeError: The store is empty, damaged, readable by other users, or belongs to another cluster.
+    """
     with _locked_files(directory, key, create=False) as files:
         if (stored := _read_all(files, cluster)) is None:
             raise _no_secrets(directory)
@@ -240,11 +255,18 @@ def rekey(
 ) -> Secrets:
     """Replace all secrets that belong to these owners alone: keys, bootstrap tokens and SSH host keys.
 
-    owners: names of machines, or results of profiles.admin_owner().
-    now: the start of the new certificates' lifetime and of the time to join.
-    kinds: shared keys that are replaced too, from keys.KINDS.
+    The change is atomic.
 
-    The change is atomic. Raises BakeError in the same cases as open().
+    Args:
+        directory: The store's directory.
+        cluster: The cluster that the store belongs to.
+        owners: Names of machines, or results of profiles.admin_owner().
+        now: The start of the new certificates' lifetime and of the time to join.
+        kinds: Shared keys that are replaced too, from keys.KINDS.
+        key: Decrypts an encrypted store. If None, the user is asked for the passphrase of an encrypted store.
+
+    Raises:
+        BakeError: The store cannot be used (see preview()), or its CAs have expired.
     """
     with _locked_files(directory, key, create=False) as files:
         return _rekey(files, cluster, owners, kinds, _whole_seconds(now))
@@ -254,7 +276,7 @@ def rekey(
 def _locked_files(directory: Path, key: Key | None, *, create: bool) -> Iterator[PlainFiles]:
     """Lock the store for this process, complete an interrupted change, and yield the store's files.
 
-    create: whether to create the directory if it does not exist.
+    The directory is created if it is missing and `create` is set.
     """
     if not create and not directory.exists():
         raise _no_secrets(directory)
@@ -276,8 +298,8 @@ def _no_secrets(directory: Path) -> BakeError:
     return BakeError("this cluster has no secrets yet", where=directory, remedy="run doit to build the cluster")
 
 
-def _whole_seconds(moment: datetime) -> datetime:
-    return moment.astimezone(UTC).replace(microsecond=0)
+def _whole_seconds(time: datetime) -> datetime:
+    return time.astimezone(UTC).replace(microsecond=0)
 
 
 def sign(cluster_secrets: Secrets, data: bytes) -> bytes:
@@ -301,7 +323,14 @@ def fingerprint_of(public_pem: bytes) -> str:
 
 @dataclass(frozen=True)
 class _Contents:
-    """The store's content. files: path in the store -> bytes."""
+    """The store's content.
+
+    Attributes:
+        record: The content of cluster.json.
+        files: Path in the store -> bytes.
+        tokens: Machine name -> bootstrap token.
+        ssh: Machine name -> SSH host key.
+    """
 
     record: _Record
     files: Mapping[str, bytes]
@@ -341,12 +370,10 @@ def _new_cluster(cluster: Cluster, now: datetime) -> _Contents:
 
 def _complete(cluster: Cluster, contents: _Contents, now: datetime) -> _Contents:
     """Add the secrets that owners lack. The lifetime of an owner without any secrets begins now."""
-    keys = {
-        name: _new_key(cluster)
-        for owner, spec in leaf_owners(cluster)
-        if (name := _key_file(owner, spec.name)) not in contents.files
-    }
-    identities = [_BACKUP, *(f"update/{owner}.key" for owner in {WORKERS, *map(update_owner, cluster.nodes)})]
+    key_files = [_key_file(owner, spec.name) for owner, spec in leaf_owners(cluster)]
+    keys = {name: _new_key(cluster) for name in key_files if name not in contents.files}
+    update_owners = {WORKERS, *map(update_owner, cluster.nodes)}
+    identities = [_BACKUP] + [f"update/{owner}.key" for owner in update_owners]
     age_keys = {name: _new_age_identity() for name in sorted(identities) if name not in contents.files}
     tokens = _generate_tokens(cluster, contents.tokens)
     old_owners = {*contents.tokens, *_owners_of(contents.files)}
@@ -529,10 +556,11 @@ def _generate_tokens(cluster: Cluster, existing: Mapping[str, Token]) -> dict[st
     for node in cluster.kubelets:
         if node.name in existing:
             continue
-        while (identity := _random_word(6)) in ids:
-            pass
-        ids.add(identity)
-        tokens[node.name] = Token(identity, _random_word(16))
+        token_id = _random_word(6)
+        while token_id in ids:
+            token_id = _random_word(6)
+        ids.add(token_id)
+        tokens[node.name] = Token(token_id, _random_word(16))
     return tokens
 
 
@@ -666,7 +694,10 @@ def _damaged(files: PlainFiles, name: str, problem: str) -> BakeError:
 def _commit(files: PlainFiles, before: _Contents | None, after: _Contents) -> None:
     """Write the new content to the store. The change is atomic, even if the process is killed.
 
-    before: the store's present content, or None if the store is empty.
+    Args:
+        files: The locked store.
+        before: The store's present content, or None if the store is empty.
+        after: The new content.
     """
     if after == before:
         return

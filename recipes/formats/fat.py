@@ -24,12 +24,14 @@ _DATE = (2000 - 1980) << 9 | 1 << 5 | 1  # 2000-01-01; each entry needs a valid 
 def image(files: Mapping[str, bytes], size: int, label: str, serial: int) -> bytes:
     """Return a file system image.
 
-    files: path -> content, such as "EFI/BOOT/GRUBX64.EFI"
-    size: bytes of the image; a multiple of 512, and at least LEAST
-    label: volume label, at most 11 characters
-    serial: volume serial number, 32 bits
+    Args:
+        files: Path -> content. A path looks like "EFI/BOOT/GRUBX64.EFI".
+        size: Bytes of the image: a multiple of 512, and at least LEAST.
+        label: The volume label, at most 11 characters.
+        serial: The volume serial number, 32 bits.
 
-    Raises ValueError if a name is not a short one.
+    Raises:
+        ValueError: A name is not a short file name (8.3).
     """
     total = size // SECTOR
     # A file allocation table has 4 bytes for each cluster. It may be slightly longer than necessary.
@@ -45,8 +47,8 @@ def image(files: Mapping[str, bytes], size: int, label: str, serial: int) -> byt
             return 0
         begin = len(table)
         table.extend([*range(begin + 1, begin + count), _END])
-        at = (first + begin - 2) * SECTOR
-        data[at : at + len(content)] = content
+        offset = (first + begin - 2) * SECTOR
+        data[offset : offset + len(content)] = content
         return begin
 
     def folder(path: str, parent: int) -> int:
@@ -54,21 +56,23 @@ def image(files: Mapping[str, bytes], size: int, label: str, serial: int) -> byt
 
         The folder takes its clusters before its content does, so that the root folder begins at cluster 2.
 
-        path: "" for the root folder, else a path that ends with "/"
-        parent: first cluster of the parent folder; 0 if that is the root folder
+        Args:
+            path: "" for the root folder, else a path that ends with "/".
+            parent: First cluster of the parent folder, or 0 if the parent is the root folder.
         """
         names = sorted({name[len(path) :].partition("/")[0] for name in files if name.startswith(path)})
         first_cluster = store(bytes(max(1, -(-32 * (len(names) + 2) // SECTOR)) * SECTOR))
-        entries = [_entry(label.ljust(11).encode(), _LABEL, 0, 0)] if not path else []
         if path:
-            entries += [_entry(b".".ljust(11), _FOLDER, first_cluster, 0), _entry(b"..".ljust(11), _FOLDER, parent, 0)]
+            entries = [_entry(b".".ljust(11), _FOLDER, first_cluster, 0), _entry(b"..".ljust(11), _FOLDER, parent, 0)]
+        else:
+            entries = [_entry(label.ljust(11).encode(), _LABEL, 0, 0)]
         for name in names:
             if (content := files.get(path + name)) is not None:
                 entries.append(_entry(_short(name), _FILE, store(content), len(content)))
             else:
                 entries.append(_entry(_short(name), _FOLDER, folder(f"{path}{name}/", first_cluster if path else 0), 0))
-        at = (first + first_cluster - 2) * SECTOR
-        data[at : at + 32 * len(entries)] = b"".join(entries)
+        offset = (first + first_cluster - 2) * SECTOR
+        data[offset : offset + 32 * len(entries)] = b"".join(entries)
         return first_cluster
 
     root = folder("", 0)

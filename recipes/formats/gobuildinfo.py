@@ -28,11 +28,12 @@ class Module:
 
 @dataclass(frozen=True, slots=True)
 class BuildInfo:
-    """How a Go program was built.
+    """The build information of a Go program.
 
-    go: version of the toolchain, such as "go1.26.8"
-    package: import path of the main package
-    modules: the linked modules; the main module is included only if it has a version
+    Attributes:
+        go: Version of the toolchain, such as "go1.26.8".
+        package: Import path of the main package.
+        modules: The linked modules. The main module is included only if it has a version.
     """
 
     go: str

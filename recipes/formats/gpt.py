@@ -39,10 +39,15 @@ _REMEDY = "download the image again"
 
 @dataclass(frozen=True, slots=True)
 class Partition:
-    """One partition. start and length are in sectors.
+    """One partition.
 
-    kind: partition type GUID, such as ESP
-    guid: unique GUID of this partition
+    Attributes:
+        kind: The partition type GUID, such as ESP.
+        guid: The unique GUID of this partition.
+        start: Its first sector.
+        length: Its size in sectors.
+        attributes: The 64 attribute bits.
+        name: Its label. Only 36 UTF-16 code units are written.
     """
 
     kind: UUID
@@ -62,9 +67,10 @@ class Partition:
 class Table:
     """The partition table of a disk.
 
-    guid: the disk's GUID
-    partitions: number -> partition
-    mbr: the first sector, with boot code and protective MBR; empty to write a new one
+    Attributes:
+        guid: The disk's GUID.
+        partitions: Number (from 1) -> partition.
+        mbr: The first sector, with boot code and protective MBR. Empty to write a new one.
     """
 
     guid: UUID
@@ -72,11 +78,11 @@ class Table:
     mbr: bytes = b""
 
     def head(self, sectors: int) -> bytes:
-        """Return the first FIRST sectors of a disk. sectors: size of the disk"""
+        """Return the first FIRST sectors of a disk whose size is `sectors`."""
         return self._mbr(sectors) + self._header(1, sectors - 1, 2, sectors) + self._entries()
 
     def tail(self, sectors: int) -> bytes:
-        """Return the last LAST sectors of a disk. sectors: size of the disk"""
+        """Return the last LAST sectors of a disk whose size is `sectors`."""
         return self._entries() + self._header(sectors - 1, 1, sectors - LAST, sectors)
 
     def _mbr(self, sectors: int) -> bytes:
@@ -116,7 +122,11 @@ class Table:
 
 
 def read(image: Path) -> Table:
-    """Return the partition table of a raw disk image. Raises BakeError if the table is missing or damaged."""
+    """Return the partition table of a raw disk image.
+
+    Raises:
+        BakeError: The table is missing or damaged, or the image ends before its last partition.
+    """
     with image.open("rb") as file:
         mbr = file.read(SECTOR)
         head = file.read(SECTOR)
@@ -128,13 +138,16 @@ def read(image: Path) -> Table:
                 "qemu-img convert -O raw IMAGE.qcow2 IMAGE.raw",
             )
         fields = _HEADER.unpack_from(head)
-        length, crc, guid, at, count, size, sum_of_entries = fields[2], fields[3], *fields[8:]
-        blank = head[:16] + bytes(4) + head[20:length]
-        image_ends = file.seek(0, 2)
-        sane = _ENTRY.size <= size <= SECTOR and count <= _MOST_ENTRIES and at * SECTOR <= image_ends
-        file.seek(at * SECTOR if sane else 0)
-        entries = file.read(count * size if sane else 0)
-    if not sane or binascii.crc32(blank) != crc or binascii.crc32(entries) != sum_of_entries:
+        length, crc = fields[2:4]
+        guid, entries_sector, count, size, entries_crc = fields[8:]
+        header_without_crc = head[:16] + bytes(4) + head[20:length]
+        image_size = file.seek(0, 2)
+        is_plausible = (
+            _ENTRY.size <= size <= SECTOR and count <= _MOST_ENTRIES and entries_sector * SECTOR <= image_size
+        )
+        file.seek(entries_sector * SECTOR if is_plausible else 0)
+        entries = file.read(count * size if is_plausible else 0)
+    if not is_plausible or binascii.crc32(header_without_crc) != crc or binascii.crc32(entries) != entries_crc:
         raise BakeError("the partition table is damaged", where=image, remedy=_REMEDY)
     partitions = {}
     for number in range(1, min(count, ENTRIES) + 1):
@@ -146,6 +159,6 @@ def read(image: Path) -> Table:
             partitions[number] = Partition(kind, unique_guid, start, last - start + 1, attributes, label)
     if len(entries) < count * size or any(part.start < 2 or part.length < 1 for part in partitions.values()):
         raise BakeError("the partition table is damaged", where=image, remedy=_REMEDY)
-    if any(part.end * SECTOR > image_ends for part in partitions.values()):
+    if any(part.end * SECTOR > image_size for part in partitions.values()):
         raise BakeError("the image is incomplete: it ends before its last partition", where=image, remedy=_REMEDY)
     return Table(UUID(bytes_le=guid), partitions, mbr)

@@ -20,8 +20,9 @@ _LARGEST_INDEX = 1 << 17  # bytes
 class Volume:
     """An ISO 9660 volume. The file or device that holds it may be longer.
 
-    size: bytes
-    files: offset and length in bytes of each file in the root folder, sorted by ISO 9660 name
+    Attributes:
+        size: Bytes of the volume.
+        files: Offset and length in bytes of each file in the root folder, sorted by ISO 9660 name.
     """
 
     size: int
@@ -44,7 +45,11 @@ class _Index(FileIO):
 
 
 def read(path: Path) -> Volume:
-    """Return size and files of an untrusted volume. Raises InvalidArchive if it is damaged or not an ISO."""
+    """Return the size and the files of an untrusted volume.
+
+    Raises:
+        InvalidArchive: The file is damaged, or not an ISO 9660 volume.
+    """
     iso = pycdlib.PyCdlib()
     files: dict[bytes, tuple[int, int]] = {}
     with _Index(path) as file:

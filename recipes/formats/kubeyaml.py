@@ -67,7 +67,8 @@ class _Malformed(Exception):
 def read(file: Path) -> tuple[list[Manifest], list[str]]:
     """Return the objects in a file, with Lists resolved into their items, and warnings about repeated keys.
 
-    Raises BakeError if kubectl could not read the file.
+    Raises:
+        BakeError: kubectl could not read the file.
     """
     try:
         data = file.read_bytes()
@@ -134,7 +135,8 @@ def _items(content: Any, lines: dict[int, int]) -> Iterator[tuple[int, Any]]:
     if not isinstance(content, dict) or "items" not in content:
         yield line, content
         return
-    if not isinstance(items := content["items"] or [], list):
+    items = content["items"] or []
+    if not isinstance(items, list):
         raise _Malformed("items must be a list", line, 0)
     inherited = {"kind": str(content.get("kind", "")).removesuffix("List"), "apiVersion": content.get("apiVersion")}
     for item in items:
@@ -157,7 +159,11 @@ _JSON: Final = json.JSONDecoder(
 
 
 def scalar(text: str) -> str | int | float | bool | None:
-    """Return the value of a scalar without quotes and tag. Raises ValueError for infinity and NaN, which JSON lacks."""
+    """Return the value of a scalar without quotes and tag.
+
+    Raises:
+        ValueError: The value is infinity or NaN, which JSON lacks.
+    """
     if text in _WORDS:
         return _WORDS[text]
     if text[0] not in "+-.0123456789":
@@ -201,7 +207,8 @@ def _key(value: Any) -> str:
         (value,) = struct.unpack("f", single)
         if math.isinf(value):
             return ".inf" if value > 0 else "-.inf"
-        text = next(text for n in range(17) if struct.pack("f", float(text := f"{value:.{n}e}")) == single)
+        candidates = (f"{value:.{digits}e}" for digits in range(17))
+        text = next(candidate for candidate in candidates if struct.pack("f", float(candidate)) == single)
         return f"{Decimal(text):f}" if -4 <= int(text.partition("e")[2]) < 6 else text
     if not isinstance(value, str):
         raise ValueError("a key must be text")
@@ -236,7 +243,11 @@ class _Builder:
         self._count = 0
 
     def build(self, text: str) -> Any:
-        """Return the document's value. Raises _Malformed."""
+        """Return the document's value.
+
+        Raises:
+            _Malformed: The document is not valid YAML, or exceeds a limit.
+        """
         top = _Open([], None, 0)
         self._open.append(top)
         try:
@@ -286,7 +297,7 @@ class _Builder:
             self._anchors[anchor] = value, size
 
     def _put(self, value: Any, size: int, event: Any, *, merges: bool = False) -> None:
-        """Add a complete value to the list or mapping around it. size: number of values that it consists of"""
+        """Add a complete value, which consists of `size` values, to the list or mapping around it."""
         self._count += size
         if self._count > _MAX_VALUES:
             raise ValueError(f"it has more than {_MAX_VALUES:,} values once its aliases are expanded")

@@ -59,7 +59,13 @@ _BLOCK = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Payload:
-    """A payload image. size: bytes; sha256: hex, of the file; release: name of its folder below /opt/nodebake."""
+    """A payload image.
+
+    Attributes:
+        size: Bytes of the file.
+        sha256: Digest of the file, in hex.
+        release: Name of the payload's folder below /opt/nodebake.
+    """
 
     size: int
     sha256: str
@@ -68,7 +74,13 @@ class Payload:
 
 @dataclass(frozen=True, slots=True)
 class NodeFiles:
-    """Packed node files. size: bytes of the tar.gz; sha256: hex, of the tar.gz; unpacked: bytes of the tar archive."""
+    """Packed node files.
+
+    Attributes:
+        size: Bytes of the tar.gz.
+        sha256: Digest of the tar.gz, in hex.
+        unpacked: Bytes of the uncompressed tar archive.
+    """
 
     size: int
     sha256: str
@@ -79,9 +91,12 @@ class NodeFiles:
 class SignatureBlock:
     """The signature block of a tarball. Do not trust its values before the signature of `signed` is verified.
 
-    key: public key (PEM) that the signature block names as the signer's; compare it with the cluster's own
-    signed: the lines that the signature covers
-    signature: DER
+    Attributes:
+        payload: The payload that the tarball contains or, for thin media, refers to.
+        node: The node files in the tarball.
+        key: The public key (PEM) that the block names as the signer's. Compare it with the cluster's own key.
+        signed: The lines that the signature covers.
+        signature: ECDSA with SHA-256, in DER.
     """
 
     payload: Payload
@@ -93,7 +108,13 @@ class SignatureBlock:
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """Where the members of a node tarball begin, in bytes. payload: None if the tarball does not contain it."""
+    """The positions of the members in a node tarball.
+
+    Attributes:
+        payload: Offset of the payload in bytes, or None if the tarball does not contain the payload.
+        node: Offset of the node files in bytes.
+        mtime: Modification time of all members, in seconds since 1970.
+    """
 
     payload: int | None
     node: int
@@ -101,9 +122,16 @@ class Layout:
 
 
 def signature_block(payload: Payload, node: NodeFiles, key: bytes, sign: Callable[[bytes], bytes]) -> bytes:
-    """Return a signature block. key: public, PEM; sign: returns its signature over the data.
+    """Return a signature block of SIGNATURE_SIZE bytes.
 
-    Raises BakeError if first boot would refuse the node files because they unpack to too much.
+    Args:
+        payload: The machine's payload.
+        node: The machine's node files.
+        key: The public key of the signer, in PEM.
+        sign: Returns the signature of its argument, in DER.
+
+    Raises:
+        BakeError: First boot would refuse the node files, because they unpack to too many bytes.
     """
     if node.unpacked > node.size * LARGEST_RATIO + ALWAYS_ALLOWED:
         raise BakeError(
@@ -125,9 +153,12 @@ def signature_block(payload: Payload, node: NodeFiles, key: bytes, sign: Callabl
 def write(block: bytes, node_files: bytes, target: Path, *, mtime: int, payload: Path | None = None) -> None:
     """Write a node tarball. Its mode is 0600, because it contains secrets. Call atomic.sync_pending() to sync it.
 
-    block: from signature_block()
-    mtime: modification time of all members, in seconds since 1970
-    payload: the payload image, if the tarball shall contain it
+    Args:
+        block: The result of signature_block().
+        node_files: The content of node-files.tar.gz.
+        target: The file to write.
+        mtime: Modification time of all members, in seconds since 1970.
+        payload: The payload image, or None for thin media.
     """
     with atomic_write(target, defer_sync=True) as out:
         if payload is not None:
@@ -168,19 +199,19 @@ def layout(file: IO[bytes], block: SignatureBlock) -> Layout | None:
         mtime = int(tarfile.TarInfo.frombuf(file.read(tarfile.BLOCKSIZE), "utf-8", "strict").mtime)
     except tarfile.HeaderError:
         return None
-    end = _header(SIGNATURE, SIGNATURE_SIZE, mtime)
-    both = [(PAYLOAD, block.payload.size), (NODE, block.node.size)]
-    for members in (both, both[1:]):
+    last_header = _header(SIGNATURE, SIGNATURE_SIZE, mtime)
+    all_members = [(PAYLOAD, block.payload.size), (NODE, block.node.size)]
+    for members in (all_members, all_members[1:]):
         starts = []
-        at = 0
+        offset = 0
         intact = True
         for name, length in members:
-            starts.append(at + tarfile.BLOCKSIZE)
-            intact = intact and _has(file, at, _header(name, length, mtime))
-            at += tarfile.BLOCKSIZE + length
-            intact = intact and _has(file, at, _padding(length))
-            at += len(_padding(length))
-        if intact and size == at + _LENGTH and _has(file, at, end):
+            starts.append(offset + tarfile.BLOCKSIZE)
+            intact = intact and _has(file, offset, _header(name, length, mtime))
+            offset += tarfile.BLOCKSIZE + length
+            intact = intact and _has(file, offset, _padding(length))
+            offset += len(_padding(length))
+        if intact and size == offset + _LENGTH and _has(file, offset, last_header):
             return Layout(starts[0] if len(starts) == 2 else None, starts[-1], mtime)
     return None
 
@@ -188,7 +219,8 @@ def layout(file: IO[bytes], block: SignatureBlock) -> Layout | None:
 def without_payload(tarball: Path) -> tuple[SignatureBlock, bytes]:
     """Return the signature block of a tarball that was built here, and the same tarball without a payload.
 
-    Raises BakeError if the tarball is damaged.
+    Raises:
+        BakeError: The tarball is damaged.
     """
     with tarball.open("rb") as file:
         block = read_signature_block(tarball)
@@ -209,6 +241,6 @@ def _padding(size: int) -> bytes:
     return bytes(-size % tarfile.BLOCKSIZE)
 
 
-def _has(file: IO[bytes], at: int, data: bytes) -> bool:
-    file.seek(at)
+def _has(file: IO[bytes], offset: int, data: bytes) -> bool:
+    file.seek(offset)
     return file.read(len(data)) == data

@@ -32,11 +32,15 @@ def write(
 ) -> Sequence[Entry]:
     """Write an image with these files, whose paths begin at its root. Return its entries, sorted by path.
 
-    tools: folder with the unpacked PACKAGE and its dependencies
-    mtime: time of the image and of all files in it, in seconds since 1970
-    advance: called with the number of bytes read so far
+    Args:
+        files: The content of the image.
+        target: The file to write.
+        tools: Folder with the unpacked PACKAGE and its dependencies.
+        mtime: Time of the image and of all files in it, in seconds since 1970.
+        advance: Called with the number of bytes read so far.
 
-    Raises BakeError like targz.add(), and if mksquashfs fails.
+    Raises:
+        BakeError: A file cannot be packed (see targz.add()), or mksquashfs fails.
     """
     loader = next(tools.glob("usr/lib/*/ld-linux-*.so.*"))
     with atomic_write(target, mode=0o644) as out:

@@ -34,9 +34,14 @@ LEVEL = 1
 class Entry:
     """A File as it was packed.
 
-    path: absolute path on the machine
-    size: bytes; 0 for a symbolic link
-    sha256: hex; None for a symbolic link
+    Attributes:
+        path: Absolute path on the machine.
+        size: Bytes of the content. 0 for a symbolic link.
+        sha256: Digest of the content in hex. None for a symbolic link.
+        mode: The permission bits.
+        owner: Name of the user and of the group.
+        link: Target of a symbolic link.
+        origin: Where the file came from.
     """
 
     path: str
@@ -56,8 +61,13 @@ class Stream(Protocol):
     def copy(self, stream: FileIO, length: int, on_data: Callable[[memoryview], object] = ...) -> int:
         """Take `length` bytes from the stream's current position.
 
-        on_data: called with each piece of data, for example to hash it
-        Return how many bytes were missing because the stream ended early.
+        Args:
+            stream: The file to read.
+            length: Number of bytes.
+            on_data: Called with each piece of data, for example to hash it.
+
+        Returns:
+            The number of bytes that were missing because the stream ended early.
         """
 
 
@@ -116,7 +126,11 @@ class GzipStream:
             self._count_filled(len(room))
 
     def copy(self, stream: FileIO, length: int, on_data: Callable[[memoryview], object] = lambda _: None) -> int:
-        while length and (count := stream.readinto(room := self._room(min(filecopy.CHUNK, length)))):
+        while length:
+            room = self._room(min(filecopy.CHUNK, length))
+            count = stream.readinto(room)
+            if not count:
+                break
             on_data(room[:count])
             self._count_filled(count)
             length -= count
@@ -156,11 +170,15 @@ class GzipStream:
 def add(files: Iterable[File], out: Stream, *, mtime: int, with_folders: bool = False) -> list[Entry]:
     """Write a tar archive, and return its entries sorted by path. Each file is hashed unless this run knows its hash.
 
-    mtime: modification time of all entries, in seconds since 1970
-    with_folders: add an entry for each folder (0755, root). Without these entries, unpacking the archive into an
-        existing system does not change the modes of its folders.
+    Args:
+        files: The content of the archive.
+        out: Receives the bytes of the archive.
+        mtime: Modification time of all entries, in seconds since 1970.
+        with_folders: Whether to add an entry for each folder (0755, root). Without these entries, unpacking the archive
+            into an existing system does not change the modes of its folders.
 
-    Raises BakeError if a source is missing or has changed, if a path is invalid, or if two files have the same path.
+    Raises:
+        BakeError: A source is missing or has changed, a path is invalid, or two files have the same path.
     """
     entries = []
     folders = {"/"}
@@ -177,7 +195,8 @@ def add(files: Iterable[File], out: Stream, *, mtime: int, with_folders: bool = 
 def pack(files: Iterable[File], *, mtime: int) -> tuple[bytes, int]:
     """Return a tar.gz with these files, and the size of its tar archive in bytes. Call it only for small files.
 
-    Raises BakeError like add().
+    Raises:
+        BakeError: A file cannot be packed, see add().
     """
     out = BytesIO()
     unpacked = 0
@@ -193,7 +212,11 @@ def pack(files: Iterable[File], *, mtime: int) -> tuple[bytes, int]:
 
 
 def write(files: Iterable[File], target: Path, *, mtime: int) -> None:
-    """Write a tar.gz that only its owner can read. Raises BakeError like add()."""
+    """Write a tar.gz that only its owner can read.
+
+    Raises:
+        BakeError: A file cannot be packed (see add()), or the target cannot be written.
+    """
     with atomic_write(target) as out:
         out.write(pack(files, mtime=mtime)[0])
 

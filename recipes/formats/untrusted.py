@@ -39,7 +39,8 @@ class InvalidArchive(Exception):
 def inflated(path: Path) -> Iterator[IO[bytes]]:
     """Open a file for reading, and uncompress it if it is gzip with one or several members.
 
-    Raises InvalidArchive for any defect of the file that is found inside the block.
+    Raises:
+        InvalidArchive: The `with` block has found a defect of the file.
     """
     try:
         with path.open("rb") as file:
@@ -56,13 +57,21 @@ def inflated(path: Path) -> Iterator[IO[bytes]]:
 
 @contextmanager
 def opened(archive: Path) -> Iterator[tarfile.TarFile]:
-    """Open a tar or tar.gz file. Raises InvalidArchive like inflated()."""
+    """Open a tar or tar.gz file.
+
+    Raises:
+        InvalidArchive: The file is not an archive, or the `with` block has found a defect of the file.
+    """
     with inflated(archive) as plain, tarfile.open(fileobj=plain, mode="r:", tarinfo=_Member) as tar:
         yield tar
 
 
 def members(tar: tarfile.TarFile) -> Iterator[tarfile.TarInfo]:
-    """Yield every member, in order. Raises InvalidArchive if there are too many."""
+    """Yield every member, in order.
+
+    Raises:
+        InvalidArchive: The archive has more than MOST members.
+    """
     for count, member in enumerate(tar):
         if count >= MOST:
             raise InvalidArchive(f"it has more than {MOST} members")
@@ -70,7 +79,11 @@ def members(tar: tarfile.TarFile) -> Iterator[tarfile.TarInfo]:
 
 
 def document(data: bytes) -> Any:
-    """Parse JSON. Raises ValueError if it is invalid or nested too deeply."""
+    """Parse untrusted JSON.
+
+    Raises:
+        ValueError: The document is invalid, or nested too deeply.
+    """
     try:
         return json.loads(data)
     except RecursionError:

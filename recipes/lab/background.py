@@ -35,9 +35,15 @@ ARCHIVES = (".tar", ".tar.gz", ".tgz")
 
 
 def check(cluster: Cluster, images: Path | None) -> None:
-    """Raise LabError if this host cannot boot the cluster, or if there are no images in the folder.
+    """Check that this host can boot the cluster.
 
-    images: a folder with more image archives to load; None if there are none
+    Args:
+        cluster: The cluster to boot.
+        images: A folder with more image archives to load, or None.
+
+    Raises:
+        LabError: The host lacks a requirement or uses the cluster's networks, a machine is not amd64, or the folder has
+            no image archives.
     """
     host.prepare()
     if unsupported := [f"{node.name} ({node.arch})" for node in cluster.nodes if node.arch != "amd64"]:
@@ -52,7 +58,11 @@ def check(cluster: Cluster, images: Path | None) -> None:
 
 
 def archives(folder: Path) -> list[Path]:
-    """Return the image archives in a folder. Raise LabError if there are none."""
+    """Return the image archives in a folder.
+
+    Raises:
+        LabError: The folder does not exist, or has no image archives.
+    """
     if not folder.is_dir():
         raise LabError(
             "cannot load images: this folder does not exist",
@@ -70,10 +80,15 @@ def archives(folder: Path) -> list[Path]:
 
 
 def up(build: Path, cluster: Cluster, images: Path | None) -> None:
-    """Boot the cluster, wait until its nodes are Ready, and print how to use it. Raise LabError if that fails.
+    """Boot the cluster, wait until its nodes are Ready, and print how to use it.
 
-    build: the folder of the baked cluster, build/<cluster>
-    images: a folder with more image archives to load; None if there are none
+    Args:
+        build: The folder of the built cluster, build/<cluster>.
+        cluster: The cluster to boot.
+        images: A folder with more image archives to load, or None.
+
+    Raises:
+        LabError: The cluster does not boot, or the images cannot be loaded.
     """
     check(cluster, images)
     folder = build / "lab"
@@ -237,7 +252,9 @@ def log(text: str) -> None:
 def boot(lab: Lab) -> None:
     """Switch all machines on and wait until all nodes are Ready. Log each step of each machine.
 
-    Raise LabError if a machine goes off, or if it takes too long.
+    Raises:
+        WentOff: A machine goes off.
+        LabError: The nodes are not Ready within MINUTES.
     """
     for node in lab.cluster.nodes:
         machine = lab.machine(node.name)

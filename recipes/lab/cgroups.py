@@ -24,7 +24,11 @@ def _hierarchies() -> Iterator[Path]:
 
 
 def folders(run: str) -> list[Path]:
-    """Return the paths of the run's groups, which need not exist. Raises LabError if cgroup2 is not mounted."""
+    """Return the paths of the run's groups, which need not exist.
+
+    Raises:
+        LabError: No cgroup2 file system is mounted.
+    """
     groups = [hierarchy / f"nodebake-lab-{run}" for hierarchy in _hierarchies()]
     if not groups:
         raise LabError(
@@ -56,7 +60,11 @@ def cpu_time(run: str) -> float:
 
 
 def remove(run: str) -> None:
-    """End all processes in the run's groups and remove the groups. Raises LabError if that takes more than 20 s."""
+    """End all processes in the run's groups, and remove the groups.
+
+    Raises:
+        LabError: The processes do not end within 20 s.
+    """
     for folder in folders(run):
         _remove(folder)
 

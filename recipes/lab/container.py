@@ -28,10 +28,11 @@ _LOOP_DEVICES = "".join(f"b /dev/loop{number} 0660 - - - 7:{number}\n" for numbe
 class Container(Machine):
     """A container as a machine.
 
-    root: the definition of its operating system
-
     Its disk is an overlay on the root file system that all containers share. read(), write() and journal also work
     while the machine is off.
+
+    Attributes:
+        root: The definition of its operating system.
     """
 
     root: ClassVar[Root] = rootfs.CONTAINER
@@ -78,7 +79,11 @@ class Container(Machine):
 
     @property
     def pid(self) -> int:
-        """The PID, on the host, of the container's init process. Raises LabError if the machine is off."""
+        """The PID, on the host, of the container's init process.
+
+        Raises:
+            LabError: The machine is off.
+        """
         if not self.is_on:
             raise LabError("the machine is off", where=self.name, remedy="call power_on() first")
         if self._pid is None:

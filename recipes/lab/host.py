@@ -58,9 +58,10 @@ class LabError(BakeError):
 
 
 def missing_requirement(programs: Mapping[str, str] = PROGRAMS) -> LabError | None:
-    """Return an error that says why this host cannot run machines; None if it can.
+    """Return an error that says why this host cannot run machines, or None if it can.
 
-    programs: the Debian package of each program
+    Args:
+        programs: Name of a required program -> its Debian package.
     """
     if os.geteuid() != 0:
         return LabError("the lab needs root", remedy="run this command with sudo")
@@ -77,7 +78,8 @@ def missing_requirement(programs: Mapping[str, str] = PROGRAMS) -> LabError | No
 def prepare() -> None:
     """Load the kernel modules for machines, and raise the limit of inotify instances if it is low.
 
-    Raises LabError if a requirement is missing.
+    Raises:
+        LabError: A requirement is missing.
     """
     if (error := missing_requirement()) is not None:
         raise error
@@ -98,10 +100,15 @@ def run(
 ) -> subprocess.CompletedProcess[str]:
     """Run a program and wait until it ends.
 
-    check: raise LabError if the exit code is not 0
-    timeout: seconds; None to wait forever
+    Args:
+        command: The program and its arguments.
+        check: Whether an exit code other than 0 is an error.
+        stdin: Text for the program's standard input.
+        timeout: Seconds, or None to wait forever.
+        environment: All environment variables, or None to inherit them.
 
-    Raises LabError, with the program's output, if the program fails or exceeds the timeout.
+    Raises:
+        LabError: The program fails or exceeds the timeout. The message has the program's output.
     """
     try:
         result = subprocess.run(

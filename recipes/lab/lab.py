@@ -31,11 +31,13 @@ running: list[Lab] = []  # all labs of this process
 class Lab:
     """The machines of one cluster. Use it as a context manager.
 
-    build: the folder of the baked cluster, build/<cluster>
-    kind: the class of the machines, for containers or virtual machines
-
     All machines run in namespaces that end with this process. If the `with` block raises an exception, the machines'
     logs are kept, see keep_logs().
+
+    Args:
+        build: The folder of the built cluster, build/<cluster>.
+        cluster: The cluster that was built there.
+        kind: The class of the machines, for containers or virtual machines.
     """
 
     def __init__(self, build: Path, cluster: Cluster, kind: type[Machine] = Container) -> None:
@@ -67,7 +69,9 @@ class Lab:
     def machine(self, name: str, kind: type[Machine] | None = None) -> Machine:
         """Return a machine of the cluster. The first call creates it: off, with an empty disk and its ISO in the drive.
 
-        kind: the class of a new machine, if it differs from the lab's
+        Args:
+            name: The machine's name in the cluster file.
+            kind: The class of a new machine, if it differs from the lab's.
         """
         if name not in self.machines:
             node = self.cluster.node(name)
@@ -77,7 +81,11 @@ class Lab:
         return self.machines[name]
 
     def reinstall(self, name: str) -> Machine:
-        """Replace the machine's disk by an empty one, and return the new machine. Raises LabError if it is on."""
+        """Replace the machine's disk by an empty one, and return the new machine.
+
+        Raises:
+            LabError: The machine is on.
+        """
         self.machines[name].delete_disk()
         del self.machines[name]  # only now: if delete_disk() refuses, the lab keeps the machine
         return self.machine(name)
@@ -118,7 +126,10 @@ class Lab:
     ) -> subprocess.CompletedProcess[str]:
         """Run the baked kubectl on the machines' network, with the first administrator's kubeconfig.
 
-        kubectl talks to the first control plane that is on. Raises LabError if kubectl fails and `check` is set.
+        kubectl talks to the first control plane that is on.
+
+        Raises:
+            LabError: kubectl exceeds the timeout, or it fails and `check` is set.
         """
         program = self.folder / "kubectl"
         if not program.exists():

@@ -33,11 +33,14 @@ class WentOff(BakeError):
 def wait(condition: Callable[[], _Value], seconds: float, expected: str, interval: float = 0.2) -> _Value:
     """Call the condition until its result is true, and return that result. A LabError counts as false.
 
-    seconds: the timeout
-    expected: the expected state, for the error message
-    interval: seconds between two calls
+    Args:
+        condition: The function to call.
+        seconds: The timeout.
+        expected: The expected state, for the error message.
+        interval: Seconds between two calls.
 
-    Raises LabError after the timeout, with the message of the condition's last LabError.
+    Raises:
+        LabError: The timeout has passed. The message includes the condition's last LabError.
     """
     deadline = time.monotonic() + seconds
     while True:
@@ -55,9 +58,11 @@ def wait(condition: Callable[[], _Value], seconds: float, expected: str, interva
 class Machine(ABC):
     """A machine of the lab. It is off until power_on().
 
-    node: the cluster's node that runs on this machine
-    folder: a new folder for the machine's disk and drives
-    namespaces: of the lab
+    Args:
+        node: The cluster's node that runs on this machine.
+        folder: A new folder for the machine's disk and drives.
+        namespaces: The lab's namespaces.
+        switch: The lab's network switch.
     """
 
     timeout_factor: ClassVar[float] = 1  # for all timeouts; 1 is the speed of a container
@@ -78,7 +83,8 @@ class Machine(ABC):
     def power_on(self) -> None:
         """Switch the machine on and return at once. Use wait() to wait for a later state.
 
-        Raises LabError if the machine is on.
+        Raises:
+            LabError: The machine is already on.
         """
         if self.is_on:
             raise LabError("the machine is already on", where=self.name)
@@ -99,7 +105,11 @@ class Machine(ABC):
 
     @abstractmethod
     def shutdown(self, seconds: float = 120) -> None:
-        """Press the power button and wait until the machine is off. Raises LabError after the timeout."""
+        """Press the power button, and wait until the machine is off.
+
+        Raises:
+            LabError: The machine is still on after the timeout.
+        """
 
     @property
     def is_on(self) -> bool:
@@ -124,7 +134,11 @@ class Machine(ABC):
         self._switch.remove_cards(self.node)
 
     def delete_disk(self) -> None:
-        """Delete the machine's disk and drives. Raises LabError if the machine is on."""
+        """Delete the machine's disk and drives.
+
+        Raises:
+            LabError: The machine is on.
+        """
         if self.is_on:
             raise LabError(
                 "cannot delete the disk: the machine is on", where=self.name, remedy="call crash() or shutdown() first"
@@ -154,9 +168,14 @@ class Machine(ABC):
     ) -> subprocess.CompletedProcess[str]:
         """Run a program on the machine as root.
 
-        command: a program and its arguments, or a single string for `sh -c`
-        check: raise LabError if the exit code is not 0
-        timeout: seconds, multiplied by `timeout_factor`
+        Args:
+            *command: A program and its arguments, or a single string for `sh -c`.
+            check: Whether an exit code other than 0 is an error.
+            stdin: Text for the program's standard input.
+            timeout: Seconds, multiplied by `timeout_factor`.
+
+        Raises:
+            LabError: The program fails or exceeds the timeout.
         """
         return host.run(self._command(command), check=check, stdin=stdin, timeout=timeout * self.timeout_factor)
 
@@ -176,7 +195,12 @@ class Machine(ABC):
         """Return the command line that the host runs to run this command on the machine."""
 
     def wait(self, condition: Callable[[], _Value], seconds: float, expected: str) -> _Value:
-        """Call wait() of this module with this machine's timeouts. Raises WentOff as soon as the machine is off."""
+        """Call wait() of this module with this machine's timeouts.
+
+        Raises:
+            WentOff: The machine is off. This ends the wait at once.
+            LabError: The timeout has passed.
+        """
 
         def checked_condition() -> _Value:
             if not self.is_on:

@@ -71,7 +71,9 @@ class Namespaces:
     ) -> subprocess.Popen[bytes]:
         """Start a process in the namespaces and return at once. The process ends with the lab at the latest.
 
-        stdout: where the process writes both stdout and stderr
+        Args:
+            command: The program and its arguments.
+            stdout: Receives both the standard output and the standard error of the process.
         """
         return subprocess.Popen(
             self.command(command),

@@ -22,9 +22,14 @@ _KINDS6 = {131: "mld", 133: "router solicitation", 135: "neighbour solicitation"
 class Stray:
     """Packets from one machine to one destination outside of the cluster's networks.
 
-    kind: a name from the tables above, or "tcp", "udp", "protocol N", "icmpv6 type N". "arp" is a request for an
-    address that no machine has, "gateway" a request for a gateway's address. "frame" is a frame without IP or ARP.
-    to: the destination address; the EtherType if the kind is "frame"
+    Attributes:
+        machine: Name of the sender.
+        kind: A name from the tables above, or "tcp", "udp", "protocol N" or "icmpv6 type N". "arp" is a request for an
+            address that no machine has, and "gateway" a request for a gateway's address. "frame" is a frame without IP
+            or ARP.
+        to: The destination address, or the EtherType if the kind is "frame".
+        port: The destination port of TCP and UDP, else None.
+        packets: Number of packets.
     """
 
     machine: str
@@ -37,9 +42,10 @@ class Stray:
 def rules(networks: Iterable[IPv4Network], addresses: Iterable[IPv4Address], subnets: Iterable[IPv4Network]) -> str:
     """Return the ruleset, as input for `nft -f`.
 
-    networks: the cluster's networks; packets to them are not counted
-    addresses: addresses for which ARP requests are not counted
-    subnets: networks for which ARP requests are not counted
+    Args:
+        networks: The cluster's networks. Packets to them are not counted.
+        addresses: Addresses for which ARP requests are not counted.
+        subnets: Networks for which ARP requests are not counted.
     """
     return f"""
     table bridge {_TABLE} {{
@@ -100,8 +106,10 @@ LISTING = ("nft", "--json", "--numeric", "list", "table", "bridge", _TABLE)
 def strays(listing: str, machines: Mapping[str, str], gateways: Iterable[IPv4Address]) -> list[Stray]:
     """Parse the output of the command LISTING, and return the stray packets in sorted order.
 
-    machines: the machine's name for each port of the switch
-    gateways: the addresses of the machines' gateways
+    Args:
+        listing: The output of LISTING, in JSON.
+        machines: Port of the switch -> name of the machine.
+        gateways: The addresses of the machines' gateways.
     """
     gateway_addresses = {str(gateway) for gateway in gateways}
     result = [

@@ -22,8 +22,9 @@ _STEP = re.compile(r"first-boot: (?!WARNING)([^\r\n]+)(?:\r*\n[^\r\n]*?  (-> [^\
 def step(console: str, is_ready: bool | None) -> str:
     """Return what a machine is doing.
 
-    console: what the machine has printed
-    is_ready: whether its Node is Ready; None if the cluster has no such Node yet
+    Args:
+        console: All text that the machine has printed.
+        is_ready: Whether its Node is Ready, or None if the cluster has no such Node yet.
     """
     if is_ready:
         return READY

@@ -79,8 +79,9 @@ def _connect(addresses: Sequence[str]) -> socket.socket | None:
 def main(descriptor: int, addresses: Sequence[str]) -> None:
     """Run the relay on the host's port, and on the same port of the lab's own loopback interface.
 
-    descriptor: the file descriptor of the host's listening socket
-    addresses: the API servers' addresses
+    Args:
+        descriptor: The file descriptor of the host's listening socket.
+        addresses: The IP addresses of the API servers.
     """
     on_host = socket.socket(fileno=descriptor)
     in_lab = socket.create_server(on_host.getsockname())

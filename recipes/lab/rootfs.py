@@ -98,7 +98,8 @@ def obtain(root: Root = CONTAINER, folder: Path = LAB / "rootfs") -> Path:
 
     The first call creates it, which takes about a minute. Machines never write to it.
 
-    Raises LabError if no APT mirror of the build host has this release of Debian.
+    Raises:
+        LabError: No APT mirror of the build host has this release of Debian.
     """
     definition = json.dumps([root.suite, root.packages, root.options]).encode()
     target = folder / hashlib.sha256(definition).hexdigest()[:16]

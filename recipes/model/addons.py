@@ -10,9 +10,10 @@ from recipes.model.cluster import Cluster, Role
 class Addon(NamedTuple):
     """One add-on.
 
-    key: in the cluster file
-    component: in components.yaml
-    namespace: contains the add-on's objects and nothing else, so that it can be deleted with the add-on
+    Attributes:
+        key: The key of the cluster file that enables the add-on.
+        component: Its name in components.yaml.
+        namespace: Contains the add-on's objects and nothing else, so that it can be deleted with the add-on.
     """
 
     key: str

@@ -62,7 +62,9 @@ def vlan_device(vlan: int) -> str:
 class Link:
     """A network interface card, identified by its MAC address or else by its name.
 
-    mac: lower case, with colons
+    Attributes:
+        name: The card's name on the machine, or a pattern such as "e*".
+        mac: Its MAC address in lower case, with colons.
     """
 
     name: str
@@ -243,7 +245,11 @@ class Cluster:
         return next((image for image in self.base_images if image.arch == arch), None)
 
     def node(self, name: str) -> Node:
-        """Return the node with this name. Raises BakeError, which suggests similar names, if there is none."""
+        """Return the node with this name.
+
+        Raises:
+            BakeError: The cluster has no such node. The remedy suggests similar names.
+        """
         names = [node.name for node in self.nodes]
         if name in names:
             return self.nodes[names.index(name)]

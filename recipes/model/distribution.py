@@ -14,10 +14,11 @@ from recipes.model.cluster import Cluster, Node
 class Fetch:
     """The file that a machine downloads during first boot.
 
-    url: one or several, separated by spaces
-    sha256: hex, of the file as downloaded
-    size: bytes of the file as downloaded
-    after: seconds after power-on before which the download does not begin
+    Attributes:
+        url: One or several URLs, separated by spaces.
+        sha256: Digest of the file as downloaded, in hex.
+        size: Bytes of the file as downloaded.
+        after: Seconds after power-on before which the download does not begin.
     """
 
     url: str
@@ -27,9 +28,16 @@ class Fetch:
 
 
 def fetch(cluster: Cluster, node: Node, *, sha256: str, size: int) -> Fetch | None:
-    """Return how a machine downloads its payload, or None if it has full media, or nobody could serve it.
+    """Plan how a machine downloads its payload.
 
-    sha256, size: of the payload image, in hex and bytes
+    Args:
+        cluster: Provides the payload server or the control planes.
+        node: The machine.
+        sha256: Digest of the payload image, in hex.
+        size: Bytes of the payload image.
+
+    Returns:
+        None if the machine has full media, or if no server could provide the payload.
     """
     if node.media != "thin":
         return None

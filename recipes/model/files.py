@@ -34,12 +34,15 @@ class Origin:
 class File:
     """A file or symbolic link on the machine. Exactly one of data, source and link is set.
 
-    path: absolute path on the machine
-    data: the content
-    source: a file on the build host with the content; it is streamed and never read into memory as a whole
-    link: target of a symbolic link
-    owner: a key of USERS; the group has the same name
-    sha256: expected digest (hex) of the content, checked while the file is packed; None if unknown
+    Attributes:
+        path: Absolute path on the machine.
+        data: The content.
+        source: A file on the build host with the content. It is streamed, and never read into memory as a whole.
+        link: Target of a symbolic link.
+        mode: The permission bits.
+        owner: A key of USERS. The group has the same name.
+        sha256: Expected digest (hex) of the content, checked while the file is packed. None if it is unknown.
+        origin: Where the file came from.
     """
 
     path: str
@@ -67,9 +70,12 @@ class Fetched:
 class Image:
     """A container image in the payload.
 
-    archive: OCI archive
+    Attributes:
+        name: "pause", "coredns", or the operator's reference.
+        reference: The name that pods use, such as "nodebake.local/coredns:v1.14.6".
+        archive: The image archive in the cache.
     """
 
-    name: str  # "pause", "coredns", or the operator's reference
-    reference: str  # the name that pods use: "nodebake.local/coredns:v1.14.6"
+    name: str
+    reference: str
     archive: Fetched

@@ -13,9 +13,10 @@ from datetime import timedelta
 class Lifetimes:
     """Lifetimes of certificates, by kind. `validity` in the cluster file changes them.
 
-    ca: CA certificates, from the first build of the cluster
-    leaf: certificates that the build host issues, from the time when it generates them
-    kubelet: certificates of the kubelets, from the time when the cluster signs them
+    Attributes:
+        ca: Lifetime of CA certificates, from the first build of the cluster.
+        leaf: Lifetime of the certificates that the build host issues, from the generation of their keys.
+        kubelet: Lifetime of the kubelets' certificates, from the time when the cluster signs them.
     """
 
     ca: timedelta = timedelta(days=3652)

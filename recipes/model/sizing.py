@@ -91,7 +91,9 @@ def watch_bytes(nodes: int) -> float:
 def pod_prefix(nodes: int, mask: int) -> int:
     """Return the longest prefix length of a podSubnet that has room for one subnet per node.
 
-    mask: prefix length of a node's subnet
+    Args:
+        nodes: Number of machines with a kubelet.
+        mask: Prefix length of one node's subnet.
     """
     return mask - (nodes - 1).bit_length()
 
@@ -115,7 +117,8 @@ def dns_estimate(pods: int) -> int:
     The formula is from coredns/deployment, Scaling_CoreDNS.md. The result changes only every 10,000 pods, because each
     change restarts CoreDNS.
 
-    pods: number of Pods and Services
+    Args:
+        pods: Number of Pods and Services.
     """
     return max(70, 54 + 10 * ceil(pods / 10_000))
 
@@ -161,7 +164,9 @@ def fetch_window_s(machines: int, size: int) -> int:
 
     This is the time that a server needs to send the payload to all machines at 1 Gbit/s, but at most 15 minutes.
 
-    size: bytes of the payload
+    Args:
+        machines: Number of machines that download the payload.
+        size: Bytes of the payload.
     """
     return min(round(transfer_s(fetch_wave(machines) * size)), _LONGEST_SPREAD)
 

@@ -37,6 +37,10 @@ def certificate(machine: Layout, user: str) -> Path:
 
 def client(machine: Layout, user: str = "root", token: str = "") -> Client:
     """Return a client. user: "root" of a control plane, "" for none, or the name in a certificate"""
-    pair = [machine.path(f"{PKI}/content.{kind}") for kind in ("crt", "key")]
-    files = pair if user == "root" else [certificate(machine, user)] if user else []
+    if user == "root":
+        files = [machine.path(f"{PKI}/content.{kind}") for kind in ("crt", "key")]
+    elif user:
+        files = [certificate(machine, user)]
+    else:
+        files = []
     return Client(str(machine.node.address), trust(*files, authority=machine.path(CONTENT_CA)), 60, token)

@@ -238,8 +238,9 @@ def secrets_table() -> str:
 
 
 def _cell(kind: Kind, role: Holder) -> str:
+    usual = "its own" if kind.per_machine else "yes"
     cells = (
-        "all machines'" if location.of_all_machines else "its own" if kind.per_machine else "yes"
+        "all machines'" if location.of_all_machines else usual
         for location in kind.locations
         if location.holder == role
     )
