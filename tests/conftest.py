@@ -21,7 +21,7 @@ from hypothesis import HealthCheck, settings
 from recipes.agent.host.log import AGENT_LOGGER
 from recipes.formats import squashfs
 from recipes.sources.build_host import BuildHost
-from recipes.sources.debian import packages as debian
+from recipes.sources.debian import packages
 from recipes.sources.golang import native_arch
 from recipes.sources.records import read_fetched
 from recipes.util.progress import Lines
@@ -193,7 +193,7 @@ def unsquashfs(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
     """The first words of a command that reads payload images. It is Debian's, and comes with mksquashfs."""
     folder = tmp_path_factory.mktemp("squashfs-tools") / "files"
     host = BuildHost(build=ROOT / "build", progress=Lines(), choices=StateFile(REMEMBERED))
-    with debian.unpacked([squashfs.PACKAGE], "whole", native_arch() or "amd64", samples.ha(), host) as tools:
+    with packages.unpacked([squashfs.PACKAGE], "whole", native_arch() or "amd64", samples.ha(), host) as tools:
         shutil.copytree(tools, folder, symlinks=True)
     loader = next(folder.glob("usr/lib/*/ld-linux-*.so.*"))
     return [str(loader), "--library-path", str(loader.parent), str(folder / "usr/bin/unsquashfs")]

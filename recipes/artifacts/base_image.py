@@ -26,8 +26,7 @@ from recipes.formats.gpt import ALIGN, LAST, SECTOR, Partition, Table
 from recipes.model.cluster import Arch, BaseImage, Cluster
 from recipes.model.files import Fetched, Origin
 from recipes.sources.build_host import BuildHost
-from recipes.sources.debian import apt
-from recipes.sources.debian import packages as debian
+from recipes.sources.debian import apt, packages
 from recipes.sources.download import fetch
 from recipes.sources.golang import native_arch
 from recipes.util.atomic import atomic_write
@@ -173,7 +172,7 @@ def make(cluster: Cluster, arch: Arch, target: Path, build_host: BuildHost, *, m
     """
     check(arch)
     system = _system(cluster, arch, build_host)
-    with debian.unpacked(LOADERS[arch], "only", arch, cluster, build_host) as loaders:
+    with packages.unpacked(LOADERS[arch], "only", arch, cluster, build_host) as loaders:
         esp = fat.image(_loader_files(loaders, arch), ESP_SIZE, "ESP", mtime & 0xFFFFFFFF)
     with tempfile.TemporaryDirectory(prefix="nodebake-base-") as folder, atomic_write(target, mode=0o644) as out:
         tarball = Path(folder, "root.tar")
@@ -195,7 +194,7 @@ def make(cluster: Cluster, arch: Arch, target: Path, build_host: BuildHost, *, m
             out.write(data)
         out.flush()
         with (
-            debian.unpacked(TOOLS, "whole", native_arch() or arch, cluster, build_host) as tools,
+            packages.unpacked(TOOLS, "whole", native_arch() or arch, cluster, build_host) as tools,
             build_host.progress.step(f"create the root file system ({arch})", None, "files"),
         ):
             _make_file_system(tools, tarball, out.fileno(), root * SECTOR, length * SECTOR, arch, mtime)
@@ -205,11 +204,11 @@ def make(cluster: Cluster, arch: Arch, target: Path, build_host: BuildHost, *, m
 
 def packages_in(cluster: Cluster, arch: Arch, build_host: BuildHost) -> list[Fetched]:
     """Return the Debian packages in the base image: the installed ones, and those that only provide boot loaders."""
-    return [*_system(cluster, arch, build_host), *debian.obtain_alone(LOADERS[arch], arch, cluster, build_host)]
+    return [*_system(cluster, arch, build_host), *packages.obtain_alone(LOADERS[arch], arch, cluster, build_host)]
 
 
 def _system(cluster: Cluster, arch: Arch, build_host: BuildHost) -> list[Fetched]:
-    return debian.obtain_system([*PACKAGES, KERNEL[arch]], arch, cluster, build_host)
+    return packages.obtain_system([*PACKAGES, KERNEL[arch]], arch, cluster, build_host)
 
 
 def _install(system: Sequence[Fetched], arch: Arch, folder: Path, tarball: Path, mtime: int) -> None:

@@ -166,7 +166,7 @@ def check(cluster: Cluster, before: Mapping[str, Any], now: RestrictedValues, re
     if errors:
         last = errors[-1]
         remedy = f"{last.remedy}\n  -> If the cluster was never installed: rm {shlex.quote(str(record))}"
-        raise BakeErrors([*errors[:-1], BakeError(last.what, where=last.where, remedy=remedy)])
+        raise BakeErrors([*errors[:-1], BakeError(last.problem, where=last.where, remedy=remedy)])
 
 
 def _versions(before: Mapping[str, str], now: Mapping[str, str]) -> Iterator[BakeError]:

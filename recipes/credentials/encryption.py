@@ -27,7 +27,7 @@ ENCRYPTED = "secrets.tar.age"
 # These files are never encrypted. Neither are files whose names begin with a dot. members.json is in older stores only.
 _PLAIN = frozenset((ENCRYPTED, "choices.json", "generation.json", "last-bake.json", "members.json"))
 _RECIPIENTS = "age-recipients"  # one of the encrypted files; has the recipients of the next encryption, one per line
-UNDER_WAY = ".new"  # suffix of a file's name while the file is being written
+TEMPORARY_SUFFIX = ".new"  # suffix of a file's name while the file is being written
 _RECIPIENT_REMEDY = "give age1..., or a file with one recipient per line: age1... or an SSH public key (Ed25519, RSA)"
 
 
@@ -199,7 +199,7 @@ class PlainFiles:
         for folder in reversed([*path.relative_to(self.directory).parents][:-1]):
             (self.directory / folder).mkdir(mode=0o700, exist_ok=True)
             (self.directory / folder).chmod(0o700)
-        temporary = path.with_name(path.name + UNDER_WAY)
+        temporary = path.with_name(path.name + TEMPORARY_SUFFIX)
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW
         descriptor = os.open(temporary, flags, 0o600)
         with os.fdopen(descriptor, "wb") as stream:
@@ -312,7 +312,7 @@ def open_files(directory: Path, key: Key) -> PlainFiles:
     encrypted = EncryptedFiles(directory, key)
     leftovers = plain.names()
     for name in leftovers:
-        if not name.endswith(UNDER_WAY) and encrypted.files.get(name) != plain.read(name):
+        if not name.endswith(TEMPORARY_SUFFIX) and encrypted.files.get(name) != plain.read(name):
             raise BakeError(
                 f"this unencrypted file differs from the {name} in {ENCRYPTED}",
                 where=directory / name,
@@ -339,7 +339,7 @@ def encrypt(directory: Path, key: Key, recipients: Sequence[str]) -> None:
     prepare(directory)
     with locked(directory / ".lock"):
         files = open_files(directory, key)
-        contents = {name: files.read(name) for name in files.names() if not name.endswith(UNDER_WAY)}
+        contents = {name: files.read(name) for name in files.names() if not name.endswith(TEMPORARY_SUFFIX)}
         lines = [line for argument in recipients for line in _parse_recipients(argument)]
         if isinstance(files, EncryptedFiles) and key.is_typed:
             key = Key()  # forget the old passphrase, so that the user is asked for a new one

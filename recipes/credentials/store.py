@@ -49,7 +49,7 @@ import pyrage
 
 from recipes.agent.protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys
 from recipes.credentials import pki, shared
-from recipes.credentials.encryption import ENCRYPTED, UNDER_WAY, Key, PlainFiles, open_files, prepare
+from recipes.credentials.encryption import ENCRYPTED, TEMPORARY_SUFFIX, Key, PlainFiles, open_files, prepare
 from recipes.credentials.profiles import (
     ADMIN_USER,
     AUTHORITIES,
@@ -720,7 +720,7 @@ def _apply_journal(files: PlainFiles) -> None:
     try:
         changes = _parse(files, _JOURNAL, files.read(_JOURNAL))
     except FileNotFoundError:
-        files.remove(f"{_JOURNAL}{UNDER_WAY}")  # an incomplete journal
+        files.remove(f"{_JOURNAL}{TEMPORARY_SUFFIX}")  # an incomplete journal
         return
     for name, text in changes.items():
         if text is None:

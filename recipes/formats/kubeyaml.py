@@ -57,9 +57,9 @@ class Manifest:
 class _Malformed(Exception):
     """An error in a document. line and column count from 0, within the document."""
 
-    def __init__(self, what: str, line: int, column: int) -> None:
-        super().__init__(what)
-        self.what = what
+    def __init__(self, problem: str, line: int, column: int) -> None:
+        super().__init__(problem)
+        self.problem = problem
         self.line = line
         self.column = column
 
@@ -91,7 +91,7 @@ def read(file: Path) -> tuple[list[Manifest], list[str]]:
                 manifests.append(Manifest(item, Location(file, line + offset + 1)))
         except _Malformed as error:
             raise BakeError(
-                f"cannot read this YAML: {error.what}",
+                f"cannot read this YAML: {error.problem}",
                 where=Location(file, line + error.line + 1, error.column + 1),
                 remedy="correct the manifest",
             ) from error
@@ -258,9 +258,9 @@ class _Builder:
                     raise _Malformed(str(error)[:200], *_position(event)) from error
         except yaml.MarkedYAMLError as error:
             mark: Any = error.problem_mark or error.context_mark
-            what = ", ".join(part for part in (error.context, error.problem) if part)
+            problem = ", ".join(part for part in (error.context, error.problem) if part)
             last = text.count("\n")  # the parser reports an unclosed bracket after the last line
-            raise _Malformed(what, min(mark.line, last) if mark else 0, mark.column if mark else 0) from error
+            raise _Malformed(problem, min(mark.line, last) if mark else 0, mark.column if mark else 0) from error
         except yaml.reader.ReaderError as error:
             before = text[: error.position] if isinstance(error.position, int) else ""
             raise _Malformed("control characters are not allowed", before.count("\n"), 0) from error

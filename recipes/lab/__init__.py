@@ -1,1 +1,1 @@
-"""The lab: the machines of a baked cluster, booted on the build host."""
+"""The lab: the machines of a built cluster, booted on the build host."""

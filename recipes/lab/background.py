@@ -1,4 +1,4 @@
-"""`doit lab`: boot a baked cluster on this host, and keep it until `doit lab:down`.
+"""`doit lab`: boot a built cluster on this host, and keep it until `doit lab:down`.
 
 A lab ends with the process that creates it. `doit lab` therefore starts a background process that holds the lab.
 """

@@ -1,4 +1,4 @@
-"""A lab: the machines of one baked cluster, connected to a virtual switch."""
+"""A lab: the machines of one built cluster, connected to a virtual switch."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ class Lab:
     def kubectl(
         self, *words: Argument, check: bool = True, stdin: str | None = None, timeout: float = 60
     ) -> subprocess.CompletedProcess[str]:
-        """Run the baked kubectl on the machines' network, with the first administrator's kubeconfig.
+        """Run the built kubectl on the machines' network, with the first administrator's kubeconfig.
 
         kubectl talks to the first control plane that is on.
 

@@ -150,7 +150,7 @@ AT_ONCE = 100  # up to this number, all machines begin to download at once
 _LONGEST_SPREAD = 900  # seconds; limited because a machine that is replaced later waits just as long
 
 
-def fetch_wave(machines: int) -> int:
+def spread_count(machines: int) -> int:
     """Return the number of machines for which the start of downloads is spread, or 0 if all can begin at once.
 
     The result is rounded up to AT_ONCE times a power of two. Adding a machine therefore seldom changes the artifacts of
@@ -168,7 +168,7 @@ def fetch_window_s(machines: int, size: int) -> int:
         machines: Number of machines that download the payload.
         size: Bytes of the payload.
     """
-    return min(round(transfer_s(fetch_wave(machines) * size)), _LONGEST_SPREAD)
+    return min(round(transfer_s(spread_count(machines) * size)), _LONGEST_SPREAD)
 
 
 def transfer_s(count: int, gigabits: int = 1) -> float:

@@ -22,7 +22,7 @@ from recipes.model.files import Fetched, Origin
 from recipes.sources.build_host import BuildHost
 from recipes.sources.cache import Cache
 from recipes.sources.components import COMPONENTS, Component
-from recipes.sources.debian import packages as debian
+from recipes.sources.debian.packages import seccomp_headers
 from recipes.sources.download import fetch
 from recipes.sources.golang import (
     Build,
@@ -97,7 +97,7 @@ def obtain_all(
             check_toolchain([target.component for target in to_build], arch)
         except BakeError as error:
             reasons = sorted({target.download_error for target in to_build if target.download_error})
-            raise BakeError("; ".join([*reasons, error.what]), where=error.where, remedy=error.remedy) from error
+            raise BakeError("; ".join([*reasons, error.problem]), where=error.where, remedy=error.remedy) from error
     files |= _build_all([_ModuleBuild(target, headers) for target in to_build], build_host)
     return {target.component.name: files[target.component.name] for target in targets}
 
@@ -198,12 +198,12 @@ class _Target:
             if self.source == "release":
                 user = "source=release requires" if self.build_host.source else "this cluster uses"
                 raise BakeError(
-                    f"cannot obtain the release of {self.title}, which {user}: {error.what}",
+                    f"cannot obtain the release of {self.title}, which {user}: {error.problem}",
                     where=error.where,
                     remedy="try again later, add mirror=URL-or-DIR, or build the same version: doit source=modules",
                 ) from error
-            self.build_host.progress.warn(f"{error.what}; building {self.title} from Go modules instead")
-            self.download_error = error.what
+            self.build_host.progress.warn(f"{error.problem}; building {self.title} from Go modules instead")
+            self.download_error = error.problem
             return None
         return self.keep(digests)
 
@@ -348,7 +348,7 @@ def build_for_pins(component: Component, arch: Arch, build_host: BuildHost) -> t
     with build_host.cache.temporary_folder() as folder, ExitStack() as stack:
         choices = StateFile(folder / "choices.json")
         host = replace(build_host, source="modules", choices=choices)
-        obtain(component, arch, host, headers=lambda: stack.enter_context(debian.headers(arch, host)))
+        obtain(component, arch, host, headers=lambda: stack.enter_context(seccomp_headers(arch, host)))
         record = choices.get("components", f"{component.name}/{arch}") or {}
         return record["toolchain"], record["files"]
 

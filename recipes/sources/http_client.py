@@ -31,9 +31,9 @@ class NotServed(BakeError):
     """
 
     def __init__(
-        self, what: str, *, status: int = 0, challenge: str = "", where: str, remedy: str | None = None
+        self, problem: str, *, status: int = 0, challenge: str = "", where: str, remedy: str | None = None
     ) -> None:
-        super().__init__(what, where=where, remedy=remedy)
+        super().__init__(problem, where=where, remedy=remedy)
         self.status = status
         self.challenge = challenge
 
@@ -45,8 +45,8 @@ class TemporaryError(Exception):
         wait: Delay in seconds that the server asked for, or 0.
     """
 
-    def __init__(self, what: str, wait: float = 0.0) -> None:
-        super().__init__(what)
+    def __init__(self, problem: str, wait: float = 0.0) -> None:
+        super().__init__(problem)
         self.wait = wait
 
 

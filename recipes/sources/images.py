@@ -12,7 +12,7 @@ from recipes.model.cluster import Arch, Cluster, Source
 from recipes.model.files import Fetched, Image, Origin
 from recipes.sources.build_host import BuildHost
 from recipes.sources.components import Component, load_components
-from recipes.sources.debian import packages as debian
+from recipes.sources.debian import packages
 from recipes.sources.http_client import NotServed, Unreachable
 from recipes.sources.oci.archive import Member, build_image, inspect_archive, pack_image
 from recipes.sources.oci.pull import pull_image
@@ -81,12 +81,12 @@ def _pause(component: Component, arch: Arch, build_host: BuildHost, debian_mirro
         except (Unreachable, NotServed) as error:
             if chosen:
                 raise
-            build_host.progress.warn(f"{key}: {error.what}; building the image from Debian's catatonit instead")
+            build_host.progress.warn(f"{key}: {error.problem}; building the image from Debian's catatonit instead")
         else:
             build_host.choices.remember(SECTION, key, "release")
             origin = Origin(component.name, component.version, "release")
             return pack_image(component.name, reference, parts, build_host, origin)
-    program = debian.static_program("catatonit", "catatonit", arch, build_host, debian_mirror)
+    program = packages.static_program("catatonit", "catatonit", arch, build_host, debian_mirror)
     config = {"User": "65535:65535", "Entrypoint": ["/pause", "-P"], "WorkingDir": "/"}
     members = [Member("pause", 0o755, source=program.path)]
     reference = f"{OURS}/pause:{component.version}"
@@ -116,7 +116,7 @@ def _with_program(arch: Arch, build_host: BuildHost, program: Fetched) -> Image:
 
 def _volume_helper(arch: Arch, build_host: BuildHost, debian_mirror: str | None) -> Image:
     """Build the image that creates and deletes the folders of volumes. BusyBox's shell has mkdir and rm built in."""
-    program = debian.static_program("busybox-static", "busybox", arch, build_host, debian_mirror)
+    program = packages.static_program("busybox-static", "busybox", arch, build_host, debian_mirror)
     members = [Member("bin/", 0o755), Member("bin/sh", 0o755, source=program.path)]
     # The tag has no version, because Debian's versions may differ between architectures.
     return build_image("volume-helper", f"{OURS}/volume-helper:1", arch, members, {}, build_host, program.origin)

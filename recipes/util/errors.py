@@ -29,19 +29,19 @@ class BakeError(Exception):
     """An error that the user can correct. It is printed without a traceback.
 
     Attributes:
-        what: One sentence that describes the error: "cannot VERB OBJECT: REASON".
+        problem: One sentence that describes the error: "cannot VERB OBJECT: REASON".
         where: The file (and line), machine or URL that the error is about.
         remedy: What the user should do, as an imperative.
     """
 
-    def __init__(self, what: str, *, where: Location | Path | str | None = None, remedy: str | None = None) -> None:
-        super().__init__(what)
-        self.what = what
+    def __init__(self, problem: str, *, where: Location | Path | str | None = None, remedy: str | None = None) -> None:
+        super().__init__(problem)
+        self.problem = problem
         self.where = where
         self.remedy = remedy
 
     def __str__(self) -> str:
-        text = f"{self.where}: {self.what}" if self.where is not None else self.what
+        text = f"{self.where}: {self.problem}" if self.where is not None else self.problem
         return printable(f"{text}\n  -> {self.remedy}" if self.remedy else text)
 
 

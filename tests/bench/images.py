@@ -10,7 +10,7 @@ from pathlib import Path
 
 from recipes.formats import squashfs
 from recipes.sources.build_host import BuildHost
-from recipes.sources.debian import packages as debian
+from recipes.sources.debian import packages
 from recipes.sources.golang import native_arch
 from recipes.util.progress import Lines
 from recipes.util.statefile import StateFile
@@ -44,5 +44,5 @@ def tools(project: Project, cluster: str) -> Iterator[Tools]:
     """Unpack squashfs-tools until the `with` block ends. cluster: name of a cluster that was built in this project."""
     choices = StateFile(project.clusters / f"{cluster}.yaml.secrets" / "choices.json")
     host = BuildHost(build=project.root / "build", progress=Lines(), choices=choices)
-    with debian.unpacked([squashfs.PACKAGE], "whole", native_arch() or "amd64", samples.ha(), host) as folder:
+    with packages.unpacked([squashfs.PACKAGE], "whole", native_arch() or "amd64", samples.ha(), host) as folder:
         yield Tools(folder)

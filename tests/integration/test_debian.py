@@ -19,8 +19,7 @@ import pytest
 from recipes.model.cluster import Cluster
 from recipes.model.files import Origin
 from recipes.sources.build_host import BuildHost
-from recipes.sources.debian import apt, mirrors
-from recipes.sources.debian import packages as debian
+from recipes.sources.debian import apt, mirrors, packages
 from recipes.sources.download import WrongBytes
 from recipes.sources.http_client import NotServed
 from recipes.util.errors import BakeError
@@ -103,10 +102,10 @@ class Archive:
         """Write and sign the index of a suite. key: of the signature, if not the archive's own"""
         for name in (suite, f"{suite}-updates") if suite == apt.SUITE else (suite,):
             folder = self.root / "dists" / name
-            packages = folder / "main/binary-amd64/Packages"
-            packages.parent.mkdir(parents=True, exist_ok=True)
-            packages.write_text("" if name.endswith("-updates") else "\n".join(self.index.values()))
-            data = packages.read_bytes()
+            index_file = folder / "main/binary-amd64/Packages"
+            index_file.parent.mkdir(parents=True, exist_ok=True)
+            index_file.write_text("" if name.endswith("-updates") else "\n".join(self.index.values()))
+            data = index_file.read_bytes()
             (folder / "Release").write_text(
                 f"Origin: Debian\nSuite: {name}\nCodename: {name}\nArchitectures: amd64\nComponents: main\n"
                 f"Date: Thu, 01 Jan 2026 00:00:00 UTC\nSHA256:\n"
@@ -135,9 +134,9 @@ class World:
 
     def obtain(self, *names: str, build_host: str = "admin", **changes: Any) -> dict[str, str]:
         """Obtain packages and their dependencies. Return file name -> SHA-256."""
-        packages = debian.obtain(names, "amd64", self.cluster(**changes), self.build_host(build_host))
-        assert [hash_file(package.path) for package in packages] == [package.sha256 for package in packages]
-        return {package.name: package.sha256 for package in packages}
+        debs = packages.obtain(names, "amd64", self.cluster(**changes), self.build_host(build_host))
+        assert [hash_file(package.path) for package in debs] == [package.sha256 for package in debs]
+        return {package.name: package.sha256 for package in debs}
 
 
 class QuietHandler(SimpleHTTPRequestHandler):
@@ -188,11 +187,11 @@ HAPROXY_PACKAGES = [
 
 @needs_apt
 def test_packages_come_with_all_dependencies(world: World) -> None:
-    packages = debian.obtain(["haproxy"], "amd64", world.cluster(), world.build_host())
-    assert [package.name for package in packages] == HAPROXY_PACKAGES
-    assert [hash_file(package.path) for package in packages] == [package.sha256 for package in packages]
-    assert [package.size for package in packages] == [package.path.stat().st_size for package in packages]
-    assert packages[0].origin == Origin("haproxy", "1:3.0.11-1", "debian")
+    debs = packages.obtain(["haproxy"], "amd64", world.cluster(), world.build_host())
+    assert [package.name for package in debs] == HAPROXY_PACKAGES
+    assert [hash_file(package.path) for package in debs] == [package.sha256 for package in debs]
+    assert [package.size for package in debs] == [package.path.stat().st_size for package in debs]
+    assert debs[0].origin == Origin("haproxy", "1:3.0.11-1", "debian")
     assert "no trixie-security" in world.progress.warnings[0]
 
 
@@ -211,8 +210,8 @@ def failing_for_security(real: Callable[[Any], None]) -> Callable[[Any], None]:
 def test_a_file_uri_in_sources_list_may_have_two_slashes(world: World, tmp_path: Path) -> None:
     (tmp_path / "etc").mkdir(exist_ok=True)
     (tmp_path / "etc/sources.list").write_text(f"deb file://{tmp_path}/srv/debian trixie main\n")
-    packages = debian.obtain(["haproxy"], "amd64", samples.ha(), world.build_host())
-    assert [package.name for package in packages] == HAPROXY_PACKAGES
+    debs = packages.obtain(["haproxy"], "amd64", samples.ha(), world.build_host())
+    assert [package.name for package in debs] == HAPROXY_PACKAGES
 
 
 @needs_apt
@@ -256,7 +255,7 @@ def test_a_package_with_a_wrong_digest_is_refused(world: World) -> None:
     with pytest.raises(WrongBytes, match="liblua"):
         world.obtain("haproxy")
     assert world.build_host().cache.find(expected_digest) is None
-    assert world.build_host().choices.get(debian.SECTION, "amd64 haproxy") is None
+    assert world.build_host().choices.get(packages.SECTION, "amd64 haproxy") is None
 
 
 @needs_apt
@@ -284,8 +283,8 @@ def test_an_index_signed_with_an_unknown_key_is_refused(world: World, keys: tupl
 
 @needs_apt
 def test_an_index_that_changed_after_it_was_signed_is_refused(world: World) -> None:
-    packages = world.archive.root / "dists/trixie/main/binary-amd64/Packages"
-    packages.write_text(packages.read_text().replace("Size: ", "Size: 1"))
+    index_file = world.archive.root / "dists/trixie/main/binary-amd64/Packages"
+    index_file.write_text(index_file.read_text().replace("Size: ", "Size: 1"))
     with pytest.raises(BakeError, match="cannot read Debian 13 from this mirror"):
         world.obtain("haproxy")
 
@@ -315,8 +314,8 @@ def test_the_mirror_in_the_build_hosts_apt_configuration_is_used(world: World) -
     (world.tmp / "etc/sources.list.d/debian.sources").write_text(
         f"Types: deb\n# a remark\nURIs: {url}\nSuites: bookworm bookworm-updates\nComponents: main contrib\n"
     )
-    packages = debian.obtain(["haproxy"], "amd64", samples.ha(), world.build_host())
-    assert [package.name for package in packages] == HAPROXY_PACKAGES
+    debs = packages.obtain(["haproxy"], "amd64", samples.ha(), world.build_host())
+    assert [package.name for package in debs] == HAPROXY_PACKAGES
     assert f"cannot use the mirror {url}/nowhere: " in world.progress.warnings[0]
 
 
@@ -332,14 +331,14 @@ def test_a_package_is_unpacked_without_its_dependencies(world: World) -> None:
     world.archive.add("libseccomp-dev", "2.6.0-2")
     world.archive.publish()
     build_host = world.build_host()
-    program = debian.static_program("catatonit", "catatonit", "amd64", build_host, world.url)
+    program = packages.static_program("catatonit", "catatonit", "amd64", build_host, world.url)
     assert program.path.read_text() == "static\n"
     assert program.sha256 == hashlib.sha256(b"static\n").hexdigest()
     assert program.origin.version == "0.2.1-2"
     shutil.rmtree(world.archive.root)
     program.path.write_text("changed\n")
     assert (
-        debian.static_program("catatonit", "catatonit", "amd64", build_host, world.url).path.read_text() == "static\n"
+        packages.static_program("catatonit", "catatonit", "amd64", build_host, world.url).path.read_text() == "static\n"
     ), "it is unpacked from the verified package again"
 
 
@@ -348,7 +347,7 @@ def test_unpacked_files_are_removed_after_use(world: World) -> None:
     world.archive.add("libseccomp-dev", "2.6.0-2")
     world.archive.publish()
     for _ in range(2):
-        with debian.headers("amd64", world.build_host(), world.url) as folder:
+        with packages.seccomp_headers("amd64", world.build_host(), world.url) as folder:
             header = folder / "usr/bin/libseccomp-dev"
             assert "changed" not in header.read_text()
             header.write_text("changed")
@@ -379,7 +378,7 @@ def test_an_error_says_that_apt_is_missing(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setenv("PATH", "/nonexistent")
     build_host = BuildHost(build=tmp_path, progress=RecordedProgress(), choices=StateFile(tmp_path / "choices.json"))
     with pytest.raises(BakeError, match="apt-get is not installed") as error:
-        debian.obtain(["haproxy"], "amd64", samples.ha(), build_host)
+        packages.obtain(["haproxy"], "amd64", samples.ha(), build_host)
     assert error.value.remedy
 
 
@@ -388,7 +387,7 @@ def test_errors_say_that_the_mirror_or_the_archive_keys_are_missing(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(BakeError, match="cannot find a Debian mirror") as error:
-        debian.obtain(["haproxy"], "amd64", samples.ha(), world.build_host())
+        packages.obtain(["haproxy"], "amd64", samples.ha(), world.build_host())
     assert error.value.remedy and "`debianMirror:`" in error.value.remedy
     monkeypatch.setattr(apt, "KEYRINGS", (world.tmp / "none.gpg",))
     with pytest.raises(BakeError, match="archive keys") as error:

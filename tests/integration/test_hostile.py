@@ -33,7 +33,7 @@ from recipes.render import objects, operator_objects
 from recipes.sources import images
 from recipes.sources.build_host import BuildHost
 from recipes.sources.cache import Cache
-from recipes.sources.debian import packages as debian
+from recipes.sources.debian import packages
 from recipes.sources.debian.apt import Deb
 from recipes.sources.download import NETWORK_CHUNK, WrongBytes, fetch
 from recipes.sources.http_client import NotServed, Unreachable
@@ -310,7 +310,7 @@ def test_image_archives_beyond_the_limits_are_rejected(tmp_path: Path, monkeypat
             path.write_bytes(gzip.compress(path.read_bytes()))
         with fail_if_endless(), pytest.raises(BakeError) as caught:
             images._operators_archive(path, "amd64", samples.ha(), new_build_host(tmp_path))
-        return caught.value.what
+        return caught.value.problem
 
     assert "nested" in rejection({**valid, "index.json": b"[" * 100_000})
     assert "larger than the archive can be" in rejection({**valid, "zeros": bytes(400 << 20)}, compressed=True)
@@ -525,7 +525,7 @@ def deb(data: bytes) -> bytes:
 
 
 def unpack_package(package: Fetched, work_dir: Path) -> None:
-    with debian._unpacked([package], new_build_host(work_dir)):
+    with packages._unpacked([package], new_build_host(work_dir)):
         pass
 
 

@@ -65,7 +65,7 @@ class BuiltCluster:
             self.verify(path)
         assert caught.value.remedy, "the error has no remedy"
         assert str(path) in str(caught.value)
-        return caught.value.what
+        return caught.value.problem
 
 
 def build_cluster(folder: Path, cluster: Cluster) -> BuiltCluster:

@@ -240,9 +240,7 @@ def secrets_table() -> str:
 def _cell(kind: Kind, role: Holder) -> str:
     usual = "its own" if kind.per_machine else "yes"
     cells = (
-        "all machines'" if location.of_all_machines else usual
-        for location in kind.locations
-        if location.holder == role
+        "all machines'" if location.of_all_machines else usual for location in kind.locations if location.holder == role
     )
     return ", ".join(dict.fromkeys(cells))
 

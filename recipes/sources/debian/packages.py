@@ -53,7 +53,7 @@ def obtain_alone(names: Sequence[str], arch: Arch, cluster: Cluster, build_host:
     return _locked(names, "only", arch, build_host, cluster.debian_mirror, cluster.packages == "locked")
 
 
-def headers(arch: Arch, build_host: BuildHost, mirror: str | None = None) -> AbstractContextManager[Path]:
+def seccomp_headers(arch: Arch, build_host: BuildHost, mirror: str | None = None) -> AbstractContextManager[Path]:
     """Unpack Debian 13's libseccomp-dev into a temporary directory, which exists until the `with` block ends.
 
     The directory contains usr/include, usr/lib/<triplet>/libseccomp.a and the library's .pc file. The static library

@@ -23,8 +23,7 @@ from typing import IO, Any, cast
 from recipes.model.cluster import Arch, Cluster
 from recipes.model.files import Fetched, Origin
 from recipes.sources.build_host import BuildHost
-from recipes.sources.debian import apt
-from recipes.sources.debian import packages as debian
+from recipes.sources.debian import apt, packages
 from recipes.sources.golang import native_arch
 from recipes.util.errors import BakeError
 from recipes.util.hashing import hash_file
@@ -50,7 +49,7 @@ def obtain(selection: Selection, arch: Arch, cluster: Cluster, host: BuildHost) 
     Raises:
         BakeError: The packages cannot be obtained, or a package lacks a selected file or library.
     """
-    debs = debian.obtain(list(selection), arch, cluster, host)
+    debs = packages.obtain(list(selection), arch, cluster, host)
     inputs = json.dumps([_VERSION, selection, [deb.sha256 for deb in debs]], sort_keys=True)
     key = hashlib.sha256(inputs.encode()).hexdigest()
     built: dict[str, Any] | None = host.choices.get(SECTION, key)
@@ -71,22 +70,22 @@ def _build(
     with host.cache.temporary_folder() as folder:
         temporary = folder.resolve()  # the links in packages are resolved too
         with ThreadPoolExecutor(CORES) as pool:
-            list(pool.map(lambda deb: debian.unpack(deb, temporary / deb.origin.component), debs))
+            list(pool.map(lambda deb: packages.unpack(deb, temporary / deb.origin.component), debs))
         files = _with_libraries(_selected(selection, temporary), temporary, arch)
-        packages = sorted({path.relative_to(temporary).parts[0] for path in files.values()})
-        for package in packages:
+        used_packages = sorted({path.relative_to(temporary).parts[0] for path in files.values()})
+        for package in used_packages:
             documentation = temporary / package / "usr/share/doc" / package
             # Packages from the same source may link to the documentation of one of them.
             owner = documentation.readlink().name if documentation.is_symlink() else package
             files[f"licenses/{package}"] = temporary / owner / "usr/share/doc" / owner / "copyright"
-        with debian.unpacked([PYTHON], "whole", native_arch() or arch, cluster, host) as tools:
+        with packages.unpacked([PYTHON], "whole", native_arch() or arch, cluster, host) as tools:
             files |= compile_modules(files, temporary / ".compiled", tools)
         archive = temporary / "runtime.tar"
         _pack(files, archive)
         sha256 = hash_file(archive)
         size = archive.stat().st_size
         host.cache.add(archive, sha256)
-    return {"sha256": sha256, "size": size, "packages": packages}
+    return {"sha256": sha256, "size": size, "packages": used_packages}
 
 
 def extract(runtime: Path, folder: Path) -> dict[str, Path]:

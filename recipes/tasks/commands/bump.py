@@ -75,11 +75,11 @@ def _new_digests(component: Component, host: BuildHost) -> dict[str, str]:
         return dict(_published_digests(component, host))
     except NotServed as error:
         raise BakeError(
-            f"cannot find {title}: {error.what}", where=error.where, remedy="check the version. No file was changed"
+            f"cannot find {title}: {error.problem}", where=error.where, remedy="check the version. No file was changed"
         ) from error
     except Unreachable as error:
         raise BakeError(
-            f"cannot look for {title}: {error.what}",
+            f"cannot look for {title}: {error.problem}",
             where=error.where,
             remedy="check the network, or add mirror=URL-or-DIR. No file was changed",
         ) from error
@@ -131,7 +131,7 @@ def _go_modules(component: Component, host: BuildHost) -> dict[Path, str]:
             )
     except BakeError as error:  # replace its `where`, a temporary folder that no longer exists
         raise BakeError(
-            f"cannot find the Go modules of {title}: {error.what}",
+            f"cannot find the Go modules of {title}: {error.problem}",
             where=folder / "go.mod",
             remedy="check GOPROXY, or wait until the proxy serves this version. No file was changed",
         ) from error

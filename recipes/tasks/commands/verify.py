@@ -161,7 +161,7 @@ class Verifier:
             try:
                 partitions = gpt.read(raw).partitions.values()
             except BakeError as error:  # it names the temporary copy
-                raise InvalidArchive(f"it is {error.what}") from error
+                raise InvalidArchive(f"it is {error.problem}") from error
             no_seed = BakeError("cannot verify this disk image: it contains no seed", where=path, remedy=_COPY_AGAIN)
             part = next((part for part in partitions if part.name == disk.SEED), None)
             if part is None:

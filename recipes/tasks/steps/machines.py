@@ -31,7 +31,7 @@ class Seeds(MachineStep):
             "life": build.secrets.life(key.name),
             "token": token.id if token else None,
             "registry passwords": inputs.registry_passwords(build) if key.runs_kubelet else (),
-            "fetch wave": sizing.fetch_wave(len(build.cluster.fetching)) if key.media == "thin" else 0,
+            "download spread": sizing.spread_count(len(build.cluster.fetching)) if key.media == "thin" else 0,
             "mtime": build.mtime,
         }
 

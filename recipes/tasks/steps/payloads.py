@@ -15,8 +15,7 @@ from recipes.model import addons
 from recipes.model.files import Fetched
 from recipes.render import overlays
 from recipes.sources import records
-from recipes.sources.debian import packages as debian
-from recipes.sources.debian import runtime
+from recipes.sources.debian import packages, runtime
 from recipes.sources.golang import native_arch
 from recipes.tasks import inputs, nodefiles
 from recipes.tasks.fingerprint import digest_of_files
@@ -54,7 +53,7 @@ class Payloads(PayloadStep):
         atexit.register(stack.close)
         names = (squashfs.PACKAGE, runtime.PYTHON)
         arch = native_arch() or self.keys()[0].arch
-        return stack.enter_context(debian.unpacked(names, "whole", arch, self.build.cluster, self.build.host))
+        return stack.enter_context(packages.unpacked(names, "whole", arch, self.build.cluster, self.build.host))
 
     def run(self, key: PayloadKey) -> None:
         build = self.build
@@ -64,7 +63,7 @@ class Payloads(PayloadStep):
         components: dict[str, list[Fetched]] = {}
         for file in records.read_fetched(build.record("binaries", arch)):
             components.setdefault(file.origin.component, []).append(file)
-        archive, *packages = records.read_fetched(build.record("packages", self.name(key)))
+        archive, *debs = records.read_fetched(build.record("packages", self.name(key)))
         images = records.read_images(build.record("images", arch))
         images = [image for image in images if addons.needs_image(role, image.name)]
         title = payload.title(cluster, role, arch)
@@ -74,7 +73,7 @@ class Payloads(PayloadStep):
             programs |= runtime.compile_modules(agent, folder / "agent", self._tools)
             files = payload.files(cluster.payload_view, role, arch, components, images, programs)
             release = payload.release_of(files)
-            sbom_file = sbom.payload(title, release, arch, files, components, images, packages, mtime=build.mtime)
+            sbom_file = sbom.payload(title, release, arch, files, components, images, debs, mtime=build.mtime)
             files.append(sbom_file)
             checked_payload = closure.check_payload(files, cluster, role, arch, images)
             build.audit.payload(files, f"payload {role} {arch}")

@@ -11,8 +11,7 @@ from recipes.model.cluster import Arch
 from recipes.render import overlays
 from recipes.sources import binaries, definitions, images, records
 from recipes.sources.components import load_components
-from recipes.sources.debian import packages as debian
-from recipes.sources.debian import runtime
+from recipes.sources.debian import packages, runtime
 from recipes.tasks.fingerprint import PACKAGE, digest_of_files, stamp
 from recipes.tasks.steps.step import ArchitectureStep, PayloadKey, PayloadStep
 
@@ -41,7 +40,7 @@ class Binaries(ArchitectureStep):
                 components,
                 key,
                 host,
-                headers=lambda: stack.enter_context(debian.headers(key, host, mirror)),
+                headers=lambda: stack.enter_context(packages.seccomp_headers(key, host, mirror)),
             )
         files = [file for component_files in binaries_by_component.values() for file in component_files]
         files += [definitions.obtain(component, host) for component in components if component.definitions]

@@ -17,7 +17,7 @@ from recipes.formats.gpt import SECTOR
 from recipes.model.cluster import Arch, BaseImage
 from recipes.model.files import Fetched, Origin
 from recipes.sources.build_host import BuildHost
-from recipes.sources.debian import packages as debian
+from recipes.sources.debian import packages
 from recipes.util.errors import BakeError
 from recipes.util.hashing import hash_file
 from recipes.util.statefile import StateFile
@@ -91,8 +91,8 @@ def test_another_architecture_needs_an_emulator(programs: Path, monkeypatch: pyt
 def test_errors_of_mmdebstrap_are_reported(tmp_path: Path, programs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     add(programs, "mmdebstrap", "echo 'I: running' >&2; echo 'E: unable to unshare' >&2; exit 25")
     nothing: Callable[..., list[Fetched]] = lambda *_: []  # noqa: E731
-    monkeypatch.setattr(debian, "obtain_system", nothing)
-    monkeypatch.setattr(debian, "unpacked", lambda *_: nullcontext(tmp_path))
+    monkeypatch.setattr(packages, "obtain_system", nothing)
+    monkeypatch.setattr(packages, "unpacked", lambda *_: nullcontext(tmp_path))
     monkeypatch.setattr(base_image, "_loader_files", lambda *_: {})
     monkeypatch.setattr(base_image, "native_arch", lambda: "amd64")
     monkeypatch.setattr("os.geteuid", lambda: 0)
@@ -161,5 +161,5 @@ def test_two_build_hosts_make_the_same_base_image(tmp_path: Path) -> None:
     assert "random-seed" not in debugfs("ls /var/lib/systemd")
     for link in ("/vmlinuz", "/initrd.img", "/vmlinuz.old", "/initrd.img.old"):
         assert f'"boot/{link[1:].removesuffix(".old")}' in debugfs(f"stat {link}")
-    locked = json.loads((tmp_path / "choices.json").read_text())[debian.SECTION]
+    locked = json.loads((tmp_path / "choices.json").read_text())[packages.SECTION]
     assert [key.split()[1] for key in locked] == ["only", "whole", "whole"]

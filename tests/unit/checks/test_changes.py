@@ -71,7 +71,7 @@ def refused(host: Host, text: str = CLUSTER, manifest: str = MANIFEST) -> list[t
     errors = []
     for error in caught.value.errors:
         assert isinstance(error.where, Location) and error.remedy
-        errors.append((str(error.where).removeprefix(f"{host.root}/"), error.what, error.remedy))
+        errors.append((str(error.where).removeprefix(f"{host.root}/"), error.problem, error.remedy))
     return errors
 
 

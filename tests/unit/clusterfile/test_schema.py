@@ -29,7 +29,7 @@ def errors(directory: Path, text: str) -> list[tuple[int | None, int | None, str
     result = []
     for error in getattr(caught.value, "errors", [caught.value]):
         assert isinstance(error.where, Location)
-        result.append((error.where.line, error.where.column, error.what, error.remedy or ""))
+        result.append((error.where.line, error.where.column, error.problem, error.remedy or ""))
     return result
 
 

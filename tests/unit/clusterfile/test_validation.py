@@ -816,7 +816,7 @@ def test_a_node_is_found_by_name() -> None:
     assert ha.node("worker-2").address == IPv4Address("192.168.10.22")
     with pytest.raises(BakeError) as caught:
         ha.node("worker-9")
-    assert "no node worker-9" in caught.value.what
+    assert "no node worker-9" in caught.value.problem
     assert caught.value.remedy is not None
     assert caught.value.remedy.startswith("Did you mean worker-")
     assert "control-1 to control-3, worker-1 to worker-3" in caught.value.remedy

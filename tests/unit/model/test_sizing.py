@@ -104,7 +104,7 @@ def test_downloads_of_many_machines_are_spread() -> None:
     assert sizing.fetch_window_s(5005, size) == 900, (
         "limited, because a machine that is replaced later waits just as long"
     )
-    assert len({sizing.fetch_wave(machines) for machines in range(101, 5006)}) == 6
+    assert len({sizing.spread_count(machines) for machines in range(101, 5006)}) == 6
 
 
 def test_transfer_times_and_number_of_servers() -> None:

@@ -105,4 +105,4 @@ def test_a_missing_helper_image_fails_the_build(tmp_path: Path) -> None:
     with pytest.raises(BakeErrors) as caught:
         closure.check_machine(checked, CLUSTER, node, files)
     [error] = caught.value.errors
-    assert "volume-helper:v1, which is not in the artifact" in error.what
+    assert "volume-helper:v1, which is not in the artifact" in error.problem

@@ -265,7 +265,7 @@ def test_errors_in_extra_objects_have_their_location(text: str, line: int, why: 
         extra(tmp_path, text)
     (mistake,) = caught.value.errors
     assert re.match(rf"{re.escape(str(tmp_path))}/extra.yaml:{line}(:|$)", str(mistake.where))
-    assert why in mistake.what
+    assert why in mistake.problem
 
 
 def test_all_errors_in_extra_objects_are_reported_together(tmp_path: Path) -> None:

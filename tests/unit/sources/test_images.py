@@ -27,7 +27,7 @@ from recipes.render import registries
 from recipes.sources import images
 from recipes.sources.build_host import BuildHost
 from recipes.sources.components import load_components
-from recipes.sources.debian import packages as debian
+from recipes.sources.debian import packages
 from recipes.sources.http_client import NotServed, Unreachable
 from recipes.sources.oci.archive import inspect_archive, read_archive
 from recipes.sources.oci.pull import Blob, ImageParts
@@ -115,7 +115,7 @@ class Sources:
 def sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Sources:
     sources = Sources(tmp_path)
     monkeypatch.setattr(images, "pull_image", sources.pull)
-    monkeypatch.setattr(debian, "static_program", lambda *_: sources.program("catatonit", "0.2.1-2"))
+    monkeypatch.setattr(packages, "static_program", lambda *_: sources.program("catatonit", "0.2.1-2"))
     return sources
 
 
