@@ -12,6 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from recipes.agent.host.identity import Machine
 from recipes.agent.protocol import paths
 from recipes.agent.protocol.errors import UpdateError
 from recipes.agent.protocol.manifest import Manifest, Target
@@ -25,6 +26,7 @@ WORKER = Target("worker", "amd64", "10.0.0.2", "files", "tarball", "payload", "n
 MACHINES = {"control-1": WORKER._replace(role="control-plane"), "worker-1": WORKER}
 MANIFEST = Manifest(7, 2, {}, Keys(), [], "blob", {}, [], MACHINES)
 STARTED = Rollout("digest", 7, started=1.0, batch_percent=10, timeout=60, mode="forward", leader="control-1")
+OPTIONS = command.Options(dry_run=False, yes=True, batch_percent=25, timeout=90)
 
 
 class Cluster:
@@ -130,3 +132,51 @@ def test_an_irreversible_update_is_not_rolled_back(cluster: Cluster) -> None:
     with pytest.raises(UpdateError, match="a new minor version has stored data"):
         command.roll_back(cluster.content)
     assert cluster.rollout.mode == "forward"
+
+
+@pytest.fixture
+def bundle(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A bundle that passes the checks of the cluster, after a finished rollout."""
+    RolloutConfigMap(tmp_path).write(replace(STARTED, is_finished=True))
+    versions = {"kubernetes": "v1.37.1", "etcd": "v3.6.5", "runc": "v1.5.1"}
+    manifest = replace(MANIFEST, serial=8, versions={**versions, "runc": "v1.5.2"})
+    package = "recipes.agent.update.command"
+    monkeypatch.setattr(command, "Bundle", lambda file: Mock(manifest=manifest, rounds=lambda: {"next": manifest}))
+    monkeypatch.setattr(command, "_distribute", Mock())
+    monkeypatch.setattr(command, "backups", Mock())
+    monkeypatch.setattr(f"{package}.identity.identity", lambda system: Machine(node="control-1"))
+    monkeypatch.setattr(f"{package}.rotation.read", Keys)
+    monkeypatch.setattr(f"{package}.preflight.check_cluster", Mock(return_value=[]))
+    monkeypatch.setattr(f"{package}.progress.follow", lambda rollout: rollout.is_running)
+    monkeypatch.setattr("recipes.agent.protocol.versions.installed", lambda: versions)
+    monkeypatch.setattr(paths, "ACTIVATION_STATE", str(tmp_path / "activation.json"))
+    (tmp_path / "update.tar").touch()
+    return tmp_path / "update.tar"
+
+
+def test_a_bundle_starts_a_rollout_and_a_second_one_is_refused(cluster: Cluster, bundle: Path) -> None:
+    assert command.start(bundle, cluster.content, OPTIONS)
+    rollout = cluster.rollout
+    assert (rollout.manifest, rollout.mode, rollout.batch_percent, rollout.timeout) == ("next", "forward", 25, 90)
+    with pytest.raises(UpdateError, match="is running"):
+        command.start(bundle, cluster.content, OPTIONS)
+
+
+def test_a_dry_run_prints_the_plan_and_restores_the_previous_rollout(
+    cluster: Cluster, bundle: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert command.start(bundle, cluster.content, replace(OPTIONS, dry_run=True))
+    assert cluster.rollout.manifest == "digest" and cluster.rollout.is_finished
+    assert capsys.readouterr().out.splitlines()[:-1] == [
+        "runc: v1.5.1 -> v1.5.2",
+        "workers, updated as one canary and then in batches of 25%: worker-1",
+        "drained before their update: worker-1",
+        "unchanged: control-1",
+    ]
+
+
+def test_a_machine_that_refuses_prevents_the_start(cluster: Cluster, bundle: Path) -> None:
+    cluster.reports["worker-1"] = MachineReport(phase="refused", reason="the disk is full")
+    with pytest.raises(UpdateError, match="worker-1 has refused the bundle: the disk is full"):
+        command.start(bundle, cluster.content, OPTIONS)
+    assert cluster.rollout.manifest == "digest"
