@@ -29,7 +29,6 @@ from recipes.util.compact_json import Object
 
 HOST_KEY = "/etc/ssh/ssh_host_ed25519_key"
 ABOUT = "/etc/nodebake/node.json"
-SIGNING_KEY = "/etc/nodebake/signing.pub"
 FETCH = "/etc/nodebake/fetch-payload"
 FETCH_SOURCE = overlays.AGENT / "install" / "fetch.py"
 
@@ -83,7 +82,7 @@ def node_files(
             fetch=fetch,
             generation=generation,
         ),
-        File(SIGNING_KEY, data=secrets.signing.public_pem),
+        File(agent_paths.SIGNING_PUBLIC_KEY, data=secrets.signing.public_pem),
         sbom.node_files(
             f"{cluster.name}/{node.name}", title(cluster, node.role, node.arch), payload.sha256, life.generated
         ),
