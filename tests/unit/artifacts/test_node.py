@@ -82,7 +82,7 @@ def test_node_files_name_the_machine_its_payload_and_the_signing_key(cluster: Cl
     assert (about["cluster"], about["node"], about["role"], about["arch"]) == ("ha", "worker-2", "worker", "amd64")
     assert (about["clusterId"], about["release"]) == (secrets.cluster_id, PAYLOAD.release)
     assert about["installBy"].endswith("Z") and about["generated"] == "2026-11-01T12:00:00Z"
-    assert files[nodes.SIGNING_KEY].data == secrets.signing.public_pem
+    assert files["/etc/nodebake/signing.pub"].data == secrets.signing.public_pem
 
 
 def test_node_files_change_with_the_payload(cluster: Cluster, secrets: store.Secrets) -> None:
