@@ -124,14 +124,17 @@ def test_each_problem_names_the_server_and_its_address(trusted: Path, tmp_path: 
     with api_server(trusted) as good, api_server(trusted, status=500) as starting, api_server(other) as foreign:
         problems = api_servers.problems([good, off, starting, foreign], trusted)
     assert problems[0] == f"control-1 at 127.0.0.1:{off.port}: connection refused"
-    assert problems[1] == f"{starting}: not ready (answers 500)"
+    assert problems[1] == f"{starting}: not ready (HTTP 500)"
     assert problems[2].startswith(f"{foreign}: certificate not valid: self-signed certificate")
     assert len(problems) == 3
 
 
 @pytest.mark.parametrize(
     ("resolvers", "why"),
-    [("# No DNS servers known.\n", "no nameservers"), ("nameserver 192.168.10.2\n", "no answer for this name")],
+    [
+        ("# No DNS servers known.\n", "this machine has no nameservers"),
+        ("nameserver 192.168.10.2\n", "the nameservers return no address"),
+    ],
 )
 def test_a_server_name_without_an_address(
     resolvers: str, why: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

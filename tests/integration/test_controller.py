@@ -1351,7 +1351,7 @@ def test_a_problem_is_reported_even_if_no_event_can_be_written(plane: Stand) -> 
     other = plane.artifact(1, named(plane.cluster, "worker-1", denied=True))
     (plane.folder / "runtime-control-2" / "status.json").unlink(missing_ok=True)
     with plane.webhook("", "events", lambda name: 500), plane.daemon(other, node="control-2") as running:
-        running.until("events: cannot write ArtifactIgnored about ConfigMap nodebake-inventory: .*the test says no")
+        running.until("cannot write the Event ArtifactIgnored about ConfigMap nodebake-inventory: .*the test says no")
         eventually(lambda: bool(plane.report("control-2").get("problems")), "nodebake status says so")
 
 

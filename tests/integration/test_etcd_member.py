@@ -19,7 +19,7 @@ from recipes.agent.etcd.member.decide import (
     Agreement,
     Answer,
     Empty,
-    Listed,
+    ListedMember,
     Running,
     Start,
     Wait,
@@ -71,7 +71,8 @@ class World:
             return machine.empty
         token = machine.token
         members = (
-            Listed(member_id(url, token), other, url, other in self.started[token]) for other, url in self.urls.items()
+            ListedMember(member_id(url, token), other, url, other in self.started[token])
+            for other, url in self.urls.items()
         )
         return Running(token, tuple(members))
 
@@ -215,9 +216,9 @@ def test_a_majority_with_an_agreement_starts_a_cluster() -> None:
 
 
 def test_members_of_different_clusters_are_reported() -> None:
-    answers = {name: Running(name, (Listed(1, "c1", URLS["c1"], False),)) for name in ("c2", "c3")}
+    answers = {name: Running(name, (ListedMember(1, "c1", URLS["c1"], False),)) for name in ("c2", "c3")}
     decision = decide("c1", URLS, Empty("c1"), answers)
-    assert isinstance(decision, Wait) and decision.why.startswith("c2 and c3 run different etcd clusters")
+    assert isinstance(decision, Wait) and decision.reason.startswith("c2 and c3 run different etcd clusters")
 
 
 # ---- questions and answers
@@ -262,7 +263,7 @@ MEMBER = b'{"id": 7, "peerURLs": ["https://10.0.0.1:2380"], "name": "a", "client
 @pytest.mark.parametrize(
     ("answer", "expected"),
     [
-        (HEAD + b"[" + MEMBER + b"]", Running("ab", (Listed(7, "a", "https://10.0.0.1:2380", True),))),
+        (HEAD + b"[" + MEMBER + b"]", Running("ab", (ListedMember(7, "a", "https://10.0.0.1:2380", True),))),
         (HEAD + b'{"number": "1", "agreement": null}', Empty("1")),
         (b"", INVALID),
         (b"\xff" * 10, INVALID),
@@ -280,20 +281,20 @@ MEMBER = b'{"id": 7, "peerURLs": ["https://10.0.0.1:2380"], "name": "a", "client
     ],
 )
 def test_answers_of_members_are_parsed_or_rejected(planes: list[Layout], answer: bytes, expected: Answer) -> None:
-    assert peers.ask({"a": Server(planes[1], answer).url}, credentials(planes[0])) == {"a": expected}
+    assert peers.query({"a": Server(planes[1], answer).url}, credentials(planes[0])) == {"a": expected}
 
 
 @pytest.mark.parametrize("answer", [b" ", b" " * 4096])
 def test_an_endless_answer_is_cut_off(planes: list[Layout], monkeypatch: pytest.MonkeyPatch, answer: bytes) -> None:
     monkeypatch.setattr(peers, "_SECONDS", 0.3)
     server = Server(planes[1], answer, endless=True)
-    assert peers.ask({"a": server.url}, credentials(planes[0])) == {"a": INVALID}
+    assert peers.query({"a": server.url}, credentials(planes[0])) == {"a": INVALID}
 
 
 def test_answers_of_other_clusters_are_rejected(planes: list[Layout]) -> None:
     answer = HEAD + b'{"number": "1", "agreement": null}'
     urls = {"other cluster": Server(planes[2], answer).url, "other use": Server(planes[1], answer, name="server").url}
-    assert peers.ask(urls, credentials(planes[0])) == {
+    assert peers.query(urls, credentials(planes[0])) == {
         "other cluster": "has no certificate of this cluster",
         "other use": "has no certificate of an etcd member",
     }
@@ -305,10 +306,10 @@ def test_only_members_of_this_cluster_get_an_answer(planes: list[Layout]) -> Non
     listener = peers.Listener(url, credentials(planes[1]), state)
     try:
         idle = [socket.create_connection(listener.server_address) for _ in range(20)]  # type: ignore[arg-type]
-        assert peers.ask({"a": url}, credentials(planes[0])) == {"a": state}
+        assert peers.query({"a": url}, credentials(planes[0])) == {"a": state}
         for stranger in (credentials(planes[2]), credentials(planes[0], "client")):
             trusting = replace(stranger, authority=credentials(planes[1]).authority)
-            assert isinstance(peers.ask({"a": url}, trusting)["a"], str)
+            assert isinstance(peers.query({"a": url}, trusting)["a"], str)
         for connection in idle:
             connection.close()
     finally:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import itertools
+import logging
 import os
 import secrets as random
 from collections.abc import Callable, Iterator
@@ -14,6 +15,7 @@ from typing import Any
 import pytest
 
 from recipes.agent.etcd import client as etcd
+from recipes.agent.etcd import maintenance
 from recipes.agent.etcd.client import REPAIR_ETCD, Database, Etcd, EtcdError
 from recipes.agent.etcd.maintenance import maintain, repair
 from tests.support import samples
@@ -73,40 +75,44 @@ def fill(client: Etcd) -> None:
             put(client, next(numbers))
 
 
-@pytest.fixture
-def said(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    monkeypatch.setattr(etcd, "_CATCH_UP_S", 0.1)
-    return []
+@pytest.fixture(autouse=True)
+def _short_wait_and_all_messages(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    monkeypatch.setattr(maintenance, "_CATCH_UP_S", 0.1)
+    caplog.set_level(logging.INFO, maintenance.__name__)
 
 
-def test_a_full_database_accepts_writes_after_repair(binaries: Path, tmp_path: Path, said: list[str]) -> None:
+def test_a_full_database_accepts_writes_after_repair(
+    binaries: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     with members(tmp_path, binaries, 1) as [client]:
         address = client._url.removesuffix(":2379").removeprefix("https://")
         metrics = f"http://{address}:2381/metrics"
-        maintain(client, said.append)
+        maintain(client)
         database = etcd.database(metrics)
-        assert database is not None and (database.quota, database.is_nearly_full, said) == (QUOTA, False, [])
+        assert database is not None and (database.quota, database.is_nearly_full, caplog.messages) == (QUOTA, False, [])
 
         fill(client)
-        repair(client, said.append)
-        assert "etcd accepts writes again" in said, "old revisions and free pages were in the way"
-        with pytest.raises(EtcdError, match="is still full: delete objects"):
+        repair(client)
+        assert "etcd accepts writes again" in caplog.messages, "old revisions and free pages were in the way"
+        with pytest.raises(EtcdError, match=r"is still full\. Delete objects"):
             for _ in range(10):
                 fill(client)
-                repair(client, said.append)
+                repair(client)
         client.call("kv/deleterange", {"key": KEY, "range_end": AFTER})
         with pytest.raises(EtcdError, match="database space exceeded"):
             put(client, 0)
-        said.clear()
+        caplog.clear()
 
-        repair(client, said.append)
-        assert "etcd accepts writes again" in said
+        repair(client)
+        assert "etcd accepts writes again" in caplog.messages
         put(client, 0)
         database = etcd.database(metrics)
         assert database is not None and database.size < QUOTA / 4
 
 
-def test_members_are_defragmented_one_after_the_other(binaries: Path, tmp_path: Path, said: list[str]) -> None:
+def test_members_are_defragmented_one_after_the_other(
+    binaries: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     """Only the leader's machine does this, and the leader is the last one."""
     with members(tmp_path, binaries, 3) as clients:
         fill(clients[0])
@@ -114,19 +120,19 @@ def test_members_are_defragmented_one_after_the_other(binaries: Path, tmp_path: 
         [leader] = [member.url for member in clients[0].members() if member.leads]
         for client in clients:
             if client._url != leader:
-                maintain(client, said.append)
+                maintain(client)
                 assert client.changes == []
-        assert len(said) == 2 and "full" in said[0] and REPAIR_ETCD in said[0]
+        assert len(caplog.messages) == 2 and "full" in caplog.messages[0] and REPAIR_ETCD in caplog.messages[0]
 
         [active] = [client for client in clients if client._url == leader]
-        maintain(active, said.append)
+        maintain(active)
         changes = [(change, url == leader) for change, url in active.changes]
         assert changes == [*[("defragment", False)] * 2, ("transfer-leadership", True), ("defragment", True)]
         assert len({url for _, url in active.changes}) == 3
         put(clients[0], 0)
 
 
-def test_no_member_is_defragmented_while_another_is_off(binaries: Path, tmp_path: Path, said: list[str]) -> None:
+def test_no_member_is_defragmented_while_another_is_off(binaries: Path, tmp_path: Path) -> None:
     with members(tmp_path, binaries, 3) as clients:
         away = next(member for member in clients[0].members() if not member.leads)
         running_client = next(client for client in clients if client._url != away.url)
@@ -140,12 +146,12 @@ def test_no_member_is_defragmented_while_another_is_off(binaries: Path, tmp_path
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(Etcd, "call", call)
             with pytest.raises(EtcdError, match=f"{away.name} does not answer. Start etcd there, or remove"):
-                repair(running_client, said.append)
+                repair(running_client)
         assert not [change for change, _ in running_client.changes if change == "defragment"]
 
 
-@pytest.mark.parametrize(("size", "crowded"), [(5_600, False), (5_800, True)])
-def test_a_database_above_70_percent_causes_a_warning(size: int, crowded: bool) -> None:
+@pytest.mark.parametrize(("size", "is_nearly_full"), [(5_600, False), (5_800, True)])
+def test_a_database_above_70_percent_causes_a_warning(size: int, is_nearly_full: bool) -> None:
     database = Database(size << 20, size << 20, 8 << 30)
-    assert database.is_nearly_full == crowded
+    assert database.is_nearly_full == is_nearly_full
     assert etcd.warning(database).startswith(f"etcd's database is {database.size / 1e9:.1f} GB of 8.6 GB (")

@@ -462,7 +462,7 @@ def test_a_hanging_program_is_killed(tmp_path: Path) -> None:
     path.write_text("#!/bin/sh\necho said\nsleep 60 &\nsleep 60\n")
     path.chmod(0o755)
     ran = run([str(path)], seconds=0.3)
-    assert (ran.text, ran.error) == ("said\n", f"{path} did not answer within 0 s")
+    assert (ran.text, ran.error) == ("said\n", f"{path} did not finish within 0 s")
     path.write_text("#!/bin/sh\nyes\n")
     ran = run([str(path)], limit=1000)
     assert len(ran.text) == 1000 and "printed more than 1000 bytes" in ran.error

@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from recipes.agent.helpers import wait_for_api
 from recipes.agent.kube.client import Response
+from recipes.agent.protocol import paths
 
 NOBODY = None
 
@@ -56,9 +57,9 @@ class Server:
 def waits(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ModuleType:
     monkeypatch.setattr(ssl, "create_default_context", lambda cafile: None)
     monkeypatch.setattr(random, "uniform", lambda low, high: 1.0)
-    monkeypatch.setattr(wait_for_api, "JOINED", tmp_path / "joined.pem")
-    monkeypatch.setattr(wait_for_api, "BOOTSTRAP", tmp_path / "bootstrap.conf")
-    monkeypatch.setattr(wait_for_api, "FLANNELD", tmp_path / "flanneld.conf")
+    monkeypatch.setattr(paths, "KUBELET_CERTIFICATE", str(tmp_path / "joined.pem"))
+    monkeypatch.setattr(paths, "BOOTSTRAP_KUBECONFIG", str(tmp_path / "bootstrap.conf"))
+    monkeypatch.setattr(paths, "FLANNELD_KUBECONFIG", str(tmp_path / "flanneld.conf"))
     return wait_for_api
 
 
@@ -71,8 +72,10 @@ def ask(waits: ModuleType, monkeypatch: pytest.MonkeyPatch, server: Server, *wor
     return server.pauses
 
 
-def bootstrap(waits: ModuleType, server: str) -> None:
-    waits.BOOTSTRAP.write_text(f'clusters:\n  - cluster:\n      server: "{server}"\nuser:\n  token: "abc.def"\n')
+def bootstrap(server: str) -> None:
+    Path(paths.BOOTSTRAP_KUBECONFIG).write_text(
+        f'clusters:\n  - cluster:\n      server: "{server}"\nuser:\n  token: "abc.def"\n'
+    )
 
 
 def test_the_own_api_server_is_polled_often(waits: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -86,13 +89,13 @@ def test_the_own_api_server_is_polled_often(waits: ModuleType, monkeypatch: pyte
 
 
 def test_a_kubelet_with_a_certificate_does_not_wait(waits: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
-    waits.JOINED.write_bytes(certificate(timedelta(hours=1)))
+    Path(paths.KUBELET_CERTIFICATE).write_bytes(certificate(timedelta(hours=1)))
     assert ask(waits, monkeypatch, Server(), "token") == []
 
 
 def test_a_kubelet_with_an_expired_certificate_waits(waits: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
-    waits.JOINED.write_bytes(certificate(timedelta(hours=-1)))
-    bootstrap(waits, "https://192.168.10.9:6443")
+    Path(paths.KUBELET_CERTIFICATE).write_bytes(certificate(timedelta(hours=-1)))
+    bootstrap("https://192.168.10.9:6443")
     assert len(ask(waits, monkeypatch, Server(401, 200), "token")) == 1
 
 
@@ -110,7 +113,7 @@ def certificate(left: timedelta) -> bytes:
 
 
 def test_an_unknown_token_is_tried_less_and_less_often(waits: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
-    bootstrap(waits, "https://192.168.10.9:6443")
+    bootstrap("https://192.168.10.9:6443")
     server = Server(*[401] * 40, 200)
     pauses = ask(waits, monkeypatch, server, "token")
     assert server.asked[-1] == ("192.168.10.9", 6443, {"Authorization": "Bearer abc.def"})
@@ -119,66 +122,67 @@ def test_an_unknown_token_is_tried_less_and_less_often(waits: ModuleType, monkey
 
 
 def test_an_unknown_token_is_reported_once(
-    waits: ModuleType, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    waits: ModuleType, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    bootstrap(waits, "https://192.168.10.9:6443")
+    bootstrap("https://192.168.10.9:6443")
     server = Server(*[401] * 10, 200)
     monkeypatch.setattr(time, "monotonic", lambda: 1 + sum(server.pauses))
     assert sum(ask(waits, monkeypatch, server, "token")) < 60
-    assert capsys.readouterr().out == "", "control planes may be at it"
+    assert caplog.messages == [], "control planes may be at it"
     server.left = [*[401] * 60, 200]
     ask(waits, monkeypatch, server, "token")
-    assert capsys.readouterr().out.count("does not know this machine's token") == 1
+    assert caplog.text.count("does not know this machine's token") == 1
 
 
 def test_a_kubelet_waits_until_its_certificate_can_be_signed(
-    waits: ModuleType, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    waits: ModuleType, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    bootstrap(waits, "https://192.168.10.9:6443")
+    bootstrap("https://192.168.10.9:6443")
     server = Server(*[404] * 20, 200)
     monkeypatch.setattr(time, "monotonic", lambda: 1 + sum(server.pauses))
     ask(waits, monkeypatch, server, "token")
-    assert capsys.readouterr().out.count("kube-controller-manager has not started") == 1
+    assert caplog.text.count("kube-controller-manager has not started") == 1
 
 
 def test_the_reason_for_a_long_wait_is_printed(
-    waits: ModuleType, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    waits: ModuleType, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    bootstrap(waits, "https://192.168.10.9:6443")
+    bootstrap("https://192.168.10.9:6443")
     server = Server(*[NOBODY] * 20, 200)
     monkeypatch.setattr(time, "monotonic", lambda: 1 + sum(server.pauses))
-    assert sum(ask(waits, monkeypatch, server, "token")) > waits.SILENT
-    refused = "waiting for an API server: https://192.168.10.9:6443: connection refused\n"
-    assert capsys.readouterr().out == refused
+    assert sum(ask(waits, monkeypatch, server, "token")) > waits.SILENT_S
+    refused = "waiting for an API server: https://192.168.10.9:6443: connection refused"
+    assert caplog.messages == [refused]
+    caplog.clear()
     server.left = [*[NOBODY] * 99, *[500] * 99, 200]
     ask(waits, monkeypatch, server, "token")
-    assert capsys.readouterr().out == f"{refused}waiting for an API server: https://192.168.10.9:6443 answers 500\n"
+    assert caplog.messages == [refused, "waiting for an API server: https://192.168.10.9:6443 returns HTTP 500"]
 
 
 def test_a_worker_names_the_api_servers_behind_its_load_balancer(
-    waits: ModuleType, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
+    waits: ModuleType, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:
     """The load balancer closes the connection without a reason, so the program asks each API server."""
-    bootstrap(waits, "https://127.0.0.1:6443")
+    bootstrap("https://127.0.0.1:6443")
     (tmp_path / "api-servers").write_text("# a comment\ncontrol-1 127.0.0.2\n")
     monkeypatch.setenv("ROLE", "worker")
-    monkeypatch.setattr(waits.paths, "API_SERVERS", str(tmp_path / "api-servers"))
+    monkeypatch.setattr(paths, "API_SERVERS", str(tmp_path / "api-servers"))
     monkeypatch.setattr(
         waits.api_servers, "problems", lambda asked, authority: [f"{address}: no answer" for address in asked]
     )
     server = Server(*[NOBODY] * 99, 200)
     monkeypatch.setattr(time, "monotonic", lambda: 1 + sum(server.pauses))
     ask(waits, monkeypatch, server, "token")
-    assert capsys.readouterr().out == "waiting for an API server: control-1 at 127.0.0.2:6443: no answer\n"
+    assert caplog.messages == ["waiting for an API server: control-1 at 127.0.0.2:6443: no answer"]
 
 
 def test_an_api_server_that_answers_is_polled_often(waits: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     """Machines may be switched on hours before an API server runs. When it answers, it will accept the token soon."""
-    bootstrap(waits, "https://127.0.0.1:6443")
+    bootstrap("https://127.0.0.1:6443")
     pauses = ask(waits, monkeypatch, Server(*[NOBODY] * 99, 401, 401, 200), "token")
     assert max(pauses) == pauses[98] == 0.5, "a question to one's own balancer stays on this machine"
     assert pauses[99:] == [0.25, 0.3]
-    bootstrap(waits, "https://192.168.10.9:6443")
+    bootstrap("https://192.168.10.9:6443")
     others = ask(waits, monkeypatch, Server(*[NOBODY] * 99, 401, 200), "token")
     assert max(others) == others[98] == 5, "thousands ask that one"
     assert others[99:] == [0.25]
@@ -188,7 +192,7 @@ def test_flanneld_waits_for_the_kubelet_and_the_pod_subnet(waits: ModuleType, mo
     loaded: list[Path] = []
     monkeypatch.setattr(ssl, "create_default_context", lambda cafile: Context(loaded))
     monkeypatch.setenv("NODE_NAME", "worker-1")
-    waits.FLANNELD.write_text('clusters:\n  - cluster:\n      server: "https://127.0.0.1:6443"\n')
+    Path(paths.FLANNELD_KUBECONFIG).write_text('clusters:\n  - cluster:\n      server: "https://127.0.0.1:6443"\n')
     server = Server(NOBODY, 404, '{"spec": {}}', '{"spec": {"podCIDR": "10.244.1.0/24"}}')
     server.path = "/api/v1/nodes/worker-1"
 
@@ -196,13 +200,13 @@ def test_flanneld_waits_for_the_kubelet_and_the_pod_subnet(waits: ModuleType, mo
         def append(self, pause: float) -> None:
             super().append(pause)
             if len(self) == 2:
-                waits.JOINED.write_text("")
+                Path(paths.KUBELET_CERTIFICATE).write_text("")
             elif len(self) == 4:
-                waits.JOINED.write_text("here")
+                Path(paths.KUBELET_CERTIFICATE).write_text("here")
 
     server.pauses = Pauses()
     assert ask(waits, monkeypatch, server, "subnet") == pytest.approx([0.2, 0.2, 0.2, 0.2, 0.1, 0.1, 0.11])
-    assert loaded == [waits.JOINED]
+    assert loaded == [Path(paths.KUBELET_CERTIFICATE)]
 
 
 class Context:

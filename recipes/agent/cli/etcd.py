@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from pathlib import Path
 
 from ..etcd import backups, maintenance
 from ..etcd import client as etcd
-from ..etcd.member import confirm
+from ..etcd.member.confirm import confirm
 from ..etcd.member.restore import restore as restore_backup
 from ..host import identity
 from ..host.system import System
 from ..protocol import paths
 from .requirements import require_etcd_key
-
-log = logging.getLogger(__name__)
 
 
 def backup() -> None:
@@ -28,7 +25,8 @@ def backup() -> None:
 def restore(file: Path, *, replace: bool) -> None:
     """Return the whole cluster to a backup. `replace` allows that even if etcd works."""
     require_etcd_key(etcd.PEER.key)
-    restore_backup(_node_name(), file, print, replace=replace)
+    restore_backup(_node_name(), file, replace=replace)
+    print("The backup is restored. Other etcd machines join by themselves when they are on.")
 
 
 def confirm_empty(names: Sequence[str]) -> None:
@@ -42,22 +40,24 @@ def confirm_new(names: Sequence[str]) -> None:
 
 
 def repair() -> None:
-    """Compact and defragment the databases of all members."""
+    """Compact and defragment the databases of all members, and print their sizes."""
     require_etcd_key(etcd.PEER.key)
-    maintenance.repair(etcd.Etcd(etcd.CLIENT), print)
+    client = etcd.Etcd(etcd.CLIENT)
+    maintenance.repair(client)
+    for member in client.members():
+        print(f"{member.name}: {member.database or 'does not answer'}")
 
 
 def maintain() -> None:
     """Compact and defragment the databases that are nearly full."""
     require_etcd_key(etcd.PEER.key)
-    maintenance.maintain(etcd.Etcd(etcd.CLIENT), log.warning)
+    maintenance.maintain(etcd.Etcd(etcd.CLIENT))
 
 
 def _confirm(names: Sequence[str], *, is_new: bool) -> None:
     require_etcd_key(etcd.PEER.key)
-    if reason := confirm.refusal(_node_name(), names, is_new=is_new):
-        raise etcd.EtcdError(reason)
-    print(f"The etcd cluster starts without {', '.join(names) or 'data'}. To follow it: nodebake status")
+    confirm(_node_name(), names, is_new=is_new)
+    print(f"The etcd cluster starts without {', '.join(names) or 'data'}. To see the progress: sudo nodebake status")
 
 
 def _node_name() -> str:

@@ -18,10 +18,9 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from ..host.files import fsync
+from ..host.files import rename_durably
 from ..host.system import System
 from ..protocol import paths
-from ..protocol.paths import INSTALLED, PROGRAMS
 from .client import API_SERVER, CLIENT, OWN_URL, Etcd, EtcdError, revision_of, run_tool
 
 log = logging.getLogger(__name__)
@@ -37,36 +36,49 @@ _OVERDUE = timedelta(hours=13)  # two runs of the timer
 def create(environment: Mapping[str, str]) -> Path:
     """Write a backup, verify it by reading it again, and delete old backups. Return the new file.
 
-    environment: variables of node.env
+    Args:
+        environment: The variables of node.env.
 
-    Raises EtcdError or OSError. No backup is deleted then.
+    Raises:
+        EtcdError: etcd does not answer, or the disk is full or faulty. No backup is deleted then.
     """
     credentials = API_SERVER if environment["ROLE"] == "control-plane" else CLIENT
     url, size = _source(Etcd(credentials), environment.get("APISERVER_ETCD_SERVERS", OWN_URL).split(","))
     with _workspace() as folder:
-        snapshot, encrypted, copy = (folder / name for name in ("snapshot", "encrypted", "copy"))
-        if (missing := 3 * size + _RESERVE - shutil.disk_usage(folder).free) > 0:
+        snapshot = folder / "snapshot"
+        encrypted = folder / "encrypted"
+        copy = folder / "copy"
+        missing_bytes = 3 * size + _RESERVE - shutil.disk_usage(folder).free
+        if missing_bytes > 0:
             raise EtcdError(
-                f"{paths.ETCD_BACKUPS} needs {(missing >> 20) + 1} MiB more. Free some space, or mount a disk there"
+                f"cannot back up etcd: {paths.ETCD_BACKUPS} needs {(missing_bytes >> 20) + 1} MiB more disk space",
+                "Free some space, or mount a disk there",
             )
-        log.info(f"copying {size / 1e6:.0f} MB from {url}")
+        log.info("copying a snapshot of etcd (%.0f MB) from %s", size / 1e6, url)
         tls = f"--cacert={credentials.authority}", f"--cert={credentials.certificate}", f"--key={credentials.key}"
         run_tool("etcdctl", f"--endpoints={url}", *tls, "snapshot", "save", snapshot)
-        log.info(f"encrypting and verifying revision {revision_of(snapshot)}")
+        revision = revision_of(snapshot)  # also checks the snapshot
+        log.info("encrypting and verifying the snapshot of etcd at revision %d", revision)
         _encrypt(snapshot, encrypted)
         _decrypt(encrypted, copy)
         if not filecmp.cmp(snapshot, copy, shallow=False):
-            raise EtcdError("the written file differs from the snapshot. Check the disk: dmesg")
-        fsync(encrypted)
-        backup = encrypted.rename(Path(paths.ETCD_BACKUPS, datetime.now(UTC).strftime(_NAME)))
-        fsync(backup.parent)
+            raise EtcdError(
+                "cannot back up etcd: the file that was written differs from the snapshot",
+                "Look for disk errors: dmesg",
+            )
+        backup = Path(paths.ETCD_BACKUPS, datetime.now(UTC).strftime(_NAME))
+        rename_durably(encrypted, backup)
         prune(System(), backup, budget=_SHARE * shutil.disk_usage(folder).total)
     return backup
 
 
 @contextmanager
 def opened(backup: Path) -> Iterator[Path]:
-    """Decrypt a backup, and yield the snapshot. Raises EtcdError unless it is an intact backup of this cluster."""
+    """Decrypt a backup, and yield the snapshot.
+
+    Raises:
+        EtcdError: The file is not an intact backup of this cluster.
+    """
     with _workspace() as folder:
         _decrypt(backup, folder / "snapshot")
         yield folder / "snapshot"
@@ -75,12 +87,17 @@ def opened(backup: Path) -> Iterator[Path]:
 def prune(system: System, newest: Path, *, budget: float) -> None:
     """Delete the oldest backups. Files with other names stay.
 
-    newest: never deleted, even if the clock was set back
-    budget: bytes that all backups may have together
+    Args:
+        system: This machine.
+        newest: A backup that is never deleted, even if the clock was set back.
+        budget: Bytes that all backups may have together.
     """
-    files = [*(path for path in map(system.path, _listed(system)) if path != newest), newest]
+    files = [path for path in map(system.path, _listed(system)) if path != newest]
+    files.append(newest)
     while len(files) > _KEPT or (len(files) > 2 and sum(path.stat().st_size for path in files) > budget):
-        files.pop(0).unlink()
+        oldest = files.pop(0)
+        log.debug("deleting the old backup %s", oldest)
+        oldest.unlink()
 
 
 def state(system: System, now: datetime) -> tuple[str, list[str]]:
@@ -88,9 +105,12 @@ def state(system: System, now: datetime) -> tuple[str, list[str]]:
     times = _listed(system)
     line = f"{len(times)} on this machine, the newest is {max(times)}" if times else "none yet"
     with suppress(OSError):
-        last = max(times.values()) if times else datetime.fromtimestamp(system.path(INSTALLED).stat().st_mtime, UTC)
+        last = (
+            max(times.values()) if times else datetime.fromtimestamp(system.path(paths.INSTALLED).stat().st_mtime, UTC)
+        )
         if now - last > _OVERDUE:
-            return line, [f"etcd has had no backup since {last:%Y-%m-%d %H:%M} UTC. To see why: sudo nodebake backup"]
+            overdue = f"this machine has written no backup of etcd since {last:%Y-%m-%d %H:%M} UTC"
+            return line, [f"{overdue}. To write one, or to see why that fails: sudo nodebake backup"]
     return line, []
 
 
@@ -111,7 +131,10 @@ def _source(etcd: Etcd, urls: list[str]) -> tuple[str, int]:
             status = etcd.call("maintenance/status", {}, url=url)
             if "CORRUPT" not in str(status.get("errors")):
                 return url, int(status["dbSize"])
-    raise EtcdError("etcd does not answer, has no majority, or has found corrupt data. To see why: nodebake status")
+    raise EtcdError(
+        "cannot back up etcd: etcd does not answer, has no majority, or has found corrupt data",
+        "To see why: sudo nodebake status",
+    )
 
 
 @contextmanager
@@ -136,7 +159,7 @@ def _encrypt(source: Path, target: Path) -> None:
     with (
         source.open("rb") as plain,
         subprocess.Popen(
-            [PROGRAMS / "age", "--encrypt", "-i", paths.ETCD_BACKUP_KEY, "-o", target], stdin=subprocess.PIPE
+            [paths.PROGRAMS / "age", "--encrypt", "-i", paths.ETCD_BACKUP_KEY, "-o", target], stdin=subprocess.PIPE
         ) as age,
         gzip.GzipFile("", "wb", 1, age.stdin) as compressed,
     ):
@@ -145,7 +168,7 @@ def _encrypt(source: Path, target: Path) -> None:
 
 def _decrypt(source: Path, target: Path) -> None:
     """Decrypt and decompress. age authenticates each part before it writes the part."""
-    command = [str(PROGRAMS / "age"), "--decrypt", "-i", paths.ETCD_BACKUP_KEY]
+    command = [str(paths.PROGRAMS / "age"), "--decrypt", "-i", paths.ETCD_BACKUP_KEY]
     with (
         source.open("rb") as encrypted,
         target.open("wb") as plain,
@@ -156,5 +179,6 @@ def _decrypt(source: Path, target: Path) -> None:
         if age.wait() == 0:
             return
     raise EtcdError(
-        f"the file is damaged, or not a backup of this cluster. Each control plane has others in {paths.ETCD_BACKUPS}"
+        f"cannot open the backup {source}: the file is damaged, or not a backup of this cluster",
+        f"Use another backup. Each control plane has its own in {paths.ETCD_BACKUPS}",
     )

@@ -1,17 +1,10 @@
-"""Talk to etcd, and make room in etcd's database.
-
-Each member keeps the database in one file. When the file of one member reaches the quota, etcd raises the alarm NOSPACE
-and refuses all writes until somebody clears the alarm. Compaction removes old revisions and leaves free pages in the
-file, which later writes use. Only defragmentation makes the file smaller, and a member does not answer while it runs.
-
-`tend` runs every minute on every machine with a member, `repair` on an administrator's command. In both, only the
-leader's machine defragments, and only one member at a time.
-"""
+"""The client for etcd: its JSON gateway, its metrics, and the programs etcdctl and etcdutl."""
 
 from __future__ import annotations
 
 import http.client
 import json
+import logging
 import re
 import ssl
 import subprocess
@@ -21,17 +14,20 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from ..protocol import paths
 from ..protocol.daemons import ETCD_CLIENT_PORT, ETCD_METRICS_PORT
 from ..protocol.errors import AgentError
-from ..protocol.paths import PROGRAMS
+
+log = logging.getLogger(__name__)
 
 OWN_URL = f"https://127.0.0.1:{ETCD_CLIENT_PORT}"
 METRICS_URL = f"http://127.0.0.1:{ETCD_METRICS_PORT}/metrics"
-_NO_SPACE = "NOSPACE"
-CROWDED = 0.7  # part of the quota from which on the journal and `nodebake status` warn
-FULL = 0.95  # part of the quota from which on the alarm is not cleared, because it would soon be raised again
-WORTHWHILE = 0.2  # part of a member's file that must be free before defragmentation is worthwhile
-_ANSWER_S = 5.0
+NO_SPACE = "NOSPACE"  # the alarm of a full database
+REPAIR_ETCD = "sudo nodebake repair-etcd"
+_NEARLY_FULL = 0.7  # part of the quota from which on the journal and `nodebake status` warn
+_FULL = 0.95  # part of the quota from which on the alarm is not cleared, because it would soon be raised again
+_FRAGMENTED = 0.2  # part of a member's file that must be free before defragmentation is worthwhile
+_TIMEOUT_S = 5.0
 _COMPACTED = 11  # gRPC status OUT_OF_RANGE: this revision was compacted already
 _GAUGES = {
     "size": "etcd_mvcc_db_total_size_in_bytes",
@@ -45,8 +41,8 @@ class EtcdError(AgentError):
 
     @property
     def reason(self) -> str:
-        """The end of the message, which is the same whichever member was asked."""
-        return str(self).rpartition(": ")[2]
+        """The end of the problem, which is the same whichever member was asked."""
+        return self.problem.rpartition(": ")[2]
 
 
 @dataclass(frozen=True)
@@ -58,6 +54,7 @@ class Credentials:
     authority: Path
 
     def context(self, protocol: int) -> ssl.SSLContext:
+        """Return a context for mutual TLS. `protocol` is ssl.PROTOCOL_TLS_CLIENT or ssl.PROTOCOL_TLS_SERVER."""
         context = ssl.SSLContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.verify_mode = ssl.CERT_REQUIRED
@@ -70,16 +67,19 @@ def _credentials(stem: str) -> Credentials:
     return Credentials(Path(f"{stem}.crt"), Path(f"{stem}.key"), Path(stem).with_name("etcd-ca.crt"))
 
 
-CLIENT = _credentials("/etc/etcd/pki/client")
-PEER = _credentials("/etc/etcd/pki/peer")
-API_SERVER = _credentials("/etc/kubernetes/pki/kube-apiserver-etcd-client")
+CLIENT = _credentials(f"{paths.ETCD_PKI}/client")
+PEER = _credentials(f"{paths.ETCD_PKI}/peer")
+API_SERVER = _credentials(f"{paths.KUBERNETES_PKI}/kube-apiserver-etcd-client")
 
 
 @dataclass(frozen=True)
 class Database:
     """The database file of one member. All sizes are in bytes.
 
-    in_use: size without the free pages
+    Attributes:
+        size: Size of the file.
+        in_use: Size without the free pages.
+        quota: Size at which etcd refuses writes.
     """
 
     size: int
@@ -88,15 +88,18 @@ class Database:
 
     @property
     def is_nearly_full(self) -> bool:
-        return self.size >= CROWDED * self.quota
+        """True if the size deserves a warning."""
+        return self.size >= _NEARLY_FULL * self.quota
 
     @property
-    def full(self) -> bool:
-        return self.size >= FULL * self.quota
+    def is_full(self) -> bool:
+        """True if the file would soon reach the quota again."""
+        return self.size >= _FULL * self.quota
 
     @property
-    def wasteful(self) -> bool:
-        return self.size - self.in_use >= WORTHWHILE * self.size
+    def is_fragmented(self) -> bool:
+        """True if defragmentation would make the file much smaller."""
+        return self.size - self.in_use >= _FRAGMENTED * self.size
 
     def __str__(self) -> str:
         return f"{self.size / 1e9:.1f} GB of {self.quota / 1e9:.1f} GB ({self.size / self.quota:.0%})"
@@ -106,7 +109,13 @@ class Database:
 class Member:
     """A member of the etcd cluster.
 
-    database: None if the member does not answer
+    Attributes:
+        id: The member's ID, as a decimal number.
+        name: Name of its machine, or "" if the member has never started.
+        url: Its client URL, or "" if the member has never started.
+        database: None if the member does not answer.
+        revision: Its latest revision, or 0 if the member does not answer.
+        leads: True for the leader.
     """
 
     id: str
@@ -120,8 +129,8 @@ class Member:
 def metrics(url: str = METRICS_URL) -> str:
     """Return the metrics of this machine's member, which need no key. Empty without an answer."""
     try:
-        with urllib.request.urlopen(url, timeout=_ANSWER_S) as answer:  # noqa: S310
-            return str(answer.read(4 << 20).decode(errors="replace"))
+        with urllib.request.urlopen(url, timeout=_TIMEOUT_S) as response:  # noqa: S310
+            return str(response.read(4 << 20).decode(errors="replace"))
     except (OSError, http.client.HTTPException):
         return ""
 
@@ -135,21 +144,35 @@ def database(url: str = METRICS_URL) -> Database | None:
 
 
 def run_tool(program: str, *arguments: str | Path) -> str:
-    """Run etcdctl or etcdutl, and return its output. Raises EtcdError."""
+    """Run etcdctl or etcdutl, and return its output.
+
+    Raises:
+        EtcdError: The program has failed.
+    """
+    log.debug("running %s %s", program, " ".join(map(str, arguments)))
     # Without an environment: etcdctl refuses flags that root's shell has also set as variables.
-    done = subprocess.run([PROGRAMS / program, *arguments], capture_output=True, text=True, env={}, check=False)
-    if done.returncode != 0:
-        raise EtcdError(f"{program} failed: {''.join(done.stderr.splitlines()[-1:])}")
-    return done.stdout
+    result = subprocess.run([paths.PROGRAMS / program, *arguments], capture_output=True, text=True, env={}, check=False)
+    if result.returncode != 0:
+        last_line = "".join(result.stderr.splitlines()[-1:])
+        raise EtcdError(f"etcd's program {program} has failed: {last_line}")
+    return result.stdout
 
 
 def revision_of(snapshot: Path) -> int:
-    """Check all pages of a database file, and return its revision. Raises EtcdError if the file is damaged."""
+    """Check all pages of a database file, and return its revision.
+
+    Raises:
+        EtcdError: The file is damaged.
+    """
     return int(json.loads(run_tool("etcdutl", "snapshot", "status", "--write-out=json", snapshot))["revision"])
 
 
 def warning(usage: Database) -> str:
-    return f"etcd's database is {usage}: at the quota etcd refuses all writes. To make room: {REPAIR_ETCD}"
+    """Return the warning about a database that is nearly full."""
+    return (
+        f"etcd's database is {usage}. When it is full, etcd refuses all writes. "
+        f"To free space, run on this machine: {REPAIR_ETCD}"
+    )
 
 
 class Etcd:
@@ -160,20 +183,27 @@ class Etcd:
         self._url = url
         self._opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), tls)
 
-    def call(self, path: str, body: dict[str, Any], *, url: str = "", seconds: float = _ANSWER_S) -> dict[str, Any]:
-        """POST to this machine's member, or to the member at url. Raises EtcdError."""
+    def call(self, path: str, body: dict[str, Any], *, url: str = "", seconds: float = _TIMEOUT_S) -> dict[str, Any]:
+        """POST to this machine's member, or to the member at url.
+
+        Raises:
+            EtcdError: The member does not answer, or refuses the request.
+        """
         url = url or self._url
+        log.debug("POST %s/v3/%s", url, path)
         request = urllib.request.Request(f"{url}/v3/{path}", json.dumps(body).encode())  # noqa: S310
         try:
-            with self._opener.open(request, timeout=seconds) as answer:
-                content = json.loads(answer.read())
+            with self._opener.open(request, timeout=seconds) as response:
+                content = json.loads(response.read())
         except urllib.error.HTTPError as error:
-            reason = _object(error.read())
-            if reason.get("code") == _COMPACTED:
+            details = _parse_object(error.read())
+            if details.get("code") == _COMPACTED:
                 return {}
-            raise EtcdError(f"{url} refuses {path}: {reason.get('message', error.code)}") from error
+            raise EtcdError(
+                f"the etcd member {url} has refused the request {path}: {details.get('message', error.code)}"
+            ) from error
         except (OSError, http.client.HTTPException, ValueError) as error:
-            raise EtcdError(f"{url} does not answer: {getattr(error, 'reason', error)}") from error
+            raise EtcdError(f"the etcd member {url} does not answer: {getattr(error, 'reason', error)}") from error
         return content if isinstance(content, dict) else {}
 
     def members(self) -> list[Member]:
@@ -187,7 +217,7 @@ class Etcd:
         url = next(iter(listed.get("clientURLs", ())), "")
         try:
             if not url:
-                raise EtcdError("the member has not started yet")
+                raise EtcdError(f"the etcd member {name} has not started yet")
             status = self.call("maintenance/status", {}, url=url)
             self.call("kv/range", {"key": "AA=="}, url=url)  # fails during a defragmentation, unlike the status request
         except EtcdError:
@@ -197,20 +227,18 @@ class Etcd:
         return Member(identifier, name, url, usage, revision, leads=status.get("leader") == identifier)
 
     def own_id(self) -> str:
+        """Return the ID of the member that this client connects to."""
         return str(self.call("maintenance/status", {})["header"]["member_id"])
 
     def no_space(self) -> list[str]:
         """Return the IDs of the members that raised the alarm NOSPACE."""
         alarms = self.call("maintenance/alarm", {"action": "GET"}).get("alarms", ())
-        return [alarm["memberID"] for alarm in alarms if alarm["alarm"] == _NO_SPACE]
+        return [alarm["memberID"] for alarm in alarms if alarm["alarm"] == NO_SPACE]
 
 
-def _object(text: bytes) -> dict[str, Any]:
+def _parse_object(text: bytes) -> dict[str, Any]:
     try:
         content = json.loads(text)
     except ValueError:
         return {}
     return content if isinstance(content, dict) else {}
-
-
-REPAIR_ETCD = "sudo nodebake repair-etcd"

@@ -1,24 +1,13 @@
-"""Wait until an API server is ready: nodebake wait-for-api [token | subnet]
+"""Delay a systemd unit until an API server is ready for it: nodebake wait-for-api [ready | token | subnet]
 
-Without an argument, wait until the API server of this machine is ready.
-
-token: Wait until this machine's bootstrap token can read the Lease of kube-controller-manager, which signs the
-kubelet's certificate. Return immediately if the kubelet already has a valid certificate. A kubelet that starts too
-early retries more and more slowly, and its Node becomes Ready up to 20 seconds later than necessary. If the token is
-refused for a minute, print a remedy once.
-
-subnet: Wait until this machine's Node has a subnet of the pod network, because flanneld exits without one. The request
-uses the kubelet's certificate, so first wait until the kubelet has joined, which can take hours.
-
-In all cases, print after ten seconds why no API server answers, and print again when the reason changes.
+After ten seconds the program logs why it waits, and again when the reason changes.
 """
 
 from __future__ import annotations
 
 import json
-import math
+import logging
 import os
-import random
 import re
 import ssl
 import subprocess
@@ -28,122 +17,190 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from ..kube import api_servers
-from ..kube.client import Connection
+from ..kube.backoff import Backoff
+from ..kube.client import Connection, Response
 from ..protocol import paths
 from ..protocol.daemons import API_PORT
-from ..protocol.paths import KUBERNETES_CA
 
-BOOTSTRAP = Path("/etc/kubernetes/bootstrap-kubelet.conf")
-FLANNELD = Path("/etc/kubernetes/flanneld.conf")
-JOINED = Path("/var/lib/kubelet/pki/kubelet-client-current.pem")
+log = logging.getLogger(__name__)
+
 SIGNER_LEASE = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-controller-manager"
-SILENT = 10  # seconds until the first reason is printed; other machines may start a moment later
-REPEAT = 60  # seconds between two reasons
-REFUSED = 60  # seconds until the remedy is printed; every token is refused until a control plane has created its Secret
-NO_SIGNER = "kube-controller-manager has not started on any control plane"
-UNKNOWN = (
-    "The API server does not know this machine's token. If this machine is new, update the cluster: doit update. "
-    "If it was a Node before: kubectl delete node NAME. If installBy has passed, update the cluster and use a new ISO: "
-    "doit rekey NAME && doit update"
-)
+SILENT_S = 10  # until the first reason is logged; other machines may start a moment later
+_REPEAT_S = 60  # between two reasons
+_REJECTED_S = 60  # until the remedy is logged; every token is rejected until a control plane has created its Secret
+_LOOPBACK = "127.0.0.1"
+_LOOPBACK_DELAY_S = 0.5  # a failed connection to this machine puts no load on the network, so it is repeated soon
+_KEEP_ALIVE_S = 1.0  # longest delay during which the connection stays open
 
 
 def main(condition: str = "ready") -> None:
-    server = f"https://127.0.0.1:{API_PORT}"
-    path = "/readyz"
-    headers = {}
-    # First and longest pause between two requests in seconds, and the factor by which the pause grows. Short pauses are
-    # harmless here, because only this machine sends such requests to its own API server.
-    first = 0.1
-    last = 1.0
-    growth = 1.05
-    if condition == "token" and joined():
-        return
-    context = ssl.create_default_context(cafile=KUBERNETES_CA)
-    if condition != "ready":
-        file = BOOTSTRAP if condition == "token" else FLANNELD
-        config = dict(re.findall(r'^\s+(server|token): "([^"]*)"$', file.read_text(), re.MULTILINE))
-        server = config["server"]
-        first = 0.25
-        last = 5.0
-        growth = 1.2  # thousands of machines ask a few API servers
-        if condition == "token":
-            path = SIGNER_LEASE
-            headers = {"Authorization": f"Bearer {config['token']}"}
-        else:
-            path = f"/api/v1/nodes/{os.environ['NODE_NAME']}"
-            first = 0.1
-            growth = 1.1  # a machine that has just joined gets its subnet within seconds
-            if not JOINED.exists():
-                print(
-                    "waiting until the kubelet has joined the cluster. Its log: journalctl --unit kubelet", flush=True
-                )
-            while not (JOINED.exists() and JOINED.stat().st_size):
-                time.sleep(0.2)
-            context.load_cert_chain(JOINED)
-    address = urlsplit(server)
-    connection = Connection(server, context, 5)
-    own_balancer = os.environ.get("ROLE") == "worker" and address.hostname == "127.0.0.1"
-    pause = first
-    answered = False
-    refused: float | None = None  # monotonic time of the first refusal; infinity after the remedy was printed
-    report = WaitLog()
-    while True:
-        before = answered
-        try:
-            answer = connection.exchange("GET", path, headers=headers)
-            if answer.status == 200 and (condition != "subnet" or json.loads(answer.body)["spec"].get("podCIDR")):
-                return
-            answered = True  # the API server is not ready, or does not know the token or the Node's subnet yet
-            if answer.status not in (HTTPStatus.OK, HTTPStatus.UNAUTHORIZED) and report.due():
-                no_signer = path == SIGNER_LEASE and answer.status == HTTPStatus.NOT_FOUND
-                report.say(NO_SIGNER if no_signer else f"{server} answers {answer.status}")
-            if condition == "token" and answer.status == HTTPStatus.UNAUTHORIZED:
-                refused = refused or time.monotonic()
-                if time.monotonic() - refused > REFUSED:
-                    print(UNKNOWN.replace("NAME", os.environ.get("NODE_NAME", "NAME")), flush=True)
-                    refused = math.inf
-        except OSError as error:  # no API server is running yet
-            answered = False
-            if report.due():
-                reason = f"{server}: {api_servers.reason(error, address.hostname or '')}"
-                report.say(behind_balancer() if own_balancer else reason)
-        if answered and not before:
-            pause = first  # an API server has just started, and will be ready soon
-        # Reuse the connection during short pauses, because TLS handshakes are expensive. After a long pause, connect
-        # again: the load balancer may choose another API server, which may be ready.
-        if not answered or pause > 1:
-            connection.close()
-        # A failed connection to 127.0.0.1 puts no load on the network, so try again soon.
-        longest = 0.5 if not answered and address.hostname == "127.0.0.1" else last
-        time.sleep(min(pause, longest) * random.uniform(0.8, 1.2))  # noqa: S311 - machines must not ask in step
-        pause = min(pause * growth, last)
+    """Wait until the condition "ready", "token" or "subnet" is true. Each is explained in its class."""
+    if condition == "ready":
+        _wait(_OwnServerReady())
+    elif condition == "subnet":
+        _wait_for_kubelet_certificate()
+        _wait(_SubnetAssigned())
+    elif not _has_valid_kubelet_certificate():
+        _wait(_TokenAccepted())
 
 
 class WaitLog:
-    """Print why the program waits: first after SILENT seconds, then every REPEAT seconds if the reason has changed."""
+    """Log why a program waits: first after ten seconds, then once a minute if the reason has changed."""
 
     def __init__(self) -> None:
-        self._printed = ""
-        self._next = time.monotonic() + SILENT
+        self._last_reason = ""
+        self._next_time = time.monotonic() + SILENT_S
 
-    def due(self) -> bool:
-        return time.monotonic() >= self._next
+    def is_due(self) -> bool:
+        """Return whether it is time to call report()."""
+        return time.monotonic() >= self._next_time
 
-    def say(self, reason: str) -> None:
-        self._next = time.monotonic() + REPEAT
-        if reason != self._printed:
-            print(f"waiting for an API server: {reason}", flush=True)
-            self._printed = reason
-
-
-def behind_balancer() -> str:
-    """Return why this machine's load balancer reaches no API server."""
-    unreachable = api_servers.problems(api_servers.listed(Path(paths.API_SERVERS).read_text()), Path(KUBERNETES_CA))
-    return "; ".join(unreachable) or "this machine's load balancer has not found one yet"
+    def report(self, reason: str) -> None:
+        """Log the reason, unless it was the last one."""
+        self._next_time = time.monotonic() + _REPEAT_S
+        if reason != self._last_reason:
+            log.warning("waiting for an API server: %s", reason)
+            self._last_reason = reason
 
 
-def joined() -> bool:
-    """Return True if the kubelet has a valid certificate. After months without power, the certificate has expired."""
-    valid = ("openssl", "x509", "-checkend", "0", "-noout", "-in", JOINED)
-    return JOINED.exists() and subprocess.run(valid, stdout=subprocess.DEVNULL, check=False).returncode == 0
+class _Condition:
+    """A GET request that is repeated until it succeeds."""
+
+    def __init__(self, server: str, path: str, backoff: Backoff) -> None:
+        self.server = server
+        self.path = path
+        self.backoff = backoff
+        self.headers: dict[str, str] = {}
+        self.context = ssl.create_default_context(cafile=paths.KUBERNETES_CA)
+
+    def is_met(self, response: Response) -> bool:
+        return response.status == HTTPStatus.OK
+
+    def report(self, response: Response, wait_log: WaitLog) -> None:
+        """Log why a response does not meet the condition."""
+        if response.status not in (HTTPStatus.OK, HTTPStatus.UNAUTHORIZED) and wait_log.is_due():
+            wait_log.report(self.explain(response))
+
+    def explain(self, response: Response) -> str:
+        return f"{self.server} returns HTTP {response.status}"
+
+
+class _OwnServerReady(_Condition):
+    """The API server of this machine is ready. Short delays are harmless, because only this machine polls it."""
+
+    def __init__(self) -> None:
+        super().__init__(f"https://{_LOOPBACK}:{API_PORT}", "/readyz", Backoff(0.1, maximum=1.0, factor=1.05))
+
+
+class _TokenAccepted(_Condition):
+    """This machine's bootstrap token can read the Lease of kube-controller-manager, which signs kubelets' certificates.
+
+    A kubelet that starts earlier retries more and more slowly, and its Node becomes Ready up to 20 seconds too late.
+    The delays are long, because thousands of machines poll a few API servers.
+    """
+
+    def __init__(self) -> None:
+        config = _read_kubeconfig(paths.BOOTSTRAP_KUBECONFIG)
+        super().__init__(config["server"], SIGNER_LEASE, Backoff(0.25, maximum=5.0, factor=1.2))
+        self.headers["Authorization"] = f"Bearer {config['token']}"
+        self._first_rejection: float | None = None  # of time.monotonic()
+        self._has_logged_remedy = False
+
+    def report(self, response: Response, wait_log: WaitLog) -> None:
+        super().report(response, wait_log)
+        if response.status != HTTPStatus.UNAUTHORIZED or self._has_logged_remedy:
+            return
+        if self._first_rejection is None:
+            self._first_rejection = time.monotonic()
+        if time.monotonic() - self._first_rejection > _REJECTED_S:
+            node = os.environ.get("NODE_NAME", "NAME")
+            log.error(
+                "cannot join the cluster: the API server does not know this machine's token. "
+                "If this machine is new, update the cluster, starting on the build host: doit update. "
+                "If this machine was reinstalled, delete its old Node: kubectl delete node %s. "
+                "If the ISO has expired (installBy), update the cluster and reinstall from a new ISO. "
+                "On the build host: doit rekey %s && doit update",
+                node,
+                node,
+            )
+            self._has_logged_remedy = True
+
+    def explain(self, response: Response) -> str:
+        if response.status == HTTPStatus.NOT_FOUND:
+            return "kube-controller-manager has not started on any control plane"
+        return super().explain(response)
+
+
+class _SubnetAssigned(_Condition):
+    """This machine's Node has a subnet of the pod network. flanneld exits without one.
+
+    A machine that has just joined gets its subnet within seconds, so the first delays are short.
+    """
+
+    def __init__(self) -> None:
+        server = _read_kubeconfig(paths.FLANNELD_KUBECONFIG)["server"]
+        super().__init__(server, f"/api/v1/nodes/{os.environ['NODE_NAME']}", Backoff(0.1, maximum=5.0, factor=1.1))
+        self.context.load_cert_chain(Path(paths.KUBELET_CERTIFICATE))
+
+    def is_met(self, response: Response) -> bool:
+        return super().is_met(response) and bool(json.loads(response.body)["spec"].get("podCIDR"))
+
+
+def _wait(condition: _Condition) -> None:
+    connection = Connection(condition.server, condition.context, 5)
+    is_loopback = urlsplit(condition.server).hostname == _LOOPBACK
+    wait_log = WaitLog()
+    was_reachable = False
+    while True:
+        try:
+            response = connection.exchange("GET", condition.path, headers=condition.headers)
+        except OSError as error:
+            if wait_log.is_due():
+                wait_log.report(_why_unreachable(condition.server, error))
+            was_reachable = False
+            delay = condition.backoff.next_delay(_LOOPBACK_DELAY_S) if is_loopback else condition.backoff.next_delay()
+        else:
+            if condition.is_met(response):
+                return
+            condition.report(response, wait_log)
+            if not was_reachable:
+                condition.backoff.reset()  # an API server has just started, and will be ready soon
+            was_reachable = True
+            delay = condition.backoff.next_delay()
+        # Reuse the connection during short delays, because TLS handshakes are expensive. After a long delay, connect
+        # again: the load balancer may choose another API server, which may be ready.
+        if not was_reachable or delay > _KEEP_ALIVE_S:
+            connection.close()
+        time.sleep(delay)
+
+
+def _why_unreachable(server: str, error: OSError) -> str:
+    host = urlsplit(server).hostname or ""
+    if host != _LOOPBACK or os.environ.get("ROLE") != "worker":
+        return f"{server}: {api_servers.reason(error, host)}"
+    # A worker's own load balancer closes the connection without a reason, so check each API server behind it.
+    servers = api_servers.listed(Path(paths.API_SERVERS).read_text())
+    problems = api_servers.problems(servers, Path(paths.KUBERNETES_CA))
+    return "; ".join(problems) or "the API servers are ready, but this machine's load balancer has not noticed that yet"
+
+
+def _read_kubeconfig(path: str) -> dict[str, str]:
+    """Return the fields `server` and `token` of a kubeconfig that Nodebake has written."""
+    return dict(re.findall(r'^\s+(server|token): "([^"]*)"$', Path(path).read_text(), re.MULTILINE))
+
+
+def _wait_for_kubelet_certificate() -> None:
+    """Wait until the kubelet has joined the cluster, which can take hours."""
+    certificate = Path(paths.KUBELET_CERTIFICATE)
+    if not certificate.exists():
+        log.info("waiting until the kubelet has joined the cluster. To see its log: journalctl --unit kubelet")
+    while not (certificate.exists() and certificate.stat().st_size):
+        time.sleep(0.2)
+
+
+def _has_valid_kubelet_certificate() -> bool:
+    """Return whether the kubelet has a certificate that has not expired, as it does after months without power."""
+    if not Path(paths.KUBELET_CERTIFICATE).exists():
+        return False
+    command = ("openssl", "x509", "-checkend", "0", "-noout", "-in", paths.KUBELET_CERTIFICATE)
+    return subprocess.run(command, stdout=subprocess.DEVNULL, check=False).returncode == 0

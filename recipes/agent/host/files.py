@@ -24,18 +24,21 @@ def sync(system: System) -> None:
         subprocess.run(["sync", "--file-system", *file_systems.values()], check=False)
 
 
-def write_atomic(target: Path, content: str | bytes, *, mode: int = 0o666) -> None:
+def write_atomic(target: Path, content: str | bytes, *, mode: int | None = None) -> None:
     """Replace a file, so that readers and a power failure leave either the old or the new content.
 
     Args:
         target: The file. Its folder is created if necessary.
         content: The new content. Text is encoded as UTF-8.
-        mode: Permissions of the new file, which the umask reduces. They apply before any content is written.
+        mode: Permissions of the new file, which apply before any content is written. Default: set by the umask.
     """
     target.parent.mkdir(parents=True, exist_ok=True)
     partial = temporary(target)
     partial.unlink(missing_ok=True)  # a leftover would keep its own permissions
-    with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+    descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666 if mode is None else mode)
+    with os.fdopen(descriptor, "wb") as file:
+        if mode is not None:
+            os.fchmod(descriptor, mode)  # the umask may have removed permissions
         file.write(content.encode() if isinstance(content, str) else content)
     rename_durably(partial, target)
 
@@ -53,7 +56,7 @@ def temporary(target: Path) -> Path:
 
 
 def is_same(source: Path, target: Path) -> bool:
-    """Return whether both have the same type, owner, mode and content."""
+    """Return whether two files have the same type, owner, mode and content."""
     try:
         wanted = source.lstat()
         present = target.lstat()
@@ -100,6 +103,7 @@ def set_link(link: Path, target: str) -> None:
 
 
 def links_to(link: Path, target: str) -> bool:
+    """Return whether a path is a symbolic link with exactly this target."""
     return link.is_symlink() and str(link.readlink()) == target
 
 

@@ -29,19 +29,19 @@ class Machine:
 
 def identity(system: System) -> Machine:
     """Return the machine's identity from node.json. If that file is missing or damaged, use node.env."""
-    about = _object(system.text(paths.NODE_JSON))
+    fields = _parse_object(system.text(paths.NODE_JSON))
     variables = environment(system)
 
     def value(key: str, variable: str) -> str:
-        return str(about.get(key, variables.get(variable, "")))
+        return str(fields.get(key, variables.get(variable, "")))
 
     role = value("role", "ROLE")
-    generation = _object(system.text(paths.INVENTORY)).get("generation") if role == "control-plane" else None
+    generation = _parse_object(system.text(paths.INVENTORY)).get("generation") if role == "control-plane" else None
     return Machine(
         node=value("node", "NODE_NAME"),
         role=role,
         cluster=value("cluster", "CLUSTER_NAME"),
-        cluster_id=str(about.get("clusterId", "")),
+        cluster_id=str(fields.get("clusterId", "")),
         arch=value("arch", "ARCH"),
         generated=parse_time(value("generated", "GENERATED")),
         install_by=parse_time(value("installBy", "INSTALL_BY")),
@@ -60,7 +60,7 @@ def environment(system: System) -> dict[str, str]:
     return variables
 
 
-def _object(text: str | None) -> dict[str, Any]:
+def _parse_object(text: str | None) -> dict[str, Any]:
     try:
         value = json.loads(text or "{}")
     except (ValueError, RecursionError):
@@ -69,9 +69,9 @@ def _object(text: str | None) -> dict[str, Any]:
 
 
 def parse_time(text: object) -> datetime | None:
-    """Parse a time in ISO 8601. A time without a time zone is UTC. Returns None if the text is not valid."""
+    """Parse a time in ISO 8601. A time without a time zone is UTC. Return None if the text is not valid."""
     try:
-        moment = datetime.fromisoformat(str(text))
+        time = datetime.fromisoformat(str(text))
     except ValueError:
         return None
-    return moment.astimezone(UTC) if moment.tzinfo else moment.replace(tzinfo=UTC)
+    return time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import signal
@@ -13,13 +14,17 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO
 
+log = logging.getLogger(__name__)
+
 
 @dataclass(frozen=True)
 class CommandResult:
     """The output of a program.
 
-    code: exit code, None if the program could not be started
-    error: why the output is missing or incomplete, otherwise ""
+    Attributes:
+        text: Standard output.
+        code: Exit code, or None if the program could not be started.
+        error: Why the output is missing or incomplete, otherwise "".
     """
 
     text: str
@@ -31,8 +36,9 @@ class CommandResult:
 class System:
     """A machine.
 
-    root: the folder at which the machine's disk is mounted, / for the running machine
-    unreadable: what could not be read, and why, without duplicates
+    Attributes:
+        root: The folder that contains the machine's files. Only tests use another one than /.
+        unreadable: One line for each thing that could not be read, with the reason.
     """
 
     root: Path = Path("/")
@@ -44,14 +50,12 @@ class System:
         return self.root == Path("/")
 
     def path(self, name: str) -> Path:
-        """Return where a file is mounted.
-
-        name: path of the file on the machine
-        """
+        """Return the location below `root` of a path on the machine."""
         return self.root / name.lstrip("/")
 
-    def record_unreadable(self, what: str, why: str = "only root may read it") -> None:
-        line = f"{what}: {why}"
+    def record_unreadable(self, subject: str, reason: str = "only root may read it") -> None:
+        """Add a line to `unreadable`, unless it is there already."""
+        line = f"{subject}: {reason}"
         if line not in self.unreadable:
             self.unreadable.append(line)
 
@@ -69,8 +73,10 @@ class System:
     def read(self, name: str, limit: int = 4 << 20, *, tail: bool = False) -> bytes | None:
         """Return the content of a regular file, or None if the file does not exist or cannot be read.
 
-        limit: maximum number of bytes
-        tail: return the end of a longer file instead of its beginning
+        Args:
+            name: Path of the file on the machine.
+            limit: Maximum number of bytes.
+            tail: Return the end of a longer file instead of its beginning.
         """
         path = self.path(name)
         name = f"/{name.lstrip('/')}"
@@ -78,9 +84,9 @@ class System:
             if not path.resolve().is_relative_to(self.root.resolve()):
                 self.record_unreadable(name, f"the link points outside of {self.root}")
                 return None
-            kind = path.stat().st_mode
-            if not stat.S_ISREG(kind):
-                if not stat.S_ISDIR(kind):
+            mode = path.stat().st_mode
+            if not stat.S_ISREG(mode):
+                if not stat.S_ISDIR(mode):
                     self.record_unreadable(name, "not a regular file")
                 return None
             with path.open("rb") as file:
@@ -96,6 +102,7 @@ class System:
         return None
 
     def text(self, name: str, limit: int = 4 << 20, *, tail: bool = False) -> str | None:
+        """Return the result of read() as text. Invalid UTF-8 is replaced."""
         data = self.read(name, limit, tail=tail)
         return None if data is None else data.decode(errors="replace")
 
@@ -120,10 +127,10 @@ def _read(file: BinaryIO, limit: int) -> bytes:
 
     For a file in /proc, the kernel allocates as much memory as one read requests.
     """
-    read = b""
-    while chunk := file.read(min(1 << 16, limit - len(read))):
-        read += chunk
-    return read
+    content = b""
+    while chunk := file.read(min(1 << 16, limit - len(content))):
+        content += chunk
+    return content
 
 
 def run(
@@ -136,11 +143,14 @@ def run(
 ) -> CommandResult:
     """Run a program, and return its output.
 
-    data: standard input
-    seconds: time after which the program is killed
-    limit: maximum bytes of output, after which the program is killed
-    errors: include standard error in the output
+    Args:
+        command: The program and its arguments, which must contain no secrets.
+        data: Standard input.
+        seconds: Time after which the program is killed.
+        limit: Maximum bytes of output, after which the program is killed.
+        errors: Include standard error in the output.
     """
+    log.debug("running %s", " ".join(map(str, command)))
     environment = {**os.environ, "LC_ALL": "C", "SYSTEMD_PAGER": "", "SYSTEMD_COLORS": "0", "NO_COLOR": "1"}
     try:
         process = subprocess.Popen(
@@ -152,15 +162,16 @@ def run(
             start_new_session=True,
         )
     except OSError as error:
-        why = "is not installed" if isinstance(error, FileNotFoundError) else error.strerror
-        return CommandResult("", None, f"{command[0]} {why}")
-    late = threading.Event()
+        if isinstance(error, FileNotFoundError):
+            return CommandResult("", None, f"{command[0]} is not installed")
+        return CommandResult("", None, f"cannot run {command[0]}: {error.strerror}")
+    timed_out = threading.Event()
 
-    def end() -> None:
-        late.set()
+    def on_timeout() -> None:
+        timed_out.set()
         kill(process)
 
-    timer = threading.Timer(seconds, end)
+    timer = threading.Timer(seconds, on_timeout)
     timer.start()
     try:
         if process.stdin is not None and data is not None:
@@ -170,8 +181,8 @@ def run(
             except BrokenPipeError:
                 pass
         stdout = process.stdout
-        said = stdout.read(limit + 1) if stdout is not None else b""
-        if len(said) > limit:
+        output = stdout.read(limit + 1) if stdout is not None else b""
+        if len(output) > limit:
             kill(process)
         code = process.wait()
     finally:
@@ -179,14 +190,15 @@ def run(
         if process.stdout is not None:
             process.stdout.close()
     problem = ""
-    if late.is_set():
-        problem = f"{command[0]} did not answer within {seconds:.0f} s"
-    elif len(said) > limit:
+    if timed_out.is_set():
+        problem = f"{command[0]} did not finish within {seconds:.0f} s"
+    elif len(output) > limit:
         problem = f"{command[0]} printed more than {limit} bytes, and the rest is missing"
-    return CommandResult(said[:limit].decode(errors="replace"), code, problem)
+    return CommandResult(output[:limit].decode(errors="replace"), code, problem)
 
 
 def kill(process: subprocess.Popen[bytes]) -> None:
+    """Kill a process and its process group."""
     try:
         os.killpg(process.pid, signal.SIGKILL)
     except (ProcessLookupError, PermissionError):

@@ -1,4 +1,4 @@
-"""Check the systemd units that the artifact enables."""
+"""Query the state of systemd units."""
 
 from __future__ import annotations
 
@@ -22,14 +22,20 @@ _PROPERTIES = (
 class Unit:
     """The state of a unit.
 
-    problem: what is wrong, or None. The text does not change while the problem persists.
+    Attributes:
+        name: The unit's name with its suffix.
+        state: Such as "active (running)".
+        result: Outcome of the last run, such as "success" or "exit-code".
+        restarts: Number of automatic restarts.
+        since: Start of this state.
+        problem: Words that follow the unit's name, or None if it is healthy. They stay while the problem persists.
     """
 
     name: str
-    state: str  # "active (running)"
-    result: str  # of its last run: "success", "exit-code", ...
+    state: str
+    result: str
     restarts: int
-    since: datetime | None  # start of this state
+    since: datetime | None
     problem: str | None
 
 
@@ -44,8 +50,7 @@ def query(system: System, wanted: list[str]) -> list[Unit]:
         return []
     result = run(["systemctl", "show", "--timestamp=unix", f"--property={_PROPERTIES}", *wanted])
     if result.code != 0:
-        why = result.error or "systemd is not running"
-        system.record_unreadable("the units", why)
+        system.record_unreadable("the units", result.error or "systemd is not running")
         return []
     states = {}
     for block in result.text.split("\n\n"):
@@ -56,45 +61,60 @@ def query(system: System, wanted: list[str]) -> list[Unit]:
 
 
 def _unit(properties: Mapping[str, str]) -> Unit:
-    get = properties.get
-    restarts = get("NRestarts", "")
+    restarts = properties.get("NRestarts", "")
     return Unit(
         name=properties["Id"],
-        state=f"{get('ActiveState', 'unknown')} ({get('SubState', '')})",
-        result=get("Result", ""),
+        state=f"{properties.get('ActiveState', 'unknown')} ({properties.get('SubState', '')})",
+        result=properties.get("Result", ""),
         restarts=int(restarts) if restarts.isdecimal() else 0,
-        since=_moment(get("StateChangeTimestamp", "")),
+        since=_parse_time(properties.get("StateChangeTimestamp", "")),
         problem=_problem(properties),
     )
 
 
 def _problem(properties: Mapping[str, str]) -> str | None:
-    get = properties.get
-    active = get("ActiveState", "")
-    sub = get("SubState", "")
-    if get("LoadState") == "masked":
+    active = properties.get("ActiveState", "")
+    sub_state = properties.get("SubState", "")
+    if properties.get("LoadState") == "masked":
         return "is masked"
-    if get("LoadState") != "loaded":
-        return "is unknown to systemd. Use: systemctl daemon-reload"
+    if properties.get("LoadState") != "loaded":
+        return "is unknown to systemd. Reload the unit files: sudo systemctl daemon-reload"
     if active in ("active", "reloading", "refreshing"):
         return None
-    if active == "inactive" and get("ConditionResult") == "no" and _moment(get("ConditionTimestamp", "")):
+    if (
+        active == "inactive"
+        and properties.get("ConditionResult") == "no"
+        and _parse_time(properties.get("ConditionTimestamp", ""))
+    ):
         return None  # skipped on purpose
-    # A unit that runs periodically is healthy between two runs if its last run succeeded.
-    if get("Type") == "oneshot" and get("RemainAfterExit") != "yes":
-        ran = _moment(get("InactiveEnterTimestamp", "")) is not None
-        if ran and active != "failed" and sub != "auto-restart" and get("Result") == "success":
-            return None
-    if sub == "auto-restart" or active == "failed":
-        return f"has failed ({get('Result', '')})" + (", and is restarting" if sub == "auto-restart" else "")
-    if active == "activating" and (waits := get("StatusText")):
-        return f"is waiting: {waits}"
-    idle = QUEUED if get("Job", "0") not in ("", "0") else "is not running"
-    return {"activating": STARTING, "deactivating": "is stopping"}.get(active, idle)
+    if _is_between_runs(properties):
+        return None
+    if sub_state == "auto-restart":
+        return f"has failed ({properties.get('Result', '')}), and is restarting"
+    if active == "failed":
+        return f"has failed ({properties.get('Result', '')})"
+    if active == "activating":
+        status_text = properties.get("StatusText")
+        return f"is waiting: {status_text}" if status_text else STARTING
+    if active == "deactivating":
+        return "is stopping"
+    return "is not running" if properties.get("Job", "0") in ("", "0") else QUEUED
 
 
-def _moment(text: str) -> datetime | None:
-    """Parse a time from systemd, such as "@1767225600". Returns None for "", "0" and "@0", which mean never."""
+def _is_between_runs(properties: Mapping[str, str]) -> bool:
+    """Return whether this is a unit that runs periodically, and whose last run has succeeded."""
+    is_periodic = properties.get("Type") == "oneshot" and properties.get("RemainAfterExit") != "yes"
+    has_run = _parse_time(properties.get("InactiveEnterTimestamp", "")) is not None
+    has_failed = (
+        properties.get("ActiveState") == "failed"
+        or properties.get("SubState") == "auto-restart"
+        or properties.get("Result") != "success"
+    )
+    return is_periodic and has_run and not has_failed
+
+
+def _parse_time(text: str) -> datetime | None:
+    """Parse a time from systemd, such as "@1767225600". Return None for "", "0" and "@0", which mean never."""
     number = text.removeprefix("@")
     if not number.isdecimal() or int(number) == 0:
         return None

@@ -17,22 +17,24 @@ from ..protocol.daemons import API_PORT
 from .client import Connection
 
 NAME = "kubernetes"  # in the certificate of every API server
-DIFFERENCE = 10  # seconds between two clocks from which on to warn; API servers reject tokens from 60 seconds on
+_MAX_SKEW_S = 10  # a larger difference between two clocks causes a warning; API servers reject tokens at 60 s
 _RESOLVERS = ("/run/systemd/resolve/resolv.conf", "/etc/resolv.conf")
-_SECONDS = 5.0  # longer than the kernel searches for a machine that is off, so that the error is always the same
+_TIMEOUT_S = 5.0  # longer than the kernel searches for a machine that is off, so that the error is always the same
 NO_CHECK_TIME = ssl.VerifyFlags(0x200000)  # X509_V_FLAG_NO_CHECK_TIME (OpenSSL); Python has no name for it
 _T = TypeVar("_T")
 
 
 @dataclass(frozen=True)
 class ApiServer:
+    """The address of an API server or of a load balancer. `name` is the machine's name, or ""."""
+
     name: str
     host: str
     port: int = API_PORT
 
     def __str__(self) -> str:
-        place = f"{self.host}:{self.port}"
-        return f"{self.name} at {place}" if self.name else place
+        address = f"{self.host}:{self.port}"
+        return f"{self.name} at {address}" if self.name else address
 
 
 def listed(text: str) -> list[ApiServer]:
@@ -44,7 +46,8 @@ def listed(text: str) -> list[ApiServer]:
 def reason(error: Exception, host: str) -> str:
     """Return why a connection to host failed. The same cause always gives the same text."""
     if isinstance(error, socket.gaierror):
-        return f"cannot resolve {host}: " + ("no answer for this name" if _has_resolver() else "no nameservers")
+        cause = "the nameservers return no address" if _has_resolver() else "this machine has no nameservers"
+        return f"cannot resolve {host}: {cause}"
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"certificate not valid: {error.verify_message}"
     if isinstance(error, TimeoutError):
@@ -55,28 +58,30 @@ def reason(error: Exception, host: str) -> str:
 
 
 def problems(servers: Iterable[ApiServer], authority: Path) -> list[str]:
-    """Return one line with the reason for each server that is not ready. All servers are asked at the same time."""
-    return [line for line in _all(lambda server: _problem(server, authority), servers) if line]
+    """Return one line with the reason for each server that is not ready. All servers are checked at the same time."""
+    return [line for line in _in_parallel(lambda server: _problem(server, authority), servers) if line]
 
 
 def clock_warnings(servers: Iterable[ApiServer], authority: Path) -> list[str]:
-    """Compare this machine's clock with the clocks of all servers that answer. Returns the warnings."""
+    """Return warnings if this machine's clock differs from the clocks of the servers that answer."""
     servers = list(servers)
-    differences = dict(zip(servers, _all(lambda server: _difference(server, authority), servers), strict=True))
+    skews = _in_parallel(lambda server: _clock_skew(server, authority), servers)
+    measured = {server.name: skew for server, skew in zip(servers, skews, strict=True) if skew is not None}
     warnings = []
-    for sign, word in ((1, "ahead of"), (-1, "behind")):
-        far = {server.name: abs(by) for server, by in differences.items() if by is not None and by * sign >= DIFFERENCE}
-        if far:
+    for sign, direction in ((1, "ahead of"), (-1, "behind")):
+        too_far = {name: abs(skew) for name, skew in measured.items() if skew * sign >= _MAX_SKEW_S}
+        if too_far:
             warnings.append(
-                f"this machine's clock is {max(far.values()):.0f} s {word} the clock of {', '.join(far)}. API servers"
-                " reject tokens from a minute on. Check the time servers on these machines: timedatectl timesync-status"
+                f"this machine's clock is {max(too_far.values()):.0f} s {direction} the clock of {', '.join(too_far)}. "
+                "API servers reject tokens if clocks differ by a minute. "
+                "Check the time servers on these machines: timedatectl timesync-status"
             )
     return warnings
 
 
-def _all(ask: Callable[[ApiServer], _T], servers: Iterable[ApiServer]) -> list[_T]:
+def _in_parallel(check: Callable[[ApiServer], _T], servers: Iterable[ApiServer]) -> list[_T]:
     with ThreadPoolExecutor(16) as pool:
-        return list(pool.map(ask, servers))
+        return list(pool.map(check, servers))
 
 
 def _problem(server: ApiServer, authority: Path) -> str | None:
@@ -85,13 +90,13 @@ def _problem(server: ApiServer, authority: Path) -> str | None:
             status = connection.exchange("GET", "/readyz").status
     except OSError as error:
         return f"{server}: {reason(error, server.host)}"
-    return None if status == 200 else f"{server}: not ready (answers {status})"
+    return None if status == 200 else f"{server}: not ready (HTTP {status})"
 
 
-def _difference(server: ApiServer, authority: Path) -> float | None:
+def _clock_skew(server: ApiServer, authority: Path) -> float | None:
     """Return by how many seconds this machine's clock is ahead, at least; negative if it is behind.
 
-    The answer's Date has whole seconds, and was written at some time between the request and the answer.
+    The header Date has whole seconds, and was written at some time between the request and the response.
     """
     try:
         context = ssl.create_default_context(cafile=authority)
@@ -101,14 +106,16 @@ def _difference(server: ApiServer, authority: Path) -> float | None:
             before = time.time()
             date = connection.exchange("GET", "/livez").date
             after = time.time()
-        theirs = parsedate_to_datetime(date).timestamp()
+        server_time = parsedate_to_datetime(date).timestamp()
     except (OSError, ValueError):
         return None
-    return max(before - (theirs + 1), 0) or min(after - theirs, 0)
+    if before > server_time + 1:
+        return before - (server_time + 1)
+    return min(after - server_time, 0)
 
 
 def _connection(server: ApiServer, context: ssl.SSLContext) -> closing[Connection]:
-    return closing(Connection(f"https://{server.host}:{server.port}", context, _SECONDS, name=NAME))
+    return closing(Connection(f"https://{server.host}:{server.port}", context, _TIMEOUT_S, name=NAME))
 
 
 def _has_resolver() -> bool:
@@ -119,5 +126,5 @@ def _has_resolver() -> bool:
     """
     for path in map(Path, _RESOLVERS):
         if path.exists():
-            return any(line.startswith("nameserver") for line in path.read_text(errors="replace").splitlines())
+            return any(line.startswith("nameserver") for line in path.read_text(errors="readdress").splitlines())
     return False

@@ -117,6 +117,6 @@ class RetryLoop:
     def succeeded(self) -> None:
         """Record a success, which resets the delay."""
         if self._logged_reason:
-            log.info("recovered from the last error: can %s again", self._action)
+            log.info("recovered from the last error, and can now %s", self._action)
         self._logged_reason = ""
         self._backoff.reset()

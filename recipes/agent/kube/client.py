@@ -1,23 +1,26 @@
 """The agent's client for the Kubernetes API.
 
-Connection sends single requests, also to the health endpoints of daemons. Api adds what the controller needs in
-addition: watches, and a client certificate that is renewed. Both are hand-written, because the agent uses only
-Python's standard library.
+Connection sends single requests, also to the health endpoints of daemons. Api adds watches, and a client certificate
+that is renewed. Both are hand-written, because Kubernetes' client libraries start slowly and need much memory.
 """
 
 from __future__ import annotations
 
 import http.client
 import json
+import logging
 import socket
 import ssl
 from collections.abc import Iterator, Mapping
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 from urllib.parse import urlencode, urlsplit
 
 from ..protocol.errors import AgentError
 from ..protocol.types import Json
+
+log = logging.getLogger(__name__)
 
 MERGE = "application/merge-patch+json"
 STRATEGIC_MERGE = "application/strategic-merge-patch+json"
@@ -26,11 +29,11 @@ APPLY = "application/apply-patch+yaml"  # JSON is valid YAML
 METADATA = "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io"
 METADATA_LIST = "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io"
 
-_WATCHED = 540  # seconds after which the API server ends a watch
+_WATCH_S = 540  # seconds after which the API server ends a watch
 # Seconds without data after which a watch counts as broken. The API server sends a bookmark about every minute, so a
 # longer silence means that the connection is dead, even if TCP has not noticed.
-_SILENT = 100.0
-_LARGEST = 16 << 20  # bytes; the API server stores no single object of this size
+_WATCH_SILENCE_S = 100.0
+_MAX_BODY = 16 << 20  # bytes; the API server stores no single object of this size
 
 
 class ApiError(AgentError):
@@ -47,34 +50,46 @@ class ApiError(AgentError):
 
 def is_unavailable(error: Exception) -> bool:
     """Return True if the API server is overloaded or does not answer. Any other error concerns only one request."""
-    return isinstance(error, OSError) or (isinstance(error, ApiError) and error.status in (429, 503))
+    if isinstance(error, ApiError):
+        return error.status in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
+    return isinstance(error, OSError)
 
 
 class Response(NamedTuple):
-    """An HTTP response. date: its header Date, or "" """
+    """An HTTP response.
+
+    Attributes:
+        status: The status code.
+        body: The content.
+        date: The header Date, or "".
+    """
 
     status: int
     body: bytes = b""
     date: str = ""
 
     def checked(self) -> bytes:
-        """Return the body. Raises ApiError if the status is an error."""
+        """Return the body.
+
+        Raises:
+            ApiError: The status is an error.
+        """
         if not 200 <= self.status < 300:
             raise ApiError(self.status, _message(self.body))
         return self.body
 
 
 class Connection(http.client.HTTPConnection):
-    """A connection for one thread. The first request opens it, and so does the first request after an error."""
+    """A connection for one thread. The first request opens it, and so does the first request after an error.
+
+    Args:
+        server: URL with host and port.
+        context: TLS settings, or None for plain HTTP.
+        seconds: Timeout for connecting, and for each part of a response.
+        name: The name that the server's certificate must have, if it is not the host.
+    """
 
     def __init__(self, server: str, context: ssl.SSLContext | None, seconds: float, *, name: str = "") -> None:
-        """Store the settings.
-
-        server: URL with host and port
-        context: for TLS, or None for plain HTTP
-        seconds: time limit for connecting, and for each part of an answer
-        name: the name that the server's certificate must have, if it is not the host
-        """
         address = urlsplit(server)
         super().__init__(address.hostname or "", address.port or 443, timeout=seconds)
         self._tls = context
@@ -95,29 +110,40 @@ class Connection(http.client.HTTPConnection):
         data: bytes | None = None,
         headers: Mapping[str, str] | None = None,
         *,
-        limit: int | None = _LARGEST,
+        limit: int | None = _MAX_BODY,
     ) -> Response:
-        """Send a request, and return the answer, whatever its status.
+        """Send a request, and return the response, whatever its status.
 
-        target: path and query
-        limit: bytes after which the body is cut off, or None
+        Args:
+            method: HTTP method.
+            target: Path and query.
+            data: Body of the request.
+            headers: Headers of the request.
+            limit: Bytes after which the response's body is cut off, or None.
 
-        Raises OSError if the server does not answer.
+        Raises:
+            OSError: The server does not answer.
         """
         try:
             self.request(method, target, data, headers or {})
             response = self.getresponse()
-            return Response(response.status, response.read(limit), response.headers.get("Date", ""))
-        except http.client.HTTPException as error:
+            body = response.read(limit)
+        except (http.client.HTTPException, OSError) as error:
+            log.debug("%s %s:%s%s failed: %r", method, self.host, self.port, target, error)
             self.close()
-            raise _broken(error) from error
-        except OSError:
-            self.close()
+            if isinstance(error, http.client.HTTPException):
+                raise _incomplete_response(error) from error
             raise
+        log.debug("%s %s:%s%s returned HTTP %d", method, self.host, self.port, target, response.status)
+        return Response(response.status, body, response.headers.get("Date", ""))
 
 
 class ClientCertificate(Protocol):
-    """A certificate that is renewed. file: certificate and key, PEM"""
+    """A certificate that is renewed.
+
+    Attributes:
+        file: The certificate and its key, PEM.
+    """
 
     file: Path
 
@@ -129,26 +155,28 @@ class ClientCertificate(Protocol):
 
 
 class Api:
-    """A client for one thread. It reuses its connection, and reconnects when the connection breaks."""
+    """A client for one thread. It reuses its connection, and reconnects when the connection breaks.
 
-    def __init__(self, server: str, authority: Path, identity: ClientCertificate, answered: float = 30.0) -> None:
-        """Check the URL. The first request opens the connection.
+    All requests raise ApiError if the API server returns an error, and OSError if it does not answer.
 
-        server: URL of the API server, https://host:port
-        authority: certificate of the CA that signed the API server's certificate
-        identity: client certificate
-        answered: seconds to wait for the connection, and for each part of an answer
-        """
+    Args:
+        server: URL of the API server, https://host:port.
+        authority: Certificate of the CA that signed the API server's certificate.
+        identity: The client certificate.
+        timeout: Seconds to wait for the connection, and for each part of a response.
+    """
+
+    def __init__(self, server: str, authority: Path, identity: ClientCertificate, timeout: float = 30.0) -> None:
         parts = urlsplit(server)
         if parts.scheme != "https" or parts.hostname is None:
-            raise ValueError(f"{server} is not an https:// URL")
+            raise ValueError(f"cannot use {server} as the API server's address: it is not an https:// URL")
         self._server = server
         self._authority = authority
         self._identity = identity
-        self._answered = answered
-        self._version = 0
+        self._timeout = timeout
+        self._certificate_version = 0
         self._context: ssl.SSLContext | None = None
-        self._kept: Connection | None = None
+        self._connection: Connection | None = None
 
     def call(
         self,
@@ -160,61 +188,50 @@ class Api:
         kind: str = "application/json",
         accept: str = "application/json",
     ) -> Any:
-        """Send a request, and return the answer's JSON.
+        """Send a request, and return the parsed JSON of the response.
 
-        kind: media type of the body
-        accept: media type of the answer
-
-        Raises ApiError if the API server returns an error, and OSError if it does not answer.
+        Args:
+            method: HTTP method.
+            path: URL path of an object or a collection.
+            body: An object or a patch.
+            query: Parameters of the URL.
+            kind: Media type of the body.
+            accept: Media type of the response.
         """
         target = f"{path}?{urlencode(query)}" if query else path
         data = None if body is None else json.dumps(body).encode()
-        return json.loads(self._answer(method, target, data, {"Accept": accept, "Content-Type": kind}))
+        return json.loads(self._request(method, target, data, {"Accept": accept, "Content-Type": kind}))
 
     def items(self, path: str, *, accept: str = "application/json", **query: str) -> Iterator[Json]:
-        """Yield the objects of a list, which is read in pages. Raises the same errors as call()."""
+        """Yield the objects of a list, which is read in pages."""
         while True:
             page = self.call("GET", path, query={**query, "limit": "500"}, accept=accept)
             yield from page["items"] or ()
-            if not (following := page["metadata"].get("continue")):
+            continue_token = page["metadata"].get("continue")
+            if not continue_token:
                 return
-            query["continue"] = following
+            query["continue"] = continue_token
 
     def text(self, path: str) -> str:
-        """Return an answer that is not JSON. Raises the same errors as call()."""
-        return self._answer("GET", path, None, {}).decode()
+        """Return a response that is not JSON."""
+        return self._request("GET", path, None, {}).decode()
 
     def ready(self) -> None:
-        """Check that the API server is ready. Raises ApiError or OSError if it is not."""
-        self._answer("GET", "/readyz", None, {})
-
-    def _answer(self, method: str, target: str, data: bytes | None, headers: dict[str, str]) -> bytes:
-        reused = self._fresh()
-        try:
-            answer = self._ask(method, target, data, headers)
-        except TimeoutError:
-            raise
-        except OSError:
-            if not reused:
-                raise
-            answer = self._ask(method, target, data, headers)  # the API server had closed an idle connection
-        if answer.status == 401:  # the certificate may have expired: try once more with a new one
-            self._identity.mark_rejected(self._version)
-            self._fresh()
-            answer = self._ask(method, target, data, headers)
-        return answer.checked()
+        """Return only if the API server is ready."""
+        self._request("GET", "/readyz", None, {})
 
     def watch(self, path: str, query: Mapping[str, str], accept: str) -> Iterator[tuple[str, Json]]:
-        """Yield (type, object) for each event until the API server ends the watch. Raises the same errors as call()."""
-        asked = {**query, "watch": "true", "allowWatchBookmarks": "true", "timeoutSeconds": str(_WATCHED)}
-        self._fresh()
-        connection = Connection(self._server, self._context, _SILENT)
+        """Yield (type, object) for each event until the API server ends the watch."""
+        parameters = {**query, "watch": "true", "allowWatchBookmarks": "true", "timeoutSeconds": str(_WATCH_S)}
+        self._load_certificate()
+        log.debug("watching %s with %s", path, query)
+        connection = Connection(self._server, self._context, _WATCH_SILENCE_S)
         try:
-            connection.request("GET", f"{path}?{urlencode(asked)}", headers={"Accept": accept})
+            connection.request("GET", f"{path}?{urlencode(parameters)}", headers={"Accept": accept})
             response = connection.getresponse()
-            if response.status != 200:
-                if response.status == 401:
-                    self._identity.mark_rejected(self._version)
+            if response.status == HTTPStatus.UNAUTHORIZED:
+                self._identity.mark_rejected(self._certificate_version)
+            if response.status != HTTPStatus.OK:
                 raise ApiError(response.status, _message(response.read()))
             for line in response:
                 event = json.loads(line)
@@ -222,43 +239,61 @@ class Api:
                     raise ApiError(int(event["object"].get("code", 500)), str(event["object"].get("message")))
                 yield event["type"], event["object"]
         except (http.client.HTTPException, json.JSONDecodeError) as error:
-            raise _broken(error) from error
+            raise _incomplete_response(error) from error
         finally:
             connection.close()
 
     def close(self) -> None:
-        if self._kept is not None:
-            self._kept.close()
-            self._kept = None
+        """Close the connection. The next request opens a new one."""
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
 
-    def _fresh(self) -> bool:
+    def _request(self, method: str, target: str, data: bytes | None, headers: dict[str, str]) -> bytes:
+        """Return the body of a successful response. Retry once for a stale connection, and once for a certificate."""
+        self._load_certificate()
+        is_reused = self._connection is not None and self._connection.sock is not None
+        try:
+            response = self._exchange(method, target, data, headers)
+        except OSError as error:
+            if not is_reused or isinstance(error, TimeoutError):
+                raise
+            response = self._exchange(method, target, data, headers)  # the API server had closed an idle connection
+        if response.status == HTTPStatus.UNAUTHORIZED:  # the certificate may have expired
+            self._identity.mark_rejected(self._certificate_version)
+            self._load_certificate()
+            response = self._exchange(method, target, data, headers)
+        return response.checked()
+
+    def _load_certificate(self) -> None:
         """Load the client certificate if it was renewed, and close the connection that used the old one.
 
-        The API server checks the certificate's dates on every request, also on an open connection. Returns True if an
-        open connection is left.
+        The API server checks the certificate's dates on every request, also on an open connection.
         """
         version = self._identity.renew_if_due()
-        if version != self._version or self._context is None:
+        if version != self._certificate_version or self._context is None:
             self.close()
             context = ssl.create_default_context(cafile=self._authority)
             context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default since Python 3.13
             context.load_cert_chain(self._identity.file)
             self._context = context
-            self._version = version
-        return self._kept is not None and self._kept.sock is not None
+            self._certificate_version = version
 
-    def _ask(self, method: str, target: str, data: bytes | None, headers: dict[str, str]) -> Response:
-        self._kept = self._kept or Connection(self._server, self._context, self._answered)
-        return self._kept.exchange(method, target, data, headers, limit=None)  # lists grow with the cluster
-
-
-def _broken(error: Exception) -> OSError:
-    return ConnectionError(f"the API server closed the connection during its answer ({type(error).__name__})")
+    def _exchange(self, method: str, target: str, data: bytes | None, headers: dict[str, str]) -> Response:
+        if self._connection is None:
+            self._connection = Connection(self._server, self._context, self._timeout)
+        return self._connection.exchange(method, target, data, headers, limit=None)  # lists grow with the cluster
 
 
-def _message(answer: bytes) -> str:
-    """Return the message of a Kubernetes Status, or the beginning of any other answer."""
+def _incomplete_response(error: Exception) -> OSError:
+    return ConnectionError(
+        f"the server closed the connection before its response was complete ({type(error).__name__})"
+    )
+
+
+def _message(body: bytes) -> str:
+    """Return the message of a Kubernetes Status, or the beginning of any other response."""
     try:
-        return str(json.loads(answer)["message"])
+        return str(json.loads(body)["message"])
     except (ValueError, KeyError, TypeError):
-        return answer[:200].decode("utf-8", "replace").strip() or "nothing"
+        return body[:200].decode("utf-8", "replace").strip() or "(empty response)"

@@ -5,6 +5,7 @@ The controller signs them itself. Every control plane already has the CA key, be
 
 from __future__ import annotations
 
+import logging
 import threading
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -17,10 +18,23 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from ..host.files import write_atomic
+from ..protocol import paths
+
+log = logging.getLogger(__name__)
 
 LIFETIME = timedelta(minutes=10)
 _BACKDATED = timedelta(seconds=30)
-_SIGNS = x509.KeyUsage(True, *[False] * 8)  # only digital signatures
+_KEY_USAGE = x509.KeyUsage(
+    digital_signature=True,
+    content_commitment=False,
+    key_encipherment=False,
+    data_encipherment=False,
+    key_agreement=False,
+    key_cert_sign=False,
+    crl_sign=False,
+    encipher_only=False,
+    decipher_only=False,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,10 +45,19 @@ class Authority:
     key: Path
 
 
+AUTHORITY = Authority(Path(paths.KUBERNETES_CA), Path(paths.KUBERNETES_CA_KEY))
+
+
 class Identity:
     """A client certificate for the API server. It is renewed after half of its lifetime.
 
     The certificate and its key are in one PEM file, which only this user can read. All methods are thread-safe.
+
+    Args:
+        authority: The CA that signs the certificate.
+        file: Where the certificate and its key are written.
+        common_name: The Kubernetes user.
+        organization: The Kubernetes group, if any.
     """
 
     def __init__(self, authority: Authority, file: Path, common_name: str, organization: str | None = None) -> None:
@@ -44,13 +67,13 @@ class Identity:
         self._organization = organization
         self._lock = threading.Lock()
         self._version = 0
-        self._good: tuple[datetime, datetime] | None = None  # (valid from, renew at)
+        self._usable: tuple[datetime, datetime] | None = None  # (valid from, renew at)
 
     def renew_if_due(self) -> int:
-        """Renew the certificate if it is due. Returns a version number that changes with each renewal."""
+        """Renew the certificate if it is due. Return a version number that changes with each renewal."""
         with self._lock:
             # Check the start too, because the clock may have been set back.
-            if self._good is None or not self._good[0] <= datetime.now(UTC) < self._good[1]:
+            if self._usable is None or not self._usable[0] <= datetime.now(UTC) < self._usable[1]:
                 self._issue()
             return self._version
 
@@ -58,27 +81,31 @@ class Identity:
         """Report that the API server rejected this version, so that renew_if_due() issues a new certificate."""
         with self._lock:
             if version == self._version:
-                self._good = None
+                self._usable = None
 
     def remove(self) -> None:
+        """Delete the file. The next call of renew_if_due() issues a new certificate."""
         with self._lock:
             self.file.unlink(missing_ok=True)
-            self._good = None
+            self._usable = None
 
     def _issue(self) -> None:
         now = datetime.now(UTC).replace(microsecond=0)
         start = now - _BACKDATED
         end = now + LIFETIME
         write_atomic(self.file, issue(self._authority, self._common_name, self._organization, start, end), mode=0o600)
+        log.debug("issued a client certificate for %s, valid until %s", self._common_name, end)
         self._version += 1
-        self._good = (start, end - LIFETIME / 2)
+        self._usable = (start, end - LIFETIME / 2)
 
 
 def issue(authority: Authority, common_name: str, organization: str | None, start: datetime, end: datetime) -> bytes:
-    """Generate a P-256 key and issue a client certificate for it. Returns both as one PEM."""
+    """Generate a P-256 key and issue a client certificate for it. Return both as one PEM."""
     issuer_key = load_pem_private_key(authority.key.read_bytes(), password=None)
     if not isinstance(issuer_key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
-        raise TypeError(f"{authority.key} is neither an ECDSA nor an RSA key")
+        raise TypeError(
+            f"cannot issue a client certificate: the CA key {authority.key} is neither an ECDSA nor an RSA key"
+        )
     trusted = x509.load_pem_x509_certificates(authority.certificate.read_bytes())  # two while the CA is replaced
     issuer = next((entry for entry in trusted if entry.public_key() == issuer_key.public_key()), trusted[0])
     key = ec.generate_private_key(ec.SECP256R1())
@@ -95,7 +122,7 @@ def issue(authority: Authority, common_name: str, organization: str | None, star
         .not_valid_before(start)
         .not_valid_after(end)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(_SIGNS, critical=True)
+        .add_extension(_KEY_USAGE, critical=True)
         .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH]), critical=False)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(issuer_identifier), False)
@@ -103,6 +130,3 @@ def issue(authority: Authority, common_name: str, organization: str | None, star
     )
     private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     return certificate.public_bytes(Encoding.PEM) + private
-
-
-AUTHORITY = Authority(Path("/etc/kubernetes/pki/kubernetes-ca.crt"), Path("/etc/kubernetes/pki/kubernetes-ca.key"))

@@ -13,16 +13,20 @@ from .resources import NAMESPACE
 
 log = logging.getLogger(__name__)
 
-_LONGEST = 1024  # characters of a message; the API server refuses more
+_MAX_MESSAGE = 1024  # characters of a message; the API server refuses more
 
 
 def warn(api: Api, about: Json, reason: str, message: str) -> None:
     """Write a Warning about an object, or update the Warning with the same reason. Errors are only logged.
 
-    about: apiVersion, kind and name of the object, and its namespace if it has one
-    reason: a few words in CamelCase
+    Args:
+        api: The client.
+        about: apiVersion, kind and name of the object, and its namespace if it has one.
+        reason: A few words in CamelCase.
+        message: The text for administrators.
     """
-    identity = "/".join([*(str(about.get(key, "")) for key in ("apiVersion", "kind", "namespace", "name")), reason])
+    object_id = "/".join(str(about.get(key, "")) for key in ("apiVersion", "kind", "namespace", "name"))
+    identity = f"{object_id}/{reason}"
     _write(api, identity, "Warning", about, reason, message)
 
 
@@ -31,16 +35,16 @@ def note(api: Api, about: Json, reason: str, message: str, *, is_warning: bool) 
     _write(api, datetime.now(UTC).isoformat(), "Warning" if is_warning else "Normal", about, reason, message)
 
 
-def _write(api: Api, identity: str, kind: str, about: Json, reason: str, message: str) -> None:
+def _write(api: Api, identity: str, event_type: str, about: Json, reason: str, message: str) -> None:
     name = f"nodebake.{hashlib.sha256(identity.encode()).hexdigest()[:16]}"
     event = {
         "apiVersion": "v1",
         "kind": "Event",
         "metadata": {"name": name, "namespace": NAMESPACE},
         "involvedObject": about,
-        "type": kind,
+        "type": event_type,
         "reason": reason,
-        "message": printable(message, _LONGEST - 3),
+        "message": printable(message, _MAX_MESSAGE - 3),
         "eventTime": datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ"),
         "action": reason,
         "reportingComponent": "nodebake.local/controller",
@@ -50,4 +54,4 @@ def _write(api: Api, identity: str, kind: str, about: Json, reason: str, message
     try:
         api.call("PATCH", path, event, query={"fieldManager": "nodebake", "force": "true"}, kind=APPLY)
     except (ApiError, OSError) as error:
-        log.info(f"events: cannot write {reason} about {about['kind']} {about['name']}: {describe(error)}")
+        log.warning("cannot write the Event %s about %s %s: %s", reason, about["kind"], about["name"], describe(error))

@@ -1,4 +1,4 @@
-"""Informer a collection of Kubernetes objects in memory, with one list request and then a watch."""
+"""Keep a copy of a collection of Kubernetes objects in memory, with one list request and then a watch."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import random
 import threading
 import time
 from collections.abc import Callable, Mapping
+from http import HTTPStatus
 from typing import Generic, NoReturn, TypeVar
 
 from ..protocol.types import Json
@@ -15,123 +16,131 @@ from .client import Api, ApiError
 
 log = logging.getLogger(__name__)
 
-Kept = TypeVar("Kept")
-
-_GONE = 410
+Cached = TypeVar("Cached")
 
 
-class Informer(Generic[Kept]):
-    """A local copy of a collection: object name -> the part of the object that is stored.
+class Informer(Generic[Cached]):
+    """A cache of a collection: object name -> the relevant part of the object.
 
-    One thread calls run(). Any thread may read. `synced` is set as soon as the first list is complete.
+    One thread calls run(). Any thread may read.
+
+    Args:
+        title: Name of the collection in the log, a plural noun such as "Nodes".
+        api: A client that no other thread uses.
+        path: URL path of the collection.
+        transform: Returns the part of an object to cache, or None to cache nothing. This part should be small, and
+            equal to the previous one if nothing relevant has changed.
+        on_change: Called for each difference with the name, the old part and the new part. None means not cached.
+        on_sync: Called after each complete list.
+        query: Selectors for lists and watches.
+        accept: Media types of lists and of watches.
+        page: Number of objects in one response. Each object may have 1.5 MB.
+
+    Attributes:
+        synced: Set as soon as the first list is complete.
     """
 
     def __init__(
         self,
-        what: str,
+        title: str,
         api: Api,
         path: str,
-        keep: Callable[[Json], Kept | None],
-        changed: Callable[[str, Kept | None, Kept | None], None],
-        complete: Callable[[], None],
+        transform: Callable[[Json], Cached | None],
+        on_change: Callable[[str, Cached | None, Cached | None], None],
+        on_sync: Callable[[], None],
         *,
         query: Mapping[str, str] | None = None,
         accept: tuple[str, str] = ("application/json", "application/json"),
         page: int = 500,
     ) -> None:
-        """Prepare the mirror.
-
-        what: name of the collection in the log
-        path: URL path of the collection
-        keep: returns the part of an object to store, or None to store nothing. This part should be small, and equal to
-            the previous one if nothing relevant changed.
-        changed: called for each difference with the name, the old part and the new part. None means not stored.
-        complete: called after each complete list
-        query: selectors, for lists and watches
-        accept: media types of lists and of watches
-        page: number of objects in one answer; each object may have 1.5 MB
-        """
         self.synced = threading.Event()
-        self._what = what
+        self._title = title
         self._api = api
         self._path = path
         self._query = dict(query or {})
-        self._keep = keep
-        self._changed = changed
-        self._complete = complete
-        self._accept = accept
+        self._transform = transform
+        self._on_change = on_change
+        self._on_sync = on_sync
+        self._list_type, self._watch_type = accept
         self._page = str(page)
-        self._items: dict[str, Kept] = {}
-        self._broken: dict[str, str] = {}
+        self._items: dict[str, Cached] = {}
+        self._parse_errors: dict[str, str] = {}  # name -> the error that was logged last
+        self._resource_version: str | None = None  # from which the next watch continues; None requires a list
+        self._retry = RetryLoop(f"watch {title}")
 
-    def get(self, name: str) -> Kept | None:
+    def get(self, name: str) -> Cached | None:
+        """Return the cached part of an object, or None."""
         return self._items.get(name)
 
     def names(self) -> list[str]:
+        """Return the names of all cached objects."""
         return list(self._items)
 
     def run(self) -> NoReturn:
-        retry = RetryLoop(self._what)
-        version: str | None = None
+        """Keep the cache up to date, and retry after every error."""
         while True:
             try:
-                if version is None:
-                    version = self._list()
-                    retry.succeeded()
-                started = time.monotonic()
-                for kind, item in self._api.watch(
-                    self._path, {**self._query, "resourceVersion": version}, self._accept[1]
-                ):
-                    version = item["metadata"]["resourceVersion"]
-                    if kind != "BOOKMARK":
-                        self._take(item, gone=kind == "DELETED")
-                    retry.succeeded()
-                time.sleep(max(0.0, started + 1 - time.monotonic()))  # the API server may end each watch immediately
-            except ApiError as refused:
-                if refused.status == _GONE:  # normal: the API server no longer has this version, so list again
-                    version = None
-                    time.sleep(random.uniform(0, 1))  # noqa: S311
-                else:
-                    time.sleep(retry.failed(refused))
+                if self._resource_version is None:
+                    self._resource_version = self._list()
+                    self._retry.succeeded()
+                self._watch(self._resource_version)
             except Exception as error:
-                time.sleep(retry.failed(error))
+                if isinstance(error, ApiError) and error.status == HTTPStatus.GONE:
+                    log.debug("listing %s again: the API server no longer has the cached version", self._title)
+                    self._resource_version = None
+                    time.sleep(random.uniform(0, 1))  # noqa: S311 - not a secret
+                else:
+                    time.sleep(self._retry.failed(error))
 
     def _list(self) -> str:
-        """Read the whole collection. Returns the resourceVersion from which a watch continues."""
+        """Read the whole collection, and return the resourceVersion from which a watch continues."""
         names: set[str] = set()
         query = {**self._query, "limit": self._page}
         while True:
-            page = self._api.call("GET", self._path, query=query, accept=self._accept[0])
+            page = self._api.call("GET", self._path, query=query, accept=self._list_type)
             for item in page["items"] or ():  # null if only metadata was requested and there are no objects
                 names.add(str(item["metadata"]["name"]))
-                self._take(item)
-            follow = page["metadata"].get("continue")
-            if not follow:
+                self._update(item)
+            continue_token = page["metadata"].get("continue")
+            if not continue_token:
                 break
-            query["continue"] = follow
+            query["continue"] = continue_token
         for name in self._items.keys() - names:
-            self._put(name, None)
+            self._store(name, None)
+        log.debug("listed %d %s", len(names), self._title)
         self.synced.set()
-        self._complete()
+        self._on_sync()
         return str(page["metadata"]["resourceVersion"])
 
-    def _take(self, item: Json, *, gone: bool = False) -> None:
+    def _watch(self, resource_version: str) -> None:
+        """Apply events to the cache until the API server ends the watch."""
+        started = time.monotonic()
+        query = {**self._query, "resourceVersion": resource_version}
+        for event_type, item in self._api.watch(self._path, query, self._watch_type):
+            self._resource_version = item["metadata"]["resourceVersion"]
+            if event_type != "BOOKMARK":
+                self._update(item, is_deleted=event_type == "DELETED")
+            self._retry.succeeded()
+        time.sleep(max(0.0, started + 1 - time.monotonic()))  # the API server may end each watch immediately
+
+    def _update(self, item: Json, *, is_deleted: bool = False) -> None:
         name = str(item["metadata"]["name"])
         try:
-            kept = None if gone else self._keep(item)
-        except (ValueError, KeyError, TypeError) as error:  # keep the part that is stored
-            if self._broken.get(name) != str(error):
-                log.info(f"{self._what}: cannot parse {name}: {type(error).__name__}: {error}")
-                self._broken[name] = str(error)
+            cached = None if is_deleted else self._transform(item)
+        except (ValueError, KeyError, TypeError) as error:
+            reason = f"{type(error).__name__}: {error}"
+            if self._parse_errors.get(name) != reason:
+                log.warning("cannot parse %s, one of the %s: %s. Ignoring this version", name, self._title, reason)
+                self._parse_errors[name] = reason
             return
-        self._broken.pop(name, None)
-        self._put(name, kept)
+        self._parse_errors.pop(name, None)
+        self._store(name, cached)
 
-    def _put(self, name: str, kept: Kept | None) -> None:
+    def _store(self, name: str, cached: Cached | None) -> None:
         before = self._items.get(name)
-        if kept is None:
+        if cached is None:
             self._items.pop(name, None)
         else:
-            self._items[name] = kept
-        if before != kept:
-            self._changed(name, before, kept)
+            self._items[name] = cached
+        if before != cached:
+            self._on_change(name, before, cached)

@@ -20,9 +20,12 @@ CONTROLLER = "nodebake-controller.service"
 class Daemon(NamedTuple):
     """A daemon with its health endpoint.
 
-    port, path: of the health endpoint, on the loopback address
-    tls: "" without TLS, "verified" if the cluster's CA signed the certificate, otherwise "unverified"
-    other_ports: all other ports on which the daemon listens
+    Attributes:
+        unit: Name of the daemon's systemd unit.
+        port: Port of the health endpoint, on the loopback address.
+        path: URL path of the health endpoint.
+        tls: "" without TLS, "verified" if the cluster's CA signed the certificate, otherwise "unverified".
+        other_ports: All other ports on which the daemon listens.
     """
 
     unit: str
@@ -33,6 +36,7 @@ class Daemon(NamedTuple):
 
     @property
     def name(self) -> str:
+        """The unit's name without its suffix."""
         return self.unit.removesuffix(".service")
 
 
@@ -54,5 +58,5 @@ FIRST_BOOT_UNIT = "nodebake-first-boot.service"
 
 
 def enabled_units(files: str) -> list[str]:
-    """Return the units that these files enable, sorted, except first boot itself. files: one path on each line"""
+    """Return the units that a list of files enables, sorted, except first boot. The list has one path per line."""
     return sorted({*_WANTED.findall(files)} - {FIRST_BOOT_UNIT})

@@ -65,9 +65,3 @@ FIRST_BOOT_REASONS = {
     ExitCode.WRONG_NODE_NAME: "the machine is a node with another name",
     ExitCode.APPARMOR_OFF: "AppArmor is off in the kernel",
 }
-
-
-def table() -> str:
-    """Return the codes as a Markdown table."""
-    rows = "".join(f"| {code} | {meaning} |\n" for code, meaning in FIRST_BOOT_REASONS.items())
-    return f"| code | reason |\n|---|---|\n{rows}"

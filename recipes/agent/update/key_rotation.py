@@ -57,7 +57,7 @@ def finish_round(keys: Keys) -> Iterator[str]:
     """Run update_objects() with a short-lived administrator's certificate."""
     identity = Identity(AUTHORITY, Path(paths.UPDATE_RUNTIME, "rekey.pem"), "nodebake:rekey", "system:masters")
     try:
-        with closing(Api(f"https://127.0.0.1:{API_PORT}", AUTHORITY.certificate, identity, answered=15)) as api:
+        with closing(Api(f"https://127.0.0.1:{API_PORT}", AUTHORITY.certificate, identity, timeout=15)) as api:
             yield from update_objects(api, keys)
     finally:
         identity.remove()

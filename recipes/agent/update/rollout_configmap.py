@@ -42,7 +42,7 @@ class RolloutConfigMap:
 
     def __init__(self, folder: Path) -> None:
         identity = Identity(AUTHORITY, folder / "client.pem", "nodebake:update")
-        self.api = Api(f"https://127.0.0.1:{API_PORT}", AUTHORITY.certificate, identity, answered=15)
+        self.api = Api(f"https://127.0.0.1:{API_PORT}", AUTHORITY.certificate, identity, timeout=15)
         self._metadata: Json = {}  # of the last read, with the resourceVersion
         self._highest_sequence = 0
 

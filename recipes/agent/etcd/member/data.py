@@ -6,6 +6,7 @@ Other programs only stage new data and stop etcd. systemd then runs start-etcd a
 from __future__ import annotations
 
 import fcntl
+import logging
 import os
 import secrets
 import select
@@ -16,14 +17,19 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from ...host.files import fsync
+from ...host.files import fsync, write_atomic
+from ...protocol import paths
 from ..client import revision_of, run_tool
 from .decide import member_id
 
-_ROOT = Path("/var/lib/etcd")
-FOLDER = _ROOT / "member"  # the agent's files about the data are in here too, so that they are replaced with the data
+log = logging.getLogger(__name__)
+
+_ROOT = Path(paths.ETCD_DATA)
+# The agent's files about the data are in this folder too, so that they are replaced with the data.
+FOLDER = Path(paths.ETCD_MEMBER_DATA)
 DATABASE = FOLDER / "snap/db"
 BEGINNING = FOLDER / "beginning.json"  # the state of a member until it has been part of a majority
+CONFIRMED = FOLDER / "confirmed"  # an operator's confirmation: the parameter `confirmed` of decide()
 _RESCUE = FOLDER / "rescue"
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
 _STAGED = _ROOT / "staged"
@@ -62,10 +68,17 @@ def stage_restored(database: Path, name: str, url: str, *, after: int) -> int:
     The cluster's revision begins at the present time in microseconds. So clients notice that their caches are outdated,
     even if the same backup is restored twice, and of two clusters the later one has the higher revision.
 
-    name, url: name and peer URL of this member
-    after: the highest known revision of any earlier cluster, in case this machine's clock is slow
+    Args:
+        database: A snapshot, or this member's own database.
+        name: Name of this member.
+        url: Peer URL of this member.
+        after: The highest known revision of any earlier cluster, in case this machine's clock is slow.
 
-    Returns the member's new ID. Raises EtcdError or OSError. Nothing is staged then.
+    Returns:
+        The member's new ID.
+
+    Raises:
+        EtcdError: The database is damaged. Nothing is staged then.
     """
     revision = max(time.time_ns() // 1000, after + 10**9)
     step = max(revision - revision_of(database), 10**9)
@@ -96,16 +109,17 @@ def stage_restored(database: Path, name: str, url: str, *, after: int) -> int:
 
 
 def is_staged() -> bool:
+    """Return whether new data waits for the next start of etcd."""
     return _STAGED.exists()
 
 
-def switch() -> None:
+def activate_staged() -> None:
     """Put staged data in place, if there is any. Keep the earlier data beside it."""
     if not is_staged():
         return
     if DATABASE.exists():
         aside = FOLDER.rename(tempfile.mkdtemp(prefix=time.strftime("before-%Y%m%d-%H%M%S-", time.gmtime()), dir=_ROOT))
-        print(f"the earlier data of this member is now in {aside}", flush=True)
+        log.warning("moved the earlier data of this machine's etcd member to %s. Delete it when etcd works", aside)
     shutil.rmtree(FOLDER, ignore_errors=True)
     _STAGED.rename(FOLDER)
     fsync(_ROOT)
@@ -133,12 +147,5 @@ def stop_etcd() -> None:
 
 def write(path: Path, text: str) -> None:
     """Replace a file in FOLDER. After a power failure it has either the old content or the new content."""
-    new = path.with_name(f"{path.name}.new")
-    new.unlink(missing_ok=True)
-    with new.open("x") as file:
-        os.fchmod(file.fileno(), 0o644)  # root writes files that the user etcd reads; others cannot open the folder
-        file.write(text)
-    fsync(new)
-    new.replace(path)
-    fsync(FOLDER)
+    write_atomic(path, text, mode=0o644)  # root writes files that the user etcd reads; others cannot open the folder
     fsync(_ROOT)

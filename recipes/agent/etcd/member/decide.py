@@ -14,9 +14,10 @@ NEW_CLUSTER = "+new"  # confirms that the cluster may begin without data; no mac
 class Agreement:
     """The empty members that create a new cluster. A majority must store the agreement before etcd starts.
 
-    numbers: peer URL of each initial member -> its number, or "" if an operator confirmed that the member is empty
-    attempt: 1, or one more than in the earlier agreements that no majority can store any more
-    is_confirmed: an operator has overruled all objections
+    Attributes:
+        numbers: Peer URL of each initial member -> its number, or "" if an operator confirmed that the member is empty.
+        attempt: 1, or one more than in the earlier agreements that no majority can store any more.
+        is_confirmed: An operator has overruled all objections.
     """
 
     numbers: Mapping[str, str]
@@ -28,10 +29,11 @@ class Agreement:
 class Empty:
     """An initial member without data.
 
-    number: random, generated once for each disk
-    agreement: the last agreement that the member stored
-    objection: why the member doubts that the cluster is new. It is stored, because the evidence may be switched off.
-    members: peer URLs in the member's roster
+    Attributes:
+        number: Random, generated once for each disk.
+        agreement: The last agreement that the member stored.
+        objection: Evidence that the cluster is not new. It is stored, because its source may be switched off.
+        members: Peer URLs in the member's roster.
     """
 
     number: str
@@ -41,11 +43,15 @@ class Empty:
 
 
 @dataclass(frozen=True)
-class Listed:
+class ListedMember:
     """A member in the member list of a cluster.
 
-    started: True if the member has published its client URLs, which means that it has had data
-    learner: True if the member copies the data, and does not vote yet
+    Attributes:
+        id: The member's ID.
+        name: Name of its machine, or "" if the member has never started.
+        url: Its peer URL.
+        started: True if the member has published its client URLs, which means that it has had data.
+        learner: True if the member copies the data, and does not vote yet.
     """
 
     id: int
@@ -59,15 +65,17 @@ class Listed:
 class Running:
     """A member that runs etcd.
 
-    cluster: ID of its cluster
-    members: member list of its cluster
+    Attributes:
+        cluster: ID of its cluster, in hex.
+        members: Member list of its cluster.
     """
 
     cluster: str
-    members: tuple[Listed, ...]
+    members: tuple[ListedMember, ...]
 
     @property
-    def voters(self) -> list[Listed]:
+    def voters(self) -> list[ListedMember]:
+        """The members that are not learners."""
         return [member for member in self.members if not member.learner]
 
 
@@ -85,9 +93,11 @@ class Start:
 
 @dataclass(frozen=True)
 class Agree:
-    """Store this agreement, then ask again.
+    """Store this agreement, then query the members again.
 
-    is_proposal: no member has the agreement yet, so first search for evidence of an earlier cluster
+    Attributes:
+        agreement: The agreement to store.
+        is_proposal: No member has the agreement yet, so first search for evidence of an earlier cluster.
     """
 
     agreement: Agreement
@@ -96,10 +106,11 @@ class Agree:
 
 @dataclass(frozen=True)
 class Enrol:
-    """Remove this machine's earlier member from the running cluster, or add this member as a learner. Then ask again.
+    """Remove this machine's earlier member from the running cluster, or add this member as a learner.
 
-    voters: peer URLs of running members that can make the change
-    predecessor: ID of the earlier member, if there is one
+    Attributes:
+        voters: Peer URLs of running members that can make the change.
+        predecessor: ID of the earlier member, if there is one.
     """
 
     voters: tuple[str, ...]
@@ -108,12 +119,13 @@ class Enrol:
 
 @dataclass(frozen=True)
 class Wait:
-    """Ask again later.
+    """Query the members again later.
 
-    why: what is missing, and what an operator can do about it
+    Attributes:
+        reason: What is missing, and what an operator can do about it.
     """
 
-    why: str
+    reason: str
 
 
 def decide(
@@ -121,11 +133,12 @@ def decide(
 ) -> Start | Agree | Enrol | Wait:
     """Return the next step of an empty member.
 
-    name: name of this member
-    members: name -> peer URL, for all initial members
-    state: stored state of this member
-    answers: name -> answer, for all other initial members
-    confirmed: names of the members that an operator confirmed to be empty, and NEW_CLUSTER
+    Args:
+        name: Name of this member.
+        members: Name -> peer URL, for all initial members.
+        state: Stored state of this member.
+        answers: Name -> answer, for all other initial members.
+        confirmed: Names of the members that an operator confirmed to be empty, and NEW_CLUSTER.
     """
     running = {other: answer for other, answer in answers.items() if isinstance(answer, Running)}
     empty = {name: state, **{other: answer for other, answer in answers.items() if isinstance(answer, Empty)}}
@@ -139,38 +152,39 @@ def decide(
         if isinstance(step, Agree) and state.objection and not (step.agreement.is_confirmed or is_confirmed):
             return _objecting(state.objection, [])
         return step
-    silent = [other for other in members if other not in empty]
-    reasons = "; ".join(f"{other} {answers[other]}" for other in silent)
+    unreachable = [other for other in members if other not in empty]
+    reasons = "; ".join(f"{other} {answers[other]}" for other in unreachable)
     if 2 * len(empty) <= len(members):
-        return Wait(f"{reasons}. Switch on more etcd machines: etcd then starts by itself")
-    if not set(silent) <= set(confirmed):
         return Wait(
-            f"{reasons}. Switch on {_and(silent)}: etcd then starts by itself. Only if {_and(silent)} never had data "
-            f"of this cluster, start without: sudo nodebake confirm-empty {' '.join(silent)}"
+            f"{reasons}. Switch on more etcd machines: etcd needs a majority of them, and then starts by itself"
+        )
+    if not set(unreachable) <= set(confirmed):
+        return Wait(
+            f"{reasons}. An unreachable member may have etcd's data. "
+            f"Switch on {_and(unreachable)}: etcd then starts by itself. "
+            f"Only if {_and(unreachable)} never had data of this cluster, "
+            f"start without: sudo nodebake confirm-empty {' '.join(unreachable)}"
         )
     if (objection := max(answer.objection for answer in empty.values())) and not is_confirmed:
-        return _objecting(objection, silent)
+        return _objecting(objection, unreachable)
     numbers = {url: empty[other].number if other in empty else "" for other, url in members.items()}
     attempt = max((agreement.attempt for agreement in agreements), default=0) + 1
     return Agree(Agreement(numbers, attempt, is_confirmed), is_proposal=True)
 
 
-def _objecting(objection: str, silent: Sequence[str]) -> Wait:
+def _objecting(objection: str, unreachable: Sequence[str]) -> Wait:
     return Wait(
-        f"no member has data, but {objection}. Restore a backup: sudo nodebake restore FILE. Only to begin again "
-        f"with an empty cluster: {' '.join(('sudo nodebake confirm-new', *silent))}"
+        f"no member has data, but {objection}. Restore a backup: sudo nodebake restore FILE. Only to give up all "
+        f"Kubernetes objects, and start an empty cluster: {' '.join(('sudo nodebake confirm-new', *unreachable))}"
     )
 
 
 def _agree(
     name: str, members: Mapping[str, str], empty: Mapping[str, Empty], possible: Sequence[Agreement]
 ) -> Start | Agree | Wait:
-    """Return the next step of a member while a majority can still store an agreement.
-
-    possible: the agreements that a majority can still store
-    """
-    if mine := [agreement for agreement in possible if _can_store(empty[name], members[name], agreement)]:
-        agreement = max(mine, key=lambda agreement: agreement.attempt)
+    """Return the next step of a member while a majority can still store one of the `possible` agreements."""
+    if storable := [agreement for agreement in possible if _can_store(empty[name], members[name], agreement)]:
+        agreement = max(storable, key=lambda agreement: agreement.attempt)
         if agreement != empty[name].agreement:
             return Agree(agreement)
         able = [other for other, answer in empty.items() if _can_store(answer, members[other], agreement)]
@@ -180,7 +194,8 @@ def _agree(
             return Start(_flag(members), "new", _token(agreement))
     others = _and([other for other in members if other != name])
     return Wait(
-        f"{others} have to agree before a new cluster starts. Switch them on, or install them again from the same build"
+        f"a new etcd cluster starts only after the members {others} have agreed to create it. "
+        "Switch these machines on, or reinstall them from the same build"
     )
 
 
@@ -209,30 +224,37 @@ def _join(
 ) -> Start | Enrol | Wait:
     """Return how this member joins the running cluster, or what it has to wait for.
 
-    running: name -> answer, for the members that run etcd
-    off: names of the members that do not answer
+    Args:
+        name: Name of this member.
+        members: Name -> peer URL, for all initial members.
+        state: Stored state of this member.
+        running: Name -> answer, for the members that run etcd.
+        off: Names of the members that do not answer.
     """
     url = members[name]
     host = min(running)
     if len({answer.cluster for answer in running.values()}) > 1:
         return Wait(
-            f"{_and(sorted(running))} run different etcd clusters. After a restore, wait a minute. Otherwise, as root "
-            "on each machine whose data you do not need: "
+            f"{_and(sorted(running))} run different etcd clusters, so this member cannot choose one to join. "
+            "After a restore, wait a minute. Otherwise run as root on each machine whose data you do not need: "
             "systemctl stop etcd && mv /var/lib/etcd/member /var/lib/etcd/other && systemctl start etcd"
         )
     entries = {next((member for member in answer.members if member.url == url), None) for answer in running.values()}
     if len(entries) > 1:
-        return Wait("the list of etcd members is changing")
+        return Wait(
+            "the running etcd members report different member lists, because a member is being added or removed"
+        )
     listed = entries.pop()
     current = running[host].members
     voters = {member.url for member in running[host].voters}
     active = tuple(members[other] for other in running if members[other] in voters)
     off = [other for other in off if members[other] in voters]
-    too_few = f"{name} has no etcd data, and only {len(active)} of {len(voters)} members run. " + (
-        f"Switch on {_and(off)}. If their data is lost, on {host}: sudo nodebake confirm-empty {' '.join(off)}"
-        if off
-        else f"The cluster continues with the newest data that is left. On {host}: journalctl -u nodebake-heal"
-    )
+    if off:
+        command = f"sudo nodebake confirm-empty {' '.join(off)}"
+        remedy = f"Switch on {_and(off)}. Only if the data of {_and(off)} is lost, run on {host}: {command}"
+    else:
+        remedy = f"etcd recovers by itself from the newest data left. Its log, on {host}: journalctl -u nodebake-heal"
+    too_few = f"{name} has no etcd data, and cannot join: only {len(active)} of {len(voters)} members run. {remedy}"
     if listed is None or listed.started:
         unknown = voters - set(members.values())  # of another build; etcd refuses the change if they are needed and off
         if active and 2 * (len(active) + len(unknown)) > len(voters):

@@ -9,9 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from ...kube.api_servers import NO_CHECK_TIME
+from ...protocol import paths
 from ...protocol.daemons import KUBELET_PORT
 
-_AUTHORITY = "/etc/etcd/pki/kubelet-serving-ca.crt"
 _CONNECT_S = 2.0
 _HANDSHAKE_S = 10.0
 _THREADS = 256
@@ -22,9 +22,10 @@ def find_node(kubelets: Mapping[str, str]) -> str:
 
     Only a running cluster issues such a certificate. An expired one is evidence too.
 
-    kubelets: name -> address
+    Args:
+        kubelets: Machine name -> IP address.
     """
-    context = ssl.create_default_context(cafile=_AUTHORITY)
+    context = ssl.create_default_context(cafile=paths.ETCD_KUBELET_CA)
     context.verify_flags |= NO_CHECK_TIME
     with ThreadPoolExecutor(_THREADS) as pool:
         results = pool.map(partial(_has_certificate, context), kubelets.values())

@@ -42,26 +42,34 @@ def remembered() -> Position | None:
 
 
 def remember(current: Position) -> None:
+    """Store a position with the member's data, unless one with the same IDs is stored already."""
     stored = remembered()
     if stored is None or (stored.cluster, stored.member) != (current.cluster, current.member):
         data.write(_FILE, json.dumps(current))
 
 
-def why_outdated(mine: Position, answers: Mapping[str, Answer], credentials: Credentials) -> str | None:
+def why_outdated(own_position: Position, answers: Mapping[str, Answer], credentials: Credentials) -> str | None:
     """Return why a member has to set its data aside, or None. Only a cluster with a majority is believed.
 
-    answers: peer URL -> answer
+    Args:
+        own_position: Position of this machine's member.
+        answers: Peer URL -> answer.
+        credentials: The member's peer credentials.
     """
     for url, answer in answers.items():
         if not isinstance(answer, Running):
             continue
-        if int(answer.cluster, 16) != mine.cluster:
-            theirs = position(client(url, credentials))
-            if theirs and theirs.cluster != mine.cluster and theirs.revision > max(mine.revision, _RESTORED):
-                return f"{url} runs a cluster that was restored later"
-        elif all(member.id != mine.member for member in answer.members):
+        if int(answer.cluster, 16) != own_position.cluster:
+            peer_position = position(client(url, credentials))
+            if (
+                peer_position
+                and peer_position.cluster != own_position.cluster
+                and peer_position.revision > max(own_position.revision, _RESTORED)
+            ):
+                return f"the member {url} runs a newer etcd cluster, which was restored or rebuilt since"
+        elif all(member.id != own_position.member for member in answer.members):
             with suppress(EtcdError):
                 listed = client(url, credentials).call("cluster/member/list", {"linearizable": True})["members"]
-                if all(int(member["ID"]) != mine.member for member in listed):
-                    return "the cluster has removed this member"
+                if all(int(member["ID"]) != own_position.member for member in listed):
+                    return "the etcd cluster has removed this member"
     return None

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -13,26 +14,35 @@ from ..client import PEER, EtcdError
 from . import data, lineage, peers, roster
 from .decide import Answer, Running
 
+log = logging.getLogger(__name__)
+
 _WAIT_S = 600
 
 
-def restore(name: str, file: Path, say: Callable[[str], None], *, replace: bool) -> None:
+def restore(name: str, file: Path, *, replace: bool) -> None:
     """Restore a backup, and wait until all members that are on have its data.
 
-    name: of this machine
-    replace: also if the cluster works
+    Args:
+        name: Name of this machine.
+        file: A file of `nodebake backup`.
+        replace: Also restore if the cluster works.
 
-    Raises EtcdError or OSError. Nothing has changed if the backup is refused.
+    Raises:
+        EtcdError: The backup is refused, and nothing has changed. Or not all members have got its data.
     """
     members = roster.read().members
-    say(f"decrypting and verifying {file}")
+    log.info("decrypting and verifying the backup %s", file)
     with backups.opened(file) as database:
         answers = peers.survey(members.values(), PEER)
         running = [url for url, answer in answers.items() if isinstance(answer, Running)]
         if not replace and (reason := _may_work(answers, running)):
-            raise EtcdError(f"{reason}. To discard all changes since the backup: nodebake restore --replace {file}")
-        say("restoring the database")
-        revisions = [mine.revision if (mine := lineage.remembered()) else 0]
+            raise EtcdError(
+                f"cannot restore the backup without losing newer data: {reason}",
+                f"To discard all changes since the backup: sudo nodebake restore --replace {file}",
+            )
+        log.info("restoring etcd's database from the backup")
+        stored_position = lineage.remembered()
+        revisions = [stored_position.revision if stored_position else 0]
         for url in running:
             with suppress(EtcdError, OSError):
                 revisions.append(peers.revision(url, PEER))
@@ -40,23 +50,29 @@ def restore(name: str, file: Path, say: Callable[[str], None], *, replace: bool)
     data.stop_etcd()
     run(["systemctl", "--no-block", "start", "etcd.service"])  # an administrator may have stopped it
     present = {other: url for other, url in members.items() if other == name or not isinstance(answers[url], str)}
-    say(f"waiting until these members have the data: {', '.join(present)}")
+    log.info("waiting until these etcd members have the restored data: %s", ", ".join(present))
     end = time.monotonic() + _WAIT_S
     while data.is_staged() or not _are_one_cluster(list(present.values())):
         if time.monotonic() > end:
-            raise EtcdError("the backup is in place, but not all members serve it yet. On each one: nodebake status")
+            raise EtcdError(
+                "cannot finish the restore: the backup is in place, but not all etcd members serve its data yet",
+                "To see why, run on each etcd machine: sudo nodebake status",
+            )
         time.sleep(1)
-    if (mine := lineage.position(peers.client(members[name], PEER))) and mine.member != member:
-        raise EtcdError("the cluster has recovered from another member's data instead. Try again with --replace")
-    say("The backup is restored. Other etcd machines join by themselves when they are on.")
+    own_position = lineage.position(peers.client(members[name], PEER))
+    if own_position and own_position.member != member:
+        raise EtcdError(
+            "cannot restore the backup: meanwhile etcd has recovered from the data of another member",
+            f"To replace that data by the backup: sudo nodebake restore --replace {file}",
+        )
 
 
 def _may_work(answers: Mapping[str, Answer], running: list[str]) -> str | None:
     if any(lineage.position(peers.client(url, PEER)) for url in running):
-        return "etcd works"
-    silent = [url for url, answer in answers.items() if isinstance(answer, str)]
-    if silent and 2 * (len(silent) + len(running)) > len(answers):
-        return f"members that do not answer may have newer data: {', '.join(silent)}"
+        return "etcd works, and has its present data"
+    unreachable = [url for url, answer in answers.items() if isinstance(answer, str)]
+    if unreachable and 2 * (len(unreachable) + len(running)) > len(answers):
+        return f"etcd members that do not answer may have newer data: {', '.join(unreachable)}"
     return None
 
 

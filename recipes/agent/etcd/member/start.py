@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import secrets
 import socket
@@ -18,46 +19,57 @@ from ..client import Credentials, EtcdError
 from . import data, evidence, lineage, peers, roster
 from .decide import NEW_CLUSTER, Agree, Empty, Enrol, Running, Start, Wait, decide
 
+log = logging.getLogger(__name__)
+
 _LISTEN_S = 0.25  # a running etcd calls each of its members ten times in a second
-CONFIRMED = data.FOLDER / "confirmed"  # words for the parameter `confirmed` of decide()
 
 
 def main(etcd_command: Sequence[str]) -> NoReturn:
     """Start etcd as soon as it is safe.
 
-    etcd_command: etcd's command line, each flag as --name=value
+    Args:
+        etcd_command: The command line of etcd, each flag as --name=value.
     """
     flags = dict(word.removeprefix("--").split("=", 1) for word in etcd_command[1:] if "=" in word)
     name = flags["name"]
     machines = roster.read()
-    credentials = Credentials(*(Path(flags[f"peer-{kind}-file"]) for kind in ("cert", "key", "trusted-ca")))
+    credentials = Credentials(
+        Path(flags["peer-cert-file"]), Path(flags["peer-key-file"]), Path(flags["peer-trusted-ca-file"])
+    )
     data.claim()
-    data.switch()
+    data.activate_staged()
     _replace_data(name, machines, credentials)
     while not data.exists() and data.DATABASE.exists() and not data.BEGINNING.exists():
-        _report(f"{data.FOLDER}/wal is missing, but there is a database. Restore wal, or move {data.FOLDER} away")
+        _report(
+            f"etcd's write-ahead log {data.FOLDER}/wal is missing, but its database exists. "
+            f"Put the folder wal back, or move {data.FOLDER} away to let this member join again without data"
+        )
         time.sleep(60)
     step = Start(flags["initial-cluster"], "existing") if data.exists() else _wait(name, machines, credentials)
     _report("")
-    more = [f"--initial-cluster={step.cluster}", f"--initial-cluster-state={step.state}"]
-    more += [f"--initial-cluster-token={step.token}"] if step.token else []
-    os.execv(etcd_command[0], [*etcd_command, *more])  # noqa: S606
+    cluster_flags = [f"--initial-cluster={step.cluster}", f"--initial-cluster-state={step.state}"]
+    if step.token:
+        cluster_flags.append(f"--initial-cluster-token={step.token}")
+    log.debug("starting etcd with %s", " ".join(cluster_flags))
+    os.execv(etcd_command[0], [*etcd_command, *cluster_flags])  # noqa: S606
 
 
 def _replace_data(name: str, machines: roster.Roster, credentials: Credentials) -> None:
     """Set outdated data aside before any client can read it, or rescue the data if that was decided."""
-    mine = lineage.remembered()
-    if mine and (
-        reason := lineage.why_outdated(mine, peers.survey(machines.members.values(), credentials), credentials)
-    ):
-        print(f"joining again without data: {reason}", flush=True)
+    own_position = lineage.remembered()
+    reason = None
+    if own_position:
+        answers = peers.survey(machines.members.values(), credentials)
+        reason = lineage.why_outdated(own_position, answers, credentials)
+    if reason:
+        log.warning("this etcd member sets its outdated data aside, and joins again without data: %s", reason)
         data.stage_empty()
     elif data.take_rescue():
         try:
             data.stage_restored(data.DATABASE, name, machines.members[name], after=0)
         except (EtcdError, OSError) as error:
-            print(f"cannot continue with the data of this member: {error}", flush=True)
-    data.switch()
+            log.error("cannot rebuild the etcd cluster from the data of this member: %s", error)
+    data.activate_staged()
 
 
 def _wait(name: str, machines: roster.Roster, credentials: Credentials) -> Start:
@@ -65,18 +77,21 @@ def _wait(name: str, machines: roster.Roster, credentials: Credentials) -> Start
     members = machines.members
     state = _save(replace(_load(), members=tuple(members.values())))
     listener = peers.Listener(members[name], credentials, state)
-    last = reported = ""
+    last = ""
+    reported = ""
     time.sleep(_LISTEN_S)
     while True:
         confirmed = _take_confirmed()
-        answers = peers.ask({other: url for other, url in members.items() if other != name}, credentials)
+        answers = peers.query({other: url for other, url in members.items() if other != name}, credentials)
         callers = {other: url for other, url in listener.callers.items() if other not in members}
         later = {
-            other: answer for other, answer in peers.ask(callers, credentials).items() if isinstance(answer, Running)
+            other: answer for other, answer in peers.query(callers, credentials).items() if isinstance(answer, Running)
         }
         everybody = members | {other: callers[other] for other in later}
-        listener.state = state = replace(state, members=tuple(everybody.values()))
+        state = replace(state, members=tuple(everybody.values()))
+        listener.state = state
         step = decide(name, everybody, state, answers | later, confirmed)
+        log.debug("answers: %s; next step: %s", answers | later, step)
         if isinstance(step, Start):
             return step
         if isinstance(step, Agree):
@@ -86,10 +101,10 @@ def _wait(name: str, machines: roster.Roster, credentials: Credentials) -> Start
             continue
         if isinstance(step, Enrol):
             step = _enrol(step, name, machines, credentials)
-        if step.why == last != reported:  # ignore a short wait: a member does not answer while it is starting etcd
-            _report(step.why)
-            reported = step.why
-        last = step.why
+        if step.reason == last and last != reported:  # ignore a short wait, as for a member that is starting etcd
+            _report(step.reason)
+            reported = step.reason
+        last = step.reason
         time.sleep(1)
 
 
@@ -99,7 +114,9 @@ def _objection(machines: roster.Roster) -> str:
         return f"{node} has been a node of this cluster"
     if any(Path(paths.ETCD_BACKUPS).glob("*.age")):
         return f"there are backups in {paths.ETCD_BACKUPS}"
-    return "installBy has passed" if datetime.now(UTC) >= machines.install_by else ""
+    return (
+        "installBy has passed, so the cluster is probably not new" if datetime.now(UTC) >= machines.install_by else ""
+    )
 
 
 def _enrol(step: Enrol, name: str, machines: roster.Roster, credentials: Credentials) -> Wait:
@@ -107,7 +124,10 @@ def _enrol(step: Enrol, name: str, machines: roster.Roster, credentials: Credent
     url = machines.members[name]
     try:
         if url not in roster.newest_members(etcd, machines).values():
-            return Wait(f"{name} was removed from the cluster file. Switch it off, or give it the newest artifact")
+            return Wait(
+                f"{name} was removed from the cluster file, and may not join etcd. Switch {name} off. "
+                f"If {name} should be a member, install its newest artifact: sudo nodebake apply DIR"
+            )
         if step.predecessor is None:
             etcd.call("cluster/member/add", {"peerURLs": [url], "isLearner": True})
         else:
@@ -119,8 +139,8 @@ def _enrol(step: Enrol, name: str, machines: roster.Roster, credentials: Credent
 
 def _take_confirmed() -> list[str]:
     try:
-        words = CONFIRMED.read_text().split()
-        CONFIRMED.unlink()
+        words = data.CONFIRMED.read_text().split()
+        data.CONFIRMED.unlink()
     except FileNotFoundError:
         return []
     return words
@@ -129,7 +149,7 @@ def _take_confirmed() -> list[str]:
 def _report(text: str) -> None:
     """Report why the member waits, to the journal and to systemd. `nodebake status` reads it from systemd."""
     if text:
-        print(f"waiting: {text}", flush=True)
+        log.info("waiting to start etcd: %s", text)
     if address := os.environ.get("NOTIFY_SOCKET"):
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
             systemd.sendto(f"STATUS={text}".encode(), address.replace("@", "\0", 1) if address[0] == "@" else address)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from recipes.agent.etcd.member.decide import Agreement, Answer, Empty, Listed, Running
+from recipes.agent.etcd.member.decide import Agreement, Answer, Empty, ListedMember, Running
 from recipes.agent.etcd.member.repairs import surplus, survivors
 
 
 def cluster(names: str, identity: str = "1") -> Running:
     """Return a cluster with a member for each letter. Capital letters are learners."""
-    return Running(identity, tuple(Listed(ord(name), name, name.lower(), True, name.isupper()) for name in names))
+    return Running(identity, tuple(ListedMember(ord(name), name, name.lower(), True, name.isupper()) for name in names))
 
 
 ABC = cluster("abc")
