@@ -3,5 +3,3 @@
 Each payload contains this package as /opt/nodebake/current/agent. The agent imports nothing else from `recipes`.
 Each folder is a layer, and imports only from the layers below it. cli/parser.py names the function of each command.
 """
-
-__version__ = "0.1.0"  # a test compares it with pyproject.toml, which is not on the machines

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from .. import __version__
 from ..host.log import DEBUG_VARIABLE
 from ..protocol import paths
+from . import version
 
 _DEBUG_HELP = f"also log debug messages and tracebacks, like {DEBUG_VARIABLE}=1"
 
@@ -71,7 +71,9 @@ def build() -> argparse.ArgumentParser:
         epilog=f"If something fails, read the runbook: less {paths.RUNBOOK}/README.md",
         allow_abbrev=False,
     )
-    parser.add_argument("--version", action="version", version=_version(), help="show the version and the payload")
+    parser.add_argument(
+        "--version", action="version", version=version.describe(), help="show the version and the payload"
+    )
     parser.add_argument("--debug", action="store_true", help=_DEBUG_HELP)
     commands = _Commands(parser, "COMMAND", required=True)
     _add_status_commands(commands)
@@ -295,11 +297,6 @@ def _add_helper_programs(commands: _Commands) -> None:
         default="ready",
         help="ready: this machine's API server is ready; token: the kubelet can join; subnet: the Node has a subnet",
     )
-
-
-def _version() -> str:
-    is_payload = (paths.OWN_PAYLOAD / "files").is_dir()
-    return f"nodebake {__version__}, payload {paths.OWN_PAYLOAD.name}" if is_payload else f"nodebake {__version__}"
 
 
 def _unit_folder(variable: str) -> Path:

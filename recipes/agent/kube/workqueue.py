@@ -86,7 +86,7 @@ class WorkQueue:
         answer. That delay is short, because an attacker can create an object whose requests always fail in this way.
 
         Args:
-            reconcile: Processes one name. Returns the seconds until the name is due again, or None.
+            reconcile: Processes one name, and returns the seconds until the name is due again, or None.
         """
         retry = RetryLoop(f"reach the API server to {self._action}", maximum=1.0)
         while True:

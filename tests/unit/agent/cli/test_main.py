@@ -1,0 +1,118 @@
+"""Test the agent's entry point: its commands, how it reports errors, --version and --debug."""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import inspect
+import shutil
+import subprocess
+import sys
+import tomllib
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from recipes.agent.cli import parser, status
+from recipes.agent.cli.main import main
+from recipes.agent.host.log import DEBUG_VARIABLE
+from recipes.agent.protocol.errors import AgentError, InstallError, UsageError
+from recipes.agent.protocol.exit_codes import ExitCode
+from recipes.render.overlays import AGENT
+
+VERSION = tomllib.loads((AGENT.parents[1] / "pyproject.toml").read_text())["project"]["version"]
+HEALTH = "nodebake: cannot check this machine's health"
+
+
+@pytest.fixture(autouse=True)
+def _without_debug_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(DEBUG_VARIABLE, raising=False)
+
+
+def subcommands(parent: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParser]:
+    for action in parent._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for child in action.choices.values():
+                yield child
+                yield from subcommands(child)
+
+
+@pytest.mark.parametrize("command", list(subcommands(parser.build())), ids=lambda command: command.prog)
+def test_each_command_names_a_function_that_takes_its_arguments(command: argparse.ArgumentParser) -> None:
+    module, _, name = command.get_default("command").function.partition(":")
+    function = getattr(import_module(f"recipes.agent.{module}"), name)
+    arguments = {action.dest for action in command._actions} - {"help", "debug", argparse.SUPPRESS}
+    assert arguments == set(inspect.signature(function).parameters)
+
+
+def test_parsing_imports_no_module_of_a_command() -> None:
+    script = "import sys, agent.cli.main as main; main.parser.parse(['health']); print(*sys.modules)"
+    output = subprocess.check_output([sys.executable, "-B", "-c", script], cwd=AGENT.parent, text=True)
+    layers = {module.split(".")[1] for module in output.split() if module.startswith("agent.")}
+    assert layers == {"cli", "host", "protocol"}
+    assert "cryptography" not in output.split()
+
+
+def test_help_lists_no_programs_of_units() -> None:
+    text = parser.build().format_help()
+    assert "repair-etcd" in text
+    assert "maintain-etcd" not in text
+
+
+def test_the_flags_of_etcd_are_passed_on() -> None:
+    etcd_command = ["/bin/etcd", "--name=a", "--debug", "--version"]
+    invocation = parser.parse(["start-etcd", *etcd_command])
+    assert invocation.parameters == {"etcd_command": etcd_command}
+    assert not invocation.debug
+
+
+def test_the_version_is_that_of_the_project(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="0"):
+        main(["--version"])
+    assert capsys.readouterr().out == f"nodebake {VERSION}\n"
+
+
+def test_the_version_names_the_payload(tmp_path: Path) -> None:
+    shutil.copytree(AGENT, tmp_path / "0123abcd/agent")
+    (tmp_path / "0123abcd/files").mkdir()
+    (tmp_path / "current").symlink_to("0123abcd")
+    output = subprocess.check_output([sys.executable, "-BI", tmp_path / "current/agent", "--version"], text=True)
+    assert output == f"nodebake {VERSION}, payload 0123abcd\n"
+
+
+@pytest.mark.parametrize(
+    ("error", "code", "message"),
+    [
+        (AgentError("cannot read a: b", "Do c"), ExitCode.FAILURE, "nodebake: cannot read a: b. Do c"),
+        (UsageError("you are not root", "Use sudo"), ExitCode.USAGE, f"{HEALTH}: you are not root. Use sudo"),
+        (OSError(errno.EIO, "I/O error", "/a"), ExitCode.FAILURE, f"{HEALTH}: /a: I/O error"),
+        (BrokenPipeError("the server is gone"), ExitCode.FAILURE, f"{HEALTH}: the server is gone"),
+        (InstallError(ExitCode.SWAP_ON, "a:\n  b", "do c"), ExitCode.SWAP_ON, "nodebake: a:\n  b\n  -> do c"),
+    ],
+)
+def test_an_expected_error_is_reported_without_a_traceback(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], error: Exception, code: ExitCode, message: str
+) -> None:
+    monkeypatch.setattr(status, "health", Mock(side_effect=error))
+    assert main(["health"]) is code
+    assert capfd.readouterr() == ("", f"{message}\n")
+
+
+def test_an_unexpected_error_is_not_hidden(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(status, "health", Mock(side_effect=KeyError("bug")))
+    with pytest.raises(KeyError):
+        main(["health"])
+
+
+@pytest.mark.parametrize("arguments", [["--debug", "health"], ["health", "--debug"]])
+def test_debug_adds_the_traceback(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], arguments: list[str]
+) -> None:
+    monkeypatch.setattr(status, "health", Mock(side_effect=AgentError("cannot read a: b")))
+    assert main(arguments) is ExitCode.FAILURE
+    output = capsys.readouterr().err
+    assert "Traceback (most recent call last)" in output
+    assert output.endswith("\nnodebake: cannot read a: b\n")
