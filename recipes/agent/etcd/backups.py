@@ -105,9 +105,10 @@ def state(system: System, now: datetime) -> tuple[str, list[str]]:
     times = _listed(system)
     line = f"{len(times)} on this machine, the newest is {max(times)}" if times else "none yet"
     with suppress(OSError):
-        last = (
-            max(times.values()) if times else datetime.fromtimestamp(system.path(paths.INSTALLED).stat().st_mtime, UTC)
-        )
+        if times:
+            last = max(times.values())
+        else:
+            last = datetime.fromtimestamp(system.path(paths.INSTALLED).stat().st_mtime, UTC)
         if now - last > _OVERDUE:
             overdue = f"this machine has written no backup of etcd since {last:%Y-%m-%d %H:%M} UTC"
             return line, [f"{overdue}. To write one, or to see why that fails: sudo nodebake backup"]

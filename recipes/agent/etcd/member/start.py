@@ -114,9 +114,9 @@ def _objection(machines: roster.Roster) -> str:
         return f"{node} has been a node of this cluster"
     if any(Path(paths.ETCD_BACKUPS).glob("*.age")):
         return f"there are backups in {paths.ETCD_BACKUPS}"
-    return (
-        "installBy has passed, so the cluster is probably not new" if datetime.now(UTC) >= machines.install_by else ""
-    )
+    if datetime.now(UTC) >= machines.install_by:
+        return "installBy has passed, so the cluster is probably not new"
+    return ""
 
 
 def _enrol(step: Enrol, name: str, machines: roster.Roster, credentials: Credentials) -> Wait:
