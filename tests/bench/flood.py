@@ -109,7 +109,7 @@ def measured(stand: plane.Stand, server: Running) -> tuple[list[Goal], dict[str,
             brought = time.monotonic() - started
         with stand.daemon(artifact, PATIENCE) as running:
             started = time.monotonic()
-            running.until(r"inventory: the cluster has generation 1")
+            running.until("inventory of machines now has generation 1")
             again = time.monotonic() - started
             tell(f"{len(stand.cluster.kubelets)} tokens in {brought:.0f} s; again {again:.1f} s")
             used = {"API server": server.process, "controller-manager": manager.process, "daemon": running.process}

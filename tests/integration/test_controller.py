@@ -30,7 +30,15 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import NameOID
 
-from recipes.agent.controller import csr_approver, csr_rules, inventory, inventory_configmap, labels, tokens
+from recipes.agent.controller import (
+    bootstrap_tokens,
+    csr_approver,
+    csr_rules,
+    inventory,
+    inventory_configmap,
+    node_labels,
+)
+from recipes.agent.controller.csr_rules import Decision
 from recipes.agent.helpers import wait_for_api
 from recipes.agent.kube import client_certificates, workqueue
 from recipes.agent.kube.backoff import KeyedBackoff
@@ -61,6 +69,7 @@ from tests.support.plane import (
 )
 
 NOW = datetime(2026, 12, 1, tzinfo=UTC)
+WORKER_1_IS_DENIED = "the machine worker-1 gets no certificate, because the cluster file lists it as denied"
 RBAC = "/apis/rbac.authorization.k8s.io/v1"
 # ---- decisions about certificate requests
 
@@ -92,7 +101,7 @@ INVENTORY = inventory.parse(document(samples.ha()))  # worker-1 is token3 at 192
 DENIED = inventory.parse(document(named(samples.ha(), "worker-1", denied=True)))
 GROUP = inventory.parse(document(samples.ha(approval="group")))
 
-BY_TOKEN = csr_rules.Request(
+BY_TOKEN = csr_rules.Csr(
     name="node-csr-1",
     signer=CLIENT,
     username="system:bootstrap:token3",
@@ -115,39 +124,42 @@ def packed(**changes: Any) -> str:
 
 
 def verdict(
-    request: csr_rules.Request, known_nodes: inventory.Inventory = INVENTORY, now: datetime = NOW, **changes: Any
+    request: csr_rules.Csr, known_nodes: inventory.Inventory = INVENTORY, now: datetime = NOW, **changes: Any
 ) -> csr_rules.Verdict:
-    return csr_rules.judge(replace(request, **changes), known_nodes, now)
+    return csr_rules.decide(replace(request, **changes), known_nodes, now)
 
 
 def test_requests_of_kubelets_are_approved() -> None:
     first = verdict(BY_TOKEN)
-    assert (first.decision, first.why) == ("approve", "the client certificate of worker-1 matches the inventory")
-    assert first.pin is not None and re.fullmatch("[0-9a-f]{64}", first.pin.key)
-    assert (first.pin.token_id, first.pin.node) == ("token3", "worker-1")
+    assert (first.decision, first.reason) == (
+        Decision.APPROVE,
+        "the client certificate of worker-1 matches the inventory",
+    )
+    assert first.binding is not None and re.fullmatch("[0-9a-f]{64}", first.binding.key)
+    assert (first.binding.token_id, first.binding.node) == ("token3", "worker-1")
     renewed = verdict(RENEWAL)
-    assert (renewed.decision, renewed.pin) == ("approve", None)
+    assert (renewed.decision, renewed.binding) == (Decision.APPROVE, None)
     assert verdict(SERVING_REQUEST) == csr_rules.Verdict(
-        "approve", "the serving certificate of worker-1 matches the inventory"
+        Decision.APPROVE, "the serving certificate of worker-1 matches the inventory"
     )
 
 
 def test_requests_with_other_key_types_are_approved() -> None:
     pem = request_pem("system:node:worker-1", signed_with=rsa.generate_private_key(65537, 2048))
     usages = frozenset(("digital signature", "key encipherment", "client auth"))
-    assert verdict(BY_TOKEN, usages=usages, pem=pem).decision == "approve"
+    assert verdict(BY_TOKEN, usages=usages, pem=pem).decision == Decision.APPROVE
 
 
 def test_a_token_is_bound_to_the_public_key() -> None:
-    other = verdict(BY_TOKEN, pem=request_pem("system:node:worker-1", signed_with=key())).pin
-    again = verdict(BY_TOKEN, pem=request_pem("system:node:worker-1")).pin  # ECDSA signs differently each time
-    assert again == verdict(BY_TOKEN).pin != other
+    other = verdict(BY_TOKEN, pem=request_pem("system:node:worker-1", signed_with=key())).binding
+    again = verdict(BY_TOKEN, pem=request_pem("system:node:worker-1")).binding  # ECDSA signs differently each time
+    assert again == verdict(BY_TOKEN).binding != other
 
 
 @pytest.mark.parametrize("which", [["worker-1"], ["192.168.10.21"]])
 def test_a_serving_certificate_may_have_fewer_names(which: list[str]) -> None:
     sans = [name for name in SERVED if str(name.value) in which]
-    assert verdict(SERVING_REQUEST, pem=request_pem("system:node:worker-1", sans=sans)).decision == "approve"
+    assert verdict(SERVING_REQUEST, pem=request_pem("system:node:worker-1", sans=sans)).decision == Decision.APPROVE
 
 
 BROKEN = request_pem("system:node:worker-1").replace(b"\n-----END", b"\nAAAA\n-----END")
@@ -250,100 +262,107 @@ def forged() -> bytes:
         ),
         # Malformed requests
         (BY_TOKEN, {"pem": b""}, "larger than 16 kB"),
-        (BY_TOKEN, {"pem": b"x" + BY_TOKEN.pem}, "not one PEM block"),
-        (BY_TOKEN, {"pem": BY_TOKEN.pem * 2}, "not one PEM block"),
-        (BY_TOKEN, {"pem": BY_TOKEN.pem.replace(b"CERTIFICATE REQUEST", b"CERTIFICATE")}, "not one PEM block"),
-        (BY_TOKEN, {"pem": BROKEN}, "cannot parse the request"),
-        (BY_TOKEN, {"pem": forged()}, "signature of the request is not valid"),
+        (BY_TOKEN, {"pem": b"x" + BY_TOKEN.pem}, "not exactly one PEM block"),
+        (BY_TOKEN, {"pem": BY_TOKEN.pem * 2}, "not exactly one PEM block"),
+        (BY_TOKEN, {"pem": BY_TOKEN.pem.replace(b"CERTIFICATE REQUEST", b"CERTIFICATE")}, "not exactly one PEM block"),
+        (BY_TOKEN, {"pem": BROKEN}, "cannot parse the certificate request"),
+        (BY_TOKEN, {"pem": forged()}, "signature of the certificate request is not valid"),
     ],
 )
-def test_wrong_requests_are_denied_with_a_reason(
-    request_: csr_rules.Request, changes: dict[str, Any], why: str
-) -> None:
+def test_wrong_requests_are_denied_with_a_reason(request_: csr_rules.Csr, changes: dict[str, Any], why: str) -> None:
     result = verdict(request_, **changes)
-    assert (result.decision, result.pin) == ("refuse", None), result.why
-    assert why in result.why
-    assert result.why.isprintable()
+    assert (result.decision, result.binding) == (Decision.DENY, None), result.reason
+    assert why in result.reason
+    assert result.reason.isprintable()
 
 
 @pytest.mark.parametrize("request_", [BY_TOKEN, RENEWAL, SERVING_REQUEST])
-def test_requests_of_denied_machines_are_denied(request_: csr_rules.Request) -> None:
-    assert verdict(request_, DENIED) == csr_rules.Verdict("refuse", "worker-1 is denied")
+def test_requests_of_denied_machines_are_denied(request_: csr_rules.Csr) -> None:
+    assert verdict(request_, DENIED) == csr_rules.Verdict(Decision.DENY, WORKER_1_IS_DENIED)
 
 
 def test_install_by_ends_tokens_but_not_renewals() -> None:
     end = INVENTORY.kubelets["worker-1"].install_by
-    assert verdict(BY_TOKEN, now=end - timedelta(seconds=1)).decision == "approve"
+    assert verdict(BY_TOKEN, now=end - timedelta(seconds=1)).decision == Decision.APPROVE
     late = verdict(BY_TOKEN, now=end)
-    assert (late.decision, late.why) == (
-        "refuse",
-        "the token of worker-1 has expired: installBy was 2027-02-21T12:00:00+00:00",
+    assert (late.decision, late.reason) == (
+        Decision.DENY,
+        "the bootstrap token of worker-1 has expired: the deadline for installing the machine (installBy)"
+        " was 2027-02-21T12:00:00+00:00",
     )
-    assert verdict(RENEWAL, now=end + timedelta(days=999)).decision == "approve"
+    assert verdict(RENEWAL, now=end + timedelta(days=999)).decision == Decision.APPROVE
 
 
 @pytest.mark.parametrize(
     ("request_", "username", "why"),
     [
-        (BY_TOKEN, "system:bootstrap:tokenx", "the token tokenx is not in the inventory of generation 7"),
-        (RENEWAL, "system:node:worker-9", "the node worker-9 is not in the inventory of generation 7"),
-        (RENEWAL, "system:node:", "the node  is not in the inventory"),
+        (
+            BY_TOKEN,
+            "system:bootstrap:tokenx",
+            "token tokenx is not in the cluster's inventory of machines (generation 7)",
+        ),
+        (
+            RENEWAL,
+            "system:node:worker-9",
+            "the node worker-9 is not in the cluster's inventory of machines (generation 7)",
+        ),
+        (RENEWAL, "system:node:", "the node  is not in the cluster's inventory"),
         (BY_TOKEN, "kubernetes-admin", "An administrator has to decide"),
     ],
 )
-def test_requests_of_unknown_machines_stay_pending(request_: csr_rules.Request, username: str, why: str) -> None:
+def test_requests_of_unknown_machines_stay_pending(request_: csr_rules.Csr, username: str, why: str) -> None:
     result = verdict(request_, username=username)
-    assert result.decision == "wait"
-    assert why in result.why
+    assert result.decision == Decision.WAIT
+    assert why in result.reason
 
 
 def test_in_group_mode_client_certificates_are_ignored() -> None:
-    assert verdict(BY_TOKEN, GROUP).decision == "ignore"
-    assert verdict(RENEWAL, GROUP).decision == "ignore"
-    assert verdict(SERVING_REQUEST, GROUP).decision == "approve"
-    assert verdict(SERVING_REQUEST, GROUP, username=BY_TOKEN.username).decision == "refuse"
+    assert verdict(BY_TOKEN, GROUP).decision == Decision.IGNORE
+    assert verdict(RENEWAL, GROUP).decision == Decision.IGNORE
+    assert verdict(SERVING_REQUEST, GROUP).decision == Decision.APPROVE
+    assert verdict(SERVING_REQUEST, GROUP, username=BY_TOKEN.username).decision == Decision.DENY
 
 
 def test_only_undecided_requests_for_kubelet_signers_are_considered() -> None:
     spec: Json = {"signerName": CLIENT, "request": base64.b64encode(BY_TOKEN.pem).decode()}
     spec |= {"username": BY_TOKEN.username, "groups": list(BY_TOKEN.groups), "usages": list(BY_TOKEN.usages)}
     waiting = {"metadata": {"name": "node-csr-1", "resourceVersion": "5"}, "spec": spec}
-    assert csr_approver.undecided(waiting) == replace(BY_TOKEN, version="5")
+    assert csr_approver.pending_csr(waiting) == replace(BY_TOKEN, version="5")
     assert (
-        csr_approver.undecided({**waiting, "spec": {**spec, "signerName": "kubernetes.io/kube-apiserver-client"}})
+        csr_approver.pending_csr({**waiting, "spec": {**spec, "signerName": "kubernetes.io/kube-apiserver-client"}})
         is None
     )
     for kind in ("Approved", "Denied", "Failed"):
-        assert csr_approver.undecided({**waiting, "status": {"conditions": [{"type": kind}]}}) is None
+        assert csr_approver.pending_csr({**waiting, "status": {"conditions": [{"type": kind}]}}) is None
 
 
 def test_large_requests_are_not_kept_in_memory() -> None:
     spec = {"signerName": CLIENT, "request": "A" * 1_400_000}
-    kept = csr_approver.undecided({"metadata": {"name": "x", "resourceVersion": "5"}, "spec": spec})
+    kept = csr_approver.pending_csr({"metadata": {"name": "x", "resourceVersion": "5"}, "spec": spec})
     assert kept is not None and kept.pem == b""
 
 
 # ---- the inventory, labels, the queue
 
 
-def seal(data: bytes) -> str:
+def hmac_of(data: bytes) -> str:
     return hashlib.sha256(b"control planes only" + data).hexdigest()
 
 
 def held(config_map: Json) -> inventory_configmap.InventoryRecord:
     """Return the record that is read from a ConfigMap after the API server stored it."""
     return inventory_configmap.read(
-        {**config_map, "metadata": {**config_map["metadata"], "resourceVersion": "42"}}, seal
+        {**config_map, "metadata": {**config_map["metadata"], "resourceVersion": "42"}}, hmac_of
     )
 
 
 def test_a_record_survives_storage_in_a_config_map() -> None:
     written = inventory_configmap.InventoryRecord(INVENTORY, True, {"ConfigMap x/y": "no"}, "42")
-    config_map = inventory_configmap.config_map(written, seal)
-    assert config_map == inventory_configmap.config_map(written, seal), "the same bytes"
+    config_map = inventory_configmap.config_map(written, hmac_of)
+    assert config_map == inventory_configmap.config_map(written, hmac_of), "the same bytes"
     assert {key: config_map["data"][key] for key in ("generation", "applied")} == {"generation": "7", "applied": "7"}
     assert held(config_map) == written
-    assert held(inventory_configmap.config_map(replace(written, applied=False), seal)).applied is False
+    assert held(inventory_configmap.config_map(replace(written, applied=False), hmac_of)).applied is False
 
 
 def gzipped(data: bytes) -> str:
@@ -354,14 +373,14 @@ BOMB = gzipped(bytes(400 << 20))
 NESTED = gzipped(b"[" * 500_000)
 
 
-@pytest.mark.parametrize("sealed", [True, False])
+@pytest.mark.parametrize("has_valid_hmac", [True, False])
 @pytest.mark.parametrize(
     "changes",
     [
         {"data": {"generation": "8"}},
         {"data": {"applied": "7"}},
-        {"data": {"seal": None}},
-        {"data": {"seal": "\xe4"}},
+        {"data": {"hmac": None}},
+        {"data": {"hmac": "\xe4"}},
         *({"binaryData": {"inventory.json.gz": value}} for value in (None, "x", BOMB, NESTED, gzipped(b"[]"))),
         *({"binaryData": {"refused.json.gz": value}} for value in (None, "x", BOMB, NESTED, gzipped(b"[]"))),
         {"binaryData": {"inventory.json.gz": gzipped(b"[]" * 99)[:-12]}},
@@ -370,14 +389,16 @@ NESTED = gzipped(b"[" * 500_000)
         {"binaryData": {"inventory.json.gz": packed(generation=10**400)}},
     ],
 )
-def test_a_config_map_without_a_valid_seal_is_ignored(changes: Json, sealed: bool) -> None:
-    """Invalid content is ignored even if its seal is valid."""
-    config_map = inventory_configmap.config_map(inventory_configmap.InventoryRecord(INVENTORY), seal)
+def test_a_config_map_without_a_valid_hmac_is_ignored(changes: Json, has_valid_hmac: bool) -> None:
+    """Invalid content is ignored even if its HMAC is valid."""
+    config_map = inventory_configmap.config_map(inventory_configmap.InventoryRecord(INVENTORY), hmac_of)
     for part, values in changes.items():
         config_map[part] = {key: value for key, value in {**config_map[part], **values}.items() if value is not None}
-    if sealed and "data" not in changes:
-        config_map["data"]["seal"] = inventory_configmap._seal(
-            {key: value for key, value in config_map["data"].items() if key != "seal"}, config_map["binaryData"], seal
+    if has_valid_hmac and "data" not in changes:
+        config_map["data"]["hmac"] = inventory_configmap._fields_hmac(
+            {key: value for key, value in config_map["data"].items() if key != "hmac"},
+            config_map["binaryData"],
+            hmac_of,
         )
     tracemalloc.start()
     try:
@@ -387,10 +408,10 @@ def test_a_config_map_without_a_valid_seal_is_ignored(changes: Json, sealed: boo
         tracemalloc.stop()
 
 
-@pytest.mark.parametrize("wrong", [{}, {"data": None}, {"data": [], "binaryData": 5}, {"data": {"seal": 5}}])
+@pytest.mark.parametrize("wrong", [{}, {"data": None}, {"data": [], "binaryData": 5}, {"data": {"hmac": 5}}])
 def test_a_malformed_config_map_is_ignored(wrong: Json) -> None:
     assert inventory_configmap.read(
-        {"metadata": {"resourceVersion": "42"}, **wrong}, seal
+        {"metadata": {"resourceVersion": "42"}, **wrong}, hmac_of
     ) == inventory_configmap.InventoryRecord(None, version="42")
 
 
@@ -420,23 +441,23 @@ def test_the_inventory_of_the_largest_cluster_fits_into_a_config_map() -> None:
         kubelet["tokenId"] = "".join(letters[place * prime % 36] for prime in (7919, 104729, 1299709, 15485863, 31, 7))
     refused = {f"PersistentVolume worker-{i}-data": "spec is immutable after creation " * 8 for i in range(10_000)}
     config_map = inventory_configmap.config_map(
-        inventory_configmap.InventoryRecord(inventory.parse(json.dumps(content).encode()), True, refused), seal
+        inventory_configmap.InventoryRecord(inventory.parse(json.dumps(content).encode()), True, refused), hmac_of
     )
     assert len(json.dumps(config_map)) < 1 << 19
 
 
 @pytest.mark.parametrize(
-    ("has", "wanted", "patch"),
+    ("current", "wanted", "patch"),
     [
         ({}, {"a": ""}, {"a": ""}),
         ({"a": ""}, {"a": ""}, {}),
         ({"a": "1", "other": "x"}, {"a": "2"}, {"a": "2"}),
-        ({inventory.STORAGE: "fast"}, {"a": ""}, {"a": "", inventory.STORAGE: None}),
-        ({inventory.STORAGE: "fast"}, {inventory.STORAGE: "slow"}, {inventory.STORAGE: "slow"}),
+        ({inventory.STORAGE_LABEL: "fast"}, {"a": ""}, {"a": "", inventory.STORAGE_LABEL: None}),
+        ({inventory.STORAGE_LABEL: "fast"}, {inventory.STORAGE_LABEL: "slow"}, {inventory.STORAGE_LABEL: "slow"}),
     ],
 )
-def test_only_different_labels_are_patched(has: Json, wanted: Json, patch: Json) -> None:
-    assert labels.differing(has, wanted) == patch
+def test_only_different_labels_are_patched(current: Json, wanted: Json, patch: Json) -> None:
+    assert node_labels.label_patch(current, wanted) == patch
 
 
 def test_the_queue_keeps_each_name_once_at_its_earliest_time() -> None:
@@ -618,7 +639,7 @@ def started(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterato
         with stand.daemon(stand.artifact(1)) as running:
             server.until_true(lambda: is_ready(stand.admin), "ready")
             stand.applied(1)
-            running.until(r"inventory: the cluster has generation 1")
+            running.until("inventory of machines now has generation 1")
             said = running.said
         with stand.machine.running("kube-controller-manager.service") as manager:
             manager.until(r"[Ss]uccessfully acquired lease")
@@ -635,7 +656,7 @@ def plane(started: tuple[Stand, str]) -> Stand:
 def test_a_new_cluster_gets_its_objects(started: tuple[Stand, str]) -> None:
     stand, said = started
     lines = said.splitlines()
-    assert "cluster objects: generation 1 is applied" in lines
+    assert "generation 1 of the Kubernetes objects is applied" in lines
     # A new API server may still lack its default namespaces.
     assert not [line for line in lines if "trying again" in line and "namespaces" not in line], said
     binding = stand.admin.call("GET", f"{RBAC}/clusterrolebindings/nodebake:node-bootstrapper")
@@ -772,10 +793,7 @@ def kubelets_request(stand: Stand, node: str, signed_with: PrivateKey, serving: 
 
 
 def digest(signed_with: PrivateKey) -> str:
-    pem = request_pem("x", signed_with=signed_with)
-    asked = csr_rules._parse(pem)
-    assert not isinstance(asked, str)
-    return csr_rules._digest(asked)
+    return csr_rules.key_digest(x509.load_pem_x509_csr(request_pem("x", signed_with=signed_with)))
 
 
 def test_a_machine_joins(plane: Stand) -> None:
@@ -802,8 +820,8 @@ def test_a_machine_joins(plane: Stand) -> None:
         assert plane.outcome("renewal") == ("Approved", "the client certificate of worker-1 matches the inventory")
         for name, who in (("first", f"bootstrap:{plane.secrets.tokens['worker-1'].id}"), ("renewal", "node:worker-1")):
             running.until(
-                rf"(?m)^request {name} of system:{who}: approved: the client certificate of worker-1 matches the"
-                " inventory$"
+                rf"(?m)^certificate signing request {name} of system:{who}: approved: the client certificate of"
+                " worker-1 matches the inventory$"
             )
 
 
@@ -907,8 +925,8 @@ def test_certificate_requests_that_differ_from_the_inventory_are_denied(plane: S
         assert plane.outcome("first-key-again")[0] == "Approved"
         plane.ask("stranger", request_pem("system:node:worker-9"), node="worker-9")
         running.until(
-            r"request stranger of system:node:worker-9: stays pending: the node worker-9 is not in the inventory of"
-            r" generation 1\. If this machine is yours"
+            r"request stranger of system:node:worker-9: stays pending: the node worker-9 is not in the cluster's"
+            r" inventory of machines \(generation 1\)\. If the machine is yours"
         )
         assert plane.request("stranger").get("status", {}) == {}
 
@@ -921,10 +939,10 @@ def test_expired_and_deleted_tokens_are_useless(plane: Stand) -> None:
         secret["metadata"]["name"]: secret for secret in inventory.read_artifact(plane.artifact(1)).tokens.values()
     }
     for name in ("worker-1", "worker-2"):
-        plane.admin.call("POST", tokens.SECRETS, secrets[f"bootstrap-token-{plane.secrets.tokens[name].id}"])
+        plane.admin.call("POST", bootstrap_tokens.SECRETS, secrets[f"bootstrap-token-{plane.secrets.tokens[name].id}"])
         eventually(lambda name=name: plane.can_ask(f"of-{name}", name), "the token is known")  # type: ignore[misc]
     plane.register("worker-1")
-    plane.remove(f"{tokens.SECRETS}/bootstrap-token-{plane.secrets.tokens['worker-1'].id}")
+    plane.remove(f"{bootstrap_tokens.SECRETS}/bootstrap-token-{plane.secrets.tokens['worker-1'].id}")
     with plane.daemon(plane.artifact(1)) as running:
         decision, reason = plane.outcome("of-worker-1", 60)
         assert (decision, reason.endswith("was deleted or has expired")) == ("Denied", True)
@@ -939,15 +957,15 @@ def test_expired_and_deleted_tokens_are_useless(plane: Stand) -> None:
         running.process.send_signal(signal.SIGTERM)
         assert running.process.wait(10) == 0
     plane.ask("too-late", kubelets_request(plane, "worker-2", KEY), token=plane.bearer("worker-2"))
-    plane.remove(f"{tokens.SECRETS}/bootstrap-token-{plane.secrets.tokens['worker-4'].id}")
+    plane.remove(f"{bootstrap_tokens.SECRETS}/bootstrap-token-{plane.secrets.tokens['worker-4'].id}")
     with plane.daemon(artifact):
         decision, reason = plane.outcome("too-late", 60)
-        assert (decision, "the token of worker-2 has expired" in reason) == ("Denied", True)
+        assert (decision, "token of worker-2 has expired" in reason) == ("Denied", True)
         plane.applied(2)
         assert plane.brought() == {"control-1", "worker-2", "worker-3"}, "none is brought any more"
     with plane.daemon(plane.artifact(1)) as running:  # its tokens have not expired
-        running.until("the cluster has 2")
-        running.until("inventory: the cluster has generation 2")
+        running.until("the cluster already has generation 2")
+        running.until("inventory of machines now has generation 2")
         time.sleep(1)
         assert plane.brought() == {"control-1", "worker-2", "worker-3"}
 
@@ -963,11 +981,12 @@ def test_a_denied_machine_loses_its_token_and_gets_no_certificate(plane: Stand) 
     plane.ask("of-other", kubelets_request(plane, "worker-2", KEY), node="worker-2")
     with plane.daemon(plane.artifact(2, denied)) as running:
         for name in ("of-denied", "renewal-of-denied", "served-of-denied"):
-            assert plane.outcome(name, 60) == ("Denied", "worker-1 is denied")
+            assert plane.outcome(name, 60) == ("Denied", WORKER_1_IS_DENIED)
         assert plane.outcome("of-other")[0] == "Approved"
         eventually(lambda: plane.secret("worker-1") is None, "its token is gone")
         running.until(
-            rf"token {plane.secrets.tokens['worker-1'].id} of worker-1: deleted, because the machine is denied"
+            rf"token {plane.secrets.tokens['worker-1'].id} of worker-1: deleted, because the cluster file lists the"
+            " machine as denied"
         )
         others = {"control-1", "worker-2", "worker-3", "worker-4"}
         eventually(lambda: plane.brought() == others, "all other machines have a token")
@@ -977,10 +996,16 @@ def test_a_machine_that_was_rekeyed_loses_its_old_token(plane: Stand) -> None:
     """Even if a controller with an older artifact sees the new token first."""
     new_token = store.Token("newone", "0123456789abcdef")
     rekeyed = replace(plane.secrets, tokens={**plane.secrets.tokens, "worker-1": new_token})
-    path = {name: f"{tokens.SECRETS}/{tokens.PREFIX}{token.id}" for name, token in plane.secrets.tokens.items()}
-    path |= {"new": f"{tokens.SECRETS}/{tokens.PREFIX}newone", "a person's": f"{tokens.SECRETS}/{tokens.PREFIX}people"}
+    path = {
+        name: f"{bootstrap_tokens.SECRETS}/{bootstrap_tokens.SECRET_PREFIX}{token.id}"
+        for name, token in plane.secrets.tokens.items()
+    }
+    path |= {
+        "new": f"{bootstrap_tokens.SECRETS}/{bootstrap_tokens.SECRET_PREFIX}newone",
+        "a person's": f"{bootstrap_tokens.SECRETS}/{bootstrap_tokens.SECRET_PREFIX}people",
+    }
     mine = {"metadata": {"name": "bootstrap-token-people"}, "type": "bootstrap.kubernetes.io/token"}
-    plane.admin.call("POST", tokens.SECRETS, {"apiVersion": "v1", "kind": "Secret", **mine})
+    plane.admin.call("POST", bootstrap_tokens.SECRETS, {"apiVersion": "v1", "kind": "Secret", **mine})
     with plane.daemon(plane.artifact(1), node="control-2"):
         eventually(lambda: all(plane.found(path[f"worker-{i}"]) for i in (1, 2)), "they have tokens")
         with plane.daemon(plane.artifact(2, secrets=rekeyed)):
@@ -997,7 +1022,7 @@ def test_three_controllers_accept_one_key_for_each_token(plane: Stand) -> None:
     with ExitStack() as stack:
         daemons = [stack.enter_context(plane.daemon(artifact, node=f"control-{i}")) for i in (1, 2, 3)]
         for running in daemons:
-            running.until("the cluster has generation 1")
+            running.until("inventory of machines now has generation 1")
         eventually(lambda: plane.brought() >= set(machines), "they have tokens")
         keys = {(name, which): key() for name in machines for which in "ab"}
         senders = [
@@ -1038,12 +1063,12 @@ def test_a_controller_with_an_older_artifact_uses_the_newer_inventory(plane: Sta
     held = plane.record()
     with plane.daemon(plane.artifact(4), node="control-2") as running:
         running.until(
-            r"this machine's artifact has generation 4, and the cluster has 5\. To update this machine, run nodebake"
-            r" apply with its latest artifact"
+            r"this machine's artifact has generation 4, but the cluster already has generation 5\. To update this"
+            r" machine, run on it: sudo nodebake apply"
         )
         eventually(lambda: plane.brought() == {"control-1", "worker-2", "worker-3", "worker-4"}, "by the newer one")
         plane.ask("denied-by-now", kubelets_request(plane, "worker-1", KEY), node="worker-1")
-        assert plane.outcome("denied-by-now") == ("Denied", "worker-1 is denied")
+        assert plane.outcome("denied-by-now") == ("Denied", WORKER_1_IS_DENIED)
     assert plane.record() == held, "nothing was written"
 
 
@@ -1055,7 +1080,9 @@ def test_a_controller_with_a_broken_artifact_uses_the_clusters_inventory(plane: 
     broken = plane.artifact(2)
     (broken / "objects" / "90-tokens.yaml").write_text("[]")
     with plane.daemon(broken) as running:
-        running.until(r"cluster objects: cannot read the artifact in \S+: ValueError; trying again")
+        running.until(
+            r"Kubernetes objects: the files .* are damaged, or are being replaced \(ValueError\); trying again"
+        )
         assert plane.can_ask("of-broken", "worker-1")
         assert plane.outcome("of-broken")[0] == "Approved"
 
@@ -1069,14 +1096,14 @@ def test_a_worker_can_be_added_to_a_running_cluster(plane: Stand) -> None:
     pem = request_pem("system:node:worker-5")
     with plane.daemon(plane.artifact(1)):
         plane.applied(1)
-        plane.admin.call("POST", tokens.SECRETS, artifact.tokens[secrets.tokens["worker-5"].id])
+        plane.admin.call("POST", bootstrap_tokens.SECRETS, artifact.tokens[secrets.tokens["worker-5"].id])
         eventually(lambda: plane.can_ask("early", "worker-5", secrets), "the token is known")
         time.sleep(1)
         assert plane.request("early").get("status", {}) == {}, "the inventory does not know it yet"
         before = plane.record()
         assert before is not None
         assert inventory_configmap.put(
-            plane.admin, inventory_configmap.InventoryRecord(artifact.inventory, version=before.version), plane.seal
+            plane.admin, inventory_configmap.InventoryRecord(artifact.inventory, version=before.version), plane.hmac_of
         )
         assert plane.outcome("early")[0] == "Approved"
         assert plane.certificate("early").public_key() == x509.load_pem_x509_csr(pem).public_key()
@@ -1156,7 +1183,7 @@ def test_objects_are_applied_once_for_each_generation(plane: Stand) -> None:
         plane.daemon(plane.artifact(1), node="control-2") as other,
     ):
         for process in (running, other):
-            process.until("generation 1 is applied")
+            process.until("generation 1 of the Kubernetes objects is applied")
         assert (replicas(plane), plane.found(PRIORITY)) == (5, None), "an administrator's changes stay"
         newer = plane.artifact(2)
         for name in ("objects/00-rights.yaml", "objects/10-cluster.yaml", "objects/90-tokens.yaml", "inventory.json"):
@@ -1164,8 +1191,10 @@ def test_objects_are_applied_once_for_each_generation(plane: Stand) -> None:
         plane.applied(2)
         assert replicas(plane) == 2 and plane.found(PRIORITY) is not None
         assert written == ["coredns"], "by generation 2 alone"
-        running.until(r"the artifact on this machine has generation 2\n(.*\n)*.*generation 2 is applied")
-        eventually(lambda: plane.report()["state"] == "generation 2 is applied", "it is reported")
+        running.until(r"loaded generation 2 .*\n(.*\n)*.*generation 2 of the Kubernetes objects is applied")
+        eventually(
+            lambda: plane.report()["state"] == "generation 2 of the Kubernetes objects is applied", "it is reported"
+        )
 
 
 def test_a_killed_controller_does_not_apply_objects_twice(plane: Stand) -> None:
@@ -1327,9 +1356,9 @@ def test_a_second_artifact_of_the_same_generation_is_ignored_and_reported(plane:
     before = plane.record()
     other = plane.artifact(1, named(plane.cluster, "worker-1", denied=True))
     message = (
-        "this machine's artifact is ignored: the cluster already has another artifact of generation 1. They"
-        " differ in worker-1. To use this one, run nodebake apply with it on every control plane, and then: kubectl -n"
-        " kube-system delete configmap nodebake-inventory"
+        "this machine's artifact is ignored: the cluster already uses a different build with the same generation 1."
+        " The two builds differ in the machines worker-1. To use this machine's build, run `sudo nodebake apply` with"
+        " that build on every control plane, and then: kubectl -n kube-system delete configmap nodebake-inventory"
     )
     with plane.daemon(other, node="control-2") as running:
         running.until(re.escape(message))
@@ -1341,7 +1370,7 @@ def test_a_second_artifact_of_the_same_generation_is_ignored_and_reported(plane:
         plane.remove(RECORD)
         plane.applied(1)
         plane.ask("by-the-other", kubelets_request(plane, "worker-1", KEY), node="worker-1")
-        assert plane.outcome("by-the-other") == ("Denied", "worker-1 is denied")
+        assert plane.outcome("by-the-other") == ("Denied", WORKER_1_IS_DENIED)
         eventually(lambda: plane.report("control-2")["problems"] == [], "it is the cluster's now")
 
 
@@ -1372,7 +1401,7 @@ def test_a_manipulated_inventory_is_replaced(plane: Stand) -> None:
         for name, config_map in hostile.items():
             plane.admin.call("PUT", RECORD, config_map)
             plane.applied(1)
-            running.until(r"replacing the ConfigMap nodebake-inventory, because its seal is not valid")
+            running.until(r"replacing the ConfigMap nodebake-inventory, because its HMAC is not valid")
             assert running.process.poll() is None, name
             [peak] = re.findall(r"^VmHWM:\s+(\d+) kB$", status.read_text(), re.MULTILINE)
             assert int(peak) < 200_000, f"{name}: it was not unpacked"
@@ -1422,7 +1451,7 @@ def test_reverted_changes_are_repeated_less_and_less_often(plane: Stand) -> None
         plane.applied(1)
         eventually(lambda: "worker-2" in plane.brought(), "it has a token")
         plane.register("worker-1")
-        secret = f"{tokens.SECRETS}/{tokens.PREFIX}{plane.secrets.tokens['worker-2'].id}"
+        secret = f"{bootstrap_tokens.SECRETS}/{bootstrap_tokens.SECRET_PREFIX}{plane.secrets.tokens['worker-2'].id}"
 
         def label() -> None:
             eventually(lambda: role in plane.labels("worker-1"), "it is labelled", 60)
@@ -1450,7 +1479,7 @@ def test_controllers_recover_from_repeated_kills(plane: Stand) -> None:
     secrets = {secret["metadata"]["name"]: secret for secret in inventory.read_artifact(artifact).tokens.values()}
     machines = [f"worker-{i}" for i in (1, 2, 3, 4)]
     for name in machines:
-        plane.admin.call("POST", tokens.SECRETS, secrets[f"bootstrap-token-{plane.secrets.tokens[name].id}"])
+        plane.admin.call("POST", bootstrap_tokens.SECRETS, secrets[f"bootstrap-token-{plane.secrets.tokens[name].id}"])
     for name in machines:
         eventually(lambda name=name: plane.can_ask(name, name), "the token is known")  # type: ignore[misc]
     for kill in range(8):
@@ -1535,7 +1564,7 @@ def test_role_and_storage_labels_are_set_and_removed(plane: Stand) -> None:
     plane.register("worker-1")
     role = {"node-role.kubernetes.io/worker": ""}
     with plane.daemon(plane.artifact(1, stored)) as running:
-        expected = {"plain": "x", **role, inventory.STORAGE: "fast", "rack": "a"}
+        expected = {"plain": "x", **role, inventory.STORAGE_LABEL: "fast", "rack": "a"}
         eventually(lambda: plane.labels("worker-1") == expected, "it is labelled", 60)
         plane.register("control-1", more={"node-role.kubernetes.io/mine": ""})
         operators_labels = {
@@ -1547,10 +1576,10 @@ def test_role_and_storage_labels_are_set_and_removed(plane: Stand) -> None:
         plane.ready("worker-1")
         plane.register("stranger")
         time.sleep(1)
-        assert running.said.count("node worker-1: labelled") == 1
+        assert running.said.count("changed the labels of the Node worker-1:") == 1
         running.process.kill()
     with plane.daemon(plane.artifact(2)):
-        eventually(lambda: inventory.STORAGE not in plane.labels("worker-1"), "storage is taken back", 60)
+        eventually(lambda: inventory.STORAGE_LABEL not in plane.labels("worker-1"), "storage is taken back", 60)
         assert plane.labels("worker-1") == {"plain": "x", **role, "rack": "a"}
         assert plane.labels("stranger") == {"plain": "x"}
 
@@ -1567,7 +1596,7 @@ def test_the_controller_has_only_the_rights_that_it_needs(plane: Stand) -> None:
         (
             "POST",
             CONFIG_MAPS,
-            inventory_configmap.config_map(inventory_configmap.InventoryRecord(INVENTORY), plane.seal),
+            inventory_configmap.config_map(inventory_configmap.InventoryRecord(INVENTORY), plane.hmac_of),
         ),
         ("GET", "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases", None),
     ):
@@ -1577,7 +1606,7 @@ def test_the_controller_has_only_the_rights_that_it_needs(plane: Stand) -> None:
 
 def test_the_controllers_certificate_is_short_lived_and_private(plane: Stand) -> None:
     with plane.daemon(plane.artifact(1)) as running:
-        running.until("answers")
+        running.until("connected to the API server")
         file = plane.folder / "runtime-control-1" / "controller.pem"
         assert file.stat().st_mode & 0o777 == 0o600
         certificate = x509.load_pem_x509_certificate(file.read_bytes())

@@ -31,7 +31,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from recipes.agent.controller import csr_approver, csr_rules, tokens
+from recipes.agent.controller import bootstrap_tokens, csr_approver, csr_rules
 from recipes.agent.controller import inventory_configmap as record
 from recipes.agent.host.crypto import compute_hmac
 from recipes.agent.host.files import write_atomic
@@ -47,8 +47,8 @@ from recipes.model.cluster import Cluster, Node
 from recipes.render import overlays
 from tests.support.layout import IMAGES, Layout, Running
 
-CLIENT = csr_rules.CLIENT
-SERVING = csr_rules.SERVING
+CLIENT = csr_rules.CLIENT_SIGNER
+SERVING = csr_rules.SERVING_SIGNER
 RECORD = f"{CONFIG_MAPS}/{record.NAME}"
 PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
@@ -147,7 +147,7 @@ class Stand:
         _, *words = self.machine.command("nodebake-controller.service")
         command = [sys.executable, "-BI", str(overlays.AGENT), *words]  # with this environment's package cryptography
         command += [f"--authority-key={self.authority.key}", f"--runtime={runtime}", f"--artifact={artifact}"]
-        command += [f"--seal-key={self.machine.path(SEAL_KEY)}", f"--node={node}", "--retire-after=1", *more]
+        command += [f"--hmac-key={self.machine.path(SEAL_KEY)}", f"--node={node}", "--retire-after=1", *more]
         with log.open("wb") as out:
             process = subprocess.Popen(command, stdout=out, stderr=subprocess.STDOUT, env={**os.environ, **environment})
         running = Running(process, log)
@@ -247,7 +247,7 @@ class Stand:
         spec = {"request": base64.b64encode(pem).decode(), "signerName": signer}
         spec |= {"usages": list(usages or ("digital signature", needed))}  # type: ignore[dict-item]
         body = {"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest"}
-        self.as_machine("POST", csr_approver.REQUESTS, {**body, "metadata": {"name": name}, "spec": spec}, token, node)
+        self.as_machine("POST", csr_approver.CSRS, {**body, "metadata": {"name": name}, "spec": spec}, token, node)
 
     def as_machine(self, method: str, path: str, body: Json | None, token: str | None, node: str | None) -> Json:
         context = ssl.create_default_context(cafile=self.authority.certificate)
@@ -285,7 +285,7 @@ class Stand:
         return True
 
     def request(self, name: str) -> Json:
-        request: Json = self.admin.call("GET", f"{csr_approver.REQUESTS}/{name}")
+        request: Json = self.admin.call("GET", f"{csr_approver.CSRS}/{name}")
         return request
 
     def outcome(self, name: str, seconds: float = 20) -> tuple[str, str]:
@@ -312,25 +312,25 @@ class Stand:
         return self.secrets.tokens[node].bearer
 
     def secret(self, node: str) -> Json | None:
-        return self.found(f"{tokens.SECRETS}/bootstrap-token-{self.secrets.tokens[node].id}")
+        return self.found(f"{bootstrap_tokens.SECRETS}/bootstrap-token-{self.secrets.tokens[node].id}")
 
     def pin(self, node: str, key_digest: str) -> None:
         """Set the annotation that binds a machine's token to the first key that it was used with."""
         annotations = {csr_approver.FIRST_KEY: key_digest}
-        path = f"{tokens.SECRETS}/bootstrap-token-{self.secrets.tokens[node].id}"
+        path = f"{bootstrap_tokens.SECRETS}/bootstrap-token-{self.secrets.tokens[node].id}"
         self.admin.call("PATCH", path, {"metadata": {"annotations": annotations}}, kind=MERGE)
 
     def brought(self) -> set[str]:
         """Return the names of the machines whose bootstrap tokens are in the cluster."""
-        listed = self.admin.call("GET", tokens.SECRETS, query=tokens.TYPE)["items"]
+        listed = self.admin.call("GET", bootstrap_tokens.SECRETS, query=bootstrap_tokens.TOKEN_SELECTOR)["items"]
         names = {token.id: node for node, token in self.secrets.tokens.items()}
         return {names[item["metadata"]["name"].removeprefix("bootstrap-token-")] for item in listed}
 
-    def seal(self, data: bytes) -> str:
+    def hmac_of(self, data: bytes) -> str:
         return compute_hmac(self.machine.path(SEAL_KEY), data)
 
     def record(self) -> record.InventoryRecord | None:
-        return record.get(self.admin, self.seal)
+        return record.get(self.admin, self.hmac_of)
 
     def applied(self, generation: int, seconds: float = 60, refused: int = 0) -> None:
         """Wait until a generation's objects are applied.
@@ -392,7 +392,11 @@ class Stand:
         Other objects that a controller has applied remain.
         """
         self.remove(RECORD)
-        for collection, query in ((NODES, {}), (csr_approver.REQUESTS, {}), (tokens.SECRETS, tokens.TYPE)):
+        for collection, query in (
+            (NODES, {}),
+            (csr_approver.CSRS, {}),
+            (bootstrap_tokens.SECRETS, bootstrap_tokens.TOKEN_SELECTOR),
+        ):
             self.admin.call("DELETE", collection, query=query)
 
     def found(self, path: str) -> Json | None:

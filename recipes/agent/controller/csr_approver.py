@@ -1,4 +1,4 @@
-"""Approve or deny the certificate requests of kubelets, as csr_rules.py decides.
+"""Approve or deny the certificate signing requests (CSRs) of kubelets, as csr_rules.py decides.
 
 A bootstrap token is bound to the first key that requests a certificate with it. An annotation of the token's Secret
 holds the digest of this key. It is written by compare-and-swap before the approval, so three control planes that see
@@ -18,6 +18,8 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
+from typing import NoReturn
 
 from ..host.log import printable
 from ..kube.client import MERGE, METADATA, Api, ApiError
@@ -25,150 +27,166 @@ from ..kube.informer import Informer
 from ..kube.resources import NAMESPACE, NODES
 from ..kube.workqueue import WorkQueue
 from ..protocol.types import Json
-from .csr_rules import CLIENT, SERVING, Pin, Request, Verdict, judge
+from .csr_rules import CLIENT_SIGNER, SERVING_SIGNER, Csr, Decision, TokenBinding, Verdict, decide
 from .inventory import Inventory
 
 log = logging.getLogger(__name__)
 
-REQUESTS = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
-FIRST_KEY = "nodebake.local/first-key"
-_DECIDED = frozenset(("Approved", "Denied", "Failed"))
+CSRS = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
+FIRST_KEY = "nodebake.local/first-key"  # annotation of a token's Secret: digest of the key that the token is bound to
+_FINAL_CONDITIONS = frozenset(("Approved", "Denied", "Failed"))
 
 
 @dataclass(frozen=True, slots=True)
-class Stored:
-    """The part of a certificate request that the mirror stores.
+class CachedCsr:
+    """The part of a certificate request that the informer stores.
 
-    undecided: the request, or None if the controller has nothing to decide
+    Attributes:
+        username: The user who created the request.
+        pending: The CSR, or None if the controller has nothing to decide.
     """
 
     username: str
-    undecided: Request | None
+    pending: Csr | None
 
 
-def keep(item: Json) -> Stored:
-    return Stored(item["spec"].get("username", ""), undecided(item))
+def cache_csr(item: Json) -> CachedCsr:
+    return CachedCsr(item["spec"].get("username", ""), pending_csr(item))
 
 
-def undecided(item: Json) -> Request | None:
-    """Return the request if the controller has to decide it.
-
-    Returns None if the request was decided already, or if it belongs to another signer.
-    """
-    if item["spec"]["signerName"] not in (CLIENT, SERVING):
+def pending_csr(item: Json) -> Csr | None:
+    """Return the CSR, or None if the CSR was decided already or belongs to another signer."""
+    if item["spec"]["signerName"] not in (CLIENT_SIGNER, SERVING_SIGNER):
         return None
     conditions = item.get("status", {}).get("conditions") or ()
-    return None if any(condition["type"] in _DECIDED for condition in conditions) else Request.of(item)
+    if any(condition["type"] in _FINAL_CONDITIONS for condition in conditions):
+        return None
+    return Csr.from_json(item)
 
 
-class Approver:
+class CsrApprover:
+    """Writes the decisions about CSRs, and binds bootstrap tokens to keys.
+
+    Args:
+        api: A client for this object alone.
+        inventory: Returns the newest inventory, or None while the inventory is unknown.
+        binding_age: TokenManager.binding_age.
+        forfeit_after: Seconds after which another key may replace a token's first key if no Node has joined. A Node
+            joins seconds after its certificate was signed. After a failure of kube-controller-manager, another one
+            signs half a minute later.
+
+    Attributes:
+        queue: Names of the CSRs to reconcile.
+    """
+
     def __init__(
         self,
         api: Api,
         inventory: Callable[[], Inventory | None],
-        held_for: Callable[[str, str], float],
+        binding_age: Callable[[str, str], float],
         *,
         forfeit_after: float,
     ) -> None:
-        """Prepare the approver.
-
-        inventory: returns the newest inventory, or None while it is unknown
-        held_for: Tokens.held_for
-        forfeit_after: seconds after which another key may replace a token's first key if no Node has joined. A Node
-            joins seconds after its certificate was signed. After a failure of kube-controller-manager, another one
-            signs half a minute later.
-        """
-        self.work = WorkQueue("certificates")
+        self.queue = WorkQueue("approve or deny the certificate signing request")
         self._api = api
         self._inventory = inventory
-        self._held_for = held_for
+        self._binding_age = binding_age
         self._forfeit_after = forfeit_after
-        self._waiting: dict[str, str] = {}  # name of a pending request -> the reason that was logged last
+        self._logged_reasons: dict[str, str] = {}  # name of a CSR that stays pending -> the reason that was logged last
 
-    def changed(self, name: str, before: Stored | None, after: Stored | None) -> None:
-        if after is None or after.undecided is None:
-            self._waiting.pop(name, None)
+    def csr_changed(self, name: str, before: CachedCsr | None, after: CachedCsr | None) -> None:
+        if after is None or after.pending is None:
+            self._logged_reasons.pop(name, None)
         else:
-            self.work.add(name)
+            self.queue.add(name)
 
-    def look(self, requests: Informer[Stored], name: str) -> None:
-        stored = requests.get(name)
+    def run(self, csrs: Informer[CachedCsr]) -> NoReturn:
+        self.queue.run(partial(self.reconcile, csrs))
+
+    def reconcile(self, csrs: Informer[CachedCsr], name: str) -> None:
+        """Approve or deny one CSR, or log why the CSR stays pending."""
+        cached = csrs.get(name)
         inventory = self._inventory()
-        request = stored.undecided if stored is not None else None
-        if request is None or inventory is None:
-            return  # all requests are queued again once the inventory is known
-        verdict = judge(request, inventory, datetime.now(UTC))
-        if verdict.pin is not None:
-            flaw = self._pin(verdict.pin)
-            verdict = Verdict("refuse", flaw) if flaw is not None else verdict
-        if verdict.decision in ("approve", "refuse"):
-            self._write(request, verdict)
-        elif verdict.decision == "wait" and self._waiting.get(name) != verdict.why:
-            self._waiting[name] = verdict.why
-            log.info(f"{_title(request)}: stays pending: {verdict.why}")
+        if cached is None or cached.pending is None or inventory is None:
+            return  # all CSRs are queued again once the inventory is known
+        csr = cached.pending
+        verdict = decide(csr, inventory, datetime.now(UTC))
+        if verdict.binding is not None:
+            conflict = self._bind_token(verdict.binding)
+            if conflict is not None:
+                verdict = Verdict(Decision.DENY, conflict)
+        if verdict.decision in (Decision.APPROVE, Decision.DENY):
+            self._write_decision(csr, verdict)
+        elif verdict.decision is Decision.IGNORE:
+            log.debug("leaving the decision about the %s to kube-controller-manager", _title(csr))
+        elif self._logged_reasons.get(name) != verdict.reason:
+            self._logged_reasons[name] = verdict.reason
+            log.warning("%s: stays pending: %s", _title(csr), verdict.reason)
 
-    def _pin(self, pin: Pin) -> str | None:
-        """Bind the token to this key, if the token is free. Returns None, or why the token is not valid for the key.
-
-        A token is free if its machine has no Node, and if no other key was bound to the token in the last minute
-        (forfeit_after).
-        """
-        path = f"/api/v1/namespaces/{NAMESPACE}/secrets/bootstrap-token-{pin.token_id}"
+    def _bind_token(self, binding: TokenBinding) -> str | None:
+        """Bind the token to the key, if the token is free. Return None, or why the token is not valid for the key."""
+        path = f"/api/v1/namespaces/{NAMESPACE}/secrets/bootstrap-token-{binding.token_id}"
         try:
             metadata = self._api.call("GET", path, accept=METADATA)["metadata"]
-            annotations = metadata.get("annotations", {})
-            first = annotations.get(FIRST_KEY)
-            if first == pin.key:
+            first_key = metadata.get("annotations", {}).get(FIRST_KEY)
+            if first_key == binding.key:
                 return None
-            flaw = self._held(pin, first)
-            if flaw is not None:
-                return flaw
-            if first is not None:
+            conflict = self._find_conflict(binding, first_key)
+            if conflict is not None:
+                return conflict
+            if first_key is not None:
                 log.info(
-                    f"token {pin.token_id} of {pin.node}: no Node joined with the key {first[:16]}..., so the next may"
+                    "accepting a new key for the bootstrap token %s of %s: no Node joined with the key %s..., which"
+                    " used the token first",
+                    binding.token_id,
+                    binding.node,
+                    first_key[:16],
                 )
-            patch = {"resourceVersion": metadata["resourceVersion"], "annotations": {FIRST_KEY: pin.key}}
+            patch = {"resourceVersion": metadata["resourceVersion"], "annotations": {FIRST_KEY: binding.key}}
             self._api.call("PATCH", path, {"metadata": patch}, kind=MERGE, accept=METADATA)
-        except ApiError as refused:
-            if refused.status != 404:
-                raise  # 409: another control plane was faster, so this request is queued again
-            return f"the token {pin.token_id} was deleted or has expired"
+        except ApiError as error:
+            if error.status != 404:
+                raise  # 409: another control plane was faster, so this CSR is queued again
+            return f"the bootstrap token {binding.token_id} was deleted or has expired"
         return None
 
-    def _held(self, pin: Pin, first: str | None) -> str | None:
-        """Return why the token is not valid for this key, or None if the key may take the token.
+    def _find_conflict(self, binding: TokenBinding, first_key: str | None) -> str | None:
+        """Return why the token is not valid for this key, or None if the token is free.
 
-        first: the key that the token was first used with. It is None for a new token, and after etcd was restored from
-            a backup.
+        A token is free if its machine has no Node, and no other key was bound to the token within `forfeit_after`.
+
+        Args:
+            binding: The token and the new key.
+            first_key: Digest of the key that the token was first used with. None for a new token, and after etcd was
+                restored from a backup.
         """
-        keys = f"the token {pin.token_id} was first used with the key {printable(first or 'unknown', 16)}"
-        keys += f" and now with {pin.key[:16]}..."
-        if first is not None and self._held_for(pin.token_id, first) < self._forfeit_after:
-            return f"{keys}: the first key has {self._forfeit_after:g} s to join"
+        second_use = (
+            f"the bootstrap token {binding.token_id} is valid for only one key, but it was first used with the key"
+            f" {printable(first_key or 'unknown', 16)} and now with {binding.key[:16]}..."
+        )
+        if first_key is not None and self._binding_age(binding.token_id, first_key) < self._forfeit_after:
+            return f"{second_use}: the machine with the first key has {self._forfeit_after:g} s to join the cluster"
         try:
-            self._api.call("GET", f"{NODES}/{pin.node}", accept=METADATA)
-        except ApiError as refused:
-            if refused.status == 404:
+            self._api.call("GET", f"{NODES}/{binding.node}", accept=METADATA)
+        except ApiError as error:
+            if error.status == 404:
                 return None
             raise
         return (
-            f"{keys}: the Node {pin.node} has joined with the first key. To install this machine again: kubectl delete"
-            f" node {pin.node}. If nobody is installing it, its token was stolen"
+            f"{second_use}: the Node {binding.node} has joined with the first key. To install this machine again, run:"
+            f" kubectl delete node {binding.node}. If nobody is installing the machine, its token was stolen"
         )
 
-    def _write(self, request: Request, verdict: Verdict) -> None:
-        approved = verdict.decision == "approve"
-        condition = {
-            "type": "Approved" if approved else "Denied",
-            "status": "True",
-            "reason": "Nodebake" + ("Approved" if approved else "Denied"),
-            "message": verdict.why,
-        }
-        decided = {"metadata": {"resourceVersion": request.version}, "status": {"conditions": [condition]}}
-        path = f"{REQUESTS}/{request.name}/approval"
-        self._api.call("PATCH", path, decided, kind=MERGE, accept=METADATA)  # 409: another control plane has decided
-        log.info(f"{_title(request)}: {'approved' if approved else 'denied'}: {verdict.why}")
+    def _write_decision(self, csr: Csr, verdict: Verdict) -> None:
+        is_approved = verdict.decision is Decision.APPROVE
+        outcome = "Approved" if is_approved else "Denied"
+        condition = {"type": outcome, "status": "True", "reason": f"Nodebake{outcome}", "message": verdict.reason}
+        patch = {"metadata": {"resourceVersion": csr.version}, "status": {"conditions": [condition]}}
+        # Fails with 409 if another control plane has decided.
+        self._api.call("PATCH", f"{CSRS}/{csr.name}/approval", patch, kind=MERGE, accept=METADATA)
+        level = logging.INFO if is_approved else logging.WARNING
+        log.log(level, "%s: %s: %s", _title(csr), outcome.lower(), verdict.reason)
 
 
-def _title(request: Request) -> str:
-    return f"request {printable(request.name)} of {printable(request.username)}"
+def _title(csr: Csr) -> str:
+    return f"certificate signing request {printable(csr.name)} of {printable(csr.username)}"

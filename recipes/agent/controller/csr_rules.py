@@ -1,4 +1,4 @@
-"""Decide whether a kubelet's certificate request matches the inventory. No I/O, and no clock.
+"""Decide whether a kubelet's certificate signing request (CSR) matches the inventory. No I/O, and no clock.
 
 A kubelet requests its first client certificate with its bootstrap token. It requests later client certificates, and its
 serving certificates, with its current client certificate. With `approval: group`, kube-controller-manager approves the
@@ -12,7 +12,7 @@ import hashlib
 import re
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Literal
+from enum import Enum, auto
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -20,18 +20,20 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cryptography.x509.oid import NameOID
 
 from ..host.log import printable
+from ..protocol.errors import AgentError
 from ..protocol.types import Json
 from .inventory import Inventory, Kubelet
 
-CLIENT = "kubernetes.io/kube-apiserver-client-kubelet"
-SERVING = "kubernetes.io/kubelet-serving"
+CLIENT_SIGNER = "kubernetes.io/kube-apiserver-client-kubelet"
+SERVING_SIGNER = "kubernetes.io/kubelet-serving"
 
-BOOTSTRAP = "system:bootstrap:"
-NODE = "system:node:"
-NODES = "system:nodes"
+BOOTSTRAP_USER_PREFIX = "system:bootstrap:"
+NODE_USER_PREFIX = "system:node:"
+_BOOTSTRAP_GROUP = "system:bootstrappers"
+_NODE_GROUP = "system:nodes"
 
-LARGEST = 16 << 10  # maximum characters of a request in base64; a kubelet's request has about 500
-_ALWAYS = frozenset(("digital signature", "key encipherment"))
+_MAX_SIZE = 16 << 10  # characters of a CSR in base64; a kubelet's CSR has about 500
+_OPTIONAL_USAGES = frozenset(("digital signature", "key encipherment"))
 # One block, without headers and without text around it. Go's pem.Decode, which the signer uses, might otherwise read a
 # different request than this program.
 _PEM = re.compile(
@@ -40,12 +42,17 @@ _PEM = re.compile(
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class Csr:
     """A CertificateSigningRequest.
 
-    username, groups: the authenticated user who created the request, as recorded by the API server
-    pem: the request in PEM, or b"" if it is longer than LARGEST, so that large requests cannot fill the memory
-    version: resourceVersion
+    Attributes:
+        name: Name of the object.
+        signer: Its signerName.
+        username: The user who created the CSR, as the API server has authenticated the user.
+        groups: The groups of that user.
+        usages: The requested key usages.
+        pem: The PKCS #10 request. Empty if the request is too large, so that large requests cannot fill the memory.
+        version: Its resourceVersion.
     """
 
     name: str
@@ -57,7 +64,7 @@ class Request:
     version: str = ""
 
     @classmethod
-    def of(cls, item: Json) -> Request:
+    def from_json(cls, item: Json) -> Csr:
         spec = item["spec"]
         return cls(
             name=item["metadata"]["name"],
@@ -65,17 +72,19 @@ class Request:
             username=spec.get("username", ""),
             groups=tuple(spec.get("groups", ())),
             usages=frozenset(spec.get("usages", ())),
-            pem=base64.b64decode(spec["request"]) if len(spec["request"]) <= LARGEST else b"",
+            pem=base64.b64decode(spec["request"]) if len(spec["request"]) <= _MAX_SIZE else b"",
             version=item["metadata"]["resourceVersion"],
         )
 
 
 @dataclass(frozen=True, slots=True)
-class Pin:
-    """A condition for an approval: the token must not be bound to another key.
+class TokenBinding:
+    """The use of a bootstrap token with a key. A token is valid for only one key.
 
-    node: the machine that the token belongs to
-    key: SHA-256 of the key's SubjectPublicKeyInfo, hexadecimal
+    Attributes:
+        token_id: The public part of the token.
+        node: The machine that the token belongs to.
+        key: SHA-256 of the key's SubjectPublicKeyInfo, hexadecimal.
     """
 
     token_id: str
@@ -83,145 +92,191 @@ class Pin:
     key: str
 
 
+class Decision(Enum):
+    """What happens to a CSR."""
+
+    APPROVE = auto()
+    DENY = auto()
+    WAIT = auto()  # a later inventory may contain the machine, or an administrator has to decide
+    IGNORE = auto()  # kube-controller-manager decides
+
+
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The decision about a request.
+    """The decision about a CSR.
 
-    "wait" leaves the request pending, because a later inventory may contain the machine, or an administrator has to
-    decide. "ignore" means that kube-controller-manager decides.
+    Attributes:
+        decision: What happens to the CSR.
+        reason: The explanation for administrators.
+        binding: If set, the approval holds only if the token is not bound to another key.
     """
 
-    decision: Literal["approve", "refuse", "wait", "ignore"]
-    why: str  # reason, for administrators
-    pin: Pin | None = None  # approve only if this condition holds
+    decision: Decision
+    reason: str
+    binding: TokenBinding | None = None
 
 
-def judge(request: Request, inventory: Inventory, now: datetime) -> Verdict:
-    """Decide about a request.
+class _Denial(AgentError):
+    """A CSR breaks a rule."""
 
-    now: the current time, with a time zone
-    """
-    client = request.signer == CLIENT
-    if client and inventory.approval == "group":
-        return Verdict("ignore", "")
-    token_id = _behind(BOOTSTRAP, request.username)
-    name = _behind(NODE, request.username)
+
+def decide(csr: Csr, inventory: Inventory, now: datetime) -> Verdict:
+    """Return the decision about a CSR. `now` must have a time zone."""
+    if csr.signer == CLIENT_SIGNER and inventory.approval == "group":
+        return Verdict(Decision.IGNORE, "")
+    token_id = _without_prefix(BOOTSTRAP_USER_PREFIX, csr.username)
+    node_name = _without_prefix(NODE_USER_PREFIX, csr.username)
     if token_id is not None:
         kubelet = inventory.by_token.get(token_id)
-        whose = f"the token {printable(token_id)}"
-    elif name is not None:
-        kubelet = inventory.kubelets.get(name)
-        whose = f"the node {printable(name)}"
+        requester = f"the bootstrap token {printable(token_id)}"
+    elif node_name is not None:
+        kubelet = inventory.kubelets.get(node_name)
+        requester = f"the node {printable(node_name)}"
     else:
         return Verdict(
-            "wait",
-            f"it is not from a kubelet. An administrator has to decide: kubectl describe csr {printable(request.name)}",
+            Decision.WAIT,
+            "the certificate request is not from a kubelet. An administrator has to decide whether to approve it:"
+            f" kubectl describe csr {printable(csr.name)}",
         )
     if kubelet is None:
         return Verdict(
-            "wait",
-            f"{whose} is not in the inventory of generation {inventory.generation}. If this machine is yours, add it to"
-            " the cluster file, and update the cluster: doit update",
+            Decision.WAIT,
+            f"{requester} is not in the cluster's inventory of machines (generation {inventory.generation})."
+            " If the machine is yours, add it to the cluster file, and run on the build host: doit update",
         )
-    flaw = (
-        (_flaw_of_token(request, kubelet, now) if token_id is not None else _flaw_of_node(request))
-        or (f"{kubelet.name} is denied" if kubelet.denied else None)
-        or _flaw_of_usages(request.usages, "client auth" if client else "server auth")
-    )
-    if flaw is not None:
-        return Verdict("refuse", flaw)
-    asked = _parse(request.pem)
-    if isinstance(asked, str):
-        return Verdict("refuse", asked)
-    flaw = _flaw_of_subject(asked, kubelet) or (_flaw_of_client(asked) if client else _flaw_of_serving(asked, kubelet))
-    if flaw is not None:
-        return Verdict("refuse", flaw)
-    what = "client" if client else "serving"
-    pin = Pin(token_id, kubelet.name, _digest(asked)) if token_id is not None else None
-    return Verdict("approve", f"the {what} certificate of {kubelet.name} matches the inventory", pin)
+    try:
+        request = _validate(csr, kubelet, now)
+    except _Denial as denial:
+        return Verdict(Decision.DENY, str(denial))
+    purpose = "client" if csr.signer == CLIENT_SIGNER else "serving"
+    binding = TokenBinding(token_id, kubelet.name, key_digest(request)) if token_id is not None else None
+    return Verdict(Decision.APPROVE, f"the {purpose} certificate of {kubelet.name} matches the inventory", binding)
 
 
-def _behind(prefix: str, text: str) -> str | None:
+def key_digest(request: x509.CertificateSigningRequest) -> str:
+    """Return the SHA-256 of the request's SubjectPublicKeyInfo, hexadecimal."""
+    key = request.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    return hashlib.sha256(key).hexdigest()
+
+
+def _without_prefix(prefix: str, text: str) -> str | None:
     return text.removeprefix(prefix) if text.startswith(prefix) else None
 
 
-def _flaw_of_token(request: Request, kubelet: Kubelet, now: datetime) -> str | None:
-    if request.signer != CLIENT:
-        return "a bootstrap token is only valid for client certificates"
-    if "system:bootstrappers" not in request.groups:
-        return "the requester is not in the group system:bootstrappers"
+def _validate(csr: Csr, kubelet: Kubelet, now: datetime) -> x509.CertificateSigningRequest:
+    """Apply all rules, and return the parsed request. The first rule that is broken raises _Denial."""
+    is_client = csr.signer == CLIENT_SIGNER
+    if csr.username.startswith(BOOTSTRAP_USER_PREFIX):
+        _check_token(csr, kubelet, now)
+    else:
+        _check_group(csr, _NODE_GROUP)
+    if kubelet.denied:
+        raise _Denial(f"the machine {kubelet.name} gets no certificate, because the cluster file lists it as denied")
+    _check_usages(csr.usages, "client auth" if is_client else "server auth")
+    request = _parse(csr.pem)
+    _check_subject(request, kubelet)
+    _check_extensions(request, is_client=is_client)
+    if not is_client:
+        _check_alternative_names(request, kubelet)
+    return request
+
+
+def _check_token(csr: Csr, kubelet: Kubelet, now: datetime) -> None:
+    if csr.signer != CLIENT_SIGNER:
+        raise _Denial("a bootstrap token is only valid for client certificates, but a serving certificate is requested")
+    _check_group(csr, _BOOTSTRAP_GROUP)
     if now >= kubelet.install_by:
-        return f"the token of {kubelet.name} has expired: installBy was {kubelet.install_by.isoformat()}"
-    return None
+        raise _Denial(
+            f"the bootstrap token of {kubelet.name} has expired: the deadline for installing the machine (installBy)"
+            f" was {kubelet.install_by.isoformat()}"
+        )
 
 
-def _flaw_of_node(request: Request) -> str | None:
-    return None if NODES in request.groups else f"the requester is not in the group {NODES}"
+def _check_group(csr: Csr, group: str) -> None:
+    if group not in csr.groups:
+        raise _Denial(f"the user who requests the certificate is not in the group {group}")
 
 
-def _flaw_of_usages(usages: frozenset[str], needed: str) -> str | None:
-    if needed not in usages:
-        return f"the usage {needed} is missing"
-    extra = usages - _ALWAYS - {needed}
-    return f"unexpected usages: {printable(', '.join(sorted(extra)))}" if extra else None
+def _check_usages(usages: frozenset[str], required: str) -> None:
+    if required not in usages:
+        raise _Denial(f"the key usage {required} is missing in the certificate request")
+    unexpected = usages - _OPTIONAL_USAGES - {required}
+    if unexpected:
+        raise _Denial(f"the certificate request has unexpected usages: {printable(', '.join(sorted(unexpected)))}")
 
 
-def _parse(pem: bytes) -> x509.CertificateSigningRequest | str:
-    """Parse a request in PEM, and verify its signature. Returns the request, or why it is not valid."""
+def _parse(pem: bytes) -> x509.CertificateSigningRequest:
+    """Parse a request in PEM, and verify its signature."""
     if not pem:
-        return f"the request is larger than {LARGEST >> 10} kB"
+        raise _Denial(f"the certificate request is larger than {_MAX_SIZE >> 10} kB")
     if not _PEM.fullmatch(pem):
-        return "the request is not one PEM block"
+        raise _Denial("the certificate request is not exactly one PEM block")
     try:
-        asked = x509.load_pem_x509_csr(pem)
-        asked.extensions  # noqa: B018 - extensions are parsed on first access, which may fail
-        if not asked.is_signature_valid:
-            return "the signature of the request is not valid"
+        request = x509.load_pem_x509_csr(pem)
+        request.extensions  # noqa: B018 - extensions are parsed on first access, which may fail
+        is_signature_valid = request.is_signature_valid
     except (ValueError, TypeError, UnsupportedAlgorithm, InvalidSignature, x509.DuplicateExtension) as error:
-        return f"cannot parse the request: {printable(error)}"
-    return asked
+        raise _Denial(f"cannot parse the certificate request: {printable(error)}") from None
+    if not is_signature_valid:
+        raise _Denial("the signature of the certificate request is not valid")
+    return request
 
 
-def _flaw_of_subject(asked: x509.CertificateSigningRequest, kubelet: Kubelet) -> str | None:
-    names = [str(attribute.value) for attribute in asked.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
-    groups = [str(attribute.value) for attribute in asked.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)]
-    if names != [f"{NODE}{kubelet.name}"]:
-        return f"the request of {kubelet.name} is for the name {printable(', '.join(names) or 'none')}"
-    if groups != [NODES]:
-        return f"the request is for the organization {printable(', '.join(groups) or 'none')} instead of {NODES}"
-    if len(list(asked.subject)) != 2:
-        return "the subject has more than a name and an organization"
-    others = [extension.oid.dotted_string for extension in asked.extensions if not isinstance(extension.value, _SANS)]
-    return f"unexpected extensions: {', '.join(others)}" if others else None
+def _check_subject(request: x509.CertificateSigningRequest, kubelet: Kubelet) -> None:
+    names = _subject_values(request, NameOID.COMMON_NAME)
+    organizations = _subject_values(request, NameOID.ORGANIZATION_NAME)
+    expected_name = f"{NODE_USER_PREFIX}{kubelet.name}"
+    if names != [expected_name]:
+        raise _Denial(f"the certificate request is for the name {_join(names)} instead of {expected_name}")
+    if organizations != [_NODE_GROUP]:
+        raise _Denial(
+            f"the certificate request is for the organization {_join(organizations)} instead of {_NODE_GROUP}"
+        )
+    if len(list(request.subject)) != 2:
+        raise _Denial("the subject of the certificate request has more than a name and an organization")
 
 
-_SANS = x509.SubjectAlternativeName
+def _subject_values(request: x509.CertificateSigningRequest, oid: x509.ObjectIdentifier) -> list[str]:
+    return [str(attribute.value) for attribute in request.subject.get_attributes_for_oid(oid)]
 
 
-def _alternatives(asked: x509.CertificateSigningRequest) -> list[x509.GeneralName]:
-    return [name for extension in asked.extensions if isinstance(extension.value, _SANS) for name in extension.value]
+def _join(values: list[str]) -> str:
+    return printable(", ".join(values) or "none")
 
 
-def _flaw_of_client(asked: x509.CertificateSigningRequest) -> str | None:
-    return "a client certificate must not have alternative names" if len(asked.extensions) else None
+def _check_extensions(request: x509.CertificateSigningRequest, *, is_client: bool) -> None:
+    unexpected = [
+        extension.oid.dotted_string
+        for extension in request.extensions
+        if not isinstance(extension.value, x509.SubjectAlternativeName)
+    ]
+    if unexpected:
+        raise _Denial(f"the certificate request has unexpected extensions: {', '.join(unexpected)}")
+    if is_client and len(request.extensions):
+        raise _Denial("a kubelet's client certificate must not have alternative names, but the request has some")
 
 
-def _flaw_of_serving(asked: x509.CertificateSigningRequest, kubelet: Kubelet) -> str | None:
-    alternatives = _alternatives(asked)
-    if not alternatives:
-        return "a serving certificate needs an address or a name"
-    for name in alternatives:
+def _check_alternative_names(request: x509.CertificateSigningRequest, kubelet: Kubelet) -> None:
+    names: list[x509.GeneralName] = []
+    for extension in request.extensions:
+        if isinstance(extension.value, x509.SubjectAlternativeName):
+            names += extension.value
+    if not names:
+        raise _Denial("a kubelet's serving certificate needs an address or a name, but the request has neither")
+    for name in names:
         if isinstance(name, x509.IPAddress):
             if str(name.value) not in kubelet.addresses:
-                return f"{name.value} is not an address of {kubelet.name}"
+                raise _Denial(
+                    f"the certificate request has a wrong IP address: {name.value} is not an address of"
+                    f" {kubelet.name} in the cluster file"
+                )
         elif isinstance(name, x509.DNSName):
             if name.value != kubelet.name:
-                return f"{printable(name.value)} is not the name {kubelet.name}"
+                raise _Denial(
+                    f"the certificate request has a wrong DNS name: {printable(name.value)} is not the name"
+                    f" {kubelet.name}"
+                )
         else:
-            return f"unexpected alternative name of the type {type(name).__name__}"
-    return None
-
-
-def _digest(asked: x509.CertificateSigningRequest) -> str:
-    key = asked.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-    return hashlib.sha256(key).hexdigest()
+            raise _Denial(
+                f"the certificate request has an unexpected alternative name of the type {type(name).__name__}"
+            )

@@ -1,7 +1,7 @@
 """The inventory: the cluster's machines, with everything needed to approve CSRs, create tokens and label Nodes.
 
-The artifact on this machine contains an inventory, and the cluster stores one (record.py). All control planes use the
-newest inventory, so that they make the same decisions.
+The artifact on this machine contains an inventory, and the cluster stores one (inventory_configmap.py).
+All control planes use the newest inventory, so that they make the same decisions.
 """
 
 from __future__ import annotations
@@ -17,51 +17,91 @@ from typing import Any, Literal
 from ..kube.resources import ROLE
 from ..protocol.types import Json
 
+STORAGE_LABEL = "node-restriction.kubernetes.io/storage"
+_RBAC_FILE = "00-rights.yaml"
+_OBJECTS_FILE = "10-cluster.yaml"
+_TOKENS_FILE = "90-tokens.yaml"
+_FIRST_KINDS = ("Namespace", "CustomResourceDefinition")  # other objects need them
+
 
 @dataclass(frozen=True, slots=True)
 class Kubelet:
-    """A machine that may join the cluster, unless it is denied."""
+    """A machine that may join the cluster, unless it is denied.
+
+    Attributes:
+        name: Name of the machine and of its Node.
+        role: Its role in the cluster file.
+        addresses: Its IP addresses.
+        token_id: The public part of its bootstrap token.
+        install_by: When the bootstrap token expires.
+        labels: All labels that the controller sets on the Node.
+        denied: True if the machine must get no certificate.
+    """
 
     name: str
     role: str
     addresses: frozenset[str]
     token_id: str
     install_by: datetime
-    labels: Mapping[str, str]  # all labels that the controller sets on the Node
+    labels: Mapping[str, str]
     denied: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Inventory:
+    """The machines of one build.
+
+    Attributes:
+        generation: A number that grows whenever a build changes the inventory or the cluster's objects.
+        approval: Which kubelets get client certificates: those in the inventory, or all with a valid token.
+        kubelets: Name -> machine.
+        by_token: Token ID -> machine.
+        document: The unchanged JSON.
+    """
+
     generation: int
     approval: Literal["inventory", "group"]
-    kubelets: Mapping[str, Kubelet]  # by name
-    by_token: Mapping[str, Kubelet]  # by token id
-    document: bytes = field(repr=False)  # the unchanged JSON
+    kubelets: Mapping[str, Kubelet]
+    by_token: Mapping[str, Kubelet]
+    document: bytes = field(repr=False)
+
+    @property
+    def digest(self) -> str:
+        """Return the SHA-256 of the document, hexadecimal. It identifies the artifact's objects too."""
+        return hashlib.sha256(self.document).hexdigest()
 
 
 @dataclass(frozen=True, slots=True)
 class DesiredState:
-    """The artifact that is installed on this machine.
+    """The content of the artifact that is installed on this machine.
 
-    objects: title -> object, in the order in which they are applied. The roles that machines need to join come first.
+    Attributes:
+        inventory: The machines.
+        objects: Title -> object, in the order of application. The roles that machines need to join come first.
+        tokens: Token ID -> Secret.
     """
 
     inventory: Inventory
     objects: Mapping[str, Json] = field(repr=False)  # the cluster operator's own objects may contain secrets
-    tokens: Mapping[str, Json] = field(repr=False)  # token id -> Secret
+    tokens: Mapping[str, Json] = field(repr=False)
 
 
 def parse(document: bytes) -> Inventory:
-    """Parse an inventory. Raises ValueError, KeyError or TypeError if the document is not one."""
+    """Parse an inventory.
+
+    Raises:
+        ValueError: The document is not JSON, or a value is invalid.
+        KeyError: A field is missing.
+        TypeError: A field has the wrong type.
+    """
     content: dict[str, Any] = json.loads(document)
     approval = content["approval"]
     if approval not in ("inventory", "group"):
-        raise ValueError(f"approval is {approval!r}")
+        raise ValueError(f'the inventory\'s field approval must be "inventory" or "group", got {approval!r}')
     generation = int(content["generation"])
     if not 0 <= generation < 1 << 63:
-        raise ValueError("generation is out of range")
-    kubelets = [_kubelet({"installBy": content["installBy"], **entry}) for entry in content["kubelets"]]
+        raise ValueError("the inventory's generation must be between 0 and 2^63 - 1")
+    kubelets = [_parse_kubelet({"installBy": content["installBy"], **entry}) for entry in content["kubelets"]]
     return Inventory(
         generation=generation,
         approval="group" if approval == "group" else "inventory",
@@ -71,13 +111,13 @@ def parse(document: bytes) -> Inventory:
     )
 
 
-def _kubelet(entry: Json) -> Kubelet:
+def _parse_kubelet(entry: Json) -> Kubelet:
     install_by = datetime.fromisoformat(entry["installBy"])
     if install_by.tzinfo is None:
-        raise ValueError("installBy has no time zone")
+        raise ValueError("the time installBy in the inventory has no time zone")
     labels = dict(entry["labels"]) | {f"{ROLE}{entry['role']}": ""}
     if entry["storage"] is not None:
-        labels[STORAGE] = entry["storage"]
+        labels[STORAGE_LABEL] = entry["storage"]
     return Kubelet(
         name=entry["name"],
         role=entry["role"],
@@ -89,35 +129,31 @@ def _kubelet(entry: Json) -> Kubelet:
     )
 
 
-STORAGE = "node-restriction.kubernetes.io/storage"
-
-
 def read_artifact(folder: Path) -> DesiredState:
     """Read the artifact in a folder, usually /etc/nodebake.
 
     The inventory contains the digests of the object files. So objects of an earlier artifact are never applied as part
     of this one.
 
-    Raises OSError, ValueError, LookupError or TypeError while the files are being replaced.
+    Raises:
+        OSError: A file cannot be read.
+        ValueError: A file is damaged or belongs to another artifact, for example while the files are being replaced.
+        LookupError: The inventory or an object lacks a field.
+        TypeError: A field has the wrong type.
     """
     document = (folder / "inventory.json").read_bytes()
-    listed: dict[str, list[Json]] = {}
+    items: dict[str, list[Json]] = {}
     for name, digest in json.loads(document)["objects"].items():
         data = (folder / "objects" / name).read_bytes()
         if hashlib.sha256(data).hexdigest() != digest:
-            raise ValueError(f"objects/{name} is of another artifact")
-        listed[name] = json.loads(data)["items"]
-    # Namespaces and definitions come first, because other objects need them. If an object is listed twice, the last
-    # one is applied.
-    cluster = sorted(listed["10-cluster.yaml"], key=lambda item: item["kind"] not in _NEEDED)
+            raise ValueError(f"objects/{name} and inventory.json belong to different artifacts")
+        items[name] = json.loads(data)["items"]
+    cluster = sorted(items[_OBJECTS_FILE], key=lambda item: item["kind"] not in _FIRST_KINDS)
     return DesiredState(
         inventory=parse(document),
-        objects={title(item): item for item in (*listed["00-rights.yaml"], *cluster)},
-        tokens={secret["stringData"]["token-id"]: secret for secret in listed["90-tokens.yaml"]},
+        objects={title(item): item for item in (*items[_RBAC_FILE], *cluster)},  # the last duplicate wins
+        tokens={secret["stringData"]["token-id"]: secret for secret in items[_TOKENS_FILE]},
     )
-
-
-_NEEDED = ("Namespace", "CustomResourceDefinition")
 
 
 def title(item: Json) -> str:
@@ -125,11 +161,13 @@ def title(item: Json) -> str:
     group = item["apiVersion"].rpartition("/")[0]
     metadata = item["metadata"]
     namespace = f"{metadata['namespace']}/" if metadata.get("namespace") else ""
-    return f"{item['kind']}{'.' if group else ''}{group} {namespace}{metadata['name']}"
+    kind = f"{item['kind']}.{group}" if group else item["kind"]
+    return f"{kind} {namespace}{metadata['name']}"
 
 
-def signature(folder: Path) -> tuple[tuple[int, int, int], ...]:
+def file_stamps(folder: Path) -> tuple[tuple[int, int, int], ...]:
     """Return a value that changes whenever a file of the artifact is replaced."""
-    names = ("inventory.json", *(f"objects/{name}.yaml" for name in ("00-rights", "10-cluster", "90-tokens")))
-    stats = [path.stat() for path in (folder / name for name in names) if path.exists()]
+    files = [folder / "inventory.json"]
+    files += [folder / "objects" / name for name in (_RBAC_FILE, _OBJECTS_FILE, _TOKENS_FILE)]
+    stats = [file.stat() for file in files if file.exists()]
     return tuple((stat.st_ino, stat.st_mtime_ns, stat.st_size) for stat in stats)

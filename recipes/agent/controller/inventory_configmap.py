@@ -2,12 +2,12 @@
 
     data.generation                     the inventory's generation, for administrators
     data.applied                        the same generation after its objects were applied, "0" before
-    data.seal                           HMAC of all other fields, which proves that a control plane wrote them
+    data.hmac                           HMAC of all other fields, which proves that a control plane wrote them
     binaryData["inventory.json.gz"]     the inventory, unchanged from the artifact
     binaryData["refused.json.gz"]       objects that the API server refused: title -> reason
 
-Other users may write ConfigMaps in kube-system too. So the seal is checked before anything is decompressed. A record
-without a valid seal is ignored, and the next control plane replaces it.
+Other users may write ConfigMaps in kube-system too. So the HMAC is checked before anything is decompressed. A record
+without a valid HMAC is ignored, and the next control plane replaces it.
 """
 
 from __future__ import annotations
@@ -28,20 +28,21 @@ from .inventory import Inventory, parse
 NAME = "nodebake-inventory"
 _INVENTORY = "inventory.json.gz"
 _REFUSED = "refused.json.gz"
-_LARGEST = 16 << 20  # maximum size in bytes after decompression; the inventory of 5,000 machines has 1.5 MB
-_REASONS = 100  # maximum number of reasons; more would not fit in a ConfigMap, so further objects have only a title
+_MAX_SIZE = 16 << 20  # bytes after decompression; the inventory of 5,000 machines has 1.5 MB
+_MAX_REASONS = 100  # more would not fit in a ConfigMap, so further objects have only a title
 
-Seal = Callable[[bytes], str]
+HmacFunction = Callable[[bytes], str]  # data -> its HMAC with the control planes' key
 
 
 @dataclass(frozen=True, slots=True)
 class InventoryRecord:
     """The content of the record.
 
-    inventory: None if the record is not valid
-    applied: True after every object of this generation was either applied or refused
-    refused: title of the object -> reason
-    version: the ConfigMap's resourceVersion, None if the record is new
+    Attributes:
+        inventory: The cluster's inventory, or None if the record is not valid.
+        applied: True after every object of this generation was either applied or refused.
+        refused: Title of an object that the API server has error -> reason.
+        version: The ConfigMap's resourceVersion, or None if the record is new.
     """
 
     inventory: Inventory | None
@@ -53,14 +54,23 @@ class InventoryRecord:
     def generation(self) -> int:
         return self.inventory.generation if self.inventory is not None else 0
 
+    def holds(self, inventory: Inventory) -> bool:
+        """Return whether the record has exactly this inventory."""
+        return self.inventory is not None and self.inventory.document == inventory.document
 
-def read(config_map: Json, seal: Seal) -> InventoryRecord:
+    def is_at_least(self, inventory: Inventory) -> bool:
+        """Return whether the record is valid, and has the generation of this inventory or a later generation."""
+        return self.inventory is not None and self.generation >= inventory.generation
+
+
+def read(config_map: Json, hmac_of: HmacFunction) -> InventoryRecord:
     """Return the record in a ConfigMap. Its inventory is None if somebody else wrote the ConfigMap."""
     version = str(config_map["metadata"]["resourceVersion"])
     try:
         data = dict(config_map["data"])
         binary = dict(config_map["binaryData"])
-        if not hmac.compare_digest(str(data.pop("seal")).encode(), _seal(data, binary, seal).encode()):
+        stored_hmac = str(data.pop("hmac"))
+        if not hmac.compare_digest(stored_hmac.encode(), _fields_hmac(data, binary, hmac_of).encode()):
             return InventoryRecord(None, version=version)
         inventory = parse(_unpack(binary[_INVENTORY]))
         refused = {str(title): str(reason) for title, reason in json.loads(_unpack(binary[_REFUSED])).items()}
@@ -69,15 +79,15 @@ def read(config_map: Json, seal: Seal) -> InventoryRecord:
     return InventoryRecord(inventory, data["applied"] == str(inventory.generation), refused, version)
 
 
-def config_map(record: InventoryRecord, seal: Seal) -> Json:
+def config_map(record: InventoryRecord, hmac_of: HmacFunction) -> Json:
     """Return the ConfigMap of a record. If record.version is set, the ConfigMap can replace only that version."""
     if record.inventory is None:
-        raise ValueError("a record needs an inventory")
+        raise ValueError(f"cannot write the ConfigMap {NAME} without an inventory")
     metadata: Json = {"name": NAME, "namespace": NAMESPACE, "labels": {"app.kubernetes.io/managed-by": "nodebake"}}
     if record.version is not None:
         metadata["resourceVersion"] = record.version
     reasons = {
-        title: reason if place < _REASONS else "" for place, (title, reason) in enumerate(record.refused.items())
+        title: reason if index < _MAX_REASONS else "" for index, (title, reason) in enumerate(record.refused.items())
     }
     data = {"generation": str(record.generation), "applied": str(record.generation if record.applied else 0)}
     binary = {_INVENTORY: _pack(record.inventory.document), _REFUSED: _pack(json.dumps(reasons).encode())}
@@ -85,37 +95,37 @@ def config_map(record: InventoryRecord, seal: Seal) -> Json:
         "apiVersion": "v1",
         "kind": "ConfigMap",
         "metadata": metadata,
-        "data": {**data, "seal": _seal(data, binary, seal)},
+        "data": {**data, "hmac": _fields_hmac(data, binary, hmac_of)},
         "binaryData": binary,
     }
 
 
-def get(api: Api, seal: Seal) -> InventoryRecord | None:
+def get(api: Api, hmac_of: HmacFunction) -> InventoryRecord | None:
     """Return the cluster's record, or None if there is none."""
     try:
-        return read(api.call("GET", f"{CONFIG_MAPS}/{NAME}"), seal)
-    except ApiError as refused:
-        if refused.status == 404:
+        return read(api.call("GET", f"{CONFIG_MAPS}/{NAME}"), hmac_of)
+    except ApiError as error:
+        if error.status == 404:
             return None
         raise
 
 
-def put(api: Api, record: InventoryRecord, seal: Seal) -> bool:
-    """Write a record, replacing record.version. Returns False if another control plane was faster."""
+def put(api: Api, record: InventoryRecord, hmac_of: HmacFunction) -> bool:
+    """Write a record, replacing record.version. Return False if another control plane was faster."""
     try:
         if record.version is None:
-            api.call("POST", CONFIG_MAPS, config_map(record, seal))
+            api.call("POST", CONFIG_MAPS, config_map(record, hmac_of))
         else:
-            api.call("PUT", f"{CONFIG_MAPS}/{NAME}", config_map(record, seal))
-    except ApiError as refused:
-        if refused.status == 409:
+            api.call("PUT", f"{CONFIG_MAPS}/{NAME}", config_map(record, hmac_of))
+    except ApiError as error:
+        if error.status == 409:
             return False
         raise
     return True
 
 
-def _seal(data: Mapping[str, str], binary: Mapping[str, str], seal: Seal) -> str:
-    return seal(json.dumps([data, binary], sort_keys=True).encode())
+def _fields_hmac(data: Mapping[str, str], binary: Mapping[str, str], hmac_of: HmacFunction) -> str:
+    return hmac_of(json.dumps([data, binary], sort_keys=True).encode())
 
 
 def _pack(document: bytes) -> str:
@@ -123,8 +133,8 @@ def _pack(document: bytes) -> str:
 
 
 def _unpack(packed: str) -> bytes:
-    unpacking = zlib.decompressobj(wbits=31)
-    document = unpacking.decompress(base64.b64decode(packed), _LARGEST)
-    if not unpacking.eof:
-        raise ValueError("it is incomplete or too large")
+    decompressor = zlib.decompressobj(wbits=31)
+    document = decompressor.decompress(base64.b64decode(packed), _MAX_SIZE)
+    if not decompressor.eof:
+        raise ValueError(f"a compressed field of the ConfigMap {NAME} is incomplete or too large")
     return document

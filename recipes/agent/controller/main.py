@@ -1,4 +1,4 @@
-"""Start the controller's threads, and report to systemd when it is ready."""
+"""Start the controller's threads, and report to systemd when the controller is ready."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import signal
 import socket
 import threading
 import time
-import traceback
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -20,14 +19,15 @@ from ..kube.client import METADATA, METADATA_LIST, Api, ApiError
 from ..kube.client_certificates import Authority, Identity
 from ..kube.informer import Informer
 from ..kube.resources import CONFIG_MAPS, NODES
-from . import inventory_configmap, labels, tokens
-from .applier import COMMON_NAME, Applier, Place
-from .csr_approver import REQUESTS, Approver, Stored, keep
+from ..protocol.exit_codes import ExitCode
+from . import inventory_configmap
+from .applier import CONTROLLER_USER, Applier, ControllerConfig
+from .bootstrap_tokens import SECRETS, TOKEN_SELECTOR, CachedToken, TokenManager, cache_token
+from .csr_approver import CSRS, CachedCsr, CsrApprover, cache_csr
+from .csr_quota import POD_REQUESTS, CsrQuota, cache_pod_request
 from .inventory import Inventory
-from .inventory_configmap import NAME, InventoryRecord
-from .labels import Labeller, Seen
-from .quota import POD_REQUESTS, Quota, keep_pod_request
-from .tokens import SECRETS, TYPE, Token, Tokens
+from .inventory_configmap import InventoryRecord
+from .node_labels import CachedNode, NodeLabeller, cache_node
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ def main(
     server: str,
     authority: Path,
     authority_key: Path,
-    seal_key: Path,
+    hmac_key: Path,
     artifact: Path,
     runtime: Path,
     node: str,
@@ -48,133 +48,150 @@ def main(
     runtime.mkdir(mode=0o700, parents=True, exist_ok=True)
     for leftover in runtime.glob("*.pem"):  # from an earlier process that was killed
         leftover.unlink()
-    place = Place(
+    config = ControllerConfig(
         server=server,
         authority=Authority(authority, authority_key),
-        seal_key=seal_key,
+        hmac_key=hmac_key,
         artifact=artifact,
         runtime=runtime,
         node=node,
     )
-    controller = Controller(place, retire_after, forfeit_after)
+    controller = Controller(config, retire_after, forfeit_after)
 
-    def end(number: int, frame: FrameType | None) -> None:
-        controller.applier.stop()
-        os._exit(0)
+    def shut_down(number: int, frame: FrameType | None) -> None:
+        controller.stop()
+        os._exit(ExitCode.OK)
 
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, end)
+        signal.signal(number, shut_down)
     controller.run()
 
 
 class Controller:
-    """The controller's threads and the objects that they share."""
+    """The controller's informers and reconcilers. Each of them runs in its own thread.
 
-    def __init__(self, place: Place, retire_after: float, forfeit_after: float) -> None:
-        self._place = place
-        self._own = Identity(place.authority, place.runtime / "controller.pem", COMMON_NAME)
-        self.applier = Applier(place, self._own, self._look_at_everything)
-        self.tokens = Tokens(self._api(), self._inventory, self.applier, retire_after=retire_after)
-        self.approver = Approver(self._api(), self._inventory, self.tokens.held_for, forfeit_after=forfeit_after)
-        self.labeller = Labeller(self._api(), self._inventory)
-        self.quota = Quota(self._api())
+    Args:
+        config: Addresses and files on this machine.
+        retire_after: Seconds after which the bootstrap token of a Ready Node is deleted.
+        forfeit_after: Seconds after which another key may use a bootstrap token if no Node has joined.
+    """
+
+    def __init__(self, config: ControllerConfig, retire_after: float, forfeit_after: float) -> None:
+        self._config = config
+        self._identity = Identity(config.authority, config.runtime / "controller.pem", CONTROLLER_USER)
+        self._cluster_inventory: Inventory | None = None
+        self._applier = Applier(config, self._identity, self._queue_all)
+        self._tokens = TokenManager(self._new_api(), self._inventory, self._applier, retire_after=retire_after)
+        self._approver = CsrApprover(
+            self._new_api(), self._inventory, self._tokens.binding_age, forfeit_after=forfeit_after
+        )
+        self._labeller = NodeLabeller(self._new_api(), self._inventory)
+        self._quota = CsrQuota(self._new_api())
         self._record: Informer[InventoryRecord] = Informer(
-            "inventory",
-            self._api(),
+            "inventory ConfigMaps",
+            self._new_api(),
             CONFIG_MAPS,
-            partial(inventory_configmap.read, seal=self.applier.seal),
+            partial(inventory_configmap.read, hmac_of=self._applier.hmac_of),
             self._record_changed,
-            self._look_at_everything,
-            query={"fieldSelector": f"metadata.name={NAME}"},
+            self._queue_all,
+            query={"fieldSelector": f"metadata.name={inventory_configmap.NAME}"},
         )
-        self.nodes: Informer[Seen] = Informer(
-            "nodes", self._api(), NODES, labels.keep, self._node_changed, self._look_at_everything
+        self._nodes: Informer[CachedNode] = Informer(
+            "Nodes", self._new_api(), NODES, cache_node, self._node_changed, self._queue_all
         )
-        self.secrets: Informer[Token] = Informer(
-            "tokens",
-            self._api(),
+        self._secrets: Informer[CachedToken] = Informer(
+            "bootstrap token Secrets",
+            self._new_api(),
             SECRETS,
-            tokens.keep,
-            self.tokens.secret_changed,
-            self._look_at_everything,
-            query=TYPE,
+            cache_token,
+            self._tokens.secret_changed,
+            self._queue_all,
+            query=TOKEN_SELECTOR,
             accept=(METADATA_LIST, METADATA),
         )
-        self.requests: Informer[Stored] = Informer(
-            "certificates", self._api(), REQUESTS, keep, self._request_changed, self.quota.changed, page=20
+        self._csrs: Informer[CachedCsr] = Informer(
+            "CertificateSigningRequests",
+            self._new_api(),
+            CSRS,
+            cache_csr,
+            self._csr_changed,
+            self._quota.schedule,
+            page=20,
         )
-        self.pod_requests: Informer[Stored] = Informer(
-            "certificates of pods",
-            self._api(),
+        self._pod_requests: Informer[CachedCsr] = Informer(
+            "PodCertificateRequests",
+            self._new_api(),
             POD_REQUESTS,
-            keep_pod_request,
-            lambda name, before, after: self.quota.changed(),
-            self.quota.changed,
+            cache_pod_request,
+            lambda name, before, after: self._quota.schedule(),
+            self._quota.schedule,
         )
-        self._last: Inventory | None = None
 
     def run(self) -> NoReturn:
-        self._wait_for_server()
-        _start("objects", self.applier.run)
-        self.applier.allowed.wait()  # on a new API server, the controller has no permissions before its first objects
-        loops: dict[str, Callable[[], object]] = {
-            "inventory": self._record.run,
-            "nodes": self.nodes.run,
-            "secrets": self.secrets.run,
-            "requests": self.requests.run,
-            "pod requests": self.pod_requests.run,
-            "approve": partial(self.approver.work.run, partial(self.approver.look, self.requests)),
-            "tokens": partial(self.tokens.work.run, partial(self.tokens.look, self.nodes, self.secrets)),
-            "labels": partial(self.labeller.work.run, partial(self.labeller.look, self.nodes)),
-            "quota": partial(self.quota.work.run, lambda _: self.quota.reconcile(self.requests, self.pod_requests)),
-        }
-        for name, loop in loops.items():
-            _start(name, loop)
+        self._wait_for_api_server()
+        _start_thread("object applier", self._applier.run)
+        # On a new API server, the controller has no permissions until its first objects are applied.
+        self._applier.authorized.wait()
+        _start_thread("inventory informer", self._record.run)
+        _start_thread("Node informer", self._nodes.run)
+        _start_thread("Secret informer", self._secrets.run)
+        _start_thread("CSR informer", self._csrs.run)
+        _start_thread("PodCertificateRequest informer", self._pod_requests.run)
+        _start_thread("CSR approver", partial(self._approver.run, self._csrs))
+        _start_thread("token manager", partial(self._tokens.run, self._nodes, self._secrets))
+        _start_thread("Node labeller", partial(self._labeller.run, self._nodes))
+        _start_thread("CSR quota", partial(self._quota.run, [self._csrs, self._pod_requests]))
         while True:
             signal.pause()
 
-    def _api(self) -> Api:
-        return Api(self._place.server, self._place.authority.certificate, self._own)
+    def stop(self) -> None:
+        """Clean up before the program ends."""
+        self._applier.stop()
+
+    def _new_api(self) -> Api:
+        return Api(self._config.server, self._config.authority.certificate, self._identity)
 
     def _inventory(self) -> Inventory | None:
-        """Return the newer inventory: the cluster's or this machine's. Returns None until the record was read."""
-        artifact = self.applier.artifact()
-        inventories = [item for item in (self._last, artifact.inventory if artifact else None) if item is not None]
-        return (
-            max(inventories, key=lambda item: item.generation, default=None) if self._record.synced.is_set() else None
-        )
+        """Return the newer inventory: the cluster's or this machine's. Return None until the record was read."""
+        if not self._record.synced.is_set():
+            return None
+        cluster = self._cluster_inventory
+        desired = self._applier.desired_state()
+        if desired is not None and (cluster is None or desired.inventory.generation > cluster.generation):
+            return desired.inventory
+        return cluster
 
     def _record_changed(self, name: str, before: InventoryRecord | None, after: InventoryRecord | None) -> None:
-        if after is not None and after.inventory is not None and after.inventory != self._last:
-            self._last = after.inventory
-            log.info(f"inventory: the cluster has generation {after.generation}")
-            self._look_at_everything()
-        self.applier.wake()
+        if after is not None and after.inventory is not None and after.inventory != self._cluster_inventory:
+            self._cluster_inventory = after.inventory
+            log.info("the cluster's inventory of machines now has generation %d", after.generation)
+            self._queue_all()
+        self._applier.wake()
 
-    def _node_changed(self, name: str, before: Seen | None, after: Seen | None) -> None:
-        self.tokens.node_changed(name, before, after)
-        self.labeller.node_changed(name, before, after)
+    def _node_changed(self, name: str, before: CachedNode | None, after: CachedNode | None) -> None:
+        self._tokens.node_changed(name, before, after)
+        self._labeller.node_changed(name, before, after)
 
-    def _request_changed(self, name: str, before: Stored | None, after: Stored | None) -> None:
-        self.approver.changed(name, before, after)
-        self.quota.changed()
+    def _csr_changed(self, name: str, before: CachedCsr | None, after: CachedCsr | None) -> None:
+        self._approver.csr_changed(name, before, after)
+        self._quota.schedule()
 
-    def _look_at_everything(self) -> None:
+    def _queue_all(self) -> None:
         """Queue all objects again. Called after a complete list, and for a new inventory or artifact."""
         inventory = self._inventory()
         if inventory is not None:
-            self.tokens.work.add_all(inventory.kubelets)
-            self.labeller.work.add_all(self.nodes.names())
-            self.approver.work.add_all(self.requests.names())
+            self._tokens.queue.add_all(inventory.kubelets)
+            self._labeller.queue.add_all(self._nodes.names())
+            self._approver.queue.add_all(self._csrs.names())
 
-    def _wait_for_server(self) -> None:
+    def _wait_for_api_server(self) -> None:
         """Wait until the API server answers, even if it is not ready yet.
 
         A new API server becomes ready a second later, when it has created its own roles. Until then it already accepts
         requests from system:masters, with which the controller applies the first objects.
         """
-        retry = RetryLoop(f"the API server {self._place.server}", maximum=1)
-        api = self._api()
+        retry = RetryLoop(f"connect to the API server {self._config.server}", maximum=1)
+        api = self._new_api()
         while True:
             try:
                 api.ready()
@@ -184,24 +201,24 @@ class Controller:
             except OSError as error:
                 time.sleep(retry.failed(error))
         api.close()
-        _notify(f"READY=1\nSTATUS=connected to {self._place.server}")
-        log.info(f"the API server {self._place.server} answers")
+        _notify_systemd(f"READY=1\nSTATUS=connected to the API server {self._config.server}")
+        log.info("connected to the API server %s", self._config.server)
 
 
-def _start(name: str, loop: Callable[[], object]) -> None:
+def _start_thread(name: str, loop: Callable[[], object]) -> None:
     """Run an endless loop in its own thread. If the loop fails, exit, so that systemd restarts the program."""
 
-    def guarded() -> None:
+    def run_or_exit() -> None:
         try:
             loop()
         finally:
-            traceback.print_exc()
-            os._exit(1)
+            log.exception('internal error in the thread "%s"; exiting, so that systemd restarts the controller', name)
+            os._exit(ExitCode.FAILURE)
 
-    threading.Thread(target=guarded, name=name, daemon=True).start()
+    threading.Thread(target=run_or_exit, name=name, daemon=True).start()
 
 
-def _notify(text: str) -> None:
+def _notify_systemd(text: str) -> None:
     """Send a notification to systemd, as sd_notify(3) does."""
     address = os.environ.get("NOTIFY_SOCKET")
     if not address:

@@ -10,11 +10,11 @@ from urllib.parse import quote
 from ..kube.client import METADATA_LIST, Api, ApiError
 from ..protocol.types import Json
 from .inventory import DesiredState, title
+from .server_side_apply import ORIGIN, group_path
 
 log = logging.getLogger(__name__)
 
-ORIGIN = "nodebake.local/applied"  # annotation: generation and digest of the artifact that an object came from
-LABEL = "nodebake.local/addon"
+LABEL = "nodebake.local/addon"  # marks the objects of add-ons
 # API version -> kinds. All other objects of an add-on are deleted with its namespace.
 KINDS = {
     "apiregistration.k8s.io/v1": ("APIService",),  # first, because a broken one blocks the deletion of namespaces
@@ -28,37 +28,43 @@ KINDS = {
 }
 
 
-def prune(api: Api, artifact: DesiredState) -> None:
-    """Delete labelled objects of earlier generations. Raises ApiError or OSError if a request fails."""
+def prune(api: Api, desired: DesiredState) -> None:
+    """Delete labelled objects of earlier generations.
+
+    Raises:
+        ApiError: The API server refuses a request.
+        OSError: The API server does not answer.
+    """
     for version, kinds in KINDS.items():
         for kind in kinds:
-            with _unless_missing():  # the kind may not be defined
-                _prune_kind(api, artifact, version, kind)
+            with _ignore_not_found():  # the kind may not be defined
+                _prune_kind(api, desired, version, kind)
 
 
-def _prune_kind(api: Api, artifact: DesiredState, version: str, kind: str) -> None:
-    root = f"/apis/{version}" if "/" in version else f"/api/{version}"
+def _prune_kind(api: Api, desired: DesiredState, version: str, kind: str) -> None:
+    root = group_path(version)
     plural = kind.lower() + ("es" if kind.endswith("s") else "s")
-    listed = api.call("GET", f"{root}/{plural}", query={"labelSelector": LABEL}, accept=METADATA_LIST)
-    for metadata in (item["metadata"] for item in listed["items"] or ()):
+    listing = api.call("GET", f"{root}/{plural}", query={"labelSelector": LABEL}, accept=METADATA_LIST)
+    for item in listing["items"] or ():
+        metadata = item["metadata"]
         name = title({"apiVersion": version, "kind": kind, "metadata": metadata})
-        if name not in artifact.objects and "deletionTimestamp" not in metadata and _is_older(metadata, artifact):
-            folder = f"/namespaces/{metadata['namespace']}" if metadata.get("namespace") else ""
-            unchanged = {"preconditions": {"resourceVersion": metadata["resourceVersion"]}}
-            with _unless_missing():  # another control plane may be faster
-                api.call("DELETE", quote(f"{root}{folder}/{plural}/{metadata['name']}"), unchanged)
-                log.info(f"cluster objects: deleted {name}, which the artifact does not have any more")
+        if name not in desired.objects and "deletionTimestamp" not in metadata and _is_older(metadata, desired):
+            namespace = f"/namespaces/{metadata['namespace']}" if metadata.get("namespace") else ""
+            options = {"preconditions": {"resourceVersion": metadata["resourceVersion"]}}
+            with _ignore_not_found():  # another control plane may be faster
+                api.call("DELETE", quote(f"{root}{namespace}/{plural}/{metadata['name']}"), options)
+                log.info("deleted %s from the cluster, because no enabled add-on contains this object any more", name)
 
 
 @contextmanager
-def _unless_missing() -> Iterator[None]:
+def _ignore_not_found() -> Iterator[None]:
     try:
         yield
-    except ApiError as refused:
-        if refused.status != 404:
+    except ApiError as error:
+        if error.status != 404:
             raise
 
 
-def _is_older(metadata: Json, artifact: DesiredState) -> bool:
+def _is_older(metadata: Json, desired: DesiredState) -> bool:
     generation = str(metadata.get("annotations", {}).get(ORIGIN, "")).partition("-")[0]
-    return generation.isdecimal() and int(generation) < artifact.inventory.generation
+    return generation.isdecimal() and int(generation) < desired.inventory.generation

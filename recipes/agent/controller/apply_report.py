@@ -1,0 +1,67 @@
+"""Describe for administrators whether the objects of this machine's artifact are applied."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from ..host.log import printable
+from . import inventory_configmap
+from .inventory import Inventory
+from .inventory_configmap import InventoryRecord
+
+_MAX_WARNINGS = 20  # about refused objects
+
+
+@dataclass(frozen=True, slots=True)
+class ApplyReport:
+    """The report that `nodebake status` reads.
+
+    Attributes:
+        artifact: SHA-256 of the inventory that this report is about, hexadecimal.
+        state: Summary in one line.
+        problems: Reasons why the machine is not healthy.
+        warnings: Other messages that need attention.
+    """
+
+    artifact: str
+    state: str
+    problems: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+
+def compare(inventory: Inventory, record: InventoryRecord) -> ApplyReport:
+    """Compare the inventory of this machine's artifact with a record of the same or a later generation."""
+    if inventory.generation < record.generation:
+        state = (
+            f"this machine's artifact has generation {inventory.generation}, but the cluster already has generation"
+            f" {record.generation}. To update this machine, run on it: sudo nodebake apply LATEST-ARTIFACT"
+        )
+        return ApplyReport(inventory.digest, state, warnings=(state,))
+    if record.inventory is not None and not record.holds(inventory):
+        return _conflict(inventory, record.inventory)
+    objects = f"generation {inventory.generation} of the Kubernetes objects"
+    if not record.applied:
+        return ApplyReport(inventory.digest, f"{objects} is being applied")
+    if not record.refused:
+        return ApplyReport(inventory.digest, f"{objects} is applied")
+    state = f"{objects} is applied, except {len(record.refused)} objects that the API server has refused"
+    refusals = [describe_refusal(title, reason) for title, reason in record.refused.items()]
+    return ApplyReport(inventory.digest, state, warnings=tuple(refusals[:_MAX_WARNINGS]))
+
+
+def describe_refusal(title: str, reason: str) -> str:
+    return f"cannot apply {title} to the cluster: {reason}"
+
+
+def _conflict(local: Inventory, cluster: Inventory) -> ApplyReport:
+    """Report that two different artifacts have the same generation."""
+    names = {*local.kubelets, *cluster.kubelets}
+    changed = sorted(name for name in names if local.kubelets.get(name) != cluster.kubelets.get(name))
+    difference = f"the machines {printable(', '.join(changed))}" if changed else "their Kubernetes objects"
+    state = f"the cluster already uses a different build with the same generation {local.generation}"
+    problem = (
+        f"this machine's artifact is ignored: {state}. The two builds differ in {difference}."
+        " To use this machine's build, run `sudo nodebake apply` with that build on every control plane, and then:"
+        f" kubectl -n kube-system delete configmap {inventory_configmap.NAME}"
+    )
+    return ApplyReport(local.digest, state, problems=(problem,))
