@@ -22,9 +22,9 @@ from recipes.credentials.profiles import (
     ADMIN_USER,
     AUTHORITIES,
     BACKUP_KEY,
+    HMAC_KEY,
     PKI,
     PROFILES,
-    SEAL_KEY,
     UPDATE_KEY,
     WORKERS,
     WORKERS_KEY,
@@ -119,7 +119,7 @@ _UPDATE = Kind(
     "key of updates", tuple(SecretLocation(role, UPDATE_KEY) for role in ROLES if role != "worker"), per_machine=True
 )
 _WORKERS = Kind("key of the workers' updates", (SecretLocation("control-plane", WORKERS_KEY),))
-_SEAL = Kind("key of the control planes' ConfigMaps", (SecretLocation("control-plane", SEAL_KEY),))
+_HMAC = Kind("key of the control planes' ConfigMaps", (SecretLocation("control-plane", HMAC_KEY),))
 _TOKEN = Kind(
     "bootstrap token",
     (
@@ -146,7 +146,7 @@ TABLE: tuple[Kind, ...] = (
     _BACKUP,
     _UPDATE,
     _WORKERS,
-    _SEAL,
+    _HMAC,
     *_LEAF.values(),
     _TOKEN,
     _REGISTRY,
@@ -249,7 +249,7 @@ def _index_of_secrets(cluster: Cluster, secrets: Secrets) -> SecretIndex[Secret]
             for (machine, profile), key in secrets.leaf_keys.items()
         },
     }
-    texts = dict.fromkeys(secrets.backup_key.split(), Secret(_BACKUP)) | {secrets.seal_key: Secret(_SEAL)}
+    texts = dict.fromkeys(secrets.backup_key.split(), Secret(_BACKUP)) | {secrets.hmac_key: Secret(_HMAC)}
     for owner, identity in secrets.update_keys.items():
         texts[identity.strip()] = Secret(_WORKERS) if owner == WORKERS else Secret(_UPDATE, owner)
     for user, password in filter(None, map(registry_login.credentials, cluster.registries)):

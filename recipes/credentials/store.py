@@ -144,7 +144,7 @@ class Secrets:
         return f"{ADMIN_USER}{name}:{hmac.digest(self.serial_seed, key, 'sha256').hex()[:12]}"
 
     @property
-    def seal_key(self) -> bytes:
+    def hmac_key(self) -> bytes:
         """The key with which control planes recognize each other's ConfigMaps. No rotation changes it."""
         return hmac.digest(self.serial_seed, b"nodebake seal", "sha256").hex().encode()
 

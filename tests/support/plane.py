@@ -42,7 +42,7 @@ from recipes.agent.protocol.types import Json
 from recipes.artifacts import node as nodes
 from recipes.artifacts.payload import BuiltPayload
 from recipes.credentials import store
-from recipes.credentials.profiles import SEAL_KEY
+from recipes.credentials.profiles import HMAC_KEY
 from recipes.model.cluster import Cluster, Node
 from recipes.render import overlays
 from tests.support.layout import IMAGES, Layout, Running
@@ -147,7 +147,7 @@ class Stand:
         _, *words = self.machine.command("nodebake-controller.service")
         command = [sys.executable, "-BI", str(overlays.AGENT), *words]  # with this environment's package cryptography
         command += [f"--authority-key={self.authority.key}", f"--runtime={runtime}", f"--artifact={artifact}"]
-        command += [f"--hmac-key={self.machine.path(SEAL_KEY)}", f"--node={node}", "--retire-after=1", *more]
+        command += [f"--hmac-key={self.machine.path(HMAC_KEY)}", f"--node={node}", "--retire-after=1", *more]
         with log.open("wb") as out:
             process = subprocess.Popen(command, stdout=out, stderr=subprocess.STDOUT, env={**os.environ, **environment})
         running = Running(process, log)
@@ -327,7 +327,7 @@ class Stand:
         return {names[item["metadata"]["name"].removeprefix("bootstrap-token-")] for item in listed}
 
     def hmac_of(self, data: bytes) -> str:
-        return compute_hmac(self.machine.path(SEAL_KEY), data)
+        return compute_hmac(self.machine.path(HMAC_KEY), data)
 
     def record(self) -> record.InventoryRecord | None:
         return record.get(self.admin, self.hmac_of)
