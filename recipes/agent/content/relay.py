@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import time
 from dataclasses import asdict, replace
 from http import HTTPStatus
 from pathlib import Path
+from typing import NamedTuple
 
 from ..host.crypto import decrypt
 from ..protocol import manifest
@@ -17,27 +19,40 @@ from ..protocol.rollout import MachineReport, Rollout, poll_interval
 from .request import AccessLevel, Request, Route
 from .store import RequestError, Store
 
+log = logging.getLogger(__name__)
+
 _FRESH_S = 20  # an older rollout state is withheld, because this control plane may be cut off from the others
+_MISSED_REPORTS = 3  # a machine is offline after this many intervals without a report, plus _GRACE_S
+_GRACE_S = 10
+_MAX_REPORT_BYTES = 8192
+
+
+class _CurrentUpdate(NamedTuple):
+    rollout: Rollout
+    manifest: Manifest
 
 
 class Relay:
-    """The relay.
+    """The routes between the coordinator of a rollout and the machines.
 
-    key: the file with the key to the workers' node files
-    machines: how many machines poll
+    Args:
+        store: Holds the update bundle.
+        workers_key: File with the key that decrypts the workers' node files.
+        machine_count: Number of machines that poll. The more there are, the less often workers poll.
     """
 
-    def __init__(self, store: Store, key: Path, machines: int) -> None:
+    def __init__(self, store: Store, workers_key: Path, machine_count: int) -> None:
         self._store = store
-        self._key = key
-        self._interval = poll_interval(machines)
-        self._current: tuple[Rollout, Manifest] | None = None
-        self._since = self._refreshed = -float(_FRESH_S)  # monotonic: since when, and when last, the rollout has come
-        self._reports: dict[str, tuple[float, MachineReport]] = {}
+        self._workers_key = workers_key
+        self._worker_interval = poll_interval(machine_count)
+        self._current: _CurrentUpdate | None = None
+        self._first_received = -float(_FRESH_S)  # monotonic time at which the current rollout first arrived
+        self._last_received = -float(_FRESH_S)
+        self._reports: dict[str, tuple[float, MachineReport]] = {}  # machine -> (monotonic time, its last report)
         self.routes = [
             Route("PUT /update/rollout", AccessLevel.CONTROL_PLANE, self._put_rollout),
             Route("GET /update/reports", AccessLevel.CONTROL_PLANE, self._get_reports),
-            Route(r"POST /update/reports/([\w.-]+)", AccessLevel.ANYBODY, self._exchange),
+            Route(r"POST /update/reports/([\w.-]+)", AccessLevel.ANYBODY, self._post_report),
             Route(r"GET /update/manifest/([\w.-]+)", AccessLevel.ANYBODY, self._get_manifest),
             Route(r"GET /update/files/([\w.-]+)", AccessLevel.ANYBODY, self._get_files),
         ]
@@ -45,72 +60,90 @@ class Relay:
     def _put_rollout(self, request: Request) -> None:
         rollout = Rollout.parse(json.loads(request.content()))
         now = time.monotonic()
-        if self._current and self._current[0].manifest == rollout.manifest:
-            self._current = rollout, self._current[1]
+        if self._current and self._current.rollout.manifest == rollout.manifest:
+            self._current = _CurrentUpdate(rollout, self._current.manifest)
         else:
-            self._current = rollout, manifest.parse(self._store.path(rollout.manifest).read_bytes())
-            self._since = now
+            log.debug("received the rollout of a new update bundle, with the manifest %s", rollout.manifest)
+            self._current = _CurrentUpdate(rollout, manifest.parse(self._store.path(rollout.manifest).read_bytes()))
+            self._first_received = now
             self._reports = {}
-        self._refreshed = now
+        self._last_received = now
         request.answer()
 
     def _get_reports(self, request: Request) -> None:
-        """Send a report for every machine of the update. Reports that are old or missing are replaced."""
-        if self._current is None:
+        """Send a report for every machine of the update."""
+        current = self._current
+        if current is None:
             raise RequestError(
-                HTTPStatus.SERVICE_UNAVAILABLE, "this control plane has not received the state of a rollout yet"
+                HTTPStatus.SERVICE_UNAVAILABLE,
+                "cannot list the machines' progress: this control plane has not received the state of a rollout yet",
             )
-        (rollout, update) = self._current
-        now = time.monotonic()
         reports = {}
-        for name, target in update.machines.items():
-            received, report = self._reports.get(name, (self._since, MachineReport()))
-            silence = now - received - 3 * self._interval_of(target) - 10
-            if silence > (0 if name in self._reports else self._interval):
-                report = MachineReport(phase="lost" if silence > rollout.timeout else "offline")
-            elif report.attempt_id != rollout.attempt_id:
-                report = MachineReport()
-            reports[name] = asdict(report)
+        for name, target in current.manifest.machines.items():
+            reports[name] = asdict(self._effective_report(name, target, current.rollout))
         request.answer_json(reports)
 
-    def _exchange(self, request: Request, name: str) -> None:
-        report = MachineReport.parse(json.loads(request.content(8192)))
+    def _effective_report(self, name: str, target: Target, rollout: Rollout) -> MachineReport:
+        """Return the last report of a machine, or a substitute if that report is old, missing or of another attempt."""
+        received, report = self._reports.get(name, (self._first_received, MachineReport()))
+        overdue_s = time.monotonic() - received - _MISSED_REPORTS * self._poll_interval(target) - _GRACE_S
+        # A machine that has not learned of the rollout yet still polls as rarely as a worker.
+        tolerance_s = 0 if name in self._reports else self._worker_interval
+        if overdue_s > tolerance_s:
+            return MachineReport(phase="lost" if overdue_s > rollout.timeout else "offline")
+        return report if report.attempt_id == rollout.attempt_id else MachineReport()
+
+    def _post_report(self, request: Request, name: str) -> None:
+        """Store a machine's report. Answer with the rollout, which has only this machine's assignment."""
+        report = MachineReport.parse(json.loads(request.content(_MAX_REPORT_BYTES)))
         rollout = None
-        target = self._target(request, name)
+        target = self._authenticate(request, name)
         if self._current and target:
             report = replace(report, is_irreversible=report.is_irreversible and target.role != "worker")
             self._reports[name] = time.monotonic(), report
-            if time.monotonic() - self._refreshed < _FRESH_S:
-                assignments = self._current[0].assignments
+            if time.monotonic() - self._last_received < _FRESH_S:
+                assignments = self._current.rollout.assignments
                 own_assignment = {name: assignments[name]} if name in assignments else {}
-                rollout = asdict(replace(self._current[0], assignments=own_assignment))
-        request.answer_json({"interval": self._interval_of(target), "rollout": rollout})
+                rollout = asdict(replace(self._current.rollout, assignments=own_assignment))
+        request.answer_json({"interval": self._poll_interval(target), "rollout": rollout})
 
     def _get_manifest(self, request: Request, name: str) -> None:
-        if self._current is None or self._target(request, name) is None:
-            raise RequestError(HTTPStatus.FORBIDDEN, f"this control plane has no update for {name}")
-        request.answer_file(self._store.path(self._current[0].manifest))
+        if self._current is None or self._authenticate(request, name) is None:
+            raise RequestError(
+                HTTPStatus.FORBIDDEN,
+                f"cannot send the update's manifest: this control plane has no update for {name}, or the request does"
+                " not come from that machine",
+            )
+        request.answer_file(self._store.path(self._current.rollout.manifest))
 
     def _get_files(self, request: Request, name: str) -> None:
         """Send a machine's node tarball. A worker has no key, so its tarball is decrypted here."""
-        if self._current is None or (target := self._target(request, name)) is None:
-            raise RequestError(HTTPStatus.FORBIDDEN, f"only {name} may read its files")
-        with self._store.path(self._current[1].tarballs_blob).open("rb") as file:
+        target = self._authenticate(request, name)
+        if self._current is None or target is None:
+            raise RequestError(
+                HTTPStatus.FORBIDDEN,
+                f"cannot send the node files of {name}: only {name} may read them, and only during an update",
+            )
+        with self._store.path(self._current.manifest.tarballs_blob).open("rb") as file:
             file.seek(target.offset)
-            encrypted = file.read(target.size)
-        try:
-            request.answer(200, decrypt(encrypted, self._key) if target.role == "worker" else encrypted)
-        except UpdateError as error:
-            raise RequestError(HTTPStatus.INTERNAL_SERVER_ERROR, str(error)) from error
+            tarball = file.read(target.size)
+        if target.role == "worker":
+            try:
+                tarball = decrypt(tarball, self._workers_key)
+            except UpdateError as error:
+                raise RequestError(HTTPStatus.INTERNAL_SERVER_ERROR, error.problem, error.remedy) from error
+        request.answer(HTTPStatus.OK, tarball)
 
-    def _interval_of(self, target: Target | None) -> float:
-        """Only workers report less often in a large cluster. The gates need recent reports of all other machines."""
-        return self._interval if target is None or target.role == "worker" else poll_interval(0)
+    def _poll_interval(self, target: Target | None) -> float:
+        """Return the seconds between two reports. Safety checks need recent reports of all machines but workers."""
+        return self._worker_interval if target is None or target.role == "worker" else poll_interval(0)
 
-    def _target(self, request: Request, name: str) -> Target | None:
+    def _authenticate(self, request: Request, name: str) -> Target | None:
         """Return a machine's part of the update, if the request proves that it comes from this machine."""
-        target = self._current[1].machines.get(name) if self._current else None
-        if target is None or target.role == "worker":
+        target = self._current.manifest.machines.get(name) if self._current else None
+        if target is None:
+            return None
+        if target.role == "worker":
             return target if request.peer.user == f"system:node:{name}" else None
         token = request.header("Authorization").removeprefix("Bearer ")
         return target if hashlib.sha256(token.encode()).hexdigest() == target.token_digest else None
