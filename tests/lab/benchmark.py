@@ -6,13 +6,17 @@ import json
 import os
 import re
 import shutil
+from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 
 from recipes.lab import host
 from recipes.lab.container import Container
 from recipes.lab.host import LAB, LabError
+from recipes.lab.lab import Lab
 from recipes.sources.golang import find_go
 from recipes.util.locks import locked
+from tests.lab.scenario import report
 from tests.support.runbook import REFERENCE
 
 PROFILE = "cis-1.12"
@@ -22,7 +26,7 @@ _CONFIG = Path(__file__).with_name("kube-bench.yaml")
 _ON_MACHINE = "/root/kube-bench"  # folder on the machine; removed after the run
 
 
-def run_checks(machine: Container, *targets: str) -> dict[str, str]:
+def _run_checks(machine: Container, *targets: str) -> dict[str, str]:
     """Run kube-bench on a machine, and return the result of each check, for example {"1.2.1": "WARN"}.
 
     targets: master, etcd, controlplane, node
@@ -30,7 +34,7 @@ def run_checks(machine: Container, *targets: str) -> dict[str, str]:
     Results are PASS, FAIL, WARN and INFO (skipped).
     """
     target = Path(f"/proc/{machine.pid}/root{_ON_MACHINE}")
-    shutil.copytree(_obtain(), target)
+    shutil.copytree(obtain(), target)
     shutil.copyfile(_CONFIG, target / "cfg/config.yaml")
     try:
         options = f"--config-dir {_ON_MACHINE}/cfg --benchmark {PROFILE} --json"
@@ -41,12 +45,32 @@ def run_checks(machine: Container, *targets: str) -> dict[str, str]:
     return {result["test_number"]: result["status"] for group in groups for result in group["results"]}
 
 
+def assert_explained(
+    lab: Lab, name: str, *targets: str, selects: Callable[[str], bool] = lambda check: True
+) -> Counter[str]:
+    """Run kube-bench on a machine, and return the number of checks for each result.
+
+    Assert that no check fails or is skipped, and that hardening.md explains exactly the checks that warn.
+
+    selects: returns whether to consider a check; all by default
+    """
+    machine = lab.machine(name)
+    assert isinstance(machine, Container)
+    results = {check: state for check, state in _run_checks(machine, *targets).items() if selects(check)}
+    count = Counter(results.values())
+    report(f"{name}: {count}")
+    warnings = {check for check, state in results.items() if state == "WARN"}
+    assert {check: state for check, state in results.items() if state not in ("PASS", "WARN")} == {}
+    assert warnings == {check for check in explained_checks() if check in results}
+    return count
+
+
 def explained_checks() -> set[str]:
     """Return the checks that hardening.md explains: those for which kube-bench warns on Nodebake's machines."""
     return set(re.findall(r"^\| (\d+\.\d+\.\d+) \|", (REFERENCE / "hardening.md").read_text(), re.MULTILINE))
 
 
-def _obtain(folder: Path = LAB / "kube-bench") -> Path:
+def obtain(folder: Path = LAB / "kube-bench") -> Path:
     """Return a folder with kube-bench and its checks. The first call builds it."""
     go = [find_go().program]
     target = folder / _MODULE.rpartition("@")[2]

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
 from recipes.lab.background import ready_nodes
-from recipes.lab.host import LabError
 from recipes.lab.lab import Lab
 from recipes.lab.machine import Machine
 from tests.lab import workload
@@ -98,6 +96,13 @@ def containers(lab: Lab) -> set[tuple[str, str]]:
         for container in pod["status"].get("containerStatuses", [])
         if "running" in container["state"]
     }
+
+
+def web_containers(lab: Lab) -> set[tuple[str, str]]:
+    """Return the entries of containers() that belong to workload.web(). Assert that there are some."""
+    running = {(pod, container) for pod, container in containers(lab) if pod.startswith("web-")}
+    assert running
+    return running
 
 
 def nodes_for_pods(lab: Lab) -> list[str]:
@@ -214,6 +219,12 @@ def wait_phase(lab: Lab, pod: str, phase: str, seconds: float = 60) -> None:
     lab.wait(lambda: get(lab, "pod", pod)["status"].get("phase") == phase, seconds, f"the pod {pod} is {phase}")
 
 
+def wait_max_pods(lab: Lab, name: str, pods: int) -> None:
+    lab.wait(
+        lambda: int(get(lab, "node", name)["status"]["capacity"]["pods"]) == pods, 60, f"{name} accepts {pods} pods"
+    )
+
+
 def check_components(lab: Lab) -> None:
     statuses = items(lab, "componentstatuses")
     assert {status["metadata"]["name"] for status in statuses} >= {"controller-manager", "scheduler", "etcd-0"}
@@ -236,15 +247,3 @@ HARMLESS = {"igmp", "llmnr", "mld", "neighbour solicitation"}
 def check_nothing_was_sent_outside(lab: Lab) -> None:
     strays = [stray for stray in lab.strays() if stray.kind not in HARMLESS]
     assert strays == [], strays
-
-
-def poll(condition: Callable[[], bool], seconds: float) -> list[bool]:
-    """Evaluate a condition once a second and return the results. A LabError counts as false."""
-    results = []
-    for _ in range(int(seconds)):
-        try:
-            results.append(condition())
-        except LabError:
-            results.append(False)
-        time.sleep(1)
-    return results

@@ -8,7 +8,7 @@ import pytest
 
 from recipes.lab import host, lab
 from tests.lab import checks
-from tests.lab.scenario import bake, lab_project  # noqa: F401 # fixtures
+from tests.lab.scenario import bake  # noqa: F401 # a fixture
 from tests.support.needs import unavailable
 
 

@@ -6,7 +6,7 @@ import re
 import shlex
 import subprocess
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from recipes.lab.lab import Lab
 from tests.conftest import Project
@@ -16,32 +16,61 @@ from tests.support import runbook
 Action = Callable[[], object] | None
 
 
+@dataclass(frozen=True)
+class Procedure:
+    """A page of the runbook, and what the operator needs to follow it.
+
+    Attributes:
+        page: The name of the page's file, without .md.
+        words: The values of placeholders such as NAME.
+        by_hand: The action for each step without commands, by the step's number. None means that nothing is left to do.
+        machine: The machine for steps that are neither for the build host nor for the workstation.
+    """
+
+    page: str
+    words: Mapping[str, str] = field(default_factory=dict)
+    by_hand: Mapping[int, Action] = field(default_factory=dict)
+    machine: str = "control-1"
+
+    def fill(self, text: str) -> str:
+        return re.sub(r"\b[A-Z]{3,}\b", lambda match: self.words.get(match[0], match[0]), text)
+
+
 @dataclass
 class Operator:
     lab: Lab
     project: Project
 
     def follow(self, page: str, machine: str = "control-1", by_hand: Mapping[int, Action] = {}, **words: str) -> str:
-        """Do all steps of a page, and return the output. Assert that each command prints what the page promises.
+        """Do all steps of a page, and return the output. Procedure describes the arguments."""
+        return self.follow_together(Procedure(page, words, by_hand, machine))
 
-        machine: where steps run that are neither for the build host nor for the workstation
-        by_hand: number -> action, for each step without commands. None means that nothing is left to do.
-        words: the values of placeholders such as NAME
-        """
-
-        def filled(text: str) -> str:
-            return re.sub(r"\b[A-Z]{3,}\b", lambda match: words.get(match[0], match[0]), text)
-
+    def follow_together(self, *procedures: Procedure) -> str:
+        """Follow pages with one update of the cluster for all of them, and return the output."""
         outputs = []
-        for step in runbook.steps(page):
-            if step.text.startswith("[Update the cluster]"):
-                outputs.append(self.update())
-            elif step.commands:
-                outputs.append(self._type(step.text, machine, filled(step.commands)))
-                assert all(filled(text) in outputs[-1] for text in step.promised), (step, outputs[-1])
-            elif action := by_hand[step.number]:
-                action()
+        remaining: list[tuple[Procedure, list[runbook.Step]]] = []
+        for procedure in procedures:
+            steps = runbook.steps(procedure.page)
+            for index, step in enumerate(steps):
+                if step.text.startswith("[Update the cluster]"):
+                    remaining.append((procedure, steps[index + 1 :]))
+                    break
+                outputs.append(self._do(procedure, step))
+        if remaining:
+            outputs.append(self.update())
+        for procedure, steps in remaining:
+            outputs += [self._do(procedure, step) for step in steps]
         return "".join(outputs)
+
+    def _do(self, procedure: Procedure, step: runbook.Step) -> str:
+        """Do one step, and return its output. Assert that the commands print what the page promises."""
+        if not step.commands:
+            if action := procedure.by_hand[step.number]:
+                action()
+            return ""
+        output = self._type(step.text, procedure.machine, procedure.fill(step.commands))
+        assert all(procedure.fill(text) in output for text in step.promised), (step, output)
+        return output
 
     def update(self) -> str:
         def carry_file() -> None:

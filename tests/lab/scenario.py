@@ -1,10 +1,12 @@
-"""Helpers for tests of whole clusters: bake a cluster once, switch it on, create load, report measurements."""
+"""Helpers for tests of whole clusters: bake a cluster, switch it on, create load, report measurements."""
 
 from __future__ import annotations
 
 import base64
+import json
 import os
-import re
+import shutil
+import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -13,10 +15,12 @@ from datetime import UTC, datetime
 from itertools import pairwise
 from pathlib import Path
 from types import MappingProxyType
+from typing import Any, TypeVar
 
 import pytest
 import yaml
 
+from recipes.agent.protocol import paths
 from recipes.agent.status.first_boot import STEPS
 from recipes.clusterfile import validation
 from recipes.lab import rootfs
@@ -39,7 +43,7 @@ MESSAGES = (
     "checking programs",
     *STEPS.values(),
 )
-Baker = Callable[[str], Project]
+_Subject = TypeVar("_Subject")
 
 
 class Debian12(Container):
@@ -54,27 +58,54 @@ class Debian14(Container):
     root = replace(rootfs.CONTAINER, suite="forky")
 
 
-@pytest.fixture(scope="session")
-def lab_project(tmp_path_factory: pytest.TempPathFactory) -> Project:
-    """The copy of the project in which all clusters are baked."""
-    return copy_project(tmp_path_factory.mktemp("clusters"))
+class Baker:
+    """Bake the cluster files of tests/lab/clusters in a new copy of the project.
+
+    Attributes:
+        project: The copy. The test may change it.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.project = copy_project(folder)
+        self._baked: set[str] = set()
+        workload.archive(self.project.clusters / "busybox.tar")
+
+    def __call__(self, name: str) -> Project:
+        """Bake a cluster, unless it is baked already. Return the project."""
+        if name not in self._baked:
+            self.write(name)
+            self.run(name)
+        return self.project
+
+    def write(self, name: str, *lines: str) -> Path:
+        """Write a cluster file with additional lines into the project, and return its path."""
+        file = self.project.clusters / f"{name}.yaml"
+        file.write_text("\n".join([(CLUSTERS / file.name).read_text() + access(), *lines, ""]))
+        if name not in self._baked:
+            self.project.remember(name)
+        return file
+
+    def run(self, name: str, *options: str) -> str:
+        """Bake a cluster file that write() has written, and return doit's output."""
+        self._baked.add(name)
+        return self.project.doit(f"cluster=recipes/clusters/{name}.yaml", *options).stdout
 
 
-@pytest.fixture(scope="session")
-def bake(lab_project: Project) -> Baker:
-    """A function that bakes a cluster file of tests/lab/clusters, given its name, and returns the project."""
-    project = lab_project
-    workload.archive(project.clusters / "busybox.tar")
+@contextmanager
+def temporary_baker(folder: Path) -> Iterator[Baker]:
+    """Yield a Baker whose artifacts are removed after the block, also if the test fails. They take gigabytes."""
+    baker = Baker(folder)
+    try:
+        yield baker
+    finally:
+        shutil.rmtree(baker.project.root / "build")
 
-    def baked(name: str) -> Project:
-        file = project.clusters / f"{name}.yaml"
-        if not (project.root / "build" / name / "seeds").exists():
-            file.write_text((CLUSTERS / f"{name}.yaml").read_text() + access())
-            project.remember(name)
-            project.doit(f"cluster=recipes/clusters/{name}.yaml")
-        return project
 
-    return baked
+@pytest.fixture
+def bake(tmp_path: Path) -> Iterator[Baker]:
+    """A Baker for one test."""
+    with temporary_baker(tmp_path / "project") as baker:
+        yield baker
 
 
 @contextmanager
@@ -89,8 +120,6 @@ def switched_on(
     other_kinds: the classes of machines that differ from `kind`, by name
     """
     project = bake(name)
-    # These machines are new. `doit update` would leave out the payloads that an earlier test has brought to other ones.
-    (project.clusters / f"{name}.yaml.secrets" / "last-update.json").unlink(missing_ok=True)
     cluster = validation.load(project.clusters / f"{name}.yaml", now=datetime.now(UTC))
     with Lab(project.root / "build" / name, cluster, kind) as lab:
         for node in cluster.nodes:
@@ -111,6 +140,23 @@ def report(measurement: str) -> None:
     checks.measurements.append(f"{name}: {measurement}")
 
 
+def run_steps(subject: _Subject, *steps: Callable[[_Subject], None]) -> None:
+    """Call the steps of a test in order, and report the seconds of each step."""
+    for step in steps:
+        started = time.monotonic()
+        step(subject)
+        report(f"{step.__name__}: {time.monotonic() - started:.0f} s")
+
+
+def install(lab: Lab, *names: str) -> None:
+    """Switch machines on, all by default. Wait until their first boot has finished and their Nodes are Ready."""
+    names = names or tuple(lab.machines)
+    power_on(lab, *names)
+    for name in names:
+        checks.wait_machine_installed(lab.machine(name), BOOT)
+    wait_ready(lab, BOOT, {node.name for node in lab.cluster.kubelets if node.name in names})
+
+
 def power_on(lab: Lab, *names: str) -> Clock:
     clock = Clock()
     for name in names or tuple(lab.machines):
@@ -118,14 +164,25 @@ def power_on(lab: Lab, *names: str) -> Clock:
     return clock
 
 
-def advised_command(machine: Machine, text: str) -> str:
-    """Wait until first boot prints on the console which commands etcd waits for. Return the commands.
+def shorten_wait_for_network(machine: Machine) -> None:
+    """Let a machine that gets no network configuration boot after 15 seconds instead of two minutes."""
+    drop_in = "/etc/systemd/system/systemd-networkd-wait-online.service.d/90-lab.conf"
+    machine.write(drop_in, "[Service]\nTimeoutStartSec=15\n")
 
-    text: a regular expression for the words before the commands
-    """
-    pattern = re.compile(f"waiting since .*: etcd is waiting: .*{text}(.*)")
-    machine.wait(lambda: pattern.search(machine.console), BOOT, text)
-    return str(pattern.findall(machine.console)[-1]).strip()
+
+def wait_console(machine: Machine, text: str) -> None:
+    machine.wait(lambda: text in machine.console, BOOT, f"the console shows: {text}")
+
+
+def wait_healthy(machine: Machine) -> None:
+    """Wait until no installation is under way on a machine, and `nodebake status` finds no problem."""
+    check = f"test -e {paths.INSTALLED} -a ! -e {paths.PENDING_ARTIFACT} && nodebake status >&2"
+    machine.wait(lambda: machine.run(check), BOOT, "the machine is installed and healthy")
+
+
+def status(machine: Machine) -> dict[str, Any]:
+    """Return the output of `nodebake status --json`. An unhealthy machine causes a LabError."""
+    return dict(json.loads(machine.run("nodebake status --json").stdout))
 
 
 def cut_power_at(machine: Machine, text: str) -> None:
@@ -162,7 +219,7 @@ def wait_settled(lab: Lab, clock: Clock) -> None:
 
 @dataclass
 class Load:
-    """The results of constant writes through a worker's load balancer.
+    """The results of constant writes through a worker's load balancer, or through the virtual IP address.
 
     acknowledged: numbers of the writes that the API server acknowledged
     failed: time (seconds since 1970) and error of the others
@@ -198,8 +255,9 @@ def writing(lab: Lab, name: str, token: str = "") -> Iterator[Load]:
     ):
         machine.run(f"umask 077; cat >/run/writer/{file}", stdin=base64.b64decode(value).decode())
     program = (Path(__file__).parent / "writer.py").read_text()
-    paths = ["/run/writer/ca", *([token] if token else ["/run/writer/crt", "/run/writer/key"])]
-    process = machine.start("python3", "-c", program, "https://127.0.0.1:6443", *paths)
+    url = f"https://{lab.cluster.vip or '127.0.0.1'}:6443"
+    credentials = [token] if token else ["/run/writer/crt", "/run/writer/key"]
+    process = machine.start("python3", "-c", program, url, "/run/writer/ca", *credentials)
     reading = ThreadPoolExecutor(1).submit(process.communicate)  # a full pipe would stop the writer
     try:
         yield load
@@ -223,10 +281,6 @@ def stored_writes(lab: Lab) -> set[int]:
 
 def lease_holder(lab: Lab, lease: str) -> str:
     return str(get(lab, "lease", lease, "-n", "kube-system")["spec"]["holderIdentity"]).split("_")[0]
-
-
-def wait_moved(lab: Lab, lease: str, leader: str) -> None:
-    lab.wait(lambda: lease_holder(lab, lease) not in ("", leader), 60, f"the lease {lease} moves")
 
 
 def members(machine: Machine) -> list[list[str]]:

@@ -1,4 +1,4 @@
-"""Use the add-ons like an application does, in containers. The tests share one cluster, and the last ones change it.
+"""Use the add-ons like an application does, in containers.
 
 Network policies and metrics need a kernel of their own: see test_machines.py and test_policies.py.
 """
@@ -8,10 +8,7 @@ from __future__ import annotations
 import json
 import sys
 import time
-from collections.abc import Iterator
 from pathlib import Path
-
-import pytest
 
 from recipes.lab import host
 from recipes.lab.lab import Lab
@@ -19,10 +16,9 @@ from recipes.model import addons
 from recipes.render.resources import resource
 from tests.lab import checks, workload
 from tests.lab.checks import apply, get, items
-from tests.lab.scenario import BOOT, Baker, power_on, report, switched_on
-from tests.lab.test_apply import copy_tarball, status
-
-pytestmark = pytest.mark.long  # compiling Traefik takes ten minutes
+from tests.lab.operators import Operator
+from tests.lab.scenario import BOOT, Baker, install, report, run_steps, status, switched_on
+from tests.lab.updates import copy_tarball
 
 WORKERS = ("worker-1", "worker-2")
 # Arguments: an address, and for HTTPS a host name and a CA file. Prints the body.
@@ -38,14 +34,20 @@ print(client.getresponse().read().decode())
 """
 
 
-@pytest.fixture(scope="module")
-def lab(bake: Baker) -> Iterator[Lab]:
+def test_the_addons_serve_an_application_and_are_removed(bake: Baker) -> None:
     with switched_on(bake, "addons") as lab:
-        checks.wait_ready(lab, BOOT, None, power_on(lab))
-        checks.wait_installed(lab, BOOT)
+        install(lab)
         apply(lab, *workload.web())
         checks.wait_pods(lab, "app=web", len(WORKERS))
-        yield lab
+        run_steps(
+            Operator(lab, bake.project),
+            list_the_addons,
+            answer_through_an_ingress,
+            answer_through_a_gateway,
+            keep_data_after_its_pod,
+            move_an_address_when_its_node_dies,
+            remove_the_addons_and_keep_the_operators_objects,
+        )
 
 
 def wait_answer(lab: Lab, *arguments: str | Path) -> str:
@@ -67,12 +69,9 @@ def states(lab: Lab, name: str) -> dict[str, str]:
     return {addon["key"]: addon["state"] for addon in status(lab.machine(name))["addons"]}
 
 
-def update(lab: Lab, *names: str) -> None:
-    for machine in map(lab.machine, names):
-        machine.run("nodebake", "apply", copy_tarball(machine, lab.build / f"nodes/{machine.name}.tar"), timeout=BOOT)
-
-
-def test_status_info_and_the_bill_of_materials_list_the_addons(lab: Lab, bake: Baker) -> None:
+def list_the_addons(operator: Operator) -> None:
+    """`nodebake status`, `doit info` and the bill of materials must name the add-ons."""
+    lab = operator.lab
     expected = {
         "metrics": "metrics-server: 1 of 1 pods ready",
         "localStorage": "local-path-provisioner: 1 of 1 pods ready",
@@ -81,40 +80,65 @@ def test_status_info_and_the_bill_of_materials_list_the_addons(lab: Lab, bake: B
     }
     lab.wait(lambda: states(lab, "worker-1").items() >= expected.items(), 180, "the add-ons are ready")
     assert "not running on this machine" in states(lab, "worker-1")["networkPolicy"]
-    info = bake("addons").doit("info", f"cluster={lab.cluster.file}").stdout
+    info = operator.project.doit("info", f"cluster={lab.cluster.file}").stdout
     materials = lab.machine("control-1").run("cat /opt/nodebake/current/payload.cdx.json").stdout
     for addon in addons.ALL:
         assert f"{addon.key} ({addon.component})" in info and addon.component in materials
 
 
-@pytest.mark.parametrize("kind", ["ingress", "gateway"])
-def test_an_application_answers_with_tls(lab: Lab, tmp_path: Path, kind: str) -> None:
-    name = f"{kind}.example.internal"
-    certificate = tmp_path / "crt"
-    key = tmp_path / "key"
+def create_certificate(lab: Lab, secret: str, name: str) -> Path:
+    """Create a Secret with a self-signed certificate for a host name. Return the certificate's file."""
+    certificate = lab.folder / f"{secret}.crt"
+    key = lab.folder / f"{secret}.key"
     subject = ["-subj", f"/CN={name}", "-addext", f"subjectAltName=DNS:{name}"]
     host.run(
         ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", *subject, "-keyout", key, "-out", certificate]
     )
-    lab.kubectl("create", "secret", "tls", kind, f"--cert={certificate}", f"--key={key}")
-    if kind == "ingress":
-        lab.kubectl("create", "ingress", "web", f"--rule={name}/*=web:80,tls={kind}")
-        address = wait_field(lab, "ingress/web")
-    else:
-        api = "gateway.networking.k8s.io/v1"
-        listener = {"name": "tls", "port": 443, "protocol": "HTTPS", "tls": {"certificateRefs": [{"name": kind}]}}
-        route = {
-            "parentRefs": [{"name": "web"}],
-            "hostnames": [name],
-            "rules": [{"backendRefs": [{"name": "web", "port": 80}]}],
-        }
-        gateway = resource(api, "Gateway", "web", spec={"gatewayClassName": "traefik", "listeners": [listener]})
-        apply(lab, gateway, resource(api, "HTTPRoute", "web", spec=route))
-        address = wait_field(lab, "gateway/web", ".status.addresses[0].value")
+    lab.kubectl("create", "secret", "tls", secret, f"--cert={certificate}", f"--key={key}")
+    return certificate
+
+
+def answer_through_an_ingress(operator: Operator) -> None:
+    lab = operator.lab
+    name = "ingress.example.internal"
+    certificate = create_certificate(lab, "ingress", name)
+    lab.kubectl("create", "ingress", "web", f"--rule={name}/*=web:80,tls=ingress")
+    address = wait_field(lab, "ingress/web")
     assert address == "192.168.10.200" and wait_answer(lab, address, name, certificate)
 
 
-def test_an_address_moves_when_its_node_dies(lab: Lab) -> None:
+def answer_through_a_gateway(operator: Operator) -> None:
+    lab = operator.lab
+    name = "gateway.example.internal"
+    certificate = create_certificate(lab, "gateway", name)
+    api = "gateway.networking.k8s.io/v1"
+    listener = {"name": "tls", "port": 443, "protocol": "HTTPS", "tls": {"certificateRefs": [{"name": "gateway"}]}}
+    route = {
+        "parentRefs": [{"name": "web"}],
+        "hostnames": [name],
+        "rules": [{"backendRefs": [{"name": "web", "port": 80}]}],
+    }
+    gateway = resource(api, "Gateway", "web", spec={"gatewayClassName": "traefik", "listeners": [listener]})
+    apply(lab, gateway, resource(api, "HTTPRoute", "web", spec=route))
+    address = wait_field(lab, "gateway/web", ".status.addresses[0].value")
+    assert address == "192.168.10.200" and wait_answer(lab, address, name, certificate)
+
+
+def keep_data_after_its_pod(operator: Operator) -> None:
+    lab = operator.lab
+    apply(lab, *workload.claim(None), workload.pod_with_claim("writer", "echo kept >/data/file"))
+    checks.wait_phase(lab, "writer", "Succeeded", 180)
+    machine = lab.machine(get(lab, "pod", "writer")["spec"]["nodeName"])
+    lab.kubectl("delete", "pod", "writer")
+    apply(lab, workload.pod_with_claim("reader", "busybox cat /data/file"))
+    checks.wait_phase(lab, "reader", "Succeeded")
+    assert lab.kubectl("logs", "reader").stdout == machine.run("cat /srv/volumes/claims/*/file").stdout == "kept\n"
+    lab.kubectl("delete", "pod/reader", "pvc/data")
+    machine.wait(lambda: not machine.run("ls /srv/volumes/claims").stdout, 120, "the volume's folder is deleted")
+
+
+def move_an_address_when_its_node_dies(operator: Operator) -> None:
+    lab = operator.lab
     spec = {"type": "LoadBalancer", "externalTrafficPolicy": "Local", "selector": {"app": "web"}}
     apply(lab, resource("v1", "Service", "outside", spec={**spec, "ports": [{"port": 80, "targetPort": 8080}]}))
     address = wait_field(lab, "service/outside")
@@ -129,23 +153,8 @@ def test_an_address_moves_when_its_node_dies(lab: Lab) -> None:
     checks.check_nothing_was_sent_outside(lab)
 
 
-def test_data_survives_its_pod_and_an_update(lab: Lab, bake: Baker) -> None:
-    apply(lab, *workload.claim(None), workload.pod_with_claim("writer", "echo kept >/data/file"))
-    checks.wait_phase(lab, "writer", "Succeeded", 180)
-    machine = lab.machine(get(lab, "pod", "writer")["spec"]["nodeName"])
-    lab.kubectl("delete", "pod", "writer")
-    lab.cluster.file.write_text(f"{lab.cluster.file.read_text()}networkPolicy: false\n")  # changes the payload
-    bake("addons").doit(f"cluster={lab.cluster.file}", f"node:{machine.name}")
-    update(lab, machine.name)
-    assert "networkPolicy" not in states(lab, machine.name)
-    apply(lab, workload.pod_with_claim("reader", "busybox cat /data/file"))
-    checks.wait_phase(lab, "reader", "Succeeded")
-    assert lab.kubectl("logs", "reader").stdout == machine.run("cat /srv/volumes/claims/*/file").stdout == "kept\n"
-    lab.kubectl("delete", "pod/reader", "pvc/data")
-    machine.wait(lambda: not machine.run("ls /srv/volumes/claims").stdout, 120, "the volume's folder is deleted")
-
-
-def test_removed_addons_disappear_and_the_operators_objects_stay(lab: Lab, bake: Baker) -> None:
+def remove_the_addons_and_keep_the_operators_objects(operator: Operator) -> None:
+    lab = operator.lab
     file = lab.cluster.file
     mine = resource("networking.k8s.io/v1", "IngressClass", "traefik", spec=get(lab, "ingressclass", "traefik")["spec"])
     file.with_name("mine.json").write_text(json.dumps(mine))
@@ -156,9 +165,10 @@ def test_removed_addons_disappear_and_the_operators_objects_stay(lab: Lab, bake:
     file.write_text("\n".join([*lines, *off, "extraObjects: [mine.json]"]))
     kept = ("ingressclass/traefik", "gateway/web", "ingress/web")
     before = [item["metadata"]["uid"] for item in items(lab, *kept)]
-    bake("addons").doit(f"cluster={file}", "node:control-1")
-    update(lab, "control-1")
+    operator.project.doit(f"cluster={file}", "node:control-1")
+    plane = lab.machine("control-1")
+    plane.run("nodebake", "apply", copy_tarball(plane, lab.build / "nodes/control-1.tar"), timeout=BOOT)
     kinds = "apiservices,clusterroles,clusterrolebindings,roles,rolebindings,gatewayclasses,storageclasses,namespaces"
     lab.wait(lambda: not items(lab, kinds, "-A", "-l", "nodebake.local/addon"), 240, "the add-ons are deleted")
     assert [item["metadata"]["uid"] for item in items(lab, *kept)] == before
-    assert states(lab, "control-1") == {} and status(lab.machine("control-1"))["objects"].endswith("is applied")
+    assert states(lab, "control-1") == {} and status(plane)["objects"].endswith("is applied")

@@ -1,39 +1,61 @@
-"""Tests of `nodebake apply` on running machines, one of each role.
+"""Test `nodebake apply` on running machines, one of each role, while things go wrong.
 
-They apply a later artifact, wrong artifacts and the earlier artifact again, and cut the power in between.
+Most defects hit the etcd machine, because its artifact is the quickest to apply.
 """
 
 from __future__ import annotations
 
-import json
 import shutil
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-import pytest
-
+from recipes.agent.protocol import paths
 from recipes.agent.status.first_boot import STEPS
 from recipes.artifacts import payload
-from recipes.clusterfile import validation
+from recipes.lab import host
 from recipes.lab.lab import Lab
 from recipes.lab.machine import Machine
-from tests.conftest import Project, copy_project
-from tests.lab import checks, workload
-from tests.lab.checks import get, items
+from tests.conftest import Project
+from tests.lab import checks
+from tests.lab.checks import get
+from tests.lab.operators import Operator
 from tests.lab.scenario import (
     BOOT,
-    CLUSTERS,
+    MESSAGES,
+    Baker,
+    cut_power_at,
     power_on,
+    run_steps,
     snapshot,
+    status,
+    switched_on,
+    wait_healthy,
     wait_settled,
 )
+from tests.lab.updates import copy_tarball, damaged_copy
 
 CLUSTER = "roles"
 RACK = "example.internal/rack"
+NEW_VIRTUAL_IP = "192.168.10.90"
+DISKS = {"/opt": "16M", "/var/lib/nodebake": "1500M"}  # separate file systems of the etcd machine
+IN_MEMORY = "/run/update"  # like /tmp on Debian 13
+KEY = "/etc/etcd/pki/server.key"
+COPYING = MESSAGES[3]  # first boot has not accepted the artifact yet
+# Run the command in $2..., and kill it as soon as it prints a line with $1.
+KILL_AT = """
+message=$1; shift
+rm -f /run/output; mkfifo /run/output
+setsid "$@" >/run/output 2>&1 &
+while read -r line; do
+    case $line in *"$message"*) kill -KILL -$!; wait; exit 0 ;; esac
+    echo "$line"
+done </run/output
+exit 1
+"""
 UNIT = """\
 [Service]
 ExecStart=/usr/bin/sleep infinity
@@ -47,57 +69,205 @@ WantedBy=multi-user.target
 class BuildResult:
     """The results of one build.
 
-    nodes: the folder with the nodes' tarballs
-    releases: for each role, the name of the payload's folder below /opt/nodebake
-    unit: a systemd unit that only this build contains
-    pods: the maximum number of pods on a node
+    Attributes:
+        nodes: The folder with the nodes' tarballs.
+        releases: For each role, the name of the payload's folder below /opt/nodebake.
+        unit: A systemd unit that only this build contains.
     """
 
     nodes: Path
     releases: dict[str, str]
     unit: str
-    generation: int
-    pods: int
 
 
-def build_cluster(project: Project, unit: str, generation: int, pods: int) -> BuildResult:
-    build = project.root / "build" / CLUSTER
-    overlay = project.root / "overlays/common/etc/systemd/system" / unit
+@dataclass(frozen=True)
+class Subject:
+    """A running cluster, the build that has installed it, and a later build."""
+
+    lab: Lab
+    project: Project
+    earlier: BuildResult
+    later: BuildResult
+
+    @property
+    def etcd(self) -> Machine:
+        return self.lab.machine("etcd-1")
+
+    def offer(self) -> str:
+        """Copy the later artifact into the memory of the etcd machine, and return its folder."""
+        return copy_tarball(self.etcd, self.later.nodes / "etcd-1.tar", IN_MEMORY)
+
+    def assert_etcd_has(self, result: BuildResult) -> None:
+        wait_healthy(self.etcd)
+        assert self.etcd.run("readlink /opt/nodebake/current").stdout.strip() == result.releases["etcd"]
+
+
+def test_a_later_artifact_is_applied_to_running_machines(bake: Baker) -> None:
+    bake.write(CLUSTER)
+    earlier = build_cluster(bake, "earlier")
+    with switched_on(bake, CLUSTER) as lab:
+        install_with_power_cuts(lab)
+        change_the_cluster(lab, bake.project)
+        run_steps(
+            Subject(lab, bake.project, earlier, build_cluster(bake, "later")),
+            refuse_wrong_artifacts,
+            refuse_on_full_disks,
+            kill_before_and_after_the_artifact_is_accepted,
+            roll_back_and_keep_the_newest_key,
+            stop_the_unit_that_applies,
+            apply_twice_at_once,
+            apply_on_the_other_roles,
+            repair_a_machine_that_does_not_start,
+        )
+
+
+def build_cluster(bake: Baker, name: str) -> BuildResult:
+    """Bake the cluster with an additional unit, and keep its tarballs."""
+    build = bake.project.root / "build" / CLUSTER
+    overlay = bake.project.root / f"overlays/common/etc/systemd/system/lab-{name}.service"
     overlay.write_text(UNIT)
-    project.doit(f"cluster=recipes/clusters/{CLUSTER}.yaml")
+    bake.run(CLUSTER)
     overlay.unlink()
-    nodes = project.root / f"nodes-{generation}"
-    shutil.copytree(build / "nodes", nodes)
+    nodes = shutil.copytree(build / "nodes", build.with_name(f"nodes-{name}"))
     images = (build / "payloads").glob("*.img")
     releases = {image.stem.removesuffix("-amd64"): payload.read_record(image, "release")[0] for image in images}
-    return BuildResult(nodes, releases, unit, generation, pods)
+    return BuildResult(nodes, releases, overlay.name)
 
 
-@pytest.fixture
-def project(tmp_path: Path) -> Project:
-    """A project with two cluster files that have not been built yet."""
-    copy = copy_project(tmp_path)
-    workload.archive(copy.clusters / "busybox.tar")
-    for name in (CLUSTER, "single"):
-        shutil.copy(CLUSTERS / f"{name}.yaml", copy.clusters)
-        copy.remember(name)
-    return copy
+def install_with_power_cuts(lab: Lab) -> None:
+    """Cut the power of each machine three times during its first boot. The etcd machine has separate disks."""
+
+    def cut_power(machine: Machine) -> None:
+        for message in (COPYING, STEPS["place"], STEPS["units"]):
+            cut_power_at(machine, message)
+
+    for number, (folder, size) in enumerate(DISKS.items()):
+        disk = lab.folder / f"disk-{number}"
+        host.run(["mkfs.ext4", "-q", "-m0", disk, size])
+        lab.namespaces.run(["mount", "-o", "loop,X-mount.mkdir", disk, f"{lab.folder}/etcd-1/disk{folder}"])
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(cut_power, lab.machines.values()))
+    wait_settled(lab, power_on(lab))
+    devices = lab.machine("etcd-1").run("stat", "--format=%d", "/etc", *DISKS).stdout.split()
+    assert len(set(devices)) == len(DISKS) + 1
 
 
-def change(project: Project) -> None:
-    """Change a node label and a kubelet setting, and add a program, which changes the payload of each role."""
-    file = project.clusters / f"{CLUSTER}.yaml"
+def change_the_cluster(lab: Lab, project: Project) -> None:
+    """Change the API's address, a node label, a kubelet setting, the keys of etcd, and the payload of each role."""
+    file = lab.cluster.file
+    project.doit("rekey", "etcd-1", f"cluster={file}")
     text = file.read_text().replace("storage: nvme\n", f"storage: nvme\n    labels: {{{RACK}: r07}}\n")
+    text = text.replace(f"virtualIP: {lab.cluster.vip}\n", f"virtualIP: {NEW_VIRTUAL_IP}\n")
     file.write_text(f"{text}maxPods: 90\n")
     packages = project.root / "overlays/packages.yaml"
     packages.write_text(packages.read_text().replace("common:\n", "common:\n  tree: [usr/bin/tree]\n"))
 
 
-def copy_tarball(machine: Machine, tarball: Path) -> str:
-    """Copy a tarball to the machine as node.tar, and return its folder there."""
-    machine.run("mkdir -p /root/later")
-    shutil.copyfile(tarball, f"/proc/{machine.pid}/root/root/later/node.tar")
-    return "/root/later"
+def refuse_wrong_artifacts(subject: Subject) -> None:
+    worker = subject.lab.machine("worker-1")
+    nodes = subject.later.nodes
+    assert_refused(worker, nodes / "control-1.tar", 80, "no network card has the MAC address")
+    assert_refused(worker, damaged_copy(nodes / "worker-1.tar", nodes), 65, "is damaged")
+
+
+def refuse_on_full_disks(subject: Subject) -> None:
+    machine = subject.etcd
+    key = machine.read(KEY)
+    for folder in DISKS:
+        machine.run(f"fallocate -l 2G {folder}/filler; cat /dev/zero >>{folder}/filler; sync -f {folder}", check=False)
+        refused = machine.run("nodebake", "apply", subject.offer(), check=False)
+        machine.run(f"rm {folder}/filler; sync -f {folder}")
+        assert refused.returncode in (73, 88) and "df -h" in refused.stderr, (folder, refused.stderr)
+        subject.assert_etcd_has(subject.earlier)
+        assert machine.read(KEY) == key
+
+
+def kill_before_and_after_the_artifact_is_accepted(subject: Subject) -> None:
+    """The first kill changes nothing. After the second kill, a power cut takes the tarball, but the update finishes."""
+    machine = subject.etcd
+    old_key = machine.read(KEY)
+    first_boot = ("sh", "/var/lib/nodebake/first-boot", "install", "--media")
+    machine.run("sh", "-c", KILL_AT, "kill", COPYING, *first_boot, subject.offer(), timeout=BOOT)
+    subject.assert_etcd_has(subject.earlier)
+    machine.run("sh", "-c", KILL_AT, "kill", STEPS["system"], *first_boot, subject.offer(), timeout=BOOT)
+    machine.crash()
+    machine.power_on()
+    subject.assert_etcd_has(subject.later)
+    assert machine.read(KEY) != old_key
+
+
+def roll_back_and_keep_the_newest_key(subject: Subject) -> None:
+    key = subject.etcd.read(KEY)
+    Operator(subject.lab, subject.project).follow("return-to-the-previous-payload", "etcd-1")
+    subject.assert_etcd_has(subject.earlier)
+    assert subject.etcd.read(KEY) == key
+
+
+def stop_the_unit_that_applies(subject: Subject) -> None:
+    """The command must not report success, and the machine must finish the update by itself."""
+    machine = subject.etcd
+    command = machine.start("nodebake", "apply", subject.offer())
+    machine.wait(lambda: machine.run("test", "-e", paths.PENDING_ARTIFACT), 60, "the update has begun")
+    machine.run("systemctl stop nodebake-apply")
+    assert "interrupted" in command.communicate(timeout=60)[0] and command.returncode != 0
+    subject.assert_etcd_has(subject.later)
+
+
+def apply_twice_at_once(subject: Subject) -> None:
+    machine = subject.etcd
+    machine.run("nodebake rollback", timeout=BOOT)
+    command = ("nodebake", "apply", subject.offer())
+    with ThreadPoolExecutor() as pool:
+        results = list(pool.map(lambda _: machine.run(*command, check=False, timeout=BOOT), range(2)))
+    applied, refused = sorted(results, key=lambda result: result.returncode)
+    assert applied.returncode == 0, results
+    assert refused.returncode == 1 and "another apply or rollback is running" in refused.stderr, results
+    subject.assert_etcd_has(subject.later)
+
+
+def apply_on_the_other_roles(subject: Subject) -> None:
+    """The kubelet must follow the API to its new address, and keep its certificate and its containers."""
+    lab = subject.lab
+    later = subject.later
+    balancer, plane, worker = map(lab.machine, ("balancer-1", "control-1", "worker-1"))
+    wait_healthy(plane)  # etcd was off
+    generation = status(plane)["machine"]["generation"]
+    containers = checks.web_containers(lab)
+    read_certificate = "readlink /var/lib/kubelet/pki/kubelet-client-current.pem"
+    certificate = worker.run(read_certificate).stdout
+
+    with half_applied(balancer, later):
+        balancer.crash()
+    apply(plane, later)
+    with half_applied(worker, later):
+        worker.run("systemctl kill --kill-whom=main --signal=SIGKILL nodebake-apply.service")
+
+    for machine in lab.machines.values():
+        assert_installed(machine, later, subject.earlier)
+        assert machine.run("/opt/nodebake/current/bin/tree --version").stdout
+    assert status(plane)["machine"]["generation"] > generation
+    for machine in (plane, worker):
+        checks.wait_max_pods(lab, machine.name, 90)
+    lab.wait(lambda: get(lab, "node", worker.name)["metadata"]["labels"].get(RACK) == "r07", 60, "the label is set")
+    assert f"server: https://{NEW_VIRTUAL_IP}:6443" in worker.run("cat /var/lib/kubelet/kubeconfig").stdout
+    assert worker.run(read_certificate).stdout == certificate
+    assert checks.web_containers(lab) == containers, "applying an artifact must not restart containers"
+    checks.check_cluster(lab)
+
+
+def repair_a_machine_that_does_not_start(subject: Subject) -> None:
+    """Damage a key and the payload. The installed artifact must repair both."""
+    machine = subject.etcd
+    key = machine.read(KEY)
+    for file in (KEY, f"{paths.PAYLOAD_IMAGES}/$(readlink /opt/nodebake/current).img"):
+        machine.run(f"dd if=/dev/zero of={file} bs=100 count=1 conv=notrunc,fsync")
+    machine.crash()
+    machine.power_on()
+    machine.wait(lambda: machine.run("systemctl is-active ssh"), 60, "the machine has booted")
+    assert machine.run("nodebake status", check=False).returncode == 1
+    machine.run("nodebake", "apply", subject.offer(), timeout=BOOT)
+    subject.assert_etcd_has(subject.later)
+    assert machine.read(KEY) == key
 
 
 def apply(machine: Machine, result: BuildResult) -> None:
@@ -123,12 +293,6 @@ def half_applied(machine: Machine, result: BuildResult) -> Iterator[None]:
     checks.wait_machine_installed(machine, BOOT)
 
 
-def status(machine: Machine) -> dict[str, Any]:
-    # run() raises LabError if the machine is not healthy.
-    output: dict[str, Any] = json.loads(machine.run("nodebake status --json").stdout)
-    return output
-
-
 def running(machine_status: dict[str, Any]) -> dict[str, str]:
     """Return the start time of each running service."""
     services = (unit for unit in machine_status["units"] if unit["name"].endswith(".service"))
@@ -137,6 +301,7 @@ def running(machine_status: dict[str, Any]) -> dict[str, str]:
 
 def assert_installed(machine: Machine, result: BuildResult, other: BuildResult) -> None:
     """Assert that files, units, running programs and `nodebake status` match this build and not the other."""
+    wait_healthy(machine)
     release = result.releases[machine.node.role]
     assert release != other.releases[machine.node.role]
     assert machine.run("readlink /opt/nodebake/current").stdout.strip() == release
@@ -145,8 +310,6 @@ def assert_installed(machine: Machine, result: BuildResult, other: BuildResult) 
     assert [(step["name"], step["state"]) for step in machine_status["first_boot"]["steps"]] == [
         (name, "done") for name in STEPS
     ]
-    if machine.node.role == "control-plane":
-        assert machine_status["machine"]["generation"] == result.generation
     assert result.unit in running(machine_status)
     for name in running(machine_status):
         pid = machine.run("systemctl", "show", "--property=MainPID", "--value", name).stdout.strip()
@@ -156,118 +319,18 @@ def assert_installed(machine: Machine, result: BuildResult, other: BuildResult) 
     assert machine.run("systemctl --failed --no-legend --plain").stdout == ""
 
 
-def wait_max_pods(lab: Lab, name: str, pods: int) -> None:
-    lab.wait(
-        lambda: int(get(lab, "node", name)["status"]["capacity"]["pods"]) == pods, 60, f"{name} accepts {pods} pods"
-    )
-
-
-def assert_refused(machine: Machine, tarball: Path | None, code: int, message: str) -> None:
+def assert_refused(machine: Machine, tarball: Path, code: int, message: str) -> None:
     """Assert that `nodebake apply` refuses a tarball and changes nothing.
 
-    tarball: None to try a folder without a tarball
     code: the expected exit code
     message: a part of the expected error message
     """
     before = snapshot(machine)
     units = running(status(machine))
-    folder = copy_tarball(machine, tarball) if tarball else "/root"
+    folder = copy_tarball(machine, tarball)
     output = machine.run("nodebake", "apply", folder, check=False, timeout=120)
     assert (output.returncode, message in output.stderr) == (code, True), output.stdout + output.stderr
     assert snapshot(machine) == before
     machine_status = status(machine)
     assert machine_status["healthy"] and running(machine_status) == units
     assert all(step["state"] == "done" for step in machine_status["first_boot"]["steps"])
-
-
-def damaged_copy(tarball: Path, folder: Path) -> Path:
-    damaged = folder / "damaged.tar"
-    shutil.copyfile(tarball, damaged)
-    with damaged.open("r+b") as file:
-        file.seek(1_000_000)
-        byte = file.read(1)[0]
-        file.seek(1_000_000)
-        file.write(bytes([byte ^ 1]))
-    return damaged
-
-
-@pytest.mark.long
-def test_a_later_artifact_is_applied_to_running_machines(project: Project, tmp_path: Path) -> None:
-    earlier = build_cluster(project, "lab-earlier.service", 1, 100)
-    cluster = validation.load(project.clusters / f"{CLUSTER}.yaml", now=datetime.now(UTC))
-    with Lab(project.root / "build" / CLUSTER, cluster) as lab:
-        etcd, balancer, plane, worker = (
-            lab.machine(name) for name in ("etcd-1", "balancer-1", "control-1", "worker-1")
-        )
-        wait_settled(lab, power_on(lab))
-        change(project)
-        later = build_cluster(project, "lab-later.service", 2, 90)
-        project.doit("cluster=recipes/clusters/single.yaml")
-        other_cluster = project.root / "build/single/nodes/only.tar"
-
-        assert_refused(worker, later.nodes / "control-1.tar", 80, "no network card has the MAC address")
-        assert_refused(worker, other_cluster, 67, "signed with the key of another cluster")
-        assert_refused(worker, damaged_copy(later.nodes / "worker-1.tar", tmp_path), 65, "is damaged")
-        assert_refused(worker, None, 66, "cannot read /root/node.tar")
-
-        containers = checks.containers(lab)
-        apply(etcd, later)
-        with half_applied(balancer, later):
-            balancer.crash()
-        apply(plane, later)
-        with half_applied(worker, later):
-            worker.run("systemctl kill --kill-whom=main --signal=SIGKILL nodebake-apply.service")
-        for machine in lab.machines.values():
-            assert_installed(machine, later, earlier)
-            assert machine.run("/opt/nodebake/current/bin/tree --version").stdout
-        for name in (plane.name, worker.name):
-            wait_max_pods(lab, name, later.pods)
-        assert get(lab, "node", worker.name)["metadata"]["labels"][RACK] == "r07"
-        assert checks.containers(lab) == containers, "applying an artifact must not restart containers"
-        checks.check_cluster(lab)
-
-        # Apply the earlier artifact again. It restores the machine's files, but not the objects in the cluster.
-        pods = pods_of(lab, worker.name)
-        containers = {container for container in checks.containers(lab) if container[0] in pods}
-        with half_applied(plane, earlier):
-            plane.crash()
-        apply(worker, earlier)
-        for machine in (plane, worker):
-            assert_installed(machine, earlier, later)
-            wait_max_pods(lab, machine.name, earlier.pods)
-        assert containers <= checks.containers(lab), "applying an artifact must not restart containers"
-        plane.wait(
-            lambda: "this machine's artifact has generation 1" in plane.journal,
-            60,
-            "the controller reports that it applies no objects",
-        )
-        assert get(lab, "cm", "nodebake-inventory", "-n", "kube-system")["data"]["generation"] == "2"
-        assert get(lab, "node", worker.name)["metadata"]["labels"][RACK] == "r07"
-        checks.check_cluster(lab)
-
-
-def pods_of(lab: Lab, node: str) -> set[str]:
-    return {pod["metadata"]["name"] for pod in items(lab, "pods", "-A") if pod["spec"].get("nodeName") == node}
-
-
-@pytest.mark.long
-def test_nodes_follow_the_api_to_another_address(project: Project) -> None:
-    """The API's address changes. The kubelet's kubeconfig must get the new address, but its certificate must remain."""
-    build_cluster(project, "lab-earlier.service", 1, 100)
-    file = project.clusters / f"{CLUSTER}.yaml"
-    cluster = validation.load(file, now=datetime.now(UTC))
-    with Lab(project.root / "build" / CLUSTER, cluster) as lab:
-        wait_settled(lab, power_on(lab, *(node.name for node in cluster.nodes)))
-        worker = lab.machine("worker-1")
-        certificate = worker.run("readlink /var/lib/kubelet/pki/kubelet-client-current.pem").stdout
-        new_address = f"{cluster.vip}0"
-        file.write_text(
-            file.read_text().replace(f"virtualIP: {cluster.vip}\n", f"virtualIP: {new_address}\nmaxPods: 90\n")
-        )
-        later = build_cluster(project, "lab-later.service", 2, 90)
-        for name in ("balancer-1", "control-1", "worker-1"):
-            apply(lab.machine(name), later)
-        wait_max_pods(lab, "worker-1", later.pods)
-        assert f"server: https://{new_address}:6443" in worker.run("cat /var/lib/kubelet/kubeconfig").stdout
-        assert worker.run("readlink /var/lib/kubelet/pki/kubelet-client-current.pem").stdout == certificate
-        checks.check_cluster(lab)

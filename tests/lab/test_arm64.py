@@ -17,8 +17,9 @@ from tests.lab.checks import Clock, get, items, wait_machine_installed, wait_rea
 from tests.lab.scenario import BOOT, Baker, report_times
 from tests.lab.virtual import VirtualMachine
 
+pytestmark = pytest.mark.vm
 
-@pytest.mark.long
+
 def test_a_worker_on_arm64_joins_a_control_plane_on_amd64(bake: Baker) -> None:
     project = bake("arm")
     file = project.clusters / "arm.yaml"

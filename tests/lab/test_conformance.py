@@ -8,21 +8,21 @@ from pathlib import Path
 import pytest
 
 from recipes.lab.container import Container
-from tests.conftest import Project
 from tests.lab import checks, workload
 from tests.lab.scenario import BOOT, Baker, power_on, report, switched_on
 from tests.lab.virtual import VirtualMachine
 from tests.support import upstream
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.vm, pytest.mark.cores(4)]
+
 
 SOURCES = Path(__file__).with_name("conformance")
 IMAGE = "registry.k8s.io/e2e-test-images/agnhost:2.66.1"  # test/utils/image/manifest.go, Kubernetes 1.37
 
 
-def test_upstreams_cases_pass(lab_project: Project, bake: Baker, tmp_path: Path) -> None:
+def test_upstreams_cases_pass(bake: Baker, tmp_path: Path) -> None:
     suite, agnhost = (upstream.kubernetes_program(SOURCES / f"{name}.go") for name in ("netpol", "agnhost"))
-    workload.write_image(lab_project.clusters / "agnhost.tar", IMAGE, {"agnhost": agnhost})
+    workload.write_image(bake.project.clusters / "agnhost.tar", IMAGE, {"agnhost": agnhost})
     with switched_on(bake, "conformance", VirtualMachine, {"control-1": Container}) as lab:
         checks.wait_ready(lab, BOOT, None, power_on(lab))
         checks.wait_installed(lab, 120)

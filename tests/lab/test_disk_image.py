@@ -10,10 +10,10 @@ import pytest
 from recipes.lab.container import Container
 from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, power_on, switched_on, wait_settled
-from tests.lab.test_machines import virtual
-from tests.lab.virtual import VirtualMachine
+from tests.lab.virtual import VirtualMachine, virtual
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.vm
+
 SIZE = 12 << 30  # size of the machine's disk in bytes
 
 

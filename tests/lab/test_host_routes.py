@@ -23,7 +23,7 @@ import sys
 from pathlib import Path
 from recipes.lab import host_routes
 from recipes.lab.lab import Lab
-from tests.lab.test_lab import two_machines
+from tests.support.samples import two_machines
 
 host_routes.check(two_machines())
 with Lab(Path(sys.argv[1]), two_machines()) as lab:

@@ -22,13 +22,9 @@ from recipes.lab.machine import Machine, WentOff, wait
 from recipes.lab.packet_filter import Stray
 from recipes.model.cluster import Cluster, Node
 from tests.support import samples
+from tests.support.samples import two_machines
 
 ROOT = Path(__file__).parents[2]
-
-
-def two_machines() -> Cluster:
-    worker = samples.node("worker-1", "worker", 21, serial="CZ1900AA01")
-    return samples.ha(name="two", nodes=(samples.node("control-1", "control-plane", 11, runs_etcd=True), worker))
 
 
 def write_seeds(cluster: Cluster, folder: Path) -> Path:
@@ -311,7 +307,7 @@ _OTHER = """
 import sys, time
 from pathlib import Path
 from recipes.lab.lab import Lab
-from tests.lab.test_lab import two_machines
+from tests.support.samples import two_machines
 
 with Lab(Path(sys.argv[1]), two_machines()) as lab:
     machine = lab.machine("control-1")

@@ -9,10 +9,9 @@ import pytest
 
 from recipes.agent.status.first_boot import STEPS
 from tests.lab.scenario import BOOT, MESSAGES, Baker, cut_power_at, power_on, switched_on, wait_settled
-from tests.lab.test_machines import virtual
-from tests.lab.virtual import SlowVirtualMachine, VirtualMachine
+from tests.lab.virtual import SlowVirtualMachine, VirtualMachine, virtual
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.vm
 
 
 def test_power_is_cut_at_each_step(bake: Baker) -> None:

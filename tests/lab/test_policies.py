@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -11,10 +10,11 @@ from recipes.lab.container import Container
 from recipes.render.resources import resource
 from tests.lab import checks, workload
 from tests.lab.policies import Pods, policy, start_pods
-from tests.lab.scenario import BOOT, Baker, power_on, report, switched_on
+from tests.lab.scenario import BOOT, Baker, power_on, report, run_steps, switched_on
 from tests.lab.virtual import VirtualMachine
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.vm
+
 
 POD_B = {"podSelector": {"matchLabels": {"pod": "b"}}}
 IN_Y = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "y"}}}
@@ -66,26 +66,35 @@ result = statistics.median(times) * 1000
 """
 
 
-@pytest.fixture(scope="module")
-def pods(bake: Baker) -> Iterator[Pods]:
+def test_policies_are_enforced_and_pods_are_scaled(bake: Baker) -> None:
     with switched_on(bake, "worker", VirtualMachine, {"control-1": Container}) as lab:
         checks.wait_ready(lab, BOOT, None, power_on(lab))
         checks.wait_installed(lab, 120)
-        yield start_pods(lab, lab.machine("worker-1"))
+        run_steps(
+            start_pods(lab, lab.machine("worker-1")),
+            check_that_a_policy_blocks_exactly_what_it_does_not_allow,
+            check_that_an_address_block_has_its_exception,
+            check_that_ipv6_and_truncated_packets_do_not_defeat_the_enforcer,
+            check_that_the_usual_rule_for_port_53_allows_dns,
+            check_that_connections_and_dns_survive_a_restart_and_nothing_opens,
+            check_that_the_rules_for_a_reboot_block_all_pods_until_the_enforcer_runs,
+            check_that_the_token_is_renewed_and_cannot_be_made_to_last,
+            check_that_connections_work_with_a_thousand_policies,
+            check_that_an_autoscaler_adds_a_pod,
+        )
 
 
-@pytest.mark.parametrize("case", CASES)
-def test_a_policy_blocks_exactly_what_it_does_not_allow(pods: Pods, case: str) -> None:
-    spec, blocked = CASES[case]
-    pods.enforce(spec, *blocked)
+def check_that_a_policy_blocks_exactly_what_it_does_not_allow(pods: Pods) -> None:
+    for spec, blocked in CASES.values():
+        pods.enforce(spec, *blocked)
 
 
-def test_an_address_block_with_an_exception(pods: Pods) -> None:
+def check_that_an_address_block_has_its_exception(pods: Pods) -> None:
     block = {"cidr": str(pods.lab.cluster.pod_subnet), "except": [f"{pods.places['x/b'][0]}/32"]}
     pods.enforce({"egress": [{"to": [{"ipBlock": block}]}]}, "x/a x/b")
 
 
-def test_ipv6_and_truncated_packets_do_not_defeat_the_enforcer(pods: Pods) -> None:
+def check_that_ipv6_and_truncated_packets_do_not_defeat_the_enforcer(pods: Pods) -> None:
     pods.enforce({"ingress": []}, "x/b x/a", "y/b x/a")
     process = "systemctl show --property=MainPID network-policies"
     before = pods.machine.run(process).stdout
@@ -93,33 +102,33 @@ def test_ipv6_and_truncated_packets_do_not_defeat_the_enforcer(pods: Pods) -> No
     assert pods.machine.run(process).stdout == before
 
 
-def test_the_usual_rule_for_port_53_allows_dns(pods: Pods) -> None:
+def check_that_the_usual_rule_for_port_53_allows_dns(pods: Pods) -> None:
     pods.enforce({"egress": []}, "x/a x/b", "x/a y/b")
     assert not pods.run("result = resolves('x/a')")
     pods.enforce({"egress": [DNS, {"to": [POD_B]}]}, "x/a y/b")
     assert pods.run("result = sum(ThreadPoolExecutor(20).map(resolves, ['x/a'] * 500))") == 500
 
 
-def test_connections_and_dns_survive_a_restart_and_nothing_opens(pods: Pods) -> None:
+def check_that_connections_and_dns_survive_a_restart_and_nothing_opens(pods: Pods) -> None:
     pods.enforce({"egress": [DNS, {"to": [POD_B]}]}, "x/a y/b")
     assert pods.run(RESTART) == [["existing", "DNS", "no policy"], ["existing", "DNS", "no policy", "allowed"]]
 
 
-def test_the_rules_for_a_reboot_block_all_pods_until_the_enforcer_runs(pods: Pods) -> None:
+def check_that_the_rules_for_a_reboot_block_all_pods_until_the_enforcer_runs(pods: Pods) -> None:
     pods.machine.run("systemctl stop network-policies && /opt/nodebake/current/bin/nft -f /etc/nodebake/hold-pods.nft")
     assert len(pods.blocked()) == 12  # all but those of a pod to itself
     pods.machine.run("systemctl start network-policies")
     pods.enforce({"ingress": [{}]})
 
 
-def test_the_token_is_renewed_and_cannot_be_made_to_last(pods: Pods) -> None:
+def check_that_the_token_is_renewed_and_cannot_be_made_to_last(pods: Pods) -> None:
     digest = "sha256sum /run/secrets/kubernetes.io/serviceaccount/token"
     assert pods.machine.run(digest).stdout != pods.machine.run(f"systemctl start policy-token && {digest}").stdout
     request = ("--as=nodebake:network-policies", "-n=nodebake-policies", "create", "token", "network-policies")
     assert "one hour at most" in pods.lab.kubectl(*request, "--duration=2h", check=False).stderr
 
 
-def test_connections_work_with_a_thousand_policies(pods: Pods) -> None:
+def check_that_connections_work_with_a_thousand_policies(pods: Pods) -> None:
     """All policies select the same pod, and only one allows the connection. That is the most expensive case."""
     lab = pods.lab
     lab.kubectl("delete", "networkpolicies", "-n=x", "--all")
@@ -134,7 +143,7 @@ def test_connections_work_with_a_thousand_policies(pods: Pods) -> None:
     report("a new connection: " + ", ".join(f"{ms:.2f} ms with {count} policies" for count, ms in milliseconds.items()))
 
 
-def test_an_autoscaler_adds_a_pod(pods: Pods) -> None:
+def check_that_an_autoscaler_adds_a_pod(pods: Pods) -> None:
     lab = pods.lab
     labels = {"app": "busy"}
     spec = workload.pod("while :; do :; done")

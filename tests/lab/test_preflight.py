@@ -14,8 +14,9 @@ import pytest
 from recipes.agent.status.first_boot import STEPS
 from recipes.lab.machine import Machine
 from tests.lab.scenario import Baker, switched_on
-from tests.lab.test_machines import virtual
-from tests.lab.virtual import VirtualMachine
+from tests.lab.virtual import VirtualMachine, virtual
+
+pytestmark = pytest.mark.vm
 
 FIRST_BOOT = "sh /var/lib/nodebake/first-boot install"
 STOP = "systemctl stop nodebake-first-boot.service"  # otherwise it would retry during the tests
@@ -55,7 +56,6 @@ def begin(machine: VirtualMachine) -> None:
     machine.wait_booted()
 
 
-@pytest.mark.long
 def test_missing_requirements_are_reported_before_the_machine_is_changed(bake: Baker) -> None:
     with switched_on(bake, "single", VirtualMachine) as lab:
         machine = virtual(lab, "only")

@@ -1,30 +1,29 @@
-"""Follow the runbook through the life of one small cluster. The tests depend on their order."""
+"""Follow the pages of the runbook on small clusters. Several pages share one update, which takes a minute."""
 
 from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
-
-import pytest
 
 from recipes.agent.etcd import backups
 from recipes.agent.protocol import paths
 from recipes.clusterfile import validation
 from recipes.lab.lab import Lab
-from tests.conftest import copy_project
+from recipes.lab.machine import Machine
 from tests.lab import checks, updates
-from tests.lab.checks import get
-from tests.lab.operators import Operator
-from tests.lab.scenario import BOOT, members, power_on
-from tests.lab.test_apply import wait_max_pods
-from tests.lab.test_rekey import serials, tokens
-
-pytestmark = pytest.mark.long
+from tests.lab.checks import get, items
+from tests.lab.operators import Operator, Procedure
+from tests.lab.scenario import BOOT, Baker, install, members, power_on, run_steps
 
 HEAD = "name: life\nmachineNetwork: {subnet: 192.168.10.0/24}\nmetrics: false\nlocalStorage: false\n"
 NUMBERS = {"control-1": 11, "control-2": 12, "control-3": 13, "worker-1": 21, "worker-2": 22}
+
+
+FILES = ("/etc/kubernetes/pki/kube-apiserver.crt", "/etc/etcd/pki/server.crt", "/etc/etcd/pki/peer.crt")
+PORTS = (6443, 2379, 2380)
 
 
 def write_cluster(file: Path, *names: str, settings: str = "") -> None:
@@ -33,11 +32,13 @@ def write_cluster(file: Path, *names: str, settings: str = "") -> None:
     file.write_text(f"{HEAD}{settings}\nnodes:\n{''.join(nodes)}")
 
 
-@pytest.fixture(scope="module")
-def operator(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Operator]:
-    project = copy_project(tmp_path_factory.mktemp("life"))
+@contextmanager
+def first_control_plane(bake: Baker) -> Iterator[Operator]:
+    """Install control-1 of a cluster that also has worker-1. The lab has room for all machines of NUMBERS."""
+    project = bake.project
     project.remember("life")
-    write_cluster(file := project.clusters / "life.yaml", *NUMBERS)
+    file = project.clusters / "life.yaml"
+    write_cluster(file, *NUMBERS)
     with Lab(project.root / "build/life", validation.load(file, now=datetime.now(UTC))) as lab:
         write_cluster(file, "control-1", "worker-1")
         operator = Operator(lab, project)
@@ -45,15 +46,172 @@ def operator(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Operator]:
         yield operator
 
 
-@pytest.fixture
-def lab(operator: Operator) -> Lab:
-    return operator.lab
+def test_the_procedures_for_keys_and_workers(bake: Baker) -> None:
+    with first_control_plane(bake) as operator:
+        run_steps(
+            operator,
+            renew_keys_and_install_two_workers,
+            refuse_bundles_that_do_not_fit,
+            let_the_timer_make_a_backup,
+            make_room_in_etcd,
+            copy_the_ca_of_the_kubelets,
+            replace_a_worker,
+            deny_one_worker_and_bring_back_the_other,
+            restore_the_secret_store,
+        )
 
 
-def install(lab: Lab, *names: str) -> None:
-    checks.wait_ready(lab, BOOT, set(names), power_on(lab, *names))
-    for name in names:
-        checks.wait_machine_installed(lab.machine(name), BOOT)
+def renew_keys_and_install_two_workers(operator: Operator) -> None:
+    lab = operator.lab
+    plane = lab.machine("control-1")
+    old_token = lab.wait(lambda: tokens(lab).get("worker-1"), 60, "worker-1 has a token")
+    old_serials = serials(plane)
+    stolen = shutil.copyfile(lab.admin_conf, lab.folder / "stolen.conf")
+
+    def add_worker() -> None:
+        write_cluster(lab.cluster.file, "control-1", "worker-1", "worker-2")
+
+    operator.follow_together(
+        Procedure(
+            "install-a-machine-after-its-installby", {"NAME": "worker-1"}, {3: lambda: power_on(lab, "worker-1")}
+        ),
+        Procedure("renew-certificates", {"NAME": "control-1"}),
+        Procedure("revoke-a-kubeconfig", {"NAME": "admin"}),
+        Procedure("add-a-worker", {"NAME": "worker-2"}, {1: add_worker, 3: lambda: power_on(lab, "worker-2")}),
+    )
+
+    checks.wait_installed(lab, BOOT)
+    checks.wait_ready(lab, BOOT, set(lab.machines))
+    assert old_token not in tokens(lab).values()
+    assert set(old_serials).isdisjoint(serials(plane))
+    assert "Forbidden" in lab.kubectl("get", "nodes", f"--kubeconfig={stolen}", check=False).stderr
+    # A CustomResourceDefinition that an API server accepts just before it stops is unusable for five minutes.
+    times = "systemctl show --value -p InactiveExitTimestampMonotonic kube-apiserver nodebake-controller"
+    api_server, controller = map(int, plane.run(times).stdout.split())
+    assert api_server < controller, "the controller must wait for the restart of the API server"
+
+
+def refuse_bundles_that_do_not_fit(operator: Operator) -> None:
+    """A machine claims to have another artifact, with another version or architecture."""
+    lab = operator.lab
+    for name, file, edit, reason in (
+        ("control-1", "versions", r'"kubernetes": "[^"]*/"kubernetes": "v1.30.0', "minor version"),
+        ("control-1", "versions", r'"etcd": "[^"]*/"etcd": "v3.3.0', "minor version"),
+        ("worker-1", "node", "amd64/arm64", "is a worker on arm64"),
+    ):
+        machine = lab.machine(name)
+        files = (f"/etc/nodebake/{file}.json", paths.INSTALLED)
+        machine.run("sed", "-i.true", f"s/{edit}/; s/^[0-9a-f]*$/other/", *files)
+        updates.assert_refused(lab.machine("control-1"), "/root/update.iso --yes", reason)
+        for path in files:
+            machine.run("mv", f"{path}.true", path)
+
+
+def let_the_timer_make_a_backup(operator: Operator) -> None:
+    """The timer must start a backup when the last one is six hours old."""
+    plane = operator.lab.machine("control-1")
+    listing = f"ls {paths.ETCD_BACKUPS}"
+    before = plane.run(listing).stdout
+    folder = f"/run/systemd/system/{backups.TIMER}.d"
+    plane.run(f"mkdir -p {folder} && cat >{folder}/now.conf", stdin="[Timer]\nRandomizedDelaySec=0\n")
+    plane.run(f"systemctl daemon-reload && systemctl stop {backups.TIMER}")
+    plane.run(f"touch -d -6hours /var/lib/systemd/timers/stamp-{backups.TIMER} && systemctl start {backups.TIMER}")
+    plane.wait(lambda: plane.run(listing).stdout != before, 120, "there is a new backup")
+
+
+def make_room_in_etcd(operator: Operator) -> None:
+    lab = operator.lab
+    assert "control-1" in operator.follow("make-room-in-etcds-database") and not checks.items(lab, "csr")
+
+
+def copy_the_ca_of_the_kubelets(operator: Operator) -> None:
+    lab = operator.lab
+    lab.kubectl("create", "namespace", "monitoring")
+    operator.follow("verify-the-kubelets-certificates-when-you-collect-metrics")
+    authority = lab.machine("control-1").read("/etc/kubernetes/pki/kubelet-serving-ca.crt")
+    assert get(lab, "cm/kubelet-serving-ca", "-n=monitoring")["data"] == {"ca.crt": authority}
+
+
+def replace_a_worker(operator: Operator) -> None:
+    lab = operator.lab
+    before = get(lab, "node/worker-1")["metadata"]["uid"]
+    lab.machine("worker-1").crash()
+    lab.reinstall("worker-1")
+    operator.follow("replace-a-machine-or-its-disk", by_hand={2: lambda: install(lab, "worker-1")}, NAME="worker-1")
+    assert get(lab, "node/worker-1")["metadata"]["uid"] != before
+
+
+def deny_one_worker_and_bring_back_the_other(operator: Operator) -> None:
+    """The certificate of worker-1 has expired. This step also backs up the secret store, two generations early."""
+    lab = operator.lab
+    shutil.copytree(secret_store(lab), lab.folder / "secret-store")
+    worker = lab.machine("worker-1")
+    file = "/var/lib/kubelet/pki/kubelet-client-current.pem"
+    expired = worker.run(f"openssl x509 -in {file} -key {file} -days 0 && openssl pkey -in {file}").stdout
+    worker.run(f"cat >{file} && sleep 2 && systemctl --no-block restart kubelet", stdin=expired)
+
+    def deny_worker() -> None:
+        write_cluster(lab.cluster.file, "control-1", "worker-1", "worker-2", settings="denied: [worker-2]")
+        operator.project.doit("node:control-1", f"cluster={lab.cluster.file}")  # counts as a generation
+
+    page = "bring-back-a-machine-that-was-off-for-months"
+    operator.follow_together(
+        Procedure("deny-a-machine", {"NAME": "worker-2"}, {1: deny_worker}),
+        Procedure(page, {"NAME": "worker-1"}, {4: lambda: apply(operator, "worker-1")}),
+    )
+
+    checks.wait_ready(lab, 60, {"worker-1"})
+    assert worker.run("cat", file).stdout != expired
+    assert "answers 500" in lab.machine("worker-2").run("nodebake status", check=False).stdout
+    lab.machine("worker-2").crash()
+
+
+def restore_the_secret_store(operator: Operator) -> None:
+    """The build folder is lost too, so the generation is too low."""
+    lab = operator.lab
+    store = secret_store(lab)
+    before = generation(lab)
+    working = lab.admin_conf.read_bytes()
+    for folder in (store, lab.build):
+        shutil.rmtree(folder)
+    by_hand = {1: lambda: shutil.copytree(lab.folder / "secret-store", store)}
+    operator.follow("restore-the-secret-store", by_hand=by_hand, NAME="worker-1 admin.conf")
+    new = lab.admin_conf.read_bytes()
+    apply(operator, "control-1")
+    lab.admin_conf.write_bytes(working)
+    assert lab.wait(lambda: generation(lab), 60, "the API answers") == before
+    operator.follow("use-artifacts-with-a-lower-generation", by_hand={1: None})
+    lab.admin_conf.write_bytes(new)
+    lab.wait(lambda: 0 < generation(lab) < before, 60, "the lower generation is applied")
+
+
+def test_the_procedures_for_control_planes(bake: Baker) -> None:
+    with first_control_plane(bake) as operator:
+        run_steps(operator, add_two_control_planes, remove_a_control_plane)
+
+
+def add_two_control_planes(operator: Operator) -> None:
+    """Two new control planes are a majority. They must join the existing etcd cluster, not start an empty one."""
+    lab = operator.lab
+    lab.kubectl("create", "configmap", "before")
+    write_cluster(lab.cluster.file, "control-1", "control-2", "control-3", "worker-1")
+    operator.follow("add-a-control-plane", by_hand={1: None, 3: lambda: install(lab, "control-2", "control-3")})
+    assert [state for _, state, _ in members(lab.machine("control-3"))] == ["started"] * 3
+    lab.kubectl("get", "configmap/before", "--context=life-control-3")
+
+
+def remove_a_control_plane(operator: Operator) -> None:
+    lab = operator.lab
+    leaving = lab.machine("control-3")
+
+    def switch_off() -> None:
+        text = "was removed from the cluster file"
+        leaving.wait(lambda: text in leaving.run("nodebake status", check=False).stdout, 120, text)
+        leaving.crash()
+
+    write_cluster(lab.cluster.file, "control-1", "control-2", "worker-1")
+    operator.follow("remove-a-control-plane", by_hand={1: None, 3: switch_off}, NAME=leaving.name)
+    assert {name for *_, name in members(lab.machine("control-1"))} == {"control-1", "control-2"}
 
 
 def apply(operator: Operator, name: str) -> str:
@@ -68,159 +226,27 @@ def generation(lab: Lab) -> int:
     return int(get(lab, "cm/nodebake-inventory", "-n=kube-system")["data"]["applied"])
 
 
-def test_install_with_a_new_token(operator: Operator, lab: Lab) -> None:
-    old = tokens(lab)["worker-1"]
-    operator.follow(
-        "install-a-machine-after-its-installby", by_hand={3: lambda: install(lab, "worker-1")}, NAME="worker-1"
-    )
-    assert old not in tokens(lab).values()
+def secret_store(lab: Lab) -> Path:
+    return lab.cluster.file.with_suffix(".yaml.secrets")
 
 
-@pytest.mark.parametrize(
-    ("name", "file", "edit", "reason"),
-    [
-        ("control-1", "versions", r'"kubernetes": "[^"]*/"kubernetes": "v1.30.0', "minor version"),
-        ("control-1", "versions", r'"etcd": "[^"]*/"etcd": "v3.3.0', "minor version"),
-        ("worker-1", "node", "amd64/arm64", "the machine is a worker on arm64"),
-    ],
-    ids=["kubernetes", "etcd", "architecture"],
-)
-def test_a_file_that_does_not_fit_is_refused(lab: Lab, name: str, file: str, edit: str, reason: str) -> None:
-    """A machine claims to have another artifact, with another version or architecture."""
-    machine = lab.machine(name)
-    paths = (f"/etc/nodebake/{file}.json", "/var/lib/nodebake/installed")
-    machine.run("sed", "-i.true", f"s/{edit}/; s/^[0-9a-f]*$/other/", *paths)
-    try:
-        updates.assert_refused(lab.machine("control-1"), "/root/update.iso --yes", reason)
-    finally:
-        for path in paths:
-            machine.run("mv", f"{path}.true", path)
+def serials(machine: Machine) -> list[str]:
+    """Return the serial numbers of a machine's certificates. Assert that its daemons use the ones on the disk."""
+    on_disk = [machine.run(f"openssl x509 -noout -serial -in {file}").stdout.strip() for file in FILES]
+    client = f"openssl s_client -cert {FILES[2]} -key {FILES[2].removesuffix('crt')}key -connect {machine.node.address}"
+    served = [
+        machine.run(f"{client}:{port} </dev/null 2>/dev/null | openssl x509 -noout -serial").stdout for port in PORTS
+    ]
+    assert [serial.strip() for serial in served] == on_disk
+    return on_disk
 
 
-def test_an_update_is_read_from_a_device(lab: Lab) -> None:
-    script = 'device=$(losetup -rf --show /root/update.iso); nodebake update "$device" --dry-run; losetup -d "$device"'
-    assert "The checks have passed" in lab.machine("control-1").run(script, timeout=BOOT).stdout
-
-
-def test_the_timer_makes_a_backup_when_the_last_one_is_six_hours_old(lab: Lab) -> None:
-    plane = lab.machine("control-1")
-    listing = f"ls {paths.ETCD_BACKUPS}"
-    before = plane.run(listing).stdout
-    folder = f"/run/systemd/system/{backups.TIMER}.d"
-    plane.run(f"mkdir -p {folder} && cat >{folder}/now.conf", stdin="[Timer]\nRandomizedDelaySec=0\n")
-    plane.run(f"systemctl daemon-reload && systemctl stop {backups.TIMER}")
-    plane.run(f"touch -d -6hours /var/lib/systemd/timers/stamp-{backups.TIMER} && systemctl start {backups.TIMER}")
-    plane.wait(lambda: plane.run(listing).stdout != before, 120, "there is a new backup")
-
-
-def test_renew_certificates(operator: Operator, lab: Lab) -> None:
-    before = serials(lab.machine("control-1"))
-    operator.follow("renew-certificates", NAME="control-1 admin.conf")
-    assert set(before).isdisjoint(serials(lab.machine("control-1")))
-
-
-def test_the_controller_has_waited_for_the_restart_of_the_api_server(lab: Lab) -> None:
-    """A CustomResourceDefinition that an API server accepts just before it stops is unusable for five minutes."""
-    times = "systemctl show --value -p InactiveExitTimestampMonotonic kube-apiserver nodebake-controller"
-    api_server, controller = map(int, lab.machine("control-1").run(times).stdout.split())
-    assert api_server < controller
-
-
-def test_revoke_a_kubeconfig(operator: Operator, lab: Lab, tmp_path: Path) -> None:
-    stolen = shutil.copy(lab.admin_conf, tmp_path)
-    operator.follow("revoke-a-kubeconfig", NAME="admin")
-    assert "Forbidden" in lab.kubectl("get", "nodes", f"--kubeconfig={stolen}", check=False).stderr
-
-
-def test_make_room(operator: Operator, lab: Lab) -> None:
-    assert "control-1" in operator.follow("make-room-in-etcds-database") and not checks.items(lab, "csr")
-
-
-def test_copy_the_ca_of_the_kubelets(operator: Operator, lab: Lab) -> None:
-    lab.kubectl("create", "namespace", "monitoring")
-    operator.follow("verify-the-kubelets-certificates-when-you-collect-metrics")
-    authority = lab.machine("control-1").read("/etc/kubernetes/pki/kubelet-serving-ca.crt")
-    assert get(lab, "cm/kubelet-serving-ca", "-n=monitoring")["data"] == {"ca.crt": authority}
-
-
-def test_replace_a_worker(operator: Operator, lab: Lab) -> None:
-    before = get(lab, "node/worker-1")["metadata"]["uid"]
-    lab.machine("worker-1").crash()
-    lab.reinstall("worker-1")
-    operator.follow("replace-a-machine-or-its-disk", by_hand={2: lambda: install(lab, "worker-1")}, NAME="worker-1")
-    assert get(lab, "node/worker-1")["metadata"]["uid"] != before
-
-
-def test_bring_back_a_worker_whose_certificate_has_expired(operator: Operator, lab: Lab) -> None:
-    worker = lab.machine("worker-1")
-    file = "/var/lib/kubelet/pki/kubelet-client-current.pem"
-    expired = worker.run(f"openssl x509 -in {file} -key {file} -days 0 && openssl pkey -in {file}").stdout
-    worker.run(f"cat >{file} && sleep 2 && systemctl --no-block restart kubelet", stdin=expired)
-    page = "bring-back-a-machine-that-was-off-for-months"
-    operator.follow(page, by_hand={4: lambda: apply(operator, "worker-1")}, NAME="worker-1")
-    checks.wait_ready(lab, 60, {"worker-1"})
-    assert worker.run("cat", file).stdout != expired
-
-
-def test_return_to_the_previous_payload(operator: Operator, lab: Lab) -> None:
-    write_cluster(lab.cluster.file, "control-1", "worker-1", settings="maxPods: 90")
-    apply(operator, "worker-1")
-    write_cluster(lab.cluster.file, "control-1", "worker-1")
-    wait_max_pods(lab, "worker-1", 90)
-    operator.follow("return-to-the-previous-payload", "worker-1")
-    wait_max_pods(lab, "worker-1", 100)
-
-
-def test_restore_the_secret_store(operator: Operator, lab: Lab, tmp_path: Path) -> None:
-    """The build folder is lost too, so the generation is too low."""
-    store = lab.cluster.file.with_suffix(".yaml.secrets")
-    backup = shutil.copytree(store, tmp_path / "backup")
-    for _ in range(2):
-        operator.project.doit("rekey", "admin.conf", f"cluster={lab.cluster.file}")
-        operator.project.doit("admin", "certs:control-1", f"cluster={lab.cluster.file}")
-    apply(operator, "control-1")
-    before = generation(lab)
-    working = lab.admin_conf.read_bytes()
-    for folder in (store, lab.build):
-        shutil.rmtree(folder)
-    operator.follow("restore-the-secret-store", by_hand={1: lambda: shutil.copytree(backup, store)}, NAME="admin.conf")
-    new = lab.admin_conf.read_bytes()
-    apply(operator, "control-1")
-    lab.admin_conf.write_bytes(working)
-    operator.follow("use-artifacts-with-a-lower-generation", by_hand={1: None})
-    lab.admin_conf.write_bytes(new)
-    lab.wait(lambda: 0 < generation(lab) < before, 60, "the lower generation is applied")
-
-
-def test_add_a_worker(operator: Operator, lab: Lab) -> None:
-    write_cluster(lab.cluster.file, "control-1", "worker-1", "worker-2")
-    operator.follow("add-a-worker", by_hand={1: None, 3: lambda: power_on(lab, "worker-2")}, NAME="worker-2")
-    assert checks.condition(get(lab, "node/worker-2"), "Ready")
-
-
-def test_deny_a_machine(operator: Operator, lab: Lab) -> None:
-    write_cluster(lab.cluster.file, "control-1", "worker-1", "worker-2", settings="denied: [worker-2]")
-    operator.follow("deny-a-machine", by_hand={1: None}, NAME="worker-2")
-    assert "answers 500" in lab.machine("worker-2").run("nodebake status", check=False).stdout
-    lab.machine("worker-2").crash()
-
-
-def test_one_control_plane_becomes_three(operator: Operator, lab: Lab) -> None:
-    """Two new control planes are a majority. They must join the existing etcd cluster, not start an empty one."""
-    write_cluster(lab.cluster.file, "control-1", "control-2", "control-3", "worker-1")
-    operator.follow("add-a-control-plane", by_hand={1: None, 3: lambda: install(lab, "control-2", "control-3")})
-    assert [state for _, state, _ in members(lab.machine("control-3"))] == ["started"] * 3
-    lab.kubectl("get", "namespace/monitoring", "--context=life-control-3")
-
-
-def test_remove_a_control_plane(operator: Operator, lab: Lab) -> None:
-    leaving = lab.machine("control-3")
-
-    def switch_off() -> None:
-        text = "was removed from the cluster file"
-        leaving.wait(lambda: text in leaving.run("nodebake status", check=False).stdout, 120, text)
-        leaving.crash()
-
-    write_cluster(lab.cluster.file, "control-1", "control-2", "worker-1")
-    operator.follow("remove-a-control-plane", by_hand={1: None, 3: switch_off}, NAME=leaving.name)
-    assert {name for *_, name in members(lab.machine("control-1"))} == {"control-1", "control-2"}
+def tokens(lab: Lab) -> dict[str, str]:
+    """Return the ID of the bootstrap token in the cluster for each machine that has one."""
+    secrets = items(lab, "secrets", "-n", "kube-system", "--field-selector=type=bootstrap.kubernetes.io/token")
+    return {
+        secret["metadata"]["labels"]["nodebake.local/machine"]: secret["metadata"]["name"].removeprefix(
+            "bootstrap-token-"
+        )
+        for secret in secrets
+    }

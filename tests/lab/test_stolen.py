@@ -21,12 +21,10 @@ from recipes.lab import host
 from recipes.lab.background import ready_nodes
 from recipes.lab.host import Argument
 from recipes.lab.lab import Lab
-from recipes.lab.machine import Machine
-from tests.conftest import Project, copy_project
 from tests.lab import checks
 from tests.lab.checks import get, items, wait_ready
-from tests.lab.scenario import BOOT, CLUSTERS, power_on, report
-from tests.lab.test_apply import copy_tarball
+from tests.lab.scenario import BOOT, Baker, power_on, report
+from tests.lab.updates import copy_tarball
 
 CLIENT = "kubernetes.io/kube-apiserver-client-kubelet"
 SERVING = "kubernetes.io/kubelet-serving"
@@ -120,17 +118,9 @@ class Thief:
 
 
 @pytest.fixture
-def project(tmp_path: Path) -> Project:
-    copy = copy_project(tmp_path)
-    (copy.clusters / "stolen.yaml").write_text((CLUSTERS / "stolen.yaml").read_text())
-    copy.remember("stolen")
-    copy.doit("cluster=recipes/clusters/stolen.yaml")
-    return copy
-
-
-@pytest.fixture
-def lab(project: Project) -> Iterator[Lab]:
+def lab(bake: Baker) -> Iterator[Lab]:
     """A running cluster whose machine worker-1 has never been switched on."""
+    project = bake("stolen")
     cluster = validation.load(project.clusters / "stolen.yaml", now=datetime.now(UTC))
     with Lab(project.root / "build/stolen", cluster) as lab:
         for name in ("control", "worker-2"):
@@ -139,16 +129,21 @@ def lab(project: Project) -> Iterator[Lab]:
         yield lab
 
 
-@pytest.mark.long
-def test_a_stolen_iso_gives_the_access_of_one_worker_until_it_is_denied(
-    project: Project, lab: Lab, tmp_path: Path
-) -> None:
+def test_a_stolen_iso_gives_the_access_of_one_worker_until_it_is_denied(bake: Baker, lab: Lab, tmp_path: Path) -> None:
+    """The ISO of worker-1 is stolen before its machine joins. The ISO of worker-2 is stolen too late."""
+    project = bake.project
+    late_thief = Thief(lab, "worker-2", tmp_path / "late-thief")
+    outcome, message = late_thief.outcome(late_thief.send_request("worker-2"))
+    assert outcome == "Denied" and "was first used with the key" in message, message
+
     thief = Thief(lab, "worker-1", tmp_path / "thief")
     keys = [path for path in thief.folder.rglob("*") if path.is_file() and b"PRIVATE KEY" in path.read_bytes()]
     assert keys == [], "a worker's ISO must contain no private key"
     check_access_with_token(thief)
     check_access_with_certificate(lab, thief)
     check_real_machine_is_refused(lab)
+    lab.wait(lambda: "Unauthorized" in late_thief.kubectl("get", "csr"), 120, "the token of worker-2 is retired")
+    late_thief.assert_refused("get", "nodes", message="Unauthorized")
 
     # The remedy: one line in the cluster file, and a new artifact for each control plane.
     file = project.clusters / "stolen.yaml"
@@ -162,16 +157,10 @@ def test_a_stolen_iso_gives_the_access_of_one_worker_until_it_is_denied(
     lab.wait(lambda: re.search(REFUSED, thief.kubectl(*read_nodes)), BOOT, "the API server refuses the certificate")
     report(f"refused {time.monotonic() - started:.0f} s after `nodebake apply` began on the control plane")
     assert applying.wait(BOOT) == 0
-    report(f"`nodebake apply` took {time.monotonic() - started:.0f} s; it waited for: {waited_for(control)}")
     for path in ("/api/v1/nodes/worker-1", "/api/v1/services", "/api/v1/secrets", "/version"):
         thief.assert_refused("get", f"--raw={path}", message=REFUSED)
     lab.kubectl("delete", "node", "worker-1")
     assert ready_nodes(lab) == {"control", "worker-2"}
-
-
-def waited_for(machine: Machine) -> str:
-    """Return what first boot reported last that it was waiting for."""
-    return ", ".join(dict.fromkeys(re.findall(r"first-boot: waiting since .*? UTC: (.*)", machine.journal)[-12:]))
 
 
 def check_access_with_token(thief: Thief) -> None:
@@ -277,16 +266,5 @@ def check_real_machine_is_refused(lab: Lab) -> None:
     """Check that the real worker-1 is refused. The reason in the log shows administrators that the token was stolen."""
     lab.machine("worker-1").power_on()
     control = lab.machine("control")
-    message = r"request \S+ of system:bootstrap:\S+: denied: .*was first used with the key"
+    message = r"request (?!worker-2-)\S+ of system:bootstrap:\S+: denied: .*was first used with the key"
     lab.wait(lambda: re.search(message, control.journal), BOOT, "a second key is refused")
-
-
-@pytest.mark.long
-def test_a_stolen_iso_is_useless_after_its_machine_has_joined(lab: Lab, tmp_path: Path) -> None:
-    thief = Thief(lab, "worker-2", tmp_path / "thief")
-    outcome, message = thief.outcome(thief.send_request("worker-2"))
-    assert outcome == "Denied" and "was first used with the key" in message, message
-    started = time.monotonic()
-    lab.wait(lambda: "Unauthorized" in thief.kubectl("get", "csr"), 120, "its token is retired")
-    report(f"the token was retired {time.monotonic() - started:.0f} s after the node was Ready")
-    thief.assert_refused("get", "nodes", message="Unauthorized")

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
-from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
 from recipes.artifacts import seed
-from recipes.clusterfile import validation
 from recipes.lab import host
 from recipes.lab.container import Container
 from recipes.lab.host import Argument
@@ -19,12 +17,11 @@ from recipes.lab.machine import Machine
 from recipes.lab.namespaces import Namespaces
 from recipes.lab.network import Switch
 from recipes.model.cluster import Node
-from tests.conftest import Project, copy_project
+from tests.conftest import Project
 from tests.lab.checks import wait_machine_installed
-from tests.lab.scenario import BOOT, CLUSTERS
+from tests.lab.scenario import BOOT, Baker, shorten_wait_for_network, switched_on
 
 NAME = "trust"
-FILE = f"recipes/clusters/{NAME}.yaml"
 REFUSED = "nodebake-trust: the seed on the volume cidata is not signed by a key that this system trusts"
 
 
@@ -47,24 +44,22 @@ def trusting(tarball: Path) -> type[Container]:
 
 
 @pytest.fixture
-def project(tmp_path: Path) -> Project:
+def project(bake: Baker) -> Project:
     """A project with a baked cluster, and `other.iso`: the same cluster file baked with another cluster's keys."""
-    copy = copy_project(tmp_path)
-    shutil.copy(CLUSTERS / f"{NAME}.yaml", copy.clusters)
-    copy.remember(NAME)
+    copy = bake.project
+    bake.write(NAME)
     shutil.copytree(copy.clusters / f"{NAME}.yaml.secrets", copy.root / "other-store")
-    copy.doit(f"cluster={FILE}", "secrets=other-store")
+    bake.run(NAME, "secrets=other-store")
     shutil.copy(copy.root / f"build/{NAME}/seeds/only.iso", copy.root / "other.iso")
     shutil.rmtree(copy.root / "build" / NAME)  # it was baked with the other keys
-    copy.doit(f"cluster={FILE}")
+    bake.run(NAME)
     return copy
 
 
 @pytest.fixture
-def lab(project: Project) -> Iterator[Lab]:
-    cluster = validation.load(project.root / FILE, now=datetime.now(UTC))
-    with Lab(project.root / "build" / NAME, cluster) as lab:
-        lab.machine("only", trusting(lab.build / "trust.tar.gz"))
+def lab(bake: Baker, project: Project) -> Iterator[Lab]:
+    with switched_on(bake, NAME, trusting(project.root / "build" / NAME / "trust.tar.gz")) as lab:
+        shorten_wait_for_network(lab.machine("only"))  # a machine that refuses its ISO gets no network
         yield lab
 
 
@@ -79,7 +74,6 @@ def assert_refused(machine: Machine, iso: Path, message: str) -> None:
     machine.insert(iso)
     machine.power_on()
     machine.wait(lambda: message in machine.console, 60, "the console says that the ISO is refused")
-    # This takes two minutes, because systemd waits for a network.
     up = ("systemctl", "is-active", "multi-user.target")
     machine.wait(lambda: machine.run(*up).returncode == 0, 240, "the machine has booted")
     for path in ("/pwned", "/var/lib/nodebake", "/etc/systemd/system/nodebake-first-boot.service"):
@@ -89,7 +83,6 @@ def assert_refused(machine: Machine, iso: Path, message: str) -> None:
     machine.crash()
 
 
-@pytest.mark.long
 def test_a_system_with_the_clusters_key_refuses_foreign_media(project: Project, lab: Lab, tmp_path: Path) -> None:
     machine = lab.machine("only")
     own_iso = lab.build / "seeds" / "only.iso"

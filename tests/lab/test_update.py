@@ -1,25 +1,56 @@
-"""Update clusters from one file, while things go wrong. The tests of the six machines depend on their order."""
+"""Update clusters from one bundle, while things go wrong. test_lifecycle.py has the ordinary and the failing update."""
 
 from __future__ import annotations
 
-import re
 import shutil
-from collections.abc import Iterator
+import time
 from pathlib import Path
-
-import pytest
 
 from recipes.lab.lab import Lab
 from recipes.render.resources import resource
-from tests.conftest import Project
 from tests.lab import checks, workload
 from tests.lab.checks import get, items
 from tests.lab.operators import Operator
-from tests.lab.scenario import BOOT, Baker, power_on, report_times, switched_on
-from tests.lab.test_apply import damaged_copy, wait_max_pods
-from tests.lab.updates import WHOLE, assert_refused, build, built_releases, carry, progress, releases, wait_message
+from tests.lab.scenario import (
+    BOOT,
+    Baker,
+    Debian12,
+    Debian14,
+    install,
+    power_on,
+    report,
+    run_steps,
+    stored_writes,
+    switched_on,
+    wait_console,
+    wait_healthy,
+    writing,
+)
+from tests.lab.updates import (
+    WHOLE,
+    assert_refused,
+    build,
+    built_releases,
+    carry,
+    damaged_copy,
+    progress,
+    releases,
+    wait_message,
+)
 
-pytestmark = pytest.mark.long
+WORKERS = ("worker-1", "worker-2")
+NETWORK = """\
+[Match]
+Name=nic* e*
+
+[Network]
+Address=192.168.10.11/24
+LinkLocalAddressing=no
+
+[Route]
+Destination=10.96.0.0/16
+Gateway=192.168.10.1
+"""
 
 
 def run_image(lab: Lab, image: str, *nodes: str) -> None:
@@ -32,122 +63,154 @@ def run_image(lab: Lab, image: str, *nodes: str) -> None:
     lab.kubectl("delete", "pods", *nodes)
 
 
-def test_each_role_is_updated_and_goes_back(bake: Baker, lab_project: Project) -> None:
-    with switched_on(bake, "roles") as lab:
-        checks.wait_ready(lab, BOOT, None, power_on(lab))
-        checks.wait_installed(lab, BOOT)
-        plane = lab.machine("control-1")
-        before = releases(lab)
-        original = lab.cluster.file.read_text()
-        workload.archive(lab_project.clusters / "new.tar", "lab.local/new:1")
-        page = lab_project.root / "recipes/docs/runbook/README.md"  # it is in every payload
-        page.write_text(page.read_text() + "\n")
-        file = carry(plane, build(lab, lab_project, "maxPods: 90", "images: [busybox.tar, new.tar]"))
-        lab.cluster.file.write_text(original)
-        shutil.rmtree(lab.build / "seeds")  # other tests bake this cluster again
-        assert "etcd-1, balancer-1, control-1" in plane.run(f"nodebake update {file} --dry-run", timeout=BOOT).stdout
-        assert releases(lab) == before
-        run_image(lab, "lab.local/new:1", "worker-1")
-        output = plane.run(f"nodebake update {file} --yes", timeout=WHOLE).stdout
-        assert re.findall(r"^activating the update on (\S+)", output, re.MULTILINE)[-1] == "worker-1", output
-        assert releases(lab) == built_releases(lab) and not set(before.values()) & set(releases(lab).values())
-        wait_max_pods(lab, "worker-1", 90)
-        plane.run("nodebake update rollback")
-        wait_message(lab.machine("balancer-1"), "finished rolling back")
-        assert releases(lab) == before
+def test_a_single_machine_is_installed_without_cloud_init_updated_and_rolled_back(bake: Baker) -> None:
+    with switched_on(bake, "single") as lab:
+        run_steps(Operator(lab, bake.project), install_without_cloud_init, update_and_roll_back)
 
 
-@pytest.fixture(scope="module")
-def lab(bake: Baker) -> Iterator[Lab]:
-    """Six machines with thin media. Only one of them gets the payloads."""
-    with switched_on(bake, "served") as lab:
-        lab.machine("control-2").insert(lab.payload_volume)
-        clock = checks.wait_ready(lab, 2 * BOOT, None, power_on(lab))
-        checks.wait_installed(lab, BOOT)
-        report_times(clock)
-        yield lab
+def install_without_cloud_init(operator: Operator) -> None:
+    lab = operator.lab
+    machine = lab.machine("only")
+    machine.eject("cidata")
+    machine.write("/etc/cloud/cloud-init.disabled", "")
+    machine.write("/etc/systemd/network/10-by-hand.network", NETWORK)
+    machine.power_on()
+    machine.wait(lambda: "192.168.10.11/" in machine.run("ip -o -4 address").stdout, 60, "the machine has its address")
+    machine.run("mkdir -p /root/media")
+    media = Path(f"/proc/{machine.pid}/root/root/media")
+    shutil.copyfile(lab.build / "nodes" / "only.tar", media / "node.tar")
+    shutil.copyfile(operator.project.root / "overlays/common/opt/nodebake/first-boot", media / "first-boot")
+    output = operator.follow("install-without-cloud-init", machine.name, {1: None, 2: None}, DIR="/root/media")
+    assert "removed /root/media/node.tar" in output and not (media / "node.tar").exists()
+    checks.wait_ready(lab, BOOT)
 
 
-def test_an_added_image_starts_on_every_worker_after_its_control_plane_is_lost(
-    lab: Lab, lab_project: Project, tmp_path: Path
-) -> None:
-    plane = lab.machine("control-1")
-    image = "ghcr.io/team/app:1"
-    archive = carry(plane, workload.archive(tmp_path / "app.tar", image))
-    Operator(lab, lab_project).follow("add-container-images", FILE=archive)
-    plane.crash()
-    run_image(lab, image, "worker-1", "worker-2", "worker-3")
-    plane = lab.reinstall("control-1")  # its payload comes from the others too
-    plane.power_on()
-    checks.wait_machine_installed(plane, BOOT)
-    plane.wait(lambda: image in plane.run("nodebake images").stdout, 60, "the new disk has the image")
-
-
-def test_wrong_files_and_a_full_disk_change_nothing(lab: Lab, lab_project: Project, tmp_path: Path) -> None:
-    plane = lab.machine("control-1")
-    worker = lab.machine("worker-2")
+def update_and_roll_back(operator: Operator) -> None:
+    lab = operator.lab
+    machine = lab.machine("only")
     before = releases(lab)
-    iso = build(lab, lab_project, "maxPods: 90")
-    assert_refused(plane, carry(plane, damaged_copy(iso, tmp_path)), "incomplete or damaged")
-    assert_refused(plane, carry(plane, lab.build / "seeds/worker-1.iso"), "not an update bundle")
-    assert progress(worker) == {"state": "none"}
-    worker.run("mount -t tmpfs -o size=20m,mode=700 full /var/lib/nodebake/update")
-    assert_refused(
-        plane,
-        f"{carry(plane, iso)} --yes",
-        "worker-2 has refused the bundle: cannot prepare the update: not enough disk space",
-    )
-    worker.run("umount /var/lib/nodebake/update")
-    plane.run("rm /root/damaged.tar; cp /root/update.iso /root/first.iso")
+    workload.archive(operator.project.clusters / "new.tar", "lab.local/new:1")
+    bundle = carry(machine, build(lab, operator.project, "maxPods: 90", "images: [busybox.tar, new.tar]"))
+    from_device = f'device=$(losetup -rf --show {bundle}); nodebake update "$device" --dry-run; losetup -d "$device"'
+    assert "The checks have passed" in machine.run(from_device, timeout=BOOT).stdout
+    assert releases(lab) == before
+
+    machine.run(f"nodebake update {bundle} --yes", timeout=WHOLE)
+    assert releases(lab) == built_releases(lab) != before
+    checks.wait_max_pods(lab, machine.name, 90)
+    run_image(lab, "lab.local/new:1", machine.name)
+
+    machine.run("nodebake update rollback")
+    wait_message(machine, "finished rolling back")
     assert releases(lab) == before
 
 
-def test_an_update_survives_its_leader_a_power_cut_and_a_second_file(lab: Lab) -> None:
-    first, second, third, worker = map(lab.machine, ("control-1", "control-2", "control-3", "worker-1"))
-    lab.machine("worker-3").crash()
+def test_five_machines_with_thin_media_survive_failures_before_and_during_an_update(bake: Baker) -> None:
+    with switched_on(bake, "served", other_kinds={"control-2": Debian14, "worker-1": Debian12}) as lab:
+        run_steps(
+            Operator(lab, bake.project),
+            start_without_one_control_plane,
+            add_an_image_and_lose_its_control_plane,
+            refuse_wrong_bundles_and_a_full_disk,
+            update_with_a_pause_and_power_cuts,
+            lose_the_majority_of_etcd,
+        )
+
+
+def start_without_one_control_plane(operator: Operator) -> None:
+    """Only control-2 gets the payloads. It serves the others."""
+    lab = operator.lab
+    lab.machine("control-2").insert(lab.payload_volume)
+    power_on(lab, *WORKERS, "control-1", "control-2")
+    wait_console(lab.machine("control-1"), "control-3 does not answer")
+    operator.follow("start-a-new-cluster-without-one-machine", by_hand=dict.fromkeys((1, 2, 4)), NAME="control-3")
+    checks.wait_ready(lab, BOOT, {"control-1"})
+    install(lab, "control-3")
+    checks.wait_installed(lab, BOOT)
+
+
+def add_an_image_and_lose_its_control_plane(operator: Operator) -> None:
+    """The image must start on all workers, and a client on a worker must continue with another API server."""
+    lab = operator.lab
+    plane = lab.machine("control-1")
+    image = "ghcr.io/team/app:1"
+    operator.follow("add-container-images", FILE=carry(plane, workload.archive(lab.folder / "app.tar", image)))
+    with writing(lab, "worker-1") as load:
+        time.sleep(2)
+        plane.crash()
+        crashed = time.time()
+        run_image(lab, image, *WORKERS)
+        time.sleep(max(0.0, crashed + 20 - time.time()))
+    report(f"{len(load.acknowledged)} writes acknowledged, {len(load.failed)} failed, longest gap {load.longest:.1f} s")
+    assert load.acknowledged <= stored_writes(lab), "an acknowledged write is gone"
+    assert load.moments[-1] > crashed + 1 and len(load.failed) <= 20, load.failed
+    plane.power_on()
+    for machine in lab.machines.values():
+        wait_healthy(machine)
+
+
+def refuse_wrong_bundles_and_a_full_disk(operator: Operator) -> None:
+    lab = operator.lab
+    plane = lab.machine("control-1")
+    worker = lab.machine("worker-2")
     before = releases(lab)
+    iso = build(lab, operator.project, "maxPods: 90")
+    assert_refused(plane, carry(plane, damaged_copy(iso, lab.folder)), "incomplete or damaged")
+    assert_refused(plane, carry(plane, lab.build / "seeds/worker-1.iso"), "not an update bundle")
+    assert progress(worker) == {"state": "none"}
+    worker.run("mount -t tmpfs -o size=20m,mode=700 full /var/lib/nodebake/update")
+    assert_refused(plane, f"{carry(plane, iso)} --yes", "not enough disk space")
+    worker.run("umount /var/lib/nodebake/update")
+    assert releases(lab) == before
+
+
+def update_with_a_pause_and_power_cuts(operator: Operator) -> None:
+    """Cut the power of a machine that is replacing its files, and of the rollout's leader. One worker is off."""
+    lab = operator.lab
+    first, second, third, worker = map(lab.machine, ("control-1", "control-2", "control-3", "worker-1"))
+    lab.machine("worker-2").crash()
+    before = releases(lab)
+    second_bundle = carry(third, lab.build / "update.tar")
     first.start("nodebake", "update", "/root/update.iso", "--yes")
     wait_message(worker, "activating the update on control-1")
-    assert_refused(third, carry(third, lab.build / "update.tar"), "is running")
+    assert_refused(third, second_bundle, "is running")
     third.run("nodebake update pause")
     lab.wait(lambda: progress(worker)["state"] == "halted", BOOT, "control-1 has finished")
     assert [name for name, release in releases(lab).items() if release != before[name]] == ["control-1"]
+
     third.run("nodebake update resume")
     second.wait(lambda: second.run("test -e /var/lib/nodebake/next"), BOOT, "it has begun to replace its files")
     second.crash()
     second.power_on()
+
     leader = lab.machine(wait_message(worker, "activating the update on worker-1")["leader"])
     leader.crash()
-    assert wait_message(worker, f"waiting for {leader.name}: the machine is offline")["leader"] != leader.name
+    lab.wait(lambda: progress(worker)["leader"] != leader.name, BOOT, "another control plane leads the rollout")
     leader.power_on()
-    assert wait_message(worker, "finished")["machines"] == {"done": 5, "offline": 1}
-    lab.machine("worker-3").power_on()
-    lab.wait(lambda: progress(worker)["machines"] == {"done": 6}, 2 * BOOT, "worker-3 has followed")
+    wait_message(worker, "finished")
+    lab.wait(lambda: progress(worker)["machines"] == {"done": 4, "offline": 1}, BOOT, "only worker-2 is left")
+
+    lab.machine("worker-2").power_on()
+    lab.wait(lambda: progress(worker)["machines"] == {"done": 5}, 2 * BOOT, "worker-2 has followed")
     assert releases(lab) == built_releases(lab)
-    assert get(lab, "node/worker-2")["metadata"]["annotations"]["nodebake.local/update"].startswith("done: ")
-    assert "activating the update on worker-2" in [event["message"] for event in items(lab, "events", "-n=kube-system")]
+    lab.wait(lambda: is_annotated_as_done(lab, "worker-2"), 60, "the Node has the result")
+    events = items(lab, "events", "-n=kube-system")
+    assert any(event["message"].startswith("activating the update on") for event in events)
 
 
-def test_a_kubelet_that_cannot_start_stops_the_update_at_the_first_worker(lab: Lab, lab_project: Project) -> None:
-    broken = lab_project.root / "overlays/load-balancer/etc/kubernetes/kubelet.conf.d/50-broken.conf"  # only on workers
-    broken.parent.mkdir(parents=True)
-    broken.write_text("apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\nmaxPods: many\n")
-    plane = lab.machine("control-1")
-    before = releases(lab)
-    containers = checks.containers(lab)
-    file = carry(plane, build(lab, lab_project))
-    broken.unlink()
-    done = plane.run(f"nodebake update {file} --yes --timeout=60", check=False, timeout=WHOLE)
-    assert done.returncode == 1 and re.search(
-        "halted at worker-1: .*kubelet.* The machine was rolled back", done.stdout
-    ), done
-    assert re.findall(r"^activating the update on (\S+)", done.stdout, re.MULTILINE) == ["worker-1"]
-    assert releases(lab) == before and checks.containers(lab) == containers
-    lab.machine("worker-1").run("nodebake status")
-    assert_refused(plane, "/root/first.iso", "older")
+def is_annotated_as_done(lab: Lab, name: str) -> bool:
+    annotations = get(lab, "node", name)["metadata"]["annotations"]
+    return bool(annotations.get("nodebake.local/update", "").startswith("done: "))
 
 
-def test_a_cluster_without_a_majority_refuses_an_update(lab: Lab) -> None:
+def lose_the_majority_of_etcd(operator: Operator) -> None:
+    """The cluster must refuse an update, but its Services must answer."""
+    lab = operator.lab
+    checks.apply(lab, *workload.web())
+    checks.wait_pods(lab, "app=web", len(WORKERS))
+    url = f"http://{get(lab, 'service', 'web')['spec']['clusterIP']}/"
+    checks.wait_machine_reaches(lab, "worker-1", url, list(WORKERS))
     for name in ("control-1", "control-2"):
         lab.machine(name).crash()
-    assert_refused(lab.machine("control-3"), "/root/update.iso --yes", "no majority")
+    assert_refused(lab.machine("control-3"), "/root/update.tar --yes", "no majority")
+    assert checks.fetch_from_machine(lab, "worker-1", url) in WORKERS

@@ -1,4 +1,4 @@
-"""Helpers for tests of `nodebake update`."""
+"""Helpers for tests of `nodebake update` and `nodebake apply`."""
 
 from __future__ import annotations
 
@@ -29,6 +29,24 @@ def carry(machine: Machine, file: Path) -> str:
     """Copy a file to a container, and return its path there."""
     shutil.copyfile(file, f"/proc/{machine.pid}/root/root/{file.name}")
     return f"/root/{file.name}"
+
+
+def copy_tarball(machine: Machine, tarball: Path, folder: str = "/root/later") -> str:
+    """Copy a tarball as node.tar to a folder of a container, and return that folder."""
+    machine.run("mkdir", "-p", folder)
+    shutil.copyfile(tarball, f"/proc/{machine.pid}/root{folder}/node.tar")
+    return folder
+
+
+def damaged_copy(tarball: Path, folder: Path) -> Path:
+    damaged = folder / "damaged.tar"
+    shutil.copyfile(tarball, damaged)
+    with damaged.open("r+b") as file:
+        file.seek(1_000_000)
+        byte = file.read(1)[0]
+        file.seek(1_000_000)
+        file.write(bytes([byte ^ 1]))
+    return damaged
 
 
 def progress(machine: Machine) -> dict[str, Any]:

@@ -21,6 +21,7 @@ from typing import Any, ClassVar
 
 from recipes.lab import host, media, namespaces, rootfs
 from recipes.lab.host import LAB, PATH, Argument, LabError
+from recipes.lab.lab import Lab
 from recipes.lab.machine import Machine
 from recipes.lab.namespaces import Namespaces
 from recipes.lab.network import Switch
@@ -311,3 +312,9 @@ class SlowVirtualMachine(VirtualMachine):
         now = self._created + (time.time() - self._created) / self.slowdown
         self.clock = datetime.fromtimestamp(now, UTC).strftime("%FT%T")
         return super()._boot()
+
+
+def virtual(lab: Lab, name: str) -> VirtualMachine:
+    machine = lab.machine(name)
+    assert isinstance(machine, VirtualMachine)
+    return machine

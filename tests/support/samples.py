@@ -112,3 +112,8 @@ def single() -> Cluster:
 def with_new_machines(cluster: Cluster) -> Cluster:
     plane = node("ca", "control-plane", 14, runs_etcd=True)  # also the name of a folder in the store
     return replace(cluster, nodes=(*cluster.nodes, plane, node("worker-4", "worker", 24)))
+
+
+def two_machines() -> Cluster:
+    worker = node("worker-1", "worker", 21, serial="CZ1900AA01")
+    return ha(name="two", nodes=(node("control-1", "control-plane", 11, runs_etcd=True), worker))

@@ -1,4 +1,4 @@
-"""Download the sources of other projects as Go modules, and build their programs for tests."""
+"""Find other projects' charts and manifests, and build their Go programs for tests."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ import subprocess
 import tempfile
 from pathlib import Path
 
+import pytest
+
 from recipes.sources.golang import find_go
 from recipes.util.locks import locked
 
@@ -17,19 +19,30 @@ _ROOT = Path(__file__).parents[2]
 _PROGRAMS = _ROOT / "build" / "tests" / "programs"
 # name -> module, and its digest in the format of go.sum. The module's own go.sum pins its dependencies.
 _MODULES = {
-    "cert-manager": ("cert-manager/cert-manager@v1.21.3", "s5xNJPfWSiBWLAxMmXw8runfcXMVVWM4kcMpZ1OODbY="),
-    # The modules of later releases do not contain the programs.
-    "cert-manager 1.11": ("cert-manager/cert-manager@v1.11.5", "K2LurvwIE4hIhODQZnkOW6ljYe3lVMAliS/to+gI05o="),
-    "katib": ("kubeflow/katib@v0.19.0", "uexj303nRkGtTFtTkY4McCt6J0TCtnerX3i3E7TRA5M="),
-    "kube-prometheus": ("prometheus-operator/kube-prometheus@v0.18.0", "NHWLvZ1soAeLRC5BICwlga2p2Y33ICK4FXc4nxQ65T0="),
     "podinfo": (
         "stefanprodan/podinfo@v1.8.1-0.20250910200901-e86405a8674e",  # release 6.9.2
         "ikpMMm5HbQT/1DehrPM+Lpwk3WAw/1Hg540eR+jsXus=",
     ),
 }
+# Path below $NODEBAKE_UPSTREAM -> origin on GitHub. The files have their projects' licences, so they are not in Git.
+_FILES = {
+    "charts/podinfo-6.9.2.tgz": "the chart of stefanprodan/podinfo, release 6.9.2",
+    "charts/cert-manager-v1.11.5.tgz": "the chart of cert-manager/cert-manager, release v1.11.5",
+    "manifests/kube-prometheus-v0.18.0.tar.gz": "the folder manifests of prometheus-operator/kube-prometheus, v0.18.0",
+}
 
 
-def sources(name: str) -> Path:
+def file(name: str) -> Path:
+    """Return a file of the folder $NODEBAKE_UPSTREAM. Skip the test if the file is missing."""
+    assert name in _FILES, f"add the origin of {name} to _FILES"
+    folder = os.environ.get("NODEBAKE_UPSTREAM")
+    if not folder or not Path(folder, name).is_file():
+        origins = "; ".join(f"{path} ({origin})" for path, origin in _FILES.items())
+        pytest.skip(f"cannot find {name}: set NODEBAKE_UPSTREAM to a folder with these files from GitHub: {origins}")
+    return Path(folder, name)
+
+
+def _sources(name: str) -> Path:
     """Return the read-only folder with a project's sources. The first call downloads them."""
     path, digest = _MODULES[name]
     module = json.loads(_go(_ROOT, "mod", "download", "-json", f"github.com/{path}"))
@@ -39,7 +52,7 @@ def sources(name: str) -> Path:
 
 def program(name: str, command: str) -> Path:
     """Return the program cmd/COMMAND of a project. The first call builds it."""
-    return _build(f"{command}-{_MODULES[name][0].rpartition('@')[2]}", sources(name), f"./cmd/{command}")
+    return _build(f"{command}-{_MODULES[name][0].rpartition('@')[2]}", _sources(name), f"./cmd/{command}")
 
 
 def kubernetes_program(main: Path) -> Path:

@@ -1,4 +1,4 @@
-# The sample cluster with a test image, a storage label and a local volume.
+# The sample cluster with a test image, a storage label and a local volume. The boot benchmark uses it.
 name: ha
 machineNetwork: {subnet: 192.168.10.0/24}
 images: [busybox.tar]

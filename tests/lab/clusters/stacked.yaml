@@ -1,9 +1,0 @@
-# The smallest cluster with three stacked etcd members and a worker.
-name: stacked
-machineNetwork: {subnet: 192.168.10.0/24}
-images: [busybox.tar]
-nodes:
-  - {name: control-1, role: control-plane, address: 192.168.10.11, mac: "52:54:00:00:10:11"}
-  - {name: control-2, role: control-plane, address: 192.168.10.12, mac: "52:54:00:00:10:12"}
-  - {name: control-3, role: control-plane, address: 192.168.10.13, mac: "52:54:00:00:10:13"}
-  - {name: worker-1, role: worker, address: 192.168.10.21, mac: "52:54:00:00:10:21"}

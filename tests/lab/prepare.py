@@ -1,0 +1,55 @@
+"""Fill the caches that the tests with containers need, so that their times do not include compiling.
+
+As root: python -m tests.lab.prepare [NAME...]
+"""
+
+from __future__ import annotations
+
+import argparse
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+
+from recipes.lab import rootfs
+from recipes.lab.container import Container
+from tests.lab import applications, benchmark
+from tests.lab.older_kubernetes import bake_older
+from tests.lab.scenario import Baker, Debian12, Debian14
+from tests.support import upstream
+
+
+def _systems(_: Path) -> None:
+    for kind in (Container, Debian12, Debian14):
+        rootfs.obtain(kind.root)
+
+
+def _applications(folder: Path) -> None:
+    for name in ("podinfo", "podcli"):
+        upstream.program("podinfo", name)
+    applications.postgresql(folder)
+
+
+# Each function gets a temporary folder.
+_CACHES: dict[str, Callable[[Path], object]] = {
+    "systems": _systems,
+    "kube-bench": lambda _: benchmark.obtain(),
+    "applications": _applications,
+    "addons": lambda folder: Baker(folder)("addons"),
+    "older-kubernetes": lambda folder: bake_older(Baker(folder), "worker"),
+}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"{', '.join(_CACHES)} (default: all)")
+    names = parser.parse_args().names or list(_CACHES)
+    if unknown := set(names) - set(_CACHES):
+        parser.error(f"unknown names: {', '.join(sorted(unknown))}")
+    for name in names:
+        print(f"preparing {name}", flush=True)
+        with tempfile.TemporaryDirectory() as folder:
+            _CACHES[name](Path(folder))
+
+
+if __name__ == "__main__":
+    main()
