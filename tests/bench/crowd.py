@@ -158,7 +158,7 @@ def inside(words: str) -> None:
         log = folder / f"{number}.log"
         url = f"http://{SERVER}/payload"
         target = f"{folder}/{number}.payload"
-        fetch = [sys.executable, "-I", str(overlays.AGENT / "fetch.py")]
+        fetch = [sys.executable, "-I", str(overlays.AGENT / "install/fetch.py")]
         download = [url, job["digest"], str(job["size"]), f"{after:.2f}", target]
         with log.open("wb") as out:
             process = subprocess.Popen([*fetch, *download], stdout=out, stderr=out)

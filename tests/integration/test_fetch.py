@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from recipes.agent.install.fetch import FetchExitCode
+from recipes.agent.protocol.exit_codes import ExitCode
 from tests.support import servers
 from tests.support.servers import Server, body, status
 
@@ -35,7 +37,10 @@ class Client:
     ) -> subprocess.CompletedProcess[str]:
         """Run a copy of the program that hardly waits between its attempts."""
         text = PROGRAM.read_text()
-        for old, new in (("TRIES = 10", f"TRIES = {tries}"), ("LONGEST = 60.0", "LONGEST = 0.01")):
+        for old, new in (
+            ("MAX_ATTEMPTS = 10", f"MAX_ATTEMPTS = {tries}"),
+            ("MAX_PAUSE_S = 60.0", "MAX_PAUSE_S = 0.01"),
+        ):
             assert old in text
             text = text.replace(old, new)
         program = self.file.with_name("fetch.py")
@@ -52,6 +57,13 @@ class Client:
 def client(tmp_path: Path) -> Iterator[Client]:
     with servers.serving() as server:
         yield Client(server, tmp_path / "payload")
+
+
+def test_the_exit_codes_are_those_of_the_agent() -> None:
+    """The program cannot import them."""
+    assert {code.name: code.value for code in FetchExitCode} == {
+        code.name: ExitCode[code.name] for code in FetchExitCode
+    }
 
 
 def test_a_payload_is_downloaded(client: Client) -> None:
@@ -101,10 +113,10 @@ def test_a_range_beyond_the_end_restarts_the_download(client: Client) -> None:
 WRONG = {
     "other bytes": (
         body(DATA[:-1] + b"x"),
-        f"the file there has the SHA-256 digest {'[0-9a-f]' * 64} instead of {SHA256}",
+        f"the file on the server has the SHA-256 digest {'[0-9a-f]' * 64} instead of {SHA256}",
     ),
-    "fewer bytes": (body(DATA[:-1]), f"the file there has {len(DATA) - 1} bytes instead of {len(DATA)}"),
-    "more bytes": (body(DATA + b"x"), f"the file there has {len(DATA) + 1} bytes instead of {len(DATA)}"),
+    "fewer bytes": (body(DATA[:-1]), f"the file on the server has {len(DATA) - 1} bytes instead of {len(DATA)}"),
+    "more bytes": (body(DATA + b"x"), f"the file on the server has {len(DATA) + 1} bytes instead of {len(DATA)}"),
 }
 
 
@@ -129,7 +141,7 @@ def test_temporary_errors_are_retried(client: Client) -> None:
     [
         (503, 3, "the server answers 503 Service Unavailable"),
         (404, 1, "the server answers 404 Not Found"),
-        (401, 1, "the server answers 401 Unauthorized. It has to allow anonymous downloads"),
+        (401, 1, "the server answers 401 Unauthorized. The server has to allow anonymous downloads"),
     ],
 )
 def test_http_errors_are_reported(client: Client, code: int, requests: int, message: str) -> None:

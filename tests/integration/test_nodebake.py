@@ -6,7 +6,9 @@ import base64
 import gzip
 import hashlib
 import http.server
+import io
 import json
+import logging
 import os
 import pty
 import re
@@ -21,26 +23,29 @@ import tarfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
 
 from recipes.agent.cli import apply
 from recipes.agent.cli import main as program
+from recipes.agent.cli import status as status_commands
 from recipes.agent.host import systemd
 from recipes.agent.host.identity import identity
+from recipes.agent.host.log import AGENT_LOGGER
 from recipes.agent.host.system import System, run
 from recipes.agent.kube import api_servers
 from recipes.agent.protocol import paths
 from recipes.agent.protocol.daemons import DAEMONS, Daemon
-from recipes.agent.status import collect, diagnose, endpoints
-from recipes.agent.status import first_boot as firstboot
+from recipes.agent.status import collect, diagnose, endpoints, etcd_disk, health
 from recipes.agent.status import terminal as report
-from recipes.agent.status.redact import HIDDEN, Scrubber
+from recipes.agent.status.first_boot import read_progress
+from recipes.agent.status.redact import REDACTED, Redactor
 from recipes.credentials import certificates, store
 from recipes.model import sizing
 from recipes.model.cluster import Cluster, Node, Registry
@@ -76,10 +81,20 @@ def nodebake(*words: object, fails: int = 0, **environment: str) -> str:
     return done.stdout
 
 
-class Live(System):
-    """A folder that the program treats as the running machine."""
+def nodebake_at(root: Path, *words: object, fails: int = 0) -> str:
+    """Run the program in this process, on the machine whose files are in root. Return its output and errors.
 
-    live = True
+    The machine has no programs except openssl, so the program cannot query this host.
+    """
+    output = io.StringIO()
+    with pytest.MonkeyPatch.context() as patch, TemporaryDirectory() as folder:
+        programs(Path(folder, "bin"), {}, patch)
+        patch.setattr(status_commands, "System", lambda: System(root))
+        patch.setattr(logging.getLogger(AGENT_LOGGER), "handlers", [])  # they would outlive the output
+        with redirect_stdout(output), redirect_stderr(output):
+            exit_code = program.main([str(word) for word in words])
+    assert exit_code == fails, output.getvalue()
+    return output.getvalue()
 
 
 @dataclass(frozen=True)
@@ -92,8 +107,8 @@ class Baked:
     secrets: store.Secrets
 
     @property
-    def system(self) -> Live:
-        return Live(self.root)
+    def system(self) -> System:
+        return System(self.root)
 
     def journal(self, *lines: str) -> None:
         path = self.root / paths.FIRST_BOOT_JOURNAL.lstrip("/")
@@ -241,10 +256,10 @@ def well(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]
         folder = tmp_path / "bin"
         shutil.rmtree(folder, ignore_errors=True)
         programs(folder, {"systemctl": systemctl(states or {})}, monkeypatch)
-        monkeypatch.setattr(endpoints, "_ask", lambda system, probe: (answers or {}).get(probe.unit))
+        monkeypatch.setattr(endpoints, "_probe", lambda system, probe: (answers or {}).get(probe.unit))
         monkeypatch.setattr(api_servers, "problems", lambda asked, authority: [])
         monkeypatch.setattr(api_servers, "clock_warnings", lambda asked, authority: [])
-        monkeypatch.setattr(endpoints, "_ask_node", lambda system, url: (answers or {}).get("node"))
+        monkeypatch.setattr(endpoints, "_probe_node", lambda system, url: (answers or {}).get("node"))
 
     return set_up
 
@@ -259,10 +274,10 @@ def test_status_shows_every_role(make: Callable[[], Cluster], tmp_path: Path, pa
         node = cluster.with_role(role)[0]
         (tmp_path / role).mkdir()
         baked = bake(tmp_path / role, cluster, node, parts)
-        text = nodebake("status", "--root", baked.root, fails=1)
+        text = nodebake_at(baked.root, "status", fails=1)
         assert text.startswith(f"{node.name}: {role} of cluster {cluster.name}, amd64\n  built 2026-11-01 12:00 UTC, ")
         assert "install by 2027-01-30 12:00 UTC" in text
-        output = json.loads(nodebake("status", "--json", "--root", baked.root, fails=1))
+        output = json.loads(nodebake_at(baked.root, "status", "--json", fails=1))
         assert output["machine"]["role"] == role
         assert output["machine"]["generation"] == (7 if role == "control-plane" else None)
         assert output["machine"]["generated"] == "2026-11-01T12:00:00Z"
@@ -301,8 +316,8 @@ def test_installed_and_healthy(worker: Baked, well: Callable[..., None]) -> None
     well()
     worker.install()
     machine = collect.gather(worker.system)
-    assert (machine.problems, machine.warnings, machine.unseen) == ([], [], [])
-    assert machine.healthy and collect.health(worker.system) == []
+    assert (machine.problems, machine.warnings, machine.not_checked) == ([], [], [])
+    assert machine.healthy and health.find_problems(worker.system) == []
     assert {unit.name for unit in machine.units} > {*KUBELET_UNITS, "nodebake-images.timer", "api-balancer.service"}
     assert {endpoint.name for endpoint in machine.endpoints} == {
         "api-balancer",
@@ -354,7 +369,7 @@ AGAIN = {"ActiveState": "activating", "SubState": "auto-restart", "Result": "exi
 def test_units(worker: Baked, well: Callable[..., None], unit: str, state: dict[str, str], problem: str | None) -> None:
     worker.install()
     well({unit: state})
-    problems = collect.health(worker.system)
+    problems = health.find_problems(worker.system)
     assert [problem in text for text in problems] == [True] if problem else not problems, problems
     assert collect.gather(worker.system).problems == problems
 
@@ -362,7 +377,7 @@ def test_units(worker: Baked, well: Callable[..., None], unit: str, state: dict[
 def test_endpoints_of_units_that_run(worker: Baked, well: Callable[..., None]) -> None:
     worker.install()
     well({"flanneld.service": {"ActiveState": "inactive"}}, dict.fromkeys(PROBED, "the endpoint answers 500"))
-    assert collect.health(worker.system) == [
+    assert health.find_problems(worker.system) == [
         "api-balancer: the endpoint answers 500",
         "flanneld is not running",
         "kube-proxy: the endpoint answers 500",
@@ -371,8 +386,8 @@ def test_endpoints_of_units_that_run(worker: Baked, well: Callable[..., None]) -
 
 
 APPROVAL = (
-    "kubelet: waiting until a control plane approves its certificate. If the token is unknown, the log says so:"
-    " journalctl -u kubelet"
+    "kubelet: waiting until a control plane approves the kubelet's certificate request. To see whether the cluster"
+    " rejects this machine's bootstrap token: journalctl -u kubelet"
 )
 NO_SERVER = "kubelet: cannot request a certificate: no API server answers"
 
@@ -396,7 +411,7 @@ def test_a_kubelet_that_has_not_joined(
         "flanneld.service": {**STARTING, "Job": "7"},
     }
     well({**waiting, "api-balancer.service": balancer}, {"api-balancer.service": answer})
-    assert collect.health(worker.system) == problems
+    assert health.find_problems(worker.system) == problems
 
 
 def test_a_kubelet_without_a_way_of_its_own_to_the_api(
@@ -405,7 +420,7 @@ def test_a_kubelet_without_a_way_of_its_own_to_the_api(
     cluster = samples.balanced()
     baked = bake(tmp_path, cluster, cluster.workers[0], parts)
     well()
-    assert collect.health(baked.system) == [APPROVAL]
+    assert health.find_problems(baked.system) == [APPROVAL]
     asked: list[api_servers.ApiServer] = []
 
     def problems(candidates: list[api_servers.ApiServer], authority: Path) -> list[str]:
@@ -413,7 +428,7 @@ def test_a_kubelet_without_a_way_of_its_own_to_the_api(
         return [f"{asked[0]}: no route to host"]
 
     monkeypatch.setattr(api_servers, "problems", problems)
-    [problem] = collect.health(baked.system)
+    [problem] = health.find_problems(baked.system)
     assert problem.endswith("cannot request a certificate: 192.168.10.9:6443: no route to host")
     assert [(server.host, server.port) for server in asked] == [("192.168.10.9", 6443)]
 
@@ -431,7 +446,7 @@ def test_containers_that_are_not_confined(worker: Baked, well: Callable[..., Non
     worker.install()
     (worker.root / PARSER.lstrip("/")).unlink()
     (warning,) = collect.gather(worker.system).warnings
-    assert "apparmor_parser is missing, so containers run unconfined. Install it: on Debian: apt" in warning
+    assert "apparmor_parser is missing, so containers run unconfined. Install AppArmor on this" in warning
     worker.put(APPARMOR, "N\n")  # apparmor=0
     (warning,) = collect.gather(worker.system).warnings
     assert "AppArmor is off in the kernel" in warning
@@ -445,7 +460,7 @@ def test_status_without_systemd(worker: Baked, tmp_path: Path, monkeypatch: pyte
         programs(tmp_path / f"bin{text is None}", {} if text is None else {"systemctl": text}, monkeypatch)
         machine = collect.gather(worker.system)
         assert machine.problems == ["cannot read the state of the units from systemd"]
-        assert machine.unseen == [
+        assert machine.not_checked == [
             "the units: systemctl is not installed" if text is None else "the units: systemd is not running"
         ]
 
@@ -500,7 +515,7 @@ def answering(code: int) -> type[http.server.BaseHTTPRequestHandler]:
 
 def probed(system: System, port: int, monkeypatch: pytest.MonkeyPatch, tls: Any = "") -> str | None:
     monkeypatch.setattr(endpoints, "DAEMONS", (Daemon("x.service", port, "/healthz", tls),))
-    [probe] = endpoints.ask(system, ["x.service", "other.service"])
+    [probe] = endpoints.probe_all(system, ["x.service", "other.service"])
     return probe.problem
 
 
@@ -509,8 +524,12 @@ def test_endpoints_without_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     for code in (200, 500):
         with server(answering(code)) as port:
             problem = probed(system, port, monkeypatch)
-            assert problem == (None if code == 200 else f"http://127.0.0.1:{port}/healthz answers 500")
-    assert probed(system, port, monkeypatch) == f"http://127.0.0.1:{port}/healthz does not answer"
+            assert problem == (
+                None
+                if code == 200
+                else f"the health endpoint http://127.0.0.1:{port}/healthz answers 500 instead of 200"
+            )
+    assert probed(system, port, monkeypatch) == f"the health endpoint http://127.0.0.1:{port}/healthz does not answer"
 
 
 def test_an_endpoint_that_sends_nothing_or_invalid_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -573,7 +592,7 @@ def test_the_state_of_the_node_is_read_with_its_own_certificate(plane: Baked, mo
             self.end_headers()
             self.wfile.write(json.dumps(says).encode())
 
-    config = plane.root / paths.KUBE_PROXY_KUBECONFIG
+    config = plane.system.path(paths.KUBE_PROXY_KUBECONFIG)
     with server(Api, trust) as port:
         config.write_text(config.read_text().replace("127.0.0.1:6443", f"127.0.0.1:{port}"))
         url = f"https://127.0.0.1:{port}/api/v1/nodes/{node}"
@@ -595,12 +614,16 @@ def test_the_state_of_the_node_is_read_with_its_own_certificate(plane: Baked, mo
         assert problem_of() == "is not Ready: the kubelet has not reported its state yet"
         full = ("DiskPressure", "True", "kubelet has disk pressure")
         assert problem_of(full, ("Ready", "True", "")) == "DiskPressure: kubelet has disk pressure"
+        cannot_read = f"cannot read this machine's Node from {url}"
         says["status"] = {"conditions": "none"}
-        assert endpoints._ask_node(plane.system, url) == f"{url} reports no conditions"
-        assert endpoints._ask_node(plane.system, f"{url}x") == f"{url}x answers 404"
+        assert endpoints._probe_node(plane.system, url) == f"{cannot_read}: the response has no valid status.conditions"
+        assert (
+            endpoints._probe_node(plane.system, f"{url}x")
+            == f"{cannot_read}x: the API server answers 404 instead of 200"
+        )
         shutil.copy(pki / "etcd-ca.crt", pki / "kubernetes-ca.crt")
-        assert "cannot verify the certificate" in str(endpoints._ask_node(plane.system, url))
-    assert endpoints._ask_node(plane.system, url) == f"{url} does not answer: connection refused"
+        assert "cannot verify the certificate" in str(endpoints._probe_node(plane.system, url))
+    assert endpoints._probe_node(plane.system, url) == f"{cannot_read}: connection refused"
     (plane.root / CLIENT).unlink()
     assert endpoints.check_node(plane.system, node) is None
 
@@ -611,11 +634,11 @@ def test_status_reports_a_node_that_is_not_ready(worker: Baked, well: Callable[.
     well(answers={"node": "is not Ready: cni plugin not initialized"})
     machine = collect.gather(worker.system)
     assert machine.problems == ["node: is not Ready: cni plugin not initialized"]
-    assert collect.health(worker.system) == []
+    assert health.find_problems(worker.system) == []
     waiting = "flanneld: http://127.0.0.1:10271/healthz does not answer"
     worker.journal(*lines("health begun waiting", f"health waiting {waiting}"))
     well(answers={"node": "is not Ready", "flanneld.service": waiting.removeprefix("flanneld: ")})
-    assert [wait.what for wait in collect.gather(worker.system).first_boot.waits] == [waiting]
+    assert [wait.problem for wait in collect.gather(worker.system).first_boot.waiting_for] == [waiting]
     away = "https://127.0.0.1:6443/readyz does not answer"
     well(answers={"node": "x", "api-balancer.service": away})
     assert collect.gather(worker.system).problems == [f"api-balancer: {away}"], "reported once"
@@ -629,10 +652,10 @@ def test_health_endpoints_of_the_real_daemons(
     monkeypatch.setattr(endpoints, "_ADDRESS", machine.localhost)
     system = System(machine.root)
     asked = [f"{name}.service" for name in ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler")]
-    assert [bool(endpoint.problem) for endpoint in endpoints.ask(system, asked)] == [True] * 4
+    assert [bool(endpoint.problem) for endpoint in endpoints.probe_all(system, asked)] == [True] * 4
 
     def well(count: int) -> bool:
-        problems = [endpoint.problem for endpoint in endpoints.ask(system, asked)]
+        problems = [endpoint.problem for endpoint in endpoints.probe_all(system, asked)]
         print(problems)
         return problems[:count] == [None] * count
 
@@ -653,11 +676,11 @@ def lines(*events: str) -> list[str]:
 
 
 def steps(system: System) -> dict[str, str]:
-    return {step.name: step.state for step in firstboot.look(system).steps}
+    return {step.name: step.state for step in read_progress(system).steps}
 
 
 def test_before_first_boot(tmp_path: Path) -> None:
-    text = nodebake("status", "--root", tmp_path, fails=1)
+    text = nodebake_at(tmp_path, "status", fails=1)
     assert "no artifact is installed on this machine" in text and "first boot has not started" in text
     assert "Traceback" not in text
 
@@ -667,23 +690,23 @@ def test_steps_of_first_boot(worker: Baked, well: Callable[..., None]) -> None:
     worker.journal(
         *lines("place begun looking", "place done /run/x", "system begun checking", "system done all is well")
     )
-    first_boot = firstboot.look(worker.system)
+    first_boot = read_progress(worker.system)
     assert steps(worker.system)["system"] == "done"
     assert steps(worker.system)["health"] == "not started"
     assert first_boot.installed is False
     worker.journal(*lines("place begun looking", "place done x", "system begun loading"))
-    current = firstboot.look(worker.system).current
+    current = read_progress(worker.system).current
     assert current is not None
     assert (current.name, current.state, current.text) == ("system", "in progress", "loading")
     assert current.since == datetime(2026, 12, 1, 10, 0, 2, tzinfo=UTC)
-    assert "first boot: system: in progress" in collect.gather(worker.system).problems
+    assert "first boot has not finished: its step 'system' is in progress" in collect.gather(worker.system).problems
 
 
 def test_status_shows_why_first_boot_failed(worker: Baked, well: Callable[..., None]) -> None:
     well()
-    worker.journal(*lines("place begun looking", "place done x", "system begun checking", "system refused swap is on"))
+    worker.journal(*lines("place begun looking", "place done x", "system begun checking", "system failed swap is on"))
     machine = collect.gather(worker.system)
-    assert "first boot: system: failed: swap is on" in machine.problems
+    assert "first boot has failed in its step 'system': swap is on" in machine.problems
     text = "\n".join(report.lines(machine, colour=False))
     assert re.search(r"system +failed +since 2026-12-01 10:00:03 UTC \(.*\) +swap is on", text)
 
@@ -700,13 +723,13 @@ def test_status_shows_what_first_boot_waits_for_and_since_when(worker: Baked, we
         f"{AT.format(9)} health waiting containerd is starting",
     )
     first_boot = collect.gather(worker.system).first_boot
-    assert [(wait.what, wait.since and wait.since.second) for wait in first_boot.waits] == [
+    assert [(wait.problem, wait.since and wait.since.second) for wait in first_boot.waiting_for] == [
         ("containerd is starting", 1),
         ("kubelet has failed (exit-code), and is restarting", None),
     ]
     assert [step.state for step in first_boot.steps if step.name == "health"] == ["waiting"]
-    quiet = firstboot.look(System(worker.root)).waits  # the last report, because no daemon can answer
-    assert [(wait.what, wait.since and wait.since.second) for wait in quiet] == [("containerd is starting", 1)]
+    quiet = read_progress(System(worker.root)).waiting_for  # the last report, because no daemon can answer
+    assert [(wait.problem, wait.since and wait.since.second) for wait in quiet] == [("containerd is starting", 1)]
 
 
 def test_a_repeated_run_keeps_finished_steps(worker: Baked) -> None:
@@ -730,8 +753,8 @@ def test_status_shows_the_speed_of_etcds_disk(took: str, slow: bool, plane: Bake
     well()
     plane.put(paths.ETCD_DISK_LATENCY, f"{took}\n")
     machine = collect.gather(plane.system)
-    assert machine.etcd_write == float(took)
-    assert any("etcd's disk was slow" in warning for warning in machine.warnings) == slow
+    assert machine.etcd_disk_latency_ms == float(took)
+    assert any("etcd's disk is slow" in warning for warning in machine.warnings) == slow
     assert f"{float(took)} ms for a synchronous write" in "\n".join(report.lines(machine, colour=False))
 
 
@@ -741,12 +764,12 @@ def test_status_without_a_measurement_of_etcds_disk(text: str | None, plane: Bak
     if text is not None:
         plane.put(paths.ETCD_DISK_LATENCY, text)
     machine = collect.gather(plane.system)
-    assert machine.etcd_write is None
+    assert machine.etcd_disk_latency_ms is None
     assert "etcd's disk" not in "\n".join(report.lines(machine, colour=False))
 
 
 def test_the_limit_for_slow_disks_matches_the_build_host() -> None:
-    assert collect.SLOW == sizing.SYNC_LIMIT
+    assert etcd_disk.MAX_LATENCY_MS == sizing.SYNC_LIMIT
 
 
 # ---- certificates
@@ -824,7 +847,7 @@ def test_status_without_openssl(worker: Baked, well: Callable[..., None], monkey
     worker.install()
     (Path(os.environ["PATH"]) / "openssl").unlink()
     machine = collect.gather(worker.system)
-    assert machine.unseen == ["the certificates: openssl is not installed"]
+    assert machine.not_checked == ["the certificates: openssl is not installed"]
     assert machine.healthy
 
 
@@ -849,16 +872,17 @@ def terminal(*words: object, **environment: str) -> str:
     return said.decode()
 
 
-def test_colours_are_only_used_on_terminals(worker: Baked) -> None:
-    assert "\x1b[31mnot healthy\x1b[0m" in terminal("status", "--root", worker.root)
-    assert "\x1b" not in terminal("status", "--root", worker.root, NO_COLOR="1")
-    assert "\x1b" not in terminal("status", "--root", worker.root, TERM="dumb")
-    assert "\x1b" not in nodebake("status", "--root", worker.root, fails=1)
+def test_colours_are_only_used_on_terminals() -> None:
+    assert "\x1b[31mnot healthy\x1b[0m" in terminal("status")
+    assert "\x1b" not in terminal("status", NO_COLOR="1")
+    assert "\x1b" not in terminal("status", TERM="dumb")
+    assert "\x1b" not in nodebake("status", fails=1)
 
 
 def test_control_characters_from_files_are_not_printed(worker: Baked) -> None:
-    worker.journal(*lines("place begun looking", "place refused \x1b]0;owned\x07 \x1b[2J"))
-    assert "\x1b" not in nodebake("status", "--root", worker.root, fails=1)
+    worker.journal(*lines("place begun looking", "place failed \x1b]0;owned\x07 \x1b[2J"))
+    output = nodebake_at(worker.root, "status", fails=1)
+    assert "\x1b" not in output and "?]0;owned?" in output
 
 
 def test_columns_are_aligned(worker: Baked, well: Callable[..., None]) -> None:
@@ -871,15 +895,13 @@ def test_columns_are_aligned(worker: Baked, well: Callable[..., None]) -> None:
     assert "restarts: 7" in text[start + 1 + [row.split()[0] for row in rows].index("containerd")]
 
 
-@pytest.mark.parametrize(
-    "words", [(), ("nonsense",), ("status", "--nonsense"), ("apply",), ("status", "--root", "/no")]
-)
+@pytest.mark.parametrize("words", [(), ("nonsense",), ("status", "--nonsense"), ("apply",)])
 def test_wrong_usage(words: tuple[str, ...]) -> None:
     assert nodebake(*words, fails=2)
 
 
-def test_a_closed_pipe_is_not_an_error(worker: Baked) -> None:
-    command = f"{shlex.join(NODEBAKE)} status --root {worker.root} | head -n 1"
+def test_a_closed_pipe_is_not_an_error() -> None:
+    command = f"{shlex.join(NODEBAKE)} status | head -n 1"
     done = subprocess.run(["bash", "-c", command], capture_output=True, text=True)
     assert (done.stdout.count("\n"), done.stderr) == (1, "")
 
@@ -907,7 +929,7 @@ def test_apply_starts_first_boot_and_shows_why_it_fails(
         patched.setattr(subprocess, "run", called)
         patched.setattr(apply, "System", lambda *_: System(tmp_path))
         assert program.main(["apply", str(tmp_path)]) == 73
-    assert capfd.readouterr().err == "output of journalctl\n"
+    assert capfd.readouterr().err.endswith("exit code 73. Its log ends with:\noutput of journalctl\n")
     assert calls.count(["systemctl", "stop", "nodebake-first-boot.service"]) == 1
     began = next(call for call in calls if call[0] == "systemd-run")
     assert began[-4:] == [paths.FIRST_BOOT, "install", "--media", str(tmp_path)]
@@ -929,14 +951,14 @@ def test_status_shows_the_state_of_cluster_objects(plane: Baked) -> None:
     plane.install()
     report_objects(plane, problems=["this machine's artifact is ignored"], warnings=[refused])
     machine = collect.gather(plane.system)
-    assert machine.objects == "generation 7 is applied"
+    assert machine.cluster_objects == "generation 7 is applied"
     assert refused in machine.warnings
     assert "this machine's artifact is ignored" in machine.problems
-    text = nodebake("status", "--root", plane.root, fails=1)
+    text = nodebake_at(plane.root, "status", fails=1)
     assert "cluster objects\n  generation 7 is applied\n" in text and refused in text
     for wrong in ({"artifact": "of the artifact before"}, {"state": None, "problems": 5}):
         report_objects(plane, **wrong)
-        assert collect.gather(plane.system).objects == ""
+        assert collect.gather(plane.system).cluster_objects == ""
 
 
 def test_apply_shows_the_state_of_cluster_objects(
@@ -951,7 +973,7 @@ def test_apply_shows_the_state_of_cluster_objects(
         assert program.main(["apply", str(tmp_path)]) == code
         output = capfd.readouterr()
         assert "cluster objects: generation 7 is applied" in output.out
-        assert output.err == "".join(f"nodebake: {line}\n" for line in problems)
+        assert output.err.splitlines()[1:] == [f"nodebake: {line}" for line in problems]
         report_objects(plane, artifact="of the artifact before")
 
 
@@ -1000,12 +1022,12 @@ def test_damaged_files_cause_no_traceback(
     paths = [path for path in plane.root.rglob("*") if path.is_file() and not path.is_symlink()]
     for path in paths:
         spoil(path)
-    assert "Traceback" not in nodebake("status", "--root", plane.root, fails=1)
-    json.loads(nodebake("status", "--json", "--root", plane.root, fails=1))
-    nodebake("diagnose", "--root", plane.root, "--output", tmp_path / "d.tar.gz")
+    assert "Traceback" not in nodebake_at(plane.root, "status", fails=1)
+    json.loads(nodebake_at(plane.root, "status", "--json", fails=1))
+    nodebake_at(plane.root, "diagnose", "--output", tmp_path / "d.tar.gz")
     well()
     assert collect.gather(plane.system).problems
-    assert collect.health(plane.system)
+    assert health.find_problems(plane.system)
 
 
 def test_malformed_node_json(worker: Baked) -> None:
@@ -1032,10 +1054,17 @@ def test_status_lists_what_only_root_can_read(plane: Baked, tmp_path: Path) -> N
         if "pytest" in str(folder):
             folder.chmod(0o755)
     shutil.copytree(overlays.AGENT, tmp_path / "agent")
-    command = [*NODEBAKE[:2], str(tmp_path / "agent"), "status", "--root", str(plane.root)]
+    script = f"""
+import functools, pathlib, sys
+sys.path.insert(0, {str(tmp_path)!r})
+from agent.cli import main, status
+status.System = functools.partial(status.System, pathlib.Path({str(plane.root)!r}))
+sys.exit(main.main(["status"]))
+"""
+    command = [*NODEBAKE[:2], "-c", script]
     result = subprocess.run(command, user=65534, group=65534, extra_groups=[], capture_output=True, text=True)
     assert (result.returncode, result.stderr) == (1, "")
-    assert "cannot see whether first boot has finished" in result.stdout
+    assert "cannot check whether first boot has finished" in result.stdout
     for path in ("/var/lib/nodebake/installed", "/var/lib/kubelet/pki", "/etc/kubernetes/scheduler.conf"):
         assert f"  {path}: only root may read it" in result.stdout
     assert "/etc/kubernetes/pki/kube-apiserver.crt" in result.stdout
@@ -1186,7 +1215,7 @@ def test_a_diagnostic_archive_contains_no_secrets(
         "files/var/log/cloud-init.log",
         "files/var/log/pods/kube-system_coredns-x_1/coredns/0.log",
         "status.json",
-        "systemd/ours.txt",
+        "systemd/properties.txt",
         "files/etc/systemd/system/kubelet.service.d/10-own.conf",
         "files/etc/netplan/50.yaml",
     ):
@@ -1194,7 +1223,7 @@ def test_a_diagnostic_archive_contains_no_secrets(
         if name != "status.json":
             assert "WORDS THAT STAY" in contents[name], name
             assert "and what comes after it" in contents[name]
-            assert HIDDEN in contents[name]
+            assert REDACTED in contents[name]
     assert leaks(diagnosis.path, plane) == []
     text = "\n".join(contents.values())
     for word in ("pr0xy-pa55", "wgwgwgwg", "OWN WORDS", "$y$j9T", PASSWORD):
@@ -1217,39 +1246,30 @@ def test_a_diagnostic_archive_contains_no_secrets(
     assert "CN = kube-apiserver" in contents["certificates.txt"]
 
 
-def test_diagnose_of_a_machine_that_is_off(worker: Baked, tmp_path: Path) -> None:
+def test_diagnose_writes_a_private_archive_and_lists_what_is_missing(worker: Baked, tmp_path: Path) -> None:
     worker.install()
     worker.put("var/log/cloud-init.log", f"joined with {worker.secrets.tokens['worker-1'].bearer}\n")
     target = tmp_path / "d.tar.gz"
-    said = nodebake("diagnose", "--root", worker.root, "--output", target)
+    said = nodebake_at(worker.root, "diagnose", "--output", target)
     assert said.splitlines()[0] == str(target)
     assert target.stat().st_mode & 0o777 == 0o600
     assert sorted(path.name for path in tmp_path.glob("*d.tar.gz*")) == ["d.tar.gz"]
     contents = members(target)
-    assert contents["files/var/log/cloud-init.log"] == f"joined with {HIDDEN}\n"
-    assert "network/nft" in contents["about.txt"] and f"the machine in {worker.root} is off" in contents["about.txt"]
-    assert "network/nft.txt" not in contents
+    assert contents["files/var/log/cloud-init.log"] == f"joined with {REDACTED}\n"
+    assert "network/routes: ip is not installed" in contents["about.txt"]
+    assert "network/routes.txt" not in contents
     assert leaks(target, worker) == []
-    nodebake("diagnose", "--root", worker.root, "--output", target)  # replaces the older archive
-
-
-def test_diagnose_follows_no_links_out_of_the_machine(worker: Baked, tmp_path: Path) -> None:
-    """On a rescue system, such a link would lead to a file of the rescue system."""
-    (tmp_path / "mine").write_text("THE RESCUER'S OWN")
-    (worker.root / "etc/hosts").symlink_to(tmp_path / "mine")
-    nodebake("diagnose", "--root", worker.root, "--output", tmp_path / "d.tar.gz")
-    contents = members(tmp_path / "d.tar.gz")
-    assert "RESCUER" not in "".join(contents.values())
-    assert "/etc/hosts: the link points outside of" in contents["about.txt"]
+    nodebake_at(worker.root, "diagnose", "--output", target)  # replaces the older archive
 
 
 def test_path_of_the_diagnostic_archive(worker: Baked, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     monkeypatch.chdir(tmp_path)
-    diagnosis = diagnose.write(System(worker.root), None)
+    programs(tmp_path / "bin", {}, monkeypatch)
+    diagnosis = diagnose.write(worker.system, None)
     assert re.fullmatch(r"nodebake-worker-1-\d{8}T\d{6}Z\.tar\.gz", diagnosis.path.name)
     assert diagnosis.path.parent == tmp_path
-    said = nodebake("diagnose", "--root", worker.root, "--output", tmp_path / "no" / "d.tar.gz", fails=1)
+    said = nodebake_at(worker.root, "diagnose", "--output", tmp_path / "no" / "d.tar.gz", fails=1)
     assert said.startswith("nodebake: cannot write the archive: ") and "No such file or directory" in said
 
 
@@ -1258,7 +1278,8 @@ def test_diagnose_continues_if_a_part_fails(worker: Baked, tmp_path: Path, monke
         raise RuntimeError("nobody foresaw this")
 
     monkeypatch.setattr(collect, "gather", fail)
-    diagnosis = diagnose.write(System(worker.root), tmp_path / "d.tar.gz")
+    programs(tmp_path / "bin", {}, monkeypatch)
+    diagnosis = diagnose.write(worker.system, tmp_path / "d.tar.gz")
     contents = members(diagnosis.path)
     assert "status: RuntimeError: nobody foresaw this" in contents["about.txt"]
     assert "files/etc/nodebake/node.env" in contents
@@ -1282,31 +1303,31 @@ def test_diagnose_continues_if_a_part_fails(worker: Baked, tmp_path: Path, monke
     ],
 )
 def test_text_without_secrets_is_not_changed(text: str) -> None:
-    assert Scrubber().scrub(text) == text
+    assert Redactor().redact(text) == text
 
 
 @pytest.mark.parametrize(
     ("text", "left"),
     [
-        ("a abcdef.0123456789abcdef b", f"a {HIDDEN} b"),
-        ('{"token":"x y", "a": 1}', f'{{"token":{HIDDEN}, "a": 1}}'),
-        ("Authorization: Basic dXNlcjpwdw==\nnext", f"Authorization: {HIDDEN}\nnext"),
-        ("curl -H 'authorization: Bearer x.y.z'", f"curl -H 'authorization: {HIDDEN}"),
-        ("bearer abc.def next", f"bearer {HIDDEN} next"),
-        ("http://user:pw@host/", f"http://{HIDDEN}@host/"),
-        ("PrivateKey = abc=", f"PrivateKey = {HIDDEN}"),
-        ("client-key-data: LS0tLS1CRUdJTg==", f"client-key-data: {HIDDEN}"),
-        ("x eyJhbGciOiJSUzI1NiJ9.eyJpc3MiOiJrdWJlIn0.c2ln y", f"x {HIDDEN} y"),
-        ("auth_pass 1\nauth_pass: geheim", f"auth_pass {HIDDEN}\nauth_pass: {HIDDEN}"),
-        ("  wpa-psk geheim\n", f"  wpa-psk {HIDDEN}\n"),
-        ("ctl --password geheim --token abc run", f"ctl --password {HIDDEN} --token {HIDDEN} run"),
-        ("curl -u admin:geheim host", f"curl -u admin:{HIDDEN} host"),
-        ("-----BEGIN EC PRIVATE KEY-----\nabc", HIDDEN),
-        ("AgEAMBMGByq\nGSM49\n-----END PRIVATE KEY-----\nnext", f"{HIDDEN}\nnext"),
+        ("a abcdef.0123456789abcdef b", f"a {REDACTED} b"),
+        ('{"token":"x y", "a": 1}', f'{{"token":{REDACTED}, "a": 1}}'),
+        ("Authorization: Basic dXNlcjpwdw==\nnext", f"Authorization: {REDACTED}\nnext"),
+        ("curl -H 'authorization: Bearer x.y.z'", f"curl -H 'authorization: {REDACTED}"),
+        ("bearer abc.def next", f"bearer {REDACTED} next"),
+        ("http://user:pw@host/", f"http://{REDACTED}@host/"),
+        ("PrivateKey = abc=", f"PrivateKey = {REDACTED}"),
+        ("client-key-data: LS0tLS1CRUdJTg==", f"client-key-data: {REDACTED}"),
+        ("x eyJhbGciOiJSUzI1NiJ9.eyJpc3MiOiJrdWJlIn0.c2ln y", f"x {REDACTED} y"),
+        ("auth_pass 1\nauth_pass: geheim", f"auth_pass {REDACTED}\nauth_pass: {REDACTED}"),
+        ("  wpa-psk geheim\n", f"  wpa-psk {REDACTED}\n"),
+        ("ctl --password geheim --token abc run", f"ctl --password {REDACTED} --token {REDACTED} run"),
+        ("curl -u admin:geheim host", f"curl -u admin:{REDACTED} host"),
+        ("-----BEGIN EC PRIVATE KEY-----\nabc", REDACTED),
+        ("AgEAMBMGByq\nGSM49\n-----END PRIVATE KEY-----\nnext", f"{REDACTED}\nnext"),
     ],
 )
 def test_text_that_looks_like_a_secret_is_removed(text: str, left: str) -> None:
-    assert Scrubber().scrub(text) == left
+    assert Redactor().redact(text) == left
 
 
 def test_overlays_contain_no_python_programs() -> None:
@@ -1323,6 +1344,7 @@ def test_the_program_writes_no_compiled_files(worker: Baked) -> None:
 
     before = tree()
     installed = [*NODEBAKE[:2], f"{worker.root}{overlays.CURRENT}/agent"]
-    done = subprocess.run([*installed, "status", "--root", worker.root], capture_output=True, text=True)
-    assert done.stdout.startswith("worker-1: worker")
+    result = subprocess.run([*installed, "status"], capture_output=True, text=True)
+    assert "not healthy" in result.stdout
+    assert nodebake_at(worker.root, "status", fails=1).startswith("worker-1: worker")
     assert tree() == before

@@ -84,7 +84,7 @@ def test_missing_requirements_are_reported_before_the_machine_is_changed(bake: B
         ):
             assert_refused(machine, 90, "swap is on: /swap")
         with with_defect(machine, "useradd --uid 801 --no-create-home other", "userdel other"):
-            assert_refused(machine, 92, "801 is 'other'")
+            assert_refused(machine, 92, "ID 801 belongs to 'other'")
         module = "/lib/modules/$(uname -r)/kernel/drivers/net/vxlan/vxlan.ko*"
         with with_defect(
             machine, f"mv {module} /root && depmod", "mv /root/vxlan.ko* $(dirname " + module + ") && depmod"

@@ -52,7 +52,7 @@ def test_a_machine_with_another_machines_iso_is_refused(bake: Baker) -> None:
 
         machine.insert(lab.build / "seeds" / "control-1.iso")
         machine.power_on()
-        wait_console(machine, "801 is 'other'")
+        wait_console(machine, "ID 801 belongs to 'other'")
         assert machine.run("find /opt /var/lib/nodebake -mindepth 1").stdout == "/var/lib/nodebake/first-boot\n"
 
         machine.run("groupdel other && systemctl --no-block restart nodebake-first-boot")

@@ -14,11 +14,13 @@ from unittest.mock import Mock
 import pytest
 
 from recipes.agent.cli import main as cli
+from recipes.agent.host import files
 from recipes.agent.host.system import System
 from recipes.agent.install import cleanup, main
 from recipes.agent.install.artifact import Artifact
 from recipes.agent.install.preflight import PROGRAMS
 from recipes.agent.protocol.paths import CURRENT_PAYLOAD, FIRST_BOOT, INSTALLED, PAYLOAD_MOUNTS
+from recipes.agent.status import etcd_disk
 
 Files = Mapping[str, str | Path]  # path on the machine -> content, or target of a symbolic link
 UNITS = "/etc/systemd/system"
@@ -134,7 +136,9 @@ def without_host(patch: pytest.MonkeyPatch) -> Mock:
     """Replace everything in the agent that changes this host. Return the replacement of services.py."""
     services = Mock()
     patch.setattr(main, "services", services)
-    patch.setattr(cleanup, "wipe_own_seed", Mock())
+    patch.setattr(cleanup, "wipe_seed_partition", Mock())
+    patch.setattr(etcd_disk, "measure_latency", Mock())
+    patch.setattr(files, "sync", Mock())
     patch.setattr(os, "fsync", lambda descriptor: None)
     return services
 

@@ -11,7 +11,7 @@ from ..install import transient_unit
 from ..protocol import paths
 from ..protocol.errors import UsageError
 from ..protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
-from ..status import objects
+from ..status import cluster_objects
 
 log = logging.getLogger(__name__)
 
@@ -25,7 +25,7 @@ def apply(folder: Path) -> ExitCode:
 
 def rollback() -> ExitCode:
     """Roll back to the previous payload."""
-    return _change([paths.NODEBAKE, "install", "--previous"], "Returning to the previous payload")
+    return _change([paths.NODEBAKE, "install", "--previous"], "Rolling back to the previous payload")
 
 
 def _change(program: Sequence[str], title: str) -> ExitCode:
@@ -34,7 +34,7 @@ def _change(program: Sequence[str], title: str) -> ExitCode:
     code = transient_unit.run_in_unit(system, program, title)
     if code != ExitCode.OK:
         return ExitCode(code) if code in FIRST_BOOT_REASONS else ExitCode.FAILURE
-    applied = objects.wait(system)
+    applied = cluster_objects.wait_for_report(system)
     if applied.state:
         print(f"cluster objects: {applied.state}")
     for problem in applied.problems:

@@ -132,10 +132,6 @@ def _add_status_commands(commands: _Commands) -> None:
     diagnose.add_argument(
         "--output", metavar="FILE", type=Path, help="default: nodebake-<node>-<time>.tar.gz in /root, or here"
     )
-    for parser in (status, diagnose):
-        parser.add_argument(
-            "--root", metavar="DIR", type=Path, default="/", help="examine a machine that is off, mounted at DIR"
-        )
     commands.add_program("warn", "cli.status:warn", "report this machine's warnings")
 
 

@@ -12,36 +12,37 @@ from pathlib import Path
 
 from ..host.system import System
 from ..kube.client import ApiError
-from ..protocol.errors import AgentError, UsageError
+from ..protocol.errors import AgentError
 from ..protocol.exit_codes import ExitCode
 from ..status import collect, node_condition, terminal
+from ..status.health import find_problems
 
 log = logging.getLogger(__name__)
 
 
-def status(root: Path, *, as_json: bool) -> ExitCode:
+def status(*, as_json: bool) -> ExitCode:
     """Print the state of this machine. Return FAILURE unless the machine is installed and healthy."""
-    state = collect.gather(_system(root))
+    state = collect.gather(System())
     if as_json:
         print(state.json())
     else:
-        print("\n".join(terminal.lines(state, colour=terminal.may_colour())))
+        print("\n".join(terminal.lines(state, colour=terminal.supports_colour())))
     return ExitCode.OK if state.healthy else ExitCode.FAILURE
 
 
 def health() -> ExitCode:
     """Print one line for each problem of this machine. Return FAILURE if there is a problem."""
-    problems = collect.health(System())
+    problems = find_problems(System())
     for problem in problems:
         print(problem)
     return ExitCode.FAILURE if problems else ExitCode.OK
 
 
-def diagnose(root: Path, output: Path | None) -> None:
+def diagnose(output: Path | None) -> None:
     """Write the archive for support, and print its path."""
     from ..status.diagnose import write  # `nodebake health` runs often, and does not need this large module
 
-    diagnosis = write(_system(root), output)
+    diagnosis = write(System(), output)
     print(diagnosis.path)
     if diagnosis.missing:
         remedy = "" if os.geteuid() == 0 else ". For a complete archive, run: sudo nodebake diagnose"
@@ -60,9 +61,3 @@ def warn() -> None:
         node_condition.set_condition(system, state.machine.node, warnings, now)
     except (OSError, ApiError) as error:
         raise AgentError(f"cannot write the condition {node_condition.CONDITION} of this Node: {error}") from error
-
-
-def _system(root: Path) -> System:
-    if not root.is_dir():
-        raise UsageError(f"cannot read {root}: no such directory")
-    return System(root.absolute())

@@ -19,9 +19,8 @@ def sync(system: System) -> None:
 
     os.sync() would also wait for the volumes of pods, forever if a network file system hangs.
     """
-    if system.live:
-        file_systems = {Path(folder).stat().st_dev: folder for folder in _WRITTEN}
-        subprocess.run(["sync", "--file-system", *file_systems.values()], check=False)
+    file_systems = {folder.stat().st_dev: folder for folder in map(system.path, _WRITTEN)}
+    subprocess.run(["sync", "--file-system", *file_systems.values()], check=False)
 
 
 def write_atomic(target: Path, content: str | bytes, *, mode: int | None = None) -> None:

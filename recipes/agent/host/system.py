@@ -1,4 +1,4 @@
-"""Read files and run programs on this machine, or read the files of another machine whose disk is mounted here."""
+"""Read files and run programs on this machine."""
 
 from __future__ import annotations
 
@@ -37,17 +37,12 @@ class System:
     """A machine.
 
     Attributes:
-        root: The folder that contains the machine's files. Only tests use another one than /.
+        root: The folder that contains the machine's files: /, or the unpacked node files of an artifact.
         unreadable: One line for each thing that could not be read, with the reason.
     """
 
     root: Path = Path("/")
     unreadable: list[str] = field(default_factory=list)
-
-    @property
-    def live(self) -> bool:
-        """Return True for the running machine. Only there can units and endpoints be checked."""
-        return self.root == Path("/")
 
     def path(self, name: str) -> Path:
         """Return the location below `root` of a path on the machine."""
@@ -81,9 +76,6 @@ class System:
         path = self.path(name)
         name = f"/{name.lstrip('/')}"
         try:
-            if not path.resolve().is_relative_to(self.root.resolve()):
-                self.record_unreadable(name, f"the link points outside of {self.root}")
-                return None
             mode = path.stat().st_mode
             if not stat.S_ISREG(mode):
                 if not stat.S_ISDIR(mode):
@@ -97,8 +89,8 @@ class System:
             return None
         except PermissionError:
             self.record_unreadable(name)
-        except (OSError, RuntimeError) as error:  # RuntimeError: a loop of symbolic links
-            self.record_unreadable(name, getattr(error, "strerror", None) or str(error))
+        except OSError as error:
+            self.record_unreadable(name, error.strerror or str(error))
         return None
 
     def text(self, name: str, limit: int = 4 << 20, *, tail: bool = False) -> str | None:

@@ -1,4 +1,4 @@
-"""Install this machine: check it, put the artifact's files in place, and start the services.
+"""Install this machine: check it, write the artifact's files, and start the services. Also roll an installation back.
 
-first-boot has verified the artifact and mounted its payload before it starts this program. main.py has the steps.
+The shell program first-boot has verified the artifact and mounted its payload before it starts the agent.
 """

@@ -6,22 +6,27 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
-from ..host import files as disk
+from ..host import files
 from ..host.system import System
+from ..protocol import paths
 from ..protocol.daemons import enabled_units
-from ..protocol.paths import PAYLOAD_MOUNTS, PENDING_ARTIFACT
 
 
 @dataclass(frozen=True)
 class Artifact:
-    """An artifact whose folder has `files/`, `release`, `digest`, and `media` if an operator has named a folder."""
+    """A verified and unpacked artifact.
+
+    Attributes:
+        system: The machine that gets the artifact.
+        folder: Contains `files/`, `release` and `digest`. Also contains `media` unless the artifact is from an ISO.
+    """
 
     system: System
     folder: Path
 
     @property
     def release(self) -> str:
-        """The name of the payload's folder below PAYLOADS."""
+        """The name of the payload's mount point in paths.PAYLOAD_MOUNTS."""
         return (self.folder / "release").read_text().strip()
 
     @property
@@ -31,7 +36,7 @@ class Artifact:
 
     @property
     def media(self) -> Path | None:
-        """The folder from `first-boot install --media`."""
+        """The folder from `first-boot install --media`, or None if the artifact is from an ISO."""
         file = self.folder / "media"
         return Path(file.read_text().strip()) if file.exists() else None
 
@@ -41,7 +46,7 @@ class Artifact:
         return System(self.folder / "files")
 
     def files(self) -> dict[str, Path]:
-        """Return all files and links that belong on the machine's disk: path on the machine -> where it is now."""
+        """Return all files and links that belong on the machine's disk: path on the machine -> source."""
         return {**payload_files(self.system, self.release), **files_below(self.folder / "files")}
 
     def units(self) -> list[str]:
@@ -50,25 +55,30 @@ class Artifact:
 
     def commit(self) -> Artifact:
         """Move this artifact to the disk. From now on, the installation continues after any interruption."""
-        following = self.system.path(PENDING_ARTIFACT)
-        stage = following.with_name("stage.new")
+        pending = self.system.path(paths.PENDING_ARTIFACT)
+        stage = pending.with_name("stage.new")
         for leftover in stage.parent.glob("stage.*"):  # first-boot trusts stage.new if stage.next exists too
             shutil.rmtree(leftover)
         stage.mkdir(mode=0o700)
-        for path, source in files_below(self.folder).items():
-            disk.copy(source, stage / path.lstrip("/"))
-        disk.sync(self.system)
-        disk.replace_folder(following, stage)
+        copy_tree(self.folder, stage)
+        files.sync(self.system)
+        files.replace_folder(pending, stage)
         shutil.rmtree(self.folder)
-        return Artifact(self.system, following)
+        return Artifact(self.system, pending)
 
 
 def payload_files(system: System, release: str) -> dict[str, Path]:
-    """Return what a mounted payload has for the machine's disk: path on the machine -> path in the payload."""
-    return files_below(system.path(f"{PAYLOAD_MOUNTS}/{release}/files"))
+    """Return the files that a mounted payload has for the machine's disk: path on the machine -> source."""
+    return files_below(system.path(f"{paths.PAYLOAD_MOUNTS}/{release}/files"))
 
 
 def files_below(folder: Path) -> dict[str, Path]:
-    """Return all files and links in a folder: absolute path as if the folder were / -> path."""
-    paths = (path for path in folder.rglob("*") if path.is_symlink() or not path.is_dir())
-    return {f"/{path.relative_to(folder)}": path for path in sorted(paths)}
+    """Return all files and links in a folder: absolute path as if the folder were / -> source."""
+    sources = [path for path in folder.rglob("*") if path.is_symlink() or not path.is_dir()]
+    return {f"/{source.relative_to(folder)}": source for source in sorted(sources)}
+
+
+def copy_tree(source_folder: Path, target_folder: Path) -> None:
+    """Copy all files and links of a folder, with their owners and modes."""
+    for path, source in files_below(source_folder).items():
+        files.copy(source, target_folder / path.lstrip("/"))

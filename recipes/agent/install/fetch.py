@@ -1,14 +1,14 @@
 #!/usr/bin/env python3
 """Download a payload: fetch.py URLS SHA256 SIZE AFTER FILE
 
-Continue a partial download. Start at the earliest AFTER seconds after the machine was switched on. If the server does
-not answer, try again after random pauses that grow (full jitter), so that thousands of machines do not try at the same
-time. After a failure, print the reason. Exit codes: 65 the server has another file, 66 the server does not answer or
-refuses, 73 the disk is full.
+URLS are separated by spaces. Each attempt uses the next URL, because a server that lacks the file may get it later.
+The download starts at the earliest AFTER seconds after the machine was switched on, and resumes a partial FILE.
 
-URLS are separated by spaces. Each try goes to the next one, and a server that lacks the file may get it later.
+Failed attempts are repeated after random pauses that grow (full jitter), so that thousands of machines do not retry at
+the same time. If the download fails for good, the program prints the reason on standard output.
 
-First boot runs this program alone, with the operating system's Python, because the payload brings the agent's own.
+First boot runs this file alone, with the operating system's Python, because the agent's Python is in the payload. So
+this file cannot import other modules of the agent.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from __future__ import annotations
 import errno
 import hashlib
 import http.client
+import logging
 import os
 import random
 import ssl
@@ -23,22 +24,49 @@ import sys
 import time
 import urllib.error
 import urllib.request
+from enum import IntEnum
+from http import HTTPStatus
 from pathlib import Path
-from typing import NoReturn
 
-TRIES = 10  # maximum number of successive tries that each add less than STEP bytes
-STEP = 1 << 20
-LONGEST = 60.0  # maximum seconds between two tries
+log = logging.getLogger(__name__)
+
+MAX_ATTEMPTS = 10  # successive attempts that each add less than CHUNK_BYTES
+MAX_PAUSE_S = 60.0  # between two attempts
+CHUNK_BYTES = 1 << 20
+_TEMPORARY_STATUSES = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_EARLY, HTTPStatus.TOO_MANY_REQUESTS)
+_DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS)
 
 
-class Download:
-    """A download into a file. size: bytes of the whole file."""
+class FetchExitCode(IntEnum):
+    """The exit codes of this program, with the names and numbers of protocol/exit_codes.py."""
 
-    def __init__(self, url: str, size: int, path: Path) -> None:
-        self._urls = url.split()
+    OK = 0
+    CORRUPT_ARTIFACT = 65  # the server has another file
+    NO_MEDIA = 66  # the server does not answer, or refuses the request
+    DISK_ERROR = 73
+
+
+class FetchError(Exception):
+    """The download has failed, and another attempt would not help."""
+
+    def __init__(self, exit_code: FetchExitCode, reason: str) -> None:
+        super().__init__(reason)
+        self.exit_code = exit_code
+
+
+class PayloadDownload:
+    """A download that can be resumed.
+
+    Args:
+        urls: The URLs of the payload. They are used in random order.
+        size: Bytes of the whole payload.
+        path: The file to write.
+    """
+
+    def __init__(self, urls: list[str], size: int, path: Path) -> None:
+        self._urls = random.sample(urls, len(urls))
         self._size = size
         self._path = path
-        random.shuffle(self._urls)
         # Ignore proxies, and do not verify certificates: the payload is not secret, and its digest is checked.
         context = ssl.create_default_context()
         context.check_hostname = False
@@ -48,110 +76,140 @@ class Download:
         )
 
     @property
-    def present(self) -> int:
-        """How many bytes the file has."""
+    def downloaded_bytes(self) -> int:
+        """The current size of the file."""
         return self._path.stat().st_size if self._path.exists() else 0
 
     def complete(self) -> bool:
-        """Download what is missing. Return whether the file has parts of an earlier answer, which may not match."""
-        tries = 0
-        best = self.present
-        resumed = False
+        """Download what is missing, with as many attempts as needed.
+
+        Returns:
+            True if the file has parts of an earlier response, which may belong to another payload.
+
+        Raises:
+            FetchError: The download has failed.
+        """
+        attempts = 0
+        bytes_at_last_progress = self.downloaded_bytes
+        is_resumed = False
         while True:
-            wait = 0.0
             self._urls.append(self._urls.pop(0))
             try:
-                return self._attempt() or resumed
+                return self._attempt() or is_resumed
             except urllib.error.HTTPError as error:
                 reason = f"the server answers {error.code} {error.reason}"
-                asked = error.headers.get("Retry-After", "")
-                if error.code == 416:  # the server's file is smaller than the partial download
-                    self._path.unlink()
-                elif error.code in (408, 425, 429) or error.code >= 500 or len(self._urls) > 1:
-                    wait = min(float(asked), LONGEST) if asked.isdecimal() else 0.0
-                else:
-                    end(66, reason + (". It has to allow anonymous downloads" if error.code in (401, 403) else ""))
+                pause_s = self._handle_http_error(error, reason)
             except (OSError, http.client.HTTPException) as error:
-                if getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT, errno.EROFS):
-                    end(73, str(getattr(error, "strerror", error)))
-                reason = str(getattr(error, "reason", None) or error or type(error).__name__)
-            resumed = resumed or self.present > 0
-            tries, best = (1, self.present) if self.present >= best + STEP else (tries + 1, best)
-            if tries == TRIES:
-                end(66, reason)
-            wait += random.uniform(0, min(LONGEST, 2.0**tries))  # noqa: S311 - machines must not ask in step
-            say(f"{reason}; trying again in {wait:.0f} s")
-            time.sleep(wait)
+                if isinstance(error, OSError) and error.errno in _DISK_ERRORS:
+                    raise FetchError(FetchExitCode.DISK_ERROR, str(error.strerror)) from error
+                reason = str(getattr(error, "reason", None) or error)
+                pause_s = 0.0
+            is_resumed = is_resumed or self.downloaded_bytes > 0
+            attempts += 1
+            if self.downloaded_bytes >= bytes_at_last_progress + CHUNK_BYTES:
+                attempts = 1
+                bytes_at_last_progress = self.downloaded_bytes
+            if attempts == MAX_ATTEMPTS:
+                raise FetchError(FetchExitCode.NO_MEDIA, reason)
+            pause_s += random.uniform(0, min(MAX_PAUSE_S, 2.0**attempts))  # noqa: S311 - not a secret
+            log.warning("cannot download the payload: %s; trying again in %.0f s", reason, pause_s)
+            time.sleep(pause_s)
+
+    def _handle_http_error(self, error: urllib.error.HTTPError, reason: str) -> float:
+        """Return the seconds that the server asks the client to wait. Raise FetchError if the error is permanent."""
+        if error.code == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:  # the server's file is smaller than the local file
+            self._path.unlink()
+            return 0.0
+        if error.code in _TEMPORARY_STATUSES or error.code >= HTTPStatus.INTERNAL_SERVER_ERROR or len(self._urls) > 1:
+            retry_after = error.headers.get("Retry-After", "")
+            return min(float(retry_after), MAX_PAUSE_S) if retry_after.isdecimal() else 0.0
+        if error.code in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
+            reason += ". The server has to allow anonymous downloads"
+        raise FetchError(FetchExitCode.NO_MEDIA, reason)
 
     def _attempt(self) -> bool:
         """Download what is missing with one request. Return whether the file already had a part."""
-        start = self.present
-        if start == self._size:
+        offset = self.downloaded_bytes
+        if offset == self._size:
             return True
-        headers = {"User-Agent": "nodebake", **({"Range": f"bytes={start}-"} if start else {})}
+        headers = {"User-Agent": "nodebake"}
+        if offset:
+            headers["Range"] = f"bytes={offset}-"
         request = urllib.request.Request(self._urls[0], headers=headers)  # noqa: S310 - the URL is signed
-        with self._opener.open(request, timeout=60) as answer:
-            resumed: bool = answer.status == 206 and answer.headers.get("Content-Range", "").startswith(
-                f"bytes {start}-"
-            )
-            if answer.status == 206 and not resumed:
+        with self._opener.open(request, timeout=60) as response:
+            is_resumed: bool = response.status == HTTPStatus.PARTIAL_CONTENT
+            if is_resumed and not response.headers.get("Content-Range", "").startswith(f"bytes {offset}-"):
                 self._path.unlink()
                 raise OSError("the server sent another range of bytes than requested")
-            start = start if resumed else 0
-            if answer.length is not None and start + answer.length != self._size:
-                end(65, f"the file there has {start + answer.length} bytes instead of {self._size}")
-            with self._path.open("r+b" if resumed else "wb") as file:
-                file.seek(start)
-                while chunk := answer.read1(STEP):
-                    start += len(chunk)
-                    if start > self._size:
-                        end(65, f"the file there has more than the expected {self._size} bytes")
-                    file.write(chunk)
-        if start < self._size:
-            raise OSError(f"the connection was closed after {start} of {self._size} bytes")
-        return resumed
+            self._write_body(response, offset if is_resumed else 0)
+        return is_resumed
+
+    def _write_body(self, response: http.client.HTTPResponse, offset: int) -> None:
+        if response.length is not None and offset + response.length != self._size:
+            raise _wrong_file(f"{offset + response.length} bytes instead of {self._size}")
+        with self._path.open("r+b" if offset else "wb") as file:
+            file.seek(offset)
+            while chunk := response.read1(CHUNK_BYTES):
+                offset += len(chunk)
+                if offset > self._size:
+                    raise _wrong_file(f"more than the expected {self._size} bytes")
+                file.write(chunk)
+        if offset < self._size:
+            raise OSError(f"the connection was closed after {offset} of {self._size} bytes")
 
 
-def main(url: str, sha256: str, size: int, after: float, path: Path) -> None:
-    """See the module's description."""
-    download = Download(url, size, path)
-    try:
-        wait = after - float(Path("/proc/uptime").read_text().split()[0])
-    except OSError:
-        wait = 0.0
-    if wait > 0 and not download.present:
-        say(f"waiting {wait:.0f} s before the transfer, so that not all machines fetch at once")
-        time.sleep(wait)
+def fetch(urls: list[str], sha256: str, size: int, earliest_uptime_s: float, path: Path) -> None:
+    """Download a payload and check its digest, or raise FetchError."""
+    download = PayloadDownload(urls, size, path)
+    if not download.downloaded_bytes:
+        _wait_for_uptime(earliest_uptime_s)
     while True:
-        if download.present > size:
+        if download.downloaded_bytes > size:
             path.unlink()
-        resumed = download.complete()
+        is_resumed = download.complete()
         digest = _sha256(path)
         if digest == sha256:
             return
         path.unlink()
-        if not resumed:
-            end(65, f"the file there has the SHA-256 digest {digest} instead of {sha256}")
-        say("the partial download does not match the payload; starting again")
+        if not is_resumed:
+            raise _wrong_file(f"the SHA-256 digest {digest} instead of {sha256}")
+        log.warning("the resumed download of the payload has a wrong SHA-256 digest; downloading the whole file again")
+
+
+def main() -> FetchExitCode:
+    """Run the command line that the module's description shows."""
+    os.umask(0o077)
+    logging.basicConfig(level=logging.INFO, format="first-boot: %(message)s")
+    urls, sha256, size, earliest_uptime_s, path = sys.argv[1:]
+    try:
+        fetch(urls.split(), sha256, int(size), float(earliest_uptime_s), Path(path))
+    except FetchError as error:
+        print(error)
+        return error.exit_code
+    return FetchExitCode.OK
+
+
+def _wait_for_uptime(uptime_s: float) -> None:
+    try:
+        pause_s = uptime_s - float(Path("/proc/uptime").read_text().split()[0])
+    except OSError:
+        return
+    if pause_s > 0:
+        log.info("waiting %.0f s before downloading the payload, so that not all machines fetch at once", pause_s)
+        time.sleep(pause_s)
+
+
+def _wrong_file(difference: str) -> FetchError:
+    return FetchError(FetchExitCode.CORRUPT_ARTIFACT, f"the file on the server has {difference}")
 
 
 def _sha256(path: Path) -> str:
     digest = hashlib.sha256()
     with path.open("rb") as file:
-        while chunk := file.read(STEP):
+        while chunk := file.read(CHUNK_BYTES):
             digest.update(chunk)
     return digest.hexdigest()
 
 
-def say(text: str) -> None:
-    print("first-boot:", text, file=sys.stderr, flush=True)
-
-
-def end(code: int, text: str) -> NoReturn:
-    print(text)
-    sys.exit(code)
-
-
 if __name__ == "__main__":
-    os.umask(0o077)
-    main(sys.argv[1], sys.argv[2], int(sys.argv[3]), float(sys.argv[4]), Path(sys.argv[5]))
+    sys.exit(main())

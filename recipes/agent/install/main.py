@@ -1,35 +1,29 @@
-"""The steps of an installation. first-boot calls `install FOLDER` for a verified artifact, and `install` to continue.
-
-`install --check FOLDER` only checks the machine. `install --previous` returns to the previous payload.
-`install --saved FOLDER` restores what place.save() has copied.
-Exit codes: see codes.py.
-"""
+"""The steps of an installation. First boot, `nodebake apply`, `nodebake rollback` and updates all run these steps."""
 
 from __future__ import annotations
 
 import fcntl
+import logging
 import os
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from ..host import files as disk
+from ..host import files
 from ..host.identity import environment, identity
 from ..host.system import System
 from ..protocol import paths
 from ..protocol.daemons import BALANCER, CONTENT, CONTROLLER
 from ..protocol.errors import InstallError
 from ..protocol.exit_codes import ExitCode
-from ..protocol.paths import FIRST_BOOT, FIRST_BOOT_RUNTIME, INSTALLED, PENDING_ARTIFACT
-from . import cleanup, place, preflight, services, share
+from ..status import etcd_disk
+from ..status.first_boot import StepEvent
+from . import cleanup, payloads, preflight, rollback, services, share_payloads, write_files
 from .artifact import Artifact
-from .journal import Journal
+from .progress_log import ProgressLog
 
-_LOCK = f"{FIRST_BOOT_RUNTIME}/lock"
-_PROGRAM = "/var/lib/nodebake/first-boot"  # nodebake-first-boot.service runs it
-# Exists while services of an earlier artifact may be running. It lists those for which a reload is enough.
-_RESTART = "/var/lib/nodebake/restart"
+log = logging.getLogger(__name__)
 
 
 def main(
@@ -41,139 +35,193 @@ def main(
         folder: A verified, unpacked artifact to install.
         check: An artifact for which the machine is only checked.
         previous: Roll back to the previous payload.
-        saved: A folder of place.save() to restore.
+        saved: A folder of rollback.save_snapshot() to restore.
 
     Raises:
         InstallError: The installation has stopped. The folder of the artifact is removed.
     """
     os.umask(0o022)
     system = System()
-    journal = Journal(system)
+    progress = ProgressLog(system)
     try:
-        _run(system, journal, folder, check=check, previous=previous, saved=saved)
-    except OSError as error:  # a full disk is reported without a file name
-        where = error.filename or "to this machine's disk"
-        refused = InstallError(
-            ExitCode.DISK_ERROR, f"cannot write {where}: {error.strerror}", "free some disk space: df -h"
-        )
+        with _disk_errors_as_install_errors():
+            if check is not None:
+                _run_preflight_checks(system, Artifact(system, check))
+            elif previous:
+                _roll_back(system, progress)
+            elif saved is not None:
+                _restore_snapshot(system, saved, progress)
+            elif folder is not None:
+                _install_new(system, Artifact(system, folder), progress)
+            else:
+                _run_steps(system, _pending_artifact(system), progress)
     except InstallError as error:
-        refused = error
-    else:
+        progress.record(StepEvent.FAILED, error.problem.partition("\n")[0])
+        _clean_up_after_failure(system, folder or check or saved)
+        raise
+
+
+def _install_new(system: System, artifact: Artifact, progress: ProgressLog) -> None:
+    if _is_installed_and_intact(system, artifact):
+        _discard(system, artifact)
         return
-    journal.note("refused", refused.problem.partition("\n")[0])
-    source = folder or check or saved
-    if source is not None and source.is_absolute():
-        shutil.rmtree(source, ignore_errors=True)
-    # A new machine keeps the payload, because first boot would copy it again every 20 seconds.
-    if system.exists(INSTALLED) and system.exists(paths.CURRENT_PAYLOAD):
-        with suppress(OSError):
-            place.remove_old_payloads(system)
-    raise refused
+    log.info("checking programs, users, kernel and ports")
+    _run_preflight_checks(system, artifact)
+    _run_steps(system, _commit(system, artifact), progress)
 
 
-def _run(
-    system: System, journal: Journal, folder: Path | None, *, check: Path | None, previous: bool, saved: Path | None
-) -> None:
-    unfinished = Artifact(system, system.path(PENDING_ARTIFACT))
-    if check is not None:
-        preflight.check(system, Artifact(system, check), is_new=system.exists(paths.ETCD_DATA_OWNER) is False)
-    elif previous:
-        with _locked(system):
-            journal.say("returning to the previous payload")
-            is_repeated = unfinished.media == Path(paths.PREVIOUS_ARTIFACT)  # a second rollback would go forward again
-            _install(system, unfinished if is_repeated else _commit(system, place.rollback(system)), journal)
-    elif saved is not None:
-        with _locked(system):
-            if not _is_installed(system, artifact := place.staged_copy(system, saved), journal):
-                _install(system, _commit(system, artifact, is_undo=True), journal)
-    elif folder is None:
-        _install(system, unfinished, journal)
-    elif not _is_installed(system, artifact := Artifact(system, folder), journal):
-        journal.say("checking programs, users, kernel and ports")
-        preflight.check(system, artifact, is_new=system.exists(paths.ETCD_DATA_OWNER) is False)
-        _install(system, _commit(system, artifact), journal)
+def _roll_back(system: System, progress: ProgressLog) -> None:
+    with _first_boot_lock(system):
+        log.info("rolling back this machine to its previous payload")
+        artifact = _pending_artifact(system)
+        # Continue an interrupted rollback. A second rollback would return to the newer payload.
+        if artifact.media != Path(paths.PREVIOUS_ARTIFACT):
+            artifact = _commit(system, rollback.stage_previous(system))
+        _run_steps(system, artifact, progress)
 
 
-@contextmanager
-def _locked(system: System) -> Iterator[None]:
-    """Take the lock that first-boot holds if it has started this program."""
-    system.path(FIRST_BOOT_RUNTIME).mkdir(mode=0o700, exist_ok=True)
-    with system.path(_LOCK).open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        yield
+def _restore_snapshot(system: System, snapshot: Path, progress: ProgressLog) -> None:
+    with _first_boot_lock(system):
+        artifact = rollback.stage_snapshot(system, snapshot)
+        if _is_installed_and_intact(system, artifact):
+            _discard(system, artifact)
+            return
+        # `nodebake rollback` must not return to the payload that has just failed.
+        _run_steps(system, _commit(system, artifact, record_previous=False), progress)
 
 
-def _is_installed(system: System, artifact: Artifact, journal: Journal) -> bool:
-    """Return whether this artifact is installed and intact. Then remove the copies of its secrets."""
-    if (
-        (system.text(INSTALLED) or "").strip() != artifact.digest
-        or system.exists(PENDING_ARTIFACT)
-        or system.exists(_RESTART)
-    ):
+def _run_steps(system: System, artifact: Artifact, progress: ProgressLog) -> None:
+    """Install a committed artifact. After an interruption, all steps run again."""
+    machine = identity(artifact.node_files)
+    units = artifact.units()
+    progress.begin("place")
+    _write_files(system, artifact, units)
+    progress.begin("system")
+    _prepare_system(system, units)
+    progress.begin("units")
+    _start_units(system, units)
+    if CONTENT in units and artifact.media is None:  # an installed machine ignores installation media
+        share_payloads.upload_from_iso(system)
+    progress.begin("health")
+    services.wait_until_healthy(system, progress)
+    progress.begin("clean")
+    _clean_up(system, artifact)
+    progress.finish()
+    files.write_atomic(system.path(paths.INSTALLED), f"{artifact.digest}\n")
+    files.sync(system)
+    files.replace_folder(artifact.folder)
+    log.info("%s (%s of cluster %s) is up and healthy", machine.node, machine.role, machine.cluster)
+
+
+def _write_files(system: System, artifact: Artifact, units: list[str]) -> None:
+    rollback.commit_previous(system, artifact)
+    system.path(paths.INSTALLED).unlink(missing_ok=True)
+    files.sync(system)  # / and /var may be separate file systems
+    files.write_atomic(system.path(paths.ETCD_DATA_OWNER), preflight.etcd_data_owner(identity(artifact.node_files)))
+    # Create the users before the units are enabled, because units start as these users after a power failure.
+    services.create_users(artifact.files()[paths.SYSTEM_USERS])
+    write_files.write_all(system, artifact, services.stop)
+    if CONTROLLER in units and system.exists(paths.RESTART_MARKER):
+        # The controller would apply the new objects now. A CustomResourceDefinition that an API server accepts just
+        # before that server stops stays unusable for minutes.
+        services.stop([CONTROLLER])
+
+
+def _prepare_system(system: System, units: list[str]) -> None:
+    services.prepare_system(turn_swap_off=environment(system)["SWAP"] == "off")
+    if "etcd.service" in units and not system.exists(paths.ETCD_MEMBER_DATA):
+        etcd_disk.measure_latency(system)
+        for warning in etcd_disk.warnings(etcd_disk.read_latency(system)):
+            log.warning("WARNING: %s", warning)  # the console does not show the level
+
+
+def _start_units(system: System, units: list[str]) -> None:
+    reloadable = (system.text(paths.RESTART_MARKER) or "").split()
+    reloaded = [unit for unit in reloadable if services.reload(unit)]
+    needs_restart = bool(system.exists(paths.RESTART_MARKER))
+    services.start([unit for unit in units if unit not in reloaded], restart=needs_restart)
+    system.path(paths.RESTART_MARKER).unlink(missing_ok=True)
+
+
+def _clean_up(system: System, artifact: Artifact) -> None:
+    cleanup.disable_cloud_init(system)  # before the seed is removed, because cloud-init must not start without a seed
+    cleanup.remove_tarball_copies(system, artifact.media)
+    cleanup.wipe_seed_partition()
+    payloads.remove_unused(system)
+
+
+def _run_preflight_checks(system: System, artifact: Artifact) -> None:
+    preflight.check(system, artifact, is_new=system.exists(paths.ETCD_DATA_OWNER) is False)
+
+
+def _pending_artifact(system: System) -> Artifact:
+    return Artifact(system, system.path(paths.PENDING_ARTIFACT))
+
+
+def _is_installed_and_intact(system: System, artifact: Artifact) -> bool:
+    if (system.text(paths.INSTALLED) or "").strip() != artifact.digest:
         return False
-    changed = place.differences(system, artifact)
+    if system.exists(paths.PENDING_ARTIFACT) or system.exists(paths.RESTART_MARKER):
+        return False
+    changed = write_files.find_differences(system, artifact)
     if changed:
-        journal.say(f"repairing what was changed since the installation: {' '.join(changed)}")
-        return False
-    journal.say("this machine is already installed, and was not changed")
-    cleanup.remove_copies(system, artifact.media, journal)
+        log.info("restoring the files that were changed since the installation: %s", " ".join(changed))
+    return not changed
+
+
+def _discard(system: System, artifact: Artifact) -> None:
+    """Remove all copies of an artifact that is installed already, because they contain secrets."""
+    log.info("this machine is already installed, and was not changed")
+    cleanup.remove_tarball_copies(system, artifact.media)
     shutil.rmtree(artifact.folder)
-    return True
 
 
-def _commit(system: System, artifact: Artifact, *, is_undo: bool = False) -> Artifact:
+def _commit(system: System, artifact: Artifact, *, record_previous: bool = True) -> Artifact:
     """Store everything that the installation needs, so that it can continue after any interruption."""
-    place.check_room(system, artifact)
-    if not is_undo:  # `nodebake rollback` must not return to a payload that has failed
-        place.keep_previous(system, artifact)
-    if system.exists(paths.ETCD_DATA_OWNER):
-        disk.write_atomic(system.path(_RESTART), BALANCER if _can_reload_balancer(system, artifact) else "")
-    disk.write_atomic(system.path(_PROGRAM), artifact.files()[FIRST_BOOT].read_text())
+    write_files.check_disk_space(system, artifact)
+    if record_previous:
+        rollback.record_previous(system, artifact)
+    if system.exists(paths.ETCD_DATA_OWNER):  # services of an earlier artifact may be running
+        reloadable = BALANCER if _can_reload_balancer(system, artifact) else ""
+        files.write_atomic(system.path(paths.RESTART_MARKER), reloadable)
+    files.write_atomic(system.path(paths.FIRST_BOOT_COPY), artifact.files()[paths.FIRST_BOOT].read_text())
     return artifact.commit()
 
 
 def _can_reload_balancer(system: System, artifact: Artifact) -> bool:
     """Return whether HAProxy already runs with the artifact's payload and unit. A reload keeps clients connected."""
-    if BALANCER not in artifact.units() or system.exists(_RESTART):
+    if BALANCER not in artifact.units() or system.exists(paths.RESTART_MARKER):
         return False
-    return not any(path == paths.CURRENT_PAYLOAD or BALANCER in path for path in place.differences(system, artifact))
+    changed = write_files.find_differences(system, artifact)
+    return not any(path == paths.CURRENT_PAYLOAD or BALANCER in path for path in changed)
 
 
-def _install(system: System, artifact: Artifact, journal: Journal) -> None:
-    files = artifact.files()
-    units = artifact.units()
-    journal.begin("place")
-    place.store_previous(system, artifact)
-    system.path(INSTALLED).unlink(missing_ok=True)
-    disk.sync(system)  # / and /var may be separate file systems
-    about = identity(artifact.node_files)
-    disk.write_atomic(system.path(paths.ETCD_DATA_OWNER), preflight.owner(about))
-    # Create the users before the units are enabled, because units start as these users after a power failure.
-    services.create_users(files["/etc/sysusers.d/nodebake.conf"])
-    place.put_in_place(system, artifact, services.stop)
-    if CONTROLLER in units and system.exists(_RESTART):
-        # It would apply the new objects now. A definition that an API server accepts just before it stops stays
-        # unusable for minutes.
-        services.stop([CONTROLLER])
-    journal.begin("system")
-    services.prepare(system, turn_swap_off=environment(system)["SWAP"] == "off")
-    if "etcd.service" in units and not system.exists("/var/lib/etcd/member"):
-        services.measure_disk(system, journal)
-    journal.begin("units")
-    reloaded = [unit for unit in (system.text(_RESTART) or "").split() if services.reload(unit)]
-    services.start([unit for unit in units if unit not in reloaded], restart=bool(system.exists(_RESTART)))
-    system.path(_RESTART).unlink(missing_ok=True)
-    if CONTENT in units and artifact.media is None:  # an installed machine ignores installation media
-        share.share_payloads(system, journal)
-    journal.begin("health")
-    services.wait_until_healthy(system, journal)
-    journal.begin("clean")
-    cleanup.turn_cloud_init_off(system)  # before the seed is removed, because cloud-init must not start without it
-    cleanup.remove_copies(system, artifact.media, journal)
-    cleanup.wipe_own_seed(journal)
-    place.remove_old_payloads(system)
-    journal.finish()
-    disk.write_atomic(system.path(INSTALLED), f"{artifact.digest}\n")
-    disk.sync(system)
-    disk.replace_folder(artifact.folder)
-    journal.say(f"{about.node} ({about.role} of cluster {about.cluster}) is up and healthy")
+def _clean_up_after_failure(system: System, artifact_folder: Path | None) -> None:
+    if artifact_folder is not None and artifact_folder.is_absolute():
+        shutil.rmtree(artifact_folder, ignore_errors=True)
+    # A new machine keeps the payload, because first boot would copy the payload again every 20 seconds.
+    if system.exists(paths.INSTALLED) and system.exists(paths.CURRENT_PAYLOAD):
+        with suppress(OSError):
+            payloads.remove_unused(system)
+
+
+@contextmanager
+def _disk_errors_as_install_errors() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        target = error.filename or "to this machine's disk"  # a full disk is reported without a file name
+        raise InstallError(
+            ExitCode.DISK_ERROR,
+            f"cannot write {target}: {error.strerror}",
+            "check on this machine that the disk is neither full nor failing: df -h; dmesg | tail",
+        ) from error
+
+
+@contextmanager
+def _first_boot_lock(system: System) -> Iterator[None]:
+    """Take the lock of the shell program first-boot, for installations that first-boot has not started."""
+    system.path(paths.FIRST_BOOT_RUNTIME).mkdir(mode=0o700, exist_ok=True)
+    with system.path(paths.FIRST_BOOT_LOCK).open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield

@@ -1,4 +1,4 @@
-"""Check that a machine can run an artifact. The checks change nothing.
+"""Check that a machine can run an artifact, before the installation. The checks change nothing.
 
 first-boot has already compared the machine's identity with the artifact: network cards, serial number, addresses,
 architecture and clock.
@@ -19,10 +19,12 @@ from ..protocol import paths, rotation
 from ..protocol.daemons import DAEMONS
 from ..protocol.errors import InstallError
 from ..protocol.exit_codes import ExitCode
-from ..protocol.paths import ETCD_DATA_OWNER
+from ..status import apparmor
 from .artifact import Artifact
 
-# What the operating system has to have: program -> where it is needed. The runbook lists it for operators.
+_KUBELET = "kubelet.service"
+# What the operating system has to have: program -> the unit that needs it, or "" if every machine needs it.
+# The runbook lists the programs for operators.
 PROGRAMS = {
     "systemctl": "",
     "systemd-sysusers": "",
@@ -30,198 +32,238 @@ PROGRAMS = {
     "openssl": "",
     "modprobe": "",
     "sudo": "",
-    "mount": "kubelet.service",
-    "mkfs.ext4": "kubelet.service",
-    "apparmor_parser": "kubelet.service",
+    "mount": _KUBELET,
+    "mkfs.ext4": _KUBELET,
+    "apparmor_parser": _KUBELET,
 }
-_PACKAGES = {"modprobe": "kmod", "mkfs.ext4": "e2fsprogs", "apparmor_parser": "apparmor"}  # on Debian
-_MEMORY = {"control-plane": 1700, "worker": 900}  # MiB
-_LEAST_MEMORY = 400  # MiB
-_SEARCH = ("/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin")
-_CONTAINER = "/run/systemd/container"  # a container uses the kernel of its host
-KUBELET = "kubelet.service"
+_DEBIAN_PACKAGES = {"modprobe": "kmod", "mkfs.ext4": "e2fsprogs", "apparmor_parser": "apparmor"}
+_MEMORY_MIB = {"control-plane": 1700, "worker": 900}
+_DEFAULT_MEMORY_MIB = 400
+_SEARCH_PATH = ("/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin")
+_TCP_LISTEN = "0A"  # the state of a listening socket in /proc/net/tcp
 
 
 def check(system: System, artifact: Artifact, *, is_new: bool) -> None:
-    """Raise InstallError if the machine cannot run the artifact.
+    """Check that the machine can run the artifact.
 
-    is_new: whether the machine has no files of this cluster yet. Otherwise its own services may be running.
+    Args:
+        system: The machine.
+        artifact: The artifact to install.
+        is_new: True if the machine has no files of this cluster yet. Otherwise its own services may be running.
+
+    Raises:
+        InstallError: The machine does not meet a requirement.
     """
-    files = artifact.files()
+    sources = artifact.files()
     machine = identity.identity(artifact.node_files)
     units = artifact.units()
-    if not system.exists("/run/systemd/system"):
-        raise InstallError(ExitCode.SYSTEMD_ERROR, "systemd is not running", "start this machine from its disk")
+    _check_systemd(system)
     _check_programs(system, units)
-    if not system.exists("/run/dbus/system_bus_socket"):
-        raise InstallError(
-            ExitCode.MISSING_PROGRAM, "D-Bus is not running", "install it, and restart. On Debian: apt install dbus"
-        )
-    _check_name(system, machine.node)
+    _check_dbus(system)
+    _check_node_name(system, machine.node)
     _check_memory(system, machine.role)
     if identity.environment(artifact.node_files)["SWAP"] == "refuse":
         _check_swap(system)
-    _check_users(files["/etc/sysusers.d/nodebake.conf"].read_text())
-    if not system.exists(_CONTAINER):
-        if "/etc/modules-load.d/nodebake.conf" in files:
-            _check_modules(system, files["/etc/modules-load.d/nodebake.conf"].read_text())
-        if KUBELET in units:
-            _check_controllers(system)
+    _check_users(sources[paths.SYSTEM_USERS])
+    if not system.exists("/run/systemd/container"):  # a container uses the kernel of its host
+        if paths.KERNEL_MODULES in sources:
+            _check_kernel_modules(system, sources[paths.KERNEL_MODULES])
+        if _KUBELET in units:
+            _check_cgroup_controllers(system)
             _check_apparmor(system)
     if "etcd.service" in units:
-        _check_etcd(system, machine)
-    if paths.KEY_STATE in files:
-        _check_keys(system, files[paths.KEY_STATE])
+        _check_etcd_data(system, machine)
+    if paths.KEY_STATE in sources:
+        _check_key_rotation(system, sources[paths.KEY_STATE])
     if is_new:
         _check_ports(system, units)
 
 
-def owner(machine: identity.Machine) -> str:
-    """Return what ETCD_OF contains for a machine."""
+def etcd_data_owner(machine: identity.Machine) -> str:
+    """Return the content of paths.ETCD_DATA_OWNER for a machine."""
     return f"{machine.cluster_id} {machine.node}\n"
 
 
+def _unmet(code: ExitCode, reason: str, remedy: str) -> InstallError:
+    return InstallError(code, f"cannot install the artifact: {reason}", remedy)
+
+
+def _check_systemd(system: System) -> None:
+    if not system.exists("/run/systemd/system"):
+        raise _unmet(
+            ExitCode.SYSTEMD_ERROR,
+            "systemd is not running",
+            "boot this machine from its disk. The installation cannot run in a chroot",
+        )
+
+
+def _check_dbus(system: System) -> None:
+    if not system.exists("/run/dbus/system_bus_socket"):
+        raise _unmet(
+            ExitCode.MISSING_PROGRAM,
+            "D-Bus is not running",
+            "install D-Bus on this machine, and reboot. On Debian: apt install dbus",
+        )
+
+
 def _check_programs(system: System, units: list[str]) -> None:
-    search = ":".join(str(system.path(folder)) for folder in _SEARCH)
-    for name, unit in PROGRAMS.items():
-        if (not unit or unit in units) and shutil.which(name, path=search) is None:
-            raise InstallError(
+    search_path = ":".join(str(system.path(folder)) for folder in _SEARCH_PATH)
+    for program, unit in PROGRAMS.items():
+        is_needed = not unit or unit in units
+        if is_needed and shutil.which(program, path=search_path) is None:
+            package = _DEBIAN_PACKAGES.get(program, program)
+            raise _unmet(
                 ExitCode.MISSING_PROGRAM,
-                f"this machine lacks the program {name}",
-                f"install the package that contains {name}, for example "
-                f"on Debian: apt install {_PACKAGES.get(name, name)}",
+                f"this machine lacks the program {program}",
+                f"install the package that contains {program} on this machine. On Debian: apt install {package}",
             )
 
 
-def _check_name(system: System, name: str) -> None:
-    """A kubelet keeps its certificate, which contains the node's name. So the name cannot change."""
-    if not system.exists("/var/lib/kubelet/pki/kubelet-client-current.pem"):
+def _check_node_name(system: System, name: str) -> None:
+    """Refuse another name, because a kubelet keeps its certificate, which contains the node's name."""
+    if not system.exists(paths.KUBELET_CERTIFICATE):
         return
-    installed = identity.identity(system).node or name
-    if installed != name:
-        raise InstallError(
+    installed_name = identity.identity(system).node or name
+    if installed_name != name:
+        raise _unmet(
             ExitCode.WRONG_NODE_NAME,
-            f"this machine is the node {installed}, but the artifact is for {name}",
-            f"use the artifact of {installed}. To rename the machine, install it again on an empty disk",
+            f"this machine is the node {installed_name}, but the artifact is for {name}",
+            f"use the artifact of {installed_name}. To rename the machine, install it again on an empty disk",
         )
 
 
 def _check_memory(system: System, role: str) -> None:
     match = re.search(r"^MemTotal:\s+(\d+) kB", system.text("/proc/meminfo") or "", re.MULTILINE)
-    present = int(match[1]) // 1024 if match else 0
-    needed = _MEMORY.get(role, _LEAST_MEMORY)
-    if present < needed:
-        raise InstallError(
+    total_mib = int(match[1]) // 1024 if match else 0
+    needed_mib = _MEMORY_MIB.get(role, _DEFAULT_MEMORY_MIB)
+    if total_mib < needed_mib:
+        raise _unmet(
             ExitCode.LOW_MEMORY,
-            f"this machine has {present} MiB of memory, but the role {role} needs {needed} MiB",
-            "add memory",
+            f"this machine has {total_mib} MiB of memory, but the role {role} needs {needed_mib} MiB",
+            "add memory to this machine",
         )
 
 
 def _check_swap(system: System) -> None:
-    used = [line.split()[0] for line in (system.text("/proc/swaps") or "").splitlines()[1:]]
-    if used:
-        raise InstallError(
+    devices = [line.split()[0] for line in (system.text("/proc/swaps") or "").splitlines()[1:]]
+    if devices:
+        raise _unmet(
             ExitCode.SWAP_ON,
-            f"swap is on: {' '.join(used)}",
-            "turn it off: swapoff -a, and remove it from /etc/fstab. Or set 'swap: off' in the cluster file, and build"
-            " again",
+            f"swap is on: {' '.join(devices)}",
+            "run swapoff -a on this machine, and remove the swap from /etc/fstab."
+            " Or set 'swap: off' in the cluster file, and build again on the build host: doit",
         )
 
 
-def _check_users(configuration: str) -> None:
-    """The IDs of users and groups are fixed, because archives store IDs. configuration: for systemd-sysusers"""
+def _check_users(sysusers_file: Path) -> None:
+    """Refuse conflicts with the daemons' users and groups. Their IDs are fixed, because archives store IDs."""
     users = [(user.pw_name, user.pw_uid) for user in pwd.getpwall()]
     groups = [(group.gr_name, group.gr_gid) for group in grp.getgrall()]
-    for name, text in re.findall(r"^u (\S+) (\d+):", configuration, re.MULTILINE):
-        for kind, entries in (("passwd", users), ("group", groups)):
-            holders = [other for other, number in entries if number == int(text) and other != name]
-            numbers = [number for other, number in entries if other == name and number != int(text)]
-            if holders or numbers:
-                raise InstallError(
-                    ExitCode.USER_IN_USE,
-                    f"{name} needs ID {text} in /etc/{kind}, but {text} is '{holders[0] if holders else 'free'}' and"
-                    f" {name} has '{numbers[0] if numbers else 'none'}'",
-                    f"remove or renumber the other entry: getent {kind} {text} {name}",
-                )
+    for name, number in re.findall(r"^u (\S+) (\d+):", sysusers_file.read_text(), re.MULTILINE):
+        _check_id(name, int(number), "passwd", users)
+        _check_id(name, int(number), "group", groups)
 
 
-def _check_modules(system: System, configuration: str) -> None:
-    release = (system.text("/proc/sys/kernel/osrelease") or "").strip()
-    folder = f"/lib/modules/{release}"
-    modules = "".join(system.text(f"{folder}/{name}", 16 << 20) or "" for name in ("modules.dep", "modules.builtin"))
-    for module in (line.strip() for line in configuration.splitlines()):
-        is_missing = not system.exists(f"/sys/module/{module}") and f"/{module}.ko" not in modules
-        if module and not module.startswith("#") and is_missing:
-            problem = f"the kernel {release} has no module {module}"
-            raise InstallError(
-                ExitCode.MISSING_KERNEL_MODULE, problem, "install the distribution's full kernel, and restart"
+def _check_id(name: str, number: int, database: str, entries: list[tuple[str, int]]) -> None:
+    for entry_name, entry_number in entries:
+        if entry_number == number and entry_name != name:
+            conflict = f"ID {number} belongs to '{entry_name}'"
+        elif entry_name == name and entry_number != number:
+            conflict = f"'{name}' already has ID {entry_number}"
+        else:
+            continue
+        raise _unmet(
+            ExitCode.USER_IN_USE,
+            f"the system account '{name}' needs ID {number} in /etc/{database}, but {conflict}",
+            f"remove or renumber the conflicting entry on this machine. To see it: getent {database} {number} {name}",
+        )
+
+
+def _check_kernel_modules(system: System, modules_file: Path) -> None:
+    kernel = (system.text("/proc/sys/kernel/osrelease") or "").strip()
+    available = ""
+    for name in ("modules.dep", "modules.builtin"):
+        available += system.text(f"/lib/modules/{kernel}/{name}", 16 << 20) or ""
+    for line in modules_file.read_text().splitlines():
+        module = line.strip()
+        if not module or module.startswith("#"):
+            continue
+        if not system.exists(f"/sys/module/{module}") and f"/{module}.ko" not in available:
+            raise _unmet(
+                ExitCode.MISSING_KERNEL_MODULE,
+                f"the kernel {kernel} has no module {module}",
+                "install the distribution's full kernel on this machine, and reboot",
             )
 
 
-def _check_controllers(system: System) -> None:
-    """The kubelet needs these control group controllers. The kernel's command line can turn them off."""
-    present = (system.text("/sys/fs/cgroup/cgroup.controllers") or "").split()
+def _check_cgroup_controllers(system: System) -> None:
+    """Refuse a kernel whose command line turns off a control group controller that the kubelet needs."""
+    enabled = (system.text("/sys/fs/cgroup/cgroup.controllers") or "").split()
     for controller in ("cpu", "cpuset", "memory", "pids"):
-        if controller not in present:
-            raise InstallError(
+        if controller not in enabled:
+            raise _unmet(
                 ExitCode.MISSING_CGROUP_CONTROLLER,
-                f"the control group controller {controller} is off in the kernel",
+                f"the control group controller {controller} is off in the kernel, and the kubelet needs it",
                 "remove cgroup_disable= and systemd.unified_cgroup_hierarchy= from the kernel's command line, and"
-                " restart",
+                " reboot this machine",
             )
 
 
 def _check_apparmor(system: System) -> None:
-    """Without AppArmor, containerd starts containers unconfined, and does not report it."""
-    if (system.text("/sys/module/apparmor/parameters/enabled") or "").strip() != "Y":
-        line = (system.text("/proc/cmdline") or "").strip()
-        raise InstallError(
+    """Refuse a kernel without AppArmor, because containerd would silently start containers unconfined."""
+    if not apparmor.is_enabled(system):
+        command_line = (system.text("/proc/cmdline") or "").strip()
+        raise _unmet(
             ExitCode.APPARMOR_OFF,
-            "AppArmor is off in the kernel: containers would run unconfined",
-            f"remove apparmor=, lsm= and security= from the kernel's command line ({line}), and restart",
+            "AppArmor is off in the kernel, so containers would run unconfined",
+            f"remove apparmor=, lsm= and security= from the kernel's command line ({command_line}),"
+            " and reboot this machine",
         )
 
 
-def _check_keys(system: System, file: Path) -> None:
+def _check_key_rotation(system: System, artifact_state_file: Path) -> None:
     try:
-        installed = rotation.read(system.path(paths.KEY_STATE))
+        installed_state = rotation.read(system.path(paths.KEY_STATE))
     except (OSError, ValueError, TypeError):
-        return  # a new machine, or one that the artifact repairs
-    if rotation.read(file).refusal(installed):
-        raise InstallError(
+        return  # a new machine, or a machine that the artifact repairs
+    if rotation.read(artifact_state_file).refusal(installed_state):
+        raise _unmet(
             ExitCode.BAD_SIGNATURE,
-            "the artifact is from another round of replacing the cluster's keys, and would lock machines out",
-            "use an update, or build for the cluster's round: /opt/nodebake/runbook/replace-the-clusters-keys.md",
+            "the artifact was built for another round of the key rotation than the round that this machine is in."
+            " Its keys would lock other machines out of the cluster",
+            "use an update bundle, or build the artifact for the cluster's current round."
+            f" See {paths.RUNBOOK}/replace-the-clusters-keys.md",
         )
 
 
-def _check_etcd(system: System, machine: identity.Machine) -> None:
-    """Refuse data of another machine or cluster, because etcd would start with it."""
-    owners = (system.text(ETCD_DATA_OWNER), owner(identity.identity(system)))  # one of the two files may be damaged
-    if system.exists("/var/lib/etcd/member") and owner(machine) not in owners:
-        raise InstallError(
+def _check_etcd_data(system: System, machine: identity.Machine) -> None:
+    """Refuse data of another machine or cluster, because etcd would start with that data."""
+    recorded_owner = system.text(paths.ETCD_DATA_OWNER)
+    installed_owner = etcd_data_owner(identity.identity(system))  # in case the record is damaged
+    if system.exists(paths.ETCD_MEMBER_DATA) and etcd_data_owner(machine) not in (recorded_owner, installed_owner):
+        raise _unmet(
             ExitCode.FOREIGN_ETCD_DATA,
-            "/var/lib/etcd contains data of another machine or cluster",
-            "if nobody needs this data: rm -rf /var/lib/etcd/member. Otherwise install on another disk",
+            f"{paths.ETCD_DATA} contains data of another machine or cluster",
+            f"if nobody needs this data, delete it on this machine: rm -rf {paths.ETCD_MEMBER_DATA}."
+            " Otherwise install on another disk",
         )
 
 
 def _check_ports(system: System, units: list[str]) -> None:
-    listening = set(_listening(system))
+    used_ports = set(_listening_ports(system))
     for daemon in DAEMONS:
         for port in (daemon.port, *daemon.other_ports):
-            if daemon.unit in units and port in listening:
-                raise InstallError(
+            if daemon.unit in units and port in used_ports:
+                raise _unmet(
                     ExitCode.PORT_IN_USE,
-                    f"{daemon.name} needs port {port}, but another program uses it",
-                    f"find this program, then stop and disable it: ss -tlnp 'sport = :{port}'",
+                    f"{daemon.name} needs port {port}, but another program listens on that port",
+                    f"stop and disable the other program. To find it on this machine: ss -tlnp 'sport = :{port}'",
                 )
 
 
-def _listening(system: System) -> Iterator[int]:
-    for name in ("tcp", "tcp6"):
-        for line in (system.text(f"/proc/net/{name}") or "").splitlines()[1:]:
-            words = line.split()
-            if words[3] == "0A":
-                yield int(words[1].rpartition(":")[2], 16)
+def _listening_ports(system: System) -> Iterator[int]:
+    for table in ("tcp", "tcp6"):
+        for line in (system.text(f"/proc/net/{table}") or "").splitlines()[1:]:
+            _, local_address, _, state, *_ = line.split()
+            if state == _TCP_LISTEN:
+                yield int(local_address.rpartition(":")[2], 16)

@@ -3,68 +3,93 @@
 from __future__ import annotations
 
 import fcntl
+import logging
 import os
 import subprocess
-import sys
 import time
 from collections.abc import Sequence
 
 from ..host.system import System
+from ..protocol import paths
 from ..protocol.daemons import FIRST_BOOT_UNIT
 from ..protocol.errors import AgentError
-from ..protocol.exit_codes import FIRST_BOOT_REASONS
+from ..protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
 
-_NAME = "nodebake-apply"
-_LOCK = f"/run/{_NAME}.lock"
+log = logging.getLogger(__name__)
+
+_UNIT = "nodebake-apply"
+_LOG_LINES = 10  # shown after a failure
 _PROPERTIES = (
-    f"SyslogIdentifier={_NAME}",
+    f"SyslogIdentifier={_UNIT}",
     "Environment=OPENSSL_CONF=/dev/null",
     "KillSignal=SIGKILL",  # systemd would report a program that ends by SIGTERM as successful
-    # First boot finishes an interrupted change, and otherwise does nothing. OnFailure= would not do: systemd keeps the
-    # failed unit while the handler runs, and refuses a new unit of the same name.
+    # First boot finishes an interrupted installation, and otherwise does nothing. OnFailure= would not work: systemd
+    # keeps the failed unit while the handler runs, and refuses a new unit of the same name.
     f"ExecStopPost=-/usr/bin/systemctl start --no-block {FIRST_BOOT_UNIT}",
 )
 
 
 class NotStartedError(AgentError):
-    """The change has not begun. The message has the reason and the remedy."""
+    """The installation has not begun, so the machine is unchanged."""
 
 
-def run_in_unit(system: System, program: Sequence[str], title: str, *, seconds: int | None = None) -> int:
-    """Run a program that changes this machine, and return its exit code. Print the end of its log if it fails.
+def run_in_unit(system: System, command: Sequence[str], title: str, *, seconds: int | None = None) -> int:
+    """Run an installation, and log the end of its output if it fails.
 
-    The program replaces an earlier change that nobody waits for, because that change may never become healthy.
+    The installation replaces an earlier one that nobody waits for, because the earlier one may never become healthy.
 
-    seconds: time after which the program is killed
+    Args:
+        system: The machine.
+        command: The program that installs, with its arguments.
+        title: What the installation does, for the log.
+        seconds: Time after which the program is killed. None for no limit.
 
-    Raises NotStartedError if another administrator waits for a change, or if systemd cannot be asked.
+    Returns:
+        The exit code of the program.
+
+    Raises:
+        NotStartedError: The user is not root, another administrator waits for an installation, or systemd-run is
+            missing.
     """
     try:
-        with os.fdopen(os.open(system.path(_LOCK), os.O_WRONLY | os.O_CREAT, 0o600), "w") as lock:
+        with os.fdopen(os.open(system.path(paths.APPLY_LOCK), os.O_WRONLY | os.O_CREAT, 0o600), "w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            return _run(program, title, seconds)
+            return _run(command, title, seconds)
     except PermissionError:
-        raise NotStartedError("you are not root. Run the same command with sudo") from None
+        raise NotStartedError(
+            "cannot change this machine: you are not root", "Run the same command with sudo"
+        ) from None
     except BlockingIOError:
         raise NotStartedError(
-            f"another apply or rollback is running. Wait until it ends, or stop it: systemctl stop {_NAME}"
+            "cannot change this machine: another apply or rollback is running",
+            f"Wait until that command ends, or stop it on this machine: systemctl stop {_UNIT}",
         ) from None
     except OSError as error:
-        raise NotStartedError(str(error)) from error
+        raise NotStartedError(f"cannot start the installation in the unit {_UNIT}: {error}") from error
 
 
-def _run(program: Sequence[str], title: str, seconds: int | None) -> int:
-    subprocess.run(["systemctl", "stop", _NAME], check=False, stderr=subprocess.DEVNULL)  # this starts first boot
+def _run(command: Sequence[str], title: str, seconds: int | None) -> int:
+    subprocess.run(["systemctl", "stop", _UNIT], check=False, stderr=subprocess.DEVNULL)  # this starts first boot
     subprocess.run(["systemctl", "stop", FIRST_BOOT_UNIT], check=False, stderr=subprocess.DEVNULL)
-    print(f"{title}. To see the log: journalctl --follow --unit {_NAME}", flush=True)
-    since = f"--since=@{time.time():.6f}"  # --invocation needs systemd 257
-    settings = (*_PROPERTIES, f"RuntimeMaxSec={seconds or 'infinity'}")
-    options = (f"--unit={_NAME}", *(f"--property={setting}" for setting in settings))
-    code = subprocess.run(["systemd-run", "--quiet", "--collect", "--wait", *options, *program]).returncode
-    if code != 0:
-        subprocess.run(["journalctl", "--sync"])
-        log = ["journalctl", "--quiet", f"--identifier={_NAME}", since, "--output=cat"]
-        print(*subprocess.run(log, capture_output=True, text=True).stdout.splitlines()[-10:], sep="\n", file=sys.stderr)
-        if code not in FIRST_BOOT_REASONS:
-            print("nodebake: interrupted. A change that has begun continues: nodebake status", file=sys.stderr)
+    log.info("%s. To see the log: journalctl --follow --unit %s", title, _UNIT)
+    started = time.time()
+    properties = [*_PROPERTIES, f"RuntimeMaxSec={seconds or 'infinity'}"]
+    options = ["--quiet", "--collect", "--wait", f"--unit={_UNIT}"]
+    options += [f"--property={setting}" for setting in properties]
+    code = subprocess.run(["systemd-run", *options, *command]).returncode
+    if code != ExitCode.OK:
+        _log_failure(code, started)
     return code
+
+
+def _log_failure(code: int, started: float) -> None:
+    subprocess.run(["journalctl", "--sync"])
+    since = f"--since=@{started:.6f}"  # --invocation needs systemd 257
+    journalctl = ["journalctl", "--quiet", f"--identifier={_UNIT}", since, "--output=cat"]
+    lines = subprocess.run(journalctl, capture_output=True, text=True).stdout.splitlines()[-_LOG_LINES:]
+    log.error("the installation has stopped with exit code %d. Its log ends with:", code, extra={"details": lines})
+    if code not in FIRST_BOOT_REASONS:
+        log.error(
+            "the installation was interrupted. If it had already changed this machine, it continues in the background."
+            " To see its progress: nodebake status"
+        )

@@ -55,6 +55,15 @@ PENDING_ARTIFACT = "/var/lib/nodebake/next"  # the accepted artifact, until its 
 PREVIOUS_ARTIFACT = "/var/lib/nodebake/previous"  # the release and the configuration that a rollback returns to
 ETCD_DATA_OWNER = "/var/lib/nodebake/etcd-of"  # the cluster and the machine that the data of etcd belongs to
 FIRST_BOOT_RUNTIME = "/run/nodebake"  # in memory: locks, and artifacts that are not accepted yet
+FIRST_BOOT_LOCK = f"{FIRST_BOOT_RUNTIME}/lock"
+PAYLOADS_ISO_MOUNT = f"{FIRST_BOOT_RUNTIME}/media/nodebake"
+FIRST_BOOT_COPY = "/var/lib/nodebake/first-boot"  # the copy of FIRST_BOOT that nodebake-first-boot.service runs
+# Exists while services of an earlier artifact may be running, and lists the units for which a reload is enough.
+RESTART_MARKER = "/var/lib/nodebake/restart"
+APPLY_LOCK = "/run/nodebake-apply.lock"
+SYSTEM_USERS = "/etc/sysusers.d/nodebake.conf"
+KERNEL_MODULES = "/etc/modules-load.d/nodebake.conf"
+ADDON_LIST = "/etc/nodebake/addons"  # one line "KEY NAMESPACE" for each add-on, with its key in the cluster file
 
 # The controller and the content service
 
@@ -63,6 +72,7 @@ CONTENT_CERTIFICATE = "/etc/kubernetes/pki/content.crt"
 CONTENT_KEY = "/etc/kubernetes/pki/content.key"
 CONTENT_STORE = "/var/lib/nodebake-content"
 CONTENT_USERS = "/etc/nodebake/content-users.json"  # the administrators and nodes whose certificates give access
+CONTROLLER_STATUS = "/run/nodebake-controller/status.json"  # whether the cluster's objects are applied
 
 # Updates
 

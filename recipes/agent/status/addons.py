@@ -11,52 +11,82 @@ from ..host.system import System
 from ..host.systemd import Unit
 from ..kube.as_node import connect_as_node
 from ..kube.client import ApiError
+from ..protocol import paths
 from ..protocol.daemons import NETWORK_POLICIES
 
-_LIST = "/etc/nodebake/addons"  # one line for each add-on: key of the cluster file, namespace
+_READY_FIELDS = {"deployments": "readyReplicas", "daemonsets": "numberReady"}  # resource -> field in its status
 
 
 @dataclass(frozen=True)
 class Addon:
-    """The state of an add-on. key: in the cluster file"""
+    """The state of an add-on.
+
+    Attributes:
+        key: Name of the add-on in the cluster file.
+        state: Text for the operator.
+        needs_attention: True if the state is also shown as a warning.
+    """
 
     key: str
     state: str
     needs_attention: bool = False
 
 
-def ask(system: System, units: Sequence[Unit], *, has_api: bool) -> list[Addon]:
-    """Return the add-ons of this machine's artifact. has_api: whether an API server answers this machine"""
+@dataclass(frozen=True)
+class _Workload:
+    name: str
+    ready_pods: int
+    desired_pods: int
+
+
+def check_all(system: System, units: Sequence[Unit], *, has_api: bool) -> list[Addon]:
+    """Return the state of each add-on in this machine's artifact.
+
+    Args:
+        system: The machine.
+        units: The states of the machine's units.
+        has_api: True if an API server answers this machine.
+    """
     addons = []
-    for line in (system.text(_LIST) or "").splitlines():
+    for line in (system.text(paths.ADDON_LIST) or "").splitlines():
         key, _, namespace = line.partition(" ")
         if key == "networkPolicy":
-            is_running = any(unit.name == NETWORK_POLICIES and unit.state.startswith("active") for unit in units)
-            reason = f"the enforcer is not running on this machine. The reason: systemctl status {NETWORK_POLICIES}"
-            addons.append(Addon(key, "enforced on this machine" if is_running else reason, not is_running))
+            addons.append(_check_network_policies(key, units))
+        elif has_api:
+            addons.append(_check_workloads(system, key, namespace))
         else:
-            addons.append(_in_cluster(system, key, namespace) if has_api else Addon(key, "not checked"))
+            addons.append(Addon(key, "not checked, because no API server reports this machine as a healthy Node"))
     return addons
 
 
-def _in_cluster(system: System, key: str, namespace: str) -> Addon:
+def _check_network_policies(key: str, units: Sequence[Unit]) -> Addon:
+    if any(unit.name == NETWORK_POLICIES and unit.state.startswith("active") for unit in units):
+        return Addon(key, "enforced on this machine")
+    state = (
+        "the service that enforces NetworkPolicies is not running on this machine."
+        f" To see why: systemctl status {NETWORK_POLICIES}"
+    )
+    return Addon(key, state, needs_attention=True)
+
+
+def _check_workloads(system: System, key: str, namespace: str) -> Addon:
     try:
-        workloads = list(_workloads(system, namespace))
+        workloads = list(_list_workloads(system, namespace))
     except (OSError, ApiError, ValueError, LookupError) as error:
         if isinstance(error, ApiError) and error.status == HTTPStatus.FORBIDDEN:  # the permission comes with the add-on
-            return Addon(key, "not installed, or replaced by extraObjects")
-        return Addon(key, f"not checked: {error}")
-    state = ", ".join(f"{name}: {ready} of {wanted} pods ready" for name, ready, wanted in workloads)
-    if workloads and all(ready >= wanted for _, ready, wanted in workloads):
+            return Addon(key, "not installed, or replaced by extraObjects in the cluster file")
+        return Addon(key, f"not checked: cannot list the add-on's Deployments and DaemonSets: {error}")
+    state = ", ".join(f"{item.name}: {item.ready_pods} of {item.desired_pods} pods ready" for item in workloads)
+    if workloads and all(item.ready_pods >= item.desired_pods for item in workloads):
         return Addon(key, state)
-    return Addon(key, f"{state or 'no pods'}. The reason: kubectl -n {namespace} describe pods", True)
+    state = state or "the add-on has no pods"
+    return Addon(key, f"{state}. To see why: kubectl -n {namespace} describe pods", needs_attention=True)
 
 
-def _workloads(system: System, namespace: str) -> Iterator[tuple[str, int, int]]:
-    """Yield the name of each workload, and its numbers of ready and of wanted pods."""
+def _list_workloads(system: System, namespace: str) -> Iterator[_Workload]:
     with connect_as_node(system) as connection:
-        for kind, ready in (("deployments", "readyReplicas"), ("daemonsets", "numberReady")):
-            answer = connection.exchange("GET", f"/apis/apps/v1/namespaces/{namespace}/{kind}")
-            for item in json.loads(answer.checked())["items"]:
-                wanted = item["spec"].get("replicas", item["status"].get("desiredNumberScheduled", 0))
-                yield item["metadata"]["name"], item["status"].get(ready, 0), wanted
+        for resource, ready_field in _READY_FIELDS.items():
+            response = connection.exchange("GET", f"/apis/apps/v1/namespaces/{namespace}/{resource}")
+            for item in json.loads(response.checked())["items"]:
+                desired = item["spec"].get("replicas", item["status"].get("desiredNumberScheduled", 0))
+                yield _Workload(item["metadata"]["name"], item["status"].get(ready_field, 0), desired)

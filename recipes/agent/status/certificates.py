@@ -10,60 +10,74 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
 from ..host.system import System, run
-from ..protocol.paths import KUBELET_PKI
+from ..protocol import paths
 
-WARNED = timedelta(days=90)  # warn so long before a certificate from the artifact expires: nothing renews it
-ROTATED = 0.1  # warn if a smaller part of the lifetime is left: a kubelet normally renews its certificates much earlier
-_PLACES = (
-    "etc/kubernetes/pki/*.crt",
-    "etc/etcd/pki/*.crt",
-    "etc/nodebake/*.crt",
-    "etc/kubernetes/metrics-server/*.crt",
-    "etc/kubernetes/*.conf",
-    "var/lib/kubelet/pki/*-current.pem",
+WARNING_PERIOD = timedelta(days=90)  # for certificates from the artifact, which nothing renews automatically
+KUBELET_WARNING_FRACTION = 0.1  # of the lifetime; a kubelet normally renews its certificates much earlier
+_PATTERNS = (
+    "/etc/kubernetes/pki/*.crt",
+    "/etc/etcd/pki/*.crt",
+    "/etc/nodebake/*.crt",
+    "/etc/kubernetes/metrics-server/*.crt",
+    "/etc/kubernetes/*.conf",
+    f"{paths.KUBELET_PKI}/*-current.pem",
 )
-_EMBEDDED = re.compile(r"client-certificate-data: *[\"']?([A-Za-z0-9+/=]+)")
+_IN_KUBECONFIG = re.compile(r"client-certificate-data: *[\"']?([A-Za-z0-9+/=]+)")
 
 
 @dataclass(frozen=True)
 class Certificate:
     """A certificate on the machine.
 
-    problem: why it is not valid, or None
-    warning: when it expires, if that is soon
+    Attributes:
+        path: The certificate file, or the kubeconfig that contains the certificate.
+        subject: The subject as OpenSSL prints it.
+        not_before: Start of the validity. None if the certificate is damaged.
+        not_after: End of the validity. None if the certificate is damaged.
+        problem: Why the certificate is not valid, as text that follows the path. None if it is valid.
+        warning: When the certificate expires, as text that follows the path. None unless that is soon.
     """
 
     path: str
-    subject: str
-    start: datetime | None
-    end: datetime | None
+    subject: str = ""
+    not_before: datetime | None = None
+    not_after: datetime | None = None
     problem: str | None = None
     warning: str | None = None
 
 
-def each(system: System) -> Iterator[tuple[str, bytes]]:
+def read_all(system: System) -> Iterator[tuple[str, bytes]]:
     """Yield (path, PEM) for each certificate on the machine, sorted by path."""
-    for path in sorted(name for place in _PLACES for name in system.glob(place)):
+    for path in sorted(path for pattern in _PATTERNS for path in system.glob(pattern)):
         pem = system.read(path)
         if pem is not None and path.endswith(".conf"):
-            embedded = _EMBEDDED.search(pem.decode(errors="replace"))
-            pem = _decoded(embedded[1]) if embedded else None
+            pem = _extract_from_kubeconfig(pem)
         if pem is not None:
             yield path, pem
 
 
 def check_all(system: System, now: datetime) -> list[Certificate]:
-    """Check all certificates, in the order of each()."""
+    """Check all certificates on the machine, sorted by path."""
     results = []
-    for path, pem in each(system):
+    for path, pem in read_all(system):
         if output := describe(pem, "-subject", "-startdate", "-enddate"):
-            results.append(_judged(path, output, now))
+            results.append(_check_dates(path, output, now))
         elif run(["openssl", "version"]).code != 0:
             system.record_unreadable("the certificates", "openssl is not installed")
             break
         else:
-            results.append(Certificate(path, "", None, None, "is not a valid certificate file"))
+            results.append(Certificate(path, problem="is damaged: openssl cannot read a certificate from the file"))
     return results
+
+
+def problems(certificates: list[Certificate]) -> list[str]:
+    """Return one line for each certificate that is not valid."""
+    return [f"the certificate {entry.path} {entry.problem}" for entry in certificates if entry.problem]
+
+
+def warnings(certificates: list[Certificate]) -> list[str]:
+    """Return one line for each certificate that expires soon."""
+    return [f"the certificate {entry.path} {entry.warning}" for entry in certificates if entry.warning]
 
 
 def describe(pem: bytes, *options: str) -> str:
@@ -72,27 +86,38 @@ def describe(pem: bytes, *options: str) -> str:
     return result.text if result.code == 0 else ""
 
 
-def _judged(path: str, output: str, now: datetime) -> Certificate:
-    fields = dict(line.split("=", 1) for line in output.splitlines() if "=" in line)
+def _check_dates(path: str, openssl_output: str, now: datetime) -> Certificate:
+    fields = dict(line.split("=", 1) for line in openssl_output.splitlines() if "=" in line)
     subject = fields.get("subject", "").strip()
     try:
-        start, end = (
-            datetime.fromtimestamp(ssl.cert_time_to_seconds(fields[name]), UTC) for name in ("notBefore", "notAfter")
-        )
+        not_before = _parse_date(fields["notBefore"])
+        not_after = _parse_date(fields["notAfter"])
     except (KeyError, ValueError, OverflowError):
-        return Certificate(path, subject, None, None, "has invalid dates")
-    problem = warning = None
-    if end <= now:
-        problem = f"expired on {end:%Y-%m-%d %H:%M} UTC"
-    elif start > now:
-        problem = f"is not valid before {start:%Y-%m-%d %H:%M} UTC. Check the clock: timedatectl"
-    elif end - now < ((end - start) * ROTATED if path.startswith(KUBELET_PKI) else WARNED):
-        warning = f"expires on {end:%Y-%m-%d %H:%M} UTC"
-    return Certificate(path, subject, start, end, problem, warning)
+        return Certificate(path, subject, problem="is damaged: the dates of its validity cannot be read")
+    warning_period = WARNING_PERIOD
+    if path.startswith(paths.KUBELET_PKI):
+        warning_period = (not_after - not_before) * KUBELET_WARNING_FRACTION
+    problem = None
+    warning = None
+    if not_after <= now:
+        problem = f"expired on {not_after:%Y-%m-%d %H:%M} UTC"
+    elif not_before > now:
+        problem = f"is not valid before {not_before:%Y-%m-%d %H:%M} UTC. Check the clock of this machine: timedatectl"
+    elif not_after - now < warning_period:
+        warning = f"expires on {not_after:%Y-%m-%d %H:%M} UTC"
+    return Certificate(path, subject, not_before, not_after, problem, warning)
 
 
-def _decoded(text: str) -> bytes:
+def _parse_date(text: str) -> datetime:
+    return datetime.fromtimestamp(ssl.cert_time_to_seconds(text), UTC)
+
+
+def _extract_from_kubeconfig(kubeconfig: bytes) -> bytes | None:
+    """Return the client certificate: None if the kubeconfig has none, and empty if it is damaged."""
+    match = _IN_KUBECONFIG.search(kubeconfig.decode(errors="replace"))
+    if match is None:
+        return None
     try:
-        return base64.b64decode(text)
+        return base64.b64decode(match[1])
     except ValueError:
         return b""

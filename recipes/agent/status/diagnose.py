@@ -1,4 +1,4 @@
-"""Diagnostic archive of one machine, for support.
+"""Write the diagnostic archive of `nodebake diagnose`, for support.
 
 The archive has a fixed list of files and of command output. Known secrets, and text that looks like a secret, are
 replaced by "[removed]". These files are never included: private keys, tokens, kubeconfigs with credentials, the
@@ -8,10 +8,11 @@ encryption key of Secrets, the cluster's objects, passwords of registries, and l
 from __future__ import annotations
 
 import io
+import logging
 import os
 import tarfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -19,14 +20,17 @@ from pathlib import Path
 from ..host import systemd
 from ..host.identity import identity
 from ..host.system import System, run
+from ..protocol import paths
 from ..protocol.daemons import FIRST_BOOT_UNIT
 from . import certificates, collect, terminal
-from .redact import Scrubber
+from .redact import Redactor
 
-_BIN = "opt/nodebake/current/bin"
-_LINES = "3000"  # maximum lines of a journal
-_TAIL = 256 << 10  # maximum bytes of a log file, from its end
-_MOST = 4 << 20  # maximum bytes of any other file, and of a program's output
+log = logging.getLogger(__name__)
+
+_BIN = f"{paths.CURRENT_PAYLOAD}/bin"
+_MAX_JOURNAL_LINES = "3000"
+_MAX_LOG_BYTES = 256 << 10  # from the end of a log file
+_MAX_FILE_BYTES = 4 << 20  # of any other file, and of a program's output
 
 # Paths without the leading slash. Which of these files exist depends on the machine's role and configuration.
 FILES = (
@@ -37,8 +41,13 @@ FILES = (
     "etc/nodebake/inventory.json",
     "etc/nodebake/haproxy.cfg",
     "etc/nodebake/keepalived.conf",
-    *(f"etc/kubernetes/{name}.yaml" for name in ("admission", "audit-policy", "authentication", "authorization")),
-    *(f"etc/kubernetes/{name}.yaml" for name in ("kube-proxy", "kubelet", "scheduler")),
+    "etc/kubernetes/admission.yaml",
+    "etc/kubernetes/audit-policy.yaml",
+    "etc/kubernetes/authentication.yaml",
+    "etc/kubernetes/authorization.yaml",
+    "etc/kubernetes/kube-proxy.yaml",
+    "etc/kubernetes/kubelet.yaml",
+    "etc/kubernetes/scheduler.yaml",
     "etc/kubernetes/kubelet.conf.d/*.conf",
     "etc/kubernetes/kube-proxy.conf",
     "etc/kubernetes/flanneld.conf",
@@ -146,10 +155,22 @@ COMMANDS: dict[str, list[str]] = {
     "containers/kept-images": [f"{_BIN}/ctr", "--namespace=k8s.io", "images", "check"],
     "cloud-init/status": ["cloud-init", "status", "--long"],
 }
+# Program of the payload -> arguments that print its version.
 VERSIONS: dict[str, list[str]] = {
-    **{name: ["--version"] for name in ("containerd", "crictl", "ctr", "etcd", "flanneld", "kube-apiserver")},
-    **{name: ["--version"] for name in ("kube-controller-manager", "kube-proxy", "kube-scheduler", "kubelet", "runc")},
-    **{name: ["--version"] for name in ("keepalived", "nft", "python3.13")},
+    "containerd": ["--version"],
+    "crictl": ["--version"],
+    "ctr": ["--version"],
+    "etcd": ["--version"],
+    "flanneld": ["--version"],
+    "kube-apiserver": ["--version"],
+    "kube-controller-manager": ["--version"],
+    "kube-proxy": ["--version"],
+    "kube-scheduler": ["--version"],
+    "kubelet": ["--version"],
+    "runc": ["--version"],
+    "keepalived": ["--version"],
+    "nft": ["--version"],
+    "python3.13": ["--version"],
     "haproxy": ["-v"],
     "kubectl": ["version", "--client"],
 }
@@ -160,7 +181,9 @@ SYSTEM_VERSIONS = (["openssl", "version"], ["systemctl", "--version"])
 class Diagnosis:
     """The archive that was written.
 
-    missing: what the archive lacks, and why. The archive contains this list too.
+    Attributes:
+        path: The archive.
+        missing: What the archive lacks, and why, one line each. The archive has this list in about.txt.
     """
 
     path: Path
@@ -170,26 +193,22 @@ class Diagnosis:
 def write(system: System, target: Path | None) -> Diagnosis:
     """Write the archive, with mode 0600.
 
-    target: path of the archive; None for a new file in root's home directory or in the current directory
+    Args:
+        system: The machine.
+        target: Path of the archive. None for a new file in root's home directory or in the current directory.
 
-    Raises OSError if the archive cannot be written.
+    Raises:
+        OSError: The archive cannot be written.
     """
-    now = datetime.now(UTC)
-    name = f"nodebake-{identity(system).node or 'unknown'}-{now:%Y%m%dT%H%M%SZ}"
-    if target is None:
-        home = Path("/root")
-        folder = home if os.geteuid() == 0 and home.is_dir() and os.access(home, os.W_OK) else Path.cwd()
-        target = folder / f"{name}.tar.gz"
+    node = identity(system).node or "unknown"
+    name = f"nodebake-{node}-{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
+    target = target or _default_folder() / f"{name}.tar.gz"
     temporary = target.with_name(f".{target.name}.{os.getpid()}")
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
-        with os.fdopen(descriptor, "wb") as out, tarfile.open(fileobj=out, mode="w:gz", compresslevel=6) as tar:
-            archive = _Archive(tar, name, Scrubber.of(system))
-            for part in (_status, _files, _listing, _certificates, _systemd, _journals, _commands, _versions):
-                archive.attempt(system, part)
-            for line in system.unreadable:
-                archive.lacks(line)
-            archive.finish()
+        with os.fdopen(descriptor, "wb") as file, tarfile.open(fileobj=file, mode="w:gz", compresslevel=6) as tar:
+            archive = _DiagnosticArchive(tar, name, Redactor.for_machine(system))
+            _add_all(system, archive)
         temporary.replace(target)
     except BaseException:
         temporary.unlink(missing_ok=True)
@@ -197,142 +216,154 @@ def write(system: System, target: Path | None) -> Diagnosis:
     return Diagnosis(target, archive.missing)
 
 
-class _Archive:
-    def __init__(self, tar: tarfile.TarFile, name: str, scrubber: Scrubber) -> None:
+def _default_folder() -> Path:
+    home = Path("/root")
+    return home if os.geteuid() == 0 and home.is_dir() and os.access(home, os.W_OK) else Path.cwd()
+
+
+class _DiagnosticArchive:
+    """A tar archive that removes secrets from all text that is added."""
+
+    def __init__(self, tar: tarfile.TarFile, folder: str, redactor: Redactor) -> None:
         self.missing: list[str] = []
         self._tar = tar
-        self._name = name
-        self._scrubber = scrubber
-        self._now = int(time.time())
+        self._folder = folder
+        self._redactor = redactor
+        self._mtime = int(time.time())
 
-    def add(self, name: str, text: str) -> None:
-        data = self._scrubber.scrub(text).encode(errors="replace")
-        info = tarfile.TarInfo(f"{self._name}/{name.lstrip('/')}")
-        info.size = len(data)
-        info.mode = 0o600
-        info.mtime = self._now
-        self._tar.addfile(info, io.BytesIO(data))
+    def add_text(self, name: str, text: str) -> None:
+        data = self._redactor.redact(text).encode(errors="replace")
+        member = tarfile.TarInfo(f"{self._folder}/{name.lstrip('/')}")
+        member.size = len(data)
+        member.mode = 0o600
+        member.mtime = self._mtime
+        self._tar.addfile(member, io.BytesIO(data))
 
-    def lacks(self, line: str) -> None:
+    def add_output(self, name: str, command: list[str]) -> None:
+        """Run a program, and add its output and its errors."""
+        result = run(command, limit=_MAX_FILE_BYTES, errors=True)
+        if result.error:
+            self.record_missing(f"{name}: {result.error}")
+        elif result.code:
+            self.record_missing(f"{name}: {command[0]} failed with exit code {result.code}")
+        if result.text:
+            self.add_text(f"{name}.txt", result.text)
+
+    def record_missing(self, line: str) -> None:
         if line not in self.missing:
             self.missing.append(line)
 
-    def answer(self, name: str, command: list[str], *, seconds: float = 20) -> None:
-        """Add the output of a program, including its errors."""
-        ran = run(command, seconds=seconds, limit=_MOST, errors=True)
-        if ran.error:
-            self.lacks(f"{name}: {ran.error}")
-        elif ran.code:
-            self.lacks(f"{name}: {command[0]} failed with exit code {ran.code}")
-        if ran.text:
-            self.add(f"{name}.txt", ran.text)
 
-    def attempt(self, system: System, part: Callable[[System, _Archive], None]) -> None:
-        """Add one part. An unexpected error is listed as missing, and the other parts are still added."""
+def _add_all(system: System, archive: _DiagnosticArchive) -> None:
+    sections: dict[str, Callable[[System, _DiagnosticArchive], None]] = {
+        "status": _add_status,
+        "files": _add_files,
+        "listing": _add_listing,
+        "certificates": _add_certificates,
+        "systemd": _add_unit_properties,
+        "journals": _add_journals,
+        "commands": _add_commands,
+        "versions": _add_versions,
+    }
+    for name, add_section in sections.items():
+        log.debug("adding the section '%s' to the diagnostic archive", name)
         try:
-            part(system, self)
-        except Exception as error:
-            self.lacks(f"{part.__name__.strip('_')}: {type(error).__name__}: {error}")
-
-    def finish(self) -> None:
-        lines = ["Missing:", *(f"  {line}" for line in self.missing)]
-        lines = [
-            *(lines if self.missing else ["Nothing is missing."]),
-            "",
-            *(__doc__ or "").split("\n"),
-        ]
-        self.add("about.txt", "\n".join(lines).strip() + "\n")
+            add_section(system, archive)
+        except Exception as error:  # a broken machine needs the other sections most
+            archive.record_missing(f"{name}: {type(error).__name__}: {error}")
+    for line in system.unreadable:
+        archive.record_missing(line)
+    summary = "Nothing is missing from this archive."
+    if archive.missing:
+        summary = "\n  ".join(["Missing from this archive:", *archive.missing])
+    archive.add_text("about.txt", f"{summary}\n\n{__doc__}")
 
 
-def _status(system: System, archive: _Archive) -> None:
-    state = collect.gather(system)
-    archive.add("status.txt", "\n".join([*terminal.lines(state, colour=False), ""]))
-    archive.add("status.json", state.json() + "\n")
+def _add_status(system: System, archive: _DiagnosticArchive) -> None:
+    status = collect.gather(system)
+    archive.add_text("status.txt", "\n".join(terminal.lines(status, colour=False)) + "\n")
+    archive.add_text("status.json", status.json() + "\n")
 
 
-def _files(system: System, archive: _Archive) -> None:
-    unit_names = {*systemd.names(system), FIRST_BOOT_UNIT}
-    of_units = [
-        pattern
-        for unit in sorted(unit_names)
-        for folder in ("/etc/systemd/system", "/run/systemd/system")
-        for pattern in (f"{folder}/{unit}", f"{folder}/{unit}.d/*.conf")
-    ]
-    for pattern, tail in (*((name, False) for name in (*FILES, *of_units)), *((name, True) for name in LOGS)):
-        for path in _matching(system, pattern):
-            data = system.read(path, _TAIL if tail else _MOST, tail=tail)
-            if data is None:
-                continue
-            if b"\0" in data:
-                archive.lacks(f"{path}: not a text file")
-                continue
-            archive.add(f"files/{path.lstrip('/')}", data.decode(errors="replace"))
+def _add_files(system: System, archive: _DiagnosticArchive) -> None:
+    patterns = list(FILES)
+    for unit in sorted({*systemd.names(system), FIRST_BOOT_UNIT}):
+        for folder in ("/etc/systemd/system", "/run/systemd/system"):
+            patterns += [f"{folder}/{unit}", f"{folder}/{unit}.d/*.conf"]
+    for path in _expand(system, patterns):
+        _add_file(archive, path, system.read(path, _MAX_FILE_BYTES))
+    for path in _expand(system, LOGS):
+        _add_file(archive, path, system.read(path, _MAX_LOG_BYTES, tail=True))
 
 
-def _matching(system: System, pattern: str) -> list[str]:
-    return system.glob(pattern) if "*" in pattern or "?" in pattern else [pattern]
+def _expand(system: System, patterns: Iterable[str]) -> Iterator[str]:
+    for pattern in patterns:
+        if "*" in pattern or "?" in pattern:
+            yield from system.glob(pattern)
+        else:
+            yield pattern
 
 
-def _listing(system: System, archive: _Archive) -> None:
+def _add_file(archive: _DiagnosticArchive, path: str, content: bytes | None) -> None:
+    if content is None:
+        return
+    if b"\0" in content:
+        archive.record_missing(f"{path}: left out, because secrets can only be removed from text files")
+    else:
+        archive.add_text(f"files/{path.lstrip('/')}", content.decode(errors="replace"))
+
+
+def _add_listing(system: System, archive: _DiagnosticArchive) -> None:
     lines = []
-    for path in sorted({path for pattern in LISTED for path in system.glob(pattern)}):
+    for path in sorted(set(_expand(system, LISTED))):
         try:
             info = system.path(path).lstat()
         except OSError:
             continue
-        changed = datetime.fromtimestamp(info.st_mtime, UTC)
-        lines.append(f"{info.st_mode:06o} {info.st_uid:6} {info.st_size:12} {changed:%Y-%m-%dT%H:%M:%SZ} {path}\n")
-    archive.add("listing.txt", "".join(lines))
+        modified = datetime.fromtimestamp(info.st_mtime, UTC)
+        lines.append(f"{info.st_mode:06o} {info.st_uid:6} {info.st_size:12} {modified:%Y-%m-%dT%H:%M:%SZ} {path}\n")
+    archive.add_text("listing.txt", "".join(lines))
 
 
-def _certificates(system: System, archive: _Archive) -> None:
-    asked = ("-subject", "-issuer", "-serial", "-dates", "-fingerprint", "-sha256", "-ext", "subjectAltName")
+def _add_certificates(system: System, archive: _DiagnosticArchive) -> None:
+    options = ("-subject", "-issuer", "-serial", "-dates", "-fingerprint", "-sha256", "-ext", "subjectAltName")
     text = ""
-    for path, pem in certificates.each(system):
-        text += f"{path}\n{certificates.describe(pem, *asked)}\n"
-    archive.add("certificates.txt", text)
+    for path, pem in certificates.read_all(system):
+        text += f"{path}\n{certificates.describe(pem, *options)}\n"
+    archive.add_text("certificates.txt", text)
 
 
-def _systemd(system: System, archive: _Archive) -> None:
-    unit_names = systemd.names(system)
-    if system.live and unit_names:
-        archive.answer("systemd/ours", ["systemctl", "--no-pager", "show", *unit_names, FIRST_BOOT_UNIT])
+def _add_unit_properties(system: System, archive: _DiagnosticArchive) -> None:
+    if unit_names := systemd.names(system):
+        archive.add_output("systemd/properties", ["systemctl", "--no-pager", "show", *unit_names, FIRST_BOOT_UNIT])
 
 
-def _journals(system: System, archive: _Archive) -> None:
-    start = ["journalctl", "--no-pager", "--quiet", "--utc", "--output=short-iso", f"--lines={_LINES}"]
-    start += [] if system.live else [f"--root={system.root}"]
+def _add_journals(system: System, archive: _DiagnosticArchive) -> None:
+    journalctl = ["journalctl", "--no-pager", "--quiet", "--utc", "--output=short-iso"]
+    last_lines = [*journalctl, f"--lines={_MAX_JOURNAL_LINES}"]
     for unit in (*systemd.names(system), FIRST_BOOT_UNIT, "cloud-final.service", "systemd-networkd.service"):
-        archive.answer(f"journal/{unit}", [*start, f"--unit={unit}"])
-    archive.answer("journal/kernel", [*start, "--dmesg", "--boot=all"] if not system.live else [*start, "--dmesg"])
-    archive.answer("journal/warnings", [*start, "--priority=warning"])
-    archive.answer("journal/last", start)
-    archive.answer("journal/boots", [word for word in start if "--lines" not in word] + ["--list-boots"])
+        archive.add_output(f"journal/{unit}", [*last_lines, f"--unit={unit}"])
+    archive.add_output("journal/kernel", [*last_lines, "--dmesg"])
+    archive.add_output("journal/warnings", [*last_lines, "--priority=warning"])
+    archive.add_output("journal/last", last_lines)
+    archive.add_output("journal/boots", [*journalctl, "--list-boots"])
 
 
-def _commands(system: System, archive: _Archive) -> None:
-    if not system.live:
-        archive.lacks(f"{', '.join(COMMANDS)}: the machine in {system.root} is off")
-        return
-    for name, (program, *words) in COMMANDS.items():
+def _add_commands(system: System, archive: _DiagnosticArchive) -> None:
+    for name, (program, *arguments) in COMMANDS.items():
         if not program.startswith(_BIN):
-            archive.answer(name, [program, *words])
+            archive.add_output(name, [program, *arguments])
         elif system.exists(program):  # depends on the machine's role
-            archive.answer(name, [str(system.path(program)), *words])
+            archive.add_output(name, [str(system.path(program)), *arguments])
 
 
-def _versions(system: System, archive: _Archive) -> None:
+def _add_versions(system: System, archive: _DiagnosticArchive) -> None:
+    commands = []
+    for name, arguments in VERSIONS.items():
+        if system.exists(f"{_BIN}/{name}"):
+            commands.append([str(system.path(f"{_BIN}/{name}")), *arguments])
     text = ""
-    for command in _version_commands(system):
-        ran = run(command, errors=True, limit=1 << 16)
-        text += f"{' '.join(command)}\n{ran.error or ran.text.strip()}\n\n"
-    archive.add("versions.txt", text)
-
-
-def _version_commands(system: System) -> Iterator[list[str]]:
-    """Yield the commands that print versions. If the machine is off and its disk is mounted, yield none."""
-    if system.live:
-        for name, words in VERSIONS.items():
-            if system.exists(f"{_BIN}/{name}"):
-                yield [str(system.path(f"{_BIN}/{name}")), *words]
-        yield from SYSTEM_VERSIONS
+    for command in (*commands, *SYSTEM_VERSIONS):
+        result = run(command, errors=True, limit=1 << 16)
+        text += f"{' '.join(command)}\n{result.error or result.text.strip()}\n\n"
+    archive.add_text("versions.txt", text)

@@ -1,42 +1,78 @@
-"""Read the journal of first boot: the finished steps, the current step, and what it waits for."""
+"""Read the progress of first boot from its journal file: the finished steps, the current step, and what it waits for.
+
+install/progress_log.py writes the file. Each line has: time, step, event, text.
+"""
 
 from __future__ import annotations
 
 import re
 from dataclasses import dataclass
 from datetime import datetime
+from enum import StrEnum
 
 from ..host.identity import parse_time
 from ..host.system import System
-from ..protocol.paths import ETCD_DISK_LATENCY, FIRST_BOOT_JOURNAL, INSTALLED
+from ..protocol import paths
 
 # The steps of an installation, with their messages on the console. They begin when the artifact is accepted.
 STEPS = {
-    "place": "putting files in place",
+    "place": "writing the artifact's files to the disk",
     "system": "creating folders, loading kernel modules, setting kernel parameters",
     "units": "starting the services",
     "health": "waiting until this machine is healthy",
     "clean": "removing copies of secrets",
 }
-_LINE = re.compile(r"(\S+) ([\w-]+) (begun|done|waiting|refused)(?: (.*))?")
+
+
+class StepEvent(StrEnum):
+    """The event that a line of the journal file reports about a step."""
+
+    BEGUN = "begun"
+    DONE = "done"
+    WAITING = "waiting"
+    FAILED = "failed"
+
+
+class StepState(StrEnum):
+    """The state of a step, as `nodebake status` shows it."""
+
+    NOT_STARTED = "not started"
+    IN_PROGRESS = "in progress"
+    WAITING = "waiting"
+    FAILED = "failed"
+    DONE = "done"
+
+
+_LINE = re.compile(rf"(?P<time>\S+) (?P<step>[\w-]+) (?P<event>{'|'.join(StepEvent)})(?: (?P<text>.*))?")
 
 
 @dataclass(frozen=True)
-class Step:
-    """A step of first boot.
+class StepProgress:
+    """The progress of one step.
 
-    state: "done", "in progress", "waiting", "failed" or "not started"
+    Attributes:
+        name: A key of STEPS.
+        state: The state of the step.
+        since: When the step entered this state. None if it has not started.
+        text: What the step does, waits for, or has failed with.
     """
 
     name: str
-    state: str
+    state: StepState
     since: datetime | None
     text: str
 
 
 @dataclass(frozen=True)
-class Wait:
-    what: str
+class Blocker:
+    """A problem that keeps first boot waiting.
+
+    Attributes:
+        problem: A line of `nodebake health`.
+        since: When first boot first reported the problem. None if it has not reported the problem yet.
+    """
+
+    problem: str
     since: datetime | None
 
 
@@ -44,90 +80,112 @@ class Wait:
 class FirstBoot:
     """The progress of first boot.
 
-    installed: None if this user may not see it
-    waits: what first boot is waiting for, according to its last report
+    Attributes:
+        installed: True if the installation is complete. None if this user may not read the state.
+        steps: The steps in the order in which they run.
+        waiting_for: What first boot is waiting for, according to its last report.
     """
 
     installed: bool | None
-    steps: list[Step]
-    waits: list[Wait]
+    steps: list[StepProgress]
+    waiting_for: list[Blocker]
 
     @property
-    def current(self) -> Step | None:
-        return next((step for step in self.steps if step.state not in ("done", "not started")), None)
+    def current(self) -> StepProgress | None:
+        """The step that has started and is not done."""
+        return next((step for step in self.steps if step.state not in (StepState.DONE, StepState.NOT_STARTED)), None)
 
 
 @dataclass(frozen=True)
-class _Event:
-    moment: datetime
+class _JournalEntry:
+    time: datetime
     step: str
-    state: str
+    event: StepEvent
     text: str
 
 
-def look(system: System) -> FirstBoot:
-    installed = system.exists(INSTALLED)
-    events = _events(system.text(FIRST_BOOT_JOURNAL, tail=True) or "")
-    if not events:
+def read_progress(system: System) -> FirstBoot:
+    """Return the progress of the last installation."""
+    installed = system.exists(paths.INSTALLED)
+    entries = _parse(system.text(paths.FIRST_BOOT_JOURNAL, tail=True) or "")
+    if not entries:
         return FirstBoot(installed, [], [])
-    order = [*STEPS, *dict.fromkeys(event.step for event in events if event.step not in STEPS)]
-    # Each run starts with the first step again, even if an earlier run has finished it.
-    begins = [place for place, event in enumerate(events) if (event.step, event.state) == (order[0], "begun")]
-    last_run = events[begins[-1] :] if begins else events
-    current = order.index(last_run[-1].step)
+    names = list(dict.fromkeys([*STEPS, *(entry.step for entry in entries)]))  # other versions may have other steps
+    last_run = _last_run(entries, first_step=names[0])
+    current_index = names.index(last_run[-1].step)
     steps = []
-    for place, name in enumerate(order):
-        step_events = [event for event in events if event.step == name]
-        if place < current or (installed and step_events):
-            if step_events:  # a step without events does not apply to this machine
-                done = [event for event in step_events if event.state == "done"] or step_events
-                steps.append(Step(name, "done", done[-1].moment, done[-1].text))
-        elif place == current:
-            steps.append(_current(name, [event for event in last_run if event.step == name]))
-        elif not installed:
-            steps.append(Step(name, "not started", None, ""))
-    return FirstBoot(installed, steps, _waits(last_run))
+    for index, name in enumerate(names):
+        step_entries = [entry for entry in entries if entry.step == name]
+        if step_entries and (installed or index < current_index):
+            steps.append(_finished_step(step_entries))
+        elif index == current_index:
+            steps.append(_current_step([entry for entry in last_run if entry.step == name]))
+        elif index > current_index and not installed:
+            steps.append(StepProgress(name, StepState.NOT_STARTED, None, ""))
+    return FirstBoot(installed, steps, _blockers(last_run))
 
 
-def etcd_write(system: System) -> float | None:
-    """Return the duration of a synchronous write to etcd's disk in milliseconds, as measured before etcd started.
-
-    Returns None if the duration was not measured.
-    """
-    try:
-        return float(system.text(ETCD_DISK_LATENCY, 100) or "")
-    except ValueError:
-        return None
-
-
-def _current(name: str, events: list[_Event]) -> Step:
-    last = events[-1]
-    begun = next((event for event in events if event.state == "begun"), events[0])
-    if last.state == "begun":
-        return Step(name, "in progress", last.moment, last.text)
-    state = "failed" if last.state == "refused" else last.state
-    return Step(name, state, begun.moment if state == "waiting" else last.moment, last.text)
+def explain_unfinished(progress: FirstBoot) -> str:
+    """Return the problem of a machine that is not known to be installed."""
+    if progress.installed is None:
+        return "cannot check whether first boot has finished: you are not root. Run: sudo nodebake status"
+    if not progress.steps:
+        return "this machine is not installed: first boot has not started"
+    step = progress.current
+    if step is None:
+        return "this machine is not installed completely: first boot has not finished"
+    if step.state == StepState.FAILED:
+        return f"first boot has failed in its step '{step.name}': {step.text}"
+    return f"first boot has not finished: its step '{step.name}' is {step.state}"
 
 
-def _waits(run: list[_Event]) -> list[Wait]:
+def _last_run(entries: list[_JournalEntry], first_step: str) -> list[_JournalEntry]:
+    """Return the entries of the last run. Each run begins with the first step, even if an earlier run finished it."""
+    for index in reversed(range(len(entries))):
+        if entries[index].step == first_step and entries[index].event == StepEvent.BEGUN:
+            return entries[index:]
+    return entries
+
+
+def _finished_step(entries: list[_JournalEntry]) -> StepProgress:
+    completions = [entry for entry in entries if entry.event == StepEvent.DONE]
+    last = (completions or entries)[-1]
+    return StepProgress(last.step, StepState.DONE, last.time, last.text)
+
+
+def _current_step(entries: list[_JournalEntry]) -> StepProgress:
+    last = entries[-1]
+    if last.event == StepEvent.BEGUN:
+        return StepProgress(last.step, StepState.IN_PROGRESS, last.time, last.text)
+    if last.event == StepEvent.WAITING:
+        first = next((entry for entry in entries if entry.event == StepEvent.BEGUN), entries[0])
+        return StepProgress(last.step, StepState.WAITING, first.time, last.text)
+    state = StepState.FAILED if last.event == StepEvent.FAILED else StepState.DONE
+    return StepProgress(last.step, state, last.time, last.text)
+
+
+def _blockers(run: list[_JournalEntry]) -> list[Blocker]:
     """Return what first boot is waiting for, each with the time at which it was first reported.
 
-    Whenever something changes, first boot reports everything that is missing at once. So only the reports of the last
-    second are current.
+    Whenever something changes, first boot reports all problems at once. So only the reports of the last second are
+    current.
     """
-    reports = [event for event in run if event.state == "waiting" and event.step == run[-1].step]
-    if not reports or run[-1].state != "waiting":
+    last = run[-1]
+    if last.event != StepEvent.WAITING:
         return []
-    last = [event.text for event in reports if (reports[-1].moment - event.moment).total_seconds() < 1]
-    first = {event.text: event.moment for event in reversed(reports)}
-    return [Wait(text, first[text]) for text in dict.fromkeys(last)]
+    reports = [entry for entry in run if entry.event == StepEvent.WAITING and entry.step == last.step]
+    current = [entry.text for entry in reports if (last.time - entry.time).total_seconds() < 1]
+    first_seen = {entry.text: entry.time for entry in reversed(reports)}
+    return [Blocker(problem, first_seen[problem]) for problem in dict.fromkeys(current)]
 
 
-def _events(text: str) -> list[_Event]:
-    events = []
-    for line in text.splitlines():
+def _parse(journal: str) -> list[_JournalEntry]:
+    """Return the entries of the journal file, without damaged lines."""
+    entries = []
+    for line in journal.splitlines():
         match = _LINE.fullmatch(line.strip())
-        moment = parse_time(match[1]) if match else None
-        if match and moment:
-            events.append(_Event(moment, match[2], match[3], (match[4] or "").strip()))
-    return events
+        time = parse_time(match["time"]) if match else None
+        if match and time:
+            text = (match["text"] or "").strip()
+            entries.append(_JournalEntry(time, match["step"], StepEvent(match["event"]), text))
+    return entries

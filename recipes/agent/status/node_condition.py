@@ -12,16 +12,16 @@ from ..host.system import System
 from ..kube.as_node import node_access
 from ..kube.client import STRATEGIC_MERGE, Connection
 from ..protocol.types import Json
+from . import certificates
 from .collect import Status
 
 CONDITION = "NodebakeWarning"  # in `kubectl describe node`
-_ANSWER_S = 20.0
+_TIMEOUT_S = 20.0
 
 
 def warnings(status: Status) -> list[str]:
     """Return what needs an administrator's attention although the machine works, one line each."""
-    ended = [f"{certificate.path} {certificate.problem}" for certificate in status.certificates if certificate.problem]
-    return [*ended, *status.warnings]
+    return [*certificates.problems(status.certificates), *status.warnings]
 
 
 def set_condition(system: System, node: str, lines: Sequence[str], now: datetime) -> None:
@@ -29,29 +29,31 @@ def set_condition(system: System, node: str, lines: Sequence[str], now: datetime
 
     A machine without a kubelet has no Node, so its warnings are only in its journal.
 
-    Raises OSError if the API server cannot be reached, and Refused if it refuses the request.
+    Raises:
+        OSError: The API server cannot be reached.
+        ApiError: The API server rejects the request.
     """
     access = node_access(system, node)
     if access is None:
         return
     url, context = access
     path = urlsplit(url).path
-    with closing(Connection(url, context, _ANSWER_S)) as connection:
-        conditions = json.loads(connection.exchange("GET", path).checked())["status"].get("conditions", ())
-        patch = json.dumps({"status": {"conditions": [_condition(conditions, lines, now)]}}).encode()
+    with closing(Connection(url, context, _TIMEOUT_S)) as connection:
+        node_object = json.loads(connection.exchange("GET", path).checked())
+        condition = _new_condition(node_object["status"].get("conditions", ()), lines, now)
+        patch = json.dumps({"status": {"conditions": [condition]}}).encode()
         connection.exchange("PATCH", f"{path}/status", patch, {"Content-Type": STRATEGIC_MERGE}).checked()
 
 
-def _condition(conditions: Sequence[Json], lines: Sequence[str], now: datetime) -> Json:
-    """Return the new condition. conditions: all that the Node has now"""
-    before: Json = next((existing for existing in conditions if existing["type"] == CONDITION), {})
+def _new_condition(current_conditions: Sequence[Json], lines: Sequence[str], now: datetime) -> Json:
+    previous: Json = next((condition for condition in current_conditions if condition["type"] == CONDITION), {})
     status = "True" if lines else "False"
-    time = f"{now:%Y-%m-%dT%H:%M:%SZ}"
+    timestamp = f"{now:%Y-%m-%dT%H:%M:%SZ}"
     return {
         "type": CONDITION,
         "status": status,
         "reason": "SeeMessage" if lines else "NoWarnings",
         "message": "; ".join(lines) or "nodebake status has no warnings",
-        "lastHeartbeatTime": time,
-        "lastTransitionTime": before["lastTransitionTime"] if before.get("status") == status else time,
+        "lastHeartbeatTime": timestamp,
+        "lastTransitionTime": previous["lastTransitionTime"] if previous.get("status") == status else timestamp,
     }

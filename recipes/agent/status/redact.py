@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 from ..host.system import System
 
-HIDDEN = "[removed]"
+REDACTED = "[removed]"
 
 _PEM = re.compile(r"-----BEGIN [A-Z0-9 ]*PRIVATE KEY.*?(?:-----END [A-Z0-9 ]*PRIVATE KEY-----|\Z)", re.DOTALL)
 # The end of a key whose beginning was cut off.
@@ -34,7 +34,7 @@ _LOGIN = re.compile(r"(?<!\S)((?:-u|--user)[ \t]+[^\s:]+:)(\S+)")
 _WORD = re.compile(r"[A-Za-z0-9+/_=-]{10,}")
 
 # Files with this machine's secrets. Secrets that are found in these files are removed wherever else they occur.
-_PLACES = (
+_SECRET_FILES = (
     "etc/kubernetes/*/*.key",
     "etc/etcd/pki/*.key",
     "etc/kubernetes/*.conf",
@@ -50,80 +50,83 @@ _PLACES = (
 )
 
 
-def _encodings(word: bytes) -> tuple[str, ...]:
+def _base64_forms(word: bytes) -> tuple[str, ...]:
     """Return the base64 forms of a word inside a longer text.
 
     Base64 encodes groups of three bytes, so the form depends on the position in the group at which the word starts.
     """
     forms = []
     for shift in range(3):
-        whole = (len(word) + shift) // 3 * 3 - shift
-        text = base64.b64encode(bytes(shift) + word[:whole]).decode()
+        length = (len(word) + shift) // 3 * 3 - shift
+        text = base64.b64encode(bytes(shift) + word[:length]).decode()
         forms.append(text[4:] if shift else text)
     return tuple(forms)
 
 
-_ENCODED_KEY = _encodings(b"PRIVATE KEY")
+_ENCODED_KEY = _base64_forms(b"PRIVATE KEY")
 
 
-class Scrubber:
-    """Replaces secrets in text by HIDDEN.
+class Redactor:
+    """Replaces secrets in text by REDACTED.
 
-    secrets: values to replace, whatever they look like
+    Args:
+        secrets: Values to replace, whatever they look like.
     """
 
     def __init__(self, secrets: Iterable[str] = ()) -> None:
         values = {value for value in secrets if len(value) >= 4}
         self._words = {value for value in values if _WORD.fullmatch(value)}
-        self._others = sorted(values - self._words, key=len, reverse=True)
+        self._phrases = sorted(values - self._words, key=len, reverse=True)
 
     @classmethod
-    def of(cls, system: System) -> Scrubber:
-        """Return a scrubber that knows this machine's secrets, as far as this user may read them."""
-        texts = [system.text(path, 64 << 20) for place in _PLACES for path in system.glob(place)]
-        return cls(value for text in texts if text is not None for value in _secrets(text))
+    def for_machine(cls, system: System) -> Redactor:
+        """Return a redactor that knows this machine's secrets, as far as this user may read them."""
+        texts = [system.text(path, 64 << 20) for pattern in _SECRET_FILES for path in system.glob(pattern)]
+        return cls(value for text in texts if text is not None for value in _find_secrets(text))
 
-    def scrub(self, text: str) -> str:
-        text = _PEM_END.sub(HIDDEN, text)
-        text = _PEM.sub(HIDDEN, text)
-        text = _HEADER.sub(rf"\g<1>{HIDDEN}", text)
-        text = _BEARER.sub(rf"\g<1>{HIDDEN}", text)
-        text = _URL.sub(rf"\g<1>{HIDDEN}", text)
-        text = _NAMED.sub(rf"\g<1>{HIDDEN}", text)
-        text = _SPACED.sub(rf"\g<1>{HIDDEN}", text)
-        text = _LOGIN.sub(rf"\g<1>{HIDDEN}", text)
-        text = _JWT.sub(HIDDEN, text)
-        text = _BOOTSTRAP_TOKEN.sub(HIDDEN, text)
-        for value in self._others:
-            text = text.replace(value, HIDDEN)
-        return _WORD.sub(self._word, text)
+    def redact(self, text: str) -> str:
+        """Return the text without secrets."""
+        text = _PEM_END.sub(REDACTED, text)
+        text = _PEM.sub(REDACTED, text)
+        text = _HEADER.sub(rf"\g<1>{REDACTED}", text)
+        text = _BEARER.sub(rf"\g<1>{REDACTED}", text)
+        text = _URL.sub(rf"\g<1>{REDACTED}", text)
+        text = _NAMED.sub(rf"\g<1>{REDACTED}", text)
+        text = _SPACED.sub(rf"\g<1>{REDACTED}", text)
+        text = _LOGIN.sub(rf"\g<1>{REDACTED}", text)
+        text = _JWT.sub(REDACTED, text)
+        text = _BOOTSTRAP_TOKEN.sub(REDACTED, text)
+        for value in self._phrases:
+            text = text.replace(value, REDACTED)
+        return _WORD.sub(self._redact_word, text)
 
-    def _word(self, match: re.Match[str]) -> str:
+    def _redact_word(self, match: re.Match[str]) -> str:
         word = match[0]
         if word in self._words or word.strip("=") in self._words or any(key in word for key in _ENCODED_KEY):
-            return HIDDEN
+            return REDACTED
         return word
 
 
-def _secrets(text: str) -> Iterable[str]:
+def _find_secrets(text: str) -> Iterable[str]:
     """Yield the secret values in the text of a file."""
     for block in _PEM.findall(text):
         yield from (line for line in block.splitlines() if not line.startswith("-----"))
     for _, value in _NAMED.findall(text):
-        yield from _parts(value.strip("\"'"))
+        yield from _secret_parts(value.strip("\"'"))
     for token in _BOOTSTRAP_TOKEN.findall(text):
-        yield from _parts(token)
+        yield from _secret_parts(token)
     try:
-        auths = json.loads(text)["auths"].values()
+        logins = json.loads(text)["auths"].values()
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         return
-    for login in auths:
-        pair = base64.b64decode(str(login.get("auth", "")) if isinstance(login, dict) else "").decode(errors="replace")
-        yield pair
-        yield pair.partition(":")[2]
+    for login in logins:
+        encoded = str(login.get("auth", "")) if isinstance(login, dict) else ""
+        user_and_password = base64.b64decode(encoded).decode(errors="replace")
+        yield user_and_password
+        yield user_and_password.partition(":")[2]
 
 
-def _parts(value: str) -> Iterable[str]:
+def _secret_parts(value: str) -> Iterable[str]:
     """Yield a value, and its long parts after the first dot.
 
     The part before the dot is left out, because the ID of a bootstrap token is not secret.

@@ -1,86 +1,74 @@
-"""Format a status for the terminal."""
+"""Format the output of `nodebake status` for the terminal."""
 
 from __future__ import annotations
 
 import os
 import sys
 from collections.abc import Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from enum import StrEnum
 
 from ..host.identity import Machine
 from ..host.systemd import Unit
+from .certificates import Certificate
 from .collect import Status
-
-_GOOD = "32"
-_BAD = "31"
-_SOON = "33"
-_FAINT = "2"
+from .endpoints import Endpoint
+from .first_boot import StepProgress, StepState
 
 
-def may_colour() -> bool:
+class _Colour(StrEnum):
+    """A parameter of the terminal's escape sequence SGR (ECMA-48, 8.3.117)."""
+
+    DEFAULT = ""
+    FAINT = "2"
+    RED = "31"
+    GREEN = "32"
+    YELLOW = "33"
+
+
+_STEP_COLOURS = {StepState.DONE: _Colour.GREEN, StepState.FAILED: _Colour.RED, StepState.NOT_STARTED: _Colour.FAINT}
+
+
+@dataclass(frozen=True)
+class _Row:
+    cells: list[str]
+    colour: _Colour = _Colour.DEFAULT
+
+
+def supports_colour() -> bool:
+    """Return whether standard output is a terminal that should get colours."""
     return sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM", "dumb") != "dumb"
 
 
 def lines(status: Status, *, colour: bool, now: datetime | None = None) -> list[str]:
+    """Return the lines that `nodebake status` prints."""
     now = now or datetime.now(UTC)
     page = _Page(colour)
-    page.say(_headline(status.machine))
-    if about := _about(status.machine):
-        page.say(f"  {about}")
-    page.say("healthy" if status.healthy else "not healthy", _GOOD if status.healthy else _BAD)
-    page.listed("problems", [[problem] for problem in status.problems], _BAD)
-    page.listed("warnings", [[warning] for warning in status.warnings], _SOON)
-    page.listed("not checked", [[line] for line in status.unseen], _FAINT)
-    steps = [
-        (step.state, [step.name, step.state, _since(step.since, now), step.text]) for step in status.first_boot.steps
-    ]
-    page.table("first boot", steps, {"done": _GOOD, "failed": _BAD, "not started": _FAINT})
-    page.listed(
-        "first boot is waiting for", [[wait.what, _since(wait.since, now)] for wait in status.first_boot.waits], ""
-    )
-    if status.etcd_write is not None:
-        page.listed("etcd's disk, at installation", [[f"{status.etcd_write} ms for a synchronous write"]], "")
-    page.listed("cluster objects", [[status.objects]] if status.objects else [], "")
-    page.listed("backups of etcd", [[status.backups]] if status.backups else [], "")
-    page.listed("add-ons", [[addon.key, addon.state] for addon in status.addons], "")
-    units = [
-        (
-            "bad" if unit.problem else "good",
-            [
-                unit.name.removesuffix(".service"),
-                _state(unit),
-                _since(unit.since, now),
-                unit.result if unit.result not in ("", "success") else "",
-                f"restarts: {unit.restarts}" if unit.restarts else "",
-            ],
-        )
-        for unit in status.units
-    ]
-    page.table("units", units, {"good": _GOOD, "bad": _BAD})
-    endpoints = [
-        ("bad" if endpoint.problem else "good", [endpoint.name, endpoint.problem or f"{endpoint.url} is healthy"])
-        for endpoint in status.endpoints
-    ]
-    page.table("endpoints", endpoints, {"good": _GOOD, "bad": _BAD})
-    certificates = [
-        (
-            "bad" if certificate.problem else "soon" if certificate.warning else "good",
-            [
-                certificate.path,
-                certificate.problem or f"valid until {_day(certificate.end)}",
-                _left(certificate.end, now),
-            ],
-        )
-        for certificate in status.certificates
-    ]
-    page.table("certificates", certificates, {"good": _GOOD, "bad": _BAD, "soon": _SOON})
-    return page.said
-
-
-def _state(unit: Unit) -> str:
-    if unit.problem or not unit.state.startswith("inactive"):
-        return unit.state
-    return "idle (last run succeeded)" if unit.since else "skipped"
+    page.add_line(_headline(status.machine))
+    if details := _artifact_details(status.machine):
+        page.add_line(f"  {details}")
+    if status.healthy:
+        page.add_line("healthy", _Colour.GREEN)
+    else:
+        page.add_line("not healthy", _Colour.RED)
+    page.add_list("problems", status.problems, _Colour.RED)
+    page.add_list("warnings", status.warnings, _Colour.YELLOW)
+    page.add_list("not checked", status.not_checked, _Colour.FAINT)
+    page.add_table("first boot", [_step_row(step, now) for step in status.first_boot.steps])
+    blockers = [_Row([blocker.problem, _since(blocker.since, now)]) for blocker in status.first_boot.waiting_for]
+    page.add_table("first boot is waiting for", blockers)
+    if status.etcd_disk_latency_ms is not None:
+        page.add_list("etcd's disk, at installation", [f"{status.etcd_disk_latency_ms} ms for a synchronous write"])
+    if status.cluster_objects:
+        page.add_list("cluster objects", [status.cluster_objects])
+    if status.backups:
+        page.add_list("backups of etcd", [status.backups])
+    page.add_table("add-ons", [_Row([addon.key, addon.state]) for addon in status.addons])
+    page.add_table("units", [_unit_row(unit, now) for unit in status.units])
+    page.add_table("endpoints", [_endpoint_row(endpoint) for endpoint in status.endpoints])
+    page.add_table("certificates", [_certificate_row(certificate, now) for certificate in status.certificates])
+    return page.lines
 
 
 def _headline(machine: Machine) -> str:
@@ -90,30 +78,62 @@ def _headline(machine: Machine) -> str:
     return f"{machine.node}: {machine.role} of cluster {machine.cluster}{arch}"
 
 
-def _about(machine: Machine) -> str:
-    parts = [
-        f"built {_day(machine.generated)}" if machine.generated else "",
-        f"generation {machine.generation}" if machine.generation is not None else "",
-        f"install by {_day(machine.install_by)}" if machine.install_by else "",
+def _artifact_details(machine: Machine) -> str:
+    parts = []
+    if machine.generated:
+        parts.append(f"built {_format_time(machine.generated)}")
+    if machine.generation is not None:
+        parts.append(f"generation {machine.generation}")
+    if machine.install_by:
+        parts.append(f"install by {_format_time(machine.install_by)}")
+    return ", ".join(parts)
+
+
+def _step_row(step: StepProgress, now: datetime) -> _Row:
+    cells = [step.name, step.state, _since(step.since, now), step.text]
+    return _Row(cells, _STEP_COLOURS.get(step.state, _Colour.DEFAULT))
+
+
+def _unit_row(unit: Unit, now: datetime) -> _Row:
+    state = unit.state
+    if not unit.problem and state.startswith("inactive"):
+        state = "idle (last run succeeded)" if unit.since else "skipped"
+    cells = [
+        unit.name.removesuffix(".service"),
+        state,
+        _since(unit.since, now),
+        "" if unit.result == "success" else unit.result,
+        f"restarts: {unit.restarts}" if unit.restarts else "",
     ]
-    return ", ".join(filter(None, parts))
+    return _Row(cells, _Colour.RED if unit.problem else _Colour.GREEN)
 
 
-def _day(moment: datetime | None) -> str:
-    return f"{moment:%Y-%m-%d %H:%M} UTC" if moment else "?"
+def _endpoint_row(endpoint: Endpoint) -> _Row:
+    if endpoint.problem:
+        return _Row([endpoint.name, endpoint.problem], _Colour.RED)
+    return _Row([endpoint.name, f"{endpoint.url} is healthy"], _Colour.GREEN)
 
 
-def _since(moment: datetime | None, now: datetime) -> str:
-    return f"since {moment:%Y-%m-%d %H:%M:%S} UTC ({_span(now - moment)})" if moment else ""
+def _certificate_row(certificate: Certificate, now: datetime) -> _Row:
+    expiry = certificate.not_after
+    remaining = f"{_format_duration(expiry - now)} left" if expiry and expiry > now else ""
+    if certificate.problem:
+        return _Row([certificate.path, certificate.problem, remaining], _Colour.RED)
+    colour = _Colour.YELLOW if certificate.warning else _Colour.GREEN
+    return _Row([certificate.path, f"valid until {_format_time(expiry)}", remaining], colour)
 
 
-def _left(end: datetime | None, now: datetime) -> str:
-    return f"{_span(end - now)} left" if end and end > now else ""
+def _format_time(time: datetime | None) -> str:
+    return f"{time:%Y-%m-%d %H:%M} UTC" if time else "?"
 
 
-def _span(span: timedelta) -> str:
+def _since(start: datetime | None, now: datetime) -> str:
+    return f"since {start:%Y-%m-%d %H:%M:%S} UTC ({_format_duration(now - start)})" if start else ""
+
+
+def _format_duration(duration: timedelta) -> str:
     """Return a duration in one unit: "41 s", "3 min", "5 h", "89 days"."""
-    seconds = int(span.total_seconds())
+    seconds = int(duration.total_seconds())
     if seconds < 0:
         return "in the future"
     if seconds < 120:
@@ -126,29 +146,27 @@ def _span(span: timedelta) -> str:
 
 
 class _Page:
-    def __init__(self, colour: bool) -> None:
-        self.said: list[str] = []
-        self._colour = colour
+    """The lines of the output. Lists and tables without rows are left out."""
 
-    def say(self, text: str, code: str = "") -> None:
+    def __init__(self, use_colour: bool) -> None:
+        self.lines: list[str] = []
+        self._use_colour = use_colour
+
+    def add_line(self, text: str, colour: _Colour = _Colour.DEFAULT) -> None:
         # Text from the machine's files may contain control characters, which the terminal would execute.
-        text = "".join(char if char.isprintable() else "?" for char in text).rstrip()
-        self.said.append(f"\x1b[{code}m{text}\x1b[0m" if self._colour and code else text)
+        text = "".join(character if character.isprintable() else "?" for character in text).rstrip()
+        self.lines.append(f"\x1b[{colour}m{text}\x1b[0m" if self._use_colour and colour else text)
 
-    def listed(self, title: str, rows: Sequence[Sequence[str]], code: str) -> None:
-        self.table(title, [("", row) for row in rows], {"": code})
+    def add_list(self, title: str, items: Sequence[str], colour: _Colour = _Colour.DEFAULT) -> None:
+        self.add_table(title, [_Row([item], colour) for item in items])
 
-    def table(self, title: str, rows: Sequence[tuple[str, Sequence[str]]], codes: dict[str, str]) -> None:
-        """Add a table.
-
-        rows: (kind, cells) for each row
-        codes: kind -> colour of the row, as an ANSI code
-        """
+    def add_table(self, title: str, rows: Sequence[_Row]) -> None:
         if not rows:
             return
-        self.say("")
-        self.say(title)
-        widths = [max(map(len, column)) for column in zip(*(cells for _, cells in rows), strict=True)]
-        for kind, cells in rows:
-            padded = "  ".join(cell.ljust(width) for cell, width in zip(cells, widths, strict=True) if width)
-            self.say(f"  {padded}", codes.get(kind, ""))
+        self.add_line("")
+        self.add_line(title)
+        columns = zip(*(row.cells for row in rows), strict=True)
+        widths = [max(map(len, column)) for column in columns]
+        for row in rows:
+            padded = [cell.ljust(width) for cell, width in zip(row.cells, widths, strict=True) if width]
+            self.add_line("  " + "  ".join(padded), row.colour)

@@ -21,13 +21,13 @@ from typing import Literal, NamedTuple
 from ..etcd import client as etcd
 from ..host import files, identity
 from ..host.system import System, run
-from ..install import place, transient_unit
+from ..install import rollback, transient_unit
 from ..kube import as_node
 from ..kube.as_node import connect_as_node
 from ..kube.client import ApiError
 from ..protocol import paths, versions
 from ..protocol.errors import UpdateError
-from ..status import collect, endpoints
+from ..status import endpoints, health
 from . import renewal
 
 log = logging.getLogger(__name__)
@@ -178,7 +178,7 @@ def main() -> None:
     system = System()
     try:
         if activation.phase == "saving":
-            place.save(system, Path(paths.UPDATE_SAVED_FILES))
+            rollback.save_snapshot(system, Path(paths.UPDATE_SAVED_FILES))
             activation = _store(replace(activation, phase="applying", initial_ready_pods=_ready_pods(system)))
         if activation.phase == "applying":
             _apply(system, activation)
@@ -272,7 +272,7 @@ def _install(system: System, command: Sequence[str], timeout: int) -> None:
     exit_code = transient_unit.run_in_unit(system, command, "Installing", seconds=timeout)
     if not exit_code:
         return
-    if problems := collect.health(system):
+    if problems := health.find_problems(system):
         raise UpdateError(f"the installation has failed: {'; '.join(problems)}")
     raise UpdateError(
         f"the installation has failed with exit code {exit_code}",
@@ -288,7 +288,7 @@ def _health_problems(system: System, expected_pods: Sequence[str], restarted_at:
         expected_pods: UIDs of the pods that have to be ready, unless they have ended.
         restarted_at: When the change was complete.
     """
-    if problems := collect.health(system):
+    if problems := health.find_problems(system):
         return problems
     node_check = endpoints.check_node(system, identity.identity(system).node)
     if node_check and node_check.problem:

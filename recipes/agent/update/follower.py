@@ -28,7 +28,7 @@ from ..protocol.errors import UpdateError
 from ..protocol.manifest import Manifest, report_token, title
 from ..protocol.rollout import MachineReport, Phase, Rollout, poll_interval
 from ..protocol.types import Json
-from ..status import collect
+from ..status import health
 from . import activation, prepare
 from .activation import Activation
 from .progress import PHASE_DESCRIPTIONS
@@ -123,7 +123,7 @@ class Follower:
         is_health_needed = self._machine.role != "worker" and not (
             rollout.is_finished or rollout.halt_reason or report.phase == "activating"
         )
-        health_problem = "; ".join(collect.health(System())) if is_health_needed else ""
+        health_problem = "; ".join(health.find_problems(System())) if is_health_needed else ""
         report = replace(report, attempt_id=rollout.attempt_id, health_problem=health_problem)
         self._report = MachineReport.parse(asdict(report))  # cuts long texts, which control planes would reject
         if (report.phase, report.reason) != (previous.phase, previous.reason):

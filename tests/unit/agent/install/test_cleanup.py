@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import logging
 import os
 from pathlib import Path
 from typing import NamedTuple
@@ -8,8 +9,7 @@ import pytest
 
 from recipes.agent.host.system import System
 from recipes.agent.install import cleanup
-from recipes.agent.install.cleanup import wipe_own_seed  # conftest.py replaces the name in the module
-from recipes.agent.install.journal import Journal
+from recipes.agent.install.cleanup import wipe_seed_partition  # conftest.py replaces the name in the module
 from recipes.agent.protocol.errors import InstallError
 from recipes.artifacts import seed
 
@@ -27,7 +27,7 @@ class Disks(NamedTuple):
     def wipe(self, partition: str) -> None:
         label = self.folder / "cidata"
         label.symlink_to(self.folder / partition)
-        wipe_own_seed(Journal(System(self.folder)), label=label, devices=self.folder / "class")
+        wipe_seed_partition(label=label, devices=self.folder / "class")
 
 
 @pytest.fixture
@@ -83,7 +83,8 @@ def test_a_seed_that_cannot_be_overwritten_is_an_error(disks: Disks) -> None:
     assert refused.value.exit_code == 73
 
 
-def test_copies_of_the_tarball_are_removed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_copies_of_the_tarball_are_removed(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "recipes.agent")
     system = System(tmp_path)
     media = tmp_path / "media"
     folders = (media, tmp_path / "var/lib/cloud/seed/nocloud")
@@ -91,6 +92,6 @@ def test_copies_of_the_tarball_are_removed(tmp_path: Path, capsys: pytest.Captur
         folder.mkdir(parents=True)
         (folder / "node.tar").write_text("secret")
         (folder / "other").write_text("kept")
-    cleanup.remove_copies(system, media, Journal(system))
+    cleanup.remove_tarball_copies(system, media)
     assert [[path.name for path in folder.iterdir()] for folder in folders] == [["other"], ["other"]]
-    assert capsys.readouterr().out.count("because it contains secrets") == 2
+    assert caplog.text.count("because it contains secrets") == 2

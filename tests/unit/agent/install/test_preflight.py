@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from recipes.agent.install import preflight as checks
+from recipes.agent.install import preflight
 from recipes.agent.protocol import paths
 from recipes.agent.protocol.errors import InstallError
 from recipes.agent.protocol.exit_codes import FIRST_BOOT_REASONS
@@ -69,7 +69,7 @@ def test_a_machine_that_cannot_run_the_artifact_is_refused_and_not_changed(
 ) -> None:
     code, change, message = REFUSED[what]
     artifact = machine.artifact("a", ETCD)
-    checks.check(machine.system, artifact, is_new=True)
+    preflight.check(machine.system, artifact, is_new=True)
     change(machine)
     before = machine.state()
     assert machine.install(artifact) == code and code in FIRST_BOOT_REASONS
@@ -81,35 +81,35 @@ def test_a_machine_that_cannot_run_the_artifact_is_refused_and_not_changed(
 
 @pytest.mark.parametrize(
     ("name", "number", "message"),
-    [("somebody", 801, "801 is 'somebody'"), ("etcd", 77, "801 is 'free' and etcd has '77'")],
+    [("somebody", 801, "ID 801 belongs to 'somebody'"), ("etcd", 77, "'etcd' already has ID 77")],
 )
 def test_the_users_ids_must_be_free(
     machine: Machine, users: list[SimpleNamespace], name: str, number: int, message: str
 ) -> None:
     users.append(SimpleNamespace(pw_name=name, pw_uid=number))
     with pytest.raises(InstallError, match=message) as refused:
-        checks.check(machine.system, machine.artifact("a"), is_new=True)
+        preflight.check(machine.system, machine.artifact("a"), is_new=True)
     assert refused.value.exit_code == 92
 
 
 def test_checks_depend_on_what_the_machine_runs(machine: Machine) -> None:
     """An installed machine uses its own ports, and a container uses the kernel of its host."""
     machine.write("/proc/net/tcp6", LISTENING)
-    checks.check(machine.system, machine.artifact("a"), is_new=False)
+    preflight.check(machine.system, machine.artifact("a"), is_new=False)
     machine.write("/proc/swaps", SWAPS)
     swap = {"/etc/nodebake/node.env": ROLE.format(role="worker", swap="off")}
-    checks.check(machine.system, machine.artifact("b", swap), is_new=False)
+    preflight.check(machine.system, machine.artifact("b", swap), is_new=False)
     machine.write("/run/systemd/container", "nspawn")
     machine.path("/lib/modules/6.12/modules.dep").unlink()
     machine.path("/sys/module/apparmor/parameters/enabled").unlink()
-    checks.check(machine.system, machine.artifact("b", swap), is_new=False)
+    preflight.check(machine.system, machine.artifact("b", swap), is_new=False)
 
 
 def test_a_control_plane_skips_no_round_of_a_key_rotation(machine: Machine) -> None:
     artifact = machine.artifact("a", {**ETCD, paths.KEY_STATE: '{"rotations": ["first"]}'})
     for accepted in ("damaged", '{"rotations": ["first"], "step": "use"}'):
         machine.write(paths.KEY_STATE, accepted)
-        checks.check(machine.system, artifact, is_new=False)
+        preflight.check(machine.system, artifact, is_new=False)
     machine.write(paths.KEY_STATE, "{}")
     with pytest.raises(InstallError, match="another round"):
-        checks.check(machine.system, artifact, is_new=False)
+        preflight.check(machine.system, artifact, is_new=False)

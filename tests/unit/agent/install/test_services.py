@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-import os
+import logging
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -9,8 +9,8 @@ import pytest
 
 from recipes.agent.host.system import System
 from recipes.agent.install import services
-from recipes.agent.install.journal import Journal
-from recipes.agent.protocol.paths import ETCD_DISK_LATENCY, FIRST_BOOT_JOURNAL
+from recipes.agent.install.progress_log import ProgressLog
+from recipes.agent.protocol.paths import FIRST_BOOT_JOURNAL
 
 
 @pytest.fixture
@@ -20,9 +20,10 @@ def system(tmp_path: Path) -> System:
 
 
 def test_each_problem_is_reported_with_the_time_at_which_it_was_first_seen(
-    system: System, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    system: System, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Nothing is reported while the problems stay the same, and the checks become less frequent."""
+    caplog.set_level(logging.INFO, "recipes.agent")
     first = "etcd is starting"
     second = "kubelet: until 12:00 UTC: 50% done"
     answers = iter([[first], [first], [first], [first, second], [second], []])
@@ -36,14 +37,14 @@ def test_each_problem_is_reported_with_the_time_at_which_it_was_first_seen(
 
     monkeypatch.setattr(services, "datetime", SimpleNamespace(now=lambda _: now))
     monkeypatch.setattr(services, "time", SimpleNamespace(monotonic=lambda: 0))
-    journal = Journal(system)
-    journal.begin("health")
-    services.wait_until_healthy(system, journal, health=lambda _: next(answers), sleep=sleep)
-    assert capsys.readouterr().out.splitlines()[1:] == [
-        f"first-boot: waiting since 2026-12-01 10:00 UTC: {first}",
-        f"first-boot: waiting since 2026-12-01 10:00 UTC: {first}",
-        f"first-boot: waiting since 2026-12-01 10:03 UTC: {second}",
-        f"first-boot: waiting since 2026-12-01 10:03 UTC: {second}",
+    progress = ProgressLog(system)
+    progress.begin("health")
+    services.wait_until_healthy(system, progress, find_problems=lambda _: next(answers), sleep=sleep)
+    assert caplog.messages[1:] == [
+        f"waiting since 2026-12-01 10:00 UTC: {first}",
+        f"waiting since 2026-12-01 10:00 UTC: {first}",
+        f"waiting since 2026-12-01 10:03 UTC: {second}",
+        f"waiting since 2026-12-01 10:03 UTC: {second}",
     ]
     assert pauses == [1, 2, 3, 1, 1]
     assert (system.text(FIRST_BOOT_JOURNAL) or "").endswith(f" health waiting {second}\n")
@@ -63,32 +64,8 @@ def test_a_busy_machine_is_checked_less_often(system: System, monkeypatch: pytes
         pauses.append(seconds)
 
     monkeypatch.setattr(services, "time", SimpleNamespace(monotonic=lambda: clock[0]))
-    services.wait_until_healthy(system, Journal(system), health=health, sleep=sleep)
+    services.wait_until_healthy(system, ProgressLog(system), find_problems=health, sleep=sleep)
     assert pauses == pytest.approx([1, 6, 15])
-
-
-@pytest.mark.parametrize(("seconds", "message"), [(0.02, "WARNING: etcd's disk is slow: a synchronous write"), (0, "")])
-def test_a_slow_disk_causes_only_a_warning(
-    system: System,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-    seconds: float,
-    message: str,
-) -> None:
-    """The measurement stops after 1.5 seconds, and removes its file."""
-    clock = 0.0
-
-    def write(descriptor: int, data: bytes) -> int:
-        nonlocal clock
-        clock += seconds
-        return len(data)
-
-    monkeypatch.setattr(os, "write", write)
-    monkeypatch.setattr(services, "time", SimpleNamespace(monotonic=lambda: clock))
-    services.measure_disk(system, Journal(system))
-    assert message in (output := capsys.readouterr().out) and bool(message) == bool(output)
-    assert float(system.text(ETCD_DISK_LATENCY) or "") == seconds * 1000 and clock < 1.6
-    assert [path.name for path in system.path("/var/lib/nodebake").iterdir()] == ["etcd-disk"]
 
 
 @pytest.mark.parametrize(

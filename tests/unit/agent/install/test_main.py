@@ -13,7 +13,7 @@ import pytest
 
 from recipes.agent.cli import main as cli
 from recipes.agent.host.files import replace_folder
-from recipes.agent.install import place
+from recipes.agent.install import rollback, write_files
 from recipes.agent.install.artifact import Artifact
 from recipes.agent.protocol import paths
 from recipes.agent.protocol.daemons import BALANCER
@@ -36,7 +36,7 @@ def test_an_artifact_replaces_the_files_of_the_earlier_one(machine: Machine, ser
     assert not machine.path(f"{UNITS}/only-a.service").exists()
     services.stop.assert_called_with(["only-a.service"])
     assert machine.path("/etc/mine").read_text() == "kept"
-    assert place.differences(machine.system, machine.artifact("b")) == []
+    assert write_files.find_differences(machine.system, machine.artifact("b")) == []
 
 
 def test_a_folder_is_replaced_as_a_whole(tmp_path: Path) -> None:
@@ -116,7 +116,7 @@ def test_a_folder_can_replace_a_file_of_the_earlier_artifact(machine: Machine) -
 def test_a_folder_with_files_of_others_is_kept(machine: Machine, capsys: pytest.CaptureFixture[str]) -> None:
     machine.write(f"{CONFIG}/own", "kept")
     assert machine.install(machine.artifact("a")) == 73
-    assert f"{CONFIG}: a folder with this name contains files of others" in capsys.readouterr().err
+    assert f"{CONFIG}: a folder with this name contains files that Nodebake has not" in capsys.readouterr().err
     assert machine.path(f"{CONFIG}/own").read_text() == "kept"
 
 
@@ -145,9 +145,9 @@ def test_the_installed_artifact_repairs_what_was_changed(
     machine.install(machine.artifact("a"))
     before = machine.state()
     damage(machine.path(name))
-    assert place.differences(machine.system, machine.artifact("a")) == [name]
+    assert write_files.find_differences(machine.system, machine.artifact("a")) == [name]
     assert machine.install(machine.artifact("a")) == 0
-    assert f"repairing what was changed since the installation: {name}\n" in capsys.readouterr().out
+    assert f"that were changed since the installation: {name}\n" in capsys.readouterr().err
     assert machine.state() == before
     assert services.start.call_args.kwargs == {"restart": True}
 
@@ -184,7 +184,16 @@ def test_an_unchanged_machine_is_left_alone(machine: Machine, services: Mock) ->
     assert services.mock_calls == [] and not list(media.iterdir()) and not artifact.folder.exists()
 
 
-# ---- going back
+@pytest.mark.parametrize(("latency_ms", "is_slow"), [("20.00", True), ("0.00", False)])
+def test_a_slow_disk_of_etcd_causes_only_a_warning(
+    machine: Machine, capsys: pytest.CaptureFixture[str], latency_ms: str, is_slow: bool
+) -> None:
+    machine.write(paths.ETCD_DISK_LATENCY, latency_ms)
+    assert machine.install(machine.artifact("a", {f"{WANTS}/etcd.service": ""})) == 0
+    assert ("first-boot: WARNING: etcd's disk is slow: a synchronous write" in capsys.readouterr().err) == is_slow
+
+
+# ---- rollback
 
 
 def denials(value: str) -> str:
@@ -221,7 +230,7 @@ def test_an_interrupted_rollback_can_be_repeated(machine: Machine, monkeypatch: 
     """Before it is committed, the previous payload stays known. Afterwards, an attached ISO does not replace it."""
     machine.install(machine.artifact("a"))
     machine.install(machine.artifact("b"))
-    for module, step, is_committed in ((Artifact, "commit", False), (place, "put_in_place", True)):
+    for module, step, is_committed in ((Artifact, "commit", False), (write_files, "write_all", True)):
         with monkeypatch.context() as patch, pytest.raises(Killed):
             patch.setattr(module, step, Mock(side_effect=Killed))
             cli.main(["install", "--previous"])
@@ -233,7 +242,7 @@ def test_rollback_keeps_the_keys_of_an_interrupted_update(machine: Machine, monk
     for release in "ab":
         machine.install(machine.artifact(release))
     with monkeypatch.context() as patch, pytest.raises(Killed):
-        patch.setattr(place, "store_previous", Mock(side_effect=Killed))
+        patch.setattr(rollback, "commit_previous", Mock(side_effect=Killed))
         machine.install(machine.artifact("c"))
     assert cli.main(["install", "--previous"]) == 0
     assert (machine.release, machine.path(KEY).read_text()) == ("b", "key c")

@@ -1,0 +1,139 @@
+"""Write the files of an artifact to the disk, in such a way that the machine works after any interruption.
+
+Each file is replaced atomically, and only if it differs.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import shutil
+from collections import Counter
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+from ..host import files
+from ..host.system import System
+from ..protocol import paths
+from ..protocol.errors import InstallError
+from ..protocol.exit_codes import ExitCode
+from . import payloads
+from .artifact import Artifact
+
+log = logging.getLogger(__name__)
+
+_OVERHEAD_BYTES = 8192  # what a file may need beyond its size: the rest of its last block, and a folder
+_ABSOLUTE_PATH = re.compile(r"(/[ -.0-~]+)+")  # of printable ASCII characters
+
+
+def installed_files(system: System) -> list[str]:
+    """Return the paths of the installed files. Ignore damaged lines, so that the artifact can repair the list too."""
+    lines = (system.text(paths.INSTALLED_FILES) or "").splitlines()
+    return [line for line in lines if _ABSOLUTE_PATH.fullmatch(line)]
+
+
+def find_differences(system: System, artifact: Artifact) -> list[str]:
+    """Return the paths on the machine that differ from the artifact, sorted."""
+    sources = artifact.files()
+    changed = {path for path, source in sources.items() if not files.is_same(source, system.path(path))}
+    changed |= set(installed_files(system)).symmetric_difference(sources)
+    if not files.links_to(system.path(paths.CURRENT_PAYLOAD), artifact.release):
+        changed.add(paths.CURRENT_PAYLOAD)
+    if not payloads.is_mount_enabled(system, artifact.release):
+        changed.add(payloads.mount_unit_path(artifact.release))
+    return sorted(changed)
+
+
+def check_disk_space(system: System, artifact: Artifact) -> None:
+    """Raise InstallError if a file system has no space for the artifact's files in addition to the installed files."""
+    needed_bytes: Counter[int] = Counter()  # by device
+    folders: dict[int, Path] = {}  # one folder on each device
+    for path, source in artifact.files().items():
+        for target in (system.path(path), system.path(paths.PENDING_ARTIFACT)):
+            folder = next(parent for parent in target.parents if parent.is_dir())
+            device = folder.stat().st_dev
+            folders.setdefault(device, folder)
+            needed_bytes[device] += source.lstat().st_size + _OVERHEAD_BYTES
+    for device, folder in folders.items():
+        free_bytes = shutil.disk_usage(folder).free
+        if free_bytes < needed_bytes[device]:
+            raise InstallError(
+                ExitCode.LOW_DISK_SPACE,
+                f"cannot install the artifact: not enough space for {folder}:"
+                f" {free_bytes >> 10} KiB free, {needed_bytes[device] >> 10} KiB needed",
+                f"free some space on this machine, or use a larger disk. To see the usage: df -h {folder}",
+            )
+
+
+def write_all(system: System, artifact: Artifact, stop_units: Callable[[list[str]], None]) -> None:
+    """Write the artifact's files, activate its payload, and remove the files that only earlier artifacts had.
+
+    Args:
+        system: The machine.
+        artifact: The artifact to install.
+        stop_units: Called with the sorted names of the services and timers that are about to be removed.
+
+    Raises:
+        InstallError: A folder with files that Nodebake has not installed is in the way.
+    """
+    sources = artifact.files()
+    old_paths = installed_files(system)
+    _record_installed(system, [*old_paths, *sources])  # an interrupted run leaves files of two artifacts
+    obsolete = sorted(set(old_paths) - sources.keys())
+    needed_folders = {str(folder) for path in sources for folder in Path(path).parents}
+    for path in needed_folders.intersection(obsolete):
+        files.remove(system.path(path))
+    # Write all files before the first one is replaced. Otherwise a full disk could separate a certificate from its key.
+    changed = _write_temporary_copies(system, sources, obsolete)
+    payloads.enable_mount(system, artifact.release)
+    files.sync(system)
+    for path in changed:
+        log.debug("replacing the file %s", path)
+        files.temporary(system.path(path)).replace(system.path(path))
+    files.set_link(system.path(paths.CURRENT_PAYLOAD), artifact.release)
+    stop_units([Path(path).name for path in obsolete if _is_service_or_timer(path)])
+    for path in obsolete:
+        log.debug("removing the file %s, which only an earlier artifact had", path)
+        files.remove(system.path(path))
+    _record_installed(system, sources)
+    files.sync(system)
+
+
+def _write_temporary_copies(system: System, sources: dict[str, Path], obsolete: list[str]) -> list[str]:
+    """Copy each changed file next to its target. Return the targets in the order in which to replace them."""
+    ordered = sorted(sources, key=lambda path: (sources[path].is_symlink(), path))  # links last: they enable units
+    changed = [path for path in ordered if not files.is_same(sources[path], system.path(path))]
+    for path in ordered:
+        files.temporary(system.path(path)).unlink(missing_ok=True)  # of an interrupted run
+    for path in changed:
+        target = system.path(path)
+        if target.is_dir() and not target.is_symlink():
+            _remove_obsolete_folder(system, target, obsolete)
+        files.copy(sources[path], files.temporary(target))
+    return changed
+
+
+def _remove_obsolete_folder(system: System, folder: Path, obsolete: Iterable[str]) -> None:
+    """Remove a folder that contains only files of earlier artifacts. Raise InstallError if it contains other files."""
+    for name in obsolete:
+        if system.path(name).is_relative_to(folder):
+            system.path(name).unlink(missing_ok=True)
+    for path in sorted(folder.rglob("*"), reverse=True):
+        if path.is_dir() and not path.is_symlink() and not any(path.iterdir()):
+            path.rmdir()
+    if any(folder.iterdir()):
+        raise InstallError(
+            ExitCode.DISK_ERROR,
+            f"cannot write the file {folder}: a folder with this name contains files that Nodebake has not installed",
+            f"move the folder out of the way on this machine: mv {folder} {folder}.old",
+        )
+    folder.rmdir()
+
+
+def _record_installed(system: System, installed: Iterable[str]) -> None:
+    files.write_atomic(system.path(paths.INSTALLED_FILES), "".join(f"{path}\n" for path in sorted(set(installed))))
+
+
+def _is_service_or_timer(path: str) -> bool:
+    folder, _, name = path.rpartition("/")
+    return folder == payloads.UNIT_FOLDER and name.endswith((".service", ".timer"))
