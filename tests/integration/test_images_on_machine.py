@@ -218,7 +218,7 @@ def machine(tmp_path: Path, parts: Parts) -> FakeMachine:
 
 def test_images_are_imported_once(machine: FakeMachine) -> None:
     code, output = machine.run()
-    assert code == 0 and "importing coredns.tar for nodebake.local/coredns:1" in output
+    assert code == 0 and "image nodebake.local/coredns:1 into containerd from the archive coredns.tar" in output
     assert machine.imported() == ["coredns.tar", "pause.tar"]
     changed = machine.mark.stat().st_mtime_ns
     assert machine.run() == (0, "")
@@ -264,7 +264,7 @@ def test_a_failed_import_is_reported_and_does_not_stop_the_others(machine: FakeM
     broken.touch()
     for _ in range(2):
         code, output = machine.run()
-        assert code == 1 and "cannot import nodebake.local/coredns:1 from coredns.tar" in output
+        assert code == 1 and "cannot import the container image nodebake.local/coredns:1" in output
     assert machine.imported() == ["coredns.tar", "coredns.tar", "pause.tar"]
     broken.unlink()
     assert machine.run()[0] == 0
@@ -478,7 +478,7 @@ def test_containerd_gets_lost_images_back(real: Machine, harm: Callable[[Machine
         assert real.run(**environment(real)) == (0, "")
         harm(real)
         code, output = real.run(**environment(real))
-        assert code == 0 and "importing coredns.tar" in output and "pause" not in output
+        assert code == 0 and "from the archive coredns.tar" in output and "pause" not in output
         wait(lambda: cri(real) == wanted)
         status = ask(real, "ctr", "images", "check", f"name=={REFERENCE}")
         assert "complete (2/2)" in status and "true" in status

@@ -367,7 +367,7 @@ def test_a_payload_is_copied_only_once(machine: Machine, payload: Path) -> None:
     assert (image.stat().st_ino, image.stat().st_mtime_ns) == before
     image.write_bytes(b"damaged")
     done = machine.first_boot()
-    assert started(done) and "ignoring the payload on this machine: it is damaged" in done.stdout
+    assert started(done) and "the payload on this machine is damaged, and will be replaced" in done.stdout
     assert image.read_bytes() == payload.read_bytes() and "restart" in machine.left
 
 

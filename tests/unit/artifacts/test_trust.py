@@ -176,7 +176,7 @@ def test_a_seed_of_another_machine_is_refused(ours: Baked, system: Path, media: 
     for node, code, message in (
         (worker._replace(network=worker.network._replace(links=(card,))), OTHER_CARD, "the seed names no machine"),
         (other, OTHER_CARD, f"no network card has the MAC address {other.network.links[0].mac}"),
-        (worker._replace(serial="CZ1900AA02"), OTHER_SERIAL, "the one with the serial number CZ1900AA02"),
+        (worker._replace(serial="CZ1900AA02"), OTHER_SERIAL, "does not have the serial number CZ1900AA02"),
     ):
         done = check(system, valid_for(ours, media, node))
         assert done.returncode == code and message in done.stderr, done.stderr
