@@ -171,4 +171,4 @@ def remove_the_addons_and_keep_the_operators_objects(operator: Operator) -> None
     kinds = "apiservices,clusterroles,clusterrolebindings,roles,rolebindings,gatewayclasses,storageclasses,namespaces"
     lab.wait(lambda: not items(lab, kinds, "-A", "-l", "nodebake.local/addon"), 240, "the add-ons are deleted")
     assert [item["metadata"]["uid"] for item in items(lab, *kept)] == before
-    assert states(lab, "control-1") == {} and status(plane)["objects"].endswith("is applied")
+    assert states(lab, "control-1") == {} and status(plane)["cluster_objects"].endswith("is applied")

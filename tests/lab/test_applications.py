@@ -42,9 +42,8 @@ def bake_folder(bake: Baker, folder: Path) -> str:
 
 
 def wait_applied(lab: Lab) -> None:
-    lab.wait(
-        lambda: status(lab.machine("control-1"))["objects"].endswith("is applied"), BOOT, "all objects are applied"
-    )
+    plane = lab.machine("control-1")
+    lab.wait(lambda: status(plane)["cluster_objects"].endswith("is applied"), BOOT, "all objects are applied")
 
 
 def ask_podinfo(lab: Lab) -> None:
