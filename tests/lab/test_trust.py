@@ -22,7 +22,7 @@ from tests.lab.checks import wait_machine_installed
 from tests.lab.scenario import BOOT, Baker, shorten_wait_for_network, switched_on
 
 NAME = "trust"
-REFUSED = "nodebake-trust: the seed on the volume cidata is not signed by a key that this system trusts"
+REFUSED = "the seed on the volume cidata is not signed by a key that this system trusts"
 
 
 def trusting(tarball: Path) -> type[Container]:
@@ -94,9 +94,7 @@ def test_a_system_with_the_clusters_key_refuses_foreign_media(project: Project, 
     plain = seed.write_iso(
         {**documents, "note": tmp_path / "note"}, tmp_path / "plain.iso", label=seed.LABEL, mtime=1_790_000_000
     )
-    assert_refused(
-        machine, plain.path, "nodebake-trust: the volume cidata is not an ISO of Nodebake: SHA256SUMS is missing"
-    )
+    assert_refused(machine, plain.path, "the volume cidata is not an ISO of Nodebake: SHA256SUMS is missing")
 
     # The seed's documents are from the right cluster, but the artifact is not. First boot refuses the artifact.
     own_seed = unpack(own_iso, tmp_path / "own-seed")
