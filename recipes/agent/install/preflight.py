@@ -128,7 +128,7 @@ def _check_node_name(system: System, name: str) -> None:
         raise _unmet(
             ExitCode.WRONG_NODE_NAME,
             f"this machine is the node {installed_name}, but the artifact is for {name}",
-            f"use the artifact of {installed_name}. To rename the machine, install it again on an empty disk",
+            f"use the artifact of {installed_name}. To rename the machine, reinstall its Linux first",
         )
 
 
