@@ -93,7 +93,7 @@ class TokenBinding:
 
 
 class Decision(Enum):
-    """What happens to a CSR."""
+    """The decision about a CSR."""
 
     APPROVE = auto()
     DENY = auto()
