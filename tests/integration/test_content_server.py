@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import hashlib
 import http.client
 import logging
@@ -9,6 +10,7 @@ import os
 import resource
 import socket
 import ssl
+import struct
 import threading
 import time
 import tracemalloc
@@ -43,6 +45,11 @@ def answer_digest(request: Request) -> None:
     request.answer(200, digest.digest())
 
 
+def answer_late(request: Request) -> None:
+    time.sleep(1)
+    request.answer()
+
+
 def fail(request: Request) -> None:
     raise ZeroDivisionError
 
@@ -50,6 +57,7 @@ def fail(request: Request) -> None:
 ROUTES = [
     Route("GET /healthz", AccessLevel.ANYBODY, Request.answer),
     Route("GET /large", AccessLevel.ANYBODY, lambda request: request.answer(200, bytes(32 << 20))),
+    Route("GET /late", AccessLevel.ANYBODY, answer_late),
     Route("GET /bug", AccessLevel.ANYBODY, fail),
     Route("POST /digest", AccessLevel.ANYBODY, answer_digest),
     Route("POST /small", AccessLevel.ANYBODY, lambda request: request.answer(200, request.content(10))),
@@ -310,6 +318,20 @@ def test_untrusted_clients_cannot_fill_the_log(
         assert b" 200 " not in read_until_closed(connection)
     assert not caplog.records
     assert capfd.readouterr().err == ""
+
+
+@pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
+def test_a_client_that_disappears_causes_no_traceback(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python reports a failed flush of a garbage-collected writer from version 3.13 on, and earlier on request."""
+    monkeypatch.setattr("_pyio._IOBASE_EMITS_UNRAISABLE", True, raising=False)
+    clients = start(connections_per_address=1)
+    connection = clients.tls()
+    connection.sendall(b"GET /late HTTP/1.1\r\n\r\n")
+    time.sleep(0.3)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # close with a reset
+    connection.close()
+    eventually(clients.is_served, "the server notices the reset")
+    gc.collect()
 
 
 def test_a_bug_in_a_handler_is_logged(start: Start, caplog: pytest.LogCaptureFixture) -> None:

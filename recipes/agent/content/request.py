@@ -150,7 +150,8 @@ class Request:
         http.ensure_headers_sent()
         if self.method != "HEAD":
             for part in parts:
-                http.conn.socket.sendall(part)  # http.write() copies the rest of a part after each TLS record
+                http.write(part)
+                del part  # otherwise each download would hold two parts in memory
 
     def _read_body(self) -> Iterator[bytes]:
         reader = self._http.rfile

@@ -176,6 +176,7 @@ class _TlsConnection(HTTPConnection):  # type: ignore[misc]
         super().__init__(server, tls)
         self.peer = peer
         self.rfile = _BoundedReader(_Input(tls) if peer.is_trusted else _UntrustedInput(tls, limits))
+        self.wfile = _Output(tls)
 
 
 class _Gateway(Gateway):  # type: ignore[misc]
@@ -183,6 +184,17 @@ class _Gateway(Gateway):  # type: ignore[misc]
 
     def respond(self) -> None:
         dispatch(Request(self.req, self.req.conn.peer), self.req.server.routes)
+
+
+class _Output:
+    """Sends bytes without a buffer.
+
+    cheroot's writer copies the remaining bytes after each TLS record. It also keeps them if the client is gone, and
+    then Python 3.13 logs a traceback when the writer is garbage-collected.
+    """
+
+    def __init__(self, tls: ssl.SSLSocket) -> None:
+        self.write = tls.sendall
 
 
 class _Input(io.RawIOBase):
