@@ -21,7 +21,7 @@ from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
-from recipes.agent.content.client import parts_of, trust
+from recipes.agent.content.client import client_context, parts_of
 from recipes.agent.protocol.daemons import CONTENT_PORT
 from recipes.agent.protocol.rollout import MachineReport
 from recipes.credentials.profiles import CONTENT_CA
@@ -49,7 +49,7 @@ def main(build_host: str) -> None:
         pid = service.process.pid
         started = time.monotonic()
         connect = partial(
-            http.client.HTTPSConnection, address, CONTENT_PORT, context=trust(authority=plane.path(CONTENT_CA))
+            http.client.HTTPSConnection, address, CONTENT_PORT, context=client_context(authority=plane.path(CONTENT_CA))
         )
         ours = _cost(pid, connect, f"/payloads/{digest}", CLIENTS)
         peak = re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[0]

@@ -19,7 +19,7 @@ import pyrage
 import pytest
 
 from recipes.agent.content import images
-from recipes.agent.content.client import Unavailable
+from recipes.agent.content.client import ContentError
 from recipes.agent.content.store import RequestError, Store
 from recipes.agent.install import fetch
 from recipes.agent.protocol import manifest
@@ -60,20 +60,20 @@ def archive(tmp_path: Path) -> Path:
 
 def test_images_are_copied_and_stay_removed(planes: list[Layout], archive: Path) -> None:
     first, second, third = planes
-    with pytest.raises(Unavailable, match="only this control plane has a copy"):
+    with pytest.raises(ContentError, match="only this control plane has a copy"):
         images.add(client(first), archive)
     with serving(second):
         images.add(client(second), archive)
     digest = json.loads(client(first, NODE).send("GET", MANIFEST))["layers"][0]["digest"]
     assert len(client(first, NODE).send("GET", f"/v2/team/app/blobs/{digest}")) > 3 << 20
     for user, path in ((NODE, MANIFEST.replace("ghcr", "quay")), ("", f"/payloads/{digest[7:]}")):
-        with pytest.raises(Unavailable, match="not have"):
+        with pytest.raises(ContentError, match="not have"):
             client(first, user).send("GET", path)
     with serving(third):
         images.remove(client(first), "ghcr.io/team/app:1")
     with serving(second):
         eventually(lambda: not list(second.root.rglob(digest[7:])), "the control plane that was off deletes its copy")
-    with pytest.raises(Unavailable, match="not have"):
+    with pytest.raises(ContentError, match="not have"):
         client(first, NODE).send("GET", MANIFEST)
 
 
@@ -115,13 +115,13 @@ def test_a_real_client_pushes_and_pulls(planes: list[Layout], archive: Path, tmp
 )
 def test_requests_need_the_right_certificate(planes: list[Layout], user: str, line: str) -> None:
     method, path = line.split()
-    with pytest.raises(Unavailable, match="needs the client certificate"):
+    with pytest.raises(ContentError, match="needs the client certificate"):
         client(planes[0], user).send(method, path)
 
 
 def test_an_untrusted_client_cannot_send_large_headers(planes: list[Layout]) -> None:
     client(planes[0], "", "x" * 1000).send("GET", "/healthz")
-    with pytest.raises(Unavailable, match=r"does not answer|cannot process the request"):
+    with pytest.raises(ContentError, match=r"does not answer|cannot process the request"):
         client(planes[0], "", "x" * 60000).send("GET", "/healthz")
 
 
@@ -249,7 +249,7 @@ def test_a_machine_gets_only_its_own_files_and_reports_only_for_itself(
             )
             assert bool(answer["rollout"]) == (name == owner)
             if name != owner:
-                with pytest.raises(Unavailable, match=f"only {name} may read"):
+                with pytest.raises(ContentError, match=f"only {name} may read"):
                     machine.send("GET", f"/update/files/{name}")
     tarball = clients["worker-1"].send("GET", "/update/files/worker-1")
     assert hashlib.sha256(tarball).hexdigest() == bundle.manifest.machines["worker-1"].tarball

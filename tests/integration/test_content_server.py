@@ -20,7 +20,7 @@ from dataclasses import replace
 
 import pytest
 
-from recipes.agent.content.client import trust
+from recipes.agent.content.client import client_context
 from recipes.agent.content.request import AccessLevel, Request, Route
 from recipes.agent.content.server import ContentServer, Limits, tls_context
 from recipes.agent.protocol.daemons import CONTENT_PORT
@@ -79,7 +79,7 @@ class Clients:
 
     def tls(self, user: str = "", source: str = "127.0.9.1") -> ssl.SSLSocket:
         files = [certificate(self._plane, user)] if user else []
-        context = trust(*files, authority=self._plane.path(CONTENT_CA))
+        context = client_context(*files, authority=self._plane.path(CONTENT_CA))
         connection = context.wrap_socket(self.tcp(source), server_hostname=str(self._plane.node.address))
         return self._stack.enter_context(connection)
 

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from recipes.agent.content.client import Client, trust
+from recipes.agent.content.client import Client, client_context
 from recipes.agent.kube.client_certificates import Authority, issue
 from recipes.credentials.profiles import CONTENT_CA, PKI
 from tests.support.layout import Layout, Running
@@ -43,4 +43,4 @@ def client(machine: Layout, user: str = "root", token: str = "") -> Client:
         files = [certificate(machine, user)]
     else:
         files = []
-    return Client(str(machine.node.address), trust(*files, authority=machine.path(CONTENT_CA)), 60, token)
+    return Client(str(machine.node.address), client_context(*files, authority=machine.path(CONTENT_CA)), 60, token)

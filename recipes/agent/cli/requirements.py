@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from ..content.client import Client, local
+from ..content.client import Client, local_client
 from ..protocol.errors import UsageError
 
 
@@ -15,7 +15,7 @@ def local_content_service() -> Client:
         UsageError: The user is not root, or this machine is not a control plane.
     """
     try:
-        return local()
+        return local_client()
     except PermissionError:
         raise _not_root() from None
     except FileNotFoundError:

@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 _CONNECT_TIMEOUT_S = 3.0
 
 
-class Unavailable(AgentError, OSError):
+class ContentError(AgentError, OSError):
     """The content service does not answer, or rejects a request."""
 
 
@@ -32,7 +32,7 @@ def parts_of(file: IO[bytes]) -> Iterator[bytes]:
     return iter(partial(file.read, 1 << 20), b"")
 
 
-def trust(*certificate: str | Path, authority: str | Path = paths.CONTENT_CA) -> ssl.SSLContext:
+def client_context(*certificate: str | Path, authority: str | Path = paths.CONTENT_CA) -> ssl.SSLContext:
     """Return a TLS context for a client of the content service.
 
     Args:
@@ -45,13 +45,13 @@ def trust(*certificate: str | Path, authority: str | Path = paths.CONTENT_CA) ->
     return context
 
 
-def local(timeout_s: float = 3600) -> Client:
+def local_client(timeout_s: float = 3600) -> Client:
     """Return a client with all permissions for the service on this control plane. Only root can read its key."""
-    return Client("127.0.0.1", trust(paths.CONTENT_CERTIFICATE, paths.CONTENT_KEY), timeout_s)
+    return Client("127.0.0.1", client_context(paths.CONTENT_CERTIFICATE, paths.CONTENT_KEY), timeout_s)
 
 
 class Client:
-    """A thread-safe client. All methods raise Unavailable if a request fails.
+    """A thread-safe client. All methods raise ContentError if a request fails.
 
     Args:
         address: IP address of the control plane.
@@ -81,10 +81,10 @@ class Client:
                     return
                 message = self._error_message(response)
         except (OSError, http.client.HTTPException, ValueError) as error:
-            raise Unavailable(
+            raise ContentError(
                 f"the service nodebake-content on the control plane {self.address} does not answer: {error}"
             ) from error
-        raise Unavailable(message)
+        raise ContentError(message)
 
     def send(self, method: str, path: str, body: bytes | Iterable[bytes] | None = None) -> bytes:
         """Send a request, and return the whole answer."""

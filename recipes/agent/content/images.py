@@ -31,7 +31,7 @@ def usage(client: Client) -> tuple[str, list[str]]:
     """Return a line about the store's size, and warnings about the store.
 
     Raises:
-        Unavailable: The content service does not answer.
+        ContentError: The content service does not answer.
     """
     report = client.call("GET", "/usage")
     summary = (

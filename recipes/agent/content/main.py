@@ -14,7 +14,7 @@ from typing import NoReturn
 from ..kube import api_servers
 from ..protocol import paths
 from ..protocol.daemons import CONTENT_PORT
-from .client import Client, trust
+from .client import Client, client_context
 from .payloads import PayloadDownloads
 from .registry import Registry
 from .relay import Relay
@@ -63,7 +63,7 @@ def main(address: str, certificate: Path, key: Path, workers_key: Path) -> NoRet
 
 def _other_control_planes(certificate: Path, key: Path) -> list[Client]:
     planes = api_servers.listed(Path(paths.API_SERVERS).read_text())
-    context = trust(certificate, key)
+    context = client_context(certificate, key)
     return [Client(plane.host, context, _PEER_TIMEOUT_S) for plane in planes if plane.name != os.environ["NODE_NAME"]]
 
 

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from http import HTTPStatus
 
-from .client import Client, Unavailable
+from .client import Client, ContentError
 from .store import Entry, RequestError, Store, parse_entries
 
 log = logging.getLogger(__name__)
@@ -58,7 +58,7 @@ class Replication:
         """Copy from one peer. Return name of an entry -> why the entry could not be copied."""
         try:
             entries = parse_entries(peer.send("GET", "/entries"))
-        except (Unavailable, ValueError) as error:
+        except (ContentError, ValueError) as error:
             log.debug("cannot list the content of the control plane %s: %s", peer.address, error)
             return {}
         problems = {}
@@ -82,5 +82,5 @@ def _request_copy(name: str, entry: Entry, peer: Client) -> bool:
     """Make a peer pull. Return whether the peer then has this entry or a newer one."""
     try:
         return parse_entries(peer.send("POST", "/entries"))[name].time >= entry.time
-    except (Unavailable, KeyError, ValueError):
+    except (ContentError, KeyError, ValueError):
         return False

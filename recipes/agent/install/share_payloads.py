@@ -7,7 +7,7 @@ import logging
 import time
 from pathlib import Path
 
-from ..content.client import Unavailable, local, parts_of
+from ..content.client import ContentError, local_client, parts_of
 from ..host.system import System, run
 from ..protocol import paths
 from ..protocol.errors import InstallError
@@ -35,7 +35,7 @@ def upload_from_iso(system: System) -> None:
             if image.is_file() and not image.is_symlink():
                 log.info("copying the payload %s to this control plane, where other machines download it", image.name)
                 _upload(image)
-    except Unavailable as error:
+    except ContentError as error:
         raise InstallError(
             ExitCode.DISK_ERROR,
             f"cannot copy the payloads from payloads.iso to this machine's content service: {error}",
@@ -60,8 +60,8 @@ def _mount(folder: Path) -> None:
 def _wait_for_content_service() -> None:
     for _ in range(_SERVICE_START_S):
         try:
-            local().send("GET", "/healthz")
-        except Unavailable:
+            local_client().send("GET", "/healthz")
+        except ContentError:
             time.sleep(1)
         else:
             return
@@ -71,5 +71,5 @@ def _upload(image: Path) -> None:
     with image.open("rb") as file:
         digest = hashlib.file_digest(file, "sha256").hexdigest()
         file.seek(0)
-        local().send("PUT", f"/blobs/{digest}", parts_of(file))
-    local().call("PUT", f"/entries/volume/{image.stem}", [digest])
+        local_client().send("PUT", f"/blobs/{digest}", parts_of(file))
+    local_client().call("PUT", f"/entries/volume/{image.stem}", [digest])

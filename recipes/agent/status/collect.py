@@ -153,7 +153,7 @@ def _content_warnings() -> list[str]:
     from ..content import client, images
 
     try:
-        return images.usage(client.local(10))[1]
+        return images.usage(client.local_client(10))[1]
     except OSError as error:  # only root may use the content service
         log.debug("cannot read the disk usage of the content service: %s", error)
         return []

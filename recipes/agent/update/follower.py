@@ -15,7 +15,7 @@ from pathlib import Path
 from threading import Thread
 from typing import TYPE_CHECKING, NoReturn
 
-from ..content.client import Client, Unavailable, local, trust
+from ..content.client import Client, ContentError, client_context, local_client
 from ..host import identity
 from ..host.crypto import verify_manifest
 from ..host.files import write_atomic
@@ -78,10 +78,10 @@ class _LazyCoordinator:
     def _coordinator(self) -> Coordinator:
         from .coordinator import Coordinator
 
-        return Coordinator(self._name, local(30))
+        return Coordinator(self._name, local_client(30))
 
     def reconcile(self) -> float:
-        self._is_needed = self._is_needed or "update/offered" in local(30).call("GET", "/entries")
+        self._is_needed = self._is_needed or "update/offered" in local_client(30).call("GET", "/entries")
         return 2 if self._is_needed and self._coordinator.reconcile() else 5
 
 
@@ -116,7 +116,7 @@ class Follower:
         write_atomic(Path(paths.LAST_ROLLOUT), json.dumps(asdict(rollout)))
         try:
             report = self.act(rollout, self._fetch_manifest(rollout.manifest, control_planes), control_planes)
-        except Unavailable as error:
+        except ContentError as error:
             report = MachineReport(reason=str(error))
         except (UpdateError, OSError) as error:
             report = MachineReport(phase="refused", reason=str(error))
@@ -134,7 +134,7 @@ class Follower:
         """Begin an activation if this machine has an assignment and is ready for it. Return the machine's report.
 
         Raises:
-            Unavailable: A download has failed, and a later call tries again.
+            ContentError: A download has failed, and a later call tries again.
             UpdateError: The machine refuses the update.
             OSError: The machine's disk fails.
         """
@@ -176,10 +176,10 @@ class Follower:
             targets = self._manifest[1].machines.values()
             addresses |= {target.address for target in targets if target.role == "control-plane"}
         if self._machine.role == "worker":
-            context = trust(Path(paths.KUBELET_CERTIFICATE))
+            context = client_context(Path(paths.KUBELET_CERTIFICATE))
             token = ""
         else:
-            context = trust()
+            context = client_context()
             token = report_token(Path(paths.UPDATE_KEY).read_bytes())
         return [Client(address, context, 10, token) for address in sorted(addresses)]
 
@@ -187,7 +187,7 @@ class Follower:
         """Send the last report to a control plane. Return the answer, which contains the rollout, or None."""
         try:
             return dict(control_plane.call("POST", f"/update/reports/{self._machine.node}", asdict(self._report)))
-        except (Unavailable, ValueError, TypeError) as error:
+        except (ContentError, ValueError, TypeError) as error:
             log.debug("cannot send this machine's update report to %s: %s", control_plane.address, error)
             return None
 
@@ -195,7 +195,7 @@ class Follower:
         if self._manifest is None or self._manifest[0] != digest:
             signed = prepare.download(control_planes, f"/update/manifest/{self._machine.node}")
             if hashlib.sha256(signed).hexdigest() != digest:
-                raise Unavailable(
+                raise ContentError(
                     "cannot download the update's manifest: a control plane has sent the manifest of another update"
                 )
             self._manifest = digest, verify_manifest(signed)
@@ -254,7 +254,7 @@ class Follower:
         if wait([future], timeout=4).not_done:
             return False
         if error := future.exception():
-            if isinstance(error, Unavailable):
+            if isinstance(error, ContentError):
                 self._preparation = None
             raise error.with_traceback(None)
         return True

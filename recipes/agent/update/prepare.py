@@ -10,7 +10,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from ..content.client import Client, Unavailable
+from ..content.client import Client, ContentError
 from ..host import files, identity
 from ..host.crypto import decrypt
 from ..host.system import System, run
@@ -33,13 +33,13 @@ def download(control_planes: Sequence[Client], path: str) -> bytes:
     """Return a small file from any control plane.
 
     Raises:
-        Unavailable: No control plane has sent the file.
+        ContentError: No control plane has sent the file.
     """
-    last_error = Unavailable("cannot download the update: this machine knows no control plane's address")
+    last_error = ContentError("cannot download the update: this machine knows no control plane's address")
     for control_plane in random.sample(control_planes, len(control_planes)):
         try:
             return control_plane.send("GET", path)
-        except Unavailable as error:
+        except ContentError as error:
             log.debug("cannot download %s from %s: %s", path, control_plane.address, error)
             last_error = error
     raise last_error
@@ -49,7 +49,7 @@ def prepare(manifest: Manifest, control_planes: Sequence[Client]) -> None:
     """Make this machine ready to activate an update.
 
     Raises:
-        Unavailable: A download has failed, and a later attempt may work.
+        ContentError: A download has failed, and a later attempt may work.
         UpdateError: The machine refuses the update.
         OSError: The machine's disk fails.
     """
@@ -100,7 +100,7 @@ def _download_tarball(name: str, target: Target, control_planes: Sequence[Client
     if target.role != "worker":  # workers have no key, so the control plane decrypts for them
         tarball = decrypt(tarball, Path(paths.UPDATE_KEY))
     if hashlib.sha256(tarball).hexdigest() != target.tarball:
-        raise Unavailable("cannot download the new node files: a control plane has sent the files of another update")
+        raise ContentError("cannot download the new node files: a control plane has sent the files of another update")
     return tarball
 
 
@@ -119,7 +119,7 @@ def _download_payload(target: Target, size: int, control_planes: Sequence[Client
     command = [sys.executable, "-BI", fetch.__file__, urls, target.payload, str(size), "0", str(partial)]
     result = run(command, seconds=3600)
     if result.code != 0:
-        raise Unavailable(f"cannot download the update's payload: {result.error or result.text.strip()}")
+        raise ContentError(f"cannot download the update's payload: {result.error or result.text.strip()}")
     files.rename_durably(partial, destination)
 
 
