@@ -28,6 +28,18 @@ LAYERS = [
     ["util"],
     ["agent"],
 ]
+# The folders of recipes/agent/, with the same rule.
+AGENT_LAYERS = [
+    ["__main__"],
+    ["cli"],
+    ["update"],
+    ["install"],
+    ["status"],
+    ["controller", "content", "etcd", "helpers"],
+    ["kube"],
+    ["host"],
+    ["protocol"],
+]
 
 # Words that confuse readers, and the usual words. "There is no file" is plain English, "this is no file" is not.
 UNUSUAL_WORDS = {
@@ -145,19 +157,34 @@ def test_imports_form_no_cycle() -> None:
     TopologicalSorter({name: imports_of(path) for name, path in modules().items()}).prepare()
 
 
-def test_folders_import_only_from_lower_layers() -> None:
-    layer = {folder: number for number, folders in enumerate(LAYERS) for folder in folders}
-    paths = modules()
-    assert {name.split(".")[0] for name in paths} == set(layer), (
-        "a folder is missing in LAYERS, or LAYERS names one too many"
-    )
-    wrong = [
-        f"{name} imports {used}"
+@pytest.mark.parametrize(("prefix", "layers"), [("", LAYERS), ("agent.", AGENT_LAYERS)], ids=["recipes", "agent"])
+def test_folders_import_only_from_lower_layers(prefix: str, layers: list[list[str]]) -> None:
+    def folder(module: str) -> str:
+        return module.removeprefix(prefix).partition(".")[0]
+
+    depth = {name: number for number, names in enumerate(layers) for name in names}
+    paths = {name: path for name, path in modules().items() if name.startswith(prefix)}
+    assert set(map(folder, paths)) == set(depth), "the list of layers lacks a folder, or names one too many"
+    upward_imports = [
+        f"{name} imports {imported}"
         for name, path in paths.items()
-        for used in imports_of(path)
-        if (importing := name.split(".")[0]) != (imported := used.split(".")[0]) and layer[importing] >= layer[imported]
+        for imported in imports_of(path)
+        if folder(imported) != folder(name) and depth[folder(imported)] <= depth[folder(name)]
     ]
-    assert wrong == []
+    assert upward_imports == []
+
+
+def test_the_build_host_imports_only_the_agents_protocol() -> None:
+    paths = [ROOT / "dodo.py", *(path for name, path in modules().items() if not name.startswith("agent."))]
+    imported = {module for path in paths for module in imports_of(path) if module.partition(".")[0] == "agent"}
+    assert imported
+    assert {module for module in imported if not module.startswith("agent.protocol.")} == set()
+
+
+def test_packages_do_not_list_their_files() -> None:
+    """Such a list is out of date after the next move."""
+    packages = (ROOT / "recipes").rglob("__init__.py")
+    assert [path for path in packages if re.search(r"^ +\w+(\.py|/) ", path.read_text(), re.MULTILINE)] == []
 
 
 def test_the_product_needs_no_tests() -> None:
