@@ -105,7 +105,7 @@ def required_cores(item: pytest.Item) -> int:
 
 
 def _is_recorded(item: pytest.Item) -> bool:
-    return bool(item.get_closest_marker("long") or item.get_closest_marker("lab"))
+    return item.nodeid.startswith("tests/lab/") or item.get_closest_marker("long") is not None
 
 
 def _machines(item: pytest.Item) -> str:
