@@ -288,7 +288,7 @@ def test_install_by_ends_tokens_but_not_renewals() -> None:
     assert (late.decision, late.reason) == (
         Decision.DENY,
         "the bootstrap token of worker-1 has expired: the deadline for installing the machine (installBy)"
-        " was 2027-02-21T12:00:00+00:00",
+        " was 2027-02-21T12:00:00+00:00. For a new ISO, run on the build host: doit rekey worker-1 && doit update",
     )
     assert verdict(RENEWAL, now=end + timedelta(days=999)).decision == Decision.APPROVE
 
@@ -1064,7 +1064,7 @@ def test_a_controller_with_an_older_artifact_uses_the_newer_inventory(plane: Sta
     with plane.daemon(plane.artifact(4), node="control-2") as running:
         running.until(
             r"this machine's artifact has generation 4, but the cluster already has generation 5\. To update this"
-            r" machine, run on it: sudo nodebake apply"
+            r" machine, copy its newest node\.tar into a folder DIR, and run: sudo nodebake apply"
         )
         eventually(lambda: plane.brought() == {"control-1", "worker-2", "worker-3", "worker-4"}, "by the newer one")
         plane.ask("denied-by-now", kubelets_request(plane, "worker-1", KEY), node="worker-1")
@@ -1357,7 +1357,8 @@ def test_a_second_artifact_of_the_same_generation_is_ignored_and_reported(plane:
     other = plane.artifact(1, named(plane.cluster, "worker-1", denied=True))
     message = (
         "this machine's artifact is ignored: the cluster already uses a different build with the same generation 1."
-        " The two builds differ in the machines worker-1. To use this machine's build, run `sudo nodebake apply` with"
+        " The two builds have the same number, but differ in the machines worker-1."
+        " To use this machine's build, run `sudo nodebake apply` with"
         " that build on every control plane, and then: kubectl -n kube-system delete configmap nodebake-inventory"
     )
     with plane.daemon(other, node="control-2") as running:

@@ -20,12 +20,16 @@ def apply(folder: Path) -> ExitCode:
     """Install the artifact node.tar that is in the folder."""
     if not folder.is_dir():
         raise UsageError(f"cannot read {folder}: no such directory", "Name the directory that contains node.tar")
-    return _change([paths.FIRST_BOOT, "install", "--media", str(folder.absolute())], "Applying the artifact")
+    return _change(
+        [paths.FIRST_BOOT, "install", "--media", str(folder.absolute())], "Installing node.tar on this machine"
+    )
 
 
 def rollback() -> ExitCode:
     """Roll back to the previous payload."""
-    return _change([paths.NODEBAKE, "install", "--previous"], "Rolling back to the previous payload")
+    return _change(
+        [paths.NODEBAKE, "install", "--previous"], "Rolling back to the previous payload (Kubernetes software)"
+    )
 
 
 def _change(program: Sequence[str], title: str) -> ExitCode:

@@ -46,7 +46,7 @@ def diagnose(output: Path | None) -> None:
     print(diagnosis.path)
     if diagnosis.missing:
         remedy = "" if os.geteuid() == 0 else ". For a complete archive, run: sudo nodebake diagnose"
-        log.warning("the archive is incomplete: its file about.txt lists what is missing%s", remedy)
+        log.warning("the diagnostic archive is incomplete: its file about.txt lists what is missing%s", remedy)
 
 
 def warn() -> None:

@@ -35,14 +35,14 @@ def usage(client: Client) -> tuple[str, list[str]]:
     """
     report = client.call("GET", "/usage")
     summary = (
-        f"container images and payloads use {report['used'] / 1e9:.1f} GB"
+        f"container images and software payloads use {report['used'] / 1e9:.1f} GB"
         f" of the {report['limit'] / 1e9:.1f} GB that they may use on this control plane"
     )
     warnings = []
     if report["used"] > _NEARLY_FULL * report["limit"]:
         warnings.append(f"{summary}. To find container images to remove, run: sudo nodebake images")
     for name, reason in list(report["problems"].items())[:_MAX_COPY_WARNINGS]:
-        warnings.append(f"cannot copy {name} from another control plane: {reason}")
+        warnings.append(f"cannot copy {name} from another control plane: {reason}; trying again")
     return summary, warnings
 
 

@@ -54,7 +54,7 @@ def main(address: str, certificate: Path, key: Path, workers_key: Path) -> NoRet
     server = ContentServer((address, CONTENT_PORT), context, routes, users["admins"], users["nodes"], Limits())
     server.prepare()
     threading.Thread(target=server.serve, daemon=True).start()
-    log.info("serving payloads, container images and updates from %s on port %d", folder, CONTENT_PORT)
+    log.info("serving software payloads, container images and updates from %s on port %d", folder, CONTENT_PORT)
     while True:
         replication.pull()
         time.sleep(_REPLICATION_INTERVAL_S)

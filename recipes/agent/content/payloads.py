@@ -22,11 +22,11 @@ class PayloadDownloads:
 
     def _get_payload(self, request: Request, digest: str) -> None:
         if not self._is_public(digest):
-            raise RequestError(HTTPStatus.NOT_FOUND, "this control plane does not have the requested payload")
+            raise RequestError(HTTPStatus.NOT_FOUND, "this control plane does not have the requested software payload")
         if not self._downloads.acquire(request.peer.address):
             raise RequestError(
                 HTTPStatus.TOO_MANY_REQUESTS,
-                "cannot send the payload now: too many downloads from this control plane are running",
+                "cannot send the software payload now: too many downloads from this control plane are running",
                 "Try again later",
             )
         try:

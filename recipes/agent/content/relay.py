@@ -77,6 +77,7 @@ class Relay:
             raise RequestError(
                 HTTPStatus.SERVICE_UNAVAILABLE,
                 "cannot list the machines' progress: this control plane has not received the state of a rollout yet",
+                "Try again in a few seconds",
             )
         reports = {}
         for name, target in current.manifest.machines.items():
@@ -122,7 +123,8 @@ class Relay:
         if self._current is None or target is None:
             raise RequestError(
                 HTTPStatus.FORBIDDEN,
-                f"cannot send the node files of {name}: only {name} may read them, and only during an update",
+                f"cannot send the certificates and settings (node files) of {name}:"
+                f" only {name} may read them, and only during an update",
             )
         with self._store.path(self._current.manifest.tarballs_blob).open("rb") as file:
             file.seek(target.offset)

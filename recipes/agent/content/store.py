@@ -131,7 +131,9 @@ class Store:
             if hashlib.file_digest(file, "sha256").hexdigest() != digest:
                 upload.unlink()
                 raise RequestError(
-                    HTTPStatus.BAD_REQUEST, f"cannot store the upload: its SHA-256 differs from the expected {digest}"
+                    HTTPStatus.BAD_REQUEST,
+                    f"cannot store the upload: its SHA-256 differs from the expected {digest}",
+                    "Repeat the upload",
                 )
         rename_durably(upload, self.path(digest))
 
@@ -151,7 +153,9 @@ class Store:
             blobs = {digest: self.path(digest).stat().st_size for digest in digests}
         except FileNotFoundError as error:
             raise RequestError(
-                HTTPStatus.BAD_REQUEST, f"cannot store {name}: its blob {Path(error.filename).name} was not uploaded"
+                HTTPStatus.BAD_REQUEST,
+                f"cannot store {name}: its blob {Path(error.filename).name} was not uploaded",
+                "Repeat the upload, with all layers or files",
             ) from None
         previous_time = self.entries[name].time if name in self.entries else 0
         self.merge(name, Entry(max(time.time_ns(), previous_time + 1), top, blobs))

@@ -183,7 +183,8 @@ class Applier:
             self._loaded_stamps = stamps
             self._backoff = _new_backoff()
             log.info(
-                "loaded generation %d of the inventory and the Kubernetes objects from this machine's artifact",
+                "loaded generation %d (the build number) of the list of machines and the Kubernetes objects from"
+                " this machine's disk",
                 self._desired.inventory.generation,
             )
             self._on_new_artifact()
@@ -229,7 +230,7 @@ class Applier:
             if record is not None and record.inventory is None:
                 log.warning(
                     "replacing the ConfigMap %s, because its HMAC is not valid."
-                    " Somebody other than a control plane has changed the ConfigMap",
+                    " Somebody other than a control plane has changed the ConfigMap. To see who, read the audit log",
                     inventory_configmap.NAME,
                 )
             version = record.version if record is not None else None

@@ -33,8 +33,10 @@ def compare(inventory: Inventory, record: InventoryRecord) -> ApplyReport:
     """Compare the inventory of this machine's artifact with a record of the same or a later generation."""
     if inventory.generation < record.generation:
         state = (
-            f"this machine's artifact has generation {inventory.generation}, but the cluster already has generation"
-            f" {record.generation}. To update this machine, run on it: sudo nodebake apply LATEST-ARTIFACT"
+            f"outdated build: this machine's artifact has generation {inventory.generation}, but the cluster"
+            " already has generation"
+            f" {record.generation}. To update this machine, copy its newest node.tar into a folder DIR, and run:"
+            " sudo nodebake apply DIR"
         )
         return ApplyReport(inventory.digest, state, warnings=(state,))
     if record.inventory is not None and not record.holds(inventory):
@@ -60,8 +62,8 @@ def _conflict(local: Inventory, cluster: Inventory) -> ApplyReport:
     difference = f"the machines {printable(', '.join(changed))}" if changed else "their Kubernetes objects"
     state = f"the cluster already uses a different build with the same generation {local.generation}"
     problem = (
-        f"this machine's artifact is ignored: {state}. The two builds differ in {difference}."
+        f"this machine's artifact is ignored: {state}. The two builds have the same number, but differ in {difference}."
         " To use this machine's build, run `sudo nodebake apply` with that build on every control plane, and then:"
         f" kubectl -n kube-system delete configmap {inventory_configmap.NAME}"
     )
-    return ApplyReport(local.digest, state, problems=(problem,))
+    return ApplyReport(local.digest, f"{state} (build number), and ignores this machine's build", problems=(problem,))

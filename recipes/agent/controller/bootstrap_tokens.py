@@ -160,7 +160,7 @@ class TokenManager:
             remaining = self._ready_since[machine] + self._retire_after - time.monotonic()
             if remaining > 0:
                 return remaining
-            self._delete(name, secret, machine, "the machine has joined the cluster")
+            self._delete(name, secret, machine, "the machine has joined the cluster, and no longer needs the token")
         return None
 
     def _create(self, kubelet: Kubelet) -> None:

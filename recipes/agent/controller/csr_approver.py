@@ -136,8 +136,8 @@ class CsrApprover:
                 return conflict
             if first_key is not None:
                 log.info(
-                    "accepting a new key for the bootstrap token %s of %s: no Node joined with the key %s..., which"
-                    " used the token first",
+                    "accepting a new kubelet key for the bootstrap token %s of %s: no Node joined with the key %s...,"
+                    " which used the token first. This is normal if the machine's installation was repeated",
                     binding.token_id,
                     binding.node,
                     first_key[:16],
@@ -147,7 +147,10 @@ class CsrApprover:
         except ApiError as error:
             if error.status != 404:
                 raise  # 409: another control plane was faster, so this CSR is queued again
-            return f"the bootstrap token {binding.token_id} was deleted or has expired"
+            return (
+                f"{binding.node} cannot join until its old Node is deleted, or it gets a new ISO:"
+                f" the bootstrap token {binding.token_id} was deleted or has expired"
+            )
         return None
 
     def _find_conflict(self, binding: TokenBinding, first_key: str | None) -> str | None:
@@ -165,7 +168,10 @@ class CsrApprover:
             f" {printable(first_key or 'unknown', 16)} and now with {binding.key[:16]}..."
         )
         if first_key is not None and self._binding_age(binding.token_id, first_key) < self._forfeit_after:
-            return f"{second_use}: the machine with the first key has {self._forfeit_after:g} s to join the cluster"
+            return (
+                f"{second_use}: the machine with the first key has {self._forfeit_after:g} s to join the cluster."
+                f" If nobody is installing {binding.node} again, its token was stolen"
+            )
         try:
             self._api.call("GET", f"{NODES}/{binding.node}", accept=METADATA)
         except ApiError as error:

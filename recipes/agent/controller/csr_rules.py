@@ -188,7 +188,8 @@ def _check_token(csr: Csr, kubelet: Kubelet, now: datetime) -> None:
     if now >= kubelet.install_by:
         raise _Denial(
             f"the bootstrap token of {kubelet.name} has expired: the deadline for installing the machine (installBy)"
-            f" was {kubelet.install_by.isoformat()}"
+            f" was {kubelet.install_by.isoformat()}. For a new ISO, run on the build host:"
+            f" doit rekey {kubelet.name} && doit update"
         )
 
 

@@ -146,7 +146,7 @@ def read_artifact(folder: Path) -> DesiredState:
     for name, digest in json.loads(document)["objects"].items():
         data = (folder / "objects" / name).read_bytes()
         if hashlib.sha256(data).hexdigest() != digest:
-            raise ValueError(f"objects/{name} and inventory.json belong to different artifacts")
+            raise ValueError(f"objects/{name} and inventory.json come from different builds")
         items[name] = json.loads(data)["items"]
     cluster = sorted(items[_OBJECTS_FILE], key=lambda item: item["kind"] not in _FIRST_KINDS)
     return DesiredState(

@@ -164,7 +164,9 @@ class Controller:
     def _record_changed(self, name: str, before: InventoryRecord | None, after: InventoryRecord | None) -> None:
         if after is not None and after.inventory is not None and after.inventory != self._cluster_inventory:
             self._cluster_inventory = after.inventory
-            log.info("the cluster's inventory of machines now has generation %d", after.generation)
+            log.info(
+                "the cluster's inventory of machines now has generation %d (the number of its build)", after.generation
+            )
             self._queue_all()
         self._applier.wake()
 

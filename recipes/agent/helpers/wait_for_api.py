@@ -127,7 +127,7 @@ class _TokenAccepted(_Condition):
 
     def explain(self, response: Response) -> str:
         if response.status == HTTPStatus.NOT_FOUND:
-            return "kube-controller-manager has not started on any control plane"
+            return "kube-controller-manager has not started on any control plane yet"
         return super().explain(response)
 
 

@@ -49,7 +49,8 @@ def decrypt(encrypted: bytes, key: Path) -> bytes:
     result = subprocess.run(command, input=encrypted, capture_output=True, check=False)
     if result.returncode != 0:
         raise UpdateError(
-            f"cannot decrypt the node files in the update bundle: the machine's key {key.name} does not fit",
+            "cannot decrypt the node files (certificates and settings) in the update bundle:"
+            f" the machine's key {key.name} does not fit",
             "Copy the machine's node.tar from the build host into a folder DIR, and run there: sudo nodebake apply DIR",
         )
     return result.stdout

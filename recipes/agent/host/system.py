@@ -48,7 +48,9 @@ class System:
         """Return the location below `root` of a path on the machine."""
         return self.root / name.lstrip("/")
 
-    def record_unreadable(self, subject: str, reason: str = "only root may read it") -> None:
+    def record_unreadable(
+        self, subject: str, reason: str = "only root may read it (run this command with sudo)"
+    ) -> None:
         """Add a line to `unreadable`, unless it is there already."""
         line = f"{subject}: {reason}"
         if line not in self.unreadable:

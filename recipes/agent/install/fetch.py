@@ -112,7 +112,9 @@ class PayloadDownload:
             if attempts == MAX_ATTEMPTS:
                 raise FetchError(FetchExitCode.NO_MEDIA, reason)
             pause_s += random.uniform(0, min(MAX_PAUSE_S, 2.0**attempts))  # noqa: S311 - not a secret
-            log.warning("cannot download the payload: %s; trying again in %.0f s", reason, pause_s)
+            log.warning(
+                "cannot download the payload (Kubernetes software): %s; trying again in %.0f s", reason, pause_s
+            )
             time.sleep(pause_s)
 
     def _handle_http_error(self, error: urllib.error.HTTPError, reason: str) -> float:
@@ -173,7 +175,9 @@ def fetch(urls: list[str], sha256: str, size: int, earliest_uptime_s: float, pat
         path.unlink()
         if not is_resumed:
             raise _wrong_file(f"the SHA-256 digest {digest} instead of {sha256}")
-        log.warning("the resumed download of the payload has a wrong SHA-256 digest; downloading the whole file again")
+        log.warning(
+            "the resumed download of the software payload has a wrong SHA-256 digest; downloading the whole file again"
+        )
 
 
 def main() -> FetchExitCode:
@@ -195,7 +199,9 @@ def _wait_for_uptime(uptime_s: float) -> None:
     except OSError:
         return
     if pause_s > 0:
-        log.info("waiting %.0f s before downloading the payload, so that not all machines fetch at once", pause_s)
+        log.info(
+            "waiting %.0f s before downloading the software payload, so that not all machines fetch at once", pause_s
+        )
         time.sleep(pause_s)
 
 

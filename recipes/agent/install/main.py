@@ -72,7 +72,7 @@ def _install_new(system: System, artifact: Artifact, progress: ProgressLog) -> N
 
 def _roll_back(system: System, progress: ProgressLog) -> None:
     with _first_boot_lock(system):
-        log.info("rolling back this machine to its previous payload")
+        log.info("rolling back this machine to its previous payload (Kubernetes software)")
         artifact = _pending_artifact(system)
         # Continue an interrupted rollback. A second rollback would return to the newer payload.
         if artifact.media != Path(paths.PREVIOUS_ARTIFACT):

@@ -85,7 +85,7 @@ def etcd_data_owner(machine: identity.Machine) -> str:
 
 
 def _unmet(code: ExitCode, reason: str, remedy: str) -> InstallError:
-    return InstallError(code, f"cannot install the artifact: {reason}", remedy)
+    return InstallError(code, f"cannot install the artifact (ISO or node.tar): {reason}", remedy)
 
 
 def _check_systemd(system: System) -> None:
@@ -128,7 +128,7 @@ def _check_node_name(system: System, name: str) -> None:
         raise _unmet(
             ExitCode.WRONG_NODE_NAME,
             f"this machine is the node {installed_name}, but the artifact is for {name}",
-            f"use the artifact of {installed_name}. To rename the machine, reinstall its Linux first",
+            f"use the ISO or node.tar of {installed_name}. To rename the machine, reinstall its Linux first",
         )
 
 

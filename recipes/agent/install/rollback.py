@@ -87,14 +87,16 @@ def stage_previous(system: System) -> Artifact:
     if release is None or not previous.folder.exists():
         raise InstallError(
             ExitCode.NO_MEDIA,
-            "cannot roll back: this machine has no previous payload",
-            "copy the node.tar of the version that you want to a folder on this machine, and run: nodebake apply DIR",
+            "cannot roll back: this machine has no previous payload (Kubernetes software)",
+            "copy the node.tar of the version that you want to a folder on this machine, and run:"
+            " sudo nodebake apply DIR",
         )
     if not system.path(f"{paths.PAYLOAD_MOUNTS}/{previous.release}/files").exists():
         raise InstallError(
             ExitCode.UNREADABLE_MEDIA,
             "cannot roll back: the previous payload is not mounted",
-            f"mount the payload on this machine: systemctl start {payloads.mount_unit_name(previous.release)}",
+            "mount that software image on this machine:"
+            f" sudo systemctl start {payloads.mount_unit_name(previous.release)}",
         )
     folder = system.path(f"{paths.FIRST_BOOT_RUNTIME}/stage.rollback")
     _create_private_folder(folder)

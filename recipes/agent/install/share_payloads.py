@@ -33,12 +33,15 @@ def upload_from_iso(system: System) -> None:
         _wait_for_content_service()
         for image in sorted(folder.glob("*.img")):
             if image.is_file() and not image.is_symlink():
-                log.info("copying the payload %s to this control plane, where other machines download it", image.name)
+                log.info(
+                    "copying the software payload %s to this control plane, where other machines download it",
+                    image.name,
+                )
                 _upload(image)
     except ContentError as error:
         raise InstallError(
             ExitCode.DISK_ERROR,
-            f"cannot copy the payloads from payloads.iso to this machine's content service: {error}",
+            f"cannot copy the software payloads from payloads.iso to this machine's content service: {error}",
             "read the log of the service on this machine: journalctl -u nodebake-content",
         ) from error
     finally:

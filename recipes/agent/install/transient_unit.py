@@ -62,7 +62,7 @@ def run_in_unit(system: System, command: Sequence[str], title: str, *, seconds: 
     except BlockingIOError:
         raise NotStartedError(
             "cannot change this machine: another apply or rollback is running",
-            f"Wait until that command ends, or stop it on this machine: systemctl stop {_UNIT}",
+            f"Wait until that command ends, or stop it on this machine: sudo systemctl stop {_UNIT}",
         ) from None
     except OSError as error:
         raise NotStartedError(f"cannot start the installation in the unit {_UNIT}: {error}") from error
@@ -91,5 +91,5 @@ def _log_failure(code: int, started: float) -> None:
     if code not in FIRST_BOOT_REASONS:
         log.error(
             "the installation was interrupted. If it had already changed this machine, it continues in the background."
-            " To see its progress: nodebake status"
+            " To see its progress: sudo nodebake status"
         )

@@ -59,7 +59,7 @@ def check_disk_space(system: System, artifact: Artifact) -> None:
         if free_bytes < needed_bytes[device]:
             raise InstallError(
                 ExitCode.LOW_DISK_SPACE,
-                f"cannot install the artifact: not enough space for {folder}:"
+                f"cannot install the artifact (ISO or node.tar): not enough space for {folder}:"
                 f" {free_bytes >> 10} KiB free, {needed_bytes[device] >> 10} KiB needed",
                 f"free some space on this machine, or use a larger disk. To see the usage: df -h {folder}",
             )

@@ -54,4 +54,10 @@ def _write(api: Api, identity: str, event_type: str, about: Json, reason: str, m
     try:
         api.call("PATCH", path, event, query={"fieldManager": "nodebake", "force": "true"}, kind=APPLY)
     except (ApiError, OSError) as error:
-        log.warning("cannot write the Event %s about %s %s: %s", reason, about["kind"], about["name"], describe(error))
+        log.warning(
+            "cannot write the Event %s about %s %s: %s; continuing without the Event",
+            reason,
+            about["kind"],
+            about["name"],
+            describe(error),
+        )

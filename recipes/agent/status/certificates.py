@@ -14,6 +14,7 @@ from ..protocol import paths
 
 WARNING_PERIOD = timedelta(days=90)  # for certificates from the artifact, which nothing renews automatically
 KUBELET_WARNING_FRACTION = 0.1  # of the lifetime; a kubelet normally renews its certificates much earlier
+_RENEWAL = f"To renew it, follow {paths.RUNBOOK}/renew-certificates.md"
 _PATTERNS = (
     "/etc/kubernetes/pki/*.crt",
     "/etc/etcd/pki/*.crt",
@@ -100,11 +101,11 @@ def _check_dates(path: str, openssl_output: str, now: datetime) -> Certificate:
     problem = None
     warning = None
     if not_after <= now:
-        problem = f"expired on {not_after:%Y-%m-%d %H:%M} UTC"
+        problem = f"expired on {not_after:%Y-%m-%d %H:%M} UTC. {_RENEWAL}"
     elif not_before > now:
         problem = f"is not valid before {not_before:%Y-%m-%d %H:%M} UTC. Check the clock of this machine: timedatectl"
     elif not_after - now < warning_period:
-        warning = f"expires on {not_after:%Y-%m-%d %H:%M} UTC"
+        warning = f"expires on {not_after:%Y-%m-%d %H:%M} UTC. {_RENEWAL}"
     return Certificate(path, subject, not_before, not_after, problem, warning)
 
 

@@ -53,7 +53,7 @@ def wait_for_report(system: System) -> ObjectsReport:
             return report
         if time.monotonic() > deadline:
             return ObjectsReport(
-                "nodebake-controller has not applied the artifact's Kubernetes objects yet."
-                " To check again later: nodebake status"
+                "nodebake-controller has not applied this build's Kubernetes objects yet."
+                " To check again later: sudo nodebake status"
             )
         time.sleep(1)

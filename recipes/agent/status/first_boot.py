@@ -16,7 +16,7 @@ from ..protocol import paths
 
 # The steps of an installation, with their messages on the console. They begin when the artifact is accepted.
 STEPS = {
-    "place": "writing the artifact's files to the disk",
+    "place": "writing this machine's certificates and settings to the disk",
     "system": "creating folders, loading kernel modules, setting kernel parameters",
     "units": "starting the services",
     "health": "waiting until this machine is healthy",

@@ -52,10 +52,10 @@ RestartSec=20
 _STABLE_S = 10  # how long the machine has to stay healthy
 _MAX_REASON = 300  # characters, so that the outcome of the rollback fits into the report too
 _ACTION_DESCRIPTIONS: Mapping[Action, str] = {
-    "update": "activating the update",
+    "update": "installing the update",
     "finalize": "ending the emulation of the previous Kubernetes version",
     "renew": "renewing the kubelet's certificates and the pods' tokens",
-    "rollback": "rolling back to the previous payload",
+    "rollback": "rolling back to the previous payload (Kubernetes software)",
 }
 _PHASE_DESCRIPTIONS: Mapping[ActivationPhase, str] = {
     "saving": "saving this machine's current files, in case the change fails",
@@ -254,7 +254,7 @@ def _revert(system: System, activation: Activation) -> str:
     except (UpdateError, OSError, transient_unit.NotStartedError) as error:
         return f"The automatic rollback has failed too: {error}"
     shutil.rmtree(paths.UPDATE_SAVED_FILES, ignore_errors=True)
-    return "The machine was rolled back to its previous payload and node files"
+    return "The machine was rolled back to its previous software, certificates and settings"
 
 
 def _has_upgraded_etcd_data(activation: Activation) -> bool:

@@ -102,7 +102,9 @@ def roll_back(content: Client) -> None:
 
     def rolling_back(rollout: Rollout) -> Rollout:
         _check_reversible(rollout, content)
-        message = "rolling back all machines to their previous payloads"
+        message = (
+            "rolling back all machines to their previous payloads (Kubernetes software); etcd keeps its current data"
+        )
         return replace(_next_attempt(rollout), mode="rollback", message=message)
 
     _change_started_rollout("roll back", rolling_back)
@@ -119,7 +121,7 @@ def _connect() -> Iterator[tuple[RolloutConfigMap, Rollout | None]]:
             log.debug("cannot read the rollout's ConfigMap: %s", error)
             raise UpdateError(
                 "cannot read the state of the rollout: the API server does not answer, or etcd has no majority",
-                "To find the cause, run on each control plane: nodebake status",
+                "To find the cause, run on each control plane: sudo nodebake status",
             ) from error
         yield config_map, rollout
 
@@ -153,7 +155,7 @@ def _next_attempt(rollout: Rollout) -> Rollout:
 def _check_reversible(rollout: Rollout, content: Client) -> None:
     if rollout.round > 1 or rotation.step_of(rollout.keys_begun) == RotationStep.USE:
         raise UpdateError(
-            "cannot roll back: the cluster already signs with the new keys",
+            "cannot roll back: the cluster already signs with the new keys of a key rotation",
             "Fix the cause, and apply a new update bundle. Build it on the build host: doit update include=all",
         )
     is_finalizing = "finalize" in rollout.assignments.values()
@@ -215,7 +217,8 @@ def _distribute(bundle: Bundle, content: Client) -> None:
     stored_blobs = {digest for entry in entries.values() for digest in entry.blobs}
     if manifest.sizes.keys() - stored_blobs - set(manifest.included):
         raise UpdateError(
-            "cannot start the update: the bundle is incremental, and the cluster lacks an earlier bundle's payloads",
+            "cannot start the update: the bundle is incremental, and the cluster lacks an earlier bundle's"
+            " software payloads",
             "Apply the earlier bundle first, or build a full bundle on the build host: doit update include=all",
         )
     megabytes = sum(manifest.sizes[digest] for digest in manifest.included) / 1e6

@@ -196,7 +196,8 @@ class Follower:
             signed = prepare.download(control_planes, f"/update/manifest/{self._machine.node}")
             if hashlib.sha256(signed).hexdigest() != digest:
                 raise ContentError(
-                    "cannot download the update's manifest: a control plane has sent the manifest of another update"
+                    "cannot download the update's manifest: a control plane has sent the manifest of another update",
+                    "This machine tries again by itself",
                 )
             self._manifest = digest, verify_manifest(signed)
         return self._manifest[1]
@@ -214,7 +215,7 @@ class Follower:
         if not digest:
             raise UpdateError(
                 "cannot update the machine: an earlier installation has not finished",
-                f"To see why, run on {self._machine.node}: nodebake status",
+                f"To see why, run on {self._machine.node}: sudo nodebake status",
             )
         is_updated = digest == manifest.machines[self._machine.node].node_files
         has_new_payload = is_updated and last.target_node_files_digest == digest and release != last.previous_release

@@ -72,7 +72,7 @@ def check_machines(manifest: Manifest, reports: Mapping[str, MachineReport]) -> 
         example = f"{unhealthy[0]}: {essential[unhealthy[0]].health_problem}"
         raise UpdateError(
             f"cannot start the update: {abbreviate(unhealthy)} are not healthy ({example})",
-            "Repair these machines first. To see the problems, run on each machine: nodebake status",
+            "Repair these machines first. To see the problems, run on each machine: sudo nodebake status",
         )
 
 

@@ -100,7 +100,11 @@ def _download_tarball(name: str, target: Target, control_planes: Sequence[Client
     if target.role != "worker":  # workers have no key, so the control plane decrypts for them
         tarball = decrypt(tarball, Path(paths.UPDATE_KEY))
     if hashlib.sha256(tarball).hexdigest() != target.tarball:
-        raise ContentError("cannot download the new node files: a control plane has sent the files of another update")
+        raise ContentError(
+            "cannot download the machine's new certificates and settings:"
+            " a control plane has sent the files of another update",
+            "The machine tries again by itself",
+        )
     return tarball
 
 
@@ -113,13 +117,15 @@ def _download_payload(target: Target, size: int, control_planes: Sequence[Client
                 return
         destination = Path(paths.UPDATE_MEDIA_PAYLOAD)
     _check_free_space(Path(paths.UPDATE_FOLDER), size)
-    log.info("downloading the update's payload %s (%.0f MB) from the control planes", target.release, size / 1e6)
+    log.info(
+        "downloading the update's software payload %s (%.0f MB) from the control planes", target.release, size / 1e6
+    )
     partial = Path(paths.UPDATE_FOLDER, f"{target.release}.part")
     urls = " ".join(f"https://{client.address}:{CONTENT_PORT}/payloads/{target.payload}" for client in control_planes)
     command = [sys.executable, "-BI", fetch.__file__, urls, target.payload, str(size), "0", str(partial)]
     result = run(command, seconds=3600)
     if result.code != 0:
-        raise ContentError(f"cannot download the update's payload: {result.error or result.text.strip()}")
+        raise ContentError(f"cannot download the update's software payload: {result.error or result.text.strip()}")
     files.rename_durably(partial, destination)
 
 

@@ -242,7 +242,8 @@ def _join(
     entries = {next((member for member in answer.members if member.url == url), None) for answer in running.values()}
     if len(entries) > 1:
         return Wait(
-            "the running etcd members report different member lists, because a member is being added or removed"
+            "the running etcd members report different member lists, because a member is being added or removed."
+            " This member checks again by itself"
         )
     listed = entries.pop()
     current = running[host].members

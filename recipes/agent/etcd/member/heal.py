@@ -30,7 +30,7 @@ def main(certificate: Path, key: Path, authority: Path) -> NoReturn:
             message = healer.reconcile() or ""
             level = logging.WARNING
         except (EtcdError, OSError) as error:
-            message = f"cannot check or repair the membership of the etcd cluster: {error}"
+            message = f"cannot check or repair the membership of the etcd cluster: {error}; trying again"
             level = logging.ERROR
         if message and message != last_message:
             log.log(level, "%s", message)

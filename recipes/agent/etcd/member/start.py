@@ -111,11 +111,14 @@ def _wait(name: str, machines: roster.Roster, credentials: Credentials) -> Start
 def _objection(machines: roster.Roster) -> str:
     """Return a reason to doubt that the cluster is new, or ""."""
     if node := evidence.find_node(machines.kubelets):
-        return f"{node} has been a node of this cluster"
+        return f"the cluster is not new: {node} has been a node of this cluster"
     if any(Path(paths.ETCD_BACKUPS).glob("*.age")):
         return f"there are backups in {paths.ETCD_BACKUPS}"
     if datetime.now(UTC) >= machines.install_by:
-        return "installBy has passed, so the cluster is probably not new"
+        return (
+            "installBy has passed, so the cluster is probably not new (installBy is the deadline for installing"
+            " machines)"
+        )
     return ""
 
 
@@ -126,7 +129,8 @@ def _enrol(step: Enrol, name: str, machines: roster.Roster, credentials: Credent
         if url not in roster.newest_members(etcd, machines).values():
             return Wait(
                 f"{name} was removed from the cluster file, and may not join etcd. Switch {name} off. "
-                f"If {name} should be a member, install its newest artifact: sudo nodebake apply DIR"
+                f"If {name} should be a member, copy its newest node.tar into a folder DIR there, and run:"
+                " sudo nodebake apply DIR"
             )
         if step.predecessor is None:
             etcd.call("cluster/member/add", {"peerURLs": [url], "isLearner": True})
