@@ -82,7 +82,7 @@ def worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Worker:
     package = "recipes.agent.update"
     monkeypatch.setattr(f"{package}.follower.prepare", Mock())
     monkeypatch.setattr(f"{package}.activation.start_unit", Mock())
-    monkeypatch.setattr(f"{package}.activation.place", Mock())
+    monkeypatch.setattr(f"{package}.activation.rollback", Mock())
     monkeypatch.setattr(f"{package}.activation.files.sync", Mock())
     monkeypatch.setattr(f"{package}.activation.transient_unit.run_in_unit", worker.install)
     monkeypatch.setattr(f"{package}.activation._health_problems", worker.health_problems)
