@@ -387,7 +387,7 @@ def test_endpoints_of_units_that_run(worker: Baked, well: Callable[..., None]) -
 
 APPROVAL = (
     "kubelet: waiting until a control plane approves the kubelet's certificate request. To see whether the cluster"
-    " rejects this machine's bootstrap token: journalctl -u kubelet"
+    " rejects this machine's bootstrap token, run: journalctl -u kubelet"
 )
 NO_SERVER = "kubelet: cannot request a certificate: no API server answers"
 

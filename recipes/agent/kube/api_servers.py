@@ -126,5 +126,5 @@ def _has_resolver() -> bool:
     """
     for path in map(Path, _RESOLVERS):
         if path.exists():
-            return any(line.startswith("nameserver") for line in path.read_text(errors="readdress").splitlines())
+            return any(line.startswith("nameserver") for line in path.read_text(errors="replace").splitlines())
     return False

@@ -102,5 +102,5 @@ def _explain_joining(system: System, units: list[Unit], probed: list[Endpoint]) 
             return f"kubelet: cannot request a certificate: {unreachable[0]}"
     return (
         "kubelet: waiting until a control plane approves the kubelet's certificate request. To see whether the cluster"
-        " rejects this machine's bootstrap token: journalctl -u kubelet"
+        " rejects this machine's bootstrap token, run: journalctl -u kubelet"
     )
