@@ -73,6 +73,7 @@ def discard() -> None:
     folder = Path(paths.UPDATE_FOLDER)
     for file in (pinned_list, *folder.glob("*.tar"), *folder.glob("*.part")):
         file.unlink(missing_ok=True)
+    files.remove(Path(paths.UPDATE_ARTIFACT))  # also what an interrupted write has left, which contains secrets
 
 
 def _check_target(machine: identity.Machine, target: Target, manifest: Manifest) -> None:
