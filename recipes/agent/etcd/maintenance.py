@@ -91,7 +91,8 @@ def _defragment(etcd: Etcd, is_needed: Callable[[Database], bool]) -> None:
         if member.leads and len(members) > 1:
             successor = next(other for other in members if other.id != member_id)
             etcd.call("maintenance/transfer-leadership", {"targetID": successor.id}, url=member.url)
-        log.info("defragmenting the etcd database of %s, whose size is %s", member.name, member.database)
+        # A warning: the member does not answer meanwhile, and nodebake-etcd.service keeps no lower level.
+        log.warning("defragmenting the etcd database of %s, whose size is %s", member.name, member.database)
         etcd.call("maintenance/defragment", {}, url=member.url, seconds=_WORK_S)
 
 
@@ -108,7 +109,7 @@ def _clear_alarm(etcd: Etcd) -> None:
         )
     for member_id in alarmed_ids:
         etcd.call("maintenance/alarm", {"action": "DEACTIVATE", "memberID": member_id, "alarm": NO_SPACE})
-    log.info("etcd accepts writes again")
+    log.warning("etcd accepts writes again, after its database was full")
 
 
 def _leader(members: list[Member]) -> Member:
