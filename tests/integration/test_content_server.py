@@ -242,6 +242,12 @@ def test_an_untrusted_request_has_a_size_limit(start: Start, request_of: Callabl
     assert exchange(clients.tls(NODE), request_of(b"x" * 50_000))[0] != 200
 
 
+@pytest.mark.parametrize(("count", "status"), [(90, 200), (110, 400)])
+def test_the_number_of_headers_is_limited(start: Start, count: int, status: int) -> None:
+    headers = b"".join(b"H%d: x\r\n" % number for number in range(count))
+    assert exchange(start().tls(NODE), POST + headers + b"Content-Length: 0\r\n\r\n")[0] == status
+
+
 @pytest.mark.parametrize("beginning", [b"GET /", POST + b"Large: ", CHUNKED, CHUNKED + b"0\r\n"])
 def test_an_administrator_cannot_send_an_endless_line(start: Start, beginning: bytes) -> None:
     connection = start().tls(ADMIN)

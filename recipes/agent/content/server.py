@@ -21,7 +21,7 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
-from cheroot.server import Gateway, HTTPConnection, HTTPServer
+from cheroot.server import Gateway, HTTPConnection, HTTPRequest, HTTPServer
 
 from .request import AccessLevel, Peer, Request, Route, dispatch
 from .store import RequestError
@@ -30,6 +30,7 @@ log = logging.getLogger(__name__)
 
 _UNTRUSTED_REQUEST_BYTES = 32 << 10  # headers and body together
 _HEADER_BYTES = 64 << 10
+_HEADER_COUNT = 100  # a parsed header needs about 20 times the memory of a short line
 _CHUNK_BYTES = 16 << 20  # cheroot holds each chunk of a body in memory
 
 
@@ -169,8 +170,27 @@ class ContentServer(HTTPServer):  # type: ignore[misc]
         return Peer(address, subject, self._access[issuer, subject])
 
 
+class _Headers(dict[bytes, bytes]):
+    """The headers of one request. cheroot answers 400 if there are too many."""
+
+    def __setitem__(self, name: bytes, value: bytes) -> None:
+        if len(self) >= _HEADER_COUNT:
+            raise ValueError(f"the request has more than {_HEADER_COUNT} headers")
+        super().__setitem__(name, value)
+
+
+class _BoundedRequest(HTTPRequest):  # type: ignore[misc]
+    """A request with a limit for the number of its headers. cheroot limits only their bytes."""
+
+    def __init__(self, server: HTTPServer, connection: HTTPConnection) -> None:
+        super().__init__(server, connection)
+        self.inheaders = _Headers()
+
+
 class _TlsConnection(HTTPConnection):  # type: ignore[misc]
     """A connection after the TLS handshake."""
+
+    RequestHandlerClass = _BoundedRequest
 
     def __init__(self, server: ContentServer, tls: ssl.SSLSocket, peer: Peer, limits: Limits) -> None:
         super().__init__(server, tls)
