@@ -56,7 +56,7 @@ def main(urls: str, authority: str, credential: str, key: str = "") -> None:
             connection.close()
             connection = None
         print(f"{time.time():.3f} {number} {result}", flush=True)
-        time.sleep(0.05)
+        time.sleep(0.2)  # more writes would take a large part of a small host's processor time
 
 
 if __name__ == "__main__":
