@@ -109,7 +109,7 @@ def _clear_alarm(etcd: Etcd) -> None:
         )
     for member_id in alarmed_ids:
         etcd.call("maintenance/alarm", {"action": "DEACTIVATE", "memberID": member_id, "alarm": NO_SPACE})
-    log.warning("etcd accepts writes again, after its database was full")
+    log.warning("etcd accepts writes again")
 
 
 def _leader(members: list[Member]) -> Member:
