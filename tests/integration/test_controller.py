@@ -945,7 +945,7 @@ def test_expired_and_deleted_tokens_are_useless(plane: Stand) -> None:
     plane.remove(f"{bootstrap_tokens.SECRETS}/bootstrap-token-{plane.secrets.tokens['worker-1'].id}")
     with plane.daemon(plane.artifact(1)) as running:
         decision, reason = plane.outcome("of-worker-1", 60)
-        assert (decision, reason.endswith("was deleted or has expired")) == ("Denied", True)
+        assert (decision, "was deleted or has expired" in reason) == ("Denied", True)
         assert plane.outcome("of-worker-2")[0] == "Approved"
         eventually(lambda: plane.brought() == {"control-1", "worker-2", "worker-3", "worker-4"}, "a Node needs none")
         # The API server caches accepted tokens for some seconds.

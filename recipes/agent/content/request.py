@@ -171,14 +171,19 @@ def dispatch(request: Request, routes: Iterable[Route]) -> None:
     except RequestError as error:
         request.answer_error(error.status, str(error))
     except FileNotFoundError:
-        request.answer_error(HTTPStatus.NOT_FOUND, "this control plane does not have the requested file")
+        message = "this control plane has no copy of the requested payload or image layer. Try another control plane"
+        request.answer_error(HTTPStatus.NOT_FOUND, message)
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         log.debug("cannot parse the request %s %s", request.method, request.path, exc_info=True)
         request.answer_error(HTTPStatus.BAD_REQUEST, "cannot parse the HTTP request: its content is malformed")
     except OSError:
         raise  # not logged, because anybody on the network can break a connection
     except Exception:
-        log.exception("cannot answer the request %s %s: internal error", request.method, request.path)
+        log.exception(
+            "cannot answer the HTTP request %s %s because of a bug in Nodebake. The service continues. Report this:",
+            request.method,
+            request.path,
+        )
         raise
 
 

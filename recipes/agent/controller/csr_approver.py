@@ -148,8 +148,9 @@ class CsrApprover:
             if error.status != 404:
                 raise  # 409: another control plane was faster, so this CSR is queued again
             return (
-                f"{binding.node} cannot join until its old Node is deleted, or it gets a new ISO:"
-                f" the bootstrap token {binding.token_id} was deleted or has expired"
+                f"the bootstrap token {binding.token_id} of {binding.node} was deleted or has expired."
+                f" If the machine was reinstalled, `kubectl delete node {binding.node}` creates the token again."
+                " If its ISO has expired, build a new ISO"
             )
         return None
 

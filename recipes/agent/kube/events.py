@@ -55,7 +55,7 @@ def _write(api: Api, identity: str, event_type: str, about: Json, reason: str, m
         api.call("PATCH", path, event, query={"fieldManager": "nodebake", "force": "true"}, kind=APPLY)
     except (ApiError, OSError) as error:
         log.warning(
-            "cannot write the Event %s about %s %s: %s; continuing without the Event",
+            "cannot write the Event %s about %s %s: %s. Only the entry in `kubectl get events` is missing",
             reason,
             about["kind"],
             about["name"],

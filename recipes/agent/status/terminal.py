@@ -97,7 +97,7 @@ def _step_row(step: StepProgress, now: datetime) -> _Row:
 def _unit_row(unit: Unit, now: datetime) -> _Row:
     state = unit.state
     if not unit.problem and state.startswith("inactive"):
-        state = "idle (last run succeeded)" if unit.since else "skipped"
+        state = "idle (last run succeeded)" if unit.since else "skipped (not needed now)"
     cells = [
         unit.name.removesuffix(".service"),
         state,

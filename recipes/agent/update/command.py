@@ -87,7 +87,8 @@ def pause() -> None:
     """Give no further assignments. Machines that are activating the update go on."""
 
     def paused(rollout: Rollout) -> Rollout:
-        return replace(rollout, halt_reason=PAUSED, message="pausing the rollout: no further machine will be updated")
+        message = "pausing the rollout: machines that have begun will finish, and no further machine will be updated"
+        return replace(rollout, halt_reason=PAUSED, message=message)
 
     _change_started_rollout("pause", paused)
 

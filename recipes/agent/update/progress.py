@@ -30,6 +30,7 @@ PHASE_DESCRIPTIONS: Mapping[Phase, str] = {
 _PENDING_PHASES: tuple[Phase, ...] = ("preparing", "ready", "activating", "stale")
 _OUTDATED_S = 120
 _HALT_REMEDY = (
+    "The rollout has halted for the reason above, and updates no further machine. "
     "On a control plane, continue with `sudo nodebake update resume`, undo the update with "
     "`sudo nodebake update rollback`, or apply a corrected update bundle."
 )

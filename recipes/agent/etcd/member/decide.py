@@ -254,7 +254,10 @@ def _join(
         command = f"sudo nodebake confirm-empty {' '.join(off)}"
         remedy = f"Switch on {_and(off)}. Only if the data of {_and(off)} is lost, run on {host}: {command}"
     else:
-        remedy = f"etcd recovers by itself from the newest data left. Its log, on {host}: journalctl -u nodebake-heal"
+        remedy = (
+            "Wait: etcd recovers by itself from the newest data left, and loses writes that only the lost disks had."
+            f" Its log, on {host}: journalctl -u nodebake-heal"
+        )
     too_few = f"{name} has no etcd data, and cannot join: only {len(active)} of {len(voters)} members run. {remedy}"
     if listed is None or listed.started:
         unknown = voters - set(members.values())  # of another build; etcd refuses the change if they are needed and off
