@@ -410,6 +410,10 @@ def contents(cluster: Cluster, secrets: store.Secrets) -> dict[str, Any]:
     return {place: reading.content(file) for place, file in render(cluster, secrets).items()}
 
 
+# The cluster file does not affect the agent and the runbook. Comparing their words would take minutes.
+PROGRAMS_AND_DOCUMENTS = ("/usr/local/", f"{overlays.CURRENT}/agent/", "/opt/nodebake/runbook/")
+
+
 def render(cluster: Cluster, secrets: store.Secrets) -> dict[str, File]:
     """Return every file on every machine that depends on the cluster file, by machine or role and path."""
     files_of: dict[str, list[File]] = {}
@@ -418,7 +422,7 @@ def render(cluster: Cluster, secrets: store.Secrets) -> dict[str, File]:
             *overlays.payload(cluster.payload_view, role, arch, IMAGES),
             *registries.registry_files(cluster.payload_view),
         ]
-        files_of[role] = [file for file in files if not file.path.startswith("/usr/local/")]
+        files_of[role] = [file for file in files if not file.path.startswith(PROGRAMS_AND_DOCUMENTS)]
     for number, machine in enumerate(cluster.nodes):
         documents = seed.documents(cluster, machine, secrets.life(machine.name), sha256="0" * 64, sign=bytes)
         fetch = distribution.fetch(cluster, machine, sha256="0" * 64, size=1)
