@@ -620,6 +620,7 @@ def test_changed_links_and_execute_bits_in_overlays_rebuild_payloads(editing: Bu
         assert tasks_in(editing.doit("payload")) == set()
         program.chmod(0o755)
         assert tasks_in(editing.doit("payload")) == {"payload:control-plane-amd64"}
+        link.unlink()
         link.symlink_to("/run/missing-on-the-build-host")
         assert tasks_in(editing.doit("payload")) == {"payload:control-plane-amd64"}
         listing = subprocess.run(
