@@ -94,7 +94,7 @@ def test_a_full_database_accepts_writes_after_repair(
         fill(client)
         repair(client)
         assert "etcd accepts writes again" in caplog.messages, "old revisions and free pages were in the way"
-        with pytest.raises(EtcdError, match=r"is still full\. Delete objects"):
+        with pytest.raises(EtcdError, match=r"is still full\. Deleting still works"):
             for _ in range(10):
                 fill(client)
                 repair(client)

@@ -165,7 +165,7 @@ def machine(tmp_path: Path, tarballs: dict[str, Path]) -> Iterator[Machine]:
         machine.program("umount", 'rm -r "$1"/*')
         machine.program("sleep", "")
         shutil.copy(PROGRAM, machine.path("/program"))
-        machine.path("/media").mkdir()
+        machine.path("/media").mkdir(exist_ok=True)
         shutil.copy(tarballs["worker"], machine.path("/media/node.tar"))
         yield machine
     finally:
