@@ -613,6 +613,7 @@ def test_changed_sources_in_gos_module_cache_are_not_compiled(
 
 @pytest.mark.built
 @needs_arm64_compiler
+@pytest.mark.long  # the default build compiles nothing for arm64
 def test_runc_for_arm64_is_cross_compiled(tmp_path: Path) -> None:
     """The C library also comes from an arm64 package. If the toolchain has pins, the file must match them."""
     build_host = new_run(tmp_path)
