@@ -26,6 +26,7 @@ YAML = re.compile(r"/etc/(kubernetes|nodebake/objects)/.*\.(yaml|conf)|(user|met
 INI = re.compile(r"/etc/systemd/.*\.(service|timer|conf)")
 # Digests, and IDs that are made from digests. They change with every byte of an artifact, so replaced() masks them.
 _FOLLOWS = re.compile(r"\b[0-9a-f]{64}\b|\b[0-9a-f]{16}\b|\b[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\b")
+_SHORTEST_ID = 16  # characters
 
 
 @lru_cache(maxsize=1024)
@@ -183,13 +184,15 @@ def replaced(tree: Any, changes: Mapping[str, str]) -> Any:
     """
     if isinstance(tree, str):
         return leaf(_swapped(tree, changes))
+    if isinstance(tree, (list, tuple)):
+        return type(tree)([replaced(item, changes) for item in tree])
     if isinstance(tree, Mapping):
         return {_swapped(key, changes): replaced(item, changes) for key, item in tree.items()}
-    if isinstance(tree, (list, tuple)):
-        return type(tree)(replaced(item, changes) for item in tree)
     return tree
 
 
 def _swapped(text: str, changes: Mapping[str, str]) -> str:
-    swapped = re.sub("|".join(map(re.escape, changes)), lambda match: changes[match[0]], text) if changes else text
-    return _FOLLOWS.sub("#", swapped)
+    """Apply the changes to one text. This runs for each word of each file, so it avoids needless searches."""
+    if any(map(text.__contains__, changes)):
+        text = re.sub("|".join(map(re.escape, changes)), lambda match: changes[match[0]], text)
+    return _FOLLOWS.sub("#", text) if len(text) >= _SHORTEST_ID else text
