@@ -130,7 +130,10 @@ def explain_unfinished(progress: FirstBoot) -> str:
     if progress.installed is None:
         return "cannot check whether first boot has finished: you are not root. Run: sudo nodebake status"
     if not progress.steps:
-        return "this machine is not installed: first boot has not started"
+        return (
+            "this machine is not installed: first boot has not started. "
+            "Check that this machine's ISO is in its drive, and run: cloud-init status --long"
+        )
     step = progress.current
     if step is None:
         return "this machine is not installed completely: first boot has not finished"

@@ -53,7 +53,7 @@ _STABLE_S = 10  # how long the machine has to stay healthy
 _MAX_REASON = 300  # characters, so that the outcome of the rollback fits into the report too
 _ACTION_DESCRIPTIONS: Mapping[Action, str] = {
     "update": "installing the update",
-    "finalize": "ending the emulation of the previous Kubernetes version",
+    "finalize": "restarting the control plane, so that it stops behaving like the previous Kubernetes version",
     "renew": "renewing the kubelet's certificates and the pods' tokens",
     "rollback": "rolling back to the previous payload (Kubernetes software)",
 }
@@ -252,7 +252,7 @@ def _revert(system: System, activation: Activation) -> str:
             run(["systemctl", "restart", *_EMULATING_UNITS], seconds=activation.timeout)
         _install(system, _install_command("--saved", paths.UPDATE_SAVED_FILES), activation.timeout)
     except (UpdateError, OSError, transient_unit.NotStartedError) as error:
-        return f"The automatic rollback has failed too: {error}"
+        return f"The automatic rollback has failed too: {error}. Run on that machine: sudo nodebake status"
     shutil.rmtree(paths.UPDATE_SAVED_FILES, ignore_errors=True)
     return "The machine was rolled back to its previous software, certificates and settings"
 
