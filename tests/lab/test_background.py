@@ -120,10 +120,12 @@ def operator(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Trial]:
 
 
 def test_missing_images_are_reported_before_the_build(operator: Trial, tmp_path: Path) -> None:
+    seeds = operator.folder.parent / "seeds"
+    shutil.rmtree(seeds, ignore_errors=True)  # another test may have built them
     assert "this folder does not exist" in operator.doit("lab", f"images={tmp_path}/none", fails=True)
     output = operator.doit("lab", f"images={tmp_path}", fails=True)
     assert "this folder has no image archives" in output and "\n  -> " in output
-    assert not (operator.folder.parent / "seeds").exists()
+    assert not seeds.exists()
 
 
 def test_files_written_under_sudo_belong_to_the_user(operator: Trial) -> None:
