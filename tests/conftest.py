@@ -6,12 +6,16 @@ build/tests/choices.json records which versions are in the cache, as a cluster's
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import shutil
+import sqlite3
 import subprocess
 import sys
-from collections.abc import Generator
+import tempfile
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -24,6 +28,7 @@ from recipes.sources.build_host import BuildHost
 from recipes.sources.debian import packages
 from recipes.sources.golang import native_arch
 from recipes.sources.records import read_fetched
+from recipes.util.locks import locked
 from recipes.util.progress import Lines
 from recipes.util.statefile import StateFile
 from tests.support import results, samples
@@ -32,6 +37,20 @@ from tests.support.needs import programs_required, require
 ROOT = Path(__file__).parent.parent
 os.environ["PATH"] = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"  # missing in an ordinary user's PATH
 REMEMBERED = ROOT / "build" / "tests" / "choices.json"
+LARGE_FILE = 10 << 20  # bytes; a copy of a baked project links to files above this size
+# Files with tests of real components that take longest. They start in this order, so that none is left for the end.
+# Files that mostly wait alternate with files that keep a core busy.
+SLOWEST_FILES = (
+    "test_controller.py",
+    "test_dodo.py",
+    "test_etcd_healing.py",
+    "test_artifacts.py",
+    "test_dodo_interruptions.py",
+    "test_secrecy.py",
+    "test_repeatable.py",
+    "test_update_build.py",
+    "test_limits_on_machine.py",
+)
 # By default, Hypothesis fails a test if an example is slow, unless the variable CI is set. That happens on a busy
 # computer, and in a new clone, where Hypothesis first builds its table of Unicode characters.
 settings.register_profile(
@@ -60,19 +79,30 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     if config.option.record:
         config.pluginmanager.register(results.Recorder())
+    if selects_built_tests(config):
+        config.option.loadscopereorder = False  # xdist would start the files with the most tests first
+
+
+def selects_built_tests(config: pytest.Config) -> bool:
+    return bool(config.option.markexpr == "built and not long")
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int | None:
-    """Use all cores for folders of quick tests, and one process otherwise.
+    """Return the number of worker processes: None for one on each core, 0 for none.
 
-    Tests with real components or machines share these, and starting workers takes longer than a single file.
+    Tests with real components wait much of the time, so they get more workers than cores. Tests in the lab need the
+    whole host. For a single file, starting workers takes longer than they save.
     """
+    if not any(Path(argument).is_dir() for argument in config.args):
+        return 0
+    if selects_built_tests(config):
+        return min(len(os.sched_getaffinity(0)) + 1, 6)  # each worker needs several gigabytes on the disk
     is_quick = config.option.markexpr in config.getini("addopts")
-    return None if is_quick and any(Path(argument).is_dir() for argument in config.args) else 0
+    return None if is_quick else 0
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Mark tests of tests/lab with `lab`, and tests that need real components or compile Go programs with `built`.
 
     The tests of tests/lab are also `long`, except the test of a cluster's life.
@@ -87,6 +117,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if item.get_closest_marker("long"):
             hours = 2 if item.get_closest_marker("vm") else 1
             item.add_marker(pytest.mark.timeout(hours * 3600))
+    if selects_built_tests(config):
+        places = {name: place for place, name in enumerate(SLOWEST_FILES)}
+        items.sort(key=lambda item: places.get(item.path.name, len(places)))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -143,6 +176,34 @@ class Project:
             shutil.copyfile(REMEMBERED, store / "choices.json")
             (store / "choices.json").chmod(0o600)
 
+    def share_choices(self, cluster: str, sections: Iterable[str] = ("packages", "runtime")) -> None:
+        """Add sections of a built cluster's choices.json to those that remember() copies.
+
+        Otherwise each cluster resolves and unpacks the Debian packages of roles that the sample cluster lacks.
+        """
+        choices = json.loads((self.clusters / f"{cluster}.yaml.secrets" / "choices.json").read_text())
+        for section in sections:
+            for key, value in choices.get(section, {}).items():
+                StateFile(REMEMBERED).remember(section, key, value)
+
+    def clone(self, root: Path) -> Project:
+        """Copy this project with its secret stores and artifacts to a new folder. The copy is up to date if this is.
+
+        Large files are hard links: replace them, and never write into them.
+        """
+        shutil.copytree(self.root, root, symlinks=True, copy_function=_link_or_copy)
+        for state in root.glob("build/*/.state.db"):  # with its old absolute paths, doit would pack all payloads again
+            with closing(sqlite3.connect(state)) as database, database:
+                database.execute("update doit set task_data = replace(task_data, ?, ?)", (f"{self.root}/", f"{root}/"))
+        return Project(root)
+
+
+def _link_or_copy(source: str, target: str) -> None:
+    if Path(source).stat().st_size > LARGE_FILE:
+        os.link(source, target)
+    else:
+        shutil.copy2(source, target)
+
 
 def copy_project(root: Path) -> Project:
     """Copy this project's files to a folder, without the results of earlier bakes."""
@@ -157,35 +218,49 @@ def copy_project(root: Path) -> Project:
     return Project(root)
 
 
+def shared_folder(tmp_path_factory: pytest.TempPathFactory, name: str, fill: Callable[[Path], None]) -> Path:
+    """Return a folder that all workers of this run share. The first worker fills it, while the others wait."""
+    base = tmp_path_factory.getbasetemp()
+    if "PYTEST_XDIST_WORKER" in os.environ:
+        base = base.parent
+    folder = base / name
+    complete = base / f"{name}.complete"
+    with locked(base / f"{name}.lock"):
+        if not complete.exists():
+            shutil.rmtree(folder, ignore_errors=True)  # another worker has failed
+            folder.mkdir()
+            fill(folder)
+            complete.touch()
+    return folder
+
+
 @pytest.fixture(scope="session")
 def baked(tmp_path_factory: pytest.TempPathFactory) -> Project:
-    """A project with the sample cluster `ha`, baked from real components. Tests must not change it: use `rebaking`."""
-    project = copy_project(tmp_path_factory.mktemp("baked"))
-    project.remember("ha")
-    project.doit()
-    REMEMBERED.parent.mkdir(parents=True, exist_ok=True)
-    shutil.copyfile(project.clusters / "ha.yaml.secrets" / "choices.json", REMEMBERED)
-    return project
+    """A project with the sample cluster `ha`, baked from real components.
+
+    Other workers read it at the same time. To change it or to run doit in it, use `rebaking`.
+    """
+
+    def bake(folder: Path) -> None:
+        project = copy_project(folder)
+        project.remember("ha")
+        project.doit()
+        project.share_choices("ha", ("components", "images", "packages", "runtime"))
+
+    return Project(shared_folder(tmp_path_factory, "baked", bake))
+
+
+@pytest.fixture(scope="session")
+def warm_cache(request: pytest.FixtureRequest) -> None:
+    """Fill the cache of components if it is empty, by building the sample cluster."""
+    if not REMEMBERED.exists():
+        request.getfixturevalue("baked")
 
 
 @pytest.fixture
 def rebaking(baked: Project, tmp_path: Path) -> Project:
-    """A copy of the baked project that a test may change, with its secret store and build state.
-
-    Files below build/ are hard links, except the build state.
-    """
-    subprocess.run(["cp", "-al", baked.root, tmp_path / "copy"], check=True)
-    copy = tmp_path / "copy"
-    for folder in (copy / "recipes", copy / "overlays"):  # a test edits these, so they must not be hard links
-        fresh = folder.with_name(f"{folder.name}.fresh")
-        shutil.copytree(folder, fresh, symlinks=True)
-        shutil.rmtree(folder)
-        fresh.rename(folder)
-    for state in (copy / "build").glob("*/.state.db*"):
-        copy_of_state = state.with_name(f"{state.name}.own")
-        shutil.copy2(state, copy_of_state)
-        copy_of_state.rename(state)
-    return Project(copy)
+    """A copy of the baked project that a test may change, with its secret store and build state."""
+    return baked.clone(tmp_path / "copy")
 
 
 @pytest.fixture(scope="session")
@@ -200,10 +275,21 @@ def unsquashfs(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
 
 
 @pytest.fixture(scope="session")
-def binaries(baked: Project, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def binaries(warm_cache: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """A folder with the programs of all components, including those that are otherwise only in images."""
-    folder = tmp_path_factory.mktemp("programs")
-    for file in read_fetched(baked.root / "build" / "ha" / "binaries" / "amd64.json"):
-        shutil.copyfile(file.path, folder / file.name)
-        (folder / file.name).chmod(0o755)
-    return folder
+    with pytest.MonkeyPatch.context() as patch:
+        # While another worker writes gigabytes, fsync takes so long that etcd loses its leader. Tests only kill
+        # processes, which loses nothing that the kernel has buffered.
+        patch.setenv("ETCD_UNSAFE_NO_FSYNC", "true")
+        yield shared_folder(tmp_path_factory, "programs", copy_programs)
+
+
+def copy_programs(folder: Path) -> None:
+    """Copy the programs of all components to a folder."""
+    with tempfile.TemporaryDirectory() as temporary:
+        project = copy_project(Path(temporary))
+        project.remember("ha")
+        project.doit("binaries")
+        for file in read_fetched(project.root / "build" / "ha" / "binaries" / "amd64.json"):
+            shutil.copyfile(file.path, folder / file.name)
+            (folder / file.name).chmod(0o755)

@@ -36,7 +36,7 @@ Connect = Callable[..., http.client.HTTPConnection]
 
 
 def main(build_host: str) -> None:
-    cluster = on_loopback(samples.ha(), os.getpid())
+    cluster = on_loopback(samples.ha())
     payload = os.urandom(SIZE)
     digest = hashlib.sha256(payload).hexdigest()
     address = str(cluster.nodes[0].address)

@@ -88,7 +88,7 @@ def obtain_programs(folder: Path) -> Path:
 def cluster_of(machines: int) -> Cluster:
     """One control plane on loopback, and workers that only their certificates know."""
     control = samples.node("control-1", "control-plane", 11, runs_etcd=True)
-    cluster = on_loopback(samples.ha(nodes=(control,)), os.getpid())
+    cluster = on_loopback(samples.ha(nodes=(control,)))
 
     def worker(number: int) -> Node:
         address = Address(IPv4Address(0xAC100800 + number), IPv4Network("172.16.0.0/16"))  # 172.16.8.0 and on

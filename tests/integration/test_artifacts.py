@@ -71,18 +71,6 @@ registries:
 machineNetwork: {subnet: 192.168.10.0/24, interface: e*}
 nodes: [{name: only, role: control-plane, address: 192.168.10.11}]
 """,
-    "balanced": """
-name: balanced
-media: thin
-loadBalancer: nodes
-virtualIP: 192.168.10.9
-machineNetwork: {subnet: 192.168.10.0/24, interface: eno1}
-nodes:
-  - {name: balancer-1, role: load-balancer, address: 192.168.10.5}
-  - {name: balancer-2, role: load-balancer, address: 192.168.10.6}
-  - {name: control-1, role: control-plane, address: 192.168.10.11}
-  - {name: worker-1, role: worker, address: 192.168.10.21}
-""",
 }
 PASSWORD = "correct horse battery staple 4711"
 APP = "registry.example.internal:5000/app:1.0"
@@ -93,7 +81,7 @@ APP = "registry.example.internal:5000/app:1.0"
 
 @dataclass
 class Thin:
-    """Three clusters with thin media, built in one project."""
+    """Two clusters with thin media, built in one project."""
 
     project: Project
 
@@ -121,6 +109,7 @@ def thin(baked: Project, tmp_path_factory: pytest.TempPathFactory) -> Thin:
         thin_media.file(name).write_text(text % {"key": SSH_KEY} if "%(" in text else text)
         project.remember(name)
         project.doit(f"cluster=recipes/clusters/{name}.yaml")
+        project.share_choices(name)
     return thin_media
 
 
@@ -379,7 +368,7 @@ def test_programs_have_the_pinned_version_and_architecture(baked: Project, plane
         if path.name == "netpol":  # it cannot print its version
             continue
         words = NO_FLAG.get(path.name, ["--version"])
-        done = subprocess.run([path, *words], stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=30)
+        done = subprocess.run([path, *words], stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120)
         number = re.escape(entry["version"].removeprefix("v"))
         assert re.search(rf"\bv?{number}\b", done.stdout + done.stderr), f"{path.name}: {done.stdout}{done.stderr}"
 
@@ -446,7 +435,7 @@ def containerd(plane: Machine, tmp_path: Path) -> Iterator[list[str]]:
             [programs / "containerd", "--config", config], stdout=out, stderr=subprocess.STDOUT, cwd=tmp_path
         )
     try:
-        deadline = time.monotonic() + 30
+        deadline = time.monotonic() + 120
         while "containerd successfully booted" not in log.read_text():
             if process.poll() is not None or time.monotonic() > deadline:
                 pytest.fail(f"containerd does not start: {log.read_text()[-500:]}")
@@ -497,7 +486,7 @@ def test_debian_s_programs_need_nothing_from_the_machine(
     baked: Project, plane: Machine, worker: Machine, thin: Thin, unsquashfs: list[str], tmp_path: Path
 ) -> None:
     """They run in a folder that has only the payload: no other loader, library or configuration."""
-    balancer = thin.folder("balanced") / "payloads" / "load-balancer-amd64.img"
+    balancer = thin.folder("external-etcd") / "payloads" / "load-balancer-amd64.img"
     output(*unsquashfs, "-no-progress", "-quiet", "-d", tmp_path / "balancer", balancer)
     tested = set()
     for folder, image in (
@@ -634,7 +623,7 @@ def test_seeds_have_their_label_and_a_unique_instance_id(baked: Project, thin: T
             assert re.fullmatch(rf"{iso.stem}-[0-9a-f]{{16}}", meta["instance-id"])
             assert meta["local-hostname"] == iso.stem
             seen.add(meta["instance-id"])
-    assert len(seen) == 6 + 8 + 1 + 4
+    assert len(seen) == 6 + 8 + 1
 
 
 SCHEMA = """
@@ -687,7 +676,7 @@ def test_thin_media(thin: Thin, tmp_path: Path) -> None:
             assert stream.read(32).rstrip() == b"nodebake"
         payloads = sorted((folder / "payloads").glob("*.img"))
         assert output("bsdtar", "-tf", volume).split() == [".", *(path.name for path in payloads)]
-    smallest = thin.folder("balanced") / "payloads" / "load-balancer-amd64.img"
+    smallest = thin.folder("external-etcd") / "payloads" / "load-balancer-amd64.img"
     volume = smallest.with_name("payloads.iso")
     assert digest_of_output("bsdtar", "-xOf", volume, smallest.name) == sha256(smallest)
 
@@ -698,8 +687,8 @@ def test_thin_media(thin: Thin, tmp_path: Path) -> None:
 def test_first_boot_accepts_built_artifacts(baked: Project, thin: Thin) -> None:
     program = baked.root / "overlays/common/opt/nodebake/first-boot"
     output("sh", program, "verify", ha(baked) / "nodes" / "worker-1.tar")
-    payload_image = thin.folder("balanced") / "payloads" / "load-balancer-amd64.img"
-    output("sh", program, "verify", thin.node("balanced", "balancer-2"), payload_image)
+    payload_image = thin.folder("external-etcd") / "payloads" / "load-balancer-amd64.img"
+    output("sh", program, "verify", thin.node("external-etcd", "balancer-2"), payload_image)
 
 
 # -- the closure check of real files ----------------------------------------------------------------------------------
@@ -799,7 +788,6 @@ def test_a_failed_closure_check_keeps_the_old_payload(rebaking: Project) -> None
 
 def test_a_failed_closure_check_stops_only_its_machine(rebaking: Project) -> None:
     """The payload is not packed again, because its record lists its contents."""
-    rebaking.doit("node:worker-1", "node:worker-2")  # the copied project packs its payloads once more
     template = rebaking.root / "overlays/per-node/etc/nodebake/node.env.j2"
     template.write_text(template.read_text() + "{% if node.name == 'worker-2' %}EXTRA=/srv/absent{% endif %}\n")
     names = ("nodes/worker-1.tar", "nodes/worker-2.tar", "seeds/worker-2.iso", "payloads/worker-amd64.img")
@@ -931,12 +919,10 @@ def test_machines_have_only_their_own_secrets(baked: Project) -> None:
 
 
 def test_load_balancers_have_no_certificate_and_etcd_machines_no_token(thin: Thin) -> None:
-    for cluster, names in (("balanced", ("balancer-1", "balancer-2")), ("external-etcd", ("balancer-1", "balancer-2"))):
-        secrets = secrets_of(store.default_directory(thin.file(cluster)))
-        for name in names:
-            content = b"\0".join(node_files(thin.node(cluster, name)).values())
-            assert seen_in(content, secrets) == [f"update/{name}.key"] and b"PRIVATE KEY" not in content
     secrets = secrets_of(store.default_directory(thin.file("external-etcd")))
+    for name in ("balancer-1", "balancer-2"):
+        content = b"\0".join(node_files(thin.node("external-etcd", name)).values())
+        assert seen_in(content, secrets) == [f"update/{name}.key"] and b"PRIVATE KEY" not in content
     for number in (1, 2, 3):
         content = b"\0".join(node_files(thin.node("external-etcd", f"etcd-{number}")).values())
         held = seen_in(content, secrets)

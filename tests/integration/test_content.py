@@ -46,7 +46,7 @@ MANIFEST = "/v2/team/app/manifests/1?ns=ghcr.io"
 def planes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Layout]]:
     """Three control planes. The service of the first one runs."""
     folder = tmp_path_factory.mktemp("content")
-    cluster = on_loopback(samples.ha(), os.getpid() + 21)
+    cluster = on_loopback(samples.ha())
     machines = [Layout(folder / node.name, cluster, node, folder) for node in cluster.control_planes]
     with serving(machines[0]):
         yield machines

@@ -96,7 +96,7 @@ Start = Callable[..., Clients]
 @pytest.fixture(scope="module")
 def plane(tmp_path_factory: pytest.TempPathFactory) -> Layout:
     folder = tmp_path_factory.mktemp("content-server")
-    cluster = on_loopback(samples.ha(), os.getpid() + 37)
+    cluster = on_loopback(samples.ha())
     return Layout(folder / "plane", cluster, cluster.control_planes[0], folder)
 
 

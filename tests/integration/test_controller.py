@@ -7,7 +7,6 @@ import gzip
 import hashlib
 import itertools
 import json
-import os
 import random
 import re
 import signal
@@ -633,7 +632,7 @@ def started(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterato
     """Run a new cluster. Yield it, and the output of a controller that started before the API server was ready."""
     plane = samples.node("control-1", "control-plane", 11, runs_etcd=True)
     workers = [samples.node(f"worker-{i}", "worker", 20 + i) for i in (1, 2, 3, 4)]
-    cluster = on_loopback(samples.ha(nodes=(plane, *workers)), os.getpid() + 7)
+    cluster = on_loopback(samples.ha(nodes=(plane, *workers)))
     folder = tmp_path_factory.mktemp("plane")
     with begun(folder, binaries, cluster) as (stand, server):
         with stand.daemon(stand.artifact(1)) as running:

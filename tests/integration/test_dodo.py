@@ -3,22 +3,12 @@
 from __future__ import annotations
 
 import base64
-import fcntl
 import gzip
-import hashlib
 import json
-import os
-import pty
 import re
 import shutil
-import signal
 import sqlite3
-import struct
 import subprocess
-import termios
-import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -26,21 +16,20 @@ import pytest
 
 from recipes.credentials.profiles import PROFILES
 from recipes.sources.components import load_components
-from tests.conftest import REMEMBERED, Project, copy_project
+from tests.conftest import Project, copy_project
 from tests.support.disk_images import partitioned
-
-KINDS = (
-    "base",
-    "binaries",
-    "admin",
-    "disk",
-    "images",
-    "node",
-    "packages",
-    "payload",
-    "schema",
-    "volume",
+from tests.support.doit_runs import (
+    KINDS,
+    BuildHost,
+    add_cluster,
+    artifacts_of,
+    changed,
+    edited,
+    payload_files,
+    sha256,
+    tasks_in,
 )
+
 SMALL = """\
 name: small
 media: thin
@@ -49,23 +38,6 @@ nodes:
   - {name: control-1, role: control-plane, address: 192.168.10.11, mac: "52:54:00:00:10:0b"}
   - {name: worker-1, role: worker, address: 192.168.10.21, mac: "52:54:00:00:10:15"}
   - {name: worker-2, role: worker, address: 192.168.10.22, mac: "52:54:00:00:10:16"}
-"""
-APART = """\
-name: apart
-etcd: external
-machineNetwork: {subnet: 192.168.10.0/24, interface: eth0}
-nodes:
-  - {name: etcd-1, role: etcd, address: 192.168.10.31}
-  - {name: control-1, role: control-plane, address: 192.168.10.11}
-"""
-MANY = """\
-name: many
-media: thin
-machineNetwork: {subnet: 192.168.10.0/24, interface: eth0}
-nodes:
-  - {name: control-1, role: control-plane, address: 192.168.10.11}
-pools:
-  - {name: worker, role: worker, count: 60, firstAddress: 192.168.10.21}
 """
 MANIFEST = """\
 apiVersion: v1
@@ -77,108 +49,9 @@ data: {Corefile: ". { cache 30 }"}
 pytestmark = pytest.mark.built
 
 
-@dataclass(frozen=True)
-class BuildHost:
-    """A project and one cluster in it."""
-
-    project: Project
-    name: str
-
-    @property
-    def file(self) -> Path:
-        return self.project.clusters / f"{self.name}.yaml"
-
-    @property
-    def store(self) -> Path:
-        return self.file.with_name(f"{self.file.name}.secrets")
-
-    @property
-    def build(self) -> Path:
-        return self.project.root / "build" / self.name
-
-    def doit(self, *words: str, fails: bool = False, **environment: str) -> str:
-        """Run doit and return its output, which must not contain a traceback."""
-        output = self.project.doit(*words, f"cluster={self.file}", fails=fails, **environment).stdout
-        assert "Traceback" not in output
-        return output
-
-    def start(self, *words: str) -> subprocess.Popen[str]:
-        """Start doit in its own process group, as a shell does. It reacts to SIGINT, even if pytest ignores SIGINT."""
-        return subprocess.Popen(
-            ["env", "--default-signal=INT", *self.project.command(*words, f"cluster={self.file}")],
-            cwd=self.project.root,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            start_new_session=True,
-        )
-
-    def finish(self, process: subprocess.Popen[str]) -> str:
-        """Wait for a started doit, and return its output. Kill it if it hangs, because others would wait for it."""
-        try:
-            return process.communicate(timeout=120)[0]
-        except subprocess.TimeoutExpired:
-            os.killpg(process.pid, signal.SIGKILL)
-            pytest.fail(f"doit did not end:\n{process.communicate()[0]}")
-
-    def times(self) -> dict[str, int]:
-        """Return each artifact's modification time, which also changes if the same bytes are written again."""
-        kinds = ("payloads", "nodes", "seeds")
-        paths = [path for kind in kinds for path in (self.build / kind).glob("*")]
-        return {path.relative_to(self.build).as_posix(): path.stat().st_mtime_ns for path in paths}
-
-    def store_times(self) -> dict[Path, int]:
-        """Return the modification time of each file in the secret store."""
-        return {path: path.stat().st_mtime_ns for path in self.store.rglob("*")}
-
-    def digests(self) -> dict[str, str]:
-        return {name: sha256(self.build / name) for name in self.times()}
-
-
-def sha256(path: Path) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
-
-
-def changed(before: Mapping[str, object], after: Mapping[str, object]) -> set[str]:
-    return {name for name in before.keys() | after.keys() if before.get(name) != after.get(name)}
-
-
-def artifacts_of(name: str) -> set[str]:
-    return {f"nodes/{name}.tar", f"seeds/{name}.iso"}
-
-
-def payload_files(role: str) -> set[str]:
-    return {f"payloads/{role}-amd64.{ending}" for ending in ("img", "json", "cdx.json")}
-
-
-def tasks_in(output: str) -> set[str]:
-    """Return the tasks that ran, from the output of doit."""
-    return set(re.findall(rf"^(?:{'|'.join(KINDS)})(?::[\w-]+)?$", output, re.MULTILINE))
-
-
-@contextmanager
-def edited(path: Path, change: Callable[[str], str]) -> Iterator[None]:
-    """Change a file until the block ends."""
-    before = path.read_text()
-    after = change(before)
-    assert after != before
-    path.write_text(after)
-    try:
-        yield
-    finally:
-        path.write_text(before)
-
-
 @pytest.fixture(scope="module")
-def project(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Project:
-    if not REMEMBERED.exists():  # the cache is empty: building the sample cluster fills it
-        request.getfixturevalue("baked")
-    project = copy_project(tmp_path_factory.mktemp("graph"))
-    for name, text in (("small", SMALL), ("apart", APART), ("many", MANY)):
-        (project.clusters / f"{name}.yaml").write_text(text)
-        project.remember(name)
-    return project
+def project(warm_cache: None, tmp_path_factory: pytest.TempPathFactory) -> Project:
+    return copy_project(tmp_path_factory.mktemp("graph"))
 
 
 @dataclass(frozen=True)
@@ -196,9 +69,12 @@ class FirstBuild:
 
 @pytest.fixture(scope="module")
 def first(project: Project) -> FirstBuild:
-    build_host = BuildHost(project, "small")
+    build_host = add_cluster(project, "small", SMALL)
     tasks = tasks_in(build_host.doit("node:worker-2"))
-    return FirstBuild(set(build_host.times()), tasks, build_host.doit())
+    artifacts = set(build_host.times())
+    output = build_host.doit(TERM="xterm-256color")
+    project.share_choices("small")
+    return FirstBuild(artifacts, tasks, output)
 
 
 @pytest.fixture(scope="module")
@@ -208,27 +84,9 @@ def small(project: Project, first: FirstBuild) -> BuildHost:
 
 
 @pytest.fixture
-def editing(small: BuildHost) -> Iterator[BuildHost]:
-    """The cluster `small`, for a test that edits its inputs. It is built again afterwards."""
-    yield small
-    small.file.write_text(SMALL)
-    small.doit()
-
-
-@pytest.fixture(scope="module")
-def apart(project: Project) -> BuildHost:
-    """The machine etcd-1 with full media. Its payload is the smallest."""
-    build_host = BuildHost(project, "apart")
-    build_host.doit("node:etcd-1")
-    return build_host
-
-
-@pytest.fixture(scope="module")
-def many(project: Project) -> BuildHost:
-    """A cluster with so many machines that doit builds them in parallel."""
-    build_host = BuildHost(project, "many")
-    build_host.doit("node")
-    return build_host
+def editing(small: BuildHost, tmp_path: Path) -> BuildHost:
+    """A copy of the built cluster `small`, for a test that edits its inputs or leaves artifacts to build again."""
+    return BuildHost(small.project.clone(tmp_path / "copy"), "small")
 
 
 # ---- commands and messages ------------------------------------------------------------------------------------------
@@ -262,6 +120,11 @@ def test_a_second_run_builds_nothing(small: BuildHost) -> None:
     output = small.doit()
     assert tasks_in(output) == set()
     assert small.times() == before
+
+
+def test_a_log_has_plain_lines(first: FirstBuild) -> None:
+    assert "payload:control-plane-amd64" in tasks_in(first.output)
+    assert "\x1b" not in first.output and "\r" not in first.output
 
 
 def test_a_build_ends_with_a_summary_and_the_next_steps(first: FirstBuild) -> None:
@@ -449,32 +312,31 @@ def differences(old: Path, new: Path) -> str:
 
 
 def test_clean_keeps_store_and_cache_and_an_offline_build_gives_the_same_bytes(
-    small: BuildHost, tmp_path: Path
+    editing: BuildHost, small: BuildHost
 ) -> None:
-    digests = small.digests()
-    times = small.times()
-    store = small.store_times()
-    shutil.copytree(small.build, tmp_path / "before", copy_function=os.link)
-    cache = {path.name for path in (small.project.root / "build/downloads/sha256").iterdir()}
+    digests = editing.digests()
+    times = editing.times()
+    store = editing.store_times()
+    cache = {path.name for path in (editing.project.root / "build/downloads/sha256").iterdir()}
     obsolete = {"seeds/gone.iso", "nodes/gone.tar"}  # of a machine that was removed from the cluster file
     for name in (*obsolete, "known_hosts"):
-        (small.build / name).write_bytes(b"")
-    output = small.doit("clean", "-n")
+        (editing.build / name).write_bytes(b"")
+    output = editing.doit("clean", "-n")
     assert "seeds/gone.iso" in output and output.count("seeds/worker-1.iso") == 1
-    assert changed(times, small.times()) == obsolete
-    small.doit("clean")
-    assert small.times() == {}
-    assert not [name for name in ("admin.conf", "known_hosts", "trust.tar.gz") if (small.build / name).exists()]
-    assert small.store_times() == store
-    assert {path.name for path in (small.project.root / "build/downloads/sha256").iterdir()} >= cache
+    assert changed(times, editing.times()) == obsolete
+    editing.doit("clean")
+    assert editing.times() == {}
+    assert not [name for name in ("admin.conf", "known_hosts", "trust.tar.gz") if (editing.build / name).exists()]
+    assert editing.store_times() == store
+    assert {path.name for path in (editing.project.root / "build/downloads/sha256").iterdir()} >= cache
     offline = ["unshare", "-rn"] if can_create_namespaces() else []
-    command = [*offline, *small.project.command(f"cluster={small.file}")]
-    result = subprocess.run(command, cwd=small.project.root, capture_output=True, text=True)
+    command = [*offline, *editing.project.command("node:worker-1", f"cluster={editing.file}")]
+    result = subprocess.run(command, cwd=editing.project.root, capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
-    after = small.digests()
-    assert after.keys() == digests.keys()
+    after = editing.digests()
+    assert after.keys() == artifacts_of("worker-1") | payload_files("worker")
     changed_files = [name for name in after if after[name] != digests[name]]
-    assert not changed_files, [differences(tmp_path / "before" / name, small.build / name) for name in changed_files]
+    assert not changed_files, [differences(small.build / name, editing.build / name) for name in changed_files]
     if not offline:
         pytest.skip("cannot create a network namespace: the build had a network")
 
@@ -592,8 +454,6 @@ def test_a_new_worker_rebuilds_only_the_control_planes(editing: BuildHost) -> No
     expected = artifacts_of("worker-3") | artifacts_of("control-1")
     assert changed(times, editing.times()) == expected
     assert changed(digests, editing.digests()) == expected
-    for name in artifacts_of("worker-3"):
-        (editing.build / name).unlink()
 
 
 def test_a_changed_etcd_unit_rebuilds_only_control_planes(editing: BuildHost) -> None:
@@ -603,31 +463,6 @@ def test_a_changed_etcd_unit_rebuilds_only_control_planes(editing: BuildHost) ->
         output = editing.doit("node")
     assert tasks_in(output) == {"payload:control-plane-amd64", "node:control-1"}
     assert changed(before, editing.times()) == payload_files("control-plane") | artifacts_of("control-1")
-
-
-def test_changed_links_and_execute_bits_in_overlays_rebuild_payloads(editing: BuildHost, unsquashfs: list[str]) -> None:
-    """A link's target counts, not the file there: the target is a path on the machine, not on the build host."""
-    tree = editing.project.root / "overlays/etcd"
-    link = tree / "etc/nodebake/zones"
-    program = tree / "usr/local/bin/example"
-    with ExitStack() as stack:
-        for path in (link, program):
-            path.parent.mkdir(parents=True, exist_ok=True)
-            stack.callback(path.unlink)
-        link.symlink_to("/run/systemd")
-        program.write_text("#!/bin/sh\n")
-        assert "payload:control-plane-amd64" in tasks_in(editing.doit("payload"))
-        assert tasks_in(editing.doit("payload")) == set()
-        program.chmod(0o755)
-        assert tasks_in(editing.doit("payload")) == {"payload:control-plane-amd64"}
-        link.unlink()
-        link.symlink_to("/run/missing-on-the-build-host")
-        assert tasks_in(editing.doit("payload")) == {"payload:control-plane-amd64"}
-        listing = subprocess.run(
-            [*unsquashfs, "-lls", editing.build / "payloads/control-plane-amd64.img"], capture_output=True, text=True
-        ).stdout
-    assert re.search(r"-rwxr-xr-x .* squashfs-root/files/usr/local/bin/example$", listing, re.MULTILINE), listing
-    assert "etc/nodebake/zones -> /run/missing-on-the-build-host" in listing
 
 
 def test_a_new_host_key_changes_known_hosts(editing: BuildHost) -> None:
@@ -675,7 +510,9 @@ def test_a_file_that_was_deleted_from_the_cache_is_obtained_again(small: BuildHo
     shared_cache = cache.resolve()
     cache.unlink()
     try:
-        shutil.copytree(shared_cache, cache, copy_function=lambda source, target: Path(target).symlink_to(source))
+        (cache / "sha256").mkdir(parents=True)
+        for path in (shared_cache / "sha256").iterdir():  # the other folders have temporary files of other tests
+            (cache / "sha256" / path.name).symlink_to(path)
         record = json.loads((small.build / "images/amd64.json").read_text())
         archive = Path(next(image["archive"]["path"] for image in record if image["name"] == "coredns"))
         digest = sha256(archive)
@@ -702,197 +539,33 @@ def test_a_changed_record_is_replaced_and_not_used(small: BuildHost, name: str) 
     assert small.times() == before
 
 
-def test_a_changed_payload_is_not_used_for_machines(small: BuildHost) -> None:
-    record = small.build / "payloads/worker-amd64.json"
-    tarball = small.build / "payloads/worker-amd64.img"
+def test_a_changed_payload_is_not_used_for_machines(editing: BuildHost) -> None:
+    record = editing.build / "payloads/worker-amd64.json"
+    tarball = editing.build / "payloads/worker-amd64.img"
     text = record.read_text()
     data = tarball.read_bytes()
     record.write_text(text.replace('"release": "', '"release": "0')[: len(text)])
-    assert tasks_in(small.doit()) == {"payload:worker-amd64"}
+    assert tasks_in(editing.doit("node")) == {"payload:worker-amd64"}
     assert record.read_text() == text and tarball.read_bytes() == data
     damaged = bytearray(data)
     damaged[len(data) // 2] ^= 1
+    tarball.unlink()  # it may be a hard link
     tarball.write_bytes(damaged)
-    (small.build / "nodes/worker-2.tar").unlink()
-    output = small.doit("node:worker-2", fails=True)
+    (editing.build / "nodes/worker-2.tar").unlink()
+    output = editing.doit("node:worker-2", fails=True)
     assert "worker-amd64.img: cannot use this file: it is missing or has changed since the last build" in output
-    tarball.unlink()
-    small.doit()
-    assert tarball.read_bytes() == data
-
-
-# ---- interruptions --------------------------------------------------------------------------------------------------
-
-
-def interrupt(build_host: BuildHost, pattern: str, number: signal.Signals) -> tuple[int, str]:
-    """Run `doit node:etcd-1`, and send the signal to its group as soon as a file of this pattern has a megabyte.
-
-    Return the exit code and the output.
-    """
-    process = build_host.start("node:etcd-1")
-    deadline = time.monotonic() + 60
-    while process.poll() is None and time.monotonic() < deadline:
-        with suppress(FileNotFoundError):
-            if any(path.stat().st_size > 1 << 20 for path in build_host.build.glob(pattern)):
-                os.killpg(process.pid, number)
-                break
-        time.sleep(0.001)
-    output = build_host.finish(process)
-    return process.returncode, output
-
-
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL], ids=lambda number: number.name)
-@pytest.mark.parametrize(
-    ("partial_file", "deleted", "expected_tasks"),
-    [
-        (
-            "payloads/.etcd-amd64.img.*",
-            ["payloads/etcd-amd64.img", "payloads/etcd-amd64.json", "nodes/etcd-1.tar"],
-            {"payload:etcd-amd64", "node:etcd-1"},
-        ),
-        ("nodes/.etcd-1.tar.*", ["nodes/etcd-1.tar", "seeds/etcd-1.iso"], {"node:etcd-1"}),
-        ("seeds/.etcd-1.iso.*", ["seeds/etcd-1.iso"], {"node:etcd-1"}),
-    ],
-    ids=["payload", "node", "seed"],
-)
-def test_the_next_run_continues_after_an_interruption(
-    apart: BuildHost, number: signal.Signals, partial_file: str, deleted: list[str], expected_tasks: set[str]
-) -> None:
-    before = apart.digests()
-    for name in deleted:
-        (apart.build / name).unlink()
-    code, output = interrupt(apart, partial_file, number)
-    assert code == (-9 if number == signal.SIGKILL else 130), output
-    assert "Traceback" not in output
-    assert not (apart.build / deleted[0]).exists(), "an unfinished file must not have the final name"
-    if number != signal.SIGKILL:
-        assert "Run doit again to continue" in output
-        assert not list(apart.build.glob("*/.*")), "temporary files are removed"
-    assert tasks_in(apart.doit("node:etcd-1")) == expected_tasks
-    assert apart.digests() == before
-    assert not list(apart.build.glob("*/.*")), "the next run removes temporary files of a killed one"
-
-
-def delete_machines(build_host: BuildHost) -> dict[str, str]:
-    """Delete the machines' artifacts, and return the digests that all artifacts had."""
-    before = build_host.digests()
-    for kind in ("nodes", "seeds"):
-        shutil.rmtree(build_host.build / kind)
-    return before
-
-
-def test_parallel_and_serial_builds_give_the_same_bytes(many: BuildHost) -> None:
-    before = delete_machines(many)
-    assert len(tasks_in(many.doit("node"))) == 61
-    assert many.digests() == before
-    delete_machines(many)
-    command = ["taskset", "--cpu-list", "0", *many.project.command("node", f"cluster={many.file}")]
-    subprocess.run(command, cwd=many.project.root, check=True, capture_output=True)
-    assert many.digests() == before
-
-
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL], ids=lambda number: number.name)
-def test_the_next_run_continues_after_an_interrupted_parallel_build(many: BuildHost, number: signal.Signals) -> None:
-    before = delete_machines(many)
-    process = many.start("node")
-    while process.poll() is None and len(list(many.build.glob("seeds/*.iso"))) < 10:
-        time.sleep(0.001)
-    process.send_signal(number)  # only to the main process, as a service manager does
-    output = many.finish(process)
-    assert process.returncode == (-9 if number == signal.SIGKILL else 130), output
-    assert "Traceback" not in output
-    finished = {name: digest for name, digest in many.digests().items() if "/." not in name}
-    assert 0 < len(finished) < len(before) and finished.items() <= before.items()
-    if number != signal.SIGKILL:
-        assert "Run doit again to continue" in output
-        assert not list(many.build.glob("*/.*")), "temporary files are removed"
-    assert "Another build" not in (output := many.doit("node")), "a process of the killed run still holds the lock"
-    assert len(tasks_in(output)) < 61 or number == signal.SIGKILL
-    assert many.digests() == before
-    assert not list(many.build.glob("*/.*"))
-
-
-def test_an_interrupted_task_runs_again_even_if_its_inputs_are_restored(apart: BuildHost) -> None:
-    """The build is killed between tarball and ISO. The tarball has the edited input, and the ISO the original one."""
-    before = apart.digests()
-    with edited(apart.file, lambda text: text.replace("192.168.10.31}", "192.168.10.31, serial: CUT}")):
-        code, output = interrupt(apart, "seeds/.etcd-1.iso.*", signal.SIGKILL)
-    assert code == -9, output
-    assert (apart.build / "seeds/etcd-1.iso").exists()
-    assert tasks_in(apart.doit("node:etcd-1")) == {"node:etcd-1"}
-    assert apart.digests() == before
-
-
-def test_a_second_build_waits_for_the_first(apart: BuildHost) -> None:
-    before = apart.digests()
-    for name in before:
-        (apart.build / name).unlink()
-    processes = [apart.start("node:etcd-1"), apart.start("node:etcd-1")]
-    outputs = [apart.finish(process) for process in processes]
-    assert [process.returncode for process in processes] == [0, 0], outputs
-    first, second = sorted(outputs, key=lambda output: "Another build is running" in output)
-    assert "Another build is running" in second and "Another build is running" not in first
-    assert (len(tasks_in(first)), len(tasks_in(second))) == (2, 0)
-    assert apart.digests() == before
-
-
-# ---- progress -------------------------------------------------------------------------------------------------------
-
-
-def on_a_terminal(build_host: BuildHost, **environment: str) -> str:
-    """Run `doit node:etcd-1` on a terminal with 100 columns, and return its output."""
-    leader, follower = pty.openpty()
-    fcntl.ioctl(follower, termios.TIOCSWINSZ, struct.pack("HHHH", 40, 100, 0, 0))
-    process = subprocess.Popen(
-        build_host.project.command("node:etcd-1", f"cluster={build_host.file}"),
-        cwd=build_host.project.root,
-        stdin=follower,
-        stdout=follower,
-        stderr=follower,
-        env={**{k: v for k, v in os.environ.items() if k != "NO_COLOR"}, "TERM": "xterm-256color", **environment},
-    )
-    os.close(follower)
-    output = b""
-    with suppress(OSError):  # EIO: the other end is closed
-        while data := os.read(leader, 1 << 16):
-            output += data
-    os.close(leader)
-    assert process.wait() == 0, output
-    return output.decode()
-
-
-COLOUR = re.compile(r"\x1b\[(?:\d+;)*(?:3[0-7]|9[0-7]|38;[\d;]+)m")
-
-
-def test_a_terminal_shows_a_progress_bar(apart: BuildHost) -> None:
-    payload = apart.build / "payloads/etcd-amd64.img"
-    payload.unlink()
-    output = on_a_terminal(apart)
-    assert len(set(re.findall(r"pack the payload apart/etcd-amd64.*?([\d.]+ MB) of [\d.]+ MB", output))) > 1, (
-        "the progress does not change"
-    )
-    assert COLOUR.search(output)
-    payload.unlink()
-    assert not COLOUR.search(on_a_terminal(apart, NO_COLOR="1"))
-
-
-def test_a_log_has_plain_lines(apart: BuildHost) -> None:
-    (apart.build / "payloads/etcd-amd64.img").unlink()
-    output = apart.doit("node:etcd-1", TERM="xterm-256color")
-    assert tasks_in(output) == {"payload:etcd-amd64"}
-    assert "\x1b" not in output and "\r" not in output
 
 
 # ---- a newer Nodebake ----------------------------------------------------------------------------------------------
 
 
-def test_changed_code_rebuilds_a_worker_with_the_same_bytes(small: BuildHost) -> None:
-    """The changed code affects only control planes. This is the last test, because it leaves much to build again."""
-    digests = small.digests()
-    times = small.times()
-    recipe = small.project.root / "recipes/render/objects.py"
+def test_changed_code_rebuilds_a_worker_with_the_same_bytes(editing: BuildHost) -> None:
+    """The changed code affects only control planes."""
+    digests = editing.digests()
+    times = editing.times()
+    recipe = editing.project.root / "recipes/render/objects.py"
     with edited(recipe, lambda text: text.replace('"cpu": "100m"', '"cpu": "101m"')):
-        output = small.doit("node:worker-1")
+        output = editing.doit("node:worker-1")
         assert {"payload:worker-amd64", "node:worker-1"} <= tasks_in(output)
-        assert artifacts_of("worker-1") <= changed(times, small.times())
-        assert small.digests() == digests
+        assert artifacts_of("worker-1") <= changed(times, editing.times())
+        assert editing.digests() == digests

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import os
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
@@ -50,7 +49,7 @@ def key_in_etcd(machine: Layout) -> bytes:
 
 
 def test_the_encryption_key_can_be_replaced_without_losing_secrets(binaries: Path, tmp_path: Path) -> None:
-    cluster = on_loopback(samples.single(), os.getpid() + 2)
+    cluster = on_loopback(samples.single())
     machine = Layout(tmp_path / "root", cluster, cluster.nodes[0], binaries)
     rotated = store.rekey(tmp_path / "secrets", cluster, (), now=datetime.now(UTC), kinds=[ENCRYPTION])
     _, trust, use, _ = rotation.rounds(rotated)

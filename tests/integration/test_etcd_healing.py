@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import subprocess
 import time
@@ -25,7 +24,7 @@ PLANES = ("control-1", "control-2", "control-3")
 
 @pytest.fixture
 def members(tmp_path: Path, binaries: Path) -> Iterator[Members]:
-    cluster_members = Members(tmp_path, on_loopback(samples.ha(), os.getpid() + 11), binaries)
+    cluster_members = Members(tmp_path, on_loopback(samples.ha()), binaries)
     yield cluster_members
     cluster_members.off()
 
@@ -69,7 +68,7 @@ def test_five_members_with_different_agreements_start_one_cluster(tmp_path: Path
     nodes = [samples.node(f"etcd-{number}", "etcd", 30 + number) for number in range(1, 6)]
     cluster = samples.external_etcd()
     cluster = replace(cluster, nodes=(*nodes, *cluster.control_planes))
-    members = Members(tmp_path, on_loopback(cluster, os.getpid() + 14), binaries)
+    members = Members(tmp_path, on_loopback(cluster), binaries)
     for names in (("etcd-1", "etcd-2"), ("etcd-3", "etcd-4"), ("etcd-5",)):
         members.agree(*names)
     try:
@@ -159,7 +158,7 @@ def test_a_survivor_waits_for_a_silent_member_until_its_loss_is_confirmed(runnin
 def test_the_newest_of_two_survivors_wins(tmp_path: Path, binaries: Path) -> None:
     nodes = tuple(samples.node(f"etcd-{number}", "etcd", 30 + number) for number in range(1, 6))
     cluster = replace(samples.external_etcd(), nodes=(*nodes, *samples.external_etcd().control_planes))
-    members = Members(tmp_path, on_loopback(cluster, os.getpid() + 14), binaries)
+    members = Members(tmp_path, on_loopback(cluster), binaries)
     try:
         members.on()
         members.ready()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import socket
 import ssl
@@ -227,7 +226,7 @@ def test_members_of_different_clusters_are_reported() -> None:
 @pytest.fixture(scope="module")
 def planes(tmp_path_factory: pytest.TempPathFactory) -> list[Layout]:
     """Return two control planes of one cluster, and one of another cluster with the same names."""
-    cluster = on_loopback(samples.ha(), os.getpid() + 13)
+    cluster = on_loopback(samples.ha())
     here, elsewhere = (tmp_path_factory.mktemp(name) for name in ("here", "elsewhere"))
     first, second, _ = cluster.control_planes
     folders = ((here / "1", first), (here / "2", second), (elsewhere / "2", second))

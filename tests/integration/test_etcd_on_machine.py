@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import itertools
 import logging
-import os
 import secrets as random
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -46,7 +45,7 @@ class Recorder(Etcd):
 @contextmanager
 def members(folder: Path, binaries: Path, count: int) -> Iterator[list[Recorder]]:
     """Run a cluster with the command lines of the units. Each member listens only on its node's address."""
-    cluster = on_loopback(samples.ha() if count > 1 else samples.single(), os.getpid() + 3)
+    cluster = on_loopback(samples.ha() if count > 1 else samples.single())
     clients = []
     with ExitStack() as stack:
         running = []

@@ -392,7 +392,7 @@ def test_the_timer_can_start_the_service_again() -> None:
 @pytest.fixture(scope="module")
 def containerd(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Layout]:
     require("root")  # containerd mounts
-    cluster = on_loopback(samples.ha(), os.getpid())
+    cluster = on_loopback(samples.ha())
     machine = Layout(tmp_path_factory.mktemp("c") / "m", cluster, cluster.workers[0], binaries)
     with machine.running("containerd.service") as running:
         running.until("containerd successfully booted")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import itertools
 import json
-import os
 import subprocess
 import sys
 import time
@@ -46,7 +45,7 @@ def stand(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     """Run a new cluster that has only the permissions and tokens of machines."""
     cluster = samples.single()
     workers = (samples.node(f"worker-{number}", "worker", 20 + number) for number in (1, 2))
-    cluster = on_loopback(replace(cluster, nodes=(*cluster.nodes, *workers)), os.getpid() + 4)
+    cluster = on_loopback(replace(cluster, nodes=(*cluster.nodes, *workers)))
     with begun(tmp_path_factory.mktemp("limits"), binaries, cluster) as (stand, server):
         server.until_true(lambda: is_ready(stand.admin), "ready")
         with stand.daemon(stand.artifact(1)):

@@ -647,7 +647,7 @@ def test_status_reports_a_node_that_is_not_ready(worker: Baked, well: Callable[.
 def test_health_endpoints_of_the_real_daemons(
     binaries: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster = on_loopback(samples.single(), os.getpid() + 2)
+    cluster = on_loopback(samples.single())
     machine = Layout(tmp_path_factory.mktemp("n") / "root", cluster, cluster.nodes[0], binaries)
     monkeypatch.setattr(endpoints, "_ADDRESS", machine.localhost)
     system = System(machine.root)

@@ -507,7 +507,7 @@ def machine(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Layout:
     """Return a machine with all roles, below a folder. Its cluster also has two workers, one of which is denied."""
     workers = (samples.node("worker-1", "worker", 21), samples.node("worker-2", "worker", 22, denied=True))
     cluster = samples.single()
-    cluster = on_loopback(replace(cluster, nodes=(*cluster.nodes, *workers)), os.getpid())
+    cluster = on_loopback(replace(cluster, nodes=(*cluster.nodes, *workers)))
     return Layout(tmp_path_factory.mktemp("machine") / "root", cluster, cluster.nodes[0], binaries)
 
 
@@ -754,7 +754,7 @@ needs_haproxy = pytest.mark.skipif(not Path("/usr/sbin/haproxy").exists(), reaso
 @needs_haproxy
 def test_haproxy_finds_the_live_api_server(machine: Layout, api_server: Running, tmp_path: Path) -> None:
     """Run HAProxy with the rendered configuration. Only one of the three API servers runs."""
-    cluster = on_loopback(samples.balanced(), os.getpid() + 1)
+    cluster = on_loopback(samples.balanced())
     text = texts(cluster, cluster.with_role("load-balancer")[0])["/etc/nodebake/haproxy.cfg"]
     front = cluster.with_role("load-balancer")[0].address
     live = cluster.control_planes[1].address

@@ -164,7 +164,7 @@ def test_source_date_epoch_sets_all_times(rebaking: Project, baked: Project) -> 
         assert {member.mtime for member in tar} == {int(moment)}
     description = subprocess.run(["isoinfo", "-d", "-i", folder / names[2]], capture_output=True, text=True).stdout
     assert not description or "cidata" in description
-    for name in names:
+    for name in names[1:]:
         (folder / name).unlink()
     digest_of.cache_clear()
     rebaking.doit("node:worker-1", SOURCE_DATE_EPOCH=moment, TZ="Pacific/Apia")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
@@ -31,7 +30,7 @@ RBAC = "/apis/rbac.authorization.k8s.io/v1"
 @pytest.fixture(scope="module")
 def plane(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stand]:
     only = samples.node("control-1", "control-plane", 11, runs_etcd=True)
-    cluster = on_loopback(samples.ha(nodes=(only,), admins=("alice", "bob")), os.getpid() + 11)
+    cluster = on_loopback(samples.ha(nodes=(only,), admins=("alice", "bob")))
     with begun(tmp_path_factory.mktemp("plane"), binaries, cluster) as (stand, server):
         server.until_true(lambda: is_ready(stand.admin), "ready")
         yield stand

@@ -11,6 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
@@ -23,7 +24,7 @@ from recipes.clusterfile import validation
 from recipes.credentials import pki, store
 from recipes.credentials.encryption import ENCRYPTED, Key
 from recipes.credentials.store import Secrets
-from tests.conftest import REMEMBERED, ROOT, Project, copy_project
+from tests.conftest import ROOT, Project, copy_project
 from tests.support.samples import SSH_KEY
 from tests.support.secret_values import PASSWORD, forms, values
 
@@ -164,13 +165,11 @@ class BuildHost:
 
 
 @pytest.fixture(scope="module", params=["plain", "encrypted"])
-def build_host(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> BuildHost:
+def build_host(warm_cache: None, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> BuildHost:
     """A build host after one build that worked, one that failed by a defect, and one with a damaged secret store.
 
     plain: all machines. encrypted: one machine and admin.conf, with a store that was encrypted before the first build.
     """
-    if not REMEMBERED.exists():  # nothing was built before: build the sample cluster to fill the cache
-        request.getfixturevalue("baked")
     folder = tmp_path_factory.mktemp("secrecy")
     for name in ("project", "home", "tmp"):
         (folder / name).mkdir()
@@ -189,6 +188,7 @@ def build_host(tmp_path_factory: pytest.TempPathFactory, request: pytest.Fixture
         assert result.doit("encrypt") == 0, result.output(1)
     words = ["node:worker-1", "admin"] if key is not None else []
     assert result.doit(*words) == 0, result.output(result.runs)
+    result.project.share_choices("canary")
 
     for tarball in (result.project.root / "build/canary/nodes").iterdir():
         tarball.unlink()
@@ -227,7 +227,7 @@ def test_only_the_store_and_the_artifacts_contain_secrets(build_host: BuildHost,
     files = [path for path in build_host.folder.rglob("*") if path.is_file() and not path.is_symlink()]
     files = [path for path in files if not (path.parent == payloads and path.suffix in (".img", ".iso"))]
     assert any(path.name.startswith(".state.db") for path in files)
-    files += [path for path in build_host.cache.rglob("*") if recent(path, build_host)]
+    files += recent_cache_files(build_host)
     removed = build_host.removed()
     assert len(removed) > 3
     hits = {removed.get(path, path) for path in containing(build_host.needles(), files, tmp_path / "needles")}
@@ -238,8 +238,15 @@ def test_only_the_store_and_the_artifacts_contain_secrets(build_host: BuildHost,
     assert build_host.project.clusters / "password" in hits, "the search works"
 
 
-def recent(path: Path, build_host: BuildHost) -> bool:
-    return path.is_file() and path.stat().st_mtime > (build_host.project.clusters / "canary.yaml").stat().st_mtime
+def recent_cache_files(build_host: BuildHost) -> Iterator[Path]:
+    """Yield the cache's files that were written since the test began. Other builds may remove files at any time."""
+    began = (build_host.project.clusters / "canary.yaml").stat().st_mtime
+    for folder, _, names in os.walk(build_host.cache):
+        for name in names:
+            path = Path(folder, name)
+            with suppress(FileNotFoundError):
+                if path.is_file() and path.stat().st_mtime > began:
+                    yield path
 
 
 def test_nothing_is_written_outside_the_project(build_host: BuildHost) -> None:

@@ -323,15 +323,15 @@ def test_a_changed_disk_image_is_refused(built: BuiltCluster, tmp_path: Path) ->
 # ---- the command ----------------------------------------------------------------------------------------------------
 
 
-def test_doit_verify_checks_each_file(baked: Project, tmp_path: Path) -> None:
+def test_doit_verify_checks_each_file(rebaking: Project, tmp_path: Path) -> None:
     names = [f"build/ha/{name}" for name in ("nodes/worker-1.tar", "seeds/control-1.iso", "payloads/worker-amd64.img")]
-    lines = baked.doit("verify", *names).stdout.splitlines()
+    lines = rebaking.doit("verify", *names).stdout.splitlines()
     assert [line.partition(": ")[0] for line in lines] == names
     damaged = tmp_path / "damaged.tar"
-    data = bytearray((baked.root / names[0]).read_bytes())
+    data = bytearray((rebaking.root / names[0]).read_bytes())
     data[len(data) // 2] ^= 1
     damaged.write_bytes(data)
-    output = baked.doit("verify", str(damaged), names[2], fails=True).stdout
+    output = rebaking.doit("verify", str(damaged), names[2], fails=True).stdout
     assert output.count("ERROR") == 1 and str(damaged) in output and "Traceback" not in output
     assert f"{names[2]}: payload worker-amd64" in output, "an error must not prevent the check of other files"
-    assert "no file is named" in baked.doit("verify", fails=True).stdout
+    assert "no file is named" in rebaking.doit("verify", fails=True).stdout

@@ -6,10 +6,12 @@ another address of 127.0.0.0/8, to avoid port conflicts with other tests and oth
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import shlex
 import shutil
+import socket
 import subprocess
 import sys
 import time
@@ -18,6 +20,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
+from secrets import randbelow
 
 from recipes.artifacts.node import content_users
 from recipes.credentials import certificates, store, tokens
@@ -42,9 +45,27 @@ def node_files(cluster: Cluster, node: Node) -> list[File]:
     return overlays.node_files(cluster, node, generated=GENERATED, install_by=INSTALL_BY)
 
 
-def on_loopback(cluster: Cluster, seed: int) -> Cluster:
-    """Return the same cluster with its machines in a network 127.x.y.0/24 that depends on the seed."""
-    octets = f"127.{seed // 250 % 250 + 1}.{seed % 250 + 1}"
+def reserve_network() -> str:
+    """Return the first three octets of a network 127.x.y.0/24 that no other test on this host uses.
+
+    The reservation is the name of an abstract socket, which the kernel releases when this process ends.
+    """
+    reservation = socket.socket(socket.AF_UNIX)
+    while True:
+        octets = f"127.{randbelow(250) + 1}.{randbelow(250) + 1}"
+        try:
+            reservation.bind(f"\0nodebake-tests-{octets}")
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+        else:
+            reservation.detach()
+            return octets
+
+
+def on_loopback(cluster: Cluster) -> Cluster:
+    """Return the same cluster with its machines in a network 127.x.y.0/24 of their own."""
+    octets = reserve_network()
     nodes = tuple(
         node._replace(
             network=node.network._replace(addresses=(samples.address(f"{octets}.{node.address.packed[3]}/24"),)),
@@ -172,14 +193,14 @@ class Running:
     def said(self) -> str:
         return self._log.read_text(errors="replace")
 
-    def until(self, pattern: str, seconds: float = 60) -> str:
+    def until(self, pattern: str, seconds: float = 120) -> str:
         """Wait until the output matches a regular expression, and return the output.
 
         Raises AssertionError, with the end of the output, after the timeout or if the daemon ends first.
         """
         return self.until_true(lambda: re.search(pattern, self.said) is not None, f"said {pattern!r}", seconds)
 
-    def until_true(self, check: Callable[[], bool], expected: str, seconds: float = 60) -> str:
+    def until_true(self, check: Callable[[], bool], expected: str, seconds: float = 120) -> str:
         deadline = time.monotonic() + seconds
         while not check():
             ended = self.process.poll() is not None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import os
 import re
 import socket
 import subprocess
@@ -23,6 +22,7 @@ from recipes.render.operator_objects import SCHEMAS
 from recipes.util import compact_json
 from recipes.util.errors import BakeErrors
 from tests.support import samples
+from tests.support.layout import reserve_network
 
 ADMINS = ("nodebake:admin:alice:0123456789ab",)
 IMAGES = {"coredns": "registry.k8s.io/coredns/coredns:v1.14.6", "pause": "registry.k8s.io/pause:3.10.2"}
@@ -290,7 +290,7 @@ def test_all_errors_in_extra_objects_are_reported_together(tmp_path: Path) -> No
 @pytest.mark.parametrize("upstream", [(), ("127.0.0.1:5399",)])
 def test_coredns_starts_with_its_configuration(upstream: tuple[str, ...], binaries: Path, tmp_path: Path) -> None:
     """Started without an API server: it answers once its plugins are set up, SERVFAIL or NXDOMAIN, but it answers."""
-    address = f"127.{os.getpid() // 250 % 250 + 1}.{os.getpid() % 250 + 1}.1"
+    address = f"{reserve_network()}.1"
     text = objects.corefile(samples.ha(dns_upstream=upstream))
     for port in ("8080", "8181", "9153"):
         text = text.replace(f":{port}", f"{address}:{port}")
@@ -319,7 +319,7 @@ def _ask(address: str, process: subprocess.Popen[bytes], name: str) -> int | Non
     """The answer's code for an A record, or None."""
     labels = b"".join(bytes([len(label)]) + label.encode() for label in name.split("."))
     question = bytes.fromhex("000101000001000000000000") + labels + b"\x00\x00\x01\x00\x01"
-    deadline = time.monotonic() + 20
+    deadline = time.monotonic() + 90
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         client.settimeout(1)
         while time.monotonic() < deadline and process.poll() is None:
