@@ -22,6 +22,7 @@ from tests.support.layout import Layout, on_loopback
 from tests.support.members import credentials
 
 QUOTA = 24 << 20
+FLAGS = (f"--quota-backend-bytes={QUOTA}", "--election-timeout=5000")  # a busy computer must not cause an election
 KEY = base64.b64encode(b"/large/").decode()
 AFTER = base64.b64encode(b"/large0").decode()  # the end of the key range /large/*
 
@@ -55,7 +56,7 @@ def members(folder: Path, binaries: Path, count: int) -> Iterator[list[Recorder]
             unit = machine.path("/etc/systemd/system/etcd.service")  # all members share one localhost here
             text = unit.read_text().replace(f",https://{machine.localhost}:2379", "")
             unit.write_text(text.replace(machine.localhost, str(node.address)))
-            running.append(stack.enter_context(machine.running("etcd.service", f"--quota-backend-bytes={QUOTA}")))
+            running.append(stack.enter_context(machine.running("etcd.service", *FLAGS)))
             clients.append(Recorder(machine, url))
         for member in running:
             member.until("ready to serve client requests")
@@ -64,14 +65,14 @@ def members(folder: Path, binaries: Path, count: int) -> Iterator[list[Recorder]
 
 def put(client: Etcd, number: int) -> None:
     key = base64.b64encode(f"/large/{number}".encode()).decode()
-    client.call("kv/put", {"key": key, "value": base64.b64encode(random.token_bytes(1 << 20)).decode()})
+    client.call("kv/put", {"key": key, "value": base64.b64encode(random.token_bytes(1 << 20)).decode()}, seconds=60)
 
 
-def fill(client: Etcd) -> None:
-    """Write until etcd refuses."""
+def fill(client: Etcd, keys: Iterator[int] = numbers) -> None:
+    """Write until etcd refuses. By default, each value has a new key."""
     with pytest.raises(EtcdError, match="database space exceeded"):
         for _ in range(100):
-            put(client, next(numbers))
+            put(client, next(keys))
 
 
 @pytest.fixture(autouse=True)
@@ -90,11 +91,11 @@ def test_a_full_database_accepts_writes_after_repair(
         database = etcd.database(metrics)
         assert database is not None and (database.quota, database.is_nearly_full, caplog.messages) == (QUOTA, False, [])
 
-        fill(client)
+        fill(client, itertools.repeat(0))
         repair(client)
         assert "etcd accepts writes again" in caplog.messages, "old revisions and free pages were in the way"
         with pytest.raises(EtcdError, match=r"is still full\. Deleting still works"):
-            for _ in range(10):
+            for _ in range(QUOTA >> 20):  # each round adds at least one value
                 fill(client)
                 repair(client)
         client.call("kv/deleterange", {"key": KEY, "range_end": AFTER})

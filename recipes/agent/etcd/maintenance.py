@@ -69,7 +69,11 @@ def _compact(etcd: Etcd, *, wait_s: float) -> None:
     revision = _leader(etcd.members()).revision
     time.sleep(wait_s)
     log.debug("compacting up to revision %d", revision)
-    etcd.call("kv/compaction", {"revision": str(revision), "physical": True}, seconds=_WORK_S)
+    # All members compact, but a request waits only for the member that receives it. A member that has not finished
+    # reports too few free pages, and its defragmentation would keep the old revisions.
+    for member in etcd.members():
+        if member.database is not None:
+            etcd.call("kv/compaction", {"revision": str(revision), "physical": True}, url=member.url, seconds=_WORK_S)
 
 
 def _defragment(etcd: Etcd, is_needed: Callable[[Database], bool]) -> None:
