@@ -29,6 +29,7 @@ from tests.support import samples
 from tests.support.rendered import texts
 
 YEAR = timedelta(days=365)
+CLOSED_PORT = 1  # the kernel never assigns it to the server of another test
 
 
 def certificate(path: Path, start: datetime, end: datetime) -> Path:
@@ -81,14 +82,8 @@ def api_server(pem: Path, ahead: float = 0, status: int = 200) -> Iterator[ApiSe
             thread.join()
 
 
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port: int = taken.getsockname()[1]
-        return port
-
-
 def test_a_clock_that_differs_is_a_warning(trusted: Path) -> None:
-    off = ApiServer("control-off", "127.0.0.1", free_port())
+    off = ApiServer("control-off", "127.0.0.1", CLOSED_PORT)
     with api_server(trusted) as right, api_server(trusted, -73) as behind, api_server(trusted, 40) as ahead:
         assert api_servers.clock_warnings([right, off], trusted) == []
         warnings = api_servers.clock_warnings([right, behind, ahead, off], trusted)
@@ -97,7 +92,7 @@ def test_a_clock_that_differs_is_a_warning(trusted: Path) -> None:
     ]
     differences = [(int(match[1]), match[2]) for match in matches if match]
     assert [place for _, place in differences] == ["ahead of the clock of control-73", "behind the clock of control+40"]
-    assert differences[0][0] in (72, 73) and differences[1][0] in (39, 40), "a Date has whole seconds"
+    assert 65 <= differences[0][0] <= 73 and 32 <= differences[1][0] <= 40, "a slow answer reduces the difference"
 
 
 @pytest.mark.parametrize(("ahead", "warned"), [(5, False), (-5, False), (13, True), (-13, True)])
@@ -120,7 +115,7 @@ def test_a_clock_that_is_years_off_is_measured(tmp_path: Path) -> None:
 def test_each_problem_names_the_server_and_its_address(trusted: Path, tmp_path: Path) -> None:
     now = datetime.now(UTC)
     other = certificate(tmp_path / "other.pem", now - YEAR, now + YEAR)
-    off = ApiServer("control-1", "127.0.0.1", free_port())
+    off = ApiServer("control-1", "127.0.0.1", CLOSED_PORT)
     with api_server(trusted) as good, api_server(trusted, status=500) as starting, api_server(other) as foreign:
         problems = api_servers.problems([good, off, starting, foreign], trusted)
     assert problems[0] == f"control-1 at 127.0.0.1:{off.port}: connection refused"

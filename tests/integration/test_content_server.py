@@ -207,11 +207,11 @@ def test_an_administrator_may_send_slowly_but_not_stay_idle(start: Start) -> Non
 
 
 def test_a_client_that_does_not_read_loses_its_connection(start: Start) -> None:
-    clients = start(idle_s=1, connections_per_address=1)
+    clients = start(idle_s=3, connections_per_address=1)
     connection = clients.tls()
     connection.sendall(b"GET /large HTTP/1.1\r\n\r\n")
     assert not clients.is_served()
-    eventually(clients.is_served, "the server closes the stalled connection", 15)
+    eventually(clients.is_served, "the server closes the stalled connection")
     assert len(read_until_closed(connection)) < 32 << 20
 
 

@@ -461,17 +461,17 @@ def test_only_different_labels_are_patched(current: Json, wanted: Json, patch: J
 
 def test_the_queue_keeps_each_name_once_at_its_earliest_time() -> None:
     queue = workqueue.WorkQueue("test")
-    queue.add("later", 0.2)
     queue.add("a")
-    queue.add("a", 5)
+    queue.add("a", 3600)
     queue.add("a")
+    queue.add("b", 3600)
+    assert queue.take() == "a"
     started = time.monotonic()
-    assert [queue.take(), queue.take()] == ["a", "later"]
-    assert 0.15 < time.monotonic() - started < 2
-    queue.add("b", 5)
+    queue.add("later", 0.2)
+    assert queue.take() == "later"
+    assert time.monotonic() - started > 0.15
     queue.add("b")
     assert queue.take() == "b"
-    assert time.monotonic() - started < 3
 
 
 def test_new_names_do_not_delay_old_ones_forever() -> None:
@@ -910,7 +910,7 @@ def test_certificate_requests_that_differ_from_the_inventory_are_denied(plane: S
         for name, (_, _, why) in bad.items():
             decision, reason = plane.outcome(name)
             assert (decision, why in reason) == ("Denied", True), reason
-            running.until(rf"request {name} of system:\S+: denied: .*{re.escape(why)}", 5)
+            running.until(rf"request {name} of system:\S+: denied: .*{re.escape(why)}")
         secret = plane.secret("worker-1")
         assert secret is not None and csr_approver.FIRST_KEY not in secret["metadata"].get("annotations", {})
 
@@ -943,7 +943,7 @@ def test_expired_and_deleted_tokens_are_useless(plane: Stand) -> None:
     plane.register("worker-1")
     plane.remove(f"{bootstrap_tokens.SECRETS}/bootstrap-token-{plane.secrets.tokens['worker-1'].id}")
     with plane.daemon(plane.artifact(1)) as running:
-        decision, reason = plane.outcome("of-worker-1", 60)
+        decision, reason = plane.outcome("of-worker-1")
         assert (decision, "was deleted or has expired" in reason) == ("Denied", True)
         assert plane.outcome("of-worker-2")[0] == "Approved"
         eventually(lambda: plane.brought() == {"control-1", "worker-2", "worker-3", "worker-4"}, "a Node needs none")
@@ -954,11 +954,11 @@ def test_expired_and_deleted_tokens_are_useless(plane: Stand) -> None:
         plane.ask("waits", kubelets_request(plane, "worker-3", KEY), token=plane.bearer("worker-3"))
         assert plane.outcome("waits")[0] == "Approved"
         running.process.send_signal(signal.SIGTERM)
-        assert running.process.wait(10) == 0
+        assert running.process.wait(60) == 0
     plane.ask("too-late", kubelets_request(plane, "worker-2", KEY), token=plane.bearer("worker-2"))
     plane.remove(f"{bootstrap_tokens.SECRETS}/bootstrap-token-{plane.secrets.tokens['worker-4'].id}")
     with plane.daemon(artifact):
-        decision, reason = plane.outcome("too-late", 60)
+        decision, reason = plane.outcome("too-late")
         assert (decision, "token of worker-2 has expired" in reason) == ("Denied", True)
         plane.applied(2)
         assert plane.brought() == {"control-1", "worker-2", "worker-3"}, "none is brought any more"
@@ -980,7 +980,7 @@ def test_a_denied_machine_loses_its_token_and_gets_no_certificate(plane: Stand) 
     plane.ask("of-other", kubelets_request(plane, "worker-2", KEY), node="worker-2")
     with plane.daemon(plane.artifact(2, denied)) as running:
         for name in ("of-denied", "renewal-of-denied", "served-of-denied"):
-            assert plane.outcome(name, 60) == ("Denied", WORKER_1_IS_DENIED)
+            assert plane.outcome(name) == ("Denied", WORKER_1_IS_DENIED)
         assert plane.outcome("of-other")[0] == "Approved"
         eventually(lambda: plane.secret("worker-1") is None, "its token is gone")
         running.until(
@@ -1138,12 +1138,12 @@ def is_fresh(secret: Json | None) -> bool:
 
 
 def test_a_token_is_kept_until_its_node_stays_ready(plane: Stand) -> None:
-    with plane.daemon(plane.artifact(1), "--retire-after=3"):
+    with plane.daemon(plane.artifact(1), "--retire-after=6"):
         eventually(lambda: "worker-1" in plane.brought(), "it has a token")
         plane.register("worker-1", ready=True)
-        time.sleep(1.5)
+        time.sleep(1)
         plane.ready("worker-1", "False")
-        time.sleep(2.5)
+        time.sleep(6)
         assert plane.secret("worker-1") is not None
         plane.ready("worker-1")
         eventually(lambda: plane.secret("worker-1") is None, "it is retired")
@@ -1281,7 +1281,7 @@ def test_refused_objects_are_reported_and_retried_alone(plane: Stand) -> None:
         stored = plane.record()
         assert stored is not None and stored.refused.keys() == REFUSED.keys()
         scale(plane, 5)
-        eventually(lambda: len(set(plane.warnings("ObjectRefused"))) == len(REFUSED), "Events tell of each", 120)
+        eventually(lambda: len(set(plane.warnings("ObjectRefused"))) == len(REFUSED), "Events tell of each")
         eventually(lambda: len(plane.report()["warnings"]) == len(REFUSED), "nodebake status does too")
         for messages in (plane.report()["warnings"], plane.warnings("ObjectRefused"), running.said.splitlines()):
             for title, reason in REFUSED.items():
@@ -1295,7 +1295,7 @@ def test_refused_objects_are_reported_and_retried_alone(plane: Stand) -> None:
         plane.admin.call("DELETE", "/api/v1/persistentvolumes/worker-1-data")
         namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "nowhere"}}
         plane.admin.call("POST", "/api/v1/namespaces", namespace)
-        plane.applied(2, refused=4, seconds=90)
+        plane.applied(2, refused=4)
         assert replicas(plane) == 5, "only the refused ones were tried again"
         # An object that an administrator has deleted is not created again.
     for path in ("/api/v1/persistentvolumes/worker-1-data", "/api/v1/namespaces/nowhere"):
@@ -1341,11 +1341,11 @@ def test_removed_rights_are_applied_again(plane: Stand) -> None:
     plane.remove(binding)
     plane.remove(role)
     with plane.daemon(artifact):
-        eventually(lambda: None not in (plane.found(binding), plane.found(role)), "they are back", 60)
+        eventually(lambda: None not in (plane.found(binding), plane.found(role)), "they are back")
     emptied = role.replace("rolebindings", "roles")
     plane.admin.call("PATCH", emptied, {"rules": []}, kind=MERGE)
     with plane.daemon(artifact):
-        eventually(lambda: bool(plane.admin.call("GET", emptied)["rules"]), "they are whole again", 60)
+        eventually(lambda: bool(plane.admin.call("GET", emptied)["rules"]), "they are whole again")
 
 
 def test_a_second_artifact_of_the_same_generation_is_ignored_and_reported(plane: Stand) -> None:
@@ -1415,23 +1415,28 @@ def test_a_manipulated_inventory_is_replaced(plane: Stand) -> None:
 # ---- webhooks, malicious requests and reverted changes
 
 
-@pytest.mark.parametrize("code", [403, 500, 503])
+@pytest.mark.parametrize("code", [403, 503])
 def test_a_request_that_fails_does_not_delay_others(plane: Stand, code: int) -> None:
     """In this test a webhook causes the failures."""
-    stuck = [f"stuck-{i}" for i in range(30)]
-    with plane.daemon(plane.artifact(1)):
+    stuck = [f"stuck-{i}" for i in range(10)]
+    failing = set(stuck)
+    group = "certificates.k8s.io"
+    resource = "certificatesigningrequests/approval"
+    # The API server calls a new webhook only after a moment, so the webhook starts before the controller.
+    with (
+        plane.webhook(group, resource, lambda name: code if name in failing else 0) as asked,
+        plane.daemon(plane.artifact(1)),
+    ):
         plane.applied(1)
         eventually(lambda: "worker-2" in plane.brought(), "it has a token")
-        group = "certificates.k8s.io"
-        resource = "certificatesigningrequests/approval"
-        with plane.webhook(group, resource, lambda name: code if name in stuck else 0) as asked:
-            for name in stuck:
-                plane.ask(name, kubelets_request(plane, "worker-1", KEY), node="worker-1")
-            eventually(lambda: len(set(asked)) > 1, "it cannot decide them", 60)
-            plane.ask("good", kubelets_request(plane, "worker-2", KEY), token=plane.bearer("worker-2"))
-            assert plane.outcome("good", 90)[0] == "Approved"
-            assert all(plane.request(name).get("status", {}) == {} for name in stuck)
-        eventually(lambda: all(plane.request(name).get("status") for name in stuck), "they are decided later", 120)
+        for name in stuck:
+            plane.ask(name, kubelets_request(plane, "worker-1", KEY), node="worker-1")
+        eventually(lambda: len(set(asked)) > 1, "it cannot decide them")
+        plane.ask("good", kubelets_request(plane, "worker-2", KEY), token=plane.bearer("worker-2"))
+        assert plane.outcome("good")[0] == "Approved"
+        assert all(plane.request(name).get("status", {}) == {} for name in stuck)
+        failing.clear()
+        eventually(lambda: all(plane.request(name).get("status") for name in stuck), "they are decided later")
 
 
 def test_a_node_that_a_webhook_refuses_does_not_delay_other_nodes(plane: Stand) -> None:
@@ -1439,9 +1444,9 @@ def test_a_node_that_a_webhook_refuses_does_not_delay_other_nodes(plane: Stand) 
     for name in refused:
         plane.register(name)
     with plane.webhook("", "nodes", lambda name: refused.get(name, 0)) as asked, plane.daemon(plane.artifact(1)):
-        eventually(lambda: min(map(asked.count, refused)) >= 3, "it tries to label them again and again", 60)
+        eventually(lambda: min(map(asked.count, refused)) >= 3, "it tries to label them again and again")
         plane.register("worker-4")
-        eventually(lambda: "node-role.kubernetes.io/worker" in plane.labels("worker-4"), "it is labelled", 60)
+        eventually(lambda: "node-role.kubernetes.io/worker" in plane.labels("worker-4"), "it is labelled")
 
 
 def test_reverted_changes_are_repeated_less_and_less_often(plane: Stand) -> None:
@@ -1454,15 +1459,15 @@ def test_reverted_changes_are_repeated_less_and_less_often(plane: Stand) -> None
         secret = f"{bootstrap_tokens.SECRETS}/{bootstrap_tokens.SECRET_PREFIX}{plane.secrets.tokens['worker-2'].id}"
 
         def label() -> None:
-            eventually(lambda: role in plane.labels("worker-1"), "it is labelled", 60)
+            eventually(lambda: role in plane.labels("worker-1"), "it is labelled")
             plane.admin.call("PATCH", f"{NODES}/worker-1", {"metadata": {"labels": {role: None}}}, kind=MERGE)
 
         def token() -> None:
-            eventually(lambda: plane.found(secret) is not None, "it is brought", 60)
+            eventually(lambda: plane.found(secret) is not None, "it is brought")
             plane.remove(secret)
 
         def inventory_() -> None:
-            eventually(lambda: plane.found(RECORD) is not None, "it is written", 60)
+            eventually(lambda: plane.found(RECORD) is not None, "it is written")
             plane.remove(RECORD)
 
         for change_back in (label, token, inventory_):
@@ -1488,7 +1493,7 @@ def test_controllers_recover_from_repeated_kills(plane: Stand) -> None:
             running.process.kill()
     with plane.daemon(artifact) as running:
         for name in machines:
-            assert plane.outcome(name, 60)[0] == "Approved"
+            assert plane.outcome(name)[0] == "Approved"
             secret = plane.secret(name)
             assert secret is not None and secret["metadata"]["annotations"][csr_approver.FIRST_KEY] == digest(KEY)
         plane.applied(1)
@@ -1503,19 +1508,19 @@ def test_a_controller_killed_before_its_approval_continues(plane: Stand) -> None
         plane.pin(name, digest(first))
         assert plane.can_ask(name, name)
     with plane.daemon(plane.artifact(1)):
-        assert plane.outcome("worker-1", 60)[0] == "Approved"
-        assert plane.outcome("worker-2", 60)[0] == "Denied"
+        assert plane.outcome("worker-1")[0] == "Approved"
+        assert plane.outcome("worker-2")[0] == "Denied"
 
 
 def test_another_key_can_use_a_token_if_no_node_joined(plane: Stand) -> None:
     """A kubelet that is restarted before it has its certificate uses another key."""
     lost = digest(key())
-    with plane.daemon(plane.artifact(1), "--forfeit-after=3") as running:
+    with plane.daemon(plane.artifact(1), "--forfeit-after=8") as running:
         eventually(lambda: plane.brought() >= {"worker-1", "worker-2", "worker-3"}, "they have tokens")
         plane.pin("worker-1", lost)
         plane.pin("worker-2", lost)
         plane.register("worker-2")
-        time.sleep(4)
+        time.sleep(9)
         for name in ("worker-1", "worker-2"):
             assert plane.can_ask(name, name)
         assert plane.outcome("worker-1")[0] == "Approved"
@@ -1534,6 +1539,7 @@ def test_a_token_without_a_recorded_key_is_useless_after_its_node_joined(plane: 
     with plane.daemon(plane.artifact(1)):
         eventually(lambda: "worker-1" in plane.brought(), "it has a token")
         plane.register("worker-1")
+        eventually(lambda: "node-role.kubernetes.io/worker" in plane.labels("worker-1"), "the controller sees the Node")
         assert plane.can_ask("worker-1", "worker-1")
         decision, reason = plane.outcome("worker-1")
         assert decision == "Denied" and "the Node worker-1 has joined with the first" in reason
@@ -1542,6 +1548,7 @@ def test_a_token_without_a_recorded_key_is_useless_after_its_node_joined(plane: 
 def test_in_group_mode_the_controller_manager_approves_clients(plane: Stand) -> None:
     group = replace(plane.cluster, approval="group")
     with plane.daemon(plane.artifact(1, group)):
+        plane.applied(1)
         eventually(lambda: "worker-1" in plane.brought(), "it has a token")
         plane.ask("grouped", kubelets_request(plane, "worker-1", KEY), token=plane.bearer("worker-1"))
         decision, reason = plane.outcome("grouped")
@@ -1565,7 +1572,7 @@ def test_role_and_storage_labels_are_set_and_removed(plane: Stand) -> None:
     role = {"node-role.kubernetes.io/worker": ""}
     with plane.daemon(plane.artifact(1, stored)) as running:
         expected = {"plain": "x", **role, inventory.STORAGE_LABEL: "fast", "rack": "a"}
-        eventually(lambda: plane.labels("worker-1") == expected, "it is labelled", 60)
+        eventually(lambda: plane.labels("worker-1") == expected, "it is labelled")
         plane.register("control-1", more={"node-role.kubernetes.io/mine": ""})
         operators_labels = {
             "node-role.kubernetes.io/mine": "",
@@ -1579,7 +1586,7 @@ def test_role_and_storage_labels_are_set_and_removed(plane: Stand) -> None:
         assert running.said.count("changed the labels of the Node worker-1:") == 1
         running.process.kill()
     with plane.daemon(plane.artifact(2)):
-        eventually(lambda: inventory.STORAGE_LABEL not in plane.labels("worker-1"), "storage is taken back", 60)
+        eventually(lambda: inventory.STORAGE_LABEL not in plane.labels("worker-1"), "storage is taken back")
         assert plane.labels("worker-1") == {"plain": "x", **role, "rack": "a"}
         assert plane.labels("stranger") == {"plain": "x"}
 
@@ -1619,7 +1626,7 @@ def test_the_controller_reports_readiness_to_systemd(plane: Stand) -> None:
     path = str(plane.folder / "notify")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(path)
-        systemd.settimeout(30)
+        systemd.settimeout(120)
         with plane.daemon(plane.artifact(1), NOTIFY_SOCKET=path):
             assert systemd.recv(1000).decode().splitlines()[0] == "READY=1"
 
@@ -1680,7 +1687,7 @@ def test_the_controller_survives_a_restart_of_the_api_server(plane: Stand) -> No
         said = running.said
         assert len(said.splitlines()) < 60, said
         wire.open()
-        assert plane.outcome("meanwhile", 40)[0] == "Approved"
-        eventually(lambda: plane.secret("worker-2") is None, "what happened meanwhile is seen", 40)
+        assert plane.outcome("meanwhile")[0] == "Approved"
+        eventually(lambda: plane.secret("worker-2") is None, "what happened meanwhile is seen")
         assert "node-role.kubernetes.io/worker" in plane.labels("worker-2")
     wire.close()

@@ -285,7 +285,7 @@ def test_answers_of_members_are_parsed_or_rejected(planes: list[Layout], answer:
 
 @pytest.mark.parametrize("answer", [b" ", b" " * 4096])
 def test_an_endless_answer_is_cut_off(planes: list[Layout], monkeypatch: pytest.MonkeyPatch, answer: bytes) -> None:
-    monkeypatch.setattr(peers, "_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(peers, "_TIMEOUT_S", 2)
     server = Server(planes[1], answer, endless=True)
     assert peers.query({"a": server.url}, credentials(planes[0])) == {"a": INVALID}
 

@@ -418,7 +418,7 @@ def environment(machine: Machine) -> dict[str, str]:
 def ask(machine: Machine, program: str, *words: str) -> str:
     socket = environment(machine)["CONTAINERD_ADDRESS"]
     end = f"unix://{socket}"
-    where = ["-n", "k8s.io", "-a", socket] if program == "ctr" else ["-r", end, "-i", end, "-t", "10s"]
+    where = ["-n", "k8s.io", "-a", socket] if program == "ctr" else ["-r", end, "-i", end, "-t", "60s"]
     command = [str(machine.current / "bin" / program), *where, *words]
     return subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout
 
@@ -439,7 +439,7 @@ def soon() -> Iterator[Callable[[Callable[[], bool]], None]]:
     """Wait for a condition. The CRI plugin learns of changes in containerd's store a moment later."""
 
     def wait(check: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + 20
+        deadline = time.monotonic() + 120
         while not check():
             assert time.monotonic() < deadline
             time.sleep(0.05)

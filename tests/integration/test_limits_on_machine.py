@@ -49,7 +49,7 @@ def stand(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     with begun(tmp_path_factory.mktemp("limits"), binaries, cluster) as (stand, server):
         server.until_true(lambda: is_ready(stand.admin), "ready")
         with stand.daemon(stand.artifact(1)):
-            eventually(lambda: "worker-2" in stand.brought(), "the tokens are there", 60)
+            eventually(lambda: "worker-2" in stand.brought(), "the tokens are there")
         stand.register("worker-1")
         yield stand
 
@@ -143,7 +143,7 @@ def pod_on(stand: Stand, node: str) -> dict[str, Any]:
 
 def create_until_refused(stand: Stand, user: str, group: str, path: str, spec: dict[str, Any]) -> set[str]:
     """Create requests over several connections until each one is refused. Return the reasons."""
-    deadline = time.monotonic() + 240
+    deadline = time.monotonic() + 400
 
     def create(number: int) -> str:
         identity = client_certificates.Identity(stand.authority, stand.folder / f"flood-{number}.pem", user, group)

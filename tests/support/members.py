@@ -8,6 +8,7 @@ import re
 import shutil
 import signal
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
@@ -81,7 +82,7 @@ class Members:
 
     def ready(self, *names: str) -> None:
         for name in names or self.machines:
-            eventually(partial(self.is_ready, name), f"{name} is ready", 120)
+            eventually(partial(self.is_ready, name), f"{name} is ready", 240)
 
     def is_ready(self, name: str) -> bool:
         """Return whether a member votes, and serves clients."""
@@ -101,7 +102,12 @@ class Members:
         flags = [f"--endpoints=https://{machine.node.address}:2379", f"--cacert={pki}/etcd-ca.crt"]
         flags += [f"--cert={pki}/client.crt", f"--key={pki}/client.key"]
         command = [f"{machine.binaries}/etcdctl", *flags, *words.split()]
-        return subprocess.run(command, check=True, capture_output=True, text=True).stdout
+        for _ in range(5):  # a request fails during an election, which a busy computer can cause at any time
+            result = subprocess.run(command, capture_output=True, text=True)
+            if result.returncode == 0:
+                return result.stdout
+            time.sleep(1)
+        raise AssertionError(f"etcdctl {words} has failed on {name}: {result.stderr}")
 
     def nodebake(self, name: str, *words: str) -> subprocess.CompletedProcess[str]:
         """Run a command of the agent. It finds no program of this host, such as systemctl."""

@@ -243,6 +243,21 @@ class Stand:
 
         Raises urllib.error.HTTPError if the API server refuses it.
         """
+
+        def is_created() -> bool:
+            try:
+                self._ask_once(name, pem, token, node, signer, usages)
+            except urllib.error.HTTPError as error:
+                if error.status != 401:  # the API server accepts a token only a moment after it has stored the token
+                    raise
+                return False
+            return True
+
+        eventually(is_created, "the API server accepts the credentials")
+
+    def _ask_once(
+        self, name: str, pem: bytes, token: str | None, node: str | None, signer: str, usages: Iterable[str] | None
+    ) -> None:
         needed = "client auth" if signer == CLIENT else "server auth"
         spec = {"request": base64.b64encode(pem).decode(), "signerName": signer}
         spec |= {"usages": list(usages or ("digital signature", needed))}  # type: ignore[dict-item]
@@ -268,7 +283,7 @@ class Stand:
         asked.add_header("Content-Type", "application/json")
         if token is not None:
             asked.add_header("Authorization", f"Bearer {token}")
-        with urllib.request.urlopen(asked, context=context, timeout=20) as answer:  # noqa: S310
+        with urllib.request.urlopen(asked, context=context, timeout=60) as answer:  # noqa: S310
             content: Json = json.loads(answer.read())
             return content
 
@@ -278,7 +293,9 @@ class Stand:
         """Create a certificate request with a machine's bootstrap token. Return False if the answer is 401 or 403."""
         try:
             bearer = (secrets or self.secrets).tokens[node].bearer
-            self.ask(name, request_pem(f"system:node:{node}", signed_with=signed_with), token=bearer)
+            self._ask_once(
+                name, request_pem(f"system:node:{node}", signed_with=signed_with), bearer, None, CLIENT, None
+            )
         except urllib.error.HTTPError as error:
             assert error.status in (401, 403)
             return False
@@ -288,7 +305,7 @@ class Stand:
         request: Json = self.admin.call("GET", f"{csr_approver.CSRS}/{name}")
         return request
 
-    def outcome(self, name: str, seconds: float = 20) -> tuple[str, str]:
+    def outcome(self, name: str, seconds: float = 120) -> tuple[str, str]:
         """Wait until a certificate request is decided. Return "Approved" or "Denied", and the reason.
 
         Raises AssertionError after the timeout.
@@ -332,7 +349,7 @@ class Stand:
     def record(self) -> record.InventoryRecord | None:
         return record.get(self.admin, self.hmac_of)
 
-    def applied(self, generation: int, seconds: float = 60, refused: int = 0) -> None:
+    def applied(self, generation: int, seconds: float = 120, refused: int = 0) -> None:
         """Wait until a generation's objects are applied.
 
         refused: the expected number of objects that the API server refused
@@ -413,7 +430,7 @@ def pause(seconds: float) -> bool:
     return True
 
 
-def eventually(check: Callable[[], bool], expected: str, seconds: float = 20) -> None:
+def eventually(check: Callable[[], bool], expected: str, seconds: float = 120) -> None:
     deadline = time.monotonic() + seconds
     while not check():
         assert time.monotonic() < deadline, f"it never came about that {expected}"

@@ -90,7 +90,7 @@ def new_run(folder: Path, **changes: Any) -> BuildHost:
         build=folder / "build",
         progress=RecordedProgress(),
         choices=StateFile(folder / "secrets/choices.json"),
-        retries=RetryPolicy(connect=0.5, read=0.5, attempts=2, pause=0.01),
+        retries=RetryPolicy(connect=5, read=5, attempts=2, pause=0.01),
     )
     return replace(build_host, **changes)
 

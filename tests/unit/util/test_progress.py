@@ -39,16 +39,16 @@ def test_a_short_step_prints_nothing(capsys: pytest.CaptureFixture[str]) -> None
 def test_a_long_step_prints_its_progress_and_its_end(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Lines, "EVERY", 0.01)
-    monkeypatch.setattr(Lines, "MIN_REPORTED", 0.02)
+    now = 0.0
+    monkeypatch.setattr(time, "monotonic", lambda: now)
     with Lines().step("packing", 2_000_000, "bytes") as advance:
-        time.sleep(0.02)
-        advance(1_000_000)
+        now += Lines.EVERY
+        advance(1_900_000)
         advance(2_000_000)
-    assert capsys.readouterr().err.splitlines() == ["packing: 1.0 MB of 2.0 MB, 0 s", "packing: 2.0 MB, 0 s"]
+    assert capsys.readouterr().err.splitlines() == ["packing: 1.9 MB of 2.0 MB, 15 s", "packing: 2.0 MB, 15 s"]
     with Lines().step("resolving", None, "files"):
-        time.sleep(0.02)
-    assert capsys.readouterr().err == "resolving: 0 s\n"
+        now += Lines.MIN_REPORTED
+    assert capsys.readouterr().err == "resolving: 1 s\n"
 
 
 def test_portions() -> None:
