@@ -75,6 +75,7 @@ class Baker:
         if name not in self._baked:
             self.write(name)
             self.run(name)
+            self.project.share_choices(name)
         return self.project
 
     def write(self, name: str, *lines: str) -> Path:
