@@ -95,7 +95,7 @@ class Relay:
         return report if report.attempt_id == rollout.attempt_id else MachineReport()
 
     def _post_report(self, request: Request, name: str) -> None:
-        """Store a machine's report. Answer with the rollout, which has only this machine's assignment."""
+        """Store a machine's report. Answer with the rollout, which has at most one assignment."""
         report = MachineReport.parse(json.loads(request.content(_MAX_REPORT_BYTES)))
         rollout = None
         target = self._authenticate(request, name)
@@ -103,9 +103,7 @@ class Relay:
             report = replace(report, is_irreversible=report.is_irreversible and target.role != "worker")
             self._reports[name] = time.monotonic(), report
             if time.monotonic() - self._last_received < _FRESH_S:
-                assignments = self._current.rollout.assignments
-                own_assignment = {name: assignments[name]} if name in assignments else {}
-                rollout = asdict(replace(self._current.rollout, assignments=own_assignment))
+                rollout = asdict(self._current.rollout.for_machine(name))
         request.answer_json({"interval": self._poll_interval(target), "rollout": rollout})
 
     def _get_manifest(self, request: Request, name: str) -> None:

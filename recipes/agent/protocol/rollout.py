@@ -6,7 +6,7 @@ Machines with different versions of the agent exchange both as JSON, so unknown 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal, get_args
 
 from .types import Json
@@ -110,6 +110,15 @@ class Rollout:
     def is_running(self) -> bool:
         """True while machines have assignments, or will get some without an operator's command."""
         return bool(self.assignments) or not (self.mode == "prepare" or self.halt_reason or self.is_finished)
+
+    def for_machine(self, name: str) -> Rollout:
+        """Return the rollout with at most one assignment, so that its size does not grow with the cluster.
+
+        A machine without an assignment gets that of another machine. Otherwise a paused rollout would look halted while
+        that machine is still being changed.
+        """
+        names = [name] if name in self.assignments else list(self.assignments)[:1]
+        return replace(self, assignments={assigned: self.assignments[assigned] for assigned in names})
 
 
 @dataclass(frozen=True)

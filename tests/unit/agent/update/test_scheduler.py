@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from recipes.agent.protocol.rollout import MachineReport, Phase, Rollout
+from recipes.agent.protocol.rollout import PAUSED, MachineReport, Phase, Rollout
 from recipes.agent.update.scheduler import advance, next_round
 
 WORKERS = [f"w{number}" for number in range(6)]
@@ -135,3 +135,11 @@ def test_each_round_is_a_whole_update() -> None:
         and second.attempt_id != first.attempt_id
         and next_round(last, 3.0) == replace(last, keys_finished=3)
     )
+
+
+def test_a_paused_rollout_runs_for_all_machines_until_its_assignments_have_ended() -> None:
+    paused = Rollout("digest", 1, 0.0, 10, 60, mode="forward", halt_reason=PAUSED)
+    busy = replace(paused, assignments={"w0": "activate", "w1": "drain"})
+    assert busy.for_machine("w1").assignments == {"w1": "drain"}
+    assert busy.for_machine("c0").is_running and "c0" not in busy.for_machine("c0").assignments
+    assert not paused.for_machine("c0").is_running
