@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from recipes.agent.etcd import retention
 from recipes.agent.protocol import paths
 from recipes.credentials import pki, store
 from tests.support import samples
@@ -215,6 +216,8 @@ def test_a_backup_replaces_the_data_of_running_and_absent_members(running: Membe
     assert_value(running, "wrong")
     assert running.nodebake("control-1", "restore", "--replace", str(backup)).returncode == 0
     assert_value(running, "value")
+    before, after = (retention.parse_name(file.name) for file in (backup, back_up(running, "control-2")))
+    assert before and after and before.cluster_id != after.cluster_id, "the names of backups show the restore"
     running.ctl("control-1", "put key wrong")
     running.off("control-1", "control-2")  # a majority of the cluster that is replaced
     assert "may have newer data" in running.nodebake("control-3", "restore", str(backup)).stderr

@@ -21,29 +21,30 @@ from pathlib import Path
 from ..host.files import rename_durably
 from ..host.system import System
 from ..protocol import paths
+from . import retention
 from .client import API_SERVER, CLIENT, OWN_URL, Etcd, EtcdError, revision_of, run_tool
+from .retention import Backup
 
 log = logging.getLogger(__name__)
 
 TIMER = "nodebake-backup.timer"
-_NAME = "etcd-%Y%m%d-%H%M%S.db.gz.age"  # UTC
-_KEPT = 20
-_SHARE = 0.1  # part of the file system from which on only two backups are kept
+_SHARE = 0.1  # part of the file system that all backups may use together
 _RESERVE = 1 << 30  # bytes that stay free
 _OVERDUE = timedelta(hours=13)  # two runs of the timer
 
 
-def create(environment: Mapping[str, str]) -> Path:
+def create(environment: Mapping[str, str], *, is_before_update: bool = False) -> Path:
     """Write a backup, verify it by reading it again, and delete old backups. Return the new file.
 
     Args:
         environment: The variables of node.env.
+        is_before_update: An update is about to start. Such a backup is kept longer.
 
     Raises:
         EtcdError: etcd does not answer, or the disk is full or faulty. No backup is deleted then.
     """
     credentials = API_SERVER if environment["ROLE"] == "control-plane" else CLIENT
-    url, size = _source(Etcd(credentials), environment.get("APISERVER_ETCD_SERVERS", OWN_URL).split(","))
+    url, size, cluster_id = _source(Etcd(credentials), environment.get("APISERVER_ETCD_SERVERS", OWN_URL).split(","))
     with _workspace() as folder:
         snapshot = folder / "snapshot"
         encrypted = folder / "encrypted"
@@ -66,10 +67,13 @@ def create(environment: Mapping[str, str]) -> Path:
                 "cannot back up etcd: the file that was written differs from the snapshot",
                 "Look for disk errors: dmesg",
             )
-        backup = Path(paths.ETCD_BACKUPS, datetime.now(UTC).strftime(_NAME))
-        rename_durably(encrypted, backup)
-        prune(System(), backup, budget=_SHARE * shutil.disk_usage(folder).total)
-    return backup
+        system = System()
+        now = datetime.now(UTC)
+        backup = retention.next_backup(listed(system), now, cluster_id, is_before_update=is_before_update)
+        file = Path(paths.ETCD_BACKUPS, backup.name)
+        rename_durably(encrypted, file)
+        prune(system, budget=_SHARE * shutil.disk_usage(folder).total)
+    return file
 
 
 @contextmanager
@@ -84,54 +88,49 @@ def opened(backup: Path) -> Iterator[Path]:
         yield folder / "snapshot"
 
 
-def prune(system: System, newest: Path, *, budget: float) -> None:
-    """Delete the oldest backups. Files with other names stay.
+def listed(system: System) -> dict[Backup, str]:
+    """Return backup -> path for all backups on this machine. Files with other names are left out."""
+    files = {}
+    for path in system.glob(f"{paths.ETCD_BACKUPS}/*"):
+        if backup := retention.parse_name(Path(path).name):
+            files[backup] = path
+    return files
+
+
+def prune(system: System, *, budget: float) -> None:
+    """Delete the backups that are no longer needed. Files with other names stay.
 
     Args:
         system: This machine.
-        newest: A backup that is never deleted, even if the clock was set back.
         budget: Bytes that all backups may have together.
     """
-    files = [path for path in map(system.path, _listed(system)) if path != newest]
-    files.append(newest)
-    while len(files) > _KEPT or (len(files) > 2 and sum(path.stat().st_size for path in files) > budget):
-        oldest = files.pop(0)
-        log.debug("deleting the old backup %s", oldest)
-        oldest.unlink()
+    files = {backup: system.path(path) for backup, path in listed(system).items()}
+    sizes = {backup: file.stat().st_size for backup, file in files.items()}
+    for backup in files.keys() - retention.retained(sizes, budget):
+        log.debug("deleting the old backup %s", files[backup])
+        files[backup].unlink()
 
 
 def state(system: System, now: datetime) -> tuple[str, list[str]]:
     """Return a line about this machine's backups for `nodebake status`, and warnings."""
-    times = _listed(system)
-    line = f"{len(times)} on this machine, the newest is {max(times)}" if times else "none yet"
+    files = listed(system)
+    line = f"{len(files)} on this machine, the newest is {files[max(files)]}" if files else "none yet"
     with suppress(OSError):
-        if times:
-            last = max(times.values())
-        else:
-            last = datetime.fromtimestamp(system.path(paths.INSTALLED).stat().st_mtime, UTC)
-        if now - last > _OVERDUE:
+        last = max(files).time if files else datetime.fromtimestamp(system.path(paths.INSTALLED).stat().st_mtime, UTC)
+        if abs(now - last) > _OVERDUE:  # a time in the future would otherwise hide failures until that time
             overdue = f"this machine has written no backup of etcd since {last:%Y-%m-%d %H:%M} UTC"
             return line, [f"{overdue}. To write one, or to see why that fails: sudo nodebake backup"]
     return line, []
 
 
-def _listed(system: System) -> dict[str, datetime]:
-    """Return path -> time of all backups, the oldest first."""
-    times = {}
-    for path in system.glob(f"{paths.ETCD_BACKUPS}/*"):
-        with suppress(ValueError):
-            times[path] = datetime.strptime(Path(path).name, _NAME).replace(tzinfo=UTC)
-    return times
-
-
-def _source(etcd: Etcd, urls: list[str]) -> tuple[str, int]:
-    """Return the URL of a member with current data, and the bytes of its database."""
+def _source(etcd: Etcd, urls: list[str]) -> tuple[str, int, int]:
+    """Return the URL of a member with current data, the bytes of its database, and the ID of its cluster."""
     for url in urls:
         with suppress(EtcdError):
             etcd.call("kv/range", {"key": "AA=="}, url=url)  # needs a majority
             status = etcd.call("maintenance/status", {}, url=url)
             if "CORRUPT" not in str(status.get("errors")):
-                return url, int(status["dbSize"])
+                return url, int(status["dbSize"]), int(status["header"]["cluster_id"])
     raise EtcdError(
         "cannot back up etcd: etcd does not answer, has no majority, or has found corrupt data",
         "To see why: sudo nodebake status",

@@ -307,7 +307,7 @@ def _begin_rollout(
     config_map: RolloutConfigMap, content: Client, offer: Rollout, rounds: Mapping[str, Manifest]
 ) -> Rollout:
     """Back up etcd, and turn the offer into a running rollout."""
-    backup = backups.create(identity.environment(System()))
+    backup = backups.create(identity.environment(System()), is_before_update=True)
     print(f"etcd is backed up in {backup}")
     last_digest = list(rounds)[-1]
     content.call("PUT", "/entries/update/started?spread=yes", [last_digest, *rounds[last_digest].sizes])

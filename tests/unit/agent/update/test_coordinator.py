@@ -158,6 +158,7 @@ def test_a_bundle_starts_a_rollout_and_a_second_one_is_refused(cluster: Cluster,
     assert command.start(bundle, cluster.content, OPTIONS)
     rollout = cluster.rollout
     assert (rollout.manifest, rollout.mode, rollout.batch_percent, rollout.timeout) == ("next", "forward", 25, 90)
+    assert vars(command)["backups"].create.call_args.kwargs == {"is_before_update": True}
     with pytest.raises(UpdateError, match="is running"):
         command.start(bundle, cluster.content, OPTIONS)
 

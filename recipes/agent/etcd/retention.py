@@ -1,0 +1,110 @@
+"""Name the backups of etcd, and decide which backups are kept. All functions are pure.
+
+The clock does not order backups, and gives them no age. Each backup has a period instead: a counter of the six-hour
+intervals in which this machine has written backups. The counter advances by at most one with each backup. So a jump of
+the clock, or months without power, make the other backups only one period older.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from itertools import chain, groupby, pairwise, zip_longest
+
+_PERIOD = timedelta(hours=6)  # the interval of nodebake-backup.timer
+_TIER_PERIODS = (28, 4, 1)  # weekly, daily and six-hourly
+_KEPT_PER_TIER = 8
+_KEPT_PER_EVENT = 4  # for updates, and again for restores
+_ALWAYS_KEPT = 2  # the newest backups, even if they exceed the budget
+_TIME = "%Y%m%d-%H%M%S"
+_NAME = re.compile(r"etcd-(\d+)-(\d{8}-\d{6})-([0-9a-f]+)(-before-update)?\.db\.gz\.age")
+
+
+@dataclass(frozen=True, order=True)
+class Backup:
+    """The facts in the name of a backup. Of two backups of one machine, the greater backup was written later.
+
+    Attributes:
+        period: Number of the period on the machine that wrote the backup.
+        time: That machine's clock, in UTC and whole seconds.
+        cluster_id: ID of the etcd cluster. Each restore starts a cluster with a new ID.
+        is_before_update: Whether `nodebake update` wrote the backup.
+    """
+
+    period: int
+    time: datetime
+    cluster_id: int
+    is_before_update: bool
+
+    @property
+    def name(self) -> str:
+        """The name of the file."""
+        occasion = "-before-update" if self.is_before_update else ""
+        return f"etcd-{self.period:06}-{self.time:{_TIME}}-{self.cluster_id:x}{occasion}.db.gz.age"
+
+
+def parse_name(name: str) -> Backup | None:
+    """Return the backup with this file name, or None if Nodebake does not write such a name."""
+    match = _NAME.fullmatch(name)
+    if match is None:
+        return None
+    try:
+        time = datetime.strptime(match[2], _TIME).replace(tzinfo=UTC)
+    except ValueError:
+        return None
+    backup = Backup(int(match[1]), time, int(match[3], 16), bool(match[4]))
+    return backup if backup.name == name else None
+
+
+def next_backup(existing: Iterable[Backup], now: datetime, cluster_id: int, *, is_before_update: bool) -> Backup:
+    """Return a new backup, which is greater than all existing backups whatever the clock says."""
+    time = now.replace(microsecond=0)
+    newest = max(existing, default=None)
+    if newest is None:
+        period = 0
+    elif time > newest.time and _interval(time) == _interval(newest.time):
+        period = newest.period
+    else:
+        period = newest.period + 1
+    return Backup(period, time, cluster_id, is_before_update)
+
+
+def retained(sizes: Mapping[Backup, int], budget: float) -> set[Backup]:
+    """Return the backups to keep.
+
+    If the budget is too small, all tiers become shorter together. So recent backups never displace all older backups.
+
+    Args:
+        sizes: Backup -> bytes, for all backups of one machine.
+        budget: Bytes that the kept backups may have together. The two newest backups are kept even above the budget.
+    """
+    backups = sorted(sizes)
+    kept = set(backups[-_ALWAYS_KEPT:])
+    newest_first = [reversed(tier) for tier in _tiers(backups)]
+    for backup in filter(None, chain.from_iterable(zip_longest(*newest_first))):
+        if sum(sizes[other] for other in kept | {backup}) <= budget:
+            kept.add(backup)
+    return kept
+
+
+def _tiers(backups: Sequence[Backup]) -> list[Sequence[Backup]]:
+    """Return the backups of each tier, the most valuable tier first. All lists of backups begin with the oldest."""
+    before_update = [backup for backup in backups if backup.is_before_update]
+    before_restore = [backup for backup, later in pairwise(backups) if backup.cluster_id != later.cluster_id]
+    return [
+        before_update[-_KEPT_PER_EVENT:],
+        before_restore[-_KEPT_PER_EVENT:],
+        *(_first_of_each(backups, periods)[-_KEPT_PER_TIER:] for periods in _TIER_PERIODS),
+        backups[-_KEPT_PER_TIER:],
+    ]
+
+
+def _first_of_each(backups: Sequence[Backup], periods: int) -> list[Backup]:
+    """Divide the history into spans of this many periods, and return the first backup of each span."""
+    return [next(span) for _, span in groupby(backups, lambda backup: backup.period // periods)]
+
+
+def _interval(time: datetime) -> int:
+    return int(time.timestamp() // _PERIOD.total_seconds())
