@@ -12,13 +12,11 @@ from typing import Any
 
 from recipes.model import sizing
 from recipes.model.cluster import Cluster
-from recipes.render import operator_objects
+from recipes.render import admission, operator_objects
 from recipes.render.resources import LOW_PORTS, RBAC, resource, rule
 from recipes.util import portable_yaml
 from recipes.util.compact_json import Object
 from recipes.util.quoting import word
-
-TOO_MANY_REQUESTS = "nodebake-too-many-csrs"
 
 
 def rbac_objects(cluster: Cluster, admins: Iterable[str]) -> list[Object]:
@@ -47,7 +45,7 @@ def other_objects(cluster: Cluster, image: Mapping[str, str]) -> list[Object]:
     return [
         *_namespaces(),
         *_priority_classes(),
-        *_request_quota(),
+        *admission.request_quota(),
         *_coredns(cluster, image["coredns"]),
         *_storage(cluster),
         *operator_objects.load(cluster.extra_objects),
@@ -195,6 +193,7 @@ def _controller() -> list[Object]:
 
     certificates = "certificates.k8s.io"
     signers = [f"kubernetes.io/{signer}" for signer in ("kube-apiserver-client-kubelet", "kubelet-serving")]
+    quota = [admission.TOO_MANY_REQUESTS]
     return [
         resource(
             f"{RBAC}/v1",
@@ -206,6 +205,7 @@ def _controller() -> list[Object]:
                 rule(certificates, "certificatesigningrequests/approval", "patch update"),
                 rule(certificates, "signers", "approve", resourceNames=signers),
                 rule("", "nodes", "get list watch patch"),
+                rule(admission.GROUP, "validatingadmissionpolicies", "get patch", resourceNames=quota),
             ],
         ),
         _cluster_binding("controller", name, "User", name),
@@ -217,7 +217,6 @@ def _controller() -> list[Object]:
             rules=[
                 rule("", "secrets", "get list watch create patch delete"),
                 rule("", "configmaps", "get list watch", resourceNames=["nodebake-inventory"]),
-                rule("", "configmaps", "get patch", resourceNames=[TOO_MANY_REQUESTS]),
                 rule("", "events", "create patch"),
             ],
         ),
@@ -270,46 +269,6 @@ def _flannel() -> list[Object]:
             rules=[{"apiGroups": [""], "resources": ["nodes"], "verbs": ["get", "list", "watch"]}],
         ),
         _cluster_binding("flannel", "nodebake:flannel", "Group", "system:nodes"),
-    ]
-
-
-def _request_quota() -> list[Object]:
-    """Return the admission policy that rejects new certificate requests from machines that already have too many.
-
-    nodebake-controller lists these machines in the ConfigMap (see quota.py of nodebake-controller). Without the
-    ConfigMap the policy rejects nothing, so that machines can always join.
-    """
-    name = TOO_MANY_REQUESTS
-    namespace = "kube-system"
-    admission = "admissionregistration.k8s.io/v1"
-    requests = ["certificatesigningrequests", "podcertificaterequests"]
-    requests_rule = {"apiGroups": ["certificates.k8s.io"], "apiVersions": ["*"], "resources": requests}
-    has_too_many = "has(params.data) && request.userInfo.username.replace(':', '.') in params.data"
-    remedy = "To delete them: kubectl delete csr --all"
-    message = f"request.userInfo.username + ' has too many certificate requests. {remedy}'"
-    return [
-        resource("v1", "ConfigMap", name, namespace=namespace),
-        resource(
-            admission,
-            "ValidatingAdmissionPolicy",
-            name,
-            spec={
-                "failurePolicy": "Ignore",
-                "paramKind": {"apiVersion": "v1", "kind": "ConfigMap"},
-                "matchConstraints": {"resourceRules": [{**requests_rule, "operations": ["CREATE"]}]},
-                "validations": [{"expression": f"!({has_too_many})", "messageExpression": message}],
-            },
-        ),
-        resource(
-            admission,
-            "ValidatingAdmissionPolicyBinding",
-            name,
-            spec={
-                "policyName": name,
-                "paramRef": {"name": name, "namespace": namespace, "parameterNotFoundAction": "Allow"},
-                "validationActions": ["Deny"],
-            },
-        ),
     ]
 
 

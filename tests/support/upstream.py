@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from recipes.sources.components import load_components
 from recipes.sources.golang import find_go
 from recipes.util.locks import locked
 
@@ -57,11 +58,14 @@ def program(name: str, command: str) -> Path:
 
 def kubernetes_program(main: Path) -> Path:
     """Return the program of one Go file that imports packages of the pinned Kubernetes. The first call builds it."""
+    kubernetes = load_components()["kubernetes"].modules
+    assert kubernetes is not None
+    tags = ",".join(kubernetes.tags)  # with other tags, Go cannot reuse the packages that it compiled for Kubernetes
     with tempfile.TemporaryDirectory() as temporary:
         module = shutil.copytree(_ROOT / "recipes/sources/modules/kubernetes", Path(temporary) / "module")
         shutil.copy(main, module)
         digest = hashlib.sha256(main.read_bytes() + (module / "go.sum").read_bytes()).hexdigest()
-        return _build(f"{main.stem}-{digest[:12]}", module, "-mod=mod", ".")
+        return _build(f"{main.stem}-{digest[:12]}", module, "-mod=mod", f"-tags={tags}", ".")
 
 
 def _build(name: str, module: Path, *arguments: str) -> Path:

@@ -2,7 +2,7 @@
 
 Kubernetes has no quota for certificate requests. So anybody with one machine's bootstrap token or certificate could
 create requests until etcd is full and refuses all writes. The controller lists machines with too many requests in a
-ConfigMap. An admission policy (recipes/render/objects.py) refuses further requests from the listed machines.
+variable of an admission policy (recipes/render/admission.py), which refuses further requests from the listed machines.
 
 Two kinds count: CertificateSigningRequests, and the PodCertificateRequests that a kubelet creates for its pods.
 kube-controller-manager deletes undecided requests after a day, and all others within two hours. Then the machine may
@@ -11,6 +11,7 @@ create requests again.
 
 from __future__ import annotations
 
+import json
 import logging
 from collections import Counter
 from collections.abc import Sequence
@@ -18,7 +19,6 @@ from typing import NoReturn
 
 from ..kube.client import MERGE, Api
 from ..kube.informer import Informer
-from ..kube.resources import CONFIG_MAPS
 from ..kube.workqueue import WorkQueue
 from ..protocol.types import Json
 from .csr_approver import CachedCsr
@@ -30,7 +30,8 @@ log = logging.getLogger(__name__)
 # request for each certificate of its pods.
 LIMIT = 1000
 POD_REQUESTS = "/apis/certificates.k8s.io/v1/podcertificaterequests"
-_CONFIG_MAP = "nodebake-too-many-csrs"
+_POLICY = "nodebake-too-many-csrs"
+_POLICY_PATH = f"/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies/{_POLICY}"
 
 
 def cache_pod_request(item: Json) -> CachedCsr:
@@ -42,44 +43,42 @@ def cache_pod_request(item: Json) -> CachedCsr:
 
 
 class CsrQuota:
-    """Lists the machines with too many certificate requests in the ConfigMap."""
+    """Lists the machines with too many certificate requests in the admission policy."""
 
     def __init__(self, api: Api) -> None:
-        self._queue = WorkQueue("update the limits for certificate requests in the ConfigMap")
+        self._queue = WorkQueue("update the limits for certificate requests in the admission policy")
         self._api = api
 
     def schedule(self) -> None:
         """Count again, at most once a second."""
-        self._queue.add(_CONFIG_MAP, 1.0)
+        self._queue.add(_POLICY, 1.0)
 
     def run(self, informers: Sequence[Informer[CachedCsr]]) -> NoReturn:
         self._queue.run(lambda _: self.reconcile(informers))
 
     def reconcile(self, informers: Sequence[Informer[CachedCsr]]) -> None:
-        """Count the requests of each machine, and update the ConfigMap."""
+        """Count the requests of each machine, and update the admission policy."""
         if not all(informer.synced.is_set() for informer in informers):
             return
-        path = f"{CONFIG_MAPS}/{_CONFIG_MAP}"
-        over_limit = {_key(user) for user in _machines_over_limit(informers)}
-        blocked = set(self._api.call("GET", path).get("data") or ())
+        over_limit = _machines_over_limit(informers)
+        [variable] = self._api.call("GET", _POLICY_PATH)["spec"]["variables"]
+        blocked = set(json.loads(variable["expression"]))
         if over_limit == blocked:
             return
-        to_block = sorted(over_limit - blocked)
-        to_unblock = sorted(blocked - over_limit)
-        patch = {**dict.fromkeys(to_block, ""), **dict.fromkeys(to_unblock, None)}
-        self._api.call("PATCH", path, {"data": patch}, kind=MERGE)
-        for key in to_block:
+        variable["expression"] = json.dumps(sorted(over_limit), ensure_ascii=False)  # this JSON is also valid CEL
+        self._api.call("PATCH", _POLICY_PATH, {"spec": {"variables": [variable]}}, kind=MERGE)
+        for user in sorted(over_limit - blocked):
             log.warning(
                 "the user %s has reached the limit of %d certificate requests, and cannot create more until some are"
                 " deleted. To list them: kubectl get csr",
-                _username(key),
+                user,
                 LIMIT,
             )
-        for key in to_unblock:
-            log.info("the user %s is below the limit again, and may create certificate requests", _username(key))
+        for user in sorted(blocked - over_limit):
+            log.info("the user %s is below the limit again, and may create certificate requests", user)
 
 
-def _machines_over_limit(informers: Sequence[Informer[CachedCsr]]) -> list[str]:
+def _machines_over_limit(informers: Sequence[Informer[CachedCsr]]) -> set[str]:
     """Return the user names of the bootstrap tokens and nodes that have reached the limit."""
     counts = Counter[str]()
     for informer in informers:
@@ -87,13 +86,4 @@ def _machines_over_limit(informers: Sequence[Informer[CachedCsr]]) -> list[str]:
             request = informer.get(name)
             if request is not None and request.username.startswith((BOOTSTRAP_USER_PREFIX, NODE_USER_PREFIX)):
                 counts[request.username] += 1
-    return [user for user, count in counts.items() if count >= LIMIT]
-
-
-def _key(username: str) -> str:
-    """Return the ConfigMap key of a user name. Keys cannot contain colons. The admission policy uses the same keys."""
-    return username.replace(":", ".")
-
-
-def _username(key: str) -> str:
-    return key.replace(".", ":", 2)
+    return {user for user, count in counts.items() if count >= LIMIT}

@@ -129,12 +129,23 @@ def test_the_controller_has_only_the_permissions_that_it_needs() -> None:
         ("", "nodes"): "get list watch patch",
         ("", "secrets"): "get list watch create patch delete",
         ("", "configmaps", "nodebake-inventory"): "get list watch",
-        ("", "configmaps", "nodebake-too-many-csrs"): "get patch",
+        ("admissionregistration.k8s.io", "validatingadmissionpolicies", "nodebake-too-many-csrs"): "get patch",
         ("", "events"): "create patch",
     }
     assert items["Role", "nodebake:controller"]["metadata"]["namespace"] == "kube-system"
     (subject,) = items["RoleBinding", "nodebake:controller"]["subjects"]
     assert (subject["kind"], subject["name"]) == ("User", "nodebake:controller")
+
+
+@pytest.mark.parametrize("cluster", CLUSTERS)
+def test_admission_policies_need_nothing_from_aggregated_api_servers(cluster: Cluster) -> None:
+    """These servers load every policy in the API, and wait until they may list all objects of its paramKind."""
+    policies = [item["spec"] for item in everything(cluster) if item["kind"].endswith("AdmissionPolicy")]
+    assert policies
+    for policy in policies:
+        assert "paramKind" not in policy
+        groups = {group for rule in policy["matchConstraints"]["resourceRules"] for group in rule["apiGroups"]}
+        assert groups <= operator_objects.OWN_GROUPS
 
 
 def test_flannel_s_role_only_allows_reading_nodes() -> None:
