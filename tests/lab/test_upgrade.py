@@ -7,7 +7,7 @@ import json
 from recipes.lab.lab import Lab
 from recipes.render.resources import resource
 from tests.lab import checks, updates, workload
-from tests.lab.checks import get, items
+from tests.lab.checks import items
 from tests.lab.older_kubernetes import KUBERNETES, OLD, bake_older
 from tests.lab.scenario import BOOT, Baker, install, switched_on
 
@@ -32,15 +32,16 @@ def test_a_minor_update_emulates_the_old_version_and_drains_within_a_budget(bake
         plane.start("nodebake", "update", updates.carry(plane, updates.build(lab, bake.project)), "--yes")
 
         lab.wait(lambda: api_versions(lab) == (NEW_MINOR, OLD_MINOR), BOOT, "the API server emulates the old version")
-        updates.wait_message(plane, "draining worker-1: cannot evict the pod default/kept")
+        updates.wait_message(plane, "draining worker-1: cannot evict the pod")
         assert api_versions(lab) == (NEW_MINOR, NEW_MINOR)
-        assert get(lab, "node/worker-1")["spec"]["unschedulable"]
+        assert cordoned_nodes(lab) == {"control-1", "worker-1"}, "the update must keep the administrator's cordon"
+        lab.kubectl("uncordon", "control-1")  # until then, the worker has the last replica of CoreDNS
+        updates.wait_message(plane, "draining worker-1: cannot evict the pod default/kept")
         lab.kubectl("delete", "pdb/kept")
         updates.wait_message(plane, "finished")
         assert not items(lab, "pods")
         lab.wait(lambda: kubelet_versions(lab) == {KUBERNETES.version}, 60, "all kubelets report the new version")
-        cordoned = [node["metadata"]["name"] for node in items(lab, "nodes") if node["spec"].get("unschedulable")]
-        assert cordoned == ["control-1"], "the update must keep the administrator's cordon, and remove its own"
+        assert not cordoned_nodes(lab), "the update must remove its own cordon"
         updates.assert_refused(plane, "rollback", "a new minor version has stored data")
         checks.check_cluster(lab)
 
@@ -49,6 +50,10 @@ def api_versions(lab: Lab) -> tuple[str, str]:
     """Return the minor version of the API server, and the minor version that it emulates."""
     version = json.loads(lab.kubectl("get", "--raw=/version").stdout)
     return version["minor"], version["emulationMinor"]
+
+
+def cordoned_nodes(lab: Lab) -> set[str]:
+    return {node["metadata"]["name"] for node in items(lab, "nodes") if node["spec"].get("unschedulable")}
 
 
 def kubelet_versions(lab: Lab) -> set[str]:
