@@ -79,26 +79,26 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     if config.option.record:
         config.pluginmanager.register(results.Recorder())
-    if selects_built_tests(config):
-        config.option.loadscopereorder = False  # xdist would start the files with the most tests first
+    config.option.loadscopereorder = False  # xdist would leave files with a few slow tests for the end
 
 
 def selects_built_tests(config: pytest.Config) -> bool:
     return bool(config.option.markexpr == "built and not long")
 
 
-def pytest_xdist_auto_num_workers(config: pytest.Config) -> int | None:
-    """Return the number of worker processes: None for one on each core, 0 for none.
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
+    """Return the number of worker processes, or 0 for none.
 
-    Tests with real components wait much of the time, so they get more workers than cores. Tests in the lab need the
-    whole host. For a single file, starting workers takes longer than they save.
+    Many tests wait for other programs, so there are more workers than cores. Tests in the lab need the whole host. For
+    a single file, starting workers takes longer than they save.
     """
     if not any(Path(argument).is_dir() for argument in config.args):
         return 0
+    workers = len(os.sched_getaffinity(0)) + 1
     if selects_built_tests(config):
-        return min(len(os.sched_getaffinity(0)) + 1, 6)  # each worker needs several gigabytes on the disk
+        return min(workers, 6)  # each worker needs several gigabytes on the disk
     is_quick = config.option.markexpr in config.getini("addopts")
-    return None if is_quick else 0
+    return workers if is_quick else 0
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects

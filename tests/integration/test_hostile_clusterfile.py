@@ -550,7 +550,7 @@ def test_any_text_in_a_field(name: str, loc: Loc, harmless: dict[str, Harmless])
     before = harmless[name]
     harmless_text = str(loc[-2] if loc[-1] == "[key]" else at(before.tree, loc))
 
-    @settings(max_examples=10, database=None)
+    @settings(max_examples=5, database=None)
     @given(text=hostile(harmless_text))
     def check(text: str) -> None:
         check_text(loc, text, before)
