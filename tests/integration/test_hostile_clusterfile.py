@@ -621,7 +621,11 @@ def test_any_text_without_quotes(data: st.DataObject, harmless: dict[str, Harmle
         )
         assert all(char.isprintable() or char == "\n" for char in str(error))
         return
-    read = yaml.load(to_yaml(tree), Loader=yaml.BaseLoader)  # noqa: S506 - it creates only texts
+    try:
+        read = yaml.load(to_yaml(tree), Loader=yaml.BaseLoader)  # noqa: S506 - it creates only texts
+    except yaml.scanner.ScannerError:
+        assert "\t" in text  # YAML allows tabs around a value, but PyYAML's scanner does not
+        return
     try:
         (parsed_text,) = at(read, loc[:-2]) if key else (at(read, loc),)
     except (LookupError, TypeError, ValueError):
