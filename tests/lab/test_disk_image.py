@@ -17,18 +17,18 @@ pytestmark = pytest.mark.vm
 SIZE = 12 << 30  # size of the machine's disk in bytes
 
 
-@pytest.mark.parametrize("secure_boot", [True, False], ids=["secure boot", "any boot loader"])
-def test_from_a_disk_image_to_a_service_that_answers(bake: Baker, secure_boot: bool, tmp_path: Path) -> None:
+def test_from_a_disk_image_to_a_service_that_answers(bake: Baker, tmp_path: Path) -> None:
+    """The machine is installed with Secure Boot. Then it boots without, and with new firmware variables."""
     with switched_on(bake, "worker", VirtualMachine, {"control-1": Container}) as lab:
         machine = virtual(lab, "worker-1")
         disk = tmp_path / "disk.raw"
         words = {"NAME": machine.name, "FILE": str(lab.build / "disks/worker-1.raw.gz"), "DEVICE": str(disk)}
         Operator(lab, bake("worker")).follow("write-a-disk-image", machine.name, {3: None}, **words)
         machine.eject("cidata")
-        machine.boot_from(disk, SIZE, secure_boot=secure_boot)
+        machine.boot_from(disk, SIZE, secure_boot=True)
         wait_settled(lab, power_on(lab))
 
-        assert ("Secure boot enabled" in machine.run("dmesg").stdout) == secure_boot
+        assert "Secure boot enabled" in machine.run("dmesg").stdout
 
         # The root file system has grown. The kernel finds it by an ID that no other machine's disk has.
         parts = json.loads(machine.run("lsblk --json --bytes --output PARTLABEL,PARTUUID,SIZE /dev/vda").stdout)
@@ -47,7 +47,9 @@ def test_from_a_disk_image_to_a_service_that_answers(bake: Baker, secure_boot: b
         before = machine.run(itself).stdout
         booted = machine.read("/proc/sys/kernel/random/boot_id")
         machine.shutdown()
+        machine.boot_from(disk, SIZE, secure_boot=False)
         machine.power_on()
         machine.wait(lambda: machine.run("nodebake status"), BOOT, "the machine is healthy again")
         assert machine.run(itself).stdout == before
         assert machine.read("/proc/sys/kernel/random/boot_id") != booted
+        assert "Secure boot enabled" not in machine.run("dmesg").stdout

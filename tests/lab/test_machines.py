@@ -1,4 +1,7 @@
-"""Tests that need a virtual machine with its own kernel: drives, network cards, limits, modules, reboots."""
+"""Tests that need a virtual machine with its own kernel: drives, network cards, limits, modules, reboots.
+
+All tests share one cluster, and leave it as it is.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,6 @@ import base64
 import json
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -35,13 +37,14 @@ class OlderMachine(VirtualMachine):
     root = replace(rootfs.VIRTUAL, suite="bookworm")
 
 
-@contextmanager
-def running_cluster(folder: Path) -> Iterator[Lab]:
+@pytest.fixture(scope="module")
+def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     """Yield a cluster whose worker is a virtual machine with an older kernel, after all checks have passed.
 
     The worker's seed is in the second CD drive, after another volume. It has an additional disk and an additional
     network card. The control plane is a container, because emulating its processor would take minutes.
     """
+    folder = tmp_path_factory.mktemp("machines")
     with (
         temporary_baker(folder / "project") as bake,
         switched_on(bake, "worker", OlderMachine, {"control-1": Container}) as lab,
@@ -75,12 +78,6 @@ def medium(path: Path, label: str, **documents: str) -> Path:
     return path
 
 
-@pytest.fixture
-def own_lab(tmp_path: Path) -> Iterator[Lab]:
-    with running_cluster(tmp_path) as lab:
-        yield lab
-
-
 def settings(machine: Machine) -> dict[str, str]:
     """Return the kernel settings from the artifact's files in /etc/sysctl.d."""
     lines = machine.run("cat /etc/sysctl.d/9?-*.conf").stdout.splitlines()
@@ -95,71 +92,6 @@ def check_kernel_settings(machine: Machine) -> None:
     expected = settings(machine)
     values = machine.run("cat", *(f"/proc/sys/{name.replace('.', '/')}" for name in expected)).stdout.splitlines()
     assert {name: " ".join(value.split()) for name, value in zip(expected, values, strict=True)} == expected
-
-
-def test_a_full_disk_does_not_delete_images_of_the_artifact(own_lab: Lab, tmp_path: Path) -> None:
-    """If less than 15 % of the disk is free, the kubelet deletes old images, but never those of the artifact."""
-    lab = own_lab
-    machine = lab.machine(WORKER)
-    list_images = "/opt/nodebake/current/bin/ctr -n k8s.io images ls -q"
-    images = set(machine.run(list_images).stdout.split())
-    other = workload.archive(tmp_path / "other.tar", "lab.local/other:1")
-    machine.run("base64 -d >/root/other.tar", stdin=base64.b64encode(other.read_bytes()).decode())
-    machine.run("/opt/nodebake/current/bin/ctr -n k8s.io images import /root/other.tar && rm /root/other.tar")
-    assert "lab.local/other:1" in machine.run(list_images).stdout
-    machine.run("fallocate -l $(($(stat -f -c '%a * %S' /) * 9 / 10)) /full")
-    machine.wait(lambda: "lab.local/other:1" not in machine.run(list_images).stdout, 240, "the other image is deleted")
-    assert images <= set(machine.run(list_images).stdout.split())
-    machine.run("rm /full")
-    lab.wait(
-        lambda: not checks.condition(get(lab, "node", WORKER), "DiskPressure"), 180, "the disk has free space again"
-    )
-
-
-def test_an_installed_machine_ignores_foreign_media_when_it_reboots(own_lab: Lab, tmp_path: Path) -> None:
-    """Before the reboot, the machine's own ISO is replaced by one from an attacker."""
-    lab = own_lab
-    machine = lab.machine(WORKER)
-    check_kernel_settings(machine)
-    paths = ("/etc/machine-id", "/var/lib/nodebake/journal", "/var/lib/nodebake/installed", "/proc/sys/kernel/hostname")
-    before = {path: machine.read(path) for path in paths}
-    boot = machine.read("/proc/sys/kernel/random/boot_id")
-    machine.eject("cidata")
-    documents = {
-        "user_data": "#cloud-config\nhostname: stranger\nbootcmd: [touch /stranger]\nruncmd: [touch /stranger]\n",
-        "meta_data": "instance-id: stranger\n",
-        "network_config": "version: 2\nethernets: {any: {match: {name: 'e*'}, dhcp4: true}}\n",
-    }
-    machine.insert(medium(tmp_path / "stranger.iso", "cidata", **documents))
-    machine.wait(
-        lambda: machine.run("test -e /dev/disk/by-label/cidata").returncode == 0, 20, "the machine has detected the ISO"
-    )
-    machine.run("systemctl --no-block reboot")
-    clock = checks.Clock()
-    machine.wait(lambda: machine.read("/proc/sys/kernel/random/boot_id") != boot, 60, "it has rebooted")
-    clock.mark("programs run again")
-    wait_ready(lab, BOOT, None, clock)
-    checks.wait_pods(lab, "app=web", 1, 180)
-    address = get(lab, "service", "web")["spec"]["clusterIP"]
-    lab.wait(lambda: checks.fetch_from_machine(lab, WORKER, f"http://{address}/"), 120, "the Service answers")
-    clock.mark("Service answers")
-    report_times(clock)
-    assert {path: machine.read(path) for path in paths} == before
-    assert machine.run("test -e /stranger", check=False).returncode == 1
-    assert "cloud-init" not in machine.run("journalctl --boot --identifier=cloud-init --quiet").stdout
-    assert "disabled" in machine.run("cloud-init status", check=False).stdout
-    assert machine.run("systemctl --failed --no-legend --plain").stdout == ""
-    check_kernel_settings(machine)
-    checks.check_nothing_was_sent_outside(lab)
-
-
-# ---- tests that share one cluster, and leave it as it is
-
-
-@pytest.fixture(scope="module")
-def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    with running_cluster(tmp_path_factory.mktemp("machines")) as lab:
-        yield lab
 
 
 def test_the_seed_is_found_among_other_disks(lab: Lab) -> None:
@@ -246,6 +178,63 @@ def test_containers_run_with_an_apparmor_profile(lab: Lab) -> None:
     output = lab.kubectl("logs", "confined").stdout
     assert output.startswith("cri-containerd.apparmor.d (enforce)\n"), output
     lab.kubectl("delete", "pod", "confined", "--wait=false")
+
+
+def test_an_installed_machine_ignores_foreign_media_when_it_reboots(lab: Lab, tmp_path: Path) -> None:
+    """Before the reboot, the machine's own ISO is replaced by one from an attacker."""
+    machine = lab.machine(WORKER)
+    check_kernel_settings(machine)
+    paths = ("/etc/machine-id", "/var/lib/nodebake/journal", "/var/lib/nodebake/installed", "/proc/sys/kernel/hostname")
+    before = {path: machine.read(path) for path in paths}
+    boot = machine.read("/proc/sys/kernel/random/boot_id")
+    machine.eject("cidata")
+    documents = {
+        "user_data": "#cloud-config\nhostname: stranger\nbootcmd: [touch /stranger]\nruncmd: [touch /stranger]\n",
+        "meta_data": "instance-id: stranger\n",
+        "network_config": "version: 2\nethernets: {any: {match: {name: 'e*'}, dhcp4: true}}\n",
+    }
+    machine.insert(medium(tmp_path / "stranger.iso", "cidata", **documents))
+    machine.wait(
+        lambda: machine.run("test -e /dev/disk/by-label/cidata").returncode == 0, 20, "the machine has detected the ISO"
+    )
+    machine.run("systemctl --no-block reboot")
+    clock = checks.Clock()
+    machine.wait(lambda: machine.read("/proc/sys/kernel/random/boot_id") != boot, 60, "it has rebooted")
+    clock.mark("programs run again")
+    wait_ready(lab, BOOT, None, clock)
+    checks.wait_pods(lab, "app=web", 1, 180)
+    address = get(lab, "service", "web")["spec"]["clusterIP"]
+    lab.wait(lambda: checks.fetch_from_machine(lab, WORKER, f"http://{address}/"), 120, "the Service answers")
+    clock.mark("Service answers")
+    report_times(clock)
+    assert {path: machine.read(path) for path in paths} == before
+    assert machine.run("test -e /stranger", check=False).returncode == 1
+    assert "cloud-init" not in machine.run("journalctl --boot --identifier=cloud-init --quiet").stdout
+    assert "disabled" in machine.run("cloud-init status", check=False).stdout
+    assert machine.run("systemctl --failed --no-legend --plain").stdout == ""
+    check_kernel_settings(machine)
+    checks.check_nothing_was_sent_outside(lab)
+    machine.insert(lab.build / "seeds" / f"{WORKER}.iso")
+
+
+def test_a_full_disk_does_not_delete_images_of_the_artifact(lab: Lab, tmp_path: Path) -> None:
+    """If less than 15 % of the disk is free, the kubelet deletes old images, but never those of the artifact."""
+    machine = lab.machine(WORKER)
+    list_images = "/opt/nodebake/current/bin/ctr -n k8s.io images ls -q"
+    images = set(machine.run(list_images).stdout.split())
+    other = workload.archive(tmp_path / "other.tar", "lab.local/other:1")
+    machine.run("base64 -d >/root/other.tar", stdin=base64.b64encode(other.read_bytes()).decode())
+    machine.run("/opt/nodebake/current/bin/ctr -n k8s.io images import /root/other.tar && rm /root/other.tar")
+    assert "lab.local/other:1" in machine.run(list_images).stdout
+    machine.run("fallocate -l $(($(stat -f -c '%a * %S' /) * 9 / 10)) /full")
+    machine.wait(lambda: "lab.local/other:1" not in machine.run(list_images).stdout, 240, "the other image is deleted")
+    assert images <= set(machine.run(list_images).stdout.split())
+    machine.run("rm /full")
+    lab.wait(
+        lambda: not checks.condition(get(lab, "node", WORKER), "DiskPressure"), 180, "the disk has free space again"
+    )
+    checks.wait_pods(lab, "app=web", 1)  # the kubelet may have evicted pods
+    checks.wait_pods(lab, "app=on-storage", 3)
 
 
 def pod(name: str, command: str, **limits: str) -> dict[str, object]:

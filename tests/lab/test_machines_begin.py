@@ -8,18 +8,20 @@ from pathlib import Path
 import pytest
 
 from recipes.agent.status.first_boot import STEPS
-from tests.lab.scenario import BOOT, MESSAGES, Baker, cut_power_at, power_on, switched_on, wait_settled
-from tests.lab.virtual import SlowVirtualMachine, VirtualMachine, virtual
+from recipes.lab.container import Container
+from tests.lab.scenario import BOOT, MESSAGES, Baker, cut_power_at, install, power_on, switched_on, wait_settled
+from tests.lab.virtual import VirtualMachine, virtual
 
 pytestmark = pytest.mark.vm
 
 
 def test_power_is_cut_at_each_step(bake: Baker) -> None:
-    """Kill QEMU at each step. Data that the machine has not flushed is lost."""
-    with switched_on(bake, "lean", SlowVirtualMachine) as lab:
+    """Kill a worker's QEMU at each step. Data that the machine has not flushed is lost."""
+    with switched_on(bake, "worker", VirtualMachine, {"control-1": Container}) as lab:
+        install(lab, "control-1")
         for message in ("running 'init-local'", "running 'modules:final'", *MESSAGES[:-1]):
-            cut_power_at(lab.machine("only"), message)
-        wait_settled(lab, power_on(lab))
+            cut_power_at(lab.machine("worker-1"), message)
+        wait_settled(lab, power_on(lab, "worker-1"))
 
 
 def test_the_clock_is_set_and_swap_is_turned_off(bake: Baker) -> None:
