@@ -1,6 +1,6 @@
 """Use the add-ons like an application does, in containers.
 
-Network policies and metrics need a kernel of their own: see test_machines.py and test_policies.py.
+Network policies and metrics need a kernel of their own: see test_machines.py.
 """
 
 from __future__ import annotations

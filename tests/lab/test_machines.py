@@ -22,6 +22,7 @@ from recipes.lab.machine import Machine
 from recipes.render.resources import resource
 from tests.lab import checks, workload
 from tests.lab.checks import get, wait_ready
+from tests.lab.policy_checks import check_policies
 from tests.lab.scenario import BOOT, power_on, report_times, switched_on, temporary_baker, wait_settled
 from tests.lab.virtual import VirtualMachine, virtual
 
@@ -139,16 +140,19 @@ def test_metrics_are_verified_in_both_directions(lab: Lab) -> None:
     assert "caBundle" in settings and "insecure" not in settings
 
 
-def test_a_network_policy_is_enforced(lab: Lab) -> None:
-    """test_policies.py has more cases."""
-    client = checks.wait_pods(lab, "app=on-storage", 3)[0]["metadata"]["name"]
-    url = f"http://{get(lab, 'service', 'web')['spec']['clusterIP']}/"
-    checks.wait_pod_reaches(lab, client, url, [WORKER])
-    checks.apply(lab, resource("networking.k8s.io/v1", "NetworkPolicy", "deny", spec={"podSelector": {}}))
-    probe = ("exec", client, "--", "sh", "-c", f"busybox timeout 10 busybox wget -qO- {url} || echo blocked")
-    lab.wait(lambda: "blocked" in lab.kubectl(*probe).stdout, 30, "the policy is enforced")
-    lab.kubectl("delete", "networkpolicy", "deny")
-    checks.wait_pod_reaches(lab, client, url, [WORKER])
+def test_an_autoscaler_adds_a_pod(lab: Lab) -> None:
+    labels = {"app": "scaled"}
+    spec = workload.pod("while :; do :; done")
+    spec["containers"][0]["resources"] = {"limits": {"cpu": "300m"}}
+    deployment = {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": spec}}
+    checks.apply(lab, resource("apps/v1", "Deployment", "scaled", spec=deployment))
+    lab.kubectl("autoscale", "deployment/scaled", "--max=2", "--cpu=20%")
+    checks.wait_pods(lab, "app=scaled", 2)
+    lab.kubectl("delete", "horizontalpodautoscaler,deployment", "scaled")
+
+
+def test_network_policies_are_enforced(lab: Lab) -> None:
+    check_policies(lab, lab.machine(WORKER))
 
 
 def test_resource_limits_of_pods_are_enforced(lab: Lab) -> None:
@@ -214,6 +218,7 @@ def test_an_installed_machine_ignores_foreign_media_when_it_reboots(lab: Lab, tm
     assert machine.run("systemctl --failed --no-legend --plain").stdout == ""
     check_kernel_settings(machine)
     checks.check_nothing_was_sent_outside(lab)
+    machine.eject("cidata")
     machine.insert(lab.build / "seeds" / f"{WORKER}.iso")
 
 

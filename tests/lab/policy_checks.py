@@ -1,20 +1,14 @@
-"""Test NetworkPolicies and autoscaling on a virtual machine. Containers lack nft_queue and control group statistics."""
+"""Check NetworkPolicies on a virtual machine. Containers lack nft_queue."""
 
 from __future__ import annotations
 
 from typing import Any
 
-import pytest
-
-from recipes.lab.container import Container
-from recipes.render.resources import resource
-from tests.lab import checks, workload
+from recipes.lab.lab import Lab
+from recipes.lab.machine import Machine
+from tests.lab import checks
 from tests.lab.policies import Pods, policy, start_pods
-from tests.lab.scenario import BOOT, Baker, power_on, report, run_steps, switched_on
-from tests.lab.virtual import VirtualMachine
-
-pytestmark = pytest.mark.vm
-
+from tests.lab.scenario import report, run_steps
 
 POD_B = {"podSelector": {"matchLabels": {"pod": "b"}}}
 IN_Y = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "y"}}}
@@ -66,22 +60,20 @@ result = statistics.median(times) * 1000
 """
 
 
-def test_policies_are_enforced_and_pods_are_scaled(bake: Baker) -> None:
-    with switched_on(bake, "worker", VirtualMachine, {"control-1": Container}) as lab:
-        checks.wait_ready(lab, BOOT, None, power_on(lab))
-        checks.wait_installed(lab, 120)
-        run_steps(
-            start_pods(lab, lab.machine("worker-1")),
-            check_that_a_policy_blocks_exactly_what_it_does_not_allow,
-            check_that_an_address_block_has_its_exception,
-            check_that_ipv6_and_truncated_packets_do_not_defeat_the_enforcer,
-            check_that_the_usual_rule_for_port_53_allows_dns,
-            check_that_connections_and_dns_survive_a_restart_and_nothing_opens,
-            check_that_the_rules_for_a_reboot_block_all_pods_until_the_enforcer_runs,
-            check_that_the_token_is_renewed_and_cannot_be_made_to_last,
-            check_that_connections_work_with_a_thousand_policies,
-            check_that_an_autoscaler_adds_a_pod,
-        )
+def check_policies(lab: Lab, machine: Machine) -> None:
+    """Run all checks with new pods on the machine. Afterwards, delete the pods and the policies."""
+    run_steps(
+        start_pods(lab, machine),
+        check_that_a_policy_blocks_exactly_what_it_does_not_allow,
+        check_that_an_address_block_has_its_exception,
+        check_that_ipv6_and_truncated_packets_do_not_defeat_the_enforcer,
+        check_that_the_usual_rule_for_port_53_allows_dns,
+        check_that_connections_and_dns_survive_a_restart_and_nothing_opens,
+        check_that_the_rules_for_a_reboot_block_all_pods_until_the_enforcer_runs,
+        check_that_the_token_is_renewed_and_cannot_be_made_to_last,
+        check_that_connections_work_with_a_thousand_policies,
+    )
+    lab.kubectl("delete", "namespaces", "x", "y", timeout=300)
 
 
 def check_that_a_policy_blocks_exactly_what_it_does_not_allow(pods: Pods) -> None:
@@ -141,16 +133,3 @@ def check_that_connections_work_with_a_thousand_policies(pods: Pods) -> None:
         pods.enforce({"ingress": [{"ports": allowed}]}, f"x/b x/a {port}", f"y/b x/a {port}")
         milliseconds[count] = pods.run(MEASURE)
     report("a new connection: " + ", ".join(f"{ms:.2f} ms with {count} policies" for count, ms in milliseconds.items()))
-
-
-def check_that_an_autoscaler_adds_a_pod(pods: Pods) -> None:
-    lab = pods.lab
-    labels = {"app": "busy"}
-    spec = workload.pod("while :; do :; done")
-    spec["containers"][0]["resources"] = {"limits": {"cpu": "300m"}}
-    template = {"metadata": {"labels": labels}, "spec": spec}
-    checks.apply(
-        lab, resource("apps/v1", "Deployment", "busy", spec={"selector": {"matchLabels": labels}, "template": template})
-    )
-    lab.kubectl("autoscale", "deployment/busy", "--max=2", "--cpu=20%")
-    checks.wait_pods(lab, "app=busy", 2)
