@@ -79,10 +79,11 @@ def wait_machine_installed(machine: Machine, seconds: float) -> None:
 
 
 def wait_pods(lab: Lab, selector: str, count: int, seconds: float = 120) -> list[dict[str, Any]]:
-    """Wait until there are `count` pods with these labels and all are Ready. Return them."""
+    """Wait until there are `count` pods with these labels and all are Ready. Evicted pods do not count."""
 
     def ready_pods() -> list[dict[str, Any]]:
-        pods = [pod for pod in items(lab, "pods", "-l", selector) if "deletionTimestamp" not in pod["metadata"]]
+        listed = items(lab, "pods", "-l", selector, "--field-selector=status.phase!=Failed")
+        pods = [pod for pod in listed if "deletionTimestamp" not in pod["metadata"]]
         return pods if len(pods) == count and all(condition(pod, "Ready") for pod in pods) else []
 
     return lab.wait(ready_pods, seconds, f"{count} pods with {selector} are Ready")
