@@ -11,6 +11,7 @@ Arguments:
     images=DIR              for `doit lab`: a folder with image archives to load on all nodes
     include=all             for `doit update`: also include the payloads and key rotations of earlier bundles
     round=0|1|2             build artifacts for a cluster that has not finished replacing its keys
+    after=N                 build a generation above N, if the cluster refuses the secret store's numbers
 """
 
 from functools import partial

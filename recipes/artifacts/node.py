@@ -16,6 +16,7 @@ from types import MappingProxyType
 from typing import Any
 
 from recipes.agent.protocol import paths as agent_paths
+from recipes.agent.protocol.generation import Generation
 from recipes.artifacts import sbom
 from recipes.artifacts.payload import BuiltPayload, title
 from recipes.credentials import certificates, store, tokens
@@ -31,6 +32,7 @@ HOST_KEY = "/etc/ssh/ssh_host_ed25519_key"
 ABOUT = "/etc/nodebake/node.json"
 FETCH = "/etc/nodebake/fetch-payload"
 FETCH_SOURCE = overlays.AGENT / "install" / "fetch.py"
+_NO_GENERATION = Generation(0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +61,7 @@ def node_files(
     fetch: Fetch | None = None,
     image: Mapping[str, str] = MappingProxyType({}),
     definitions: Mapping[str, Sequence[Object]] = MappingProxyType({}),
-    generation: int = 0,
+    generation: Generation = _NO_GENERATION,
 ) -> list[File]:
     """Return the node files of a machine, sorted by path.
 
@@ -69,7 +71,7 @@ def node_files(
         fetch: How the machine gets its payload from a server, or None if the payload comes with its media.
         image: Name -> reference of the images in the payload. Only control planes need it, for the cluster's objects.
         definitions: Component -> its CustomResourceDefinitions. Only control planes need them.
-        generation: Number of the current version of the cluster. Only control planes and etcd machines need it.
+        generation: The generation of the desired state. Only control planes and etcd machines need it.
     """
     life = secrets.life(node.name)
     files = [
@@ -80,7 +82,7 @@ def node_files(
             generated=_rfc3339(life.generated),
             install_by=_rfc3339(life.install_by),
             fetch=fetch,
-            generation=generation,
+            generation=generation.number,
         ),
         File(agent_paths.SIGNING_PUBLIC_KEY, data=secrets.signing.public_pem),
         sbom.node_files(
@@ -93,6 +95,8 @@ def node_files(
     if node.runs_kubelet:
         files.append(tokens.bootstrap_kubeconfig(cluster, node, secrets))
         files += [registries.default_hosts(cluster, node), *registries.registry_credentials(cluster)]
+    if node.has_generation:
+        files.append(File(agent_paths.GENERATION, data=json.dumps(generation).encode() + b"\n"))
     if node.role == "control-plane":
         files += _control_plane(cluster, secrets, image, definitions, generation)
     if cluster.bake_ssh_host_keys:
@@ -190,7 +194,7 @@ def _control_plane(
     secrets: store.Secrets,
     image: Mapping[str, str],
     definitions: Mapping[str, Sequence[Object]],
-    generation: int,
+    generation: Generation,
 ) -> list[File]:
     kubelet_ca = secrets.trusted["kubelet-serving"]
     others = objects.other_objects(cluster, image)
@@ -212,7 +216,8 @@ def _control_plane(
     # Files are put in place one after the other. With these digests nodebake-controller can tell whether the inventory
     # and the objects come from the same artifact.
     digests = {PurePosixPath(file.path).name: targz.entry_of(file).sha256 for file in applied}
-    document = {**inventory_document(cluster, secrets, generation), "objects": digests}
+    document = inventory_document(cluster, secrets, generation.number)
+    document |= {"objects": digests, "digest": generation.digest}
     inventory = json.dumps(document, sort_keys=True, separators=(",", ":"))
     return [
         File(

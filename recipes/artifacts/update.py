@@ -12,6 +12,7 @@ from pathlib import Path
 import pyrage
 
 from recipes.agent.protocol import manifest
+from recipes.agent.protocol.generation import Generation
 from recipes.artifacts import payload
 from recipes.credentials import store
 from recipes.credentials.profiles import update_owner
@@ -26,7 +27,7 @@ LABEL = "nodebake-update"
 class Update:
     """An update, to which machines are added one after the other."""
 
-    def __init__(self, cluster: Cluster, secrets: store.Secrets, generation: int) -> None:
+    def __init__(self, cluster: Cluster, secrets: store.Secrets, generation: Generation) -> None:
         self._cluster = cluster
         self._secrets = secrets
         self._generation = generation
@@ -63,28 +64,29 @@ class Update:
         )
 
     def write(
-        self, target: Path, *, serial: int, omitted_payloads: Collection[str], earlier: Sequence[Update] = ()
+        self, target: Path, *, mtime: int, omitted_payloads: Collection[str], earlier: Sequence[Update] = ()
     ) -> None:
         """Write the tar archive. It contains no readable secret.
 
         Args:
+            mtime: Seconds since 1970.
             omitted_payloads: Digests of payloads that the cluster has already.
             earlier: The rounds of a key rotation that come before this update, with the same payloads.
         """
         blobs = {"node-files.age": self._files.getvalue()}
         for number, update in enumerate(earlier, 1):
             blobs[f"round-{number}.age"] = update._files.getvalue()
-        manifests = {f"round-{number}": update._signed(serial) for number, update in enumerate(earlier, 1)}
+        manifests = {f"round-{number}": update._signed() for number, update in enumerate(earlier, 1)}
         included = [image for digest, image in self.payloads.items() if digest not in omitted_payloads]
         sizes = {_digest(blob): len(blob) for blob in (blobs | manifests).values()}
         sizes |= {image.sha256: image.size for image in included}
-        signed = self._signed(serial, sizes, list(map(_digest, manifests.values())))
+        signed = self._signed(sizes, list(map(_digest, manifests.values())))
         members: dict[str, bytes | Path] = {manifest.MEMBER_NAME: signed, **blobs, **manifests}
         members |= {image.path.name: image.path for image in included}
         with atomic_write(target, mode=0o644) as out:
             for name, content in members.items():
                 header = tarfile.TarInfo(name)
-                header.mtime = serial
+                header.mtime = mtime
                 header.size = len(content) if isinstance(content, bytes) else content.stat().st_size
                 out.write(header.tobuf(tarfile.GNU_FORMAT))  # always one block, also above 8 GiB
                 if isinstance(content, bytes):
@@ -95,14 +97,13 @@ class Update:
                 out.write(bytes(-header.size % tarfile.BLOCKSIZE))
             out.write(bytes(2 * tarfile.BLOCKSIZE))
 
-    def _signed(self, serial: int, included: Mapping[str, int] = {}, earlier: Sequence[str] = ()) -> bytes:
+    def _signed(self, included: Mapping[str, int] = {}, earlier: Sequence[str] = ()) -> bytes:
         """Return the manifest.
 
         Args:
             included: Digest -> bytes of the blobs that follow it in the file.
         """
         return manifest.Manifest(
-            serial=serial,
             generation=self._generation,
             versions=payload.versions(self._cluster),
             keys=self._secrets.keys,

@@ -155,6 +155,11 @@ class Node(NamedTuple):
         return tuple([address.ip for address in self.network.addresses])
 
     @property
+    def has_generation(self) -> bool:
+        """True if the machine's node files contain the generation, and therefore change with every generation."""
+        return self.role in ("control-plane", "etcd")
+
+    @property
     def runs_kubelet(self) -> bool:
         return self.role in ("control-plane", "worker")
 

@@ -18,10 +18,11 @@ from recipes.tasks.context import Build
 from recipes.tasks.doit_plugin.loader import argument, check_argument_names, requested_names
 from recipes.tasks.fingerprint import PACKAGE
 from recipes.tasks.paths import BUILD
+from recipes.util.errors import BakeError
 from recipes.util.progress import for_this_terminal
 from recipes.util.statefile import StateFile
 
-ARGUMENTS = ("cluster", "secrets", "key", "source", "mirror", "images", "include", "round")
+ARGUMENTS = ("cluster", "secrets", "key", "source", "mirror", "images", "include", "round", "after")
 
 
 def read_build() -> Build:
@@ -36,6 +37,9 @@ def read_build() -> Build:
     store_dir = Path(argument("secrets") or store.default_directory(file))
     key = argument("key")
     number = argument("round", one_of=["0", "1", "2"])
+    after = argument("after") or "0"
+    if not after.isdecimal():
+        raise BakeError(f"cannot use after={after}: it is not a number", remedy="use the number of a generation")
     host = BuildHost(
         build=BUILD.absolute(),
         mirror=argument("mirror"),
@@ -52,6 +56,7 @@ def read_build() -> Build:
         now,
         key=Key(Path(key).expanduser() if key else None),
         round=int(number) if number else None,
+        after=int(after),
     )
 
 

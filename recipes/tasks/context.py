@@ -30,6 +30,7 @@ class Build:
         key: Opens the secret store if it is encrypted.
         generates: Whether missing secrets are generated; False to look at a cluster without changing it.
         round: Build with the keys of this round of the last key rotation; 0 for the keys from before it.
+        after: The generation must be higher than this number.
     """
 
     cluster: Cluster
@@ -39,6 +40,7 @@ class Build:
     key: Key = field(default_factory=Key, repr=False)
     generates: bool = True
     round: int | None = None
+    after: int = 0
 
     @cached_property
     def paths(self) -> Paths:
@@ -50,19 +52,24 @@ class Build:
 
     @cached_property
     def secrets(self) -> store.Secrets:
+        """The secrets in the round of this build."""
+        return self.newest_secrets if self.round is None else rotation.in_round(self.newest_secrets, self.round)
+
+    @cached_property
+    def newest_secrets(self) -> store.Secrets:
         """The content of the secret store. Missing secrets are generated, unless `generates` is false.
 
         Raises:
             BakeError: If the store is damaged or belongs to another cluster.
         """
-        secrets = store.open(
+        return store.open(
             self.store_dir, self.cluster, now=self.now, generate=self.generates, key=self.key, creating=self._create
         )
-        return secrets if self.round is None else rotation.in_round(secrets, self.round)
 
     def with_secrets(self, secrets: store.Secrets) -> Build:
         """Return the same build with the secrets of another round of a key rotation."""
         other = replace(self)
+        other.newest_secrets = self.newest_secrets
         other.secrets = secrets
         return other
 

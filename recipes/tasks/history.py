@@ -5,41 +5,33 @@ from __future__ import annotations
 import hashlib
 from functools import cache
 
+from recipes.agent.protocol.generation import Generation
 from recipes.checks import changes
 from recipes.checks.changes import RestrictedValues
 from recipes.tasks import inputs
 from recipes.tasks.context import Build
 from recipes.tasks.fingerprint import digest
-from recipes.tasks.ownership import Generation
+from recipes.util.locks import locked
 from recipes.util.statefile import StateFile
 
 
 @cache
-def generation(build: Build) -> int:
-    """Return the generation of the data that control planes bring into the cluster: 1, 2 ...
+def generation(build: Build) -> Generation:
+    """Return the generation of this build. All payloads must be built before.
 
-    The number increases whenever this data changes. The secret store keeps the number, so it never decreases. Each
-    round of a key rotation counts as a change.
+    A new state takes one number for each round that its keys have had, because a bundle may contain all these rounds.
+    The last of these numbers belongs to the newest keys.
     """
-    return _changes(build) + build.secrets.keys.number
-
-
-def _changes(build: Build) -> int:
-    current = digest(
-        {
-            "code": build.code,
-            "machines": inputs.machines(build),
-            "admins": inputs.admins(build),
-            "objects": inputs.extra_objects(build),
-            "images": inputs.image_references(build),
-        }
-    )
-    last = build.ownership.last()
-    if last.digest == current:
-        return last.number
-    if build.generates:
-        build.ownership.remember(Generation(last.number + 1, current))
-    return last.number + 1
+    state = inputs.desired_state(build)
+    rounds = build.newest_secrets.keys.number
+    with locked(build.paths.folder / ".generation.lock"):  # machines are built in several processes
+        newest = build.ownership.last()
+        if newest.digest != state or (build.after and newest.number - rounds <= build.after):
+            used = max(build.ownership.highest_possible_number(build.now), build.after)
+            newest = Generation(used + 1 + rounds, state)
+            if build.generates:
+                build.ownership.remember(newest)
+    return Generation(newest.number - rounds + build.secrets.keys.number, state)
 
 
 @cache

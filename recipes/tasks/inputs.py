@@ -6,33 +6,46 @@ Values that depend on every machine are computed once for each build.
 from __future__ import annotations
 
 import hashlib
+import hmac
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
+from recipes.artifacts import payload
 from recipes.credentials.profiles import admin_owner
 from recipes.render import overlays
-from recipes.sources import records
 from recipes.tasks.context import Build
 from recipes.tasks.fingerprint import digest, digest_of_files, stamp
 
 
-@cache
-def machines(build: Build) -> str:
-    """Return a digest of the cluster as control planes know it.
+def desired_state(build: Build) -> str:
+    """Return a digest of everything that any machine gets. It is the same in all rounds of a key rotation.
 
-    The build host's paths are left out: a moved project builds the same artifacts.
+    The build host's paths and file times are left out, so that a moved project builds the same artifacts. The digest
+    is keyed, because it depends on passwords and the machines publish it.
     """
     cluster = build.cluster
-    secrets = build.secrets
+    secrets = build.newest_secrets
     registries = tuple(replace(registry, ca=None, password_file=None) for registry in cluster.registries)
-    file = Path(cluster.file.name)
-    view = replace(cluster.control_plane_view, file=file, images=(), extra_objects=(), registries=registries)
-    tokens = [
-        (node.name, secrets.tokens[node.name].id, secrets.life(node.name).install_by) for node in cluster.kubelets
-    ]
-    return digest({"cluster": view, "tokens": tokens})
+    registry_files = [path for registry in cluster.registries for path in (registry.ca, registry.password_file) if path]
+    images = [build.paths.payload(*kind) for kind in cluster.payloads if build.paths.payload_record(*kind).exists()]
+    state = {
+        "code": build.code,
+        "cluster": replace(
+            cluster, file=Path(), images=(), extra_objects=(), registries=registries, base_images=(), warnings=()
+        ),
+        "objects": extra_objects(build),
+        "registry files": [path.read_bytes().hex() for path in registry_files],
+        "overlays": digest_of_overlays(*(path.name for path in overlays.OVERLAYS.iterdir() if path.is_dir())),
+        "payloads": [payload.read_record(path, "sha256") for path in images],
+        "shared keys": secrets.keys,
+        "own keys": [key.hex() for _, key in sorted(secrets.leaf_keys.items())],
+        "tokens": {name: token.id for name, token in secrets.tokens.items()},
+        "lives": dict(secrets.later),
+        "mtime": build.mtime,
+    }
+    return hmac.new(secrets.serial_seed, digest(state).encode(), "sha256").hexdigest()
 
 
 @cache
@@ -58,12 +71,6 @@ def registry_cas(build: Build) -> Sequence[object]:
 
 def registry_passwords(build: Build) -> Sequence[object]:
     return [stamp(registry.password_file) for registry in build.cluster.registries if registry.password_file]
-
-
-def image_references(build: Build) -> Sequence[object]:
-    """Return the images' names, which cluster objects contain. They are the same on every architecture."""
-    paths = [path for path in (build.paths.folder / "images").glob("*.json") if path.exists()]
-    return sorted({(image.name, image.reference) for path in paths for image in records.read_images(path)})
 
 
 def digest_of_overlays(*names: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from recipes.agent.protocol.generation import Generation
 from recipes.artifacts import node as node_recipe
 from recipes.artifacts import payload as payload_recipe
 from recipes.artifacts.payload import BuiltPayload
@@ -16,13 +17,16 @@ from recipes.tasks import history
 from recipes.tasks.context import Build
 
 
-def render(build: Build, node: Node, payload: BuiltPayload, *, fetch: Fetch | None = None) -> list[File]:
+def render(
+    build: Build, node: Node, payload: BuiltPayload, *, fetch: Fetch | None = None, generation: Generation | None = None
+) -> list[File]:
     """Return the files of one machine.
 
     Args:
         fetch: The download of its payload; None if the machine does not use the payload server.
+        generation: Replaces the build's generation, which is only known after all payloads are built.
     """
-    if node.role not in ("control-plane", "etcd"):
+    if not node.has_generation:
         return node_recipe.node_files(build.cluster.payload_view, node, build.secrets, payload, fetch=fetch)
     images = {image.name: image.reference for image in records.read_images(build.record("images", node.arch))}
     binaries = records.read_fetched(build.record("binaries", node.arch))
@@ -34,7 +38,7 @@ def render(build: Build, node: Node, payload: BuiltPayload, *, fetch: Fetch | No
         fetch=fetch,
         image=images,
         definitions=definitions.read(binaries),
-        generation=history.generation(build),
+        generation=generation or history.generation(build),
     )
 
 

@@ -5,16 +5,17 @@ Each folder holds a small public record. The records are compared before anythin
     <secret store>/generation.json    id of the cluster, and the generation of its data
     build/<cluster>/cluster.json      id of the cluster, path of its secret store, and the generation of the artifacts
 
-The generation is a number that increases when the data changes that control planes bring into the cluster.
+recipes/agent/protocol/generation.py explains the generation.
 """
 
 from __future__ import annotations
 
 import shlex
 from dataclasses import dataclass
+from datetime import datetime
 from pathlib import Path
-from typing import NamedTuple
 
+from recipes.agent.protocol.generation import Generation
 from recipes.clusterfile import locations
 from recipes.credentials import store
 from recipes.model.cluster import Cluster
@@ -23,18 +24,6 @@ from recipes.util.statefile import StateFile
 
 RECORD = "cluster.json"  # in the build folder
 GENERATION_FILE = "generation.json"  # in the secret store
-
-
-class Generation(NamedTuple):
-    """The generation of the last build's data.
-
-    Attributes:
-        digest: Digest of everything that control planes bring into the cluster. None if the next build must
-            increase the number.
-    """
-
-    number: int
-    digest: str | None
 
 
 @dataclass(frozen=True)
@@ -59,7 +48,7 @@ class Ownership:
                 remedy="restore the whole folder from a backup. To create a new cluster instead, move the folder away",
             )
         self._compare(None)
-        self._store_record.remember("generation", "objects", {"of": None, "number": 0})
+        self.remember(Generation(0))
 
     def check(self) -> None:
         """Raise BakeError if the build folder holds another cluster's artifacts. Works with an encrypted store."""
@@ -87,13 +76,11 @@ class Ownership:
         self._build_record.remember("cluster", "store", str(self.store.absolute()))
 
     def last(self) -> Generation:
-        """Return the last build's generation.
+        """Return the last build's generation. Its digest is empty if the next build must take a new number.
 
         Raises:
             BakeError: If the secret store was used before and has none.
         """
-        in_store = self._last_in_store()
-        number_of_artifacts = self._number_of_artifacts()
         if self._store_record.get("generation", "objects") is None:
             quoted_path = shlex.quote(str(self.store / GENERATION_FILE))
             raise BakeError(
@@ -106,15 +93,30 @@ class Ownership:
                 "  -> To get the cluster's generation: kubectl -n kube-system get configmap nodebake-inventory "
                 "-o jsonpath={.data.generation}",
             )
-        return in_store if in_store.number >= number_of_artifacts else Generation(number_of_artifacts, None)
+        in_store = self._last_in_store()
+        return Generation(self._last_built_here().number) if self.is_restored() else in_store
 
     def is_restored(self) -> bool:
-        """Return whether the secret store is older than the artifacts in the build folder."""
-        return self._last_in_store().number < self._number_of_artifacts()
+        """Return whether the secret store lacks the last generation that was numbered in the build folder."""
+        in_store = self._last_in_store()
+        built_here = self._last_built_here()
+        return in_store.number < built_here.number or built_here.conflicts_with(in_store)
+
+    def highest_possible_number(self, now: datetime) -> int:
+        """Return the highest number that an earlier build may have used.
+
+        A secret store whose last generation was not numbered in this build folder may be an old copy. Nothing then
+        tells how far other copies have counted. But they have counted more slowly than the seconds since 1970.
+        """
+        last = self.last()
+        if last.number == 0 or self._last_built_here() == self._last_in_store():
+            return last.number
+        return max(last.number, int(now.timestamp()))
 
     def remember(self, generation: Generation) -> None:
-        self._store_record.remember("generation", "objects", {"of": generation.digest, "number": generation.number})
-        self._build_record.remember("generation", "number", generation.number)
+        """Record a generation that has just been numbered."""
+        for record in (self._store_record, self._build_record):
+            record.remember("generation", "objects", {"of": generation.digest, "number": generation.number})
 
     @property
     def _store_record(self) -> StateFile:
@@ -125,11 +127,10 @@ class Ownership:
         return StateFile(self.folder / RECORD)
 
     def _last_in_store(self) -> Generation:
-        last = self._store_record.get("generation", "objects") or {}
-        return Generation(int(last.get("number", 0)), last.get("of"))
+        return _recorded_generation(self._store_record)
 
-    def _number_of_artifacts(self) -> int:
-        return int(self._build_record.get("generation", "number") or 0)
+    def _last_built_here(self) -> Generation:
+        return _recorded_generation(self._build_record)
 
     def _compare(self, cluster_id: str | None) -> None:
         if self._build_record.get("cluster", "id") in (None, cluster_id):
@@ -143,3 +144,8 @@ class Ownership:
             "cluster, change name in the cluster file. If the other cluster no longer exists, run "
             f"rm -r {shlex.quote(str(self.folder))}",
         )
+
+
+def _recorded_generation(record: StateFile) -> Generation:
+    fields = record.get("generation", "objects") or {}
+    return Generation(int(fields.get("number", 0)), fields.get("of") or "")

@@ -1357,8 +1357,8 @@ def test_a_second_artifact_of_the_same_generation_is_ignored_and_reported(plane:
     message = (
         "this machine's artifact is ignored: the cluster already uses a different build with the same generation 1."
         " The two builds have the same number, but differ in the machines worker-1."
-        " To use this machine's build, run `sudo nodebake apply` with"
-        " that build on every control plane, and then: kubectl -n kube-system delete configmap nodebake-inventory"
+        " On the build host, run `doit after=1`. Then copy this machine's new node.tar into a folder DIR, and run:"
+        " sudo nodebake apply DIR"
     )
     with plane.daemon(other, node="control-2") as running:
         running.until(re.escape(message))

@@ -432,11 +432,11 @@ def test_missing_programs_are_reported_before_the_build(small: BuildHost, tmp_pa
 # ---- what an edit rebuilds ------------------------------------------------------------------------------------------
 
 
-def test_a_changed_mac_address_rebuilds_only_that_machine(editing: BuildHost) -> None:
+def test_a_changed_mac_address_rebuilds_that_machine_and_the_control_planes(editing: BuildHost) -> None:
     before = editing.times()
     editing.file.write_text(SMALL.replace("00:10:15", "00:10:99"))
     assert tasks_in(editing.doit()) >= {"node:worker-1"}
-    assert changed(before, editing.times()) == artifacts_of("worker-1")
+    assert changed(before, editing.times()) == artifacts_of("worker-1") | artifacts_of("control-1")
 
 
 def test_a_changed_worker_address_rebuilds_it_and_the_control_planes(editing: BuildHost) -> None:

@@ -27,10 +27,11 @@ from tests.support.doit_runs import (
 
 APART = """\
 name: apart
-etcd: external
+loadBalancer: nodes
+virtualIP: 192.168.10.9
 machineNetwork: {subnet: 192.168.10.0/24, interface: eth0}
 nodes:
-  - {name: etcd-1, role: etcd, address: 192.168.10.31}
+  - {name: balancer-1, role: load-balancer, address: 192.168.10.31}
   - {name: control-1, role: control-plane, address: 192.168.10.11}
 """
 MANY = """\
@@ -53,9 +54,9 @@ def project(warm_cache: None, tmp_path_factory: pytest.TempPathFactory) -> Proje
 
 @pytest.fixture(scope="module")
 def apart(project: Project) -> BuildHost:
-    """The machine etcd-1 with full media. Its payload is the smallest."""
+    """The machine balancer-1 with full media. Its payload is the smallest, and it needs no other payload."""
     build_host = add_cluster(project, "apart", APART)
-    build_host.doit("node:etcd-1")
+    build_host.doit("node:balancer-1")
     project.share_choices("apart")
     return build_host
 
@@ -98,7 +99,7 @@ def stopped_build(
 
 
 def interrupt(build_host: BuildHost, pattern: str, deleted: list[str], number: signal.Signals) -> tuple[int, str]:
-    """Run `doit node:etcd-1`, and send the signal to its group while a file of this pattern has over a megabyte.
+    """Run `doit node:balancer-1`, and send the signal to its group while a file of this pattern has over a megabyte.
 
     Return the exit code and the output.
     """
@@ -108,7 +109,7 @@ def interrupt(build_host: BuildHost, pattern: str, deleted: list[str], number: s
             return any(path.stat().st_size > 1 << 20 for path in build_host.build.glob(pattern))
         return False
 
-    process = stopped_build(build_host, "node:etcd-1", deleted, is_writing)
+    process = stopped_build(build_host, "node:balancer-1", deleted, is_writing)
     os.killpg(process.pid, number)
     os.killpg(process.pid, signal.SIGCONT)
     output = build_host.finish(process)
@@ -118,12 +119,12 @@ def interrupt(build_host: BuildHost, pattern: str, deleted: list[str], number: s
 # The temporary file to wait for, the artifacts to delete first, and the tasks that are left after the interruption.
 MOMENTS = {
     "payload": (
-        "payloads/.etcd-amd64.img.*",
-        ["payloads/etcd-amd64.img", "payloads/etcd-amd64.json", "nodes/etcd-1.tar"],
-        {"payload:etcd-amd64", "node:etcd-1"},
+        "payloads/.load-balancer-amd64.img.*",
+        ["payloads/load-balancer-amd64.img", "payloads/load-balancer-amd64.json", "nodes/balancer-1.tar"],
+        {"payload:load-balancer-amd64", "node:balancer-1"},
     ),
-    "node": ("nodes/.etcd-1.tar.*", ["nodes/etcd-1.tar", "seeds/etcd-1.iso"], {"node:etcd-1"}),
-    "seed": ("seeds/.etcd-1.iso.*", ["seeds/etcd-1.iso"], {"node:etcd-1"}),
+    "node": ("nodes/.balancer-1.tar.*", ["nodes/balancer-1.tar", "seeds/balancer-1.iso"], {"node:balancer-1"}),
+    "seed": ("seeds/.balancer-1.iso.*", ["seeds/balancer-1.iso"], {"node:balancer-1"}),
 }
 
 
@@ -149,7 +150,7 @@ def test_the_next_run_continues_after_an_interruption(apart: BuildHost, moment: 
     if number != signal.SIGKILL:
         assert "Run doit again to continue" in output
         assert not list(apart.build.glob("*/.*")), "temporary files are removed"
-    assert tasks_in(apart.doit("node:etcd-1")) == expected_tasks
+    assert tasks_in(apart.doit("node:balancer-1")) == expected_tasks
     assert apart.digests() == before
     assert not list(apart.build.glob("*/.*")), "the next run removes temporary files of a killed one"
 
@@ -197,10 +198,10 @@ def test_an_interrupted_task_runs_again_even_if_its_inputs_are_restored(apart: B
     """The build is killed between tarball and ISO. The tarball has the edited input, and the ISO the original one."""
     before = apart.digests()
     with edited(apart.file, lambda text: text.replace("192.168.10.31}", "192.168.10.31, serial: CUT}")):
-        code, output = interrupt(apart, "seeds/.etcd-1.iso.*", ["nodes/etcd-1.tar"], signal.SIGKILL)
+        code, output = interrupt(apart, "seeds/.balancer-1.iso.*", ["nodes/balancer-1.tar"], signal.SIGKILL)
     assert code == -9, output
-    assert (apart.build / "seeds/etcd-1.iso").exists()
-    assert tasks_in(apart.doit("node:etcd-1")) == {"node:etcd-1"}
+    assert (apart.build / "seeds/balancer-1.iso").exists()
+    assert tasks_in(apart.doit("node:balancer-1")) == {"node:balancer-1"}
     assert apart.digests() == before
 
 
@@ -208,7 +209,7 @@ def test_a_second_build_waits_for_the_first(apart: BuildHost) -> None:
     before = apart.digests()
     for name in before:
         (apart.build / name).unlink()
-    processes = [apart.start("node:etcd-1"), apart.start("node:etcd-1")]
+    processes = [apart.start("node:balancer-1"), apart.start("node:balancer-1")]
     outputs = [apart.finish(process) for process in processes]
     assert [process.returncode for process in processes] == [0, 0], outputs
     first, second = sorted(outputs, key=lambda output: "Another build is running" in output)
@@ -221,11 +222,11 @@ def test_a_second_build_waits_for_the_first(apart: BuildHost) -> None:
 
 
 def on_a_terminal(build_host: BuildHost, **environment: str) -> str:
-    """Run `doit node:etcd-1` on a terminal with 100 columns, and return its output."""
+    """Run `doit node:balancer-1` on a terminal with 100 columns, and return its output."""
     leader, follower = pty.openpty()
     fcntl.ioctl(follower, termios.TIOCSWINSZ, struct.pack("HHHH", 40, 100, 0, 0))
     process = subprocess.Popen(
-        build_host.project.command("node:etcd-1", f"cluster={build_host.file}"),
+        build_host.project.command("node:balancer-1", f"cluster={build_host.file}"),
         cwd=build_host.project.root,
         stdin=follower,
         stdout=follower,
@@ -246,10 +247,10 @@ COLOUR = re.compile(r"\x1b\[(?:\d+;)*(?:3[0-7]|9[0-7]|38;[\d;]+)m")
 
 
 def test_a_terminal_shows_a_progress_bar(apart: BuildHost) -> None:
-    payload = apart.build / "payloads/etcd-amd64.img"
+    payload = apart.build / "payloads/load-balancer-amd64.img"
     payload.unlink()
     output = on_a_terminal(apart)
-    assert len(set(re.findall(r"pack the payload apart/etcd-amd64.*?([\d.]+ MB) of [\d.]+ MB", output))) > 1, (
+    assert len(set(re.findall(r"pack the payload apart/load-balancer-amd64.*?([\d.]+ MB) of [\d.]+ MB", output))) > 1, (
         "the progress does not change"
     )
     assert COLOUR.search(output)
@@ -262,25 +263,25 @@ def test_a_terminal_shows_a_progress_bar(apart: BuildHost) -> None:
 
 def test_changed_links_and_execute_bits_in_overlays_rebuild_payloads(apart: BuildHost, unsquashfs: list[str]) -> None:
     """A link's target counts, not the file there: the target is a path on the machine, not on the build host."""
-    tree = apart.project.root / "overlays/etcd"
+    tree = apart.project.root / "overlays/load-balancer"
     link = tree / "etc/nodebake/zones"
     program = tree / "usr/local/bin/example"
     with ExitStack() as stack:
-        stack.callback(apart.doit, "node:etcd-1")  # other tests need the original artifacts
+        stack.callback(apart.doit, "node:balancer-1")  # other tests need the original artifacts
         for path in (link, program):
             path.parent.mkdir(parents=True, exist_ok=True)
             stack.callback(path.unlink)
         link.symlink_to("/run/systemd")
         program.write_text("#!/bin/sh\n")
-        assert "payload:etcd-amd64" in tasks_in(apart.doit("payload:etcd-amd64"))
-        assert tasks_in(apart.doit("payload:etcd-amd64")) == set()
+        assert "payload:load-balancer-amd64" in tasks_in(apart.doit("payload:load-balancer-amd64"))
+        assert tasks_in(apart.doit("payload:load-balancer-amd64")) == set()
         program.chmod(0o755)
-        assert tasks_in(apart.doit("payload:etcd-amd64")) == {"payload:etcd-amd64"}
+        assert tasks_in(apart.doit("payload:load-balancer-amd64")) == {"payload:load-balancer-amd64"}
         link.unlink()
         link.symlink_to("/run/missing-on-the-build-host")
-        assert tasks_in(apart.doit("payload:etcd-amd64")) == {"payload:etcd-amd64"}
+        assert tasks_in(apart.doit("payload:load-balancer-amd64")) == {"payload:load-balancer-amd64"}
         listing = subprocess.run(
-            [*unsquashfs, "-lls", apart.build / "payloads/etcd-amd64.img"], capture_output=True, text=True
+            [*unsquashfs, "-lls", apart.build / "payloads/load-balancer-amd64.img"], capture_output=True, text=True
         ).stdout
     assert re.search(r"-rwxr-xr-x .* squashfs-root/files/usr/local/bin/example$", listing, re.MULTILINE), listing
     assert "etc/nodebake/zones -> /run/missing-on-the-build-host" in listing

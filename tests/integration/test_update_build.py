@@ -51,7 +51,7 @@ def test_an_update_has_the_rounds_that_the_one_before_lacked(rebaking: Project) 
         rebaking.doit("update", *words)
         with (rebaking.root / "build/ha/update.iso").open("rb") as file:
             manifests = Bundle(file, rebaking.clusters / "ha.yaml.secrets/signing.pub").rounds().values()
-        assert all(before.generation < after.generation for before, after in pairwise(manifests))
+        assert all(before.generation.number < after.generation.number for before, after in pairwise(manifests))
         return [manifest.keys.number for manifest in manifests]
 
     kubeconfig = rebaking.root / "build/ha/admin.conf"

@@ -167,22 +167,16 @@ def deny_one_worker_and_bring_back_the_other(operator: Operator) -> None:
 
 
 def restore_the_secret_store(operator: Operator) -> None:
-    """The build folder is lost too, so the generation is too low."""
+    """The build folder is lost too, so the build host cannot know the last generation."""
     lab = operator.lab
     store = secret_store(lab)
     before = generation(lab)
-    working = lab.admin_conf.read_bytes()
     for folder in (store, lab.build):
         shutil.rmtree(folder)
     by_hand = {1: lambda: shutil.copytree(lab.folder / "secret-store", store)}
     operator.follow("restore-the-secret-store", by_hand=by_hand, NAME="worker-1 admin.conf")
-    new = lab.admin_conf.read_bytes()
     apply(operator, "control-1")
-    lab.admin_conf.write_bytes(working)
-    assert lab.wait(lambda: generation(lab), 60, "the API answers") == before
-    operator.follow("use-artifacts-with-a-lower-generation", by_hand={1: None})
-    lab.admin_conf.write_bytes(new)
-    lab.wait(lambda: 0 < generation(lab) < before, 60, "the lower generation is applied")
+    lab.wait(lambda: generation(lab) > before, 60, "the new generation is applied, with the new administrator")
 
 
 def test_the_procedures_for_control_planes(bake: Baker) -> None:

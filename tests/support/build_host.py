@@ -49,4 +49,4 @@ class Host:
         prepare_build(build)
         generation = history.generation(build)
         history.remember(build)
-        return generation
+        return generation.number

@@ -38,6 +38,7 @@ from recipes.agent.host.files import write_atomic
 from recipes.agent.kube import client_certificates
 from recipes.agent.kube.client import MERGE, Api, ApiError
 from recipes.agent.kube.resources import CONFIG_MAPS, NODES
+from recipes.agent.protocol.generation import Generation
 from recipes.agent.protocol.types import Json
 from recipes.artifacts import node as nodes
 from recipes.artifacts.payload import BuiltPayload
@@ -91,7 +92,7 @@ def address(text: str) -> x509.IPAddress:
 def bake(folder: Path, cluster: Cluster, node: Node, secrets: store.Secrets, generation: int) -> Path:
     """Write the controller's files from a control plane's artifact to a folder, which replaces /etc/nodebake."""
     payload = BuiltPayload(Path("payload.img"), 1, "5" * 64, "0123456789abcdef")
-    files = nodes.node_files(cluster, node, secrets, payload, image=IMAGES, generation=generation)
+    files = nodes.node_files(cluster, node, secrets, payload, image=IMAGES, generation=Generation(generation))
     for file in files:
         if file.path.startswith(("/etc/nodebake/objects/", "/etc/nodebake/inventory.json")):
             assert (file.mode, file.owner) == (0o600, "nodebake")

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from ..host.log import printable
-from . import inventory_configmap
 from .inventory import Inventory
 from .inventory_configmap import InventoryRecord
 
@@ -59,11 +58,11 @@ def _conflict(local: Inventory, cluster: Inventory) -> ApplyReport:
     """Report that two different artifacts have the same generation."""
     names = {*local.kubelets, *cluster.kubelets}
     changed = sorted(name for name in names if local.kubelets.get(name) != cluster.kubelets.get(name))
-    difference = f"the machines {printable(', '.join(changed))}" if changed else "their Kubernetes objects"
+    difference = f"the machines {printable(', '.join(changed))}" if changed else "their objects or settings"
     state = f"the cluster already uses a different build with the same generation {local.generation}"
     problem = (
         f"this machine's artifact is ignored: {state}. The two builds have the same number, but differ in {difference}."
-        " To use this machine's build, run `sudo nodebake apply` with that build on every control plane, and then:"
-        f" kubectl -n kube-system delete configmap {inventory_configmap.NAME}"
+        f" On the build host, run `doit after={local.generation}`. Then copy this machine's new node.tar into a folder"
+        " DIR, and run: sudo nodebake apply DIR"
     )
     return ApplyReport(local.digest, f"{state} (build number), and ignores this machine's build", problems=(problem,))

@@ -52,7 +52,7 @@ class Inventory:
     """The machines of one build.
 
     Attributes:
-        generation: A number that grows whenever a build changes the inventory or the cluster's objects.
+        generation: Number of the build's generation. See protocol/generation.py.
         approval: Which kubelets get client certificates: those in the inventory, or all with a valid token.
         kubelets: Name -> machine.
         by_token: Token ID -> machine.

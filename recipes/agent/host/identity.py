@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from ..protocol import paths
+from . import generations
 from .system import System
 
 
@@ -35,17 +36,16 @@ def identity(system: System) -> Machine:
     def value(key: str, variable: str) -> str:
         return str(fields.get(key, variables.get(variable, "")))
 
-    role = value("role", "ROLE")
-    generation = _parse_object(system.text(paths.INVENTORY)).get("generation") if role == "control-plane" else None
+    generation = generations.running(system)
     return Machine(
         node=value("node", "NODE_NAME"),
-        role=role,
+        role=value("role", "ROLE"),
         cluster=value("cluster", "CLUSTER_NAME"),
         cluster_id=str(fields.get("clusterId", "")),
         arch=value("arch", "ARCH"),
         generated=parse_time(value("generated", "GENERATED")),
         install_by=parse_time(value("installBy", "INSTALL_BY")),
-        generation=generation if isinstance(generation, int) else None,
+        generation=generation.number if generation else None,
     )
 
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from ..host import files
+from ..host import files, generations
 from ..host.identity import environment, identity
 from ..host.system import System
 from ..protocol import paths
@@ -121,6 +121,8 @@ def _write_files(system: System, artifact: Artifact, units: list[str]) -> None:
     # Create the users before the units are enabled, because units start as these users after a power failure.
     services.create_users(artifact.files()[paths.SYSTEM_USERS])
     write_files.write_all(system, artifact, services.stop)
+    if generation := generations.running(system):
+        generations.remember(system, generation)
     if CONTROLLER in units and system.exists(paths.RESTART_MARKER):
         # The controller would apply the new objects now. A CustomResourceDefinition that an API server accepts just
         # before that server stops stays unusable for minutes.

@@ -36,6 +36,7 @@ _PRESERVED_LINES = {
 CONFIGURATION = (
     *_PRESERVED_LINES,
     paths.NODE_JSON,
+    paths.GENERATION,
     "/etc/nodebake/node.cdx.json",
     "/etc/nodebake/fetch-payload",
     "/etc/nodebake/keepalived.conf",

@@ -11,13 +11,13 @@ import hmac
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
-from datetime import UTC, datetime
 from typing import NamedTuple
 
+from .generation import Generation
 from .rotation import Keys, RotationStep
 
 MEMBER_NAME = "nodebake-update"  # of the manifest in the bundle's tar archive
-FORMAT_LINE = b"Nodebake update 3\n"  # signed too, so that nothing else with this key's signature is a manifest
+FORMAT_LINE = b"Nodebake update 4\n"  # signed too, so that nothing else with this key's signature is a manifest
 
 
 class Target(NamedTuple):
@@ -53,8 +53,7 @@ class Manifest:
     """One round of an update. Digests are SHA-256 in hex.
 
     Attributes:
-        serial: When the bundle was built, in seconds since 1970. It increases with each bundle.
-        generation: Generation of the cluster's inventory.
+        generation: The generation of the desired state in this round.
         versions: Name of a component or of a fixed setting -> value. See versions.py.
         keys: State of the shared keys in the node files.
         earlier_rounds: Digests of the manifests of the earlier rounds, which are blobs. Only the last round has them.
@@ -64,8 +63,7 @@ class Manifest:
         machines: Machine name -> artifact.
     """
 
-    serial: int
-    generation: int
+    generation: Generation
     versions: Mapping[str, str]
     keys: Keys
     earlier_rounds: list[str]
@@ -80,15 +78,16 @@ class Manifest:
         return base64.b64encode(sign(text)) + b"\n" + text
 
 
-def title(serial: int) -> str:
-    """Return the name of an update for operators, such as "update of 2026-01-31 12:00:00 UTC"."""
-    return f"update of {datetime.fromtimestamp(serial, UTC):%Y-%m-%d %H:%M:%S} UTC"
+def title(generation: int) -> str:
+    """Return the name of an update for operators, such as "update to generation 7"."""
+    return f"update to generation {generation}"
 
 
 def parse(signed: bytes) -> Manifest:
     """Parse a manifest whose signature is known to be valid. Fields of later versions are ignored."""
     fields = json.loads(signed.split(b"\n", 2)[2])
     fields["machines"] = {name: Target(*values[: len(Target._fields)]) for name, values in fields["machines"].items()}
+    fields["generation"] = Generation(*fields["generation"])
     rotations, kinds, step, *_ = fields["keys"]
     fields["keys"] = Keys(rotations, kinds, RotationStep(step))
     return Manifest(**{name: fields[name] for name in Manifest.__dataclass_fields__})

@@ -16,6 +16,7 @@ FIRST_BOOT = "/opt/nodebake/first-boot"
 
 NODE_JSON = "/etc/nodebake/node.json"
 NODE_ENV = "/etc/nodebake/node.env"
+GENERATION = "/etc/nodebake/generation.json"  # only on control planes and etcd machines
 INVENTORY = "/etc/nodebake/inventory.json"  # only on control planes
 API_SERVERS = "/etc/nodebake/api-servers"  # one line "NAME ADDRESS" for each control plane
 INSTALLED_FILES = "/etc/nodebake/files"  # lists all files that the artifact has put on the machine's disk
@@ -51,6 +52,8 @@ CURRENT_PAYLOAD = f"{PAYLOAD_MOUNTS}/current"  # link to the mount point of the 
 PAYLOAD_IMAGES = "/var/lib/nodebake/payloads"  # one file RELEASE.img for each payload
 FIRST_BOOT_JOURNAL = "/var/lib/nodebake/journal"
 INSTALLED = "/var/lib/nodebake/installed"  # exists after a complete installation, and has the digest of the node files
+HIGHEST_GENERATION = "/var/lib/nodebake/highest-generation.json"  # no rollback lowers it
+CONFLICTING_GENERATION = "/var/lib/nodebake/conflicting-generation.json"  # another state with the same number
 PENDING_ARTIFACT = "/var/lib/nodebake/next"  # the accepted artifact, until its installation is complete
 PREVIOUS_ARTIFACT = "/var/lib/nodebake/previous"  # the release and the configuration that a rollback returns to
 ETCD_DATA_OWNER = "/var/lib/nodebake/etcd-of"  # the cluster and the machine that the data of etcd belongs to

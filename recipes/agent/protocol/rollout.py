@@ -47,7 +47,7 @@ class Rollout:
 
     Attributes:
         manifest: SHA-256 of the current round's manifest, in hex.
-        serial: Serial of that manifest.
+        generation: Number of the generation of the last round.
         started: When the current round began, in seconds since 1970.
         batch_percent: Percentage of the workers that activate the update at the same time.
         timeout: Seconds in which a machine has to become healthy.
@@ -67,7 +67,7 @@ class Rollout:
     """
 
     manifest: str
-    serial: int
+    generation: int
     started: float
     batch_percent: int
     timeout: int

@@ -70,7 +70,8 @@ _PHASE_DESCRIPTIONS: Mapping[ActivationPhase, str] = {
 class Activation:
     """The last activation on this machine. It is stored on the disk.
 
-    The fields from `update_serial` to `previous_release` describe the last action "update". Later actions keep them.
+    The fields from `target_node_files_digest` to `previous_release` describe the last action "update".
+    Later actions keep them.
 
     Attributes:
         action: The change that the activation makes.
@@ -78,7 +79,6 @@ class Activation:
         reason: Why the activation has failed, or "".
         attempt_id: Rollout.attempt_id of the assignment.
         timeout: Seconds in which the machine has to become healthy.
-        update_serial: Serial of the update's manifest.
         target_node_files_digest: Digest of the update's node files.
         target_versions: The update's versions.
         previous_versions: The versions before the update.
@@ -95,7 +95,6 @@ class Activation:
     reason: str = ""
     attempt_id: str = ""
     timeout: int = 0
-    update_serial: int = 0
     target_node_files_digest: str = ""
     target_versions: versions.Versions = field(default_factory=dict)
     previous_versions: versions.Versions = field(default_factory=dict)

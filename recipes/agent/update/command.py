@@ -17,15 +17,16 @@ from pathlib import Path
 from ..content.client import Client
 from ..content.store import parse_entries
 from ..etcd import backups
-from ..host import identity
+from ..host import generations, identity
 from ..host.system import System
 from ..kube.client import ApiError
 from ..protocol import paths, rotation
 from ..protocol.errors import UpdateError
+from ..protocol.generation import rebuild_remedy
 from ..protocol.manifest import Manifest, title
 from ..protocol.rollout import PAUSED, MachineReport, Rollout
 from ..protocol.rotation import RotationStep
-from . import activation, coordinator, plan, preflight, progress
+from . import coordinator, plan, preflight, progress
 from .bundle import Bundle
 from .rollout_configmap import RolloutConfigMap
 from .scheduler import abbreviate
@@ -170,16 +171,15 @@ def _check_reversible(rollout: Rollout, content: Client) -> None:
 def _check_may_start(manifest: Manifest, previous: Rollout | None) -> None:
     if previous is not None and previous.is_running:
         raise UpdateError(
-            f"cannot start another update: the {title(previous.serial)} is running",
+            f"cannot start another update: the {title(previous.generation)} is running",
             "Wait until that update has finished, or pause it first: sudo nodebake update pause",
         )
     machine = identity.identity(System())
-    previous_serial = previous.serial if previous and previous.mode != "prepare" else 0
-    newest_serial = max(previous_serial, activation.load().update_serial)
-    if manifest.serial < newest_serial or manifest.generation < (machine.generation or 0):
+    generations.check(System(), manifest.generation)
+    if previous is not None and previous.mode != "prepare" and manifest.generation.number < previous.generation:
         raise UpdateError(
-            "cannot start the update: the update bundle is older than a build that the cluster has already received",
-            "On the build host, build a new bundle: doit update",
+            f"cannot start the update: the update bundle is older than the cluster's {title(previous.generation)}",
+            rebuild_remedy(previous.generation),
         )
     if machine.node not in manifest.machines:
         raise UpdateError(
@@ -223,7 +223,7 @@ def _distribute(bundle: Bundle, content: Client) -> None:
             "Apply the earlier bundle first, or build a full bundle on the build host: doit update include=all",
         )
     megabytes = sum(manifest.sizes[digest] for digest in manifest.included) / 1e6
-    print(f"verifying the {title(manifest.serial)}: {megabytes:.0f} MB")
+    print(f"verifying the {title(manifest.generation.number)}: {megabytes:.0f} MB")
     bundle.verify_blobs()
     print("copying the update bundle to all control planes")
     for digest in manifest.included:
@@ -235,10 +235,11 @@ def _distribute(bundle: Bundle, content: Client) -> None:
 @contextmanager
 def _offer(config_map: RolloutConfigMap, rounds: Mapping[str, Manifest], options: Options) -> Iterator[Rollout]:
     """Store a rollout in which machines only prepare, and yield it. Withdraw it afterwards unless it has started."""
-    digest, manifest = next(iter(rounds.items()))
+    digest = next(iter(rounds))
+    manifest = list(rounds.values())[-1]
     offer = Rollout(
         manifest=digest,
-        serial=manifest.serial,
+        generation=manifest.generation.number,
         started=time.time(),
         batch_percent=options.batch_percent,
         timeout=options.timeout,

@@ -102,7 +102,7 @@ class Coordinator:
             elif name not in desired.assignments:
                 phase = reports[name].phase
                 outcome = "rolled back" if rollout.mode == "rollback" and phase == "done" else phase
-                drain.annotate(api, name, f"{outcome}: {title(rollout.serial)}", cordon=False)
+                drain.annotate(api, name, f"{outcome}: {title(rollout.generation)}", cordon=False)
             elif assignment != "drain":
                 drain.annotate(api, name, "activating")
             elif blocker := drain.drain(api, name) or scheduler.blocker([name], self._roles, reports):
@@ -123,7 +123,7 @@ class Coordinator:
         if must_write and self._config_map.write(desired) and desired.message != rollout.message:
             is_warning = desired.halt_reason != rollout.halt_reason
             level = logging.WARNING if is_warning else logging.INFO
-            log.log(level, "rollout of the %s: %s", title(rollout.serial), desired.summary)
+            log.log(level, "rollout of the %s: %s", title(rollout.generation), desired.summary)
             events.note(api, OBJECT_REFERENCE, "Update", desired.summary, is_warning=is_warning)
 
     def _finish_round(self, attempt_id: str, deadline: float) -> str | None:

@@ -16,7 +16,7 @@ from threading import Thread
 from typing import TYPE_CHECKING, NoReturn
 
 from ..content.client import Client, ContentError, client_context, local_client
-from ..host import identity
+from ..host import generations, identity
 from ..host.crypto import verify_manifest
 from ..host.files import write_atomic
 from ..host.system import System
@@ -155,7 +155,6 @@ class Follower:
             planned = replace(
                 planned,
                 action="update",
-                update_serial=manifest.serial,
                 target_node_files_digest=manifest.machines[self._machine.node].node_files,
                 target_versions=manifest.versions,
                 previous_versions=versions.installed(),
@@ -235,13 +234,15 @@ class Follower:
                 phase="ready", needs_drain=versions.needs_drain(role, installed, last.previous_versions)
             )
         if is_updated:
+            if rollout.mode == "forward":
+                generations.remember(System(), manifest.generation)
             if is_emulating:
                 return MachineReport(phase="emulating", is_irreversible=is_irreversible)
             is_renewed = (last.action, last.phase, last.renewed_keys) == ("renew", "done", manifest.keys.number)
             is_stale = manifest.keys.needs_renewal and Path(paths.KUBELET_CERTIFICATE).exists() and not is_renewed
             return MachineReport(phase="stale" if is_stale else "done", is_irreversible=is_irreversible)
         is_reverted = last.phase == "failed" and last.initial_node_files_digest == digest
-        is_from_last_round = last.update_serial == manifest.serial and last.target_node_files_digest == digest
+        is_from_last_round = last.target_node_files_digest == digest
         if Path(paths.INSTALLED).stat().st_mtime > rollout.started and not (is_reverted or is_from_last_round):
             return MachineReport(phase="skipped")
         phase: Phase = "ready" if self._is_prepared(rollout.attempt_id, manifest, control_planes) else "preparing"
@@ -264,4 +265,4 @@ class Follower:
 def _log_report(rollout: Rollout, report: MachineReport) -> None:
     level = logging.WARNING if report.phase in ("refused", "failed") else logging.INFO
     reason = f": {report.reason}" if report.reason else ""
-    log.log(level, "%s: this machine %s%s", title(rollout.serial), PHASE_DESCRIPTIONS[report.phase], reason)
+    log.log(level, "%s: this machine %s%s", title(rollout.generation), PHASE_DESCRIPTIONS[report.phase], reason)

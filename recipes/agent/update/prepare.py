@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ..content.client import Client, ContentError
-from ..host import files, identity
+from ..host import files, generations, identity
 from ..host.crypto import decrypt
 from ..host.system import System, run
 from ..install import fetch
@@ -83,11 +83,7 @@ def _check_target(machine: identity.Machine, target: Target, manifest: Manifest)
             f"but the update bundle lists it as a {target.role} on {target.arch}",
             "On the build host, correct the cluster file, and run: doit update",
         )
-    if manifest.serial < activation.load().update_serial or manifest.generation < (machine.generation or 0):
-        raise UpdateError(
-            "cannot prepare the update: the machine has already received a later build than the update bundle",
-            "On the build host, build a new bundle: doit update",
-        )
+    generations.check(System(), manifest.generation)
     if machine.role == "control-plane" and (error := manifest.keys.refusal(rotation.read())):
         raise error
     effective_versions = versions.installed()

@@ -60,7 +60,7 @@ def as_json(rollout: Rollout | None) -> Json:
         return {"state": RolloutState.NONE}
     return {
         "state": _state(rollout),
-        "serial": rollout.serial,
+        "generation": rollout.generation,
         "direction": rollout.mode,
         "leader": rollout.leader,
         "message": rollout.message,
@@ -75,7 +75,7 @@ def as_lines(rollout: Rollout | None) -> list[str]:
     """Return the progress for operators."""
     if rollout is None:
         return ["This machine knows of no update. To start an update, on a control plane: sudo nodebake update BUNDLE"]
-    lines = [f"{title(rollout.serial)}: {rollout.summary}"]
+    lines = [f"{title(rollout.generation)}: {rollout.summary}"]
     if rollout.counts:
         lines.append("machines: " + ", ".join(f"{count} {phase}" for phase, count in rollout.counts.items()))
     if rollout.halt_reason and rollout.mode != "prepare":

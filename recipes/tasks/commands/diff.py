@@ -98,7 +98,7 @@ def _built(build: Build) -> dict[str, Machine]:
 def _planned(build: Build, cluster: Cluster) -> dict[str, Machine]:
     """Render all machines, with the last build's payloads and generation, so that only real changes show."""
     secrets = store.preview(build.store_dir, cluster, now=build.now, key=build.key)
-    generation = build.ownership.last().number + build.secrets.keys.number
+    generation = build.ownership.last()
     images: dict[str, str] = defaultdict(lambda: PLACEHOLDER)
     images |= {
         image.name: image.reference
@@ -112,7 +112,7 @@ def _planned(build: Build, cluster: Cluster) -> dict[str, Machine]:
     machines = {}
     for node in cluster.nodes:
         listing, image = payloads[node.role, node.arch]
-        view = cluster.control_plane_view if node.role in ("control-plane", "etcd") else cluster.payload_view
+        view = cluster.control_plane_view if node.has_generation else cluster.payload_view
         fetch = distribution.fetch(cluster, node, sha256=image.sha256, size=image.size)
         files = node_recipe.node_files(
             view, node, secrets, image, fetch=fetch, image=images, definitions=custom, generation=generation

@@ -168,7 +168,7 @@ def cluster(build: Build) -> str:
         return "\n".join([*facts(*pairs), "", "Nothing is built yet. Run doit"])
     # Two administrators who build from copies of one secret store can compare this line.
     number, digest = build.ownership.last()
-    pairs.append(("generation", f"{number + build.secrets.keys.number} ({(digest or 'restored')[:8]})"))
+    pairs.append(("generation", f"{number} ({(digest or 'restored')[:8]})"))
     lines = [*facts(*pairs), "", _install_by(build, cluster.nodes), _signing_key(build)]
     lines += ["", table(("COMPONENT", "VERSION", "SOURCE"), _components(build))]
     lines += ["", table(("CREDENTIAL", "OWNER", "EXPIRES"), _credentials(build))]

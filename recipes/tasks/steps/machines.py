@@ -11,7 +11,6 @@ from recipes.credentials import store
 from recipes.model import sizing
 from recipes.model.cluster import Node
 from recipes.tasks import history, inputs
-from recipes.tasks.fingerprint import digest, stamp
 from recipes.tasks.nodefiles import NodeFiles
 from recipes.tasks.steps.step import MachineStep
 
@@ -25,7 +24,7 @@ class Seeds(MachineStep):
         return {
             "node": key,
             "common": inputs.common_node_files(build),
-            "control plane": self._inputs_of_control_planes if key.role in ("control-plane", "etcd") else None,
+            "generation": history.generation(build) if key.has_generation else None,
             "cluster id": build.secrets.cluster_id,
             "shared keys": build.secrets.keys,
             "life": build.secrets.life(key.name),
@@ -34,19 +33,6 @@ class Seeds(MachineStep):
             "download spread": sizing.spread_count(len(build.cluster.fetching)) if key.media == "thin" else 0,
             "mtime": build.mtime,
         }
-
-    @cached_property
-    def _inputs_of_control_planes(self) -> str:
-        """Digest of further inputs. Control planes and etcd machines know all machines and the generation."""
-        build = self.build
-        return digest(
-            {
-                "machines": inputs.machines(build),
-                "registries": build.cluster.registries,
-                "objects": [stamp(path) for path in build.cluster.extra_objects],
-                "generation": history.generation(build),
-            }
-        )
 
     @cached_property
     def files(self) -> NodeFiles:

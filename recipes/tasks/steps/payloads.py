@@ -8,6 +8,7 @@ from contextlib import ExitStack
 from functools import cached_property
 from pathlib import Path
 
+from recipes.agent.protocol.generation import Generation
 from recipes.artifacts import payload, sbom, seed
 from recipes.checks import closure
 from recipes.formats import squashfs
@@ -80,7 +81,7 @@ class Payloads(PayloadStep):
             # Each machine is checked when it is built. Checking one now finds common errors before packing.
             example = next(node for node in cluster.nodes if (node.role, node.arch) == key)
             not_built = payload.BuiltPayload(paths.payload(*key), 0, "0" * 64, release)
-            node_files = nodefiles.render(build, example, not_built)
+            node_files = nodefiles.render(build, example, not_built, generation=Generation(0))
             closure.check_machine(checked_payload, cluster, example, node_files)
             build.audit.node_files(node_files, example)
             runtime.relocate(programs, f"{payload.INSTALL_FOLDER}/{release}", arch)

@@ -91,7 +91,10 @@ class PayloadStep(Step[PayloadKey]):
         return f"{key.role}-{key.arch}"
 
     def keys_for(self, consumer: Any) -> Sequence[PayloadKey]:
-        return self.keys() if consumer is None else [PayloadKey(consumer.role, consumer.arch)]
+        # The generation covers the digests of all payloads.
+        if consumer is None or (isinstance(consumer, Node) and consumer.has_generation):
+            return self.keys()
+        return [PayloadKey(consumer.role, consumer.arch)]
 
 
 class MachineStep(Step[Node]):

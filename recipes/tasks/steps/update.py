@@ -19,7 +19,11 @@ from recipes.tasks.steps.step import ClusterStep
 from recipes.util.errors import BakeError
 from recipes.util.statefile import StateFile
 
-_NOTHING: dict[str, Any] = {"serial": 0, "payloads": [], "keys": 0}  # what a cluster has had before its first update
+_NOTHING: dict[str, Any] = {
+    "generation": 0,
+    "payloads": [],
+    "keys": 0,
+}  # what a cluster has had before its first update
 
 
 class UpdateBundle(ClusterStep):
@@ -34,7 +38,7 @@ class UpdateBundle(ClusterStep):
         self._is_complete = is_complete
 
     def inputs(self, key: None) -> None:
-        return None  # run each time: a cluster that rejects a bundle as too old needs one with a later serial
+        return None  # run each time: the content depends on the record of the last bundle
 
     def outputs(self, key: None) -> Sequence[Path]:
         return self.build.paths.updates
@@ -48,7 +52,8 @@ class UpdateBundle(ClusterStep):
                 "cannot write an update bundle for one round: a bundle contains all rounds of a key rotation",
                 remedy="run doit update without round=",
             )
-        bundle = update.Update(build.cluster, build.secrets, history.generation(build))
+        generation = history.generation(build)
+        bundle = update.Update(build.cluster, build.secrets, generation)
         for machine in _machines(build):
             bundle.add(machine, build.paths.tarball(machine), files.payload_of(machine))
         record = StateFile(build.store_dir / "last-update.json")
@@ -57,18 +62,18 @@ class UpdateBundle(ClusterStep):
         # Building the same update again must not drop anything: the first bundle may never have left the build host.
         base = last["base"] if last["identity"] == identity else {name: last[name] for name in _NOTHING}
         delivered = _NOTHING if self._is_complete else base
-        serial = max(int(build.now.timestamp()), last["serial"] + 1)
         omitted = bundle.payloads.keys() & delivered["payloads"]
         rounds = rotation.rounds(build.secrets)[delivered["keys"] + 1 : -1]
         earlier = [_round(build.with_secrets(secrets)) for secrets in rounds if secrets.authorities_end > build.now]
-        bundle.write(tar, serial=serial, omitted_payloads=omitted, earlier=earlier)
-        seed.write_iso({tar.name: tar}, iso, label=update.LABEL, mtime=serial)
-        included = {"serial": serial, "payloads": [*bundle.payloads], "keys": build.secrets.keys.number}
+        bundle.write(tar, mtime=build.mtime, omitted_payloads=omitted, earlier=earlier)
+        seed.write_iso({tar.name: tar}, iso, label=update.LABEL, mtime=build.mtime)
+        included = {"generation": generation.number, "payloads": [*bundle.payloads], "keys": build.secrets.keys.number}
         record.remember("last", "update", {"identity": identity, **included, "base": base})
         if omitted:
             build.host.progress.warn(
                 f"this update bundle is incremental: it leaves out {len(omitted)} payloads that the "
-                f"{title(base['serial'])} had. If you skipped that update, build a full bundle: doit update include=all"
+                f"{title(base['generation'])} had. If you skipped that update, build a full bundle: "
+                "doit update include=all"
             )
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from recipes.agent.protocol.generation import Generation
 from recipes.artifacts import node as nodes
 from recipes.artifacts import tarball
 from recipes.artifacts.payload import BuiltPayload
@@ -36,7 +37,7 @@ def secrets(tmp_path_factory: pytest.TempPathFactory, cluster: Cluster) -> store
 
 def node_files(cluster: Cluster, name: str, secrets: store.Secrets) -> dict[str, File]:
     node = next(node for node in cluster.nodes if node.name == name)
-    files = nodes.node_files(cluster, node, secrets, PAYLOAD, image=IMAGE, generation=7)
+    files = nodes.node_files(cluster, node, secrets, PAYLOAD, image=IMAGE, generation=Generation(7))
     assert [file.path for file in files] == sorted({file.path for file in files})
     return {file.path: file for file in files}
 

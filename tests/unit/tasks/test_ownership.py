@@ -11,6 +11,7 @@ import pyrage
 import pytest
 
 from recipes.credentials import encryption, store
+from recipes.tasks import history
 from recipes.tasks.prepare import prepare_build
 from recipes.util.errors import BakeError
 from tests.support.build_host import FILE, NOW, Host
@@ -86,7 +87,7 @@ def test_a_store_without_a_generation_is_refused(host: Host) -> None:
     text, _, target = command.partition("' >")
     assert Path(target) == count
     count.write_text(text.replace("N", "41"))
-    assert host.build(file) == 42
+    assert host.build(file) > 41
 
 
 def test_a_store_without_its_keys_is_refused(host: Host) -> None:
@@ -110,9 +111,58 @@ def test_the_number_increases_after_the_store_was_restored(host: Host, capsys: p
     shutil.rmtree(host.root / "ha.yaml.secrets")
     backup.rename(host.root / "ha.yaml.secrets")
     capsys.readouterr()
-    assert host.build(file) == 4, "control planes ignore a lower number"
+    number = host.build(file)
+    assert number > 3, "control planes ignore a lower number"
     assert "restored from a backup" in capsys.readouterr().err
-    assert host.build(file) == 4
+    assert host.build(file) == number
+
+
+def test_no_number_is_used_again_after_store_and_build_folder_were_lost(host: Host) -> None:
+    file = host.file("ha.yaml")
+    host.build(file)
+    backup = shutil.copytree(host.root / "ha.yaml.secrets", host.root / "backup")
+    lost = host.build(host.file("ha.yaml", f"{FILE}installBy: 91d\n"))
+    for name in ("ha.yaml.secrets", "build"):
+        shutil.rmtree(host.root / name)
+    backup.rename(host.root / "ha.yaml.secrets")
+    assert host.build(host.file("ha.yaml")) == 1, "the same state keeps its number"
+    number = host.build(host.file("ha.yaml", f"{FILE}installBy: 92d\n"))
+    assert number > lost
+    assert host.build(host.file("ha.yaml", f"{FILE}installBy: 93d\n")) == number + 1
+
+
+@pytest.mark.parametrize("change", ["11, serial: S1}", '11, mac: "52:54:00:00:10:0b"}'])
+def test_a_change_of_one_machine_is_a_new_generation(host: Host, change: str) -> None:
+    assert host.build(host.file("ha.yaml")) == 1
+    assert host.build(host.file("ha.yaml", FILE.replace("11}", change))) == 2
+
+
+def test_a_new_payload_is_a_new_generation(host: Host) -> None:
+    file = host.file("ha.yaml")
+    record = host.create_build(file).paths.payload_record("control-plane", "amd64")
+    record.parent.mkdir(parents=True)
+    for number, digest in enumerate("ab", 1):
+        record.write_text(json.dumps({"sha256": digest}))
+        assert host.build(file) == number
+
+
+def test_the_rounds_of_two_states_share_no_number(host: Host) -> None:
+    file = host.file("ha.yaml")
+    numbers = [host.build(file)]
+    build = host.create_build(file)
+    store.rekey(build.store_dir, build.cluster, [], kinds=["encryption"], now=NOW)
+    for days in (91, 92):
+        build = host.create_build(host.file("ha.yaml", f"{FILE}installBy: {days}d\n"))
+        numbers += [history.generation(replace(build, round=number)).number for number in range(4)]
+    assert numbers == list(range(1, 10))
+
+
+def test_a_generation_above_a_number_can_be_requested(host: Host) -> None:
+    file = host.file("ha.yaml")
+    host.build(file)
+    for _ in range(2):
+        assert history.generation(replace(host.create_build(file), after=41)).number == 42
+    assert host.build(file) == 42
 
 
 def test_the_number_of_another_store_is_refused(host: Host) -> None:

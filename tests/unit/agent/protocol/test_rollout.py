@@ -8,6 +8,7 @@ from dataclasses import asdict
 import pytest
 
 from recipes.agent.protocol import manifest
+from recipes.agent.protocol.generation import Generation
 from recipes.agent.protocol.rollout import MachineReport, Rollout
 from recipes.agent.protocol.rotation import CA, Keys, RotationStep
 
@@ -34,7 +35,7 @@ def test_a_manifest_survives_signing() -> None:
     target = manifest.Target("worker", "amd64", "10.0.0.2", "files", "tarball", "payload", "release", 0, 9, "")
     keys = Keys(["first"], [CA], RotationStep.USE)
     original = manifest.Manifest(
-        7, 2, {"etcd": "v3.6.5"}, keys, ["round"], "blob", {"blob": 9}, ["blob"], {"w": target}
+        Generation(7, "ab"), {"etcd": "v3.6.5"}, keys, ["round"], "blob", {"blob": 9}, ["blob"], {"w": target}
     )
     parsed = manifest.parse(original.signed(lambda text: b"signature"))
     assert parsed == original and parsed.keys.step is RotationStep.USE

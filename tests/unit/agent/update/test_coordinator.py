@@ -15,6 +15,7 @@ import pytest
 from recipes.agent.host.identity import Machine
 from recipes.agent.protocol import paths
 from recipes.agent.protocol.errors import UpdateError
+from recipes.agent.protocol.generation import Generation
 from recipes.agent.protocol.manifest import Manifest, Target
 from recipes.agent.protocol.rollout import MachineReport, Rollout
 from recipes.agent.protocol.rotation import Keys
@@ -24,7 +25,7 @@ from recipes.agent.update.rollout_configmap import RolloutConfigMap
 
 WORKER = Target("worker", "amd64", "10.0.0.2", "files", "tarball", "payload", "new", 0, 9, "")
 MACHINES = {"control-1": WORKER._replace(role="control-plane"), "worker-1": WORKER}
-MANIFEST = Manifest(7, 2, {}, Keys(), [], "blob", {}, [], MACHINES)
+MANIFEST = Manifest(Generation(7), {}, Keys(), [], "blob", {}, [], MACHINES)
 STARTED = Rollout("digest", 7, started=1.0, batch_percent=10, timeout=60, mode="forward", leader="control-1")
 OPTIONS = command.Options(dry_run=False, yes=True, batch_percent=25, timeout=90)
 
@@ -93,7 +94,7 @@ def test_the_leader_drains_activates_and_uncordons_a_worker(cluster: Cluster) ->
     cluster.reports["worker-1"] = MachineReport(phase="done")
     reconcile(cluster, 2)
     assert cluster.rollout.message == "finished" and not cluster.node["spec"]["unschedulable"]
-    assert cluster.node["metadata"]["annotations"]["nodebake.local/update"].startswith("done: update of ")
+    assert cluster.node["metadata"]["annotations"]["nodebake.local/update"].startswith("done: update to generation 7")
 
 
 def test_another_control_plane_does_not_take_over_at_once(cluster: Cluster, tmp_path: Path) -> None:
@@ -139,7 +140,7 @@ def bundle(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     """A bundle that passes the checks of the cluster, after a finished rollout."""
     RolloutConfigMap(tmp_path).write(replace(STARTED, is_finished=True))
     versions = {"kubernetes": "v1.37.1", "etcd": "v3.6.5", "runc": "v1.5.1"}
-    manifest = replace(MANIFEST, serial=8, versions={**versions, "runc": "v1.5.2"})
+    manifest = replace(MANIFEST, generation=Generation(8), versions={**versions, "runc": "v1.5.2"})
     package = "recipes.agent.update.command"
     monkeypatch.setattr(command, "Bundle", lambda file: Mock(manifest=manifest, rounds=lambda: {"next": manifest}))
     monkeypatch.setattr(command, "_distribute", Mock())

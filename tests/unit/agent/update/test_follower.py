@@ -12,6 +12,7 @@ import pytest
 
 from recipes.agent.host.identity import Machine
 from recipes.agent.protocol import paths
+from recipes.agent.protocol.generation import Generation
 from recipes.agent.protocol.manifest import Manifest, Target
 from recipes.agent.protocol.rollout import MachineReport, Rollout
 from recipes.agent.protocol.rotation import CA, Keys, RotationStep
@@ -20,7 +21,7 @@ from recipes.agent.update.follower import Follower
 
 VERSIONS = {"kubernetes": "v1.37.1", "etcd": "v3.6.5", "runc": "v1.5.1"}
 TARGET = Target("worker", "amd64", "10.0.0.2", "new-files", "tarball", "payload", "new", 0, 9, "")
-MANIFEST = Manifest(7, 2, VERSIONS, Keys(), [], "blob", {}, [], {"worker-1": TARGET})
+MANIFEST = Manifest(Generation(7), VERSIONS, Keys(), [], "blob", {}, [], {"worker-1": TARGET})
 WAITING = Rollout("digest", 7, started=1000.0, batch_percent=10, timeout=60, mode="forward")
 ASSIGNED = replace(WAITING, assignments={"worker-1": "activate"})
 
@@ -99,7 +100,7 @@ def test_a_prepared_machine_waits_for_its_assignment(worker: Worker, rollout: Ro
 def test_an_assigned_machine_is_updated_and_can_be_rolled_back(worker: Worker) -> None:
     assert worker.act(ASSIGNED).phase == "activating"
     stored = activation.load()
-    assert (stored.update_serial, stored.target_node_files_digest, stored.previous_release) == (7, "new-files", "old")
+    assert (stored.target_node_files_digest, stored.previous_release) == ("new-files", "old")
     activation.main()
     assert worker.act(ASSIGNED).phase == "done"
     rollback = replace(ASSIGNED, mode="rollback", attempt=1)
