@@ -25,11 +25,13 @@ import pycdlib.headervd
 import pycdlib.pycdlib
 import pycdlib.utils
 
+from recipes.agent.protocol import payload_list
 from recipes.credentials.store import Life
 from recipes.model.cluster import BOND, Cluster, Link, Network, Node, User, vlan_device
 from recipes.render import overlays
 from recipes.util import filecopy, portable_yaml, quoting
 from recipes.util.atomic import atomic_write
+from recipes.util.hashing import hash_file
 
 LABEL = "cidata"  # cloud-init finds the seed ISO by this volume label
 PAYLOAD_LABEL = "nodebake"  # first boot finds a payload volume by this label
@@ -210,14 +212,17 @@ def write(contents: Mapping[str, bytes], tarball: Path, target: Path, *, mtime: 
     return write_iso({**contents, "node.tar": tarball}, target, label=LABEL, mtime=mtime)
 
 
-def write_payloads(images: Mapping[str, Path], target: Path, *, mtime: int) -> Seed:
+def write_payloads(images: Mapping[str, Path], target: Path, *, sign: Callable[[bytes], bytes], mtime: int) -> Seed:
     """Write the payload volume, an ISO that machines with thin media share.
 
     Args:
         images: "<role>-<arch>" -> payload.
+        sign: Returns the cluster's signature of some bytes.
         mtime: Seconds since 1970.
     """
-    contents: dict[str, bytes | Path] = {f"{name}.img": path for name, path in images.items()}
+    files = {f"{name}.img": path for name, path in images.items()}
+    listed = [payload_list.ListedPayload(name, hash_file(path), path.stat().st_size) for name, path in files.items()]
+    contents: dict[str, bytes | Path] = {payload_list.FILE_NAME: payload_list.signed(listed, sign), **files}
     return write_iso(contents, target, label=PAYLOAD_LABEL, mtime=mtime)
 
 

@@ -675,7 +675,7 @@ def test_thin_media(thin: Thin, tmp_path: Path) -> None:
             stream.seek(16 * 2048 + 40)
             assert stream.read(32).rstrip() == b"nodebake"
         payloads = sorted((folder / "payloads").glob("*.img"))
-        assert output("bsdtar", "-tf", volume).split() == [".", *(path.name for path in payloads)]
+        assert output("bsdtar", "-tf", volume).split() == [".", "payloads.signed", *(path.name for path in payloads)]
     smallest = thin.folder("external-etcd") / "payloads" / "load-balancer-amd64.img"
     volume = smallest.with_name("payloads.iso")
     assert digest_of_output("bsdtar", "-xOf", volume, smallest.name) == sha256(smallest)

@@ -10,9 +10,10 @@ import shutil
 import subprocess
 import sys
 import tarfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
 import pyrage
@@ -20,17 +21,21 @@ import pytest
 
 from recipes.agent.content import images
 from recipes.agent.content.client import ContentError
+from recipes.agent.content.index import LOSS_MARKER
 from recipes.agent.content.store import RequestError, Store
-from recipes.agent.install import fetch
-from recipes.agent.protocol import manifest
-from recipes.agent.protocol.errors import AgentError, UpdateError
+from recipes.agent.host.files import write_atomic
+from recipes.agent.host.system import CommandResult, System
+from recipes.agent.install import fetch, share_payloads
+from recipes.agent.protocol import manifest, paths
+from recipes.agent.protocol.errors import AgentError, InstallError, UpdateError
+from recipes.agent.protocol.exit_codes import ExitCode
 from recipes.agent.protocol.generation import Generation
 from recipes.agent.protocol.rollout import MachineReport, Rollout
 from recipes.agent.update.bundle import Bundle
 from recipes.artifacts import seed
 from recipes.artifacts.update import LABEL, Update
 from recipes.checks.secret_placement import Audit
-from recipes.credentials import store
+from recipes.credentials import pki, store
 from recipes.credentials.profiles import CONTENT_CA, WORKERS
 from recipes.model.files import File
 from tests.lab.workload import write_image
@@ -159,6 +164,187 @@ def test_a_download_continues_at_whichever_control_plane_answers(planes: list[La
         [sys.executable, "-I", fetch.__file__, urls, digest, str(len(content)), "0", part], capture_output=True
     )
     assert part.read_bytes() == content and b"starting again" not in done.stderr
+
+
+# ---- damage on the disk
+
+
+def stored_file(plane: Layout, digest: str) -> Path:
+    return plane.path(paths.CONTENT_STORE) / "files" / digest.removeprefix("sha256:")
+
+
+def damage(file: Path) -> None:
+    """Change one bit of a file."""
+    content = bytearray(file.read_bytes())
+    content[len(content) // 2] ^= 1
+    file.write_bytes(content)
+
+
+def test_a_damaged_blob_is_copied_again(planes: list[Layout], archive: Path) -> None:
+    first, second, _ = planes
+    root = client(first)
+    with serving(second):
+        images.add(root, archive)
+        document = root.send("GET", MANIFEST)
+        layer = json.loads(document)["layers"][0]["digest"]
+        payload = hashlib.sha256(bytes(2 << 20)).hexdigest()
+        root.send("PUT", f"/blobs/{payload}", bytes(2 << 20))
+        root.call("PUT", "/entries/update/offered?spread=yes", [payload])
+        downloads = {
+            hashlib.sha256(document).hexdigest(): MANIFEST,
+            layer: f"/v2/team/app/blobs/{layer}",
+            payload: f"/payloads/{payload}",
+        }
+        for digest, path in downloads.items():
+            intact = stored_file(first, digest).read_bytes()
+            damage(stored_file(first, digest))
+            with pytest.raises(ContentError, match=r"was damaged|IncompleteRead"):
+                client(first, NODE).send("GET", path)
+            root.send("POST", "/entries")  # the service does this by itself every 15 s
+            assert client(first, NODE).send("GET", path) == intact
+
+
+def test_a_damaged_blob_without_a_copy_is_reported(tmp_path: Path, archive: Path) -> None:
+    """No client asks for the blobs: the service finds the damage by itself."""
+    cluster = on_loopback(samples.single())
+    plane = Layout(tmp_path / "plane", cluster, cluster.nodes[0])
+    root = client(plane)
+    payload = hashlib.sha256(b"payload").hexdigest()
+    with serving(plane):
+        images.add(root, archive)
+        layer = json.loads(root.send("GET", MANIFEST))["layers"][0]["digest"]
+        root.send("PUT", f"/blobs/{payload}", b"payload")
+        root.call("PUT", f"/entries/volume/{payload}", [payload])
+    damage(stored_file(plane, layer))
+    stored_file(plane, payload).write_bytes(b"")
+    with serving(plane):
+        eventually(lambda: len(images.usage(root)[1]) == 2, "both blobs are reported")
+        image_warning, payload_warning = images.usage(root)[1]
+        assert "ghcr.io/team/app:1" in image_warning and image_warning.endswith("sudo nodebake images add FILE")
+        assert payload_warning.endswith("doit update include=all")
+        images.add(root, archive)
+        root.call("PUT", "/entries/update/started", [layer.removeprefix("sha256:")])
+        assert images.usage(root)[1] == [], "both remedies end their warnings"
+
+
+@pytest.fixture
+def old_blob(tmp_path: Path) -> Path:
+    """The only blob of an image in a store in tmp_path. It is old enough for the garbage collection."""
+    files = Store(tmp_path, limit=100)
+    digest = hashlib.sha256(b"image").hexdigest()
+    files.add(digest, [b"image"])
+    files.put("image/app:1", digest, [digest])
+    os.utime(files.path(digest), (0, 0))
+    return files.path(digest)
+
+
+INDEX_DAMAGE: dict[str, Callable[[Path], object]] = {
+    "empty": lambda file: file.write_text(""),
+    "no entries": lambda file: file.write_text("{}"),
+    "a list": lambda file: file.write_text("[1]"),
+    "binary": lambda file: file.write_bytes(b"\x80" * 100),
+    "another name": lambda file: file.write_text(file.read_text().replace("app:1", "app:3")),
+    "missing": Path.unlink,
+}
+
+
+@pytest.mark.parametrize("kind", INDEX_DAMAGE)
+def test_a_damaged_index_loses_no_image(tmp_path: Path, old_blob: Path, kind: str) -> None:
+    for name in ("entries.json", "entries.copy.json", "entries.json"):  # each start repairs the damaged copy
+        INDEX_DAMAGE[kind](tmp_path / name)
+        files = Store(tmp_path, limit=100)
+        files.collect_garbage()
+        assert list(files.entries) == ["image/app:1"] and old_blob.exists()
+        assert not files.index.has_lost_entries
+
+
+@pytest.mark.parametrize("kind", ["empty", "missing"])
+def test_no_blob_is_deleted_after_both_copies_of_the_index_are_lost(tmp_path: Path, old_blob: Path, kind: str) -> None:
+    for file in tmp_path.glob("entries*.json"):
+        INDEX_DAMAGE[kind](file)
+    for _ in range(2):  # the second start finds an intact index without entries
+        Store(tmp_path, limit=100).collect_garbage()
+        assert old_blob.exists()
+    (tmp_path / LOSS_MARKER).unlink()
+    Store(tmp_path, limit=100).collect_garbage()
+    assert not old_blob.exists()
+
+
+def test_the_loss_of_the_index_is_reported(planes: list[Layout]) -> None:
+    marker = planes[0].path(paths.CONTENT_STORE) / LOSS_MARKER
+    marker.touch()
+    warnings = images.usage(client(planes[0]))[1]
+    marker.unlink()
+    assert warnings[-1].endswith("sudo rm /var/lib/nodebake-content/entries.lost")
+
+
+# ---- payloads.iso
+
+
+@pytest.fixture
+def machine(planes: list[Layout], secrets: store.Secrets, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> System:
+    """The first control plane during its first boot, with a volume that has the label nodebake."""
+    system = System(tmp_path / "machine")
+    write_atomic(system.path("/dev/disk/by-label/nodebake"), "")
+    write_atomic(system.path(paths.SIGNING_PUBLIC_KEY), secrets.signing.public_pem)
+    monkeypatch.setattr(share_payloads, "run", lambda command, **options: CommandResult("", 0))  # mount and umount
+    monkeypatch.setattr(share_payloads, "local_client", lambda: client(planes[0]))
+    return system
+
+
+def attach_volume(machine: System, payload: bytes, key: bytes) -> Path:
+    """Build payloads.iso, sign it with a private key, and unpack it to its mount point. Return that folder."""
+    image = machine.path("payload")
+    image.write_bytes(payload)
+    payloads = {"etcd-amd64": image, "worker-amd64": image}
+    volume = seed.write_payloads(payloads, machine.path("payloads.iso"), sign=partial(pki.sign, key), mtime=1)
+    folder = machine.path(paths.PAYLOADS_ISO_MOUNT)
+    folder.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["bsdtar", "-xf", volume.path, "-C", folder], check=True)
+    subprocess.run(["chmod", "-R", "u+w", folder], check=True)
+    return folder
+
+
+@pytest.mark.needs("bsdtar")
+@pytest.mark.parametrize(
+    ("fault", "exit_code"),
+    [
+        ("no list", ExitCode.BAD_SIGNATURE),
+        ("another key", ExitCode.BAD_SIGNATURE),
+        ("another payload", ExitCode.CORRUPT_ARTIFACT),
+        ("a pipe", ExitCode.CORRUPT_ARTIFACT),
+    ],
+)
+def test_a_volume_that_the_cluster_has_not_signed_stores_nothing(
+    planes: list[Layout], secrets: store.Secrets, machine: System, fault: str, exit_code: ExitCode
+) -> None:
+    key = pki.new_key("ecdsa-p256") if fault == "another key" else secrets.signing.private_pem
+    folder = attach_volume(machine, fault.encode(), key)
+    if fault == "no list":
+        (folder / "payloads.signed").unlink()
+    elif fault == "another payload":
+        damage(folder / "worker-amd64.img")
+    elif fault == "a pipe":
+        (folder / "worker-amd64.img").unlink()
+        os.mkfifo(folder / "worker-amd64.img")
+    before = set(planes[0].path(paths.CONTENT_STORE).rglob("*"))
+    with pytest.raises(InstallError) as caught:
+        share_payloads.upload_from_iso(machine)
+    assert caught.value.exit_code == exit_code
+    assert set(planes[0].path(paths.CONTENT_STORE).rglob("*")) == before
+
+
+@pytest.mark.needs("bsdtar")
+def test_the_volume_of_an_earlier_build_displaces_no_payload(
+    planes: list[Layout], secrets: store.Secrets, machine: System
+) -> None:
+    for payload in (b"current", b"earlier"):
+        folder = attach_volume(machine, payload, secrets.signing.private_pem)
+        (folder / "unlisted.img").write_bytes(b"unlisted")
+        share_payloads.upload_from_iso(machine)
+    for payload in (b"current", b"earlier"):
+        assert client(planes[0], "").send("GET", f"/payloads/{hashlib.sha256(payload).hexdigest()}") == payload
+    assert not stored_file(planes[0], hashlib.sha256(b"unlisted").hexdigest()).exists()
 
 
 # ---- the update bundle

@@ -85,7 +85,7 @@ def build_cluster(folder: Path, cluster: Cluster) -> BuiltCluster:
         documents = seed.documents(cluster, node, life, sha256=sha256, sign=sign)
         seed.write(documents, tarball, build.paths.seed(node), mtime=artifacts.MTIME)
     seed.write_payloads(
-        {"worker-amd64": build.paths.payload("worker", "amd64")}, build.paths.volume, mtime=artifacts.MTIME
+        {"worker-amd64": build.paths.payload("worker", "amd64")}, build.paths.volume, sign=sign, mtime=artifacts.MTIME
     )
     return BuiltCluster(build, full, thin)
 

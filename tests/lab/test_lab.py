@@ -95,7 +95,9 @@ def test_an_iso_is_mounted_by_its_label_and_read_only(lab: Lab, build: Path) -> 
 def test_isos_can_be_inserted_and_ejected_while_a_machine_runs(lab: Lab, tmp_path: Path) -> None:
     machine = lab.machine("worker-1")
     (tmp_path / "payload").write_text("payload")
-    seed.write_payloads({"worker-amd64": tmp_path / "payload"}, tmp_path / "payloads.iso", mtime=1_790_000_000)
+    seed.write_payloads(
+        {"worker-amd64": tmp_path / "payload"}, tmp_path / "payloads.iso", sign=bytes, mtime=1_790_000_000
+    )
     machine.insert(tmp_path / "payloads.iso")
     machine.run("mkdir -p /mnt/shared && mount -t iso9660 -o ro /dev/disk/by-label/nodebake /mnt/shared")
     assert machine.run("cat /mnt/shared/worker-amd64.img && umount /mnt/shared").stdout == "payload"
@@ -106,7 +108,9 @@ def test_isos_can_be_inserted_and_ejected_while_a_machine_runs(lab: Lab, tmp_pat
 def test_a_truncated_iso_is_not_mounted(lab: Lab, tmp_path: Path) -> None:
     machine = lab.machine("worker-1")
     (tmp_path / "whole").write_bytes(os.urandom(1 << 20))
-    seed.write_payloads({"worker-amd64": tmp_path / "whole"}, tmp_path / "payloads.iso", mtime=1_790_000_000)
+    seed.write_payloads(
+        {"worker-amd64": tmp_path / "whole"}, tmp_path / "payloads.iso", sign=bytes, mtime=1_790_000_000
+    )
     with (tmp_path / "payloads.iso").open("r+b") as iso:
         iso.truncate(1 << 19)
     machine.insert(tmp_path / "payloads.iso")

@@ -78,6 +78,8 @@ class Client:
                 response = connection.getresponse()
                 if response.status < HTTPStatus.MULTIPLE_CHOICES:
                     yield from parts_of(response)
+                    if response.length:  # read() does not report that the connection was closed too early
+                        raise http.client.IncompleteRead(b"", response.length)
                     return
                 message = self._error_message(response)
         except (OSError, http.client.HTTPException, ValueError) as error:

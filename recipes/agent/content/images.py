@@ -13,10 +13,12 @@ from pathlib import Path
 from typing import IO
 from urllib.parse import quote
 
+from ..protocol import paths
 from ..protocol.errors import AgentError
 from ..protocol.types import Json
 from .client import Client, parts_of
-from .store import IMAGE, OCI, parse_entries
+from .index import LOSS_MARKER, parse_entries
+from .store import IMAGE, OCI
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +45,30 @@ def usage(client: Client) -> tuple[str, list[str]]:
         warnings.append(f"{summary}. To find container images to remove, run: sudo nodebake images")
     for name, reason in list(report["problems"].items())[:_MAX_COPY_WARNINGS]:
         warnings.append(f"cannot copy {name} from another control plane: {reason}; trying again")
-    return summary, warnings
+    return summary, warnings + _damage_warnings(report)
+
+
+def _damage_warnings(report: Json) -> list[str]:
+    warnings = []
+    damaged_images = [name.removeprefix(IMAGE) for name in report["incomplete"] if name.startswith(IMAGE)]
+    if damaged_images:
+        warnings.append(
+            f"these container images are damaged on this control plane: {', '.join(damaged_images)}."
+            " No other control plane has sent an intact copy so far. Add them again: sudo nodebake images add FILE"
+        )
+    if len(damaged_images) < len(report["incomplete"]):
+        warnings.append(
+            "a software payload or update bundle for other machines is damaged on this control plane."
+            " No other control plane has sent an intact copy so far."
+            " Update the cluster with a full bundle. Build it on the build host: doit update include=all"
+        )
+    if report["has_lost_entries"]:
+        warnings.append(
+            "this control plane has lost its list of container images, and deletes no unused files for now."
+            " List the images that other control planes have sent since then: sudo nodebake images."
+            f" Add the missing images again, and then run: sudo rm {paths.CONTENT_STORE}/{LOSS_MARKER}"
+        )
+    return warnings
 
 
 def listing(client: Client) -> list[str]:

@@ -27,6 +27,7 @@ from .store_api import StoreApi
 log = logging.getLogger(__name__)
 
 _REPLICATION_INTERVAL_S = 15
+_SCRUB_INTERVAL_S = 24 * 3600
 _PEER_TIMEOUT_S = 600
 
 
@@ -54,11 +55,18 @@ def main(address: str, certificate: Path, key: Path, workers_key: Path) -> NoRet
     server = ContentServer((address, CONTENT_PORT), context, routes, users["admins"], users["nodes"], Limits())
     server.prepare()
     threading.Thread(target=server.serve, daemon=True).start()
+    threading.Thread(target=_scrub_daily, args=(store,), daemon=True).start()
     log.info("serving software payloads, container images and updates from %s on port %d", folder, CONTENT_PORT)
     while True:
         replication.pull()
         time.sleep(_REPLICATION_INTERVAL_S)
         store.collect_garbage()
+
+
+def _scrub_daily(store: Store) -> NoReturn:
+    while True:
+        store.scrub()
+        time.sleep(_SCRUB_INTERVAL_S)
 
 
 def _other_control_planes(certificate: Path, key: Path) -> list[Client]:

@@ -5,6 +5,7 @@ Anybody may download them. They contain no readable secret, and machines verify 
 
 from __future__ import annotations
 
+import threading
 from http import HTTPStatus
 
 from .request import AccessLevel, Request, Route
@@ -18,6 +19,7 @@ class PayloadDownloads:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._downloads = ConcurrencyLimit(total=64, per_address=2)
+        self._verification = threading.Lock()
         self.routes = [Route(r"GET /payloads/(\w+)", AccessLevel.ANYBODY, self._get_payload)]
 
     def _get_payload(self, request: Request, digest: str) -> None:
@@ -29,9 +31,13 @@ class PayloadDownloads:
                 "cannot send the software payload now: too many downloads from this control plane are running",
                 "Try again later",
             )
+        # Thousands of machines download the same few payloads. To find damage, one download at a time is enough.
+        verify = self._verification.acquire(blocking=False)
         try:
-            request.answer_file(self._store.path(digest))
+            request.answer_blob(self._store, digest, verify=verify)
         finally:
+            if verify:
+                self._verification.release()
             self._downloads.release(request.peer.address)
 
     def _is_public(self, digest: str) -> bool:

@@ -12,6 +12,7 @@ import logging
 import os
 from collections.abc import Iterator
 from http import HTTPStatus
+from itertools import islice
 
 from ..protocol.daemons import CONTENT_PORT
 from ..protocol.types import Json
@@ -24,6 +25,7 @@ log = logging.getLogger(__name__)
 _NAME = r"/v2/([a-z0-9][a-z0-9._:/-]{0,254})"
 _TAG = r"\w[\w.-]{0,127}"
 _HEX = "[0-9a-f]{64}"
+_MAX_DOCUMENT_PARTS = 4  # of 1 MiB; a client may ask for any blob as a manifest
 
 
 def full_name(repository: str) -> str:
@@ -69,7 +71,7 @@ class Registry:
     def _send_blob(self, request: Request, digest: str, media_type: str) -> None:
         if request.peer.access >= AccessLevel.ADMINISTRATOR:
             os.utime(self._store.path(digest))  # a push skips this blob now, so it must not be collected
-        request.answer_file(self._store.path(digest), {"Content-Type": media_type, **_digest_header(digest)})
+        request.answer_blob(self._store, digest, {"Content-Type": media_type, **_digest_header(digest)})
 
     def _upload(self, request: Request, repository: str, name: str) -> None:
         upload = self._store.upload(name)
@@ -122,8 +124,8 @@ class Registry:
         return entry.top
 
     def _document(self, digest: str) -> Json:
-        with self._store.path(digest).open("rb") as file:
-            return dict(json.loads(file.read(4 << 20)))
+        parts = islice(self._store.read(digest), _MAX_DOCUMENT_PARTS)
+        return dict(json.loads(b"".join(parts)))
 
     def _blobs(self, digest: str) -> Iterator[str]:
         """Yield the digests of a manifest and of all blobs that it needs. `docker save` omits platforms of an index."""

@@ -64,7 +64,7 @@ class Relay:
             self._current = _CurrentUpdate(rollout, self._current.manifest)
         else:
             log.debug("received the rollout of a new update bundle, with the manifest %s", rollout.manifest)
-            self._current = _CurrentUpdate(rollout, manifest.parse(self._store.path(rollout.manifest).read_bytes()))
+            self._current = _CurrentUpdate(rollout, manifest.parse(b"".join(self._store.read(rollout.manifest))))
             self._first_received = now
             self._reports = {}
         self._last_received = now
@@ -113,7 +113,7 @@ class Relay:
                 f"cannot send the update's manifest: this control plane has no update for {name}, or the request does"
                 " not come from that machine",
             )
-        request.answer_file(self._store.path(self._current.rollout.manifest))
+        request.answer_blob(self._store, self._current.rollout.manifest)
 
     def _get_files(self, request: Request, name: str) -> None:
         """Send a machine's node tarball. A worker has no key, so its tarball is decrypted here."""

@@ -10,7 +10,8 @@ from functools import partial
 from http import HTTPStatus
 
 from .client import Client, ContentError
-from .store import Entry, RequestError, Store, parse_entries
+from .index import Entry, parse_entries
+from .store import RequestError, Store
 
 log = logging.getLogger(__name__)
 

@@ -9,18 +9,18 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import IntEnum
 from http import HTTPStatus
-from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
 from cheroot.server import HTTPRequest
 
 from .client import parts_of
-from .store import RequestError
+from .store import RequestError, Store
 
 log = logging.getLogger(__name__)
 
 _READ_BYTES = 1 << 17
+_SMALL_BLOB_BYTES = 1 << 20
 _JSON = {"Content-Type": "application/json"}
 _OCI_ERROR_CODES = {403: "DENIED", 404: "NAME_UNKNOWN", 413: "DENIED"}  # OCI distribution specification 1.1
 
@@ -118,14 +118,23 @@ class Request:
         error = {"code": _OCI_ERROR_CODES.get(status, "UNKNOWN"), "message": message}
         self.answer(status, json.dumps({"errors": [error]}).encode(), _JSON)
 
-    def answer_file(self, path: Path, headers: Mapping[str, str] = {}) -> None:
-        """Send a file, or its end if the client resumes a download (RFC 9110, section 14)."""
+    def answer_blob(self, store: Store, digest: str, headers: Mapping[str, str] = {}, *, verify: bool = True) -> None:
+        """Send a blob, or its end if the client resumes a download (RFC 9110, section 14).
+
+        Args:
+            store: The store that has the blob.
+            digest: SHA-256 of the blob, in hex.
+            headers: Further headers of the answer.
+            verify: Check the digest while the whole blob is sent. A damaged blob is deleted, and not sent to its end.
+        """
         byte_range = re.fullmatch(r"bytes=(\d{1,15})-", self.header("Range"))
         start = int(byte_range[1]) if byte_range else 0
-        with path.open("rb") as file:
+        with store.path(digest).open("rb") as file:
             size = os.fstat(file.fileno()).st_size
             if not start:
-                self._send(HTTPStatus.OK, headers, size, parts_of(file))
+                parts = store.read(digest) if verify else parts_of(file)
+                # A small blob is read before the headers are sent, so that the client learns what is wrong.
+                self._send(HTTPStatus.OK, headers, size, list(parts) if size <= _SMALL_BLOB_BYTES else parts)
                 return
             if start >= size:
                 raise RequestError(
@@ -148,10 +157,14 @@ class Request:
         for name, value in {"Content-Length": str(length), **headers}.items():
             http.outheaders.append((name.encode(), value.encode("latin-1")))
         http.ensure_headers_sent()
-        if self.method != "HEAD":
+        if self.method == "HEAD":
+            return
+        try:
             for part in parts:
                 http.write(part)
                 del part  # otherwise each download would hold two parts in memory
+        except (RequestError, FileNotFoundError) as error:  # an error answer would become a part of this body
+            raise ConnectionAbortedError(str(error)) from error
 
     def _read_body(self) -> Iterator[bytes]:
         reader = self._http.rfile

@@ -2,32 +2,39 @@
 
 An entry is stored only when all its blobs are there. If two entries have the same name, the newer entry wins. A removed
 entry stays as a tombstone without blobs, so that a control plane that was offline does not bring the entry back.
+
+A damaged blob is deleted when it is read. The store then lacks the blob, and replication copies it again.
 """
 
 from __future__ import annotations
 
+import errno
 import hashlib
-import json
 import logging
+import os
 import re
 import secrets
 import shutil
 import threading
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from http import HTTPStatus
 from pathlib import Path
-from typing import NamedTuple
+from typing import IO, NoReturn
 
-from ..host.files import rename_durably, write_atomic
+from ..host.files import rename_durably
 from ..protocol import paths
 from ..protocol.errors import AgentError
+from .client import parts_of
+from .index import Entry, Index
 
 log = logging.getLogger(__name__)
 
 OCI = "application/vnd.oci.image"  # prefix of the media types of container images
 IMAGE = "image/"  # prefix of the entries of container images
+VOLUME = "volume/"  # prefix of the entries of payloads from payloads.iso
+_SCRUB_PAUSE_S = 0.05  # after each MiB, because etcd may use the same disk
 _GRACE_S = 3600  # how long a file without an entry stays, because an upload may still need it
 _RESERVED_BYTES = 1 << 30  # bytes that stay free, because etcd may use the same disk
 
@@ -44,30 +51,12 @@ class RequestError(AgentError):
         self.status = status
 
 
-class Entry(NamedTuple):
-    """A named set of blobs.
-
-    Attributes:
-        time: When the entry was written, in nanoseconds since 1970.
-        top: Digest of the blob that describes the other blobs, or "" if the entry was removed.
-        blobs: Digest -> size in bytes, including `top`.
-    """
-
-    time: int
-    top: str
-    blobs: Mapping[str, int]
-
-
-def parse_entries(text: bytes) -> dict[str, Entry]:
-    """Parse the JSON of a store's entries. Return name -> entry."""
-    return {name: Entry(*fields) for name, fields in json.loads(text).items()}
-
-
 class Store:
     """The store in a folder. All methods are thread-safe.
 
     Attributes:
         limit: Size of the store in bytes above which it accepts no more container images.
+        index: The entries on the disk.
         entries: Name -> entry. The mapping is replaced but never changed, so readers need no lock.
     """
 
@@ -75,17 +64,52 @@ class Store:
         self.limit = limit
         self._lock = threading.Lock()
         self._files = folder / "files"
-        self._index = folder / "entries.json"
         self._files.mkdir(parents=True, exist_ok=True)
-        self.entries: Mapping[str, Entry] = {}
-        with suppress(FileNotFoundError, ValueError):  # the other control planes have copies
-            self.entries = parse_entries(self._index.read_bytes())
+        self.index = Index(folder)
+        self.entries: Mapping[str, Entry] = self.index.load(has_blobs=any(self._files.iterdir()))
 
     def path(self, digest: str) -> Path:
         """Return the path of the blob with this hexadecimal SHA-256. The file may not exist."""
         if not re.fullmatch("[0-9a-f]{64}", digest):
             raise RequestError(HTTPStatus.BAD_REQUEST, "invalid digest: expected a SHA-256 of 64 hexadecimal digits")
         return self._files / digest
+
+    def read(self, digest: str) -> Iterator[bytes]:
+        """Yield the parts of a blob. The last part comes only if the whole blob has its digest.
+
+        Raises:
+            RequestError: The blob was damaged, and is deleted now.
+            FileNotFoundError: The store does not have the blob.
+        """
+        sha256 = hashlib.sha256()
+        with self.path(digest).open("rb") as file:
+            size = os.fstat(file.fileno()).st_size
+            try:
+                for part in parts_of(file):
+                    sha256.update(part)
+                    if file.tell() == size and sha256.hexdigest() != digest:
+                        break
+                    yield part
+            except OSError as error:
+                if error.errno != errno.EIO:
+                    raise
+            if sha256.hexdigest() != digest:
+                self._discard_damaged(digest, file)
+
+    def scrub(self) -> None:
+        """Read all blobs slowly, so that damage is found while other control planes still have intact copies."""
+        for digest in self._referenced_digests():
+            try:
+                for _ in self.read(digest):
+                    time.sleep(_SCRUB_PAUSE_S)
+            except (RequestError, FileNotFoundError):
+                continue  # incomplete_entries() reports the blob
+            except OSError as error:
+                log.warning("cannot check the stored file %s for damage: %s", self.path(digest), error)
+
+    def incomplete_entries(self) -> list[str]:
+        """Return the sorted names of the entries that lack a blob."""
+        return sorted(name for name, entry in self.entries.items() if not self._has_blobs(entry))
 
     def upload(self, name: str = "") -> Path:
         """Return the path of the upload with this name, or of a new upload."""
@@ -173,7 +197,7 @@ class Store:
         with self._lock:
             if not self.is_newer(name, entry):
                 return
-            if not all(self.path(digest).exists() for digest in entry.blobs):
+            if not self._has_blobs(entry):
                 raise RequestError(
                     HTTPStatus.SERVICE_UNAVAILABLE,
                     f"cannot store {name}: one of its blobs was deleted during the upload",
@@ -181,14 +205,16 @@ class Store:
                 )
             previous = self.entries.get(name)
             entries = {**self.entries, name: entry}
-            write_atomic(self._index, json.dumps(entries))
+            self.index.write(entries)
             self.entries = entries
             if previous and not entry.top:
                 for digest in previous.blobs.keys() - self._referenced_digests():
                     self.path(digest).unlink(missing_ok=True)
 
     def collect_garbage(self) -> None:
-        """Delete old files that no entry needs."""
+        """Delete old files that no entry needs. If entries were lost, delete nothing."""
+        if self.index.has_lost_entries:
+            return
         with self._lock:
             needed = self._referenced_digests()
             for file in self._files.iterdir():
@@ -196,6 +222,25 @@ class Store:
                     if file.name not in needed and time.time() - file.stat().st_mtime > _GRACE_S:
                         file.unlink()
                         log.debug("deleted the unused file %s", file)
+
+    def _has_blobs(self, entry: Entry) -> bool:
+        return all(self.path(digest).exists() for digest in entry.blobs)
+
+    def _discard_damaged(self, digest: str, file: IO[bytes]) -> NoReturn:
+        path = self.path(digest)
+        with suppress(FileNotFoundError):
+            if os.path.samestat(path.stat(), os.fstat(file.fileno())):  # an intact copy may have replaced the file
+                path.unlink()
+                log.error(
+                    "deleted %s, a damaged part of a container image or software payload."
+                    " If another control plane has a copy, that copy is fetched. Look for disk errors: dmesg",
+                    path,
+                )
+        raise RequestError(
+            HTTPStatus.NOT_FOUND,
+            "cannot send the requested payload or image layer: the copy on this control plane was damaged",
+            "Try another control plane, or run on this control plane: sudo nodebake status",
+        )
 
     def _referenced_digests(self) -> set[str]:
         return {digest for entry in self.entries.values() for digest in entry.blobs}

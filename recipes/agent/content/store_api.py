@@ -7,7 +7,7 @@ from http import HTTPStatus
 
 from .replication import Replication
 from .request import AccessLevel, Request, Route
-from .store import Store
+from .store import VOLUME, Store
 
 
 class StoreApi:
@@ -26,7 +26,7 @@ class StoreApi:
         ]
 
     def _get_blob(self, request: Request, digest: str) -> None:
-        request.answer_file(self._store.path(digest))
+        request.answer_blob(self._store, digest)
 
     def _put_blob(self, request: Request, digest: str) -> None:
         self._store.add(digest, request.body)
@@ -48,5 +48,14 @@ class StoreApi:
         request.answer(HTTPStatus.CREATED)
 
     def _get_usage(self, request: Request) -> None:
-        usage = {"used": self._store.used(), "limit": self._store.limit, "problems": self._replication.problems}
+        incomplete = self._store.incomplete_entries()
+        if "update/started" in self._store.entries:  # this entry has all payloads that the cluster needs now
+            incomplete = [name for name in incomplete if not name.startswith(VOLUME)]
+        usage = {
+            "used": self._store.used(),
+            "limit": self._store.limit,
+            "problems": self._replication.problems,
+            "incomplete": incomplete,
+            "has_lost_entries": self._store.index.has_lost_entries,
+        }
         request.answer_json(usage)

@@ -1,4 +1,4 @@
-"""Compute HMACs, verify the signature of an update's manifest with openssl, and decrypt node files with age."""
+"""Compute HMACs, verify the build host's signatures with openssl, and decrypt node files with age."""
 
 from __future__ import annotations
 
@@ -19,19 +19,24 @@ def compute_hmac(key: Path, data: bytes) -> str:
     return hmac.digest(key.read_bytes(), data, "sha256").hex()
 
 
-def verify_manifest(signed: bytes, public_key: Path = Path(paths.SIGNING_PUBLIC_KEY)) -> manifest.Manifest:
-    """Verify and parse an untrusted manifest.
-
-    Raises:
-        UpdateError: The signature is invalid, or the manifest has another format.
-    """
+def is_signed(signed: bytes, format_line: bytes, public_key: Path) -> bool:
+    """Return whether an untrusted document has a valid signature in its first line, and this format in its second."""
     signature, _, text = signed.partition(b"\n")
     with tempfile.NamedTemporaryFile(buffering=0) as signature_file:
         with suppress(ValueError):  # openssl then rejects the empty signature
             signature_file.write(base64.b64decode(signature, validate=True))
         command = ["openssl", "dgst", "-sha256", "-verify", str(public_key), "-signature", signature_file.name]
         result = run(command, data=text)
-    if result.code != 0 or not text.startswith(manifest.FORMAT_LINE):
+    return result.code == 0 and text.startswith(format_line)
+
+
+def verify_manifest(signed: bytes, public_key: Path = Path(paths.SIGNING_PUBLIC_KEY)) -> manifest.Manifest:
+    """Verify and parse an untrusted manifest.
+
+    Raises:
+        UpdateError: The signature is invalid, or the manifest has another format.
+    """
+    if not is_signed(signed, manifest.FORMAT_LINE, public_key):
         raise UpdateError(
             "cannot verify the signature of the update bundle: the bundle is for another cluster, or was modified",
             "On the build host, build the bundle with this cluster's secret store: doit update",

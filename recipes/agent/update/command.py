@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ..content.client import Client
-from ..content.store import parse_entries
+from ..content.index import parse_entries
 from ..etcd import backups
 from ..host import generations, identity
 from ..host.system import System

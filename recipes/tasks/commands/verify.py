@@ -131,7 +131,8 @@ class Verifier:
                     where=where,
                     remedy="name an ISO that doit built",
                 )
-            seed.write_payloads(payloads, folder / "rebuilt.iso", mtime=mtime)
+            sign = partial(store.sign, self._build.secrets)
+            seed.write_payloads(payloads, folder / "rebuilt.iso", sign=sign, mtime=mtime)
             _compare(path, folder / "rebuilt.iso", where, "the part of this ISO outside of the payloads")
             return f"payloads {', '.join(payloads)} of the cluster {self._build.cluster.name}, intact"
 

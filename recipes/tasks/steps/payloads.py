@@ -5,12 +5,13 @@ from __future__ import annotations
 import atexit
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 
 from recipes.agent.protocol.generation import Generation
 from recipes.artifacts import payload, sbom, seed
 from recipes.checks import closure
+from recipes.credentials import store
 from recipes.formats import squashfs
 from recipes.model import addons
 from recipes.model.files import Fetched
@@ -109,10 +110,14 @@ class Volume(ClusterStep):
     def name(self, key: None) -> str:
         return "payloads"
 
+    def inputs(self, key: None) -> Mapping[str, object]:
+        return {"signing key": store.fingerprint(self.build.secrets)}
+
     def outputs(self, key: None) -> Sequence[Path]:
         return [self.build.paths.volume]
 
     def run(self, key: None) -> None:
         payloads = self.build.cluster.payloads
         images = {f"{role}-{arch}": built_payload(self.build, role, arch).path for role, arch in payloads}
-        seed.write_payloads(images, self.build.paths.volume, mtime=self.build.mtime)
+        sign = partial(store.sign, self.build.secrets)
+        seed.write_payloads(images, self.build.paths.volume, sign=sign, mtime=self.build.mtime)

@@ -138,10 +138,10 @@ def test_tarballs_over_4_gib_are_complete(tmp_path: Path, monkeypatch: pytest.Mo
 
 def test_the_payload_volume_contains_all_payloads(tmp_path: Path) -> None:
     (tmp_path / "p").write_bytes(b"payload")
-    volume = seed.write_payloads({"worker-amd64": tmp_path / "p"}, tmp_path / "p.iso", mtime=1)
+    volume = seed.write_payloads({"worker-amd64": tmp_path / "p"}, tmp_path / "p.iso", sign=bytes, mtime=1)
     assert volume.path.read_bytes()[16 * 2048 + 40 : 16 * 2048 + 72].rstrip() == b"nodebake"
     listing = subprocess.run(["bsdtar", "-tf", volume.path], capture_output=True, text=True, check=True).stdout
-    assert "worker-amd64.img" in listing.splitlines()
+    assert listing.splitlines() == [".", "payloads.signed", "worker-amd64.img"]
 
 
 # -- user-data --------------------------------------------------------------------------------------------------------
