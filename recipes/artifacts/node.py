@@ -182,11 +182,10 @@ def inventory_document(cluster: Cluster, secrets: store.Secrets, generation: int
     }
 
 
-def content_users(cluster: Cluster, secrets: store.Secrets) -> File:
-    """Return the list of the users whose certificates the content service accepts."""
+def content_users(cluster: Cluster) -> File:
+    """Return the list of the nodes whose certificates the content service accepts."""
     nodes = [f"system:node:{node.name}" for node in cluster.kubelets if not node.denied]
-    users = {"admins": list(map(secrets.admin_user, cluster.admins)), "nodes": nodes}
-    return File("/etc/nodebake/content-users.json", data=json.dumps(users).encode() + b"\n")
+    return File("/etc/nodebake/content-users.json", data=json.dumps({"nodes": nodes}).encode() + b"\n")
 
 
 def _control_plane(
@@ -227,7 +226,7 @@ def _control_plane(
         ),
         File(agent_paths.KEY_STATE, data=json.dumps(secrets.keys._asdict()).encode() + b"\n"),
         *applied,
-        content_users(cluster, secrets),
+        content_users(cluster),
         File("/etc/nodebake/inventory.json", data=inventory.encode() + b"\n", mode=0o600, owner="nodebake"),
     ]
 

@@ -15,11 +15,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
+from recipes.agent.protocol.administrators import ADMIN_USER
 from recipes.artifacts import node
 from recipes.checks.secretscan import SecretIndex
 from recipes.credentials import pki, registry_login, tokens
 from recipes.credentials.profiles import (
-    ADMIN_USER,
     AUTHORITIES,
     BACKUP_KEY,
     HMAC_KEY,

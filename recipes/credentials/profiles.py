@@ -12,6 +12,7 @@ from datetime import datetime, timedelta
 from functools import cache
 from typing import Literal
 
+from recipes.agent.protocol.administrators import ADMIN_USER
 from recipes.model.addons import METRICS
 from recipes.model.cluster import Cluster, Node, Role
 
@@ -31,10 +32,7 @@ HMAC_KEY = "/etc/nodebake/hmac.key"
 WORKERS = "_workers"  # owns the key to all workers' files in an update. Only control planes have this key.
 CONTENT_CA = "/etc/nodebake/content-ca.crt"
 METRICS_PKI = "/etc/kubernetes/metrics-server"  # a folder of its own, because a pod mounts it
-
-# The prefix of administrators' user names. A ClusterRoleBinding lists the current user names, so a certificate can be
-# revoked. With a group such as system:masters, one member's rights could not be revoked.
-ADMIN_USER = "nodebake:admin:"
+CONTENT_API_USER = "nodebake:content"  # the content service as a client of the API server
 
 
 def admin_owner(name: str) -> str:
@@ -283,6 +281,15 @@ PROFILES: tuple[CertificateSpec, ...] = (
         server=True,
         client=True,
         sans=_MACHINE,
+    ),
+    CertificateSpec(
+        "content-api-client",
+        "kubernetes",
+        CONTENT_API_USER,
+        "the content service asks the API server on its machine who is an administrator",
+        "control-plane",
+        f"{PKI}/content-api-client",
+        client=True,
     ),
     CertificateSpec(
         "admin",

@@ -47,11 +47,11 @@ from typing import Any, NamedTuple, TypedDict
 
 import pyrage
 
+from recipes.agent.protocol.administrators import ADMIN_USER
 from recipes.agent.protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys
 from recipes.credentials import pki, shared
 from recipes.credentials.encryption import ENCRYPTED, TEMPORARY_SUFFIX, Key, PlainFiles, open_files, prepare
 from recipes.credentials.profiles import (
-    ADMIN_USER,
     AUTHORITIES,
     WORKERS,
     KeyPair,

@@ -10,6 +10,8 @@ import base64
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from recipes.agent.protocol.administrators import ADMIN_BINDING
+from recipes.credentials.profiles import CONTENT_API_USER
 from recipes.model import sizing
 from recipes.model.cluster import Cluster
 from recipes.render import admission, operator_objects
@@ -26,7 +28,7 @@ def rbac_objects(cluster: Cluster, admins: Iterable[str]) -> list[Object]:
         cluster: The cluster that the objects are for.
         admins: User names of the administrators' current certificates (Secrets.admin_user).
     """
-    objects = [*_bindings(cluster, admins), *_joining(), *_controller(), *_updates()]
+    objects = [*_bindings(cluster, admins), *_joining(), *_controller(), *_updates(), *_content_service()]
     if cluster.pod_network == "flannel":
         objects += _flannel()
     return objects
@@ -157,7 +159,7 @@ def _bindings(cluster: Cluster, admins: Iterable[str]) -> list[Object]:
     signing = "system:certificates.k8s.io:certificatesigningrequests"
     bindings = [
         # Bind users, not a group: to revoke an administrator's certificate, its user is left out here.
-        _cluster_binding("cluster-admins", "cluster-admin", "User", *admins),
+        _cluster_binding(ADMIN_BINDING.removeprefix("nodebake:"), "cluster-admin", "User", *admins),
         _cluster_binding("kubelet-api", "system:kubelet-api-admin", "User", "kube-apiserver-kubelet-client"),
         _cluster_binding("node-bootstrapper", "system:node-bootstrapper", "Group", "system:bootstrappers"),
         # kube-proxy and flanneld authenticate as their node.
@@ -245,6 +247,15 @@ def _updates() -> list[Object]:
         _cluster_binding("update", name, "User", name),
         resource(f"{RBAC}/v1", "Role", name, namespace=namespace, rules=namespace_rules),
         _role_binding(name, namespace, "User", name),
+    ]
+
+
+def _content_service() -> list[Object]:
+    """Return the permission with which the content service reads who is an administrator."""
+    rules = [rule(RBAC, "clusterrolebindings", "get", resourceNames=[ADMIN_BINDING])]
+    return [
+        resource(f"{RBAC}/v1", "ClusterRole", CONTENT_API_USER, rules=rules),
+        _cluster_binding("content", CONTENT_API_USER, "User", CONTENT_API_USER),
     ]
 
 

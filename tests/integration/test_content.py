@@ -36,11 +36,11 @@ from recipes.artifacts import seed
 from recipes.artifacts.update import LABEL, Update
 from recipes.checks.secret_placement import Audit
 from recipes.credentials import pki, store
-from recipes.credentials.profiles import CONTENT_CA, WORKERS
+from recipes.credentials.profiles import CONTENT_CA, PKI, WORKERS
 from recipes.model.files import File
 from tests.lab.workload import write_image
 from tests.support import artifacts, samples
-from tests.support.content import administrator, certificate, client, serving
+from tests.support.content import client, serving
 from tests.support.layout import Layout, on_loopback
 from tests.support.plane import eventually
 
@@ -87,8 +87,8 @@ def test_images_are_copied_and_stay_removed(planes: list[Layout], archive: Path)
 def test_a_real_client_pushes_and_pulls(planes: list[Layout], archive: Path, tmp_path: Path) -> None:
     first, second, _ = planes
     shutil.copy(first.path(CONTENT_CA), tmp_path / "ca.crt")
-    shutil.copy(certificate(first, administrator(first)), tmp_path / "client.cert")
-    shutil.copy(tmp_path / "client.cert", tmp_path / "client.key")
+    shutil.copy(first.path(f"{PKI}/content.crt"), tmp_path / "client.cert")  # an administrator needs an API server
+    shutil.copy(first.path(f"{PKI}/content.key"), tmp_path / "client.key")
     copy = ["skopeo", "--insecure-policy", "copy", f"--src-cert-dir={tmp_path}", f"--dest-cert-dir={tmp_path}"]
     saved = tmp_path / "saved.tar"
     unpacked = tmp_path / "unpacked"
@@ -115,7 +115,6 @@ def test_a_real_client_pushes_and_pulls(planes: list[Layout], archive: Path, tmp
         (NODE, f"PUT {MANIFEST}"),
         (NODE, f"DELETE {MANIFEST}"),
         (NODE, "PUT /update/rollout"),
-        ("nodebake:admin:admin:former", "POST /v2/app/blobs/uploads/"),
         ("nodebake-content", "GET /entries"),  # the right name from the wrong CA
     ],
 )
@@ -123,6 +122,11 @@ def test_requests_need_the_right_certificate(planes: list[Layout], user: str, li
     method, path = line.split()
     with pytest.raises(ContentError, match="needs the client certificate"):
         client(planes[0], user).send(method, path)
+
+
+def test_administrators_are_refused_without_an_api_server(planes: list[Layout], secrets: store.Secrets) -> None:
+    with pytest.raises(ContentError, match=r"cannot check whether .* Connection refused.* sudo nodebake images add"):
+        client(planes[0], secrets.admin_user("admin")).send("POST", "/v2/app/blobs/uploads/")
 
 
 def test_an_untrusted_client_cannot_send_large_headers(planes: list[Layout]) -> None:

@@ -17,12 +17,14 @@ import tracemalloc
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from http import HTTPStatus
 
 import pytest
 
 from recipes.agent.content.client import client_context
 from recipes.agent.content.request import AccessLevel, Request, Route
 from recipes.agent.content.server import ContentServer, Limits, tls_context
+from recipes.agent.content.store import RequestError
 from recipes.agent.protocol.daemons import CONTENT_PORT
 from recipes.credentials.profiles import CONTENT_CA, PKI
 from tests.support import samples
@@ -30,7 +32,7 @@ from tests.support.content import certificate, client, serving
 from tests.support.layout import Layout, on_loopback
 from tests.support.plane import eventually
 
-ADMIN = "admin"
+ADMIN = "nodebake:admin:alice:1"
 NODE = "system:node:worker-1"
 GET = b"GET /healthz HTTP/1.1\r\nHost: test\r\n\r\n"
 POST = b"POST /digest HTTP/1.1\r\nHost: test\r\n"
@@ -62,6 +64,8 @@ ROUTES = [
     Route("POST /digest", AccessLevel.ANYBODY, answer_digest),
     Route("POST /small", AccessLevel.ANYBODY, lambda request: request.answer(200, request.content(10))),
     Route("POST /private", AccessLevel.CONTROL_PLANE, Request.answer),
+    Route("POST /push", AccessLevel.ADMINISTRATOR, lambda request: request.answer(200, request.content())),
+    Route("DELETE /push", AccessLevel.ADMINISTRATOR, Request.answer),
 ]
 
 
@@ -100,8 +104,26 @@ def plane(tmp_path_factory: pytest.TempPathFactory) -> Layout:
     return Layout(folder / "plane", cluster, cluster.control_planes[0], folder)
 
 
+class Administrators:
+    """A stand-in for the API server. confirmations: how often it has confirmed an administrator"""
+
+    def __init__(self) -> None:
+        self.names = {ADMIN}
+        self.confirmations = 0
+
+    def check(self, user: str) -> None:
+        if user not in self.names:
+            raise RequestError(HTTPStatus.FORBIDDEN, "revoked")
+        self.confirmations += 1
+
+
 @pytest.fixture
-def start(plane: Layout) -> Iterator[Start]:
+def administrators() -> Administrators:
+    return Administrators()
+
+
+@pytest.fixture
+def start(plane: Layout, administrators: Administrators) -> Iterator[Start]:
     """A function that starts a server in this process. Its keyword arguments replace default limits."""
     with ExitStack() as stack:
 
@@ -109,7 +131,7 @@ def start(plane: Layout) -> Iterator[Start]:
             authorities = [plane.path(CONTENT_CA), plane.path(f"{PKI}/kubernetes-ca.crt")]
             context = tls_context(plane.path(f"{PKI}/content.crt"), plane.path(f"{PKI}/content.key"), authorities)
             address = (str(plane.node.address), 0)
-            server = ContentServer(address, context, ROUTES, [ADMIN], [NODE], replace(Limits(), **limits))
+            server = ContentServer(address, context, ROUTES, administrators.check, [NODE], replace(Limits(), **limits))
             server.prepare()
             threading.Thread(target=server.serve, daemon=True).start()
             stack.callback(server.stop)
@@ -343,6 +365,20 @@ def test_a_client_that_disappears_causes_no_traceback(start: Start, monkeypatch:
 def test_a_bug_in_a_handler_is_logged(start: Start, caplog: pytest.LogCaptureFixture) -> None:
     assert exchange(start().tls(), b"GET /bug HTTP/1.1\r\n\r\n")[0] == 500
     assert "ZeroDivisionError" in caplog.text
+
+
+def test_a_revocation_ends_the_rights_of_an_open_connection(start: Start, administrators: Administrators) -> None:
+    clients = start()
+    delete = b"DELETE /push HTTP/1.1\r\n\r\n"
+    idle = clients.tls(ADMIN)
+    assert exchange(idle, delete)[0] == 200
+    administrators.confirmations = 0
+    sending = clients.tls(ADMIN)
+    sending.sendall(b"POST /push HTTP/1.1\r\nContent-Length: 2\r\n\r\n1")
+    eventually(lambda: administrators.confirmations == 2, "the connection and the request are accepted")
+    administrators.names.clear()
+    assert exchange(idle, delete)[0] == 403
+    assert exchange(sending, b"2")[0] == 403
 
 
 # ---- the whole service

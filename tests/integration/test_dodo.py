@@ -236,7 +236,7 @@ def test_rekeying_a_worker_rebuilds_it_and_the_control_planes(small: BuildHost) 
 def test_rekeying_a_control_plane_and_an_administrator_renews_their_files(small: BuildHost) -> None:
     before = small.times()
     output = small.doit("rekey", "control-1", "admin.conf")
-    assert re.search(r"control-1 +11, until 20\d\d-\d\d-\d\d +[a-z0-9]{6} -> [a-z0-9]{6}", output), output
+    assert re.search(r"control-1 +12, until 20\d\d-\d\d-\d\d +[a-z0-9]{6} -> [a-z0-9]{6}", output), output
     assert re.search(r"admin\.conf +1, until 20\d\d-\d\d-\d\d", output), output
     admin = (small.build / "admin.conf").read_bytes()
     assert small.times() == before

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import base64
+import os
+import signal
 import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
@@ -11,16 +14,22 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 
+from recipes.agent.content import images
+from recipes.agent.content.client import Client, ContentError, client_context
 from recipes.agent.host.files import write_atomic
 from recipes.agent.kube import client_certificates
 from recipes.agent.kube.client import APPLY, ApiError
+from recipes.agent.protocol import paths
 from recipes.agent.protocol.types import Json
 from recipes.checks import changes
 from recipes.credentials import certificates, store
-from recipes.credentials.profiles import admin_owner
+from recipes.credentials.profiles import CONTENT_CA, admin_owner
 from recipes.model.cluster import Cluster
+from tests.lab.workload import write_image
 from tests.support import samples
+from tests.support.content import client, serving
 from tests.support.layout import on_loopback
 from tests.support.plane import Stand, begun, eventually, is_ready
 
@@ -112,6 +121,47 @@ def test_apply_on_one_control_plane_revokes_a_stolen_kubeconfig(plane: Stand) ->
     apply(4, plane.cluster, again)
     assert rights(plane, bob) == nobody, "the name came back, the old key did not"
     assert rights(plane, kubeconfig(plane, again, "bob")) == rights(plane, kubeconfig(plane, again, "alice")) != nobody
+
+
+def registry_client(plane: Stand, config: Path) -> Client:
+    """Return a client for the content service with the certificate and key of a kubeconfig."""
+    user = yaml.safe_load(config.read_text())["users"][0]["user"]
+    file = config.with_suffix(".pem")
+    file.write_bytes(base64.b64decode(user["client-certificate-data"]) + base64.b64decode(user["client-key-data"]))
+    return Client(str(plane.machine.node.address), client_context(file, authority=plane.machine.path(CONTENT_CA)), 60)
+
+
+def test_a_stale_control_plane_takes_no_image_from_a_revoked_kubeconfig(binaries: Path, tmp_path: Path) -> None:
+    """The files of the API server and of the content service stay those of generation 1."""
+    only = samples.node("control-1", "control-plane", 11, runs_etcd=True)
+    cluster = on_loopback(samples.ha(nodes=(only,)))
+    (tmp_path / "data").write_text("data")
+    archive = write_image(tmp_path / "app.tar", "ghcr.io/team/app:1", {"data": tmp_path / "data"})
+    with begun(tmp_path, binaries, cluster) as (plane, _), serving(plane.machine):
+        stolen = kubeconfig(plane, plane.secrets, "admin")
+        thief = registry_client(plane, stolen)
+        stale_artifact = plane.artifact(1)
+        with plane.daemon(stale_artifact):
+            plane.applied(1)
+        images.add(thief, archive)
+
+        rekeyed = store.rekey(tmp_path / "secrets", cluster, [admin_owner("admin")], now=datetime.now(UTC))
+        with plane.daemon(plane.artifact(2, cluster, rekeyed), node="control-2"):
+            plane.applied(2)
+        with plane.daemon(stale_artifact) as controller:
+            controller.until("the cluster already has generation 2")
+        assert "Forbidden" in kubectl(plane, stolen, f"--server={plane.server}", "get", "secrets").stderr
+        for method in ("PUT", "DELETE", "GET"):
+            with pytest.raises(ContentError, match="is not a current administrator"):
+                thief.send(method, "/v2/ghcr.io/team/app/manifests/1")
+        administrator = registry_client(plane, kubeconfig(plane, rekeyed, "admin"))
+        images.add(administrator, archive)
+
+        # Without etcd, the API server cannot know of later revocations.
+        os.kill(int(plane.machine.path(f"{paths.ETCD_DATA}/process").read_text()), signal.SIGSTOP)
+        with pytest.raises(ContentError, match="cannot check whether"):
+            images.remove(administrator, "ghcr.io/team/app:1")
+        images.remove(client(plane.machine), "ghcr.io/team/app:1")
 
 
 def pods(**more: Any) -> Json:

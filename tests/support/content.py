@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
@@ -20,10 +19,6 @@ def serving(machine: Layout) -> Iterator[Running]:
         service.until("serving")
         yield service
         assert "Traceback" not in service.said, service.said
-
-
-def administrator(machine: Layout) -> str:
-    return str(json.loads(machine.path("/etc/nodebake/content-users.json").read_text())["admins"][0])
 
 
 def certificate(machine: Layout, user: str) -> Path:

@@ -100,7 +100,7 @@ class Layout:
         if node.role == "control-plane":
             encryption = objects.document([objects.encryption_configuration(secrets.encryption_keys)])
             files.append(File("/etc/kubernetes/encryption.yaml", data=encryption, mode=0o600))
-            files.append(content_users(cluster, secrets))
+            files.append(content_users(cluster))
         for file in files:
             if file.data is not None:
                 self._put(file)

@@ -262,6 +262,8 @@ def _add_daemon_programs(commands: _Commands) -> None:
     serve.add_argument("--certificate", type=Path, required=True, help="the server's certificate, PEM")
     serve.add_argument("--key", type=Path, required=True, help="key of the server's certificate, PEM")
     serve.add_argument("--workers-key", type=Path, required=True, help="key that decrypts the workers' node files")
+    serve.add_argument("--api-certificate", type=Path, required=True, help="client certificate for the API server, PEM")
+    serve.add_argument("--api-key", type=Path, required=True, help="key of the client certificate, PEM")
 
     commands.add_program("follow-updates", "update.follower:main", "follow the cluster's rollouts")
     commands.add_program("activate", "update.activation:main", "activate an update on this machine")

@@ -8,12 +8,14 @@ import os
 import shutil
 import threading
 import time
+from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
 from ..kube import api_servers
 from ..protocol import paths
 from ..protocol.daemons import CONTENT_PORT
+from . import administrators
 from .client import Client, client_context
 from .payloads import PayloadDownloads
 from .registry import Registry
@@ -31,7 +33,9 @@ _SCRUB_INTERVAL_S = 24 * 3600
 _PEER_TIMEOUT_S = 600
 
 
-def main(address: str, certificate: Path, key: Path, workers_key: Path) -> NoReturn:
+def main(
+    address: str, certificate: Path, key: Path, workers_key: Path, api_certificate: Path, api_key: Path
+) -> NoReturn:
     """Serve the store, and keep it in step with the other control planes.
 
     Args:
@@ -39,6 +43,8 @@ def main(address: str, certificate: Path, key: Path, workers_key: Path) -> NoRet
         certificate: File with the service's certificate, which it uses both as a server and as a client.
         key: File with the private key of the certificate.
         workers_key: File with the key that decrypts the workers' node files in an update bundle.
+        api_certificate: File with the service's client certificate for the API server.
+        api_key: File with the private key of that certificate.
     """
     users = json.loads(Path(paths.CONTENT_USERS).read_text())
     folder = Path(paths.CONTENT_STORE)
@@ -52,7 +58,9 @@ def main(address: str, certificate: Path, key: Path, workers_key: Path) -> NoRet
         *Registry(store, replication).routes,
     ]
     context = tls_context(certificate, key, [paths.CONTENT_CA, paths.KUBERNETES_CA])
-    server = ContentServer((address, CONTENT_PORT), context, routes, users["admins"], users["nodes"], Limits())
+    api_context = client_context(api_certificate, api_key, authority=paths.KUBERNETES_CA)
+    check_administrator = partial(administrators.check, api_context)
+    server = ContentServer((address, CONTENT_PORT), context, routes, check_administrator, users["nodes"], Limits())
     server.prepare()
     threading.Thread(target=server.serve, daemon=True).start()
     threading.Thread(target=_scrub_daily, args=(store,), daemon=True).start()

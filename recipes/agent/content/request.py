@@ -41,11 +41,13 @@ class Peer(NamedTuple):
         address: IP address.
         user: User name in the client certificate. Empty if the client has no certificate of a current user.
         access: What the client may do.
+        refusal: Why an administrator's certificate gives no access, or None.
     """
 
     address: str
     user: str
     access: AccessLevel
+    refusal: RequestError | None = None
 
     @property
     def is_trusted(self) -> bool:
@@ -70,6 +72,10 @@ class Route(NamedTuple):
 class Request:
     """One HTTP request, with methods to answer it.
 
+    Args:
+        http: The request as cheroot has parsed it.
+        confirm_peer: Returns the client, with the rights that the client has at the time of the call.
+
     Attributes:
         peer: The client.
         method: GET, PUT and so on.
@@ -78,10 +84,11 @@ class Request:
         body: The parts of the body. They can be read only once.
     """
 
-    def __init__(self, http: HTTPRequest, peer: Peer) -> None:
+    def __init__(self, http: HTTPRequest, confirm_peer: Callable[[], Peer]) -> None:
         self._http = http
+        self._confirm_peer = confirm_peer
         target = urlsplit(http.uri.decode("latin-1"))
-        self.peer = peer
+        self.peer = confirm_peer()
         self.method: str = http.method.decode("latin-1")
         self.path: str = target.path
         self.query: dict[str, str] = dict(parse_qsl(target.query))
@@ -95,7 +102,7 @@ class Request:
         """Return the whole body.
 
         Raises:
-            RequestError: The body has more than `limit` bytes.
+            RequestError: The body has more than `limit` bytes, or the client has lost its rights meanwhile.
         """
         content = bytearray()
         for part in self.body:
@@ -105,6 +112,8 @@ class Request:
                     HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
                     f"cannot accept the HTTP request: its body is larger than {limit} bytes",
                 )
+        if refusal := self._confirm_peer().refusal:  # a client can take days to send a body
+            raise refusal
         return bytes(content)
 
     def answer(self, status: int = HTTPStatus.OK, content: bytes = b"", headers: Mapping[str, str] = {}) -> None:
@@ -207,7 +216,7 @@ def _route(request: Request, routes: Iterable[Route]) -> None:
             continue
         if request.peer.access < route.access:
             user = route.access.name.lower().replace("_", " ")
-            raise RequestError(
+            raise request.peer.refusal or RequestError(
                 HTTPStatus.FORBIDDEN,
                 f"access denied: this request needs the client certificate of a current {user} of the cluster",
             )

@@ -15,14 +15,16 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
 from cheroot.server import Gateway, HTTPConnection, HTTPRequest, HTTPServer
 
+from ..protocol.administrators import ADMIN_USER
 from .request import AccessLevel, Peer, Request, Route, dispatch
 from .store import RequestError
 
@@ -95,13 +97,14 @@ def tls_context(certificate: str | Path, key: str | Path, client_authorities: It
 class ContentServer(HTTPServer):  # type: ignore[misc]
     """The server. `prepare()` opens the port, and `serve()` accepts connections until `stop()`.
 
-    Certificates cannot be revoked. So a certificate gives access only while its user name is listed here.
+    Certificates cannot be revoked. So a certificate gives access only while its user is a current node or
+    administrator.
 
     Args:
         address: IP address and port to listen on.
         context: The result of tls_context().
         routes: The requests that the server answers.
-        admins: User names of the current administrators.
+        check_administrator: Raises RequestError unless its argument is the user name of a current administrator.
         nodes: User names of the current nodes.
         limits: Limits for connections.
     """
@@ -114,7 +117,7 @@ class ContentServer(HTTPServer):  # type: ignore[misc]
         address: tuple[str, int],
         context: ssl.SSLContext,
         routes: Sequence[Route],
-        admins: Collection[str],
+        check_administrator: Callable[[str], None],
         nodes: Collection[str],
         limits: Limits,
     ) -> None:
@@ -122,11 +125,11 @@ class ContentServer(HTTPServer):  # type: ignore[misc]
         self.requests.min = 0  # start no threads in cheroot's pool
         self.routes = routes
         self._context = context
+        self._check_administrator = check_administrator
         self._limits = limits
         self._open_connections = ConcurrencyLimit(limits.connections, limits.connections_per_address)
         # (common name of the issuer, common name of the subject) -> access level
         self._access = {("front-proxy-ca", "nodebake-content"): AccessLevel.CONTROL_PLANE}
-        self._access |= {("kubernetes-ca", name): AccessLevel.ADMINISTRATOR for name in admins}
         self._access |= {("kubernetes-ca", name): AccessLevel.NODE for name in nodes}
 
     def process_conn(self, conn: HTTPConnection) -> None:
@@ -142,6 +145,15 @@ class ContentServer(HTTPServer):  # type: ignore[misc]
             log.debug("cannot start a thread for a connection from %s: %s", address, error)
             self._open_connections.release(address)
             conn.socket.close()
+
+    def confirm(self, peer: Peer) -> Peer:
+        """Return the same client, but without any rights if it is not confirmed as a current administrator."""
+        if peer.access == AccessLevel.ADMINISTRATOR:
+            try:
+                self._check_administrator(peer.user)
+            except RequestError as error:
+                return Peer(peer.address, "", AccessLevel.ANYBODY, error)
+        return peer
 
     def error_log(self, msg: str = "", level: int = logging.INFO, traceback: bool = False) -> None:
         """Log cheroot's errors only for debugging, because anybody on the network could fill the journal with them."""
@@ -165,6 +177,8 @@ class ContentServer(HTTPServer):  # type: ignore[misc]
         certificate = tls.getpeercert() or {}
         issuer = _common_name(certificate.get("issuer", ()))
         subject = _common_name(certificate.get("subject", ()))
+        if issuer == "kubernetes-ca" and subject.startswith(ADMIN_USER):
+            return self.confirm(Peer(address, subject, AccessLevel.ADMINISTRATOR))
         if (issuer, subject) not in self._access:
             return Peer(address, "", AccessLevel.ANYBODY)
         return Peer(address, subject, self._access[issuer, subject])
@@ -203,7 +217,8 @@ class _Gateway(Gateway):  # type: ignore[misc]
     """Passes each request that cheroot has parsed to its route."""
 
     def respond(self) -> None:
-        dispatch(Request(self.req, self.req.conn.peer), self.req.server.routes)
+        confirm_peer = partial(self.req.server.confirm, self.req.conn.peer)  # a connection may outlast a revocation
+        dispatch(Request(self.req, confirm_peer), self.req.server.routes)
 
 
 class _Output:

@@ -74,7 +74,7 @@ CONTENT_CA = "/etc/nodebake/content-ca.crt"  # has signed the certificate of the
 CONTENT_CERTIFICATE = "/etc/kubernetes/pki/content.crt"
 CONTENT_KEY = "/etc/kubernetes/pki/content.key"
 CONTENT_STORE = "/var/lib/nodebake-content"
-CONTENT_USERS = "/etc/nodebake/content-users.json"  # the administrators and nodes whose certificates give access
+CONTENT_USERS = "/etc/nodebake/content-users.json"  # the nodes whose certificates give access
 CONTROLLER_STATUS = "/run/nodebake-controller/status.json"  # whether the cluster's objects are applied
 
 # Updates

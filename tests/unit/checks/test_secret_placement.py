@@ -124,7 +124,7 @@ def expected(cluster: Cluster, node: Node) -> set[tuple[str, str]]:
     member = {(f"/etc/etcd/pki/{name}.key", f"{node.name}: etcd-{name}") for name in ("server", "peer", "client")}
     clients = ("kube-apiserver", "kube-apiserver-kubelet-client", "kube-apiserver-etcd-client", "front-proxy-client")
     plane = {
-        *((f"{PKI}/{name}.key", f"{node.name}: {name}") for name in (*clients, "content")),
+        *((f"{PKI}/{name}.key", f"{node.name}: {name}") for name in (*clients, "content", "content-api-client")),
         ("/etc/nodebake/workers.key", "_workers: update"),
         ("/etc/kubernetes/metrics-server/server.key", f"{node.name}: metrics-server"),
         ("/etc/kubernetes/controller-manager.conf", f"{node.name}: kube-controller-manager"),

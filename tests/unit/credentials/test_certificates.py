@@ -80,6 +80,7 @@ def test_a_control_plane_has_only_the_keys_that_its_daemons_read(secrets: Secret
         "/etc/nodebake/update.key",
         "/etc/nodebake/workers.key",
         "/etc/kubernetes/pki/content.key",
+        "/etc/kubernetes/pki/content-api-client.key",
         "/etc/kubernetes/pki/kubernetes-ca.key",
         "/etc/kubernetes/pki/kubelet-serving-ca.key",
         "/etc/kubernetes/pki/sa.key",
@@ -185,6 +186,7 @@ def test_subjects_issuers_and_alternative_names(secrets: Secrets, tmp_path: Path
         subjects[name] = printed.stdout.split("\n")[:2]
     assert subjects == {
         "content": ["subject=CN=nodebake-content", "issuer=CN=front-proxy-ca,O=ha"],
+        "content-api-client": ["subject=CN=nodebake:content", "issuer=CN=kubernetes-ca,O=ha"],
         "kube-apiserver": ["subject=CN=kube-apiserver", "issuer=CN=kubernetes-ca,O=ha"],
         "kube-apiserver-kubelet-client": [
             "subject=CN=kube-apiserver-kubelet-client",
@@ -295,7 +297,14 @@ LISTENERS = {
         "127.0.0.1",
         "kubernetes",
         "kubernetes",
-        {"kube-apiserver-kubelet-client", "kube-controller-manager", "kube-scheduler", "admin", "kubelet-client"},
+        {
+            "kube-apiserver-kubelet-client",
+            "kube-controller-manager",
+            "kube-scheduler",
+            "admin",
+            "kubelet-client",
+            "content-api-client",
+        },
     ),
     "etcd-server": (
         "192.168.10.11",
@@ -314,7 +323,14 @@ LISTENERS = {
         "192.168.10.21",
         "kubelet-serving",
         "kubernetes",
-        {"kube-apiserver-kubelet-client", "kube-controller-manager", "kube-scheduler", "admin", "kubelet-client"},
+        {
+            "kube-apiserver-kubelet-client",
+            "kube-controller-manager",
+            "kube-scheduler",
+            "admin",
+            "kubelet-client",
+            "content-api-client",
+        },
     ),
 }
 
@@ -512,7 +528,7 @@ def test_certificates_of_different_machines_expire_on_different_days(secrets: Se
         }
         for node in cluster.control_planes
     ]
-    assert [len(times) for times in ends] == [11, 11, 11], "each certificate of a machine has its own end"
+    assert [len(times) for times in ends] == [12, 12, 12], "each certificate of a machine has its own end"
     for earlier, later in itertools.pairwise(sorted(ends, key=min)):
         assert min(later) - max(earlier) > timedelta(weeks=2)
     assert max(map(max, ends)) <= secrets.generated + cluster.validity.leaf

@@ -104,6 +104,7 @@ def test_bindings_follow_the_approval_setting() -> None:
         ("nodebake:coredns", "coredns"),
         ("nodebake:controller", "nodebake:controller"),
         ("nodebake:update", "nodebake:update"),
+        ("nodebake:content", "nodebake:content"),
     }
     assert bound(samples.ha()) == always
     assert bound(samples.ha(approval="group")) == always | {
