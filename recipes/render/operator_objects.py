@@ -15,6 +15,7 @@ from typing import Any
 
 from recipes.formats import kubeyaml
 from recipes.formats.kubeyaml import Manifest
+from recipes.render.resources import ADDON_LABEL
 from recipes.util.compact_json import Object
 from recipes.util.errors import BakeError, BakeErrors
 
@@ -79,7 +80,16 @@ def load(files: Iterable[Path]) -> list[Object]:
     Raises:
         BakeErrors: One error for each mistake, with its location.
     """
-    return [manifest.content for manifest in read(files)[0]]
+    return [_without_addon_label(manifest.content) for manifest in read(files)[0]]
+
+
+def _without_addon_label(item: Object) -> Object:
+    """Remove the label from a copy of an add-on's object. With the label, an update could delete the copy."""
+    labels = item["metadata"].get("labels")
+    if not isinstance(labels, dict):
+        return item
+    labels = {key: value for key, value in labels.items() if key != ADDON_LABEL}
+    return {**item, "metadata": {**item["metadata"], "labels": labels}}
 
 
 def read(files: Iterable[Path]) -> tuple[list[Manifest], list[str]]:

@@ -992,7 +992,7 @@ def test_a_denied_machine_loses_its_token_and_gets_no_certificate(plane: Stand) 
 
 
 def test_a_machine_that_was_rekeyed_loses_its_old_token(plane: Stand) -> None:
-    """Even if a controller with an older artifact sees the new token first."""
+    """Even if a controller with an older artifact sees the new token first. A copy of the old Secret stays."""
     new_token = store.Token("newone", "0123456789abcdef")
     rekeyed = replace(plane.secrets, tokens={**plane.secrets.tokens, "worker-1": new_token})
     path = {
@@ -1003,10 +1003,12 @@ def test_a_machine_that_was_rekeyed_loses_its_old_token(plane: Stand) -> None:
         "new": f"{bootstrap_tokens.SECRETS}/{bootstrap_tokens.SECRET_PREFIX}newone",
         "a person's": f"{bootstrap_tokens.SECRETS}/{bootstrap_tokens.SECRET_PREFIX}people",
     }
-    mine = {"metadata": {"name": "bootstrap-token-people"}, "type": "bootstrap.kubernetes.io/token"}
-    plane.admin.call("POST", bootstrap_tokens.SECRETS, {"apiVersion": "v1", "kind": "Secret", **mine})
     with plane.daemon(plane.artifact(1), node="control-2"):
         eventually(lambda: all(plane.found(path[f"worker-{i}"]) for i in (1, 2)), "they have tokens")
+        original = plane.admin.call("GET", path["worker-1"])
+        marks = {field: original["metadata"].get(field) for field in ("labels", "annotations")}
+        copy = {"metadata": {"name": "bootstrap-token-people", **marks}, "type": original["type"]}
+        plane.admin.call("POST", bootstrap_tokens.SECRETS, copy)
         with plane.daemon(plane.artifact(2, secrets=rekeyed)):
             eventually(lambda: plane.found(path["worker-1"]) is None, "the old one goes")
             eventually(lambda: plane.found(path["new"]) is not None, "the new one comes")

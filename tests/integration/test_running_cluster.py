@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import json
 import os
 import signal
 import subprocess
@@ -18,6 +19,9 @@ import yaml
 
 from recipes.agent.content import images
 from recipes.agent.content.client import Client, ContentError, client_context
+from recipes.agent.controller.inventory import read_artifact
+from recipes.agent.controller.prune import prune
+from recipes.agent.controller.server_side_apply import ServerSideApply
 from recipes.agent.host.files import write_atomic
 from recipes.agent.kube import client_certificates
 from recipes.agent.kube.client import APPLY, ApiError
@@ -162,6 +166,46 @@ def test_a_stale_control_plane_takes_no_image_from_a_revoked_kubeconfig(binaries
         with pytest.raises(ContentError, match="cannot check whether"):
             images.remove(administrator, "ghcr.io/team/app:1")
         images.remove(client(plane.machine), "ghcr.io/team/app:1")
+
+
+def apply_policy_addon(plane: Stand, generation: int, cluster: Cluster) -> None:
+    """Apply and prune as the controller does, but only objects with "polic" in their names, and without a record."""
+    desired = read_artifact(plane.artifact(generation, cluster))
+    client = ServerSideApply(plane.admin, desired.inventory)
+    for item in desired.objects.values():
+        if "polic" in item["metadata"]["name"]:
+            client.apply_once(item)
+    prune(plane.admin, desired)
+
+
+def test_removing_an_addon_deletes_no_copies_of_its_objects(plane: Stand, tmp_path: Path) -> None:
+    """A copy has another name, is in extraObjects, or was created again after the original was deleted."""
+    namespaces = "/api/v1/namespaces"
+    role = f"{RBAC}/clusterroles/nodebake:network-policies"
+
+    def exported(path: str, name: str) -> Json:
+        item = plane.admin.call("GET", path)
+        return {**item, "metadata": {**item["metadata"], "name": name, "resourceVersion": ""}}
+
+    def is_deleted(path: str) -> bool:
+        item = plane.found(path)
+        return item is None or "deletionTimestamp" in item["metadata"]
+
+    enabled = replace(plane.cluster, network_policy=True)
+    apply_policy_addon(plane, 1, enabled)
+    original = f"{namespaces}/nodebake-policies"
+    plane.admin.call("POST", namespaces, exported(original, "copied"))
+    manifest = exported(original, "baked-policies")
+    manifest["metadata"] = {field: manifest["metadata"][field] for field in ("name", "labels", "annotations")}
+    (tmp_path / "copy.json").write_text(json.dumps(manifest))
+    apply_policy_addon(plane, 2, replace(enabled, extra_objects=(tmp_path / "copy.json",)))
+    saved_role = exported(role, "nodebake:network-policies")
+
+    apply_policy_addon(plane, 3, plane.cluster)
+    assert is_deleted(original) and is_deleted(role)
+    plane.admin.call("POST", f"{RBAC}/clusterroles", saved_role)
+    apply_policy_addon(plane, 4, plane.cluster)
+    assert [path for path in (f"{namespaces}/copied", f"{namespaces}/baked-policies", role) if is_deleted(path)] == []
 
 
 def pods(**more: Any) -> Json:

@@ -38,6 +38,8 @@ SECRETS = f"/api/v1/namespaces/{NAMESPACE}/secrets"
 SECRET_PREFIX = "bootstrap-token-"  # noqa: S105 - the beginning of a name
 TOKEN_SELECTOR = {"fieldSelector": "type=bootstrap.kubernetes.io/token"}
 _MACHINE_LABEL = "nodebake.local/machine"  # the machine that a Secret belongs to
+# Annotation: the name of the Secret itself. An operator's copy has another name, and so belongs to no machine.
+_CREATED_AS = "nodebake.local/created-as"
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +50,7 @@ class CachedToken:
         uid: UID of the Secret.
         created: Creation time, RFC 3339 in UTC.
         first_key: Digest of the first key that was used with the token. Empty if the token was never used.
-        machine: The machine that the token belongs to. Empty if the Secret has no such label.
+        machine: The machine that the token belongs to. Empty if no controller has created the Secret.
     """
 
     uid: str
@@ -59,11 +61,13 @@ class CachedToken:
 
 def cache_token(item: Json) -> CachedToken:
     metadata = item["metadata"]
+    annotations = metadata.get("annotations", {})
+    is_original = annotations.get(_CREATED_AS) == metadata["name"]
     return CachedToken(
         uid=metadata["uid"],
         created=metadata["creationTimestamp"],
-        first_key=metadata.get("annotations", {}).get(FIRST_KEY, ""),
-        machine=metadata.get("labels", {}).get(_MACHINE_LABEL, ""),
+        first_key=annotations.get(FIRST_KEY, ""),
+        machine=metadata.get("labels", {}).get(_MACHINE_LABEL, "") if is_original else "",
     )
 
 
@@ -177,8 +181,9 @@ class TokenManager:
         if self._has_node(kubelet.name):  # the informer may be behind, and a used token must not come back
             return
         self.queue.pause(kubelet.name)  # limits the number of writes if somebody keeps deleting the token
+        metadata = {**secret["metadata"], "annotations": {_CREATED_AS: secret["metadata"]["name"]}}
         try:
-            self._api.call("POST", SECRETS, secret)
+            self._api.call("POST", SECRETS, {**secret, "metadata": metadata})
         except ApiError as error:
             if error.status != 409:
                 raise

@@ -10,11 +10,10 @@ from urllib.parse import quote
 from ..kube.client import METADATA_LIST, Api, ApiError
 from ..protocol.types import Json
 from .inventory import DesiredState, title
-from .server_side_apply import ORIGIN, group_path
+from .server_side_apply import ADDON_LABEL, ADDON_UID, ORIGIN, group_path
 
 log = logging.getLogger(__name__)
 
-LABEL = "nodebake.local/addon"  # marks the objects of add-ons
 # API version -> kinds. All other objects of an add-on are deleted with its namespace.
 KINDS = {
     "apiregistration.k8s.io/v1": ("APIService",),  # first, because a broken one blocks the deletion of namespaces
@@ -29,7 +28,7 @@ KINDS = {
 
 
 def prune(api: Api, desired: DesiredState) -> None:
-    """Delete labelled objects of earlier generations.
+    """Delete the add-ons' objects of earlier generations, but no copies of these objects.
 
     Raises:
         ApiError: The API server refuses a request.
@@ -44,11 +43,11 @@ def prune(api: Api, desired: DesiredState) -> None:
 def _prune_kind(api: Api, desired: DesiredState, version: str, kind: str) -> None:
     root = group_path(version)
     plural = kind.lower() + ("es" if kind.endswith("s") else "s")
-    listing = api.call("GET", f"{root}/{plural}", query={"labelSelector": LABEL}, accept=METADATA_LIST)
+    listing = api.call("GET", f"{root}/{plural}", query={"labelSelector": ADDON_LABEL}, accept=METADATA_LIST)
     for item in listing["items"] or ():
         metadata = item["metadata"]
         name = title({"apiVersion": version, "kind": kind, "metadata": metadata})
-        if name not in desired.objects and "deletionTimestamp" not in metadata and _is_older(metadata, desired):
+        if name not in desired.objects and "deletionTimestamp" not in metadata and _is_outdated(metadata, desired):
             namespace = f"/namespaces/{metadata['namespace']}" if metadata.get("namespace") else ""
             options = {"preconditions": {"resourceVersion": metadata["resourceVersion"]}}
             with _ignore_not_found():  # another control plane may be faster
@@ -65,6 +64,10 @@ def _ignore_not_found() -> Iterator[None]:
             raise
 
 
-def _is_older(metadata: Json, desired: DesiredState) -> bool:
-    generation = str(metadata.get("annotations", {}).get(ORIGIN, "")).partition("-")[0]
+def _is_outdated(metadata: Json, desired: DesiredState) -> bool:
+    """Return whether the controller has applied this very object for an add-on of an earlier generation."""
+    annotations = metadata.get("annotations", {})
+    if annotations.get(ADDON_UID) != metadata["uid"]:
+        return False
+    generation = str(annotations.get(ORIGIN, "")).partition("-")[0]
     return generation.isdecimal() and int(generation) < desired.inventory.generation

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 from urllib.parse import quote
 
 from ..kube.client import APPLY, METADATA, Api, ApiError
@@ -13,6 +14,9 @@ from .inventory import Inventory
 log = logging.getLogger(__name__)
 
 ORIGIN = "nodebake.local/applied"  # annotation: GENERATION-DIGEST of the artifact that an object came from
+ADDON_LABEL = "nodebake.local/addon"  # marks the objects of add-ons
+# Annotation: the UID of the add-on's object itself. A copy of the object gets the annotation, but another UID.
+ADDON_UID = "nodebake.local/addon-uid"
 _OPTIONS = {"fieldManager": "nodebake", "force": "true", "fieldValidation": "Strict"}
 
 
@@ -36,22 +40,36 @@ class ServerSideApply:
 
     def apply_once(self, item: Json) -> None:
         """Apply an object, unless its annotation says that this artifact's version was applied already."""
+        metadata: Json = {}
         try:
             metadata = self._api.call("GET", self._path(item), accept=METADATA)["metadata"]
-            if metadata.get("annotations", {}).get(ORIGIN) == self._origin:
-                return
         except ApiError as error:
             if error.status != 404:
                 raise
-        self.apply(item)
+        if metadata.get("annotations", {}).get(ORIGIN) == self._origin:
+            return
+        annotations = {ORIGIN: self._origin}
+        if ADDON_LABEL in (item["metadata"].get("labels") or {}):
+            metadata = metadata or self._patch(item, {})  # an object has no UID before its creation
+            annotations[ADDON_UID] = metadata["uid"]
+        self._patch(item, annotations)
 
     def apply(self, item: Json) -> None:
-        """Apply an object, and take over fields that others have changed."""
+        """Apply an object that belongs to no add-on, whatever its annotation says."""
+        self._patch(item, {ORIGIN: self._origin})
+
+    def _patch(self, item: Json, annotations: Mapping[str, str]) -> Json:
+        """Apply an object with additional annotations, and take over fields that others have changed.
+
+        Returns:
+            The metadata of the stored object.
+        """
         path = self._path(item)
-        annotations = {**(item["metadata"].get("annotations") or {}), ORIGIN: self._origin}
+        annotations = {**(item["metadata"].get("annotations") or {}), **annotations}
         annotated = {**item, "metadata": {**item["metadata"], "annotations": annotations}}
         log.debug("applying the Kubernetes object %s", path)
-        self._api.call("PATCH", path, annotated, query=_OPTIONS, kind=APPLY)
+        metadata: Json = self._api.call("PATCH", path, annotated, query=_OPTIONS, kind=APPLY)["metadata"]
+        return metadata
 
     def _path(self, item: Json) -> str:
         """Return the URL path of an object."""

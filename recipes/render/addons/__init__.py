@@ -9,12 +9,11 @@ from recipes.model.addons import Addon
 from recipes.model.cluster import Cluster
 from recipes.render.addons import addresses, ingress, metrics, parts, policies, storage
 from recipes.render.addons.parts import Inputs
-from recipes.render.resources import rule
+from recipes.render.resources import ADDON_LABEL, rule
 from recipes.util.compact_json import Object
 
 __all__ = ["Inputs", "installed", "objects"]
 
-_LABEL = "nodebake.local/addon"  # nodebake-controller deletes objects with this label that the artifact no longer has
 _MODULES = {
     addons.POLICIES: policies,
     addons.METRICS: metrics,
@@ -45,7 +44,7 @@ def objects(inputs: Inputs, others: Sequence[Object]) -> list[Object]:
             *_MODULES[addon].objects(inputs),
             *parts.grant("status", parts.NODES, for_status, addon.namespace),
         ):
-            item["metadata"]["labels"][_LABEL] = addon.key
+            item["metadata"]["labels"][ADDON_LABEL] = addon.key
             if _is_default(item) and any(other["kind"] == item["kind"] and _is_default(other) for other in others):
                 del item["metadata"]["annotations"][parts.default_annotation(item)]
             items.append(item)

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from recipes.agent.controller import prune
+from recipes.agent.controller.server_side_apply import ADDON_LABEL
 from recipes.checks import closure, pod_security
 from recipes.model.addons import ALL, needs_image
 from recipes.model.cluster import Cluster
@@ -49,7 +50,7 @@ def test_the_controller_can_delete_everything_but_definitions() -> None:
         metadata = item["metadata"]
         is_kept = item["kind"] == DEFINITION["kind"]
         is_inside = metadata.get("namespace") in [addon.namespace for addon in ALL]
-        assert (prune.LABEL not in metadata["labels"]) == is_kept
+        assert (ADDON_LABEL not in metadata["labels"]) == is_kept
         assert is_kept or is_inside or item["kind"] in prune.KINDS[item["apiVersion"]]
 
 
@@ -63,7 +64,7 @@ def test_the_controller_can_delete_everything_but_definitions() -> None:
     ],
 )
 def test_the_operators_version_replaces_the_whole_addon(key: str, other: Object) -> None:
-    remaining = {item["metadata"]["labels"].get(prune.LABEL) for item in objects(other)}
+    remaining = {item["metadata"]["labels"].get(ADDON_LABEL) for item in objects(other)}
     assert {addon.key for addon in ALL} - remaining == {key}
 
 
