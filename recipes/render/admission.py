@@ -1,4 +1,4 @@
-"""Generate the admission policies that are stored in the API, because their content changes while the cluster runs.
+"""Generate the admission policies that are stored in the API, because their content depends on the machines.
 
 All other policies are files in overlays/control-plane/etc/kubernetes/admission, which only kube-apiserver reads.
 
@@ -9,13 +9,20 @@ only API groups that kube-apiserver serves itself.
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
+from recipes.model.cluster import Cluster
 from recipes.render.resources import resource
 from recipes.util.compact_json import Object
 
 GROUP = "admissionregistration.k8s.io"
 TOO_MANY_REQUESTS = "nodebake-too-many-csrs"
+_LEVEL = "pod-security.kubernetes.io/enforce"
+_REMEDY = f"Only namespaces with the label {_LEVEL}=privileged may use such a machine"
+# A scheduler may bind pods in all namespaces, and so may an administrator. The user of a namespace may not.
+_IS_SCHEDULER = "authorizer.group('').resource('pods').subresource('binding').check('create').allowed()"
+_SELECTED_NODE = ("volume.kubernetes.io/selected-node", "volume.alpha.kubernetes.io/selected-node")
 
 
 def request_quota() -> list[Object]:
@@ -38,6 +45,111 @@ def request_quota() -> list[Object]:
     )
 
 
+def placement(cluster: Cluster) -> list[Object]:
+    """Return the policies that keep the pods and volumes of unprivileged namespaces off tainted control planes.
+
+    A taint alone does not do this: any user may tolerate the taint, or bypass the scheduler. Network and storage
+    drivers and node monitors need a privileged namespace anyway, so the policies do not affect these programs.
+
+    A cluster without tainted control planes gets the policies too, with empty lists. They replace earlier versions.
+    """
+    names = []
+    keys = set()
+    for node in cluster.control_planes:
+        taints = [taint for taint in node.taints if not taint.endswith(":PreferNoSchedule")]
+        if taints:
+            names.append(node.name)
+            keys |= {"", *(taint.partition("=")[0] for taint in taints)}  # an empty key tolerates every taint
+    nodes = json.dumps(sorted(names))
+    tolerates = f"spec.?tolerations.orValue([]).exists(item, item.?key.orValue('') in {json.dumps(sorted(keys))})"
+    return [*_add_affinity(nodes, tolerates), *_refuse_bypasses(nodes, tolerates)]
+
+
+def _add_affinity(nodes: str, tolerates: str) -> list[Object]:
+    """Return the policy that makes the scheduler choose other nodes for a new pod that tolerates the taint.
+
+    Many charts tolerate all taints without needing a control plane. A refusal would break these charts.
+
+    Args:
+        nodes: The names of the tainted control planes, as a CEL list.
+        tolerates: The rest of a CEL expression that begins with a pod. It is true if the pod may tolerate their taints.
+    """
+    required = "requiredDuringSchedulingIgnoredDuringExecution"
+    path = f"/spec/affinity/nodeAffinity/{required}"
+    add_missing_parents = f"""
+        (object.spec.?affinity.hasValue() ? [] : [JSONPatch{{op: 'add', path: '/spec/affinity', value: {{}}}}])
+        + (object.spec.?affinity.?nodeAffinity.hasValue()
+            ? [] : [JSONPatch{{op: 'add', path: '/spec/affinity/nodeAffinity', value: {{}}}}])
+        + (object.spec.?affinity.?nodeAffinity.?{required}.hasValue()
+            ? [] : [JSONPatch{{op: 'add', path: '{path}', value: {{'nodeSelectorTerms': [{{}}]}}}}])"""
+    hostname = "'kubernetes.io/hostname'"
+    other_nodes = f"{{'key': dyn({hostname}), 'operator': dyn('NotIn'), 'values': dyn({nodes})}}"
+    term_path = f"'{path}/nodeSelectorTerms/' + string(index)"
+    # A node must match only one of the terms, so each term gets the requirement. The policy may run twice.
+    add_requirement = f"""
+        object.spec.affinity.nodeAffinity.{required}.?nodeSelectorTerms.orValue([]).transformList(index, term,
+            !term.?matchExpressions.orValue([]).exists(item,
+                item.key == {hostname} && item.operator == 'NotIn' && item.?values.orValue([]) == {nodes}),
+            has(term.matchExpressions)
+                ? JSONPatch{{op: 'add', path: {term_path} + '/matchExpressions/-', value: {other_nodes}}}
+                : JSONPatch{{op: 'add', path: {term_path} + '/matchExpressions', value: [{other_nodes}]}})"""
+    return _mutating(
+        "nodebake-placement-affinity",
+        matchConstraints=_unprivileged("pods", "CREATE"),
+        matchConditions=[{"name": "tolerates-control-planes", "expression": f"object.{tolerates}"}],
+        reinvocationPolicy="IfNeeded",  # a webhook may add tolerations
+        mutations=[
+            {"patchType": "JSONPatch", "jsonPatch": {"expression": " ".join(patches.split())}}
+            for patches in (add_missing_parents, add_requirement)
+        ],
+    )
+
+
+def _refuse_bypasses(nodes: str, tolerates: str) -> list[Object]:
+    """Return the policies against all ways around the affinity. The arguments are those of _add_affinity()."""
+    node_name = "object.spec.?nodeName.orValue('')"
+    pods = [
+        {
+            "expression": f"oldObject != null || !({node_name} in {nodes})",
+            "message": f"cannot create the pod: its nodeName is a tainted control plane. {_REMEDY}",
+        },
+        {
+            # The affinity of an existing pod cannot change.
+            "expression": f"oldObject == null || {node_name} != '' || !object.{tolerates} || oldObject.{tolerates}",
+            "message": "cannot add a toleration for control planes to a pending pod. Create the pod again with the"
+            " toleration",
+        },
+    ]
+    binding = {
+        "expression": f"!(object.target.name in {nodes}) || {_IS_SCHEDULER}",
+        "message": f"cannot bind the pod to a tainted control plane. {_REMEDY}",
+    }
+    # Provisioners create a volume on the node that this annotation names, even without a pod.
+    selected = "metadata.?annotations[?key].orValue('')"
+    claim = {
+        "expression": f"{json.dumps(_SELECTED_NODE)}.all(key, !(object.{selected} in {nodes})"
+        f" || (oldObject != null && oldObject.{selected} == object.{selected})) || {_IS_SCHEDULER}",
+        "message": f"cannot select a tainted control plane for the volume. {_REMEDY}",
+    }
+    policies = []
+    for name, constraints, validations in (
+        ("pods", _unprivileged("pods", "CREATE UPDATE"), pods),
+        ("bindings", _unprivileged("bindings pods/binding", "CREATE"), [binding]),
+        ("volumes", _unprivileged("persistentvolumeclaims persistentvolumeclaims/status", "CREATE UPDATE"), [claim]),
+    ):
+        policies += _validating(f"nodebake-placement-{name}", matchConstraints=constraints, validations=validations)
+    return policies
+
+
+def _unprivileged(resources: str, operations: str) -> Object:
+    """Return the matchConstraints for resources of the core group in namespaces that allow no privileged pods."""
+    exemptions = [
+        {"key": _LEVEL, "operator": "NotIn", "values": ["privileged"]},
+        {"key": "kubernetes.io/metadata.name", "operator": "NotIn", "values": ["kube-system"]},
+    ]
+    return {"namespaceSelector": {"matchExpressions": exemptions}, "resourceRules": [_rule("", resources, operations)]}
+
+
 def _rule(group: str, resources: str, operations: str) -> Object:
     """Return a rule that matches all versions of an API group. Spaces separate the resources and the operations."""
     return {
@@ -46,6 +158,14 @@ def _rule(group: str, resources: str, operations: str) -> Object:
         "resources": resources.split(),
         "operations": operations.split(),
     }
+
+
+def _mutating(name: str, **spec: Any) -> list[Object]:
+    """Return a MutatingAdmissionPolicy, and the binding that applies the policy."""
+    return [
+        resource(f"{GROUP}/v1", "MutatingAdmissionPolicy", name, spec=spec),
+        resource(f"{GROUP}/v1", "MutatingAdmissionPolicyBinding", name, spec={"policyName": name}),
+    ]
 
 
 def _validating(name: str, **spec: Any) -> list[Object]:

@@ -48,6 +48,7 @@ def other_objects(cluster: Cluster, image: Mapping[str, str]) -> list[Object]:
         *_namespaces(),
         *_priority_classes(),
         *admission.request_quota(),
+        *admission.placement(cluster),
         *_coredns(cluster, image["coredns"]),
         *_storage(cluster),
         *operator_objects.load(cluster.extra_objects),

@@ -202,7 +202,9 @@ def test_limits_do_not_affect_administrators(stand: Stand) -> None:
     stand.admin.call("POST", "/api/v1/namespaces/default/configmaps", large)
     policies = stand.admin.call("GET", "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies")["items"]
     names = {policy["metadata"]["name"] for policy in policies}
-    assert names <= {"nodebake-too-many-csrs"}, "nobody can delete through the API what is not in it"
+    assert not any(name.endswith(".static.k8s.io") for name in names), (
+        "nobody can delete through the API what is not in it"
+    )
 
 
 # ---- warnings

@@ -40,6 +40,15 @@ def test_workloads_are_valid_and_allowed_in_their_namespaces() -> None:
         assert level == "privileged" or not pod_security.forbidden({}, item["spec"]["template"]["spec"], level)
 
 
+def test_addons_that_run_on_control_planes_have_privileged_namespaces() -> None:
+    """The admission policies keep the pods of all other namespaces off tainted control planes."""
+    labels = {item["metadata"]["name"]: item["metadata"]["labels"] for item in objects(kinds="Namespace")}
+    for item in objects(kinds="DaemonSet Deployment"):
+        keys = {toleration.get("key", "") for toleration in item["spec"]["template"]["spec"]["tolerations"]}
+        if keys & {"", "node-role.kubernetes.io/control-plane"}:
+            assert labels[item["metadata"]["namespace"]]["pod-security.kubernetes.io/enforce"] == "privileged"
+
+
 def test_workers_have_exactly_the_images_that_may_run_there() -> None:
     for pod in (item["spec"]["template"]["spec"] for item in objects(kinds="DaemonSet Deployment")):
         assert needs_image("worker", pod["containers"][0]["image"]) == ("nodeSelector" not in pod)
