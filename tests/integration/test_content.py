@@ -22,6 +22,7 @@ import pytest
 from recipes.agent.content import images
 from recipes.agent.content.client import ContentError
 from recipes.agent.content.index import LOSS_MARKER
+from recipes.agent.content.replication import Replication
 from recipes.agent.content.store import RequestError, Store
 from recipes.agent.host.files import write_atomic
 from recipes.agent.host.system import CommandResult, System
@@ -154,6 +155,19 @@ def test_a_full_store_refuses_images_but_not_updates(tmp_path: Path) -> None:
     files.put("update", digest, [digest])
     files.collect_garbage()
     assert files.used() == 11
+
+
+def test_a_full_store_copies_no_images_from_other_control_planes(planes: list[Layout], tmp_path: Path) -> None:
+    peer = client(planes[0])
+    for name in ("image/too-large", "not-an-image"):
+        digest = hashlib.sha256(name.encode()).hexdigest()
+        peer.send("PUT", f"/blobs/{digest}", name.encode())
+        peer.call("PUT", f"/entries/{name}", [digest])
+    files = Store(tmp_path, limit=10)
+    replication = Replication(files, [peer])
+    replication.pull()
+    assert "is full" in replication.problems["image/too-large"]
+    assert "image/too-large" not in files.entries and "not-an-image" in files.entries
 
 
 def test_a_download_continues_at_whichever_control_plane_answers(planes: list[Layout], tmp_path: Path) -> None:

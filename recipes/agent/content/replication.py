@@ -11,7 +11,7 @@ from http import HTTPStatus
 
 from .client import Client, ContentError
 from .index import Entry, parse_entries
-from .store import RequestError, Store
+from .store import IMAGE, RequestError, Store
 
 log = logging.getLogger(__name__)
 
@@ -75,7 +75,7 @@ class Replication:
         for digest in entry.blobs:
             if not self._store.path(digest).exists():
                 log.debug("copying the blob %s of %s from the control plane %s", digest, name, peer.address)
-                self._store.add(digest, peer.stream("GET", f"/blobs/{digest}"))
+                self._store.add(digest, peer.stream("GET", f"/blobs/{digest}"), is_image=name.startswith(IMAGE))
         self._store.merge(name, entry)
 
 
