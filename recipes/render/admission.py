@@ -18,6 +18,8 @@ from recipes.util.compact_json import Object
 
 GROUP = "admissionregistration.k8s.io"
 TOO_MANY_REQUESTS = "nodebake-too-many-csrs"
+TOO_MANY_EVENTS = "nodebake-too-many-events"
+_WRITER_LABEL = "nodebake.local/written-by"
 _LEVEL = "pod-security.kubernetes.io/enforce"
 _REMEDY = f"Only namespaces with the label {_LEVEL}=privileged may use such a machine"
 # A scheduler may bind pods in all namespaces, and so may an administrator. The user of a namespace may not.
@@ -28,18 +30,45 @@ _SELECTED_NODE = ("volume.kubernetes.io/selected-node", "volume.alpha.kubernetes
 def request_quota() -> list[Object]:
     """Return the policy that rejects new certificate requests from machines that already have too many.
 
-    nodebake-controller writes these machines into the policy's only variable (recipes/agent/controller/csr_quota.py).
+    nodebake-controller writes these machines into the policy's only variable (recipes/agent/controller/quotas.py).
     """
-    remedy = "To delete them: kubectl delete csr --all"
+    requests = _rule("certificates.k8s.io", "certificatesigningrequests podcertificaterequests", "CREATE")
+    return _quota(
+        TOO_MANY_REQUESTS, requests, "has too many certificate requests. To delete them: kubectl delete csr --all"
+    )
+
+
+def event_quota() -> list[Object]:
+    """Return the policies that limit the number of Events that a machine writes through events.k8s.io.
+
+    The admission plugin EventRateLimit ignores that API group. A label tells nodebake-controller which Events to count.
+    Updates count too, because each update keeps an Event for another hour.
+    """
+    events = _rule("events.k8s.io", "events", "CREATE UPDATE")
+    prefix = "system:node:"
+    labels = f"{{'{_WRITER_LABEL}': request.userInfo.username.substring({len(prefix)})}}"
+    patch = {"expression": f"Object{{metadata: Object.metadata{{labels: {labels}}}}}"}
+    label_writer = _mutating(
+        "nodebake-event-writer",
+        # By default the rule would match Events of the core group too. The API server cannot convert and refuses them.
+        matchConstraints={"resourceRules": [events], "matchPolicy": "Exact"},
+        matchConditions=[{"name": "machine", "expression": f"request.userInfo.username.startsWith('{prefix}')"}],
+        reinvocationPolicy="Never",
+        mutations=[{"patchType": "ApplyConfiguration", "applyConfiguration": patch}],
+    )
+    return [*label_writer, *_quota(TOO_MANY_EVENTS, events, "has too many Events. Each Event expires after an hour")]
+
+
+def _quota(name: str, rule: Object, refusal: str) -> list[Object]:
+    """Return a policy that refuses the matching requests of the users in its only variable."""
     validation = {
         "expression": "!(request.userInfo.username in variables.blocked)",
-        "messageExpression": f"request.userInfo.username + ' has too many certificate requests. {remedy}'",
+        "messageExpression": f"request.userInfo.username + ' {refusal}'",
     }
-    requests = _rule("certificates.k8s.io", "certificatesigningrequests podcertificaterequests", "CREATE")
     return _validating(
-        TOO_MANY_REQUESTS,
+        name,
         failurePolicy="Ignore",  # machines must always be able to join
-        matchConstraints={"resourceRules": [requests]},
+        matchConstraints={"resourceRules": [rule], "matchPolicy": "Exact"},
         variables=[{"name": "blocked", "expression": "[]"}],
         validations=[validation],
     )

@@ -48,6 +48,7 @@ def other_objects(cluster: Cluster, image: Mapping[str, str]) -> list[Object]:
         *_namespaces(),
         *_priority_classes(),
         *admission.request_quota(),
+        *admission.event_quota(),
         *admission.placement(cluster),
         *_coredns(cluster, image["coredns"]),
         *_storage(cluster),
@@ -196,7 +197,7 @@ def _controller() -> list[Object]:
 
     certificates = "certificates.k8s.io"
     signers = [f"kubernetes.io/{signer}" for signer in ("kube-apiserver-client-kubelet", "kubelet-serving")]
-    quota = [admission.TOO_MANY_REQUESTS]
+    quota = [admission.TOO_MANY_REQUESTS, admission.TOO_MANY_EVENTS]
     return [
         resource(
             f"{RBAC}/v1",
@@ -208,6 +209,7 @@ def _controller() -> list[Object]:
                 rule(certificates, "certificatesigningrequests/approval", "patch update"),
                 rule(certificates, "signers", "approve", resourceNames=signers),
                 rule("", "nodes", "get list watch patch"),
+                rule("", "events", "list watch"),
                 rule(admission.GROUP, "validatingadmissionpolicies", "get patch", resourceNames=quota),
             ],
         ),

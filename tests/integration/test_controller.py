@@ -624,6 +624,16 @@ def test_a_mirror_lists_again_only_if_its_version_has_expired(monkeypatch: pytes
     assert (copy.names(), copy.get("b"), complete) == (["b"], 2, ["list", "list"])
 
 
+def test_an_informer_keeps_equal_names_of_different_namespaces_apart() -> None:
+    """Otherwise the limit for certificate requests would count such requests once."""
+    items = [{"metadata": {"name": "a", "namespace": namespace}} for namespace in ("first", "second")]
+    server = Scripted([page(5, *items)], [])
+    copy: Informer[int] = Informer("things", cast(Api, server), "/things", lambda _: 1, lambda *_: None, lambda: None)
+    with pytest.raises(SystemExit):
+        copy.run()
+    assert copy.names() == ["first/a", "second/a"]
+
+
 # ---- the whole daemon
 
 

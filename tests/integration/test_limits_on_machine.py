@@ -23,10 +23,12 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from recipes.agent.controller import quotas
 from recipes.agent.host.files import write_atomic
 from recipes.agent.host.system import System
 from recipes.agent.kube import client_certificates
-from recipes.agent.kube.client import Api, ApiError
+from recipes.agent.kube.client import APPLY, MERGE, Api, ApiError
+from recipes.agent.protocol.types import Json
 from recipes.agent.status import node_condition
 from recipes.render import overlays
 from tests.support import samples
@@ -141,16 +143,20 @@ def pod_on(stand: Stand, node: str) -> dict[str, Any]:
     }
 
 
-def create_until_refused(stand: Stand, user: str, group: str, path: str, spec: dict[str, Any]) -> set[str]:
-    """Create requests over several connections until each one is refused. Return the reasons."""
+def api_of(stand: Stand, user: str, group: str | None = None) -> Api:
+    identity = client_certificates.Identity(stand.authority, stand.folder / f"user-{next(numbers)}.pem", user, group)
+    return Api(stand.server, stand.authority.certificate, identity)
+
+
+def create_until_refused(stand: Stand, user: str, group: str, path: str, content: dict[str, Any]) -> set[str]:
+    """Create objects over several connections until each one is refused. Return the reasons."""
     deadline = time.monotonic() + 400
 
-    def create(number: int) -> str:
-        identity = client_certificates.Identity(stand.authority, stand.folder / f"flood-{number}.pem", user, group)
-        api = Api(stand.server, stand.authority.certificate, identity)
+    def create(_: int) -> str:
+        api = api_of(stand, user, group)
         while time.monotonic() < deadline:
             try:
-                api.call("POST", path, {"metadata": {"name": f"flood-{next(numbers)}"}, "spec": spec})
+                api.call("POST", path, {"metadata": {"name": f"flood-{next(numbers)}"}, **content})
             except ApiError as error:
                 return str(error)
         return "nothing was refused"
@@ -170,7 +176,7 @@ def test_the_number_of_certificate_requests_is_limited(stand: Stand) -> None:
             (user, "system:bootstrappers", REQUESTS, request()["spec"]),
             ("system:node:worker-1", "system:nodes", pods, for_pod),
         ):
-            reasons = create_until_refused(stand, name, group, path, spec)
+            reasons = create_until_refused(stand, name, group, path, {"spec": spec})
             assert all(f"{name} has too many certificate requests" in reason for reason in reasons), reasons
         assert "too many" in refused(partial(stand.as_machine, "POST", REQUESTS, request("worker-1"), None, "worker-1"))
         stand.as_machine("POST", REQUESTS, request("worker-2"), None, "worker-2")
@@ -178,6 +184,79 @@ def test_the_number_of_certificate_requests_is_limited(stand: Stand) -> None:
         stand.admin.call("DELETE", REQUESTS)
         stand.admin.call("DELETE", pods)
         eventually(lambda: stand.can_ask(f"again-{next(numbers)}", "worker-2"), "it may create requests again")
+
+
+def test_a_machine_writes_events_only_at_a_limited_rate(stand: Stand) -> None:
+    user = "system:node:worker-2"
+    about = {"kind": "Node", "name": "worker-2", "namespace": "default"}
+    reasons = create_until_refused(stand, user, "system:nodes", EVENTS, {"involvedObject": about})
+    assert all("limit reached" in reason for reason in reasons), reasons
+
+
+def test_the_number_of_events_is_limited_in_the_other_api_group(stand: Stand) -> None:
+    """events.k8s.io stores the same objects without a rate limit. kube-proxy writes its Events there."""
+    user = "system:node:worker-2"
+    events = "/apis/events.k8s.io/v1/namespaces/default/events"
+    content = {
+        "apiVersion": "events.k8s.io/v1",
+        "kind": "Event",
+        "eventTime": "2026-12-01T00:00:00.000000Z",
+        "regarding": {"kind": "Node", "name": "worker-2"},
+        "type": "Normal",
+        **dict.fromkeys(("action", "reason", "reportingController", "reportingInstance"), "test"),
+    }
+    new = {**content, "metadata": {"name": "new", "labels": {quotas.WRITER_LABEL: "forged"}}}
+    api = api_of(stand, user, "system:nodes")
+    others = stand.admin.call("POST", events, {**content, "metadata": {"name": "others"}})
+    writes = [
+        partial(api.call, "POST", events, new),
+        partial(api.call, "PUT", f"{events}/new", new),
+        partial(api.call, "PATCH", f"{events}/new", new, kind=APPLY, query={"fieldManager": "test"}),
+        partial(api.call, "PUT", f"{events}/others", others),
+        partial(api.call, "PATCH", f"{events}/others", {"metadata": {"labels": {"a": "b"}}}, kind=MERGE),
+    ]
+
+    def is_counted(write: partial[Json]) -> bool:
+        stored = write(query={**write.keywords.get("query", {}), "dryRun": "All"})
+        return bool(stored["metadata"].get("labels", {}).get(quotas.WRITER_LABEL) == "worker-2")
+
+    with stand.daemon(stand.artifact(1)) as controller:
+        eventually(lambda: all(map(is_counted, writes)), "each way to write sets the label")
+        of_kubelet = {"metadata": {"name": "core"}, "involvedObject": {"kind": "Node", "name": "worker-1"}}
+        api_of(stand, "system:node:worker-1", "system:nodes").call("POST", EVENTS, of_kubelet)
+        reasons = create_until_refused(stand, user, "system:nodes", events, content)
+        assert all(f"{user} has too many Events" in reason for reason in reasons), reasons
+        controller.until(f"{user} has reached the limit of 1000 Events")
+    for write in writes:
+        with pytest.raises(ApiError, match="has too many Events"):
+            write()
+    api_of(stand, "system:node:worker-1", "system:nodes").call("POST", events, new)
+
+
+def test_size_limits_hold_for_patches_and_server_side_apply(stand: Stand) -> None:
+    api = api_of(stand, "system:node:worker-2", "system:nodes")
+    path = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/worker-2"
+    small = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": "worker-2"}}
+    large = {**small, "spec": {"holderIdentity": LARGE}}
+    apply = partial(api.call, "PATCH", path, kind=APPLY, query={"fieldManager": "test"})
+    with pytest.raises(ApiError, match="the limit for its kind"):
+        apply(large)
+    apply(small)
+    for write in (apply, partial(api.call, "PATCH", path, kind=MERGE)):
+        with pytest.raises(ApiError, match="the limit for its kind"):
+            write(large)
+
+
+def test_a_machine_cannot_make_its_objects_undeletable(stand: Stand) -> None:
+    """The machine can still write an object to which somebody else has added a finalizer."""
+    finalizers = {"finalizers": ["a.test/a"]}
+    undeletable = request()
+    undeletable["metadata"] |= finalizers
+    create = partial(stand.as_machine, "POST", REQUESTS, undeletable, stand.bearer("worker-2"), None)
+    assert "machines may not add finalizers" in refused(create)
+    stand.admin.call("PATCH", NODE, {"metadata": finalizers}, kind=MERGE)
+    api = api_of(stand, "system:node:worker-1", "system:nodes")
+    api.call("PATCH", NODE, {"metadata": {"annotations": {"a": "b"}}}, kind=MERGE)
 
 
 def test_a_machine_cannot_create_pods(stand: Stand) -> None:

@@ -20,11 +20,10 @@ from ..kube.client_certificates import Authority, Identity
 from ..kube.informer import Informer
 from ..kube.resources import CONFIG_MAPS, NODES
 from ..protocol.exit_codes import ExitCode
-from . import inventory_configmap
+from . import inventory_configmap, quotas
 from .applier import CONTROLLER_USER, Applier, ControllerConfig
 from .bootstrap_tokens import SECRETS, TOKEN_SELECTOR, CachedToken, TokenManager, cache_token
 from .csr_approver import CSRS, CachedCsr, CsrApprover, cache_csr
-from .csr_quota import POD_REQUESTS, CsrQuota, cache_pod_request
 from .inventory import Inventory
 from .inventory_configmap import InventoryRecord
 from .node_labels import CachedNode, NodeLabeller, cache_node
@@ -86,7 +85,8 @@ class Controller:
             self._new_api(), self._inventory, self._tokens.binding_age, forfeit_after=forfeit_after
         )
         self._labeller = NodeLabeller(self._new_api(), self._inventory)
-        self._quota = CsrQuota(self._new_api())
+        self._request_quota = quotas.Quota(self._new_api(), quotas.REQUEST_QUOTA)
+        self._event_quota = quotas.Quota(self._new_api(), quotas.EVENT_QUOTA)
         self._record: Informer[InventoryRecord] = Informer(
             "inventory ConfigMaps",
             self._new_api(),
@@ -115,16 +115,26 @@ class Controller:
             CSRS,
             cache_csr,
             self._csr_changed,
-            self._quota.schedule,
+            self._request_quota.schedule,
             page=20,
         )
-        self._pod_requests: Informer[CachedCsr] = Informer(
+        self._pod_requests: Informer[quotas.Owner] = Informer(
             "PodCertificateRequests",
             self._new_api(),
-            POD_REQUESTS,
-            cache_pod_request,
-            lambda name, before, after: self._quota.schedule(),
-            self._quota.schedule,
+            quotas.POD_REQUESTS,
+            quotas.cache_pod_request,
+            lambda name, before, after: self._request_quota.schedule(),
+            self._request_quota.schedule,
+        )
+        self._events: Informer[quotas.Owner] = Informer(
+            "Events of machines",
+            self._new_api(),
+            quotas.EVENTS,
+            quotas.cache_event,
+            lambda name, before, after: self._event_quota.schedule(),
+            self._event_quota.schedule,
+            query={"labelSelector": quotas.WRITER_LABEL},
+            accept=(METADATA_LIST, METADATA),
         )
 
     def run(self) -> NoReturn:
@@ -137,10 +147,12 @@ class Controller:
         _start_thread("Secret informer", self._secrets.run)
         _start_thread("CSR informer", self._csrs.run)
         _start_thread("PodCertificateRequest informer", self._pod_requests.run)
+        _start_thread("Event informer", self._events.run)
         _start_thread("CSR approver", partial(self._approver.run, self._csrs))
         _start_thread("token manager", partial(self._tokens.run, self._nodes, self._secrets))
         _start_thread("Node labeller", partial(self._labeller.run, self._nodes))
-        _start_thread("CSR quota", partial(self._quota.run, [self._csrs, self._pod_requests]))
+        _start_thread("CSR quota", partial(self._request_quota.run, [self._csrs, self._pod_requests]))
+        _start_thread("Event quota", partial(self._event_quota.run, [self._events]))
         while True:
             signal.pause()
 
@@ -176,7 +188,7 @@ class Controller:
 
     def _csr_changed(self, name: str, before: CachedCsr | None, after: CachedCsr | None) -> None:
         self._approver.csr_changed(name, before, after)
-        self._quota.schedule()
+        self._request_quota.schedule()
 
     def _queue_all(self) -> None:
         """Queue all objects again. Called after a complete list, and for a new inventory or artifact."""

@@ -22,6 +22,8 @@ Cached = TypeVar("Cached")
 class Informer(Generic[Cached]):
     """A cache of a collection: object name -> the relevant part of the object.
 
+    In a collection of all namespaces, names are not unique. There, the name of an object is NAMESPACE/NAME.
+
     One thread calls run(). Any thread may read.
 
     Args:
@@ -99,7 +101,7 @@ class Informer(Generic[Cached]):
         while True:
             page = self._api.call("GET", self._path, query=query, accept=self._list_type)
             for item in page["items"] or ():  # null if only metadata was requested and there are no objects
-                names.add(str(item["metadata"]["name"]))
+                names.add(self._name(item))
                 self._update(item)
             continue_token = page["metadata"].get("continue")
             if not continue_token:
@@ -123,8 +125,14 @@ class Informer(Generic[Cached]):
             self._retry.succeeded()
         time.sleep(max(0.0, started + 1 - time.monotonic()))  # the API server may end each watch immediately
 
+    def _name(self, item: Json) -> str:
+        metadata = item["metadata"]
+        if "namespace" in metadata and "/namespaces/" not in self._path:
+            return f"{metadata['namespace']}/{metadata['name']}"
+        return str(metadata["name"])
+
     def _update(self, item: Json, *, is_deleted: bool = False) -> None:
-        name = str(item["metadata"]["name"])
+        name = self._name(item)
         try:
             cached = None if is_deleted else self._transform(item)
         except (ValueError, KeyError, TypeError) as error:

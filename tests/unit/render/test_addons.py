@@ -54,6 +54,12 @@ def test_workers_have_exactly_the_images_that_may_run_there() -> None:
         assert needs_image("worker", pod["containers"][0]["image"]) == ("nodeSelector" not in pod)
 
 
+def test_no_addon_may_write_events_without_a_rate_limit() -> None:
+    """Workers have the tokens of add-ons, and the API server limits only Events of the core group."""
+    rules = [rule for role in objects(kinds="ClusterRole Role") for rule in role["rules"]]
+    assert {group for rule in rules if "events" in rule["resources"] for group in rule["apiGroups"]} == {""}
+
+
 def test_the_controller_can_delete_everything_but_definitions() -> None:
     for item in objects():
         metadata = item["metadata"]

@@ -123,6 +123,8 @@ def test_the_controller_has_only_the_permissions_that_it_needs() -> None:
         for rule in rules
     }
     signers = ("kubernetes.io/kube-apiserver-client-kubelet", "kubernetes.io/kubelet-serving")
+    quotas = ("nodebake-too-many-csrs", "nodebake-too-many-events")
+    assert {"apiGroups": [""], "resources": ["events"], "verbs": ["list", "watch"]} in rules
     assert may == {
         ("certificates.k8s.io", "certificatesigningrequests", "podcertificaterequests"): "list watch",
         ("certificates.k8s.io", "certificatesigningrequests/approval"): "patch update",
@@ -130,8 +132,8 @@ def test_the_controller_has_only_the_permissions_that_it_needs() -> None:
         ("", "nodes"): "get list watch patch",
         ("", "secrets"): "get list watch create patch delete",
         ("", "configmaps", "nodebake-inventory"): "get list watch",
-        ("admissionregistration.k8s.io", "validatingadmissionpolicies", "nodebake-too-many-csrs"): "get patch",
-        ("", "events"): "create patch",
+        ("admissionregistration.k8s.io", "validatingadmissionpolicies", *quotas): "get patch",
+        ("", "events"): "create patch",  # in kube-system
     }
     assert items["Role", "nodebake:controller"]["metadata"]["namespace"] == "kube-system"
     (subject,) = items["RoleBinding", "nodebake:controller"]["subjects"]

@@ -6,6 +6,7 @@ plugins:
       apiVersion: apiserver.config.k8s.io/v1
       kind: ValidatingAdmissionPolicyConfiguration
       staticManifestsDir: /etc/kubernetes/admission
+  # This plugin ignores the API group events.k8s.io. There, the policy nodebake-too-many-events limits machines.
   - name: EventRateLimit
     configuration:
       apiVersion: eventratelimit.admission.k8s.io/v1alpha1
@@ -19,9 +20,10 @@ plugins:
           qps: 500
           burst: 5000
           cacheSize: 1000
-        # An Event has at most 16 kB and is deleted after an hour. So a user stores at most 1.2 GB through each API server.
+        # An Event has at most 16 kB and is deleted after an hour. So a user stores at most 0.62 GB through each API server.
+        # Each API server counts alone, and a worker has two users that may write Events: its kubelet and MetalLB's speaker.
         - type: User
-          qps: 20
+          qps: 10
           burst: 2000
           cacheSize: 10000
         - type: SourceAndObject

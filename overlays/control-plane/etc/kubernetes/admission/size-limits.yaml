@@ -76,6 +76,11 @@ spec:
         !(request.resource.resource in ['pods', 'resourceslices']) || variables.subresource != ''
         || request.operation != 'CREATE'
       messageExpression: "'machines may not create ' + request.resource.resource"
+    # With a finalizer, an object outlives its deletion. Nobody could then end a flood by deleting the objects.
+    - expression: >-
+        object.?metadata.?finalizers.orValue([]).all(finalizer,
+        oldObject != null && finalizer in oldObject.?metadata.?finalizers.orValue([]))
+      message: machines may not add finalizers
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
