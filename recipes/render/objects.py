@@ -10,10 +10,11 @@ import base64
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from recipes.agent.protocol import rollout
 from recipes.agent.protocol.administrators import ADMIN_BINDING
 from recipes.credentials.profiles import CONTENT_API_USER
 from recipes.model import sizing
-from recipes.model.cluster import Cluster
+from recipes.model.cluster import Cluster, Node
 from recipes.render import admission, operator_objects
 from recipes.render.resources import LOW_PORTS, RBAC, resource, rule
 from recipes.util import portable_yaml
@@ -51,6 +52,7 @@ def other_objects(cluster: Cluster, image: Mapping[str, str]) -> list[Object]:
         *admission.event_quota(),
         *admission.placement(cluster),
         *_coredns(cluster, image["coredns"]),
+        _probe(image["pause"]),
         *_storage(cluster),
         *operator_objects.load(cluster.extra_objects),
     ]
@@ -126,6 +128,7 @@ def encryption_configuration(keys: Mapping[int, bytes]) -> Object:
     }
 
 
+_CONTROL_PLANE_TAINT = "node-role.kubernetes.io/control-plane"
 _QUIET = ("kube-node-lease", "kube-public")  # namespaces without pods
 
 
@@ -235,14 +238,16 @@ def _updates() -> list[Object]:
     namespace = "kube-system"
     cluster_rules = [
         rule("", "nodes", "get list patch"),
-        rule("", "pods", "list"),
+        rule("", "pods", "list delete"),
         rule("", "pods/eviction", "create"),
+        rule("apps", "replicasets statefulsets", "get"),
         rule("policy", "poddisruptionbudgets", "list"),
         {"nonResourceURLs": ["/metrics"], "verbs": ["get"]},
     ]
     namespace_rules = [
         rule("", "configmaps", "create"),
-        rule("", "configmaps", "get update", resourceNames=["nodebake-update"]),
+        rule("", "configmaps", "get update", resourceNames=[rollout.CONFIG_MAP]),
+        rule("", "configmaps", "get", resourceNames=["nodebake-inventory"]),
         rule("", "events", "create patch"),
     ]
     return [
@@ -297,6 +302,32 @@ def _priority_classes() -> list[Object]:
             "nodebake-low", 100, "Unimportant workloads. They never displace other pods.", preemptionPolicy="Never"
         ),
     ]
+
+
+def _probe(image: str) -> Object:
+    """Return the DaemonSet that gives a pod to each Node which asks for one with a label (agent/update/probe.py)."""
+    labels = {rollout.PROBE_LABEL: "true"}
+    container = {
+        "name": "probe",
+        "image": image,
+        "imagePullPolicy": "IfNotPresent",
+        "securityContext": {
+            "allowPrivilegeEscalation": False,
+            "readOnlyRootFilesystem": True,
+            "capabilities": {"drop": ["ALL"]},
+        },
+    }
+    pod = {
+        "nodeSelector": labels,
+        "tolerations": [{"operator": "Exists"}],
+        "priorityClassName": "nodebake-low",  # the pod displaces no other pod, and requests no resources
+        "automountServiceAccountToken": False,
+        "terminationGracePeriodSeconds": 1,
+        "securityContext": {"runAsNonRoot": True, "runAsUser": 65535, "seccompProfile": {"type": "RuntimeDefault"}},
+        "containers": [container],
+    }
+    spec = {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}}
+    return resource("apps/v1", "DaemonSet", rollout.PROBE, namespace="kube-system", spec=spec)
 
 
 def _storage(cluster: Cluster) -> list[Object]:
@@ -391,7 +422,7 @@ def _coredns(cluster: Cluster, image: str) -> list[Object]:
     name = "coredns"
     namespace = "kube-system"
     selector = {"k8s-app": "kube-dns"}
-    several = len(cluster.kubelets) > 1
+    replicas = min(sizing.dns_replicas(len(cluster.kubelets)), max(1, sum(map(_accepts_dns, cluster.kubelets))))
     pods = len(cluster.kubelets) * cluster.max_pods
     objects = [
         resource("v1", "ServiceAccount", name, namespace=namespace, labels=selector),
@@ -419,7 +450,7 @@ def _coredns(cluster: Cluster, image: str) -> list[Object]:
             namespace=namespace,
             labels=selector,
             spec={
-                "replicas": sizing.dns_replicas(len(cluster.kubelets)),
+                "replicas": replicas,
                 "revisionHistoryLimit": 3,
                 "selector": {"matchLabels": selector},
                 "strategy": {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": 1}},
@@ -443,7 +474,7 @@ def _coredns(cluster: Cluster, image: str) -> list[Object]:
             },
         ),
     ]
-    if several:  # with a single replica, the budget would block every drain
+    if replicas > 1:
         objects.append(
             resource(
                 "policy/v1",
@@ -455,6 +486,11 @@ def _coredns(cluster: Cluster, image: str) -> list[Object]:
             )
         )
     return objects
+
+
+def _accepts_dns(node: Node) -> bool:
+    """Return whether CoreDNS tolerates a node's taints. A replica without a node would use up the disruption budget."""
+    return all(taint.startswith(_CONTROL_PLANE_TAINT) or taint.endswith(":PreferNoSchedule") for taint in node.taints)
 
 
 def _coredns_pod(image: str, selector: Mapping[str, str], pods: int) -> Object:
@@ -471,7 +507,7 @@ def _coredns_pod(image: str, selector: Mapping[str, str], pods: int) -> Object:
         "dnsPolicy": "Default",
         "nodeSelector": {"kubernetes.io/os": "linux"},
         "tolerations": [
-            {"key": "node-role.kubernetes.io/control-plane", "operator": "Exists", "effect": "NoSchedule"},
+            {"key": _CONTROL_PLANE_TAINT, "operator": "Exists", "effect": "NoSchedule"},
             *node_failures,
         ],
         # Two replicas never run on the same machine, not even while only one machine has joined.

@@ -31,7 +31,7 @@ from recipes.agent.protocol import manifest, paths
 from recipes.agent.protocol.errors import AgentError, InstallError, UpdateError
 from recipes.agent.protocol.exit_codes import ExitCode
 from recipes.agent.protocol.generation import Generation
-from recipes.agent.protocol.rollout import MachineReport, Rollout
+from recipes.agent.protocol.rollout import MachineReport, Phase, Rollout
 from recipes.agent.update.bundle import Bundle
 from recipes.artifacts import seed
 from recipes.artifacts.update import LABEL, Update
@@ -450,7 +450,7 @@ def test_a_machine_gets_only_its_own_files_and_reports_only_for_itself(
     for owner, machine in clients.items():
         for name in bundle.manifest.machines:
             answer = machine.call(
-                "POST", f"/update/reports/{name}", asdict(MachineReport(rollout.attempt_id, "failed", "a\x1bb"))
+                "POST", f"/update/reports/{name}", asdict(MachineReport(rollout.attempt_id, Phase.FAILED, "a\x1bb"))
             )
             assert bool(answer["rollout"]) == (name == owner)
             if name != owner:

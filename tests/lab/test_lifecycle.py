@@ -61,7 +61,7 @@ def update(site: Site) -> None:
     plane = lab.machine("control-1")
     bundle = carry(plane, build(lab, site.project, "maxPods: 90"))
 
-    result = plane.run(f"nodebake update {bundle} --yes", check=False, timeout=WHOLE)
+    result = plane.run(f"nodebake update {bundle} --yes --canary=10", check=False, timeout=WHOLE)
 
     assert result.returncode == 0, result.stdout + result.stderr
     assert activated_machines(result.stdout) == [*CONTROL_PLANES, WORKER], result.stdout
@@ -72,7 +72,7 @@ def update(site: Site) -> None:
 
 
 def fail_an_update(site: Site) -> None:
-    """Bring a kubelet configuration that cannot work. The worker must roll back, and the rollout must halt."""
+    """Bring a kubelet configuration that cannot work. The worker must roll back, and the rollout must pause."""
     lab = site.lab
     old_releases = releases(lab)
     containers = web_containers(lab)
@@ -87,8 +87,8 @@ def fail_an_update(site: Site) -> None:
     result = plane.run(f"nodebake update {bundle} --yes --timeout=45", check=False, timeout=WHOLE)
 
     assert result.returncode == 1, result.stdout + result.stderr
-    assert re.search(f"halted at {WORKER}: .*kubelet.* was rolled back", result.stdout), result.stdout
-    assert activated_machines(result.stdout) == [WORKER], result.stdout
+    assert re.search(f"paused at {WORKER}: .*kubelet.* was rolled back", result.stdout), result.stdout
+    assert activated_machines(result.stdout)[-1] == WORKER, result.stdout
     assert releases(lab) == old_releases
     lab.machine(WORKER).run(f"test ! -e /{on_machine}")
     assert web_containers(lab) == containers

@@ -171,11 +171,12 @@ def update_with_a_pause_and_power_cuts(operator: Operator) -> None:
     lab.machine("worker-2").crash()
     before = releases(lab)
     second_bundle = carry(third, lab.build / "update.tar")
-    first.start("nodebake", "update", "/root/update.iso", "--yes")
+    first.start("nodebake", "update", "/root/update.iso", "--yes", "--canary=20")
     wait_message(worker, "activating the update on control-1")
     assert_refused(third, second_bundle, "is running")
     third.run("nodebake update pause")
-    lab.wait(lambda: progress(worker)["state"] == "halted", BOOT, "control-1 has finished")
+    lab.wait(lambda: not progress(worker)["running"], BOOT, "control-1 has finished")
+    assert progress(worker)["state"] == "paused"
     assert [name for name, release in releases(lab).items() if release != before[name]] == ["control-1"]
 
     third.run("nodebake update resume")

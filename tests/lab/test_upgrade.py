@@ -29,19 +29,22 @@ def test_a_minor_update_emulates_the_old_version_and_drains_within_a_budget(bake
         differences = bake.project.doit("diff", f"cluster={lab.cluster.file}").stdout
         assert f"kubernetes: {OLD} -> {KUBERNETES.version}" in differences and "drain: yes" in differences
 
-        plane.start("nodebake", "update", updates.carry(plane, updates.build(lab, bake.project)), "--yes")
+        plane.start(
+            "nodebake", "update", updates.carry(plane, updates.build(lab, bake.project)), "--yes", "--canary=10"
+        )
 
         lab.wait(lambda: api_versions(lab) == (NEW_MINOR, OLD_MINOR), BOOT, "the API server emulates the old version")
-        updates.wait_message(plane, "draining worker-1: cannot evict the pod")
-        assert api_versions(lab) == (NEW_MINOR, NEW_MINOR)
-        assert cordoned_nodes(lab) == {"control-1", "worker-1"}, "the update must keep the administrator's cordon"
-        lab.kubectl("uncordon", "control-1")  # until then, the worker has the last replica of CoreDNS
+        # The worker has the last replica of CoreDNS, which must not block the drain.
         updates.wait_message(plane, "draining worker-1: cannot evict the pod default/kept")
+        assert api_versions(lab) == (NEW_MINOR, OLD_MINOR), "the emulation must end after the last worker"
+        assert cordoned_nodes(lab) == {"control-1", "worker-1"}
         lab.kubectl("delete", "pdb/kept")
         updates.wait_message(plane, "finished")
         assert not items(lab, "pods")
         lab.wait(lambda: kubelet_versions(lab) == {KUBERNETES.version}, 60, "all kubelets report the new version")
-        assert not cordoned_nodes(lab), "the update must remove its own cordon"
+        assert api_versions(lab) == (NEW_MINOR, NEW_MINOR)
+        assert cordoned_nodes(lab) == {"control-1"}, "the update must remove only its own cordon"
+        lab.kubectl("uncordon", "control-1")
         updates.assert_refused(plane, "rollback", "a new minor version has stored data")
         checks.check_cluster(lab)
 

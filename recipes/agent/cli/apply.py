@@ -25,10 +25,12 @@ def apply(folder: Path) -> ExitCode:
     )
 
 
-def rollback() -> ExitCode:
-    """Roll back to the previous payload."""
+def rollback(*, force: bool) -> ExitCode:
+    """Roll back to the previous payload. `force` skips the comparison of the versions."""
+    options = ["--force"] if force else []
     return _change(
-        [paths.NODEBAKE, "install", "--previous"], "Rolling back to the previous payload (Kubernetes software)"
+        [paths.NODEBAKE, "install", "--previous", *options],
+        "Rolling back to the previous payload (Kubernetes software)",
     )
 
 

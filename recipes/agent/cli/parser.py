@@ -145,7 +145,7 @@ def _add_apply_commands(commands: _Commands) -> None:
         help="return to the previous payload and its settings",
         description="Return to the previous payload and its settings. Certificates, keys, tokens and"
         " denials stay the newest.",
-    )
+    ).add_argument("--force", action="store_true", help="also if the previous version cannot read etcd's data")
 
 
 def _add_update_command(commands: _Commands) -> None:
@@ -159,11 +159,12 @@ def _add_update_command(commands: _Commands) -> None:
     add(
         "argument",
         nargs="?",
-        metavar="BUNDLE|pause|resume|rollback",
+        metavar="BUNDLE|pause|resume|rollback|abort",
         help="file or device with the bundle from `doit update`, or a command for the current rollout",
     )
     add("--dry-run", action="store_true", help="distribute and check the bundle, but update no machine")
     add("--yes", action="store_true", help="start without asking")
+    add("--force", action="store_true", help="with resume: delete the pods that have blocked the last drain")
     add(
         "--batch",
         dest="batch_percent",
@@ -177,7 +178,15 @@ def _add_update_command(commands: _Commands) -> None:
         type=_positive,
         default=600,
         metavar="SECONDS",
-        help="time for a machine to become healthy before it rolls back (default: 600)",
+        help="time for a machine to become healthy, and for each other wait (default: 600)",
+    )
+    add(
+        "--canary",
+        dest="canary_time",
+        type=_positive,
+        default=60,
+        metavar="SECONDS",
+        help="time for which the first worker has to stay healthy (default: 60)",
     )
     add("--json", dest="as_json", action="store_true", help="print the progress as JSON")
 
@@ -239,6 +248,7 @@ def _add_install_program(commands: _Commands) -> None:
     add("--check", type=Path, metavar="DIR", help="only check that this machine can run the artifact")
     add("--previous", action="store_true", help="roll back to the previous payload")
     add("--saved", type=Path, metavar="DIR", help="restore the files that were saved before an update")
+    install.add_argument("--force", action="store_true", help="with --previous: do not compare the versions")
 
 
 def _add_controller_program(commands: _Commands) -> None:

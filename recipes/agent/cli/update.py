@@ -14,14 +14,24 @@ from .requirements import local_content_service
 
 
 def update(
-    argument: str | None, *, dry_run: bool, yes: bool, batch_percent: int, timeout: int, as_json: bool
+    argument: str | None,
+    *,
+    dry_run: bool,
+    yes: bool,
+    force: bool,
+    batch_percent: int,
+    timeout: int,
+    canary_time: int,
+    as_json: bool,
 ) -> ExitCode:
-    """Start, pause, resume or roll back a rollout. Without an argument, print the progress."""
+    """Start, pause, resume, roll back or abort a rollout. Without an argument, print the progress."""
     if argument is None:
         _print_progress(as_json=as_json)
         return ExitCode.OK
-    if dry_run and argument in ("pause", "resume", "rollback"):
+    if dry_run and argument in ("pause", "resume", "rollback", "abort"):
         raise UsageError(f"`nodebake update {argument}` has no dry run", "Leave out --dry-run")
+    if force and argument != "resume":
+        raise UsageError("only `nodebake update resume` has the option --force", "Leave out --force")
     content = local_content_service()
     from ..update import command  # needs the package cryptography, which only control planes have
 
@@ -30,11 +40,15 @@ def update(
     if argument == "pause":
         command.pause()
     elif argument == "resume":
-        command.resume()
+        command.resume(force=force)
     elif argument == "rollback":
         command.roll_back(content)
+    elif argument == "abort":
+        command.abort()
     else:
-        options = command.Options(dry_run=dry_run, yes=yes, batch_percent=batch_percent, timeout=timeout)
+        options = command.Options(
+            dry_run=dry_run, yes=yes, batch_percent=batch_percent, timeout=timeout, canary_time=canary_time
+        )
         if not command.start(Path(argument), content, options):
             return ExitCode.FAILURE
     return ExitCode.OK

@@ -15,7 +15,7 @@ from ..host.crypto import decrypt
 from ..protocol import manifest
 from ..protocol.errors import UpdateError
 from ..protocol.manifest import Manifest, Target
-from ..protocol.rollout import MachineReport, Rollout, poll_interval
+from ..protocol.rollout import MachineReport, Phase, Rollout, poll_interval
 from .request import AccessLevel, Request, Route
 from .store import RequestError, Store
 
@@ -24,7 +24,9 @@ log = logging.getLogger(__name__)
 _FRESH_S = 20  # an older rollout state is withheld, because this control plane may be cut off from the others
 _MISSED_REPORTS = 3  # a machine is offline after this many intervals without a report, plus _GRACE_S
 _GRACE_S = 10
-_MAX_REPORT_BYTES = 8192
+_MAX_REPORT_BYTES = 16384
+_ACTIVE_POLL_S = 1.0  # the shortest interval during a rollout
+_BATCH_POLL_S = 0.5  # the same for the current and the next batch
 
 
 class _CurrentUpdate(NamedTuple):
@@ -44,6 +46,7 @@ class Relay:
     def __init__(self, store: Store, workers_key: Path, machine_count: int) -> None:
         self._store = store
         self._workers_key = workers_key
+        self._machine_count = machine_count
         self._worker_interval = poll_interval(machine_count)
         self._current: _CurrentUpdate | None = None
         self._first_received = -float(_FRESH_S)  # monotonic time at which the current rollout first arrived
@@ -81,7 +84,7 @@ class Relay:
             )
         reports = {}
         for name, target in current.manifest.machines.items():
-            reports[name] = asdict(self._effective_report(name, target, current.rollout))
+            reports[name] = vars(self._effective_report(name, target, current.rollout))
         request.answer_json(reports)
 
     def _effective_report(self, name: str, target: Target, rollout: Rollout) -> MachineReport:
@@ -91,7 +94,7 @@ class Relay:
         # A machine that has not learned of the rollout yet still polls as rarely as a worker.
         tolerance_s = 0 if name in self._reports else self._worker_interval
         if overdue_s > tolerance_s:
-            return MachineReport(phase="lost" if overdue_s > rollout.timeout else "offline")
+            return MachineReport(phase=Phase.LOST if overdue_s > rollout.timeout else Phase.OFFLINE)
         return report if report.attempt_id == rollout.attempt_id else MachineReport()
 
     def _post_report(self, request: Request, name: str) -> None:
@@ -104,7 +107,7 @@ class Relay:
             self._reports[name] = time.monotonic(), report
             if time.monotonic() - self._last_received < _FRESH_S:
                 rollout = asdict(self._current.rollout.for_machine(name))
-        request.answer_json({"interval": self._poll_interval(target), "rollout": rollout})
+        request.answer_json({"interval": self._next_poll(name, target), "rollout": rollout})
 
     def _get_manifest(self, request: Request, name: str) -> None:
         if self._current is None or self._authenticate(request, name) is None:
@@ -134,8 +137,22 @@ class Relay:
                 raise RequestError(HTTPStatus.INTERNAL_SERVER_ERROR, error.problem, error.remedy) from error
         request.answer(HTTPStatus.OK, tarball)
 
+    def _next_poll(self, name: str, target: Target | None) -> float:
+        """Return the seconds until a machine's next report. The machines that a rollout waits for report sooner."""
+        longest = self._poll_interval(target)
+        if self._current is None or target is None or not self._current.rollout.is_active:
+            return longest
+        rollout = self._current.rollout
+        if target.role != "worker":
+            return _BATCH_POLL_S if name in rollout.assignments else _ACTIVE_POLL_S
+        if name in rollout.assignments or name in rollout.upcoming:
+            return min(longest, poll_interval(len(rollout.assignments) + len(rollout.upcoming), at_least=_BATCH_POLL_S))
+        return poll_interval(self._machine_count, at_least=_ACTIVE_POLL_S)
+
     def _poll_interval(self, target: Target | None) -> float:
-        """Return the seconds between two reports. Safety checks need recent reports of all machines but workers."""
+        """Return the longest time between two reports, in seconds.
+
+        Safety checks need recent reports of all machines but workers."""
         return self._worker_interval if target is None or target.role == "worker" else poll_interval(0)
 
     def _authenticate(self, request: Request, name: str) -> Target | None:

@@ -41,14 +41,14 @@ from . import inventory_configmap
 from .apply_report import ApplyReport, compare, describe_refusal
 from .inventory import DesiredState, Inventory, file_stamps, read_artifact
 from .inventory_configmap import InventoryRecord
-from .prune import prune
+from .prune import prune_unless_provisional
 from .server_side_apply import ServerSideApply
 
 log = logging.getLogger(__name__)
 
 CONTROLLER_USER = "nodebake:controller"  # also the name of the roles and bindings that the controller needs
 _PRUNING = "the removal of old add-ons"  # is retried and reported like an object
-_POLL_S = 5.0  # between two checks of the artifact's files
+_POLL_S = 1.0  # between two checks of the artifact's files
 _RESYNC_S = 300.0  # between two checks of the record, even if nothing has changed
 _TIMEOUT_S = 60.0  # for an answer; admission webhooks may take half of this time
 _PERMISSION_CHECKS = 40  # new permissions take effect a moment after they were applied
@@ -313,7 +313,7 @@ def _steps(api: Api, desired: DesiredState) -> Iterator[tuple[str, Callable[[], 
     client = ServerSideApply(api, desired.inventory)
     for title, item in desired.objects.items():
         yield title, partial(client.apply_once, item)
-    yield _PRUNING, partial(prune, api, desired)
+    yield _PRUNING, partial(prune_unless_provisional, api, desired)
 
 
 def _object_reference(item: Json) -> Json:

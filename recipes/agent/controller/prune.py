@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from urllib.parse import quote
 
 from ..kube.client import METADATA_LIST, Api, ApiError
+from ..kube.resources import CONFIG_MAPS
+from ..protocol import rollout
 from ..protocol.types import Json
 from .inventory import DesiredState, title
 from .server_side_apply import ADDON_LABEL, ADDON_UID, ORIGIN, group_path
@@ -25,6 +28,21 @@ KINDS = {
     "storage.k8s.io/v1": ("StorageClass",),
     "v1": ("Namespace",),
 }
+
+
+def prune_unless_provisional(api: Api, desired: DesiredState) -> None:
+    """Run prune(), unless a rollout of this generation has not finished. Its coordinator prunes when it finishes.
+
+    Raises:
+        ApiError: The API server refuses a request.
+        OSError: The API server does not answer.
+    """
+    with _ignore_not_found():
+        stored = api.call("GET", f"{CONFIG_MAPS}/{rollout.CONFIG_MAP}").get("data", {}).get("rollout", "{}")
+        if desired.inventory.generation <= json.loads(stored).get("provisional_generation", 0):
+            log.debug("not deleting old objects: the rollout of this generation has not finished")
+            return
+    prune(api, desired)
 
 
 def prune(api: Api, desired: DesiredState) -> None:

@@ -19,7 +19,7 @@ from ..protocol.errors import InstallError
 from ..protocol.exit_codes import ExitCode
 from ..status import etcd_disk
 from ..status.first_boot import StepEvent
-from . import cleanup, payloads, preflight, rollback, services, share_payloads, write_files
+from . import cleanup, payloads, preflight, rollback, services, share_payloads, version_check, write_files
 from .artifact import Artifact
 from .progress_log import ProgressLog
 
@@ -27,7 +27,12 @@ log = logging.getLogger(__name__)
 
 
 def main(
-    folder: Path | None = None, *, check: Path | None = None, previous: bool = False, saved: Path | None = None
+    folder: Path | None = None,
+    *,
+    check: Path | None = None,
+    previous: bool = False,
+    force: bool = False,
+    saved: Path | None = None,
 ) -> None:
     """Install an artifact. Without an argument, continue an interrupted installation.
 
@@ -35,6 +40,7 @@ def main(
         folder: A verified, unpacked artifact to install.
         check: An artifact for which the machine is only checked.
         previous: Roll back to the previous payload.
+        force: Roll back even if the previous versions may be unable to read the cluster's data.
         saved: A folder of rollback.save_snapshot() to restore.
 
     Raises:
@@ -48,7 +54,7 @@ def main(
             if check is not None:
                 _run_preflight_checks(system, Artifact(system, check))
             elif previous:
-                _roll_back(system, progress)
+                _roll_back(system, progress, force=force)
             elif saved is not None:
                 _restore_snapshot(system, saved, progress)
             elif folder is not None:
@@ -65,18 +71,27 @@ def _install_new(system: System, artifact: Artifact, progress: ProgressLog) -> N
     if _is_installed_and_intact(system, artifact):
         _discard(system, artifact)
         return
+    if artifact.media != Path(paths.UPDATE_FOLDER):  # an update has compared the versions with those of the cluster
+        version_check.check(system, artifact)
     log.info("checking programs, users, kernel and ports")
     _run_preflight_checks(system, artifact)
     _run_steps(system, _commit(system, artifact), progress)
 
 
-def _roll_back(system: System, progress: ProgressLog) -> None:
+def _roll_back(system: System, progress: ProgressLog, *, force: bool) -> None:
     with _first_boot_lock(system):
         log.info("rolling back this machine to its previous payload (Kubernetes software)")
         artifact = _pending_artifact(system)
         # Continue an interrupted rollback. A second rollback would return to the newer payload.
         if artifact.media != Path(paths.PREVIOUS_ARTIFACT):
-            artifact = _commit(system, rollback.stage_previous(system))
+            previous = rollback.stage_previous(system)
+            try:
+                if not force:
+                    version_check.check(system, previous)
+            except InstallError:
+                shutil.rmtree(previous.folder)  # the folder has copies of keys
+                raise
+            artifact = _commit(system, previous)
         _run_steps(system, artifact, progress)
 
 

@@ -36,6 +36,7 @@ class ExitCode(IntEnum):
     MISSING_CGROUP_CONTROLLER = 95
     WRONG_NODE_NAME = 96
     APPARMOR_OFF = 97
+    UNSAFE_VERSION = 98
 
 
 FIRST_BOOT_REASONS = {
@@ -64,4 +65,5 @@ FIRST_BOOT_REASONS = {
     ExitCode.MISSING_CGROUP_CONTROLLER: "the kernel lacks a control group controller",
     ExitCode.WRONG_NODE_NAME: "the machine is a node with another name",
     ExitCode.APPARMOR_OFF: "AppArmor is off in the kernel",
+    ExitCode.UNSAFE_VERSION: "an older or a skipped minor version of Kubernetes or etcd",
 }

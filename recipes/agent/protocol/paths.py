@@ -95,5 +95,6 @@ UPDATE_PINNED_IMAGES = f"{UPDATE_FOLDER}/pinned"  # images that were pinned for 
 UPDATE_SAVED_FILES = f"{UPDATE_FOLDER}/saved"  # the node files from before an activation
 ACTIVATION_STATE = f"{UPDATE_FOLDER}/activation.json"
 ACTIVATION_UNIT = "/etc/systemd/system/nodebake-activate.service"  # in no payload, whose installation would restart it
+ROLLOUT_SEQUENCE = "/var/lib/nodebake/rollout-sequence"  # the highest Rollout.sequence that was ever received
 UPDATE_RUNTIME = "/run/nodebake-update"
 LAST_ROLLOUT = f"{UPDATE_RUNTIME}/rollout.json"  # the last rollout state that this machine has received

@@ -1,44 +1,134 @@
-"""The state of a rollout, and the report of each machine.
+"""The states of a rollout, their transitions, and the report of each machine.
 
-Machines with different versions of the agent exchange both as JSON, so unknown fields are ignored.
+recipes/docs/explanation/rollouts.md explains the states. Machines with different versions of the agent exchange
+rollouts and reports as JSON, so unknown fields are ignored.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Literal, get_args
+from enum import StrEnum
 
 from .types import Json
 
-PAUSED = "paused"  # Rollout.halt_reason after `nodebake update pause`
+CONFIG_MAP = "nodebake-update"  # in kube-system; stores the rollout
+PROBE = "nodebake-probe"  # the DaemonSet in kube-system whose pod has to start on an updated node
+PROBE_LABEL = "nodebake.local/probe"  # the DaemonSet's pods have this label, and run on the Nodes that have it
 _MAX_TEXT = 500  # characters of each text in a report
-
-Mode = Literal["prepare", "forward", "rollback"]
-Assignment = Literal[
-    "drain",  # wait until the coordinator has evicted the machine's pods
-    "activate",  # install the prepared artifact, or the previous payload in a rollback
-    "finalize",  # stop emulating the previous Kubernetes version
-    "renew",  # renew the credentials of the kubelet and the pods
-]
-Phase = Literal[
-    "preparing",
-    "refused",  # the machine cannot install its artifact, and has changed nothing
-    "ready",
-    "activating",
-    "emulating",  # a control plane runs the new Kubernetes version with the behaviour of the previous version
-    "stale",  # the kubelet and the pods have credentials from the keys that are being replaced
-    "done",
-    "failed",  # the machine did not become healthy
-    "skipped",  # the machine was installed or changed by hand after the rollout began
-    "offline",  # the machine does not report
-    "lost",  # the machine has not reported for longer than Rollout.timeout
-]
+_REPORTS_PER_S = 100
+_TRANSFER_S = 3600  # additional time for work that grows with the size of the update or of the cluster
 
 
-def poll_interval(machines: int) -> float:
-    """Return the seconds between two reports of a machine. A control plane gets at most 100 reports in a second."""
-    return max(5, machines / 100)
+class RolloutState(StrEnum):
+    """The state of a rollout."""
+
+    OFFERED = "offered"  # machines download and check the update, and the operator has not confirmed it
+    UPDATING = "updating"
+    VERIFYING = "verifying"  # all online machines are updated, and the Kubernetes objects are being applied
+    COMMITTING = "committing"  # old etcd members and old objects are removed
+    FINISHED = "finished"
+    PAUSED = "paused"
+    ROLLING_BACK = "rolling-back"
+    ROLLBACK_PAUSED = "rollback-paused"
+    ROLLED_BACK = "rolled-back"
+    ABORTED = "aborted"
+
+
+class Trigger(StrEnum):
+    """The cause of a transition."""
+
+    # Commands of the operator
+    START = "start"
+    PAUSE = "pause"
+    RESUME = "resume"
+    ROLLBACK = "rollback"
+    ABORT = "abort"
+    # Decisions of the coordinator
+    PROBLEM = "problem"  # a machine has failed, or a deadline has passed
+    DONE = "done"  # the work of the state is complete
+    NEXT_ROUND = "next round"
+    LATE_MACHINE = "late machine"  # a machine that was offline needs the update
+
+
+TRANSITIONS: Mapping[tuple[RolloutState, Trigger], RolloutState] = {
+    (RolloutState.OFFERED, Trigger.START): RolloutState.UPDATING,
+    (RolloutState.OFFERED, Trigger.PROBLEM): RolloutState.ABORTED,
+    (RolloutState.UPDATING, Trigger.DONE): RolloutState.VERIFYING,
+    (RolloutState.UPDATING, Trigger.PAUSE): RolloutState.PAUSED,
+    (RolloutState.UPDATING, Trigger.PROBLEM): RolloutState.PAUSED,
+    (RolloutState.UPDATING, Trigger.ROLLBACK): RolloutState.ROLLING_BACK,
+    (RolloutState.VERIFYING, Trigger.DONE): RolloutState.COMMITTING,
+    (RolloutState.VERIFYING, Trigger.LATE_MACHINE): RolloutState.UPDATING,
+    (RolloutState.VERIFYING, Trigger.PAUSE): RolloutState.PAUSED,
+    (RolloutState.VERIFYING, Trigger.PROBLEM): RolloutState.PAUSED,
+    (RolloutState.VERIFYING, Trigger.ROLLBACK): RolloutState.ROLLING_BACK,
+    (RolloutState.COMMITTING, Trigger.DONE): RolloutState.FINISHED,
+    (RolloutState.COMMITTING, Trigger.NEXT_ROUND): RolloutState.UPDATING,
+    (RolloutState.COMMITTING, Trigger.PAUSE): RolloutState.PAUSED,
+    (RolloutState.COMMITTING, Trigger.PROBLEM): RolloutState.PAUSED,
+    (RolloutState.FINISHED, Trigger.LATE_MACHINE): RolloutState.UPDATING,
+    (RolloutState.FINISHED, Trigger.PAUSE): RolloutState.PAUSED,
+    (RolloutState.FINISHED, Trigger.RESUME): RolloutState.UPDATING,
+    (RolloutState.FINISHED, Trigger.ROLLBACK): RolloutState.ROLLING_BACK,
+    (RolloutState.PAUSED, Trigger.RESUME): RolloutState.UPDATING,
+    (RolloutState.PAUSED, Trigger.ROLLBACK): RolloutState.ROLLING_BACK,
+    (RolloutState.ROLLING_BACK, Trigger.DONE): RolloutState.ROLLED_BACK,
+    (RolloutState.ROLLING_BACK, Trigger.PAUSE): RolloutState.ROLLBACK_PAUSED,
+    (RolloutState.ROLLING_BACK, Trigger.PROBLEM): RolloutState.ROLLBACK_PAUSED,
+    (RolloutState.ROLLBACK_PAUSED, Trigger.RESUME): RolloutState.ROLLING_BACK,
+    (RolloutState.ROLLED_BACK, Trigger.LATE_MACHINE): RolloutState.ROLLING_BACK,
+    **{(state, Trigger.ABORT): RolloutState.ABORTED for state in RolloutState},
+}
+# The states that the coordinator leaves without a command of the operator, at the latest after a deadline
+WORKING_STATES = frozenset(state for state, trigger in TRANSITIONS if trigger == Trigger.PROBLEM)
+PAUSED_STATES = frozenset({RolloutState.PAUSED, RolloutState.ROLLBACK_PAUSED})
+_ROLLBACK_STATES = frozenset({RolloutState.ROLLING_BACK, RolloutState.ROLLBACK_PAUSED, RolloutState.ROLLED_BACK})
+
+
+class Assignment(StrEnum):
+    """The step that one machine of the current batch is in."""
+
+    DRAIN = "drain"  # the coordinator evicts the machine's pods
+    ACTIVATE = "activate"  # the machine installs the prepared artifact, or its previous version in a rollback
+    FINALIZE = "finalize"  # the machine stops emulating the previous Kubernetes version
+    RENEW = "renew"  # the machine renews the credentials of the kubelet and the pods
+    RELEASE = "release"  # the coordinator uncordons the machine's Node, and annotates the Node with the result
+
+
+class Phase(StrEnum):
+    """The progress of one machine."""
+
+    PREPARING = "preparing"
+    REFUSED = "refused"  # the machine cannot install its artifact, and has changed nothing
+    READY = "ready"
+    ACTIVATING = "activating"
+    EMULATING = "emulating"  # a control plane runs the new Kubernetes version with the behaviour of the previous one
+    STALE = "stale"  # the kubelet and the pods have credentials from the keys that are being replaced
+    DONE = "done"
+    FAILED = "failed"  # the machine did not become healthy
+    SKIPPED = "skipped"  # the machine was installed or changed by hand after the rollout began
+    OFFLINE = "offline"  # the machine does not report
+    LOST = "lost"  # the machine has not reported for longer than Rollout.timeout
+
+
+class WaitingFor(StrEnum):
+    """The kind of a wait, which determines its deadline."""
+
+    NOTHING = "nothing"
+    CONFIRMATION = "confirmation"
+    PREPARATION = "preparation"
+    HEALTH = "health"
+    WORKLOADS = "workloads"
+    DRAIN = "drain"
+    ACTIVATION = "activation"
+    OBJECTS = "objects"
+    COMMIT = "commit"
+
+
+def poll_interval(machines: int, *, at_least: float = 5) -> float:
+    """Return the seconds between two reports of each machine in a group. The group sends at most 100 in a second."""
+    return max(at_least, machines / _REPORTS_PER_S)
 
 
 @dataclass(frozen=True)
@@ -47,23 +137,31 @@ class Rollout:
 
     Attributes:
         manifest: SHA-256 of the current round's manifest, in hex.
-        generation: Number of the generation of the last round.
+        generation: Number of the last round's generation.
         started: When the current round began, in seconds since 1970.
         batch_percent: Percentage of the workers that activate the update at the same time.
-        timeout: Seconds in which a machine has to become healthy.
-        mode: Whether machines only prepare, activate the update, or roll back.
+        timeout: Seconds in which a machine has to become healthy. All deadlines follow from it.
+        canary_time: Seconds for which the canary has to stay healthy.
+        state: Changes only as TRANSITIONS allows.
         rounds: Digests of the manifests of all rounds, including the current round.
         keys_begun: Keys.number of the last round that has begun.
         keys_finished: Keys.number of the last round that has finished.
+        provisional_generation: Number of the newest generation whose rollout has started but not finished, or 0.
         attempt: Increases with `resume` and `rollback`, after which machines that failed try again.
-        assignments: Machine name -> what that machine has to do now.
-        halt_reason: Why no further machine gets an assignment, or "".
-        has_canary: Whether a first worker has had an assignment alone.
-        is_finished: Whether all online machines were done once. The others get assignments when they come back.
+        assignments: Machine name -> step, for the current batch.
+        upcoming: The workers that will probably be the next batch. They poll more often.
+        canary: The worker that has had its assignment alone, or "".
+        workloads: "RESOURCE/NAMESPACE/NAME" -> available replicas before the drain, for workloads with evicted pods.
+        blocked_drains: The machines whose drain has passed its deadline.
+        is_forced: Whether the operator has allowed deleting the pods of these machines.
+        waiting_for: The kind of the current wait.
+        waited: Seconds since the last progress, measured with the leaders' monotonic clocks.
+        pause_reason: Why the rollout is paused, or "".
+        warning: A problem that has not stopped the rollout, or "".
         message: The progress, for operators.
         counts: Phase -> number of machines.
         leader: Name of the control plane that coordinates.
-        sequence: Increases with each change.
+        sequence: Increases with each change, also from one rollout to the next.
     """
 
     manifest: str
@@ -71,15 +169,23 @@ class Rollout:
     started: float
     batch_percent: int
     timeout: int
-    mode: Mode = "prepare"
+    canary_time: int = 0
+    state: RolloutState = RolloutState.OFFERED
     rounds: Sequence[str] = ()
     keys_begun: int = 0
     keys_finished: int = 0
+    provisional_generation: int = 0
     attempt: int = 0
     assignments: Mapping[str, Assignment] = field(default_factory=dict)
-    halt_reason: str = ""
-    has_canary: bool = False
-    is_finished: bool = False
+    upcoming: Sequence[str] = ()
+    canary: str = ""
+    workloads: Mapping[str, int] = field(default_factory=dict)
+    blocked_drains: Sequence[str] = ()
+    is_forced: bool = False
+    waiting_for: WaitingFor = WaitingFor.NOTHING
+    waited: float = 0
+    pause_reason: str = ""
+    warning: str = ""
     message: str = "the machines are downloading and checking the update"
     counts: Mapping[str, int] = field(default_factory=dict)
     leader: str = ""
@@ -87,8 +193,21 @@ class Rollout:
 
     @classmethod
     def parse(cls, fields: Json) -> Rollout:
-        """Return the rollout in a JSON object from a control plane."""
-        return cls(**{name: value for name, value in fields.items() if name in cls.__dataclass_fields__})
+        """Return the rollout in a JSON object from a control plane.
+
+        Raises:
+            ValueError: A value of an enum is unknown.
+        """
+        rollout = cls(**{name: value for name, value in fields.items() if name in cls.__dataclass_fields__})
+        return replace(
+            rollout,
+            state=RolloutState(rollout.state),
+            rounds=tuple(rollout.rounds),
+            assignments={name: Assignment(value) for name, value in rollout.assignments.items()},
+            upcoming=tuple(rollout.upcoming),
+            blocked_drains=tuple(rollout.blocked_drains),
+            waiting_for=WaitingFor(rollout.waiting_for),
+        )
 
     @property
     def attempt_id(self) -> str:
@@ -103,22 +222,46 @@ class Rollout:
     @property
     def summary(self) -> str:
         """The message, with the round if there are several."""
-        has_rounds = len(self.rounds) > 1 and self.mode == "forward" and not self.is_finished
+        has_rounds = len(self.rounds) > 1 and (self.is_running or self.state in PAUSED_STATES)
         return f"round {self.round} of {len(self.rounds)}: {self.message}" if has_rounds else self.message
 
     @property
+    def is_rollback(self) -> bool:
+        """True if machines return to their previous versions."""
+        return self.state in _ROLLBACK_STATES
+
+    @property
+    def is_active(self) -> bool:
+        """True while the rollout changes without a command of the operator."""
+        return self.state in WORKING_STATES or bool(self.assignments)
+
+    @property
     def is_running(self) -> bool:
-        """True while machines have assignments, or will get some without an operator's command."""
-        return bool(self.assignments) or not (self.mode == "prepare" or self.halt_reason or self.is_finished)
+        """True while the rollout changes machines or objects. No other rollout may replace it then."""
+        return self.is_active and self.state != RolloutState.OFFERED
+
+    @property
+    def deadline(self) -> int:
+        """The value of `waited` after which the current wait ends."""
+        if self.waiting_for in (WaitingFor.CONFIRMATION, WaitingFor.PREPARATION, WaitingFor.COMMIT):
+            return self.timeout + _TRANSFER_S
+        if self.waiting_for == WaitingFor.ACTIVATION:  # the machine may need the timeout for each of its own steps
+            return 5 * self.timeout + self.canary_time
+        return self.timeout
+
+    def assigned(self, assignment: Assignment) -> list[str]:
+        """Return the machines that have this assignment."""
+        return [name for name in self.assignments if self.assignments[name] == assignment]
 
     def for_machine(self, name: str) -> Rollout:
-        """Return the rollout with at most one assignment, so that its size does not grow with the cluster.
+        """Return the rollout with at most one assignment and no lists, so that its size does not grow with the cluster.
 
-        A machine without an assignment gets that of another machine. Otherwise a paused rollout would look halted while
+        A machine without an assignment gets that of another machine. Otherwise a paused rollout would look idle while
         that machine is still being changed.
         """
         names = [name] if name in self.assignments else list(self.assignments)[:1]
-        return replace(self, assignments={assigned: self.assignments[assigned] for assigned in names})
+        assignments = {assigned: self.assignments[assigned] for assigned in names}
+        return replace(self, assignments=assignments, upcoming=(), workloads={}, blocked_drains=())
 
 
 @dataclass(frozen=True)
@@ -132,14 +275,18 @@ class MachineReport:
         health_problem: Why the machine is not healthy. Workers leave it empty.
         needs_drain: Whether the machine's pods have to be evicted before the activation.
         is_irreversible: Whether the machine may have stored data that its previous versions cannot read.
+        impact: The effect of the activation on the machine's services, such as "restarts kubelet", or "".
+        restarts_nothing: Whether the activation only replaces files.
     """
 
     attempt_id: str = ""
-    phase: Phase = "preparing"
+    phase: Phase = Phase.PREPARING
     reason: str = ""
     health_problem: str = ""
     needs_drain: bool = False
     is_irreversible: bool = False
+    impact: str = ""
+    restarts_nothing: bool = False
 
     @classmethod
     def parse(cls, fields: Json) -> MachineReport:
@@ -150,17 +297,22 @@ class MachineReport:
             KeyError: A field is missing.
             TypeError: The JSON is not an object.
         """
-        if fields["phase"] not in get_args(Phase):
-            raise ValueError("the machine's update report has an unknown phase")
+        try:
+            phase = Phase(fields["phase"])
+        except ValueError:
+            raise ValueError("the machine's update report has an unknown phase") from None
         return cls(
             attempt_id=_printable(fields["attempt_id"]),
-            phase=fields["phase"],
+            phase=phase,
             reason=_printable(fields["reason"]),
             health_problem=_printable(fields["health_problem"]),
             needs_drain=bool(fields["needs_drain"]),
             is_irreversible=bool(fields["is_irreversible"]),
+            impact=_printable(fields["impact"]),
+            restarts_nothing=bool(fields["restarts_nothing"]),
         )
 
 
 def _printable(value: object) -> str:
-    return "".join(character if character.isprintable() else " " for character in str(value)[:_MAX_TEXT])
+    text = str(value)[:_MAX_TEXT]
+    return text if text.isprintable() else "".join(character if character.isprintable() else " " for character in text)

@@ -11,31 +11,48 @@ import logging
 import shutil
 import sys
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, field, replace
-from datetime import UTC, datetime
+from enum import StrEnum
 from pathlib import Path
-from typing import Literal, NamedTuple
 
-from ..etcd import client as etcd
 from ..host import files, identity
 from ..host.system import System, run
-from ..install import rollback, transient_unit
-from ..kube import as_node
-from ..kube.as_node import connect_as_node
+from ..install import rollback, transient_unit, version_check
 from ..kube.client import ApiError
 from ..protocol import paths, versions
 from ..protocol.errors import UpdateError
-from ..status import endpoints, health
+from ..status import health
 from . import renewal
+from .probe import HealthProblem, Probe
 
 log = logging.getLogger(__name__)
 
-Action = Literal["update", "finalize", "renew", "rollback"]
-ActivationPhase = Literal["saving", "applying", "reverting", "done", "failed"]
 
-_EMULATION_PREFIX = "EMULATION=--emulated-version="
+class Action(StrEnum):
+    """The change that an activation makes."""
+
+    UPDATE = "update"
+    FINALIZE = "finalize"
+    RENEW = "renew"
+    ROLLBACK = "rollback"
+
+
+class ActivationPhase(StrEnum):
+    """The progress of an activation."""
+
+    SAVING = "saving"
+    APPLYING = "applying"
+    REVERTING = "reverting"
+    DONE = "done"
+    FAILED = "failed"
+
+
+class UnprovenError(UpdateError):
+    """The machine is healthy, but the cluster has given it no probe pod. A rollback would not help."""
+
+
 _EMULATING_UNITS = ("kube-scheduler", "kube-controller-manager", "kube-apiserver")
 _UNIT_TEXT = """\
 [Unit]
@@ -49,20 +66,20 @@ ExecStart={python} -BI {folder}/agent activate
 Restart=on-failure
 RestartSec=20
 """
-_STABLE_S = 10  # how long the machine has to stay healthy
+STABLE_S = 10  # how long a machine has to stay healthy after a restart, unless it is the canary
 _MAX_REASON = 300  # characters, so that the outcome of the rollback fits into the report too
 _ACTION_DESCRIPTIONS: Mapping[Action, str] = {
-    "update": "installing the update",
-    "finalize": "restarting the control plane, so that it stops behaving like the previous Kubernetes version",
-    "renew": "renewing the kubelet's certificates and the pods' tokens",
-    "rollback": "rolling back to the previous payload (Kubernetes software)",
+    Action.UPDATE: "installing the update",
+    Action.FINALIZE: "restarting the control plane, so that it stops behaving like the previous Kubernetes version",
+    Action.RENEW: "renewing the kubelet's certificates and the pods' tokens",
+    Action.ROLLBACK: "rolling back to the previous payload (Kubernetes software)",
 }
 _PHASE_DESCRIPTIONS: Mapping[ActivationPhase, str] = {
-    "saving": "saving this machine's current files, in case the change fails",
-    "applying": "making the change, and waiting until this machine is healthy",
-    "reverting": "the change has failed, restoring this machine's previous state",
-    "done": "finished, and this machine is healthy",
-    "failed": "failed",
+    ActivationPhase.SAVING: "saving this machine's current files, in case the change fails",
+    ActivationPhase.APPLYING: "making the change, and waiting until this machine is healthy",
+    ActivationPhase.REVERTING: "the change has failed, restoring this machine's previous state",
+    ActivationPhase.DONE: "finished, and this machine is healthy",
+    ActivationPhase.FAILED: "failed",
 }
 
 
@@ -70,8 +87,7 @@ _PHASE_DESCRIPTIONS: Mapping[ActivationPhase, str] = {
 class Activation:
     """The last activation on this machine. It is stored on the disk.
 
-    The fields from `target_node_files_digest` to `previous_release` describe the last action "update".
-    Later actions keep them.
+    The fields `target_*` and `previous_*` describe the last Action.UPDATE. Later actions keep them.
 
     Attributes:
         action: The change that the activation makes.
@@ -79,51 +95,65 @@ class Activation:
         reason: Why the activation has failed, or "".
         attempt_id: Rollout.attempt_id of the assignment.
         timeout: Seconds in which the machine has to become healthy.
+        stable_time: Seconds for which the machine has to stay healthy.
+        restarts_nothing: Whether the change only replaces files. Then the machine has to be healthy only once.
         target_node_files_digest: Digest of the update's node files.
         target_versions: The update's versions.
         previous_versions: The versions before the update.
-        previous_release: Name of the payload before the update.
+        previous_version: installed_version() before the update.
         renewed_keys: Keys.number of the last round in which this node has begun to renew its credentials.
         initial_emulated_version: emulated_version() when this activation began.
         initial_release: installed_release() when this activation began.
         initial_node_files_digest: installed_digest() when this activation began.
-        initial_ready_pods: UIDs of the pods that were ready when this activation began.
     """
 
-    action: Action = "update"
-    phase: ActivationPhase = "done"
+    action: Action = Action.UPDATE
+    phase: ActivationPhase = ActivationPhase.DONE
     reason: str = ""
     attempt_id: str = ""
     timeout: int = 0
+    stable_time: int = STABLE_S
+    restarts_nothing: bool = False
     target_node_files_digest: str = ""
     target_versions: versions.Versions = field(default_factory=dict)
     previous_versions: versions.Versions = field(default_factory=dict)
-    previous_release: str = ""
+    previous_version: str = ""
     renewed_keys: int = 0
     initial_emulated_version: str = ""
     initial_release: str = ""
     initial_node_files_digest: str = ""
-    initial_ready_pods: Sequence[str] = ()
 
     @property
     def is_running(self) -> bool:
         """True until the activation has succeeded or failed."""
-        return self.phase not in ("done", "failed")
-
-
-class _Pod(NamedTuple):
-    uid: str
-    name: str  # with the namespace
-    is_ready: bool
+        return self.phase not in (ActivationPhase.DONE, ActivationPhase.FAILED)
 
 
 def load() -> Activation:
-    """Return the last activation, or the default if the machine has had none."""
+    """Return the last activation, or the default if the machine has had none.
+
+    Raises:
+        UpdateError: The file is damaged. The machine may be in the middle of an activation.
+    """
     try:
         fields = json.loads(Path(paths.ACTIVATION_STATE).read_text())
-    except (FileNotFoundError, ValueError):
+        stored = Activation(
+            **{name: value for name, value in fields.items() if name in Activation.__dataclass_fields__}
+        )
+        return replace(stored, action=Action(fields["action"]), phase=ActivationPhase(fields["phase"]))
+    except FileNotFoundError:
         return Activation()
-    return Activation(**{name: value for name, value in fields.items() if name in Activation.__dataclass_fields__})
+    except (ValueError, KeyError, AttributeError) as error:
+        raise UpdateError(
+            f"cannot read the state of the machine's last update: {paths.ACTIVATION_STATE} is damaged",
+            "Make sure that `sudo nodebake status` reports that machine as healthy, and run there:"
+            f" sudo rm {paths.ACTIVATION_STATE}",
+        ) from error
+
+
+def installed_version() -> str:
+    """Return an ID of everything that a rollback replaces."""
+    return installed_release()
 
 
 def installed_release() -> str:
@@ -138,7 +168,7 @@ def installed_digest() -> str:
 
 def emulated_version() -> str:
     """Return the older minor version of Kubernetes that this control plane emulates, or ""."""
-    return (System().text(paths.EMULATION) or "").strip().removeprefix(_EMULATION_PREFIX)
+    return version_check.emulated_version(System())
 
 
 def create_media() -> str:
@@ -151,7 +181,7 @@ def begin(activation: Activation) -> None:
     """Store a new activation with the machine's current state, and start the unit that carries it out."""
     activation = replace(
         activation,
-        phase="saving",
+        phase=ActivationPhase.SAVING,
         reason="",
         initial_emulated_version=emulated_version(),
         initial_release=installed_release(),
@@ -176,23 +206,27 @@ def main() -> None:
     activation = load()
     system = System()
     try:
-        if activation.phase == "saving":
+        if activation.phase == ActivationPhase.SAVING:
             rollback.save_snapshot(system, Path(paths.UPDATE_SAVED_FILES))
-            activation = _store(replace(activation, phase="applying", initial_ready_pods=_ready_pods(system)))
-        if activation.phase == "applying":
+            activation = _store(replace(activation, phase=ActivationPhase.APPLYING))
+        if activation.phase == ActivationPhase.APPLYING:
             _apply(system, activation)
             _wait_until_healthy(system, activation)
-            activation = _store(replace(activation, phase="done"))
+            activation = _store(replace(activation, phase=ActivationPhase.DONE))
             shutil.rmtree(paths.UPDATE_SAVED_FILES, ignore_errors=True)  # the folder contains the replaced keys
     except (UpdateError, OSError, transient_unit.NotStartedError) as error:
-        is_unchanged = activation.phase == "saving" or isinstance(error, transient_unit.NotStartedError)
-        phase: ActivationPhase = "failed" if is_unchanged else "reverting"
+        is_final = activation.phase == ActivationPhase.SAVING or isinstance(
+            error, (transient_unit.NotStartedError, UnprovenError)
+        )
+        phase = ActivationPhase.FAILED if is_final else ActivationPhase.REVERTING
         activation = replace(activation, phase=phase, reason=str(error)[:_MAX_REASON])
         with suppress(OSError):  # on a full disk, try to roll back anyway
             _store(activation)
-    if activation.phase == "reverting":
+        if is_final:
+            shutil.rmtree(paths.UPDATE_SAVED_FILES, ignore_errors=True)
+    if activation.phase == ActivationPhase.REVERTING:
         outcome = _revert(system, activation)
-        _store(replace(activation, phase="failed", reason=f"{activation.reason}. {outcome}"))
+        _store(replace(activation, phase=ActivationPhase.FAILED, reason=f"{activation.reason}. {outcome}"))
     for file in (Path(paths.UPDATE_MEDIA_PAYLOAD), Path(paths.ACTIVATION_UNIT), _boot_link()):
         file.unlink(missing_ok=True)
 
@@ -204,17 +238,17 @@ def _boot_link() -> Path:
 
 
 def _apply(system: System, activation: Activation) -> None:
-    if activation.action == "update":
+    if activation.action == Action.UPDATE:
         previous_version = activation.previous_versions["kubernetes"]
         minor_versions = versions.distance(previous_version, activation.target_versions["kubernetes"])
         if minor_versions and identity.identity(system).role == "control-plane":
             _set_emulated_version(versions.minor(previous_version) if minor_versions > 0 else "")
         _install(system, [paths.FIRST_BOOT, "install", "--media", create_media()], activation.timeout)
-    elif activation.action == "finalize":
+    elif activation.action == Action.FINALIZE:
         _set_emulated_version("")
         run(["systemctl", "restart", *_EMULATING_UNITS], seconds=activation.timeout)
-    elif activation.action == "renew":
-        renewal.renew(system, activation.initial_ready_pods, activation.timeout)
+    elif activation.action == Action.RENEW:
+        renewal.renew(system, activation.timeout)
     else:
         # After a power failure, first boot may have completed the rollback.
         if installed_release() == activation.initial_release or not installed_digest():
@@ -224,43 +258,57 @@ def _apply(system: System, activation: Activation) -> None:
 
 
 def _wait_until_healthy(system: System, activation: Activation) -> None:
-    """Wait until the machine has been healthy for a while. Raise UpdateError if it has problems after the timeout."""
-    restarted_at = datetime.now(UTC)
+    """Wait until the machine is healthy. After a restart it also has to start a probe pod, and to stay healthy.
+
+    Raises:
+        UpdateError: The machine still has problems after the timeout.
+    """
+    if activation.restarts_nothing:
+        _wait_until_stable(lambda: _own_problem(system), 0, activation.timeout)
+    elif not system.exists(paths.KUBELET_CERTIFICATE):
+        _wait_until_stable(lambda: _own_problem(system), activation.stable_time, activation.timeout)
+    else:
+        with closing(Probe(system)) as probe:
+            _wait_until_stable(
+                lambda: _own_problem(system) or _node_problem(probe), activation.stable_time, activation.timeout
+            )
+
+
+def _wait_until_stable(find_problem: Callable[[], HealthProblem | None], stable_time: int, timeout: int) -> None:
+    """Wait until the machine itself has had no problem for `stable_time` seconds, and nothing else is missing."""
     healthy_since = time.monotonic()
-    deadline = healthy_since + activation.timeout
+    deadline = healthy_since + timeout
     while True:
-        problems = _health_problems(system, activation.initial_ready_pods, restarted_at)
+        problem = find_problem()
         now = time.monotonic()
-        if problems:
-            if now > deadline:
-                raise UpdateError(f"the machine was not healthy after {activation.timeout} s: {'; '.join(problems)}")
-            log.debug("this machine is not healthy yet: %s", "; ".join(problems))
-            healthy_since = now
-        elif now - healthy_since >= _STABLE_S:
+        if problem is None and now - healthy_since >= stable_time:
             return
+        if problem is not None:
+            log.debug("this machine is not healthy yet: %s", problem.text)
+            if now > deadline and problem.is_local:
+                raise UpdateError(f"the machine was not healthy after {timeout} s: {problem.text}")
+            if now > deadline:
+                raise UnprovenError(f"the machine keeps the change, but after {timeout} s {problem.text}")
+            if problem.is_local:
+                healthy_since = now
         time.sleep(2)
 
 
 def _revert(system: System, activation: Activation) -> str:
     """Restore payload and node files, including credentials, which may be the cause. Return the outcome."""
-    if activation.action == "update" and _has_upgraded_etcd_data(activation):
-        return "The machine keeps the update, because the previous etcd version can no longer read the data"
+    if activation.action == Action.UPDATE and version_check.may_have_upgraded_etcd(
+        system, activation.previous_versions["etcd"], activation.target_versions["etcd"]
+    ):
+        return "The machine keeps the update, because the previous etcd version may no longer be able to read the data"
     try:
         _set_emulated_version(activation.initial_emulated_version)
-        if activation.action == "finalize":
+        if activation.action == Action.FINALIZE:
             run(["systemctl", "restart", *_EMULATING_UNITS], seconds=activation.timeout)
         _install(system, _install_command("--saved", paths.UPDATE_SAVED_FILES), activation.timeout)
     except (UpdateError, OSError, transient_unit.NotStartedError) as error:
         return f"The automatic rollback has failed too: {error}. Run on that machine: sudo nodebake status"
     shutil.rmtree(paths.UPDATE_SAVED_FILES, ignore_errors=True)
     return "The machine was rolled back to its previous software, certificates and settings"
-
-
-def _has_upgraded_etcd_data(activation: Activation) -> bool:
-    new_version = activation.target_versions["etcd"]
-    if versions.distance(activation.previous_versions["etcd"], new_version) == 0:
-        return False
-    return f'cluster_version="{versions.minor(new_version)}"}} 1' in etcd.metrics()
 
 
 def _install_command(*arguments: str) -> list[str]:
@@ -279,60 +327,22 @@ def _install(system: System, command: Sequence[str], timeout: int) -> None:
     )
 
 
-def _health_problems(system: System, expected_pods: Sequence[str], restarted_at: datetime) -> list[str]:
-    """Return why the machine is not healthy yet.
+def _own_problem(system: System) -> HealthProblem | None:
+    problems = health.find_problems(system)
+    return HealthProblem("; ".join(problems)) if problems else None
 
-    Args:
-        system: This machine.
-        expected_pods: UIDs of the pods that have to be ready, unless they have ended.
-        restarted_at: When the change was complete.
-    """
-    if problems := health.find_problems(system):
-        return problems
-    node_check = endpoints.check_node(system, identity.identity(system).node)
-    if node_check and node_check.problem:
-        return [f"Kubernetes Node: {node_check.problem}"]
+
+def _node_problem(probe: Probe) -> HealthProblem | None:
     try:
-        if node_check and _last_heartbeat(system) < restarted_at:  # until then, Ready is the old kubelet's report
-            return ["the kubelet has sent no heartbeat to the API server since the change"]
-        unready = [pod.name for pod in _running_pods(system) if pod.uid in expected_pods and not pod.is_ready]
+        return probe.check()
     except (OSError, ApiError) as error:
-        return [f"cannot read this node's heartbeat and pods from the API server: {error}"]
-    return [f"the pod {name} was ready before the change, but is not ready now" for name in unready]
-
-
-def _last_heartbeat(system: System) -> datetime:
-    path = f"/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{identity.identity(system).node}"
-    with connect_as_node(system, 15) as connection:
-        lease = json.loads(connection.exchange("GET", path).checked())
-    return datetime.fromisoformat(lease["spec"]["renewTime"])
-
-
-def _ready_pods(system: System) -> list[str]:
-    try:
-        return [pod.uid for pod in _running_pods(system) if pod.is_ready]
-    except (OSError, ApiError) as error:  # the update may be what repairs this
-        log.warning("cannot list this node's pods: %s; the update will not wait for them to become ready", error)
-        return []
-
-
-def _running_pods(system: System) -> list[_Pod]:
-    if not system.exists(paths.KUBELET_CERTIFICATE):
-        return []
-    selector = f"spec.nodeName={identity.identity(system).node},status.phase!=Succeeded,status.phase!=Failed"
-    with connect_as_node(system, 15) as connection:
-        pods = json.loads(connection.exchange("GET", f"/api/v1/pods?fieldSelector={selector}").checked())["items"]
-    return [
-        _Pod(pod["metadata"]["uid"], f"{pod['metadata']['namespace']}/{pod['metadata']['name']}", as_node.is_ready(pod))
-        for pod in pods
-        if "deletionTimestamp" not in pod["metadata"]
-    ]
+        return HealthProblem(f"cannot check this machine's Node at the API server: {error}")
 
 
 def _set_emulated_version(version: str) -> None:
     """Set the minor version that the control plane emulates from its next start. "" ends the emulation."""
     if version:
-        files.write_atomic(Path(paths.EMULATION), f"{_EMULATION_PREFIX}{version}\n")
+        files.write_atomic(Path(paths.EMULATION), f"{version_check.EMULATION_PREFIX}{version}\n")
     else:
         Path(paths.EMULATION).unlink(missing_ok=True)
 

@@ -1,4 +1,4 @@
-"""Implement `nodebake update BUNDLE`, `pause`, `resume` and `rollback` on a control plane.
+"""Implement `nodebake update BUNDLE`, `pause`, `resume`, `rollback` and `abort` on a control plane.
 
 The commands print their progress to standard output. All of them raise UpdateError, EtcdError, ApiError or OSError.
 """
@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from ..content.client import Client
@@ -20,13 +21,13 @@ from ..etcd import backups
 from ..host import generations, identity
 from ..host.system import System
 from ..kube.client import ApiError
-from ..protocol import paths, rotation
+from ..protocol import rotation
 from ..protocol.errors import UpdateError
 from ..protocol.generation import rebuild_remedy
 from ..protocol.manifest import Manifest, title
-from ..protocol.rollout import PAUSED, MachineReport, Rollout
+from ..protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 from ..protocol.rotation import RotationStep
-from . import coordinator, plan, preflight, progress
+from . import coordinator, drain, plan, preflight, progress, transitions
 from .bundle import Bundle
 from .rollout_configmap import RolloutConfigMap
 from .scheduler import abbreviate
@@ -45,12 +46,14 @@ class Options:
         yes: Start without asking.
         batch_percent: Percentage of the workers that activate the update at the same time.
         timeout: Seconds in which a machine has to become healthy.
+        canary_time: Seconds for which the canary has to stay healthy.
     """
 
     dry_run: bool
     yes: bool
     batch_percent: int
     timeout: int
+    canary_time: int
 
 
 def start(bundle_path: Path, content: Client, options: Options) -> bool:
@@ -86,30 +89,32 @@ def start(bundle_path: Path, content: Client, options: Options) -> bool:
 
 def pause() -> None:
     """Give no further assignments. Machines that are activating the update go on."""
-
-    def paused(rollout: Rollout) -> Rollout:
-        message = "pausing the rollout: machines that have begun will finish, and no further machine will be updated"
-        return replace(rollout, halt_reason=PAUSED, message=message)
-
-    _change_started_rollout("pause", paused)
+    _change_rollout(transitions.pause)
 
 
-def resume() -> None:
-    """Continue a paused or halted rollout. Machines that failed try again."""
-    _change_started_rollout("resume", lambda rollout: replace(_next_attempt(rollout), message="resuming the rollout"))
+def resume(*, force: bool) -> None:
+    """Continue a paused rollout. Machines that failed try again. `force` overrides what has blocked the last drain."""
+    _change_rollout(partial(transitions.resume, force=force))
 
 
 def roll_back(content: Client) -> None:
-    """Return all machines to their previous payloads, unless the update has become irreversible."""
+    """Return all machines to their previous versions, unless the update has become irreversible."""
+    _change_rollout(
+        lambda rollout: transitions.roll_back(rollout, coordinator.fetch_reports(content, rollout).values())
+    )
 
-    def rolling_back(rollout: Rollout) -> Rollout:
-        _check_reversible(rollout, content)
-        message = (
-            "rolling back all machines to their previous payloads (Kubernetes software); etcd keeps its current data"
-        )
-        return replace(_next_attempt(rollout), mode="rollback", message=message)
 
-    _change_started_rollout("roll back", rolling_back)
+def abort() -> None:
+    """End the rollout, and uncordon its Nodes. This needs only the API server: no coordinator and no update bundle."""
+    aborted = _change_rollout(transitions.abort)
+    with _connect() as (config_map, _):
+        for name in aborted.assigned(Assignment.RELEASE):
+            try:
+                drain.release(config_map.api, name, f"aborted: {title(aborted.generation)}")
+            except (ApiError, OSError) as error:
+                log.warning("cannot uncordon the Node %s: %s. Run: kubectl uncordon %s", name, error, name)
+        while (stored := config_map.read()) and stored.state == RolloutState.ABORTED and stored.assignments:
+            config_map.write(replace(stored, assignments={}))
 
 
 @contextmanager
@@ -131,52 +136,35 @@ def _connect() -> Iterator[tuple[RolloutConfigMap, Rollout | None]]:
 def _modify(config_map: RolloutConfigMap, change: Callable[[Rollout | None], Rollout]) -> Rollout:
     """Apply a change to the stored rollout, and return the result. Repeat if another writer was faster."""
     while True:
-        rollout = change(config_map.read())
-        if config_map.write(rollout):
-            return rollout
+        if stored := config_map.write(change(config_map.read())):
+            return stored
         time.sleep(0.2)
 
 
-def _change_started_rollout(verb: str, change: Callable[[Rollout], Rollout]) -> None:
-    def change_if_started(rollout: Rollout | None) -> Rollout:
-        if rollout is None or rollout.mode == "prepare":
+def _change_rollout(change: Callable[[Rollout], Rollout]) -> Rollout:
+    def change_if_present(rollout: Rollout | None) -> Rollout:
+        if rollout is None:
             raise UpdateError(
-                f"cannot {verb} the update: no update has been started",
+                "cannot change the rollout: no update has been started",
                 "To start an update, run on a control plane: sudo nodebake update BUNDLE",
             )
         return change(rollout)
 
     with _connect() as (config_map, _):
-        print(_modify(config_map, change_if_started).message)
-
-
-def _next_attempt(rollout: Rollout) -> Rollout:
-    return replace(rollout, attempt=rollout.attempt + 1, halt_reason="", has_canary=False, is_finished=False)
-
-
-def _check_reversible(rollout: Rollout, content: Client) -> None:
-    if rollout.round > 1 or rotation.step_of(rollout.keys_begun) == RotationStep.USE:
-        raise UpdateError(
-            "cannot roll back: the cluster already signs with the new keys of a key rotation",
-            "Fix the cause, and apply a new update bundle. Build it on the build host: doit update include=all",
-        )
-    is_finalizing = "finalize" in rollout.assignments.values()
-    if is_finalizing or any(report.is_irreversible for report in coordinator.fetch_reports(content, rollout).values()):
-        raise UpdateError(
-            "cannot roll back: a new minor version has stored data that the previous Kubernetes or etcd cannot read",
-            f"To return to the backup from before the update, follow {paths.RUNBOOK}/update-the-cluster.md",
-        )
+        changed = _modify(config_map, change_if_present)
+    print(changed.message)
+    return changed
 
 
 def _check_may_start(manifest: Manifest, previous: Rollout | None) -> None:
     if previous is not None and previous.is_running:
         raise UpdateError(
             f"cannot start another update: the {title(previous.generation)} is running",
-            "Wait until that update has finished, or pause it first: sudo nodebake update pause",
+            "Wait until that update has finished, or end it first: sudo nodebake update abort",
         )
     machine = identity.identity(System())
     generations.check(System(), manifest.generation)
-    if previous is not None and previous.mode != "prepare" and manifest.generation.number < previous.generation:
+    if previous is not None and transitions.is_started(previous) and manifest.generation.number < previous.generation:
         raise UpdateError(
             f"cannot start the update: the update bundle is older than the cluster's {title(previous.generation)}",
             rebuild_remedy(previous.generation),
@@ -191,7 +179,7 @@ def _check_may_start(manifest: Manifest, previous: Rollout | None) -> None:
 def _key_progress(previous: Rollout | None) -> tuple[int, int]:
     """Return Keys.number of the last round that any machine may have begun, and of the last finished round."""
     installed = rotation.read()
-    if previous is not None:
+    if previous is not None and previous.keys_begun:
         return max(installed.number, previous.keys_begun), previous.keys_finished
     finished = installed.number if installed.step == RotationStep.RETIRE else 0
     return installed.number, finished
@@ -243,39 +231,43 @@ def _offer(config_map: RolloutConfigMap, rounds: Mapping[str, Manifest], options
         started=time.time(),
         batch_percent=options.batch_percent,
         timeout=options.timeout,
-        rounds=list(rounds),
+        canary_time=options.canary_time,
+        rounds=tuple(rounds),
         leader=identity.identity(System()).node,
     )
     while True:
         previous = config_map.read()
         _check_may_start(manifest, previous)
         begun, finished = _key_progress(previous)
-        offer = replace(offer, keys_begun=begun, keys_finished=finished)
-        if config_map.write(offer):
+        provisional = previous.provisional_generation if previous else 0
+        offer = replace(offer, keys_begun=begun, keys_finished=finished, provisional_generation=provisional)
+        if stored := config_map.write(offer):
             break
     try:
-        yield offer
+        yield stored
     finally:
         _withdraw(config_map, offer, previous)
 
 
 def _withdraw(config_map: RolloutConfigMap, offer: Rollout, previous: Rollout | None) -> None:
     """Put the previous rollout back if the offer is still stored, so that offline machines can follow it later."""
-    if previous is not None and previous.mode != "prepare":
+    if previous is not None and transitions.is_started(previous):
         restored = previous
     else:
-        restored = replace(offer, halt_reason=_NOT_STARTED, message=_NOT_STARTED)
+        restored = transitions.abort(offer, _NOT_STARTED)
     with suppress(UpdateError, ApiError, OSError):
         _modify(config_map, lambda stored: replace(restored, leader=_require_offer(stored, offer).leader))
 
 
 def _require_offer(stored: Rollout | None, offer: Rollout) -> Rollout:
     """Return the stored rollout if it is still this command's offer. Otherwise raise UpdateError."""
-    if stored is None or stored.started != offer.started or stored.mode != "prepare":
+    if stored is None or stored.started != offer.started:
         raise UpdateError(
             "cannot start the update: another administrator has submitted an update bundle in the meantime",
             "To see the state of that update, run: nodebake update",
         )
+    if stored.state != RolloutState.OFFERED:
+        raise UpdateError(f"cannot start the update: {stored.message}")
     return stored
 
 
@@ -283,7 +275,7 @@ def _wait_until_prepared(config_map: RolloutConfigMap, content: Client, offer: R
     last_line = ""
     while True:
         reports = coordinator.fetch_reports(content, _require_offer(config_map.read(), offer))
-        busy = [name for name, report in reports.items() if report.phase in ("preparing", "activating")]
+        busy = [name for name, report in reports.items() if report.phase in (Phase.PREPARING, Phase.ACTIVATING)]
         if not busy:
             return reports
         line = f"waiting for machines to download and check the update: {abbreviate(busy)}"
@@ -292,7 +284,7 @@ def _wait_until_prepared(config_map: RolloutConfigMap, content: Client, offer: R
         if line != last_line:
             print(line)
             last_line = line
-        time.sleep(2)
+        time.sleep(max(0.5, len(reports) / 1000))
 
 
 def _ask_for_confirmation() -> None:
@@ -313,9 +305,4 @@ def _begin_rollout(
     last_digest = list(rounds)[-1]
     content.call("PUT", "/entries/update/started?spread=yes", [last_digest, *rounds[last_digest].sizes])
     keys_begun = rounds[offer.manifest].keys.number
-
-    def started(stored: Rollout | None) -> Rollout:
-        rollout = _require_offer(stored, offer)
-        return replace(rollout, mode="forward", keys_begun=keys_begun, message="starting the rollout")
-
-    return _modify(config_map, started)
+    return _modify(config_map, lambda stored: transitions.start(_require_offer(stored, offer), keys_begun))

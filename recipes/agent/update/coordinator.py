@@ -1,7 +1,8 @@
-"""Carry out the scheduler's decisions: drain Nodes, and store the next state of the rollout.
+"""Observe the cluster, carry out the coordinator's part of the assignments, and store the scheduler's next state.
 
 Every control plane runs a coordinator, but only the leader acts. Another control plane takes over when the rollout has
-not changed for a while.
+not changed for a while. The leader changes a Node only while the stored rollout names the Node, and all of its work can
+be repeated. So the next leader completes whatever is interrupted.
 """
 
 from __future__ import annotations
@@ -9,34 +10,49 @@ from __future__ import annotations
 import logging
 import random
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import asdict, replace
 from pathlib import Path
 
 from ..content.client import Client
 from ..host.crypto import verify_manifest
+from ..host.log import printable
 from ..kube import events
 from ..protocol import paths
-from ..protocol.manifest import title
-from ..protocol.rollout import MachineReport, Rollout
-from ..protocol.rotation import Keys
-from . import drain, key_rotation, scheduler
+from ..protocol.errors import AgentError
+from ..protocol.manifest import Manifest, title
+from ..protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState, WaitingFor, poll_interval
+from . import commit, drain, key_rotation, scheduler
 from .rollout_configmap import OBJECT_REFERENCE, RolloutConfigMap
+from .scheduler import Observation
 
 log = logging.getLogger(__name__)
 
 _TAKEOVER_S = 30
-_STEP_S = 8  # the leader writes at least this often during assignments, so that nobody takes over while it drains
+_STEP_S = 8  # the leader writes at least this often while a rollout is active, so that nobody takes over
+_MAX_ELAPSED_S = 60  # a longer gap between two steps is an outage of the API server, and uses up no deadline
+_SLOW_POLL_S = 2.0  # for waits that need requests to the API server, and for control planes that do not lead
+_FAST_POLL_S = 0.25
+_REPORTS_READ_PER_S = 2500
+
+
+def publish(content: Client, rollout: Rollout) -> None:
+    """Give the rollout to this control plane's content service, from which the machines get it.
+
+    Raises:
+        OSError: The content service does not answer, or lacks the update bundle.
+    """
+    content.call("PUT", "/update/rollout", asdict(rollout))
 
 
 def fetch_reports(content: Client, rollout: Rollout) -> dict[str, MachineReport]:
-    """Give the rollout to this control plane's content service, and return machine name -> report for all machines.
+    """Publish the rollout, and return machine name -> report for all machines.
 
     Raises:
-        OSError: The content service does not answer.
+        OSError: The content service does not answer, or lacks the update bundle.
     """
-    content.call("PUT", "/update/rollout", asdict(rollout))
-    return {name: MachineReport(**fields) for name, fields in content.call("GET", "/update/reports").items()}
+    publish(content, rollout)
+    return {name: MachineReport.parse(fields) for name, fields in content.call("GET", "/update/reports").items()}
 
 
 class Coordinator:
@@ -51,86 +67,172 @@ class Coordinator:
         self._name = name
         self._content = content
         self._config_map = RolloutConfigMap(Path(paths.UPDATE_RUNTIME))
-        self._last_rollout: Rollout | None = None
-        self._changed_at = 0.0  # monotonic time at which the rollout last changed
+        self._api = self._config_map.api
+        self._sequence = -1  # of the last rollout that was read or written
+        self._changed_at = 0.0  # monotonic time at which the sequence last changed
+        self._step_end = 0.0  # monotonic time at which the current step has to be stored
+        self._manifest: tuple[str, Manifest] | None = None  # with its digest
         self._roles: dict[str, str] = {}
-        self._keys = Keys()
-        self._finishing: tuple[str, Iterator[str]] | None = None  # attempt ID, and the rest of finish_round()
+        # Work in progress. It belongs to one attempt of one leader.
+        self._attempt_id = ""
+        self._zones: dict[str, str] | None = None
+        self._drains: dict[str, drain.NodeDrain] = {}
+        self._commit: Iterator[str] | None = None
 
-    def reconcile(self) -> bool:
+    def reconcile(self) -> float:
         """Pass the rollout on to the machines, and advance it by one step if this control plane leads.
 
         Returns:
-            Whether a rollout is running.
+            The seconds until the next call.
 
         Raises:
-            ApiError: The API server has refused a request.
-            UpdateError: The manifest's signature is invalid.
+            ApiError: The API server has refused to read or write the rollout.
             OSError: The API server or the content service does not answer.
         """
         rollout = self._config_map.read()
         if rollout is None:
-            return False
-        if self._last_rollout is None or self._last_rollout.manifest != rollout.manifest:
-            manifest = verify_manifest(self._content.send("GET", f"/blobs/{rollout.manifest}"))
-            self._roles = {name: target.role for name, target in manifest.machines.items()}
-            self._keys = manifest.keys
-        if rollout != self._last_rollout:
-            self._last_rollout = rollout
-            self._changed_at = time.monotonic()
-        reports = fetch_reports(self._content, rollout)
-        may_lead = rollout.leader == self._name or time.monotonic() - self._changed_at > _TAKEOVER_S
-        if may_lead and self._name in self._roles and reports.keys() == self._roles.keys():
-            self._lead(rollout, reports)
-        else:
-            self._finishing = None
-        return rollout.is_running
-
-    def _lead(self, rollout: Rollout, reports: dict[str, MachineReport]) -> None:
-        api = self._config_map.api
-        desired = scheduler.advance(rollout, self._roles, reports)
-        if rollout.leader != self._name:
-            has_work = desired != rollout or rollout.assignments
-            if has_work and self._config_map.write(replace(rollout, leader=self._name)):
+            return poll_interval(0)
+        if rollout.sequence != self._sequence:
+            self._note_change(rollout)
+        if rollout.leader == self._name:
+            return self._lead(rollout)
+        self._attempt_id = ""
+        if time.monotonic() - self._changed_at > _TAKEOVER_S and self._needs_leader(rollout):
+            if self._config_map.write(replace(rollout, leader=self._name)):
                 log.info("this control plane now coordinates the rollout, in place of %s", rollout.leader)
-            return
-        # Nodes change only while the stored rollout names them. So the next leader completes whatever is interrupted.
-        deadline = time.monotonic() + _STEP_S
-        for name, assignment in random.sample(list(rollout.assignments.items()), len(rollout.assignments)):
-            if time.monotonic() > deadline:
-                desired = replace(desired, assignments={**desired.assignments, name: assignment})
-            elif name not in desired.assignments:
-                phase = reports[name].phase
-                outcome = "rolled back" if rollout.mode == "rollback" and phase == "done" else phase
-                drain.annotate(api, name, f"{outcome}: {title(rollout.generation)}", cordon=False)
-            elif assignment != "drain":
-                drain.annotate(api, name, "activating")
-            elif blocker := drain.drain(api, name) or scheduler.blocker([name], self._roles, reports):
-                desired = replace(desired, message=f"draining {name}: {blocker}")
-            else:
-                desired = replace(desired, assignments={**desired.assignments, name: "activate"})
-        is_round_ending = desired.is_finished and not rollout.is_finished and rollout.mode == "forward"
-        if not is_round_ending:
-            self._finishing = None
-        elif blocker := (
-            key_rotation.blocker(api, self._keys, reports) or self._finish_round(rollout.attempt_id, deadline)
-        ):
-            desired = replace(desired, is_finished=False, message=blocker)
-        else:
-            desired = scheduler.next_round(desired, time.time())
-        is_busy = bool(rollout.assignments) or is_round_ending
-        must_write = desired != rollout or (is_busy and time.monotonic() - self._changed_at > _STEP_S)
-        if must_write and self._config_map.write(desired) and desired.message != rollout.message:
-            is_warning = desired.halt_reason != rollout.halt_reason
-            level = logging.WARNING if is_warning else logging.INFO
-            log.log(level, "rollout of the %s: %s", title(rollout.generation), desired.summary)
-            events.note(api, OBJECT_REFERENCE, "Update", desired.summary, is_warning=is_warning)
+            return 0
+        publish(self._content, rollout)
+        return _SLOW_POLL_S if rollout.is_active else poll_interval(0)
 
-    def _finish_round(self, attempt_id: str, deadline: float) -> str | None:
-        """Continue the work that follows a round, until a monotonic time. Return what is left, if anything."""
-        unfinished = self._finishing
-        self._finishing = None  # after an error, the work has to begin again
-        work = unfinished[1] if unfinished and unfinished[0] == attempt_id else key_rotation.finish_round(self._keys)
-        remaining = next((message for message in work if time.monotonic() > deadline), None)
-        self._finishing = attempt_id, work
+    def _note_change(self, rollout: Rollout) -> None:
+        self._sequence = rollout.sequence
+        self._changed_at = time.monotonic()
+
+    def _needs_leader(self, rollout: Rollout) -> bool:
+        if rollout.is_active:
+            return True
+        reports = self._reports(rollout)
+        return self._name in reports and scheduler.advance(rollout, Observation(self._roles, reports)) != rollout
+
+    def _lead(self, rollout: Rollout) -> float:
+        seen = self._observe(rollout)
+        elapsed = min(time.monotonic() - self._changed_at, _MAX_ELAPSED_S)
+        desired = scheduler.advance(rollout, replace(seen, elapsed=elapsed, now=time.time()))
+        has_changed = replace(desired, waited=rollout.waited) != rollout
+        is_due = has_changed or (rollout.is_active and elapsed > _STEP_S)
+        if is_due and (stored := self._config_map.write(desired)):
+            self._note_change(stored)
+            self._announce(rollout, stored)
+            if (stored.state, stored.assignments) != (rollout.state, rollout.assignments):
+                return 0
+        if not desired.is_active:
+            return poll_interval(0)
+        is_slow = desired.waiting_for in (WaitingFor.DRAIN, WaitingFor.WORKLOADS) or seen.error
+        return max(_SLOW_POLL_S if is_slow else _FAST_POLL_S, len(self._roles) / _REPORTS_READ_PER_S)
+
+    def _announce(self, before: Rollout, after: Rollout) -> None:
+        if after.message == before.message:
+            return
+        reasons = ((after.pause_reason, before.pause_reason), (after.warning, before.warning))
+        is_warning = any(new and new != old for new, old in reasons)
+        level = logging.WARNING if is_warning else logging.INFO
+        log.log(level, "rollout of the %s: %s", title(after.generation), after.summary)
+        events.note(self._api, OBJECT_REFERENCE, "Update", after.summary, is_warning=is_warning)
+
+    def _observe(self, rollout: Rollout) -> Observation:
+        """Do the work of one step. An error becomes a wait with a deadline, like everything else."""
+        self._step_end = time.monotonic() + _STEP_S
+        if rollout.attempt_id != self._attempt_id:
+            self._attempt_id = rollout.attempt_id
+            self._zones = None
+            self._drains = {}
+            self._commit = None
+        try:
+            reports = self._reports(rollout)
+            seen = Observation(self._roles, reports)
+        except (AgentError, OSError) as error:
+            seen = Observation(
+                error=f"cannot read the update bundle and the machines' reports: {printable(error, 300)}"
+            )
+        try:
+            seen = replace(seen, released=self._release(rollout, seen))
+            return seen if seen.error else self._observe_kubernetes(rollout, seen)
+        except (AgentError, OSError) as error:
+            return replace(seen, error=f"cannot coordinate the rollout: {printable(error, 300)}")
+
+    def _reports(self, rollout: Rollout) -> dict[str, MachineReport]:
+        if self._manifest is None or self._manifest[0] != rollout.manifest:
+            manifest = verify_manifest(self._content.send("GET", f"/blobs/{rollout.manifest}"))
+            self._manifest = rollout.manifest, manifest
+            self._roles = {name: target.role for name, target in manifest.machines.items()}
+        reports = fetch_reports(self._content, rollout)
+        if reports.keys() != self._roles.keys():
+            raise AgentError("the content service has just received another update")
+        return reports
+
+    def _within_step(self, keys: Iterable[str]) -> Iterator[str]:
+        """Yield keys until the step's time is used up. The order is random, so that no key is left out for long."""
+        shuffled = list(keys)
+        random.shuffle(shuffled)
+        for key in shuffled:
+            yield key
+            if time.monotonic() > self._step_end:
+                return
+
+    def _release(self, rollout: Rollout, seen: Observation) -> set[str]:
+        released = set()
+        for name in self._within_step(rollout.assigned(Assignment.RELEASE)):
+            outcome = str(seen.reports[name].phase) if name in seen.reports else "unknown"
+            if rollout.is_rollback and outcome == Phase.DONE:
+                outcome = "rolled back"
+            drain.release(self._api, name, f"{outcome}: {title(rollout.generation)}")
+            released.add(name)
+        return released
+
+    def _observe_kubernetes(self, rollout: Rollout, seen: Observation) -> Observation:
+        draining = rollout.assigned(Assignment.DRAIN)
+        self._drains = {name: self._drains[name] for name in draining if name in self._drains}
+        if rollout.state != RolloutState.COMMITTING:
+            self._commit = None
+        if rollout.state in (RolloutState.VERIFYING, RolloutState.COMMITTING):
+            return replace(seen, pending=self._end_round(rollout, seen))
+        if rollout.state not in (RolloutState.UPDATING, RolloutState.ROLLING_BACK):
+            self._zones = None
+            return seen
+        if self._zones is None:
+            self._zones = drain.zones(self._api)
+        seen = replace(seen, zones=self._zones)
+        if draining:
+            return self._drain(rollout, seen)
+        if rollout.assignments.keys() - seen.released:
+            return seen
+        keys = self._within_step(rollout.workloads)
+        return replace(
+            seen, recovered={key for key in keys if drain.has_recovered(self._api, key, rollout.workloads[key])}
+        )
+
+    def _drain(self, rollout: Rollout, seen: Observation) -> Observation:
+        results = {}
+        workloads: dict[str, int] = {}
+        for name in self._within_step(rollout.assigned(Assignment.DRAIN)):
+            if name not in self._drains:
+                self._drains[name] = drain.NodeDrain(self._api, name)
+            is_forced = rollout.is_forced and name in rollout.blocked_drains
+            results[name] = self._drains[name].step(rollout.workloads, is_forced=is_forced)
+            workloads = self._drains[name].workloads | workloads
+        return replace(seen, drains=results, new_workloads=workloads)
+
+    def _end_round(self, rollout: Rollout, seen: Observation) -> str:
+        """Continue the work of the states VERIFYING and COMMITTING. Return what is left, or ""."""
+        if not rollout.provisional_generation or self._manifest is None:
+            return ""  # the rollout had finished before, and has only updated late machines since
+        manifest = self._manifest[1]
+        if rollout.state == RolloutState.VERIFYING:
+            return commit.unapplied_objects(self._api, manifest) or key_rotation.blocker(
+                self._api, manifest.keys, seen.reports
+            )
+        work = self._commit or commit.run(rollout, manifest)
+        self._commit = None  # after an error, the work has to begin again
+        remaining = next((message for message in work if time.monotonic() > self._step_end), "")
+        self._commit = work
         return remaining

@@ -1,77 +1,183 @@
-"""Drain Nodes, and annotate them with their state in a rollout. All functions raise ApiError or OSError."""
+"""Drain Nodes, wait for the evicted workloads, and release the Nodes. All functions raise ApiError or OSError."""
 
 from __future__ import annotations
 
 import logging
+import re
+from collections.abc import Mapping
 from http import HTTPStatus
 
-from ..kube.client import MERGE, Api, ApiError
-from ..kube.resources import NODES
+from ..host.log import printable
+from ..kube.client import MERGE, METADATA_LIST, Api, ApiError
+from ..kube.resources import NAMESPACE, NODES
 from ..protocol.types import Json
+from .scheduler import MAX_WORKLOADS
 
 log = logging.getLogger(__name__)
 
 _STATE_ANNOTATION = "nodebake.local/update"
 _CORDONED_ANNOTATION = "nodebake.local/cordoned"  # the rollout has cordoned the Node, and not an administrator
+_ZONE_LABEL = "topology.kubernetes.io/zone"
+_UNFINISHED = "status.phase!=Succeeded,status.phase!=Failed"
+_WORKLOAD_RESOURCES = {("apps/v1", "ReplicaSet"): "replicasets", ("apps/v1", "StatefulSet"): "statefulsets"}
+_OBJECT_NAME = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
+_FORCED_GRACE_S = 30
 
 
-def annotate(api: Api, name: str, state: str, *, cordon: bool | None = None) -> None:
-    """Write the state of its update into a Node's annotation, if the Node exists.
+class NodeDrain:
+    """The drain of one Node.
+
+    Like `kubectl drain`, it evicts the pods that the Node has when it is cordoned. A pod that tolerates the cordon may
+    come back at once, and evicting that pod too would never end. Static pods and pods of DaemonSets stay.
 
     Args:
         api: Client for the API server.
-        name: Name of the Node.
-        state: Value of the annotation.
-        cordon: True cordons the Node. False uncordons the Node, unless an administrator had cordoned it.
+        name: Name of the Node, which is cordoned now.
+
+    Attributes:
+        workloads: The workloads that have pods on the Node, like Rollout.workloads.
     """
-    try:
-        node = api.call("GET", f"{NODES}/{name}")
-    except ApiError as error:
-        if error.status == HTTPStatus.NOT_FOUND:
-            return
-        raise
+
+    def __init__(self, api: Api, name: str) -> None:
+        self._api = api
+        self._name = name
+        _annotate(api, name, "draining", cordon=True)
+        pods = [pod for pod in self._pods() if _owner(pod).get("kind") not in ("DaemonSet", "Node")]
+        self._uids = {pod["metadata"]["uid"] for pod in pods}
+        keys = dict.fromkeys(_workload_key(pod) for pod in pods if not _is_nodebakes(pod))
+        self.workloads = {key: _replicas(api, key)[0] for key in keys if key}
+
+    def step(self, stored_workloads: Mapping[str, int], *, is_forced: bool = False) -> str:
+        """Request the eviction of the remaining pods. Return what the drain waits for, or "" if it is complete.
+
+        Args:
+            stored_workloads: Rollout.workloads. Nothing is evicted until another leader could wait for its return.
+            is_forced: Delete the pods, whatever their disruption budgets and grace periods say.
+        """
+        if self.workloads.keys() - stored_workloads.keys() and len(stored_workloads) < MAX_WORKLOADS:
+            return "recording the workloads that have pods on the Node"
+        pods = [pod for pod in self._pods() if pod["metadata"]["uid"] in self._uids] if self._uids else []
+        terminating = ""
+        refusal = ""
+        for pod in pods:
+            metadata = pod["metadata"]
+            if self._is_last_own_replica(pod):
+                log.debug("leaving the pod %s on %s: no other Node has a replica", metadata["name"], self._name)
+                continue
+            terminating = f"waiting for the pod {metadata['namespace']}/{metadata['name']} to terminate"
+            if is_forced or "deletionTimestamp" not in metadata:
+                refusal = _remove_pod(self._api, metadata, is_forced=is_forced) or refusal
+        return refusal or terminating
+
+    def _pods(self) -> list[Json]:
+        selector = f"spec.nodeName={self._name},{_UNFINISHED}"
+        return list(self._api.items("/api/v1/pods", accept=METADATA_LIST, fieldSelector=selector))
+
+    def _is_last_own_replica(self, pod: Json) -> bool:
+        """Return whether a pod of Nodebake's has to stay, because its budget would block the drain or DNS would end."""
+        if not _is_nodebakes(pod) or "deletionTimestamp" in pod["metadata"]:
+            return False
+        pods = self._api.items(f"/api/v1/namespaces/{pod['metadata']['namespace']}/pods", fieldSelector=_UNFINISHED)
+        nodes = {
+            other["spec"].get("nodeName", "")
+            for other in pods
+            if _owner(other) == _owner(pod) and "deletionTimestamp" not in other["metadata"]
+        }
+        has_unscheduled_replica = "" in nodes
+        return nodes <= {self._name, ""} and (has_unscheduled_replica or _is_dns(pod))
+
+
+def release(api: Api, name: str, outcome: str) -> None:
+    """Annotate a Node with the outcome of its update. Uncordon the Node, unless an administrator had cordoned it."""
+    _annotate(api, name, outcome, cordon=False)
+
+
+def has_recovered(api: Api, key: str, replicas_before: int) -> bool:
+    """Return whether a workload of Rollout.workloads has as many available replicas as before, or all that it wants."""
+    available, wanted = _replicas(api, key)
+    return available >= min(replicas_before, wanted)
+
+
+def zones(api: Api) -> dict[str, str]:
+    """Return the name of a Node -> its zone, for the Nodes that have one."""
+    nodes = api.items(NODES, accept=METADATA_LIST, labelSelector=_ZONE_LABEL)
+    return {node["metadata"]["name"]: node["metadata"]["labels"][_ZONE_LABEL] for node in nodes}
+
+
+def _annotate(api: Api, name: str, state: str, *, cordon: bool) -> None:
+    node = _get(api, f"{NODES}/{name}")
+    if node is None:
+        return
     old_annotations = node["metadata"].get("annotations", {})
     annotations: Json = {_STATE_ANNOTATION: state}
     spec: Json = {}
     if cordon and not node["spec"].get("unschedulable"):
         annotations[_CORDONED_ANNOTATION] = "true"
         spec["unschedulable"] = True
-    elif cordon is False and _CORDONED_ANNOTATION in old_annotations:
+    elif not cordon and _CORDONED_ANNOTATION in old_annotations:
         annotations[_CORDONED_ANNOTATION] = None
         spec["unschedulable"] = None
     if spec or old_annotations.get(_STATE_ANNOTATION) != state:
         api.call("PATCH", f"{NODES}/{name}", {"metadata": {"annotations": annotations}, "spec": spec}, kind=MERGE)
 
 
-def drain(api: Api, name: str) -> str | None:
-    """Cordon a Node, and request the eviction of its pods.
-
-    Returns:
-        What the drain still waits for, or None if all pods are gone. Static pods and pods of DaemonSets stay.
-    """
-    annotate(api, name, "draining", cordon=True)
-    selector = f"spec.nodeName={name},status.phase!=Succeeded,status.phase!=Failed"
-    terminating = None
-    blocked = None
-    for pod in api.call("GET", "/api/v1/pods", query={"fieldSelector": selector})["items"]:
-        metadata = pod["metadata"]
-        if any(owner["kind"] in ("DaemonSet", "Node") for owner in metadata.get("ownerReferences", ())):
-            continue
-        terminating = f"waiting for the pod {metadata['namespace']}/{metadata['name']} to terminate"
-        if "deletionTimestamp" not in metadata:
-            blocked = _evict(api, metadata["namespace"], metadata["name"]) or blocked
-    return blocked or terminating
-
-
-def _evict(api: Api, namespace: str, name: str) -> str | None:
-    """Request the eviction of a pod. Return why the API server has refused it, if it has."""
-    log.debug("requesting the eviction of the pod %s/%s", namespace, name)
-    eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}}
+def _get(api: Api, path: str) -> Json | None:
     try:
-        api.call("POST", f"/api/v1/namespaces/{namespace}/pods/{name}/eviction", eviction)
+        return dict(api.call("GET", path))
+    except ApiError as error:
+        if error.status != HTTPStatus.NOT_FOUND:
+            raise
+        return None
+
+
+def _owner(pod: Json) -> Json:
+    owners = pod["metadata"].get("ownerReferences", ())
+    return next((owner for owner in owners if owner.get("controller")), {})
+
+
+def _is_dns(pod: Json) -> bool:
+    metadata = pod["metadata"]
+    return (metadata["namespace"], metadata.get("labels", {}).get("k8s-app")) == (NAMESPACE, "kube-dns")
+
+
+def _is_nodebakes(pod: Json) -> bool:
+    return _is_dns(pod) or bool(pod["metadata"]["namespace"].startswith("nodebake-"))
+
+
+def _workload_key(pod: Json) -> str:
+    """Return the key of a pod's workload in Rollout.workloads, or "" if the pod has no owner that reports replicas."""
+    owner = _owner(pod)
+    resource = _WORKLOAD_RESOURCES.get((owner.get("apiVersion", ""), owner.get("kind", "")))
+    # The API server does not check the name of an owner, and a tenant may write anything there.
+    if resource is None or not _OBJECT_NAME.fullmatch(owner["name"]):
+        return ""
+    return f"{resource}/{pod['metadata']['namespace']}/{owner['name']}"
+
+
+def _replicas(api: Api, key: str) -> tuple[int, int]:
+    """Return the available and the wanted replicas of a workload. Both are 0 if the workload does not exist."""
+    resource, namespace, name = key.split("/")
+    workload = _get(api, f"/apis/apps/v1/namespaces/{namespace}/{resource}/{name}")
+    if workload is None:
+        return 0, 0
+    return workload["status"].get("availableReplicas", 0), workload["spec"]["replicas"]
+
+
+def _remove_pod(api: Api, metadata: Json, *, is_forced: bool) -> str:
+    """Evict or delete a pod. Return why the API server has refused that, or ""."""
+    title = f"{metadata['namespace']}/{metadata['name']}"
+    path = f"/api/v1/namespaces/{metadata['namespace']}/pods/{metadata['name']}"
+    options: Json = {"preconditions": {"uid": metadata["uid"]}}  # a StatefulSet's next pod has the same name
+    log.debug("%s the pod %s", "deleting" if is_forced else "requesting the eviction of", title)
+    try:
+        if is_forced:
+            api.call("DELETE", path, {**options, "gracePeriodSeconds": _FORCED_GRACE_S})
+        else:
+            eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": metadata["name"]}}
+            api.call("POST", f"{path}/eviction", {**eviction, "deleteOptions": options})
     except ApiError as error:
         if error.status == HTTPStatus.TOO_MANY_REQUESTS:
-            return f"cannot evict the pod {namespace}/{name}: its PodDisruptionBudget allows no eviction now"
-        if error.status != HTTPStatus.NOT_FOUND:
-            return f"cannot evict the pod {namespace}/{name}: {error}"
-    return None
+            return f"cannot evict the pod {title}: its PodDisruptionBudget allows no eviction now"
+        if error.status not in (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT):
+            return f"cannot evict the pod {title}: {printable(error, 300)}"
+    return ""

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import hashlib
-import json
 import logging
 import random
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import cached_property
 from pathlib import Path
@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, NoReturn
 from ..content.client import Client, ContentError, client_context, local_client
 from ..host import generations, identity
 from ..host.crypto import verify_manifest
-from ..host.files import write_atomic
 from ..host.system import System
 from ..kube import api_servers
 from ..kube.backoff import RetryLoop
@@ -27,10 +26,10 @@ from ..protocol import paths, versions
 from ..protocol.errors import UpdateError
 from ..protocol.manifest import Manifest, report_token, title
 from ..protocol.rollout import MachineReport, Phase, Rollout, poll_interval
-from ..protocol.types import Json
 from ..status import health
-from . import activation, prepare
+from . import activation, assessment, prepare, progress
 from .activation import Activation
+from .assessment import LocalState
 from .progress import PHASE_DESCRIPTIONS
 
 if TYPE_CHECKING:
@@ -39,6 +38,10 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _MAX_RETRY_S = 3
+_NEWS_S = 0.1  # seconds until a new phase is reported
+_ACTIVATING_POLL_S = 2
+_HEALTH_S = 3  # seconds for which the result of a health check is reported
+_NOT_CHECKED = "the machine has not checked its health since the rollout became active"
 
 
 def main() -> None:
@@ -82,7 +85,7 @@ class _LazyCoordinator:
 
     def reconcile(self) -> float:
         self._is_needed = self._is_needed or "update/offered" in local_client(30).call("GET", "/entries")
-        return 2 if self._is_needed and self._coordinator.reconcile() else 5
+        return self._coordinator.reconcile() if self._is_needed else poll_interval(0)
 
 
 class Follower:
@@ -95,40 +98,35 @@ class Follower:
         self._manifest: tuple[str, Manifest] | None = None  # with its digest
         self._preparation: tuple[str, Future[None]] | None = None  # with its attempt ID
         self._background = ThreadPoolExecutor(1)
+        self._health: tuple[float, str] | None = None  # monotonic time of the last check, and its problems
 
     def reconcile(self) -> float:
         """Send the last report, act on the newest rollout, and return the seconds until the next call."""
-        last = activation.load()
-        if last.is_running:  # activation.begin() may have been interrupted
-            activation.start_unit(last)
+        with suppress(UpdateError):  # act() reports a damaged file
+            if (last := activation.load()).is_running:  # activation.begin() may have been interrupted
+                activation.start_unit(last)
         if self._machine.role == "worker" and not Path(paths.KUBELET_CERTIFICATE).exists():
             return self._interval
         control_planes = self._control_planes()
-        with ThreadPoolExecutor(len(control_planes)) as pool:
-            answers = list(filter(None, pool.map(self._send_report, control_planes)))
-        self._interval = max((answer["interval"] for answer in answers), default=self._interval)
-        rollouts = [Rollout.parse(answer["rollout"]) for answer in answers if answer["rollout"]]
-        if not rollouts:
+        rollout = self._exchange(control_planes)
+        if rollout is None:
             self._report = MachineReport()  # the last report would become outdated
             return self._interval
-        rollout = max(rollouts, key=lambda rollout: rollout.sequence)
         previous = self._report
-        write_atomic(Path(paths.LAST_ROLLOUT), json.dumps(asdict(rollout)))
+        progress.store(rollout)
         try:
             report = self.act(rollout, self._fetch_manifest(rollout.manifest, control_planes), control_planes)
         except ContentError as error:
             report = MachineReport(reason=str(error))
         except (UpdateError, OSError) as error:
-            report = MachineReport(phase="refused", reason=str(error))
-        is_health_needed = self._machine.role != "worker" and not (
-            rollout.is_finished or rollout.halt_reason or report.phase == "activating"
-        )
-        health_problem = "; ".join(health.find_problems(System())) if is_health_needed else ""
-        report = replace(report, attempt_id=rollout.attempt_id, health_problem=health_problem)
+            report = MachineReport(phase=Phase.REFUSED, reason=str(error))
+        report = replace(report, attempt_id=rollout.attempt_id, health_problem=self._health_problem(rollout, report))
         self._report = MachineReport.parse(asdict(report))  # cuts long texts, which control planes would reject
         if (report.phase, report.reason) != (previous.phase, previous.reason):
             _log_report(rollout, report)
-        return 0.5 if report.phase != previous.phase else self._interval
+        if (report.phase, report.attempt_id) != (previous.phase, previous.attempt_id):
+            return _NEWS_S
+        return self._wait_for_activation() if report.phase == Phase.ACTIVATING else self._interval
 
     def act(self, rollout: Rollout, manifest: Manifest, control_planes: Sequence[Client]) -> MachineReport:
         """Begin an activation if this machine has an assignment and is ready for it. Return the machine's report.
@@ -139,34 +137,63 @@ class Follower:
             OSError: The machine's disk fails.
         """
         last = activation.load()
-        if last.is_running:
-            return MachineReport(phase="activating")
-        report = self._assess(rollout, manifest, last, control_planes)
-        assignment = rollout.assignments.get(self._machine.node)
-        may_activate = report.phase == "ready" and assignment in ("activate", "finalize")
-        planned = replace(last, attempt_id=rollout.attempt_id, timeout=rollout.timeout)
-        if report.phase == "emulating" and assignment == "finalize":
-            activation.begin(replace(planned, action="finalize"))
-        elif report.phase == "stale" and assignment == "renew":
-            activation.begin(replace(planned, action="renew", renewed_keys=manifest.keys.number))
-        elif may_activate and rollout.mode == "rollback":
-            activation.begin(replace(planned, action="rollback"))
-        elif may_activate:
-            planned = replace(
-                planned,
-                action="update",
-                target_node_files_digest=manifest.machines[self._machine.node].node_files,
-                target_versions=manifest.versions,
-                previous_versions=versions.installed(),
-                previous_release=activation.installed_release(),
-            )
-            activation.begin(planned)
-        else:
-            if report.phase in ("done", "skipped") and (self._preparation is None or self._preparation[1].done()):
-                self._preparation = None
-                prepare.discard()
-            return report
-        return MachineReport(phase="activating")
+        if last.is_running:  # the machine's files are being replaced
+            return MachineReport(phase=Phase.ACTIVATING)
+        local = self._local_state(last)
+        report = assessment.assess(rollout, manifest, local)
+        if not rollout.is_rollback and local.digest == manifest.machines[local.name].node_files:
+            generations.remember(System(), manifest.generation)
+        if report.phase == Phase.PREPARING:
+            report = self._prepare(rollout.attempt_id, manifest, control_planes)
+        action = assessment.next_action(rollout, local.name, report.phase, progress.highest_sequence())
+        if action is not None:
+            activation.begin(assessment.plan_activation(action, rollout, manifest, local, report))
+            return MachineReport(phase=Phase.ACTIVATING)
+        if report.phase in (Phase.DONE, Phase.SKIPPED) and (self._preparation is None or self._preparation[1].done()):
+            self._preparation = None
+            prepare.discard()
+        return report
+
+    def _exchange(self, control_planes: Sequence[Client]) -> Rollout | None:
+        """Send the last report to all control planes, and return the newest rollout in their answers."""
+        with ThreadPoolExecutor(len(control_planes)) as pool:
+            answers = list(filter(None, pool.map(self._send_report, control_planes)))
+        if not answers:
+            return None
+        self._interval, rollout = max(answers, key=lambda answer: answer[1].sequence if answer[1] else -1)
+        return rollout
+
+    def _wait_for_activation(self) -> float:
+        """Wait until the activation ends or the next report is due. The coordinator should learn of the end at once."""
+        due = time.monotonic() + max(self._interval, _ACTIVATING_POLL_S)
+        while time.monotonic() < due and activation.load().is_running:
+            time.sleep(_NEWS_S)
+        return 0
+
+    def _health_problem(self, rollout: Rollout, report: MachineReport) -> str:
+        if self._machine.role == "worker" or report.phase == Phase.ACTIVATING:
+            self._health = None
+            return ""
+        if not rollout.is_active:  # a check takes 0.3 s of processor time
+            return _NOT_CHECKED
+        if self._health is None or time.monotonic() - self._health[0] > _HEALTH_S:
+            problems = "; ".join(health.find_problems(System()))
+            self._health = time.monotonic(), problems
+        return self._health[1]
+
+    def _local_state(self, last: Activation) -> LocalState:
+        digest = activation.installed_digest()
+        return LocalState(
+            name=self._machine.node,
+            role=self._machine.role,
+            digest=digest,
+            installed_at=Path(paths.INSTALLED).stat().st_mtime if digest else 0,
+            version=activation.installed_version(),
+            components=versions.installed(),
+            is_emulating=bool(activation.emulated_version()),
+            has_kubelet=Path(paths.KUBELET_CERTIFICATE).exists(),
+            last=last,
+        )
 
     def _control_planes(self) -> list[Client]:
         """Return clients for the control planes of the payload and of the update. Any of them may lead."""
@@ -182,10 +209,11 @@ class Follower:
             token = report_token(Path(paths.UPDATE_KEY).read_bytes())
         return [Client(address, context, 10, token) for address in sorted(addresses)]
 
-    def _send_report(self, control_plane: Client) -> Json | None:
-        """Send the last report to a control plane. Return the answer, which contains the rollout, or None."""
+    def _send_report(self, control_plane: Client) -> tuple[float, Rollout | None] | None:
+        """Send the last report to a control plane. Return the poll interval and the rollout, or None."""
         try:
-            return dict(control_plane.call("POST", f"/update/reports/{self._machine.node}", asdict(self._report)))
+            answer = control_plane.call("POST", f"/update/reports/{self._machine.node}", asdict(self._report))
+            return answer["interval"], Rollout.parse(answer["rollout"]) if answer["rollout"] else None
         except (ContentError, ValueError, TypeError) as error:
             log.debug("cannot send this machine's update report to %s: %s", control_plane.address, error)
             return None
@@ -201,68 +229,22 @@ class Follower:
             self._manifest = digest, verify_manifest(signed)
         return self._manifest[1]
 
-    def _assess(
-        self, rollout: Rollout, manifest: Manifest, last: Activation, control_planes: Sequence[Client]
-    ) -> MachineReport:
-        """Derive the machine's phase from what is installed, and from its last activation."""
-        role = self._machine.role
-        release = activation.installed_release()
-        digest = activation.installed_digest()
-        installed = versions.installed()
-        if last.phase == "failed" and last.attempt_id == rollout.attempt_id:
-            return MachineReport(phase="failed", reason=last.reason)
-        if not digest:
-            raise UpdateError(
-                "cannot update the machine: an earlier installation has not finished",
-                f"To see why, run on {self._machine.node}: sudo nodebake status",
-            )
-        is_updated = digest == manifest.machines[self._machine.node].node_files
-        has_new_payload = is_updated and last.target_node_files_digest == digest and release != last.previous_release
-        is_emulating = bool(activation.emulated_version())
-        is_irreversible = has_new_payload and versions.is_irreversible(
-            role, last.previous_versions, installed, is_emulating=is_emulating
-        )
-        if rollout.mode == "rollback":
-            if is_irreversible:
-                raise UpdateError(
-                    "cannot roll back the machine: its new minor version of Kubernetes or etcd has already stored data",
-                    f"To return to the backup from before the update, follow {paths.RUNBOOK}/update-the-cluster.md",
-                )
-            if not has_new_payload:
-                return MachineReport(phase="done")
-            return MachineReport(
-                phase="ready", needs_drain=versions.needs_drain(role, installed, last.previous_versions)
-            )
-        if is_updated:
-            if rollout.mode == "forward":
-                generations.remember(System(), manifest.generation)
-            if is_emulating:
-                return MachineReport(phase="emulating", is_irreversible=is_irreversible)
-            is_renewed = (last.action, last.phase, last.renewed_keys) == ("renew", "done", manifest.keys.number)
-            is_stale = manifest.keys.needs_renewal and Path(paths.KUBELET_CERTIFICATE).exists() and not is_renewed
-            return MachineReport(phase="stale" if is_stale else "done", is_irreversible=is_irreversible)
-        is_reverted = last.phase == "failed" and last.initial_node_files_digest == digest
-        is_from_last_round = last.target_node_files_digest == digest
-        if Path(paths.INSTALLED).stat().st_mtime > rollout.started and not (is_reverted or is_from_last_round):
-            return MachineReport(phase="skipped")
-        phase: Phase = "ready" if self._is_prepared(rollout.attempt_id, manifest, control_planes) else "preparing"
-        return MachineReport(phase=phase, needs_drain=versions.needs_drain(role, installed, manifest.versions))
-
-    def _is_prepared(self, attempt_id: str, manifest: Manifest, control_planes: Sequence[Client]) -> bool:
+    def _prepare(self, attempt_id: str, manifest: Manifest, control_planes: Sequence[Client]) -> MachineReport:
         """Prepare in the background, so that reports go on. The errors of prepare() are raised here."""
         if self._preparation is None or self._preparation[0] != attempt_id:
             self._preparation = attempt_id, self._background.submit(prepare.prepare, manifest, control_planes)
         future = self._preparation[1]
         if wait([future], timeout=4).not_done:
-            return False
+            return MachineReport(phase=Phase.PREPARING)
         if error := future.exception():
             if isinstance(error, ContentError):
                 self._preparation = None
             raise error.with_traceback(None)
-        return True
+        needs_drain = versions.needs_drain(self._machine.role, versions.installed(), manifest.versions)
+        return MachineReport(phase=Phase.READY, needs_drain=needs_drain)
 
 
 def _log_report(rollout: Rollout, report: MachineReport) -> None:
-    level = logging.WARNING if report.phase in ("refused", "failed") else logging.INFO
+    level = logging.WARNING if report.phase in (Phase.REFUSED, Phase.FAILED) else logging.INFO
     reason = f": {report.reason}" if report.reason else ""
     log.log(level, "%s: this machine %s%s", title(rollout.generation), PHASE_DESCRIPTIONS[report.phase], reason)

@@ -7,18 +7,16 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import closing
 from http import HTTPStatus
 from pathlib import Path
 
 from ..host.log import printable
 from ..kube.as_node import is_ready
 from ..kube.client import MERGE, METADATA, METADATA_LIST, Api, ApiError
-from ..kube.client_certificates import AUTHORITY, Identity
+from ..kube.client_certificates import AUTHORITY
 from ..kube.resources import CONFIG_MAPS, NODES
 from ..protocol import paths
-from ..protocol.daemons import API_PORT
-from ..protocol.rollout import MachineReport
+from ..protocol.rollout import MachineReport, Phase
 from ..protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys, RotationStep
 from ..protocol.types import Json
 from .scheduler import abbreviate
@@ -27,40 +25,30 @@ _TOKEN_RELOAD_S = 65  # Kubernetes' client libraries read a pod's token once in 
 _ROTATION_ANNOTATION = "nodebake.local/rotation"  # so that the token in a Secret is replaced only once in a rotation
 
 
-def blocker(api: Api, keys: Keys, reports: Mapping[str, MachineReport]) -> str | None:
-    """Return a message about the Nodes that the next round would lock out, or None if there are none.
+def blocker(api: Api, keys: Keys, reports: Mapping[str, MachineReport]) -> str:
+    """Return a message about the Nodes that the next round would lock out, or "".
 
     Raises:
         ApiError: The API server has refused a request.
         OSError: The API server does not answer.
     """
     if keys.step == RotationStep.RETIRE or not (CA in keys.kinds or keys.needs_renewal):
-        return None
-    unfinished = {name for name, report in reports.items() if report.phase != "done"}
+        return ""
+    unfinished = {name for name, report in reports.items() if report.phase != Phase.DONE}
     if not unfinished:
-        return None
+        return ""
     nodes = {node["metadata"]["name"] for node in api.items(NODES, accept=METADATA_LIST)}
     names = sorted(unfinished & nodes)
     if CA not in keys.kinds:  # pods get new tokens when their machine starts again
         names = [name for name in names if is_ready(api.call("GET", f"{NODES}/{name}"))]
     if not names:
-        return None
+        return ""
     report = reports[names[0]]
     return (
         f"waiting for {abbreviate(names)} ({report.reason or report.phase}): every Node needs the new keys before the "
         f"key rotation continues. To continue without {names[0]}, which then has to be installed again: "
         f"kubectl delete node {names[0]}"
     )
-
-
-def finish_round(keys: Keys) -> Iterator[str]:
-    """Run update_objects() with a short-lived administrator's certificate."""
-    identity = Identity(AUTHORITY, Path(paths.UPDATE_RUNTIME, "rekey.pem"), "nodebake:rekey", "system:masters")
-    try:
-        with closing(Api(f"https://127.0.0.1:{API_PORT}", AUTHORITY.certificate, identity, timeout=15)) as api:
-            yield from update_objects(api, keys)
-    finally:
-        identity.remove()
 
 
 def update_objects(api: Api, keys: Keys) -> Iterator[str]:

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from ..protocol import versions
 from ..protocol.manifest import Manifest
 from ..protocol.rollout import MachineReport, Phase
-from .scheduler import abbreviate
+from .scheduler import abbreviate, is_drained
 
 
 def describe(
@@ -45,13 +45,19 @@ def _machine_groups(manifest: Manifest, reports: Mapping[str, MachineReport], ba
     def in_phase(*phases: Phase) -> list[str]:
         return [name for name, report in reports.items() if report.phase in phases]
 
-    changing = in_phase("ready", "emulating", "stale")
-    workers = [name for name in changing if manifest.machines[name].role == "worker"]
+    roles = {name: target.role for name, target in manifest.machines.items()}
+    changing = in_phase(Phase.READY, Phase.EMULATING, Phase.STALE)
+    restarting = [name for name in changing if not reports[name].restarts_nothing]
+    workers = [name for name in restarting if roles[name] == "worker"]
     groups = {
-        "updated one at a time": [name for name in changing if manifest.machines[name].role != "worker"],
+        "updated one at a time": [name for name in restarting if roles[name] != "worker"],
         f"workers, updated as one canary and then in batches of {batch_percent}%": workers,
-        "drained before their update": [name for name in changing if reports[name].needs_drain],
-        "offline, will be updated when they come back": in_phase("offline", "lost"),
-        "unchanged": in_phase("done", "skipped"),
+        "drained before their update": [name for name in changing if is_drained(reports[name], roles)],
+        "offline, will be updated when they come back": in_phase(Phase.OFFLINE, Phase.LOST),
+        "unchanged": in_phase(Phase.DONE, Phase.SKIPPED),
     }
-    return [f"{label}: {abbreviate(names)}" for label, names in groups.items() if names]
+    lines = [f"{label}: {abbreviate(names)}" for label, names in groups.items() if names]
+    impacts: dict[str, list[str]] = {}
+    for name in changing:
+        impacts.setdefault(reports[name].impact, []).append(name)
+    return lines + [f"{abbreviate(names)}: {impact}" for impact, names in impacts.items() if impact]

@@ -13,7 +13,7 @@ from ..kube.resources import NODES, ROLE
 from ..protocol import versions
 from ..protocol.errors import UpdateError
 from ..protocol.manifest import Manifest
-from ..protocol.rollout import MachineReport
+from ..protocol.rollout import MachineReport, Phase
 from ..protocol.types import Json
 from ..status import certificates
 from .scheduler import abbreviate
@@ -41,7 +41,8 @@ def check_cluster(api: Api, manifest: Manifest, *, has_new_keys: bool) -> list[s
     warnings = _check_nodes(api, manifest, has_new_keys=has_new_keys)
     if removed := removed_apis(api.text("/metrics"), new_version):
         warnings.append(f"clients have used APIs that Kubernetes {new_version} no longer serves: {abbreviate(removed)}")
-    if versions.needs_drain("worker", installed, manifest.versions):
+    has_other_nodes = sum(target.role in ("control-plane", "worker") for target in manifest.machines.values()) > 1
+    if has_other_nodes and versions.needs_drain("worker", installed, manifest.versions):
         warnings += _drain_warnings(api)
     expiring = [entry for entry in certificates.check_all(System(), datetime.now(UTC)) if entry.warning]
     if expiring:
@@ -55,13 +56,13 @@ def check_machines(manifest: Manifest, reports: Mapping[str, MachineReport]) -> 
     Raises:
         UpdateError: A machine has refused its artifact, or the cluster cannot spare one more machine.
     """
-    refused = [name for name, report in reports.items() if report.phase == "refused"]
+    refused = [name for name, report in reports.items() if report.phase == Phase.REFUSED]
     if refused:
         name, *others = refused
         also = f" (as have {abbreviate(others)})" if others else ""
         raise UpdateError(f"cannot start the update: {name} has refused the bundle{also}: {reports[name].reason}")
     essential = {name: report for name, report in reports.items() if manifest.machines[name].role != "worker"}
-    offline = [name for name, report in essential.items() if report.phase in ("offline", "lost")]
+    offline = [name for name, report in essential.items() if report.phase in (Phase.OFFLINE, Phase.LOST)]
     if offline:
         raise UpdateError(
             f"cannot start the update: no answer from {abbreviate(offline)}, and only workers may be offline",

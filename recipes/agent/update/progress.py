@@ -3,47 +3,42 @@
 from __future__ import annotations
 
 import json
+import logging
 import time
 from collections.abc import Mapping
-from enum import StrEnum
+from dataclasses import asdict
 from pathlib import Path
 
+from ..host.files import write_atomic
+from ..host.system import System
 from ..protocol import paths
 from ..protocol.manifest import title
-from ..protocol.rollout import Phase, Rollout
+from ..protocol.rollout import PAUSED_STATES, Phase, Rollout, RolloutState
 from ..protocol.types import Json
+
+log = logging.getLogger(__name__)
 
 # Each text follows "the machine".
 PHASE_DESCRIPTIONS: Mapping[Phase, str] = {
-    "preparing": "is downloading and checking the update",
-    "refused": "has refused the update",
-    "ready": "has checked the update, and waits for its turn to install it",
-    "activating": "is installing the update",
-    "emulating": "runs the new Kubernetes version, but still emulates the previous version",
-    "stale": "has the new keys, but has not yet renewed its kubelet's certificates and its pods' tokens",
-    "done": "has nothing left to do in this rollout",
-    "failed": "has failed to install the update",
-    "skipped": "is skipped, because it was installed or changed by hand after the rollout began",
-    "offline": "is offline",
-    "lost": "is offline",
+    Phase.PREPARING: "is downloading and checking the update",
+    Phase.REFUSED: "has refused the update",
+    Phase.READY: "has checked the update, and waits for its turn to install it",
+    Phase.ACTIVATING: "is installing the update",
+    Phase.EMULATING: "runs the new Kubernetes version, but still emulates the previous version",
+    Phase.STALE: "has the new keys, but has not yet renewed its kubelet's certificates and its pods' tokens",
+    Phase.DONE: "has nothing left to do in this rollout",
+    Phase.FAILED: "has failed to install the update",
+    Phase.SKIPPED: "is skipped, because it was changed by hand after the rollout began, or the rollout was aborted",
+    Phase.OFFLINE: "is offline",
+    Phase.LOST: "is offline",
 }
-_PENDING_PHASES: tuple[Phase, ...] = ("preparing", "ready", "activating", "stale")
+_PENDING_PHASES = (Phase.PREPARING, Phase.READY, Phase.ACTIVATING, Phase.STALE)
 _OUTDATED_S = 120
-_HALT_REMEDY = (
-    "The rollout has halted for the reason above, and updates no further machine. "
-    "On a control plane, continue with `sudo nodebake update resume`, undo the update with "
-    "`sudo nodebake update rollback`, or apply a corrected update bundle."
+_PAUSE_REMEDY = (
+    "The rollout is paused for the reason above, and changes no further machine. On a control plane, continue with "
+    "`sudo nodebake update resume`, undo the update with `sudo nodebake update rollback`, end the rollout with "
+    "`sudo nodebake update abort`, or apply a corrected update bundle."
 )
-
-
-class RolloutState(StrEnum):
-    """The value of "state" in `nodebake update --json`."""
-
-    NONE = "none"
-    PREPARING = "preparing"
-    RUNNING = "running"
-    HALTED = "halted"
-    FINISHED = "finished"
 
 
 def last_rollout() -> Rollout | None:
@@ -54,14 +49,37 @@ def last_rollout() -> Rollout | None:
         return None
 
 
+def highest_sequence() -> int:
+    """Return the highest Rollout.sequence that this machine has ever received, or 0."""
+    text = (System().text(paths.ROLLOUT_SEQUENCE) or "").strip()
+    return int(text) if text.isdecimal() else 0
+
+
+def store(rollout: Rollout) -> None:
+    """Keep a received rollout for `nodebake update`, and its sequence across reboots. Only the follower writes them.
+
+    Raises:
+        OSError: The machine's memory for files is full.
+    """
+    write_atomic(Path(paths.LAST_ROLLOUT), json.dumps(asdict(rollout)))
+    if rollout.sequence > highest_sequence():
+        try:
+            write_atomic(Path(paths.ROLLOUT_SEQUENCE), f"{rollout.sequence}\n")
+        except OSError as error:  # a machine with a full disk must still report that
+            log.warning("cannot write %s: %s", paths.ROLLOUT_SEQUENCE, error)
+
+
 def as_json(rollout: Rollout | None) -> Json:
     """Return the progress for programs."""
     if rollout is None:
-        return {"state": RolloutState.NONE}
+        return {"state": "none"}
     return {
-        "state": _state(rollout),
+        "state": rollout.state,
         "generation": rollout.generation,
-        "direction": rollout.mode,
+        "running": rollout.is_running,
+        "waitingFor": rollout.waiting_for,
+        "waited": round(rollout.waited),
+        "deadline": rollout.deadline,
         "leader": rollout.leader,
         "message": rollout.message,
         "round": rollout.round,
@@ -78,8 +96,10 @@ def as_lines(rollout: Rollout | None) -> list[str]:
     lines = [f"{title(rollout.generation)}: {rollout.summary}"]
     if rollout.counts:
         lines.append("machines: " + ", ".join(f"{count} {phase}" for phase, count in rollout.counts.items()))
-    if rollout.halt_reason and rollout.mode != "prepare":
-        lines.append(_HALT_REMEDY)
+    if rollout.is_active:
+        lines.append(f"no progress for {rollout.waited:.0f} s; this wait ends after {rollout.deadline} s")
+    if rollout.state in PAUSED_STATES:
+        lines.append(_PAUSE_REMEDY)
     age = _age_seconds()
     if age > _OUTDATED_S:
         lines.append(
@@ -89,15 +109,15 @@ def as_lines(rollout: Rollout | None) -> list[str]:
 
 
 def follow(started: Rollout) -> bool:
-    """Print each change until a rollout has finished or halted. Return whether the rollout has succeeded."""
+    """Print each change while a rollout is running. Return whether the rollout has succeeded."""
     print("The update continues if you end this command. To see its progress, on any machine: nodebake update")
     started_at = time.monotonic()
     last_summary = ""
     total = 0
     while True:
-        time.sleep(1)
+        time.sleep(0.25)
         rollout = last_rollout()
-        if rollout is None or rollout.sequence <= started.sequence or rollout.mode == "prepare":
+        if rollout is None or rollout.sequence <= started.sequence:
             continue
         if not rollout.is_running:
             print(*as_lines(rollout), sep="\n")
@@ -110,21 +130,12 @@ def follow(started: Rollout) -> bool:
             last_summary = rollout.summary
 
 
-def _state(rollout: Rollout) -> RolloutState:
-    if rollout.is_running:
-        return RolloutState.RUNNING
-    if rollout.halt_reason:
-        return RolloutState.HALTED
-    return RolloutState.FINISHED if rollout.is_finished else RolloutState.PREPARING
-
-
 def _age_seconds() -> int:
     return round(time.time() - Path(paths.LAST_ROLLOUT).stat().st_mtime)
 
 
 def _has_succeeded(rollout: Rollout) -> bool:
-    has_failures = "refused" in rollout.counts or "failed" in rollout.counts
-    return rollout.mode == "forward" and not rollout.halt_reason and not has_failures
+    return rollout.state == RolloutState.FINISHED and rollout.counts.keys().isdisjoint({Phase.REFUSED, Phase.FAILED})
 
 
 def _remaining_activations(rollout: Rollout) -> int:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from ..host import files, identity, systemd
 from ..host.system import System, run
-from ..kube.as_node import connect_as_node
+from ..kube.as_node import connect_as_node, is_ready
 from ..kube.client import ApiError
 from ..protocol import paths
 from ..protocol.daemons import NETWORK_POLICIES
@@ -27,12 +27,11 @@ _CSR_REMEDY = "To see whether the request was approved, run: kubectl get csr"
 _CLIENT_UNITS = {"kubelet.service", "kube-proxy.service", "flanneld.service", NETWORK_POLICIES}
 
 
-def renew(system: System, pod_uids: Collection[str], timeout: int) -> None:
+def renew(system: System, timeout: int) -> None:
     """Renew the kubelet's certificates and the pods' service account tokens. Containers keep running.
 
     Args:
         system: This machine.
-        pod_uids: The pods that have to get new tokens.
         timeout: Seconds for the whole renewal.
 
     Raises:
@@ -40,6 +39,7 @@ def renew(system: System, pod_uids: Collection[str], timeout: int) -> None:
         OSError: The machine's disk fails.
     """
     deadline = time.monotonic() + timeout
+    pod_uids = _ready_pods(system)
     _install_client_certificate(_request_client_certificate(system, deadline))
     # A kubelet that starts requests a serving certificate if it has none, and new tokens for all pods.
     for serving_certificate in Path(paths.KUBELET_PKI).glob("kubelet-server-*.pem"):
@@ -49,12 +49,23 @@ def renew(system: System, pod_uids: Collection[str], timeout: int) -> None:
     run(["systemctl", "restart", *_CLIENT_UNITS.intersection(systemd.names(system))], seconds=timeout)
     while not system.exists(paths.KUBELET_SERVING_CERTIFICATE):
         _sleep_or_fail(deadline, "cannot renew the kubelet's serving certificate: none was issued in time", _CSR_REMEDY)
-    while old_tokens & _token_folders(system, pod_uids):
-        _sleep_or_fail(
-            deadline,
-            "cannot renew the pods' service account tokens: the kubelet has not replaced the tokens in time",
-            "Read the log on that machine: journalctl -u kubelet",
-        )
+    while remaining := old_tokens & _token_folders(system, pod_uids):
+        if time.monotonic() > deadline:  # a tenant can cause this, by deleting the ServiceAccount of a running pod
+            log.warning("the kubelet has not renewed the service account tokens of %d pods; continuing", len(remaining))
+            return
+        time.sleep(1)
+
+
+def _ready_pods(system: System) -> list[str]:
+    """Return the UIDs of this node's ready pods."""
+    path = f"/api/v1/pods?fieldSelector=spec.nodeName={identity.identity(system).node}"
+    try:
+        with connect_as_node(system, 15) as connection:
+            pods = json.loads(connection.exchange("GET", path).checked())["items"]
+    except (OSError, ApiError) as error:
+        log.warning("cannot list this node's pods: %s; the update will not wait for their new tokens", error)
+        return []
+    return [pod["metadata"]["uid"] for pod in pods if is_ready(pod) and "deletionTimestamp" not in pod["metadata"]]
 
 
 def _request_client_certificate(system: System, deadline: float) -> bytes:

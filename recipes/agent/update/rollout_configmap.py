@@ -9,7 +9,6 @@ from __future__ import annotations
 import hmac
 import json
 import logging
-import time
 from dataclasses import asdict, replace
 from http import HTTPStatus
 from pathlib import Path
@@ -20,14 +19,19 @@ from ..kube.client_certificates import AUTHORITY, Identity
 from ..kube.resources import CONFIG_MAPS
 from ..protocol import paths
 from ..protocol.daemons import API_PORT
-from ..protocol.rollout import Rollout
+from ..protocol.rollout import CONFIG_MAP, PAUSED_STATES, Rollout
 from ..protocol.types import Json
-from . import progress
+from . import progress, transitions
 
 log = logging.getLogger(__name__)
 
-_NAME = "nodebake-update"
-OBJECT_REFERENCE = {"apiVersion": "v1", "kind": "ConfigMap", "namespace": "kube-system", "name": _NAME}  # for Events
+_SEQUENCES_PER_GENERATION = 1_000_000
+OBJECT_REFERENCE = {
+    "apiVersion": "v1",
+    "kind": "ConfigMap",
+    "namespace": "kube-system",
+    "name": CONFIG_MAP,
+}  # for Events
 
 
 class RolloutConfigMap:
@@ -47,53 +51,73 @@ class RolloutConfigMap:
         self._highest_sequence = 0
 
     def read(self) -> Rollout | None:
-        """Return the stored rollout, or None if it is missing, forged, or older than one that this machine knows."""
-        if received := progress.last_rollout():
-            self._highest_sequence = max(self._highest_sequence, received.sequence)
-        config_map = self._get()
-        self._metadata = config_map.get("metadata", {})
-        data = config_map.get("data", {})
-        text = data.get("rollout", "")
-        if not text.startswith("{"):
-            return None
-        if not hmac.compare_digest(data.get("hmac", "").encode(), _hmac_of(text).encode()):
-            log.debug("ignoring the ConfigMap %s: its HMAC is invalid, so no control plane has written it", _NAME)
-            return None
-        rollout = Rollout.parse(json.loads(text))
-        if rollout.sequence < self._highest_sequence:
-            log.debug("ignoring the ConfigMap %s: it is an old copy, replayed or restored from an etcd backup", _NAME)
-            return None
-        self._highest_sequence = rollout.sequence
-        return rollout
+        """Return the stored rollout, or None if there is none. An old copy of a rollout is aborted first."""
+        while True:
+            # The sequence is read before the ConfigMap, so a lower one in the ConfigMap cannot be a race.
+            self._highest_sequence = max(self._highest_sequence, progress.highest_sequence())
+            lost = _lost_rollout()
+            stored = self._read_stored() or lost
+            if stored is None:
+                return None
+            rollout = transitions.reject_if_outdated(stored, self._highest_sequence)
+            if rollout is stored:
+                self._highest_sequence = stored.sequence
+                return stored
+            if self.write(rollout):
+                log.warning("the ConfigMap %s had an old state of the rollout; that rollout is aborted", CONFIG_MAP)
 
-    def write(self, rollout: Rollout) -> bool:
-        """Store a rollout. Return False if the ConfigMap has changed since the last read()."""
-        sequence = max(time.time_ns(), self._highest_sequence + 1)
-        text = json.dumps(asdict(replace(rollout, sequence=sequence)))
+    def write(self, rollout: Rollout) -> Rollout | None:
+        """Store a rollout, and return it with its sequence. Return None if the ConfigMap has changed since read()."""
+        # The generation keeps the order if all control planes have lost their disks, but the workers have not.
+        sequence = max(self._highest_sequence + 1, rollout.generation * _SEQUENCES_PER_GENERATION)
+        rollout = replace(rollout, sequence=sequence)
+        text = json.dumps(asdict(rollout))
         config_map = {
-            "metadata": {**self._metadata, "name": _NAME},
+            "metadata": {**self._metadata, "name": CONFIG_MAP},
             "data": {"message": rollout.summary, "rollout": text, "hmac": _hmac_of(text)},
         }
         try:
             if self._metadata:
-                self.api.call("PUT", f"{CONFIG_MAPS}/{_NAME}", config_map)
+                self.api.call("PUT", f"{CONFIG_MAPS}/{CONFIG_MAP}", config_map)
             else:
                 self.api.call("POST", CONFIG_MAPS, config_map)
         except ApiError as error:
             if error.status != HTTPStatus.CONFLICT:
                 raise
-            log.debug("cannot write the ConfigMap %s: another writer has changed it since the last read", _NAME)
-            return False
-        return True
+            log.debug("cannot write the ConfigMap %s: another writer has changed it since the last read", CONFIG_MAP)
+            return None
+        self._highest_sequence = sequence
+        return rollout
+
+    def _read_stored(self) -> Rollout | None:
+        config_map = self._get()
+        self._metadata = config_map.get("metadata", {})
+        data = config_map.get("data", {})
+        text = data.get("rollout", "")
+        if not hmac.compare_digest(data.get("hmac", "").encode(), _hmac_of(text).encode()):
+            return None
+        try:
+            return Rollout.parse(json.loads(text))
+        except (ValueError, TypeError, AttributeError) as error:
+            log.debug("ignoring the ConfigMap %s, which has no valid rollout: %s", CONFIG_MAP, error)
+            return None
 
     def _get(self) -> Json:
         """Return the ConfigMap, or {} if it does not exist."""
         try:
-            return dict(self.api.call("GET", f"{CONFIG_MAPS}/{_NAME}"))
+            return dict(self.api.call("GET", f"{CONFIG_MAPS}/{CONFIG_MAP}"))
         except ApiError as error:
             if error.status != HTTPStatus.NOT_FOUND:
                 raise
             return {}
+
+
+def _lost_rollout() -> Rollout | None:
+    """Return an outdated copy of the rollout that the machines still follow, although etcd does not have it."""
+    received = progress.last_rollout()
+    if received is None or not (received.is_active or received.state in PAUSED_STATES):
+        return None
+    return replace(received, sequence=-1)
 
 
 def _hmac_of(text: str) -> str:

@@ -1,86 +1,123 @@
-"""Decide which machines get the next assignments, from the rollout and the machines' reports. No I/O."""
+"""Decide the next step of a rollout, from its stored state and from what the coordinator has observed. No I/O."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
-from dataclasses import replace
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from typing import NamedTuple
 
-from ..protocol.rollout import PAUSED, Assignment, MachineReport, Phase, Rollout
-from .progress import PHASE_DESCRIPTIONS
-
-# (role, phase) of the machines that get assignments, in this order. No kubelet may be newer than an API server.
-_STAGES: tuple[tuple[str, Phase], ...] = (
-    ("etcd", "ready"),
-    ("load-balancer", "ready"),
-    ("control-plane", "ready"),
-    ("control-plane", "emulating"),
-    ("control-plane", "stale"),
-    ("worker", "ready"),
-    ("worker", "stale"),
+from ..protocol.rollout import (
+    WORKING_STATES,
+    Assignment,
+    MachineReport,
+    Phase,
+    Rollout,
+    RolloutState,
+    Trigger,
+    WaitingFor,
 )
-_STABLE_PHASES: tuple[Phase, ...] = ("ready", "emulating", "stale", "done")
-_FOLLOW_UP_ASSIGNMENTS: Mapping[Phase, Assignment] = {"emulating": "finalize", "stale": "renew"}
-_ACTIVITIES: Mapping[Assignment, str] = {
-    "drain": "draining",
-    "activate": "activating the update on",
-    "finalize": "ending the emulation of the previous Kubernetes version on",
-    "renew": "renewing certificates and tokens on",
+from . import transitions
+from .progress import PHASE_DESCRIPTIONS
+from .transitions import move
+
+# These two limits keep the rollout below the 1 MiB of a ConfigMap.
+MAX_BATCH = 500
+MAX_WORKLOADS = 2000
+# (role, phase) of the machines that get assignments, in this order. The emulation ends last: that cannot be undone.
+_STAGES = (
+    ("etcd", Phase.READY),
+    ("load-balancer", Phase.READY),
+    ("control-plane", Phase.READY),
+    ("control-plane", Phase.STALE),
+    ("worker", Phase.READY),
+    ("worker", Phase.STALE),
+    ("control-plane", Phase.EMULATING),
+)
+# The phases in which a machine waits for an assignment, and that assignment
+NEXT_ASSIGNMENTS = {
+    Phase.READY: Assignment.ACTIVATE,
+    Phase.EMULATING: Assignment.FINALIZE,
+    Phase.STALE: Assignment.RENEW,
 }
-_LEFT_OUT: Mapping[str, tuple[Phase, ...]] = {  # the machines that a finished rollout has not updated
-    "offline, will be updated when they come back": ("offline", "lost"),
-    "skipped, because they were installed or changed by hand after the rollout began": ("skipped",),
-    "not updated because of an error": ("refused", "failed"),
+_BUSY_PHASES = {Phase.PREPARING: WaitingFor.PREPARATION, Phase.ACTIVATING: WaitingFor.ACTIVATION}
+_ACTIVITIES = {
+    Assignment.DRAIN: "draining",
+    Assignment.ACTIVATE: "activating the update on",
+    Assignment.FINALIZE: "ending the emulation of the previous Kubernetes version on",
+    Assignment.RENEW: "renewing certificates and tokens on",
 }
+_LEFT_OUT = {  # the machines that a finished rollout has not updated
+    "offline, will be updated when they come back": (Phase.OFFLINE, Phase.LOST),
+    "skipped, because they were installed or changed by hand after the rollout began": (Phase.SKIPPED,),
+    "not updated because of an error": (Phase.REFUSED, Phase.FAILED),
+}
+_FORCE_REMEDY = (
+    "To delete the remaining pods in spite of disruption budgets and grace periods: sudo nodebake update resume --force"
+)
 _MAX_NAMES = 5
 
 
-def advance(rollout: Rollout, roles: Mapping[str, str], reports: Mapping[str, MachineReport]) -> Rollout:
-    """Return the next state of a rollout.
+@dataclass(frozen=True)
+class Observation:
+    """The cluster, as the leader sees it in one step.
 
-    Args:
-        rollout: The stored state.
-        roles: Machine name -> role, for all machines of the update.
+    Attributes:
+        roles: Machine name -> role, for all machines of the update. Empty if the manifest is not available.
         reports: Machine name -> report, for the same machines.
+        zones: Machine name -> zone, for the Nodes that have one.
+        drains: Machine name -> what its drain waits for, or "" if the drain is complete. Machines may be missing.
+        released: The machines for which the coordinator has carried out Assignment.RELEASE.
+        new_workloads: The workloads that drains are about to evict, like Rollout.workloads.
+        recovered: The keys of Rollout.workloads that have their replicas again.
+        pending: What is left of the work in the states VERIFYING and COMMITTING, or "".
+        error: Why the coordinator cannot observe the cluster, or "".
+        elapsed: Seconds since the stored rollout was written.
+        now: Seconds since 1970. Only the start of a round is marked with it.
     """
-    phases = Counter[str]("offline" if report.phase == "lost" else report.phase for report in reports.values())
-    rollout = replace(rollout, counts=dict(sorted(phases.items())))
-    if rollout.mode == "prepare":
-        return rollout
-    if rollout.assignments:  # new assignments wait for one more step, in which the coordinator uncordons these machines
-        rollout = _end_assignments(rollout, roles, reports)
-    elif not rollout.halt_reason:
-        rollout = _assign(rollout, roles, reports)
-    return replace(rollout, message=_describe_activity(rollout) or rollout.message)
+
+    roles: Mapping[str, str] = field(default_factory=dict)
+    reports: Mapping[str, MachineReport] = field(default_factory=dict)
+    zones: Mapping[str, str] = field(default_factory=dict)
+    drains: Mapping[str, str] = field(default_factory=dict)
+    released: Collection[str] = ()
+    new_workloads: Mapping[str, int] = field(default_factory=dict)
+    recovered: Collection[str] = ()
+    pending: str = ""
+    error: str = ""
+    elapsed: float = 0
+    now: float = 0
 
 
-def next_round(rollout: Rollout, now: float) -> Rollout:
-    """Return the state after a finished round. A further round starts at `now`, in seconds since 1970."""
-    rollout = replace(rollout, keys_finished=rollout.keys_begun)
-    if rollout.round >= len(rollout.rounds):
-        return rollout
-    return replace(
-        rollout,
-        manifest=rollout.rounds[rollout.round],
-        keys_begun=rollout.keys_begun + 1,
-        started=now,
-        has_canary=False,
-        is_finished=False,
-        counts={},
-        message="starting the next step of the key rotation",
-    )
+class _Wait(NamedTuple):
+    kind: WaitingFor
+    message: str
 
 
-def blocker(chosen: Collection[str], roles: Mapping[str, str], reports: Mapping[str, MachineReport]) -> str | None:
-    """Return why the chosen machines must wait: another machine that the cluster depends on is not available."""
-    for name, report in reports.items():
-        if roles[name] == "worker" or name in chosen:
-            continue
-        if report.health_problem:
-            return f"waiting for {name} to become healthy: {report.health_problem}"
-        if report.phase not in _STABLE_PHASES:
-            return f"waiting for {name}: the machine {PHASE_DESCRIPTIONS[report.phase]}"
-    return None
+def advance(rollout: Rollout, seen: Observation) -> Rollout:
+    """Return the rollout after one step. It has made progress, or it waits with a message and a deadline."""
+    assignments = {name: step for name, step in rollout.assignments.items() if name not in seen.released}
+    current = replace(rollout, assignments=assignments)
+    if seen.error:
+        message = seen.error if current.state in WORKING_STATES else current.message
+        result = _wait(current, _Wait(WaitingFor.HEALTH, message))
+    else:
+        result = _step(_count_phases(current, seen), seen)
+    if not result.is_active:
+        return replace(result, waiting_for=WaitingFor.NOTHING, waited=0)
+    if (result.state, result.assignments) != (rollout.state, rollout.assignments):
+        return replace(result, waited=0)
+    result = replace(result, waited=round(rollout.waited + seen.elapsed, 1))
+    return _pass_deadline(result, seen) if result.waited > result.deadline else result
+
+
+def is_drained(report: MachineReport, roles: Mapping[str, str]) -> bool:
+    """Return whether a machine is drained before its activation. The only Node is not: its pods have nowhere to go."""
+    if report.phase != Phase.READY or not report.needs_drain:
+        return False
+    nodes = (name for name, role in roles.items() if role in ("control-plane", "worker"))
+    return len(list(islice(nodes, 2))) > 1
 
 
 def abbreviate(names: Collection[str]) -> str:
@@ -89,80 +126,240 @@ def abbreviate(names: Collection[str]) -> str:
     return f"{text} and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else text
 
 
-def _describe_activity(rollout: Rollout) -> str:
-    parts = [rollout.halt_reason] if rollout.halt_reason else []
-    for assignment, activity in _ACTIVITIES.items():
-        names = [name for name in rollout.assignments if rollout.assignments[name] == assignment]
-        if names:
-            is_rolling_back = assignment == "activate" and rollout.mode == "rollback"
-            parts.append(f"{'rolling back' if is_rolling_back else activity} {abbreviate(names)}")
-    return "; ".join(parts)
+def _count_phases(rollout: Rollout, seen: Observation) -> Rollout:
+    if rollout.state == RolloutState.ABORTED:
+        return rollout
+    phases = Counter(Phase.OFFLINE if report.phase == Phase.LOST else report.phase for report in seen.reports.values())
+    return replace(rollout, counts={phase.value: count for phase, count in sorted(phases.items())})
 
 
-def _end_assignments(rollout: Rollout, roles: Mapping[str, str], reports: Mapping[str, MachineReport]) -> Rollout:
+def _step(rollout: Rollout, seen: Observation) -> Rollout:
+    if rollout.assignments:
+        return _continue_batch(rollout, seen)
+    match rollout.state:
+        case RolloutState.OFFERED:
+            return replace(rollout, waiting_for=WaitingFor.CONFIRMATION)
+        case RolloutState.UPDATING | RolloutState.ROLLING_BACK:
+            return _begin_batch(rollout, seen)
+        case RolloutState.VERIFYING | RolloutState.FINISHED | RolloutState.ROLLED_BACK if _candidates(rollout, seen):
+            return move(rollout, Trigger.LATE_MACHINE, f"continuing with {abbreviate(_candidates(rollout, seen))}")
+        case RolloutState.VERIFYING if seen.pending:
+            return _wait(rollout, _Wait(WaitingFor.OBJECTS, seen.pending))
+        case RolloutState.VERIFYING:
+            return move(rollout, Trigger.DONE, "removing what the cluster no longer needs")
+        case RolloutState.COMMITTING if seen.pending:
+            return _wait(rollout, _Wait(WaitingFor.COMMIT, seen.pending))
+        case RolloutState.COMMITTING:
+            return _end_round(rollout, seen)
+        case RolloutState.FINISHED | RolloutState.ROLLED_BACK:
+            return rollout
+        case _:
+            return replace(rollout, message=rollout.pause_reason or rollout.message)
+
+
+def _wait(rollout: Rollout, wait: _Wait) -> Rollout:
+    return replace(rollout, waiting_for=wait.kind, message=wait.message)
+
+
+def _pass_deadline(rollout: Rollout, seen: Observation) -> Rollout:
+    """End the current wait, which has lasted too long."""
+    if rollout.state == RolloutState.OFFERED:
+        return move(rollout, Trigger.PROBLEM, f"aborted: the update was not started within {rollout.deadline} s")
+    if rollout.waiting_for == WaitingFor.WORKLOADS:  # otherwise any tenant could stop all updates
+        names = abbreviate(rollout.workloads)
+        warning = f"evicted workloads were not available again after {rollout.deadline} s: {names}"
+        return replace(rollout, workloads={}, waited=0, warning=warning, message=f"continuing, although {warning}")
+    reason = f"paused after {rollout.deadline} s without progress: {rollout.message}"
+    if rollout.waiting_for == WaitingFor.DRAIN:
+        blocked = tuple(name for name in rollout.assigned(Assignment.DRAIN) if seen.drains.get(name) != "")
+        rollout = replace(rollout, blocked_drains=blocked, is_forced=False)
+        return transitions.pause(rollout, Trigger.PROBLEM, f"{reason}. {_FORCE_REMEDY}")
+    unreleased = [name for name, assignment in rollout.assignments.items() if assignment != Assignment.RELEASE]
+    if rollout.state in WORKING_STATES:
+        rollout = transitions.pause(rollout, Trigger.PROBLEM, reason)
+    return replace(rollout, assignments=dict.fromkeys(unreleased, Assignment.RELEASE), waited=0)
+
+
+def _continue_batch(rollout: Rollout, seen: Observation) -> Rollout:
+    """Move each machine of the batch to its next step. Pause if one of the machines has failed."""
+    new_workloads = [item for item in seen.new_workloads.items() if item[0] not in rollout.workloads]
+    workloads = {**rollout.workloads, **dict(new_workloads[: MAX_WORKLOADS - len(rollout.workloads)])}
+    blocker = _unavailable_server(rollout.assignments, seen) if rollout.assigned(Assignment.DRAIN) else None
     assignments = dict(rollout.assignments)
-    halt_reason = rollout.halt_reason
+    failure = ""
     for name, assignment in rollout.assignments.items():
-        report = reports[name]
-        if report.phase in ("failed", "refused", "lost"):
-            halt_reason = f"halted at {name}: {report.reason or 'the machine has stopped answering during its update'}"
-            del assignments[name]
-        elif report.phase in ("done", "skipped") or _FOLLOW_UP_ASSIGNMENTS.get(report.phase, assignment) != assignment:
-            del assignments[name]
-        elif rollout.halt_reason == PAUSED and roles[name] == "worker":
-            del assignments[
-                name
-            ]  # otherwise a stolen worker could keep it, and block the update that denies the worker
-    if halt_reason:
-        assignments = {name: assignment for name, assignment in assignments.items() if assignment != "drain"}
-    return replace(rollout, halt_reason=halt_reason, assignments=assignments)
+        if assignment == Assignment.RELEASE:
+            continue
+        report = seen.reports[name]
+        if report.phase in (Phase.FAILED, Phase.REFUSED, Phase.LOST):
+            failure = f"paused at {name}: {report.reason or 'the machine has stopped answering during its update'}"
+            assignments[name] = Assignment.RELEASE
+        elif _has_completed(assignment, report):
+            assignments[name] = Assignment.RELEASE
+        elif assignment == Assignment.DRAIN and seen.drains.get(name) == "" and blocker is None:
+            assignments[name] = Assignment.ACTIVATE
+    if failure:  # no further machine may begin
+        assignments |= dict.fromkeys(rollout.assigned(Assignment.DRAIN), Assignment.RELEASE)
+    rollout = replace(rollout, assignments=assignments, workloads=workloads)
+    if failure and rollout.state in WORKING_STATES:
+        rollout = transitions.pause(rollout, Trigger.PROBLEM, failure)
+    elif failure:
+        rollout = replace(rollout, pause_reason=failure)
+    return _wait(rollout, _batch_wait(rollout, seen, blocker))
 
 
-def _assign(rollout: Rollout, roles: Mapping[str, str], reports: Mapping[str, MachineReport]) -> Rollout:
-    def machines_in(role: str, *phases: Phase) -> list[str]:
-        return [name for name in roles if roles[name] == role and reports[name].phase in phases]
+def _has_completed(assignment: Assignment, report: MachineReport) -> bool:
+    if report.phase in NEXT_ASSIGNMENTS:  # the machine waits, perhaps for a later assignment
+        return NEXT_ASSIGNMENTS[report.phase] != (Assignment.ACTIVATE if assignment == Assignment.DRAIN else assignment)
+    return report.phase in (Phase.DONE, Phase.SKIPPED)
 
-    stages = reversed(_STAGES) if rollout.mode == "rollback" else _STAGES
-    candidates = next(filter(None, (machines_in(role, phase) for role, phase in stages)), [])
-    if not candidates and rollout.is_finished:
-        return _finish(rollout, reports)
-    is_worker_stage = bool(candidates) and roles[candidates[0]] == "worker"
-    if is_worker_stage:
-        batch_size = max(1, list(roles.values()).count("worker") * rollout.batch_percent // 100)
-        chosen = candidates[: batch_size if rollout.has_canary else 1]
-    else:  # an unhealthy machine first: the cluster does not depend on it, and the update may repair it
-        chosen = sorted(candidates, key=lambda name: not reports[name].health_problem)[:1]
-    for name, report in reports.items():
-        if roles[name] != "worker" and report.phase in ("failed", "refused"):
-            return replace(rollout, halt_reason=f"halted at {name}: {report.reason}")
-        if roles[name] != "worker" and report.phase == "skipped":  # the machine may be older than the next kubelet
-            problem = "the machine was installed or changed by hand after the rollout began"
-            return replace(rollout, halt_reason=f"halted at {name}: {problem}. Apply the newest update bundle")
-    if message := blocker(chosen, roles, reports):
-        return replace(rollout, message=message)
-    busy = machines_in("worker", "preparing", "activating")
-    if busy and not is_worker_stage and (not candidates or rollout.mode == "rollback"):
-        report = reports[busy[0]]
-        reason = report.reason or f"{busy[0]} {PHASE_DESCRIPTIONS[report.phase]}"
-        return replace(rollout, message=f"waiting for {abbreviate(busy)}: {reason}")
+
+def _batch_wait(rollout: Rollout, seen: Observation, blocker: _Wait | None) -> _Wait:
+    draining = rollout.assigned(Assignment.DRAIN)
+    for name in draining:
+        if seen.drains.get(name):
+            return _Wait(WaitingFor.DRAIN, f"draining {name}: {seen.drains[name]}")
+    if draining and blocker:
+        return blocker
+    parts = [rollout.pause_reason] if rollout.pause_reason else []
+    for assignment, activity in _ACTIVITIES.items():
+        if names := rollout.assigned(assignment):
+            is_rolling_back = assignment == Assignment.ACTIVATE and rollout.is_rollback
+            parts.append(f"{'rolling back' if is_rolling_back else activity} {abbreviate(names)}")
+    return _Wait(WaitingFor.DRAIN if draining else WaitingFor.ACTIVATION, "; ".join(parts) or rollout.message)
+
+
+def _begin_batch(rollout: Rollout, seen: Observation) -> Rollout:
+    """Give assignments to the next machines, if nothing speaks against it. Without such machines, end the state."""
+    if problem := _failed_server(seen):
+        return transitions.pause(rollout, Trigger.PROBLEM, problem)
+    workloads = {key: count for key, count in rollout.workloads.items() if key not in seen.recovered}
+    rollout = replace(rollout, workloads=workloads)
+    candidates = _candidates(rollout, seen)
+    batch = _choose_batch(candidates, rollout, seen)
+    if wait := _unavailable_server(batch, seen) or _busy_worker(batch, rollout, seen):
+        return _wait(rollout, wait)
+    if not batch:
+        if rollout.is_rollback:
+            return _conclude(rollout, seen, "finished rolling back")
+        return move(rollout, Trigger.DONE, "waiting until the cluster's Kubernetes objects are applied")
+    assignments = {name: _first_assignment(name, seen) for name in batch}
+    if workloads and Assignment.DRAIN in assignments.values():
+        message = f"waiting until evicted workloads are available again: {abbreviate(workloads)}"
+        return _wait(rollout, _Wait(WaitingFor.WORKLOADS, message))
+    rollout = replace(rollout, assignments=assignments)
+    if _needs_canary(batch[0], rollout, seen):
+        rollout = replace(rollout, canary=batch[0])
+    waiting = [name for name in _in_phase(seen, "worker", Phase.READY, Phase.STALE) if name not in assignments]
+    rollout = replace(rollout, upcoming=tuple(_choose_batch(waiting, rollout, seen)))
+    return _wait(rollout, _batch_wait(rollout, seen, None))
+
+
+def _in_phase(seen: Observation, role: str, *phases: Phase) -> list[str]:
+    return [name for name in seen.roles if seen.roles[name] == role and seen.reports[name].phase in phases]
+
+
+def _candidates(rollout: Rollout, seen: Observation) -> list[str]:
+    """Return the machines of the first stage that is not complete."""
+    stages = reversed(_STAGES) if rollout.is_rollback else _STAGES
+    return next(filter(None, (_in_phase(seen, role, phase) for role, phase in stages)), [])
+
+
+def _needs_canary(name: str, rollout: Rollout, seen: Observation) -> bool:
+    return seen.roles[name] == "worker" and not rollout.canary and not seen.reports[name].restarts_nothing
+
+
+def _choose_batch(candidates: Sequence[str], rollout: Rollout, seen: Observation) -> list[str]:
     if not candidates:
-        return _finish(rollout, reports)
-    has_other_nodes = sum(role in ("control-plane", "worker") for role in roles.values()) > 1
-    assignments = {name: _assignment_for(reports[name], can_drain=has_other_nodes) for name in chosen}
-    return replace(rollout, assignments=assignments, has_canary=rollout.has_canary or is_worker_stage)
+        return []
+    first = candidates[0]
+    if seen.roles[first] != "worker":
+        # An unhealthy machine goes first: the cluster does not depend on it, and the update may repair it.
+        unhealthy = [name for name in candidates if seen.reports[name].health_problem]
+        undisturbed = [name for name in candidates if seen.reports[name].restarts_nothing]
+        return unhealthy[:1] or undisturbed or [first]
+    if _needs_canary(first, rollout, seen):
+        return [first]
+
+    def group(name: str) -> tuple[str, bool]:
+        return seen.zones.get(name, ""), seen.reports[name].restarts_nothing
+
+    percent = 100 if seen.reports[first].restarts_nothing else rollout.batch_percent
+    size = list(seen.roles.values()).count("worker") * percent // 100
+    first_group = group(first)
+    return [name for name in candidates if group(name) == first_group][: min(max(size, 1), MAX_BATCH)]
 
 
-def _assignment_for(report: MachineReport, *, can_drain: bool) -> Assignment:
-    if report.phase in _FOLLOW_UP_ASSIGNMENTS:
-        return _FOLLOW_UP_ASSIGNMENTS[report.phase]
-    return "drain" if report.needs_drain and can_drain else "activate"
+def _first_assignment(name: str, seen: Observation) -> Assignment:
+    report = seen.reports[name]
+    return Assignment.DRAIN if is_drained(report, seen.roles) else NEXT_ASSIGNMENTS[report.phase]
 
 
-def _finish(rollout: Rollout, reports: Mapping[str, MachineReport]) -> Rollout:
-    parts = ["finished" if rollout.mode == "forward" else "finished rolling back"]
+def _servers(seen: Observation) -> dict[str, MachineReport]:
+    """Return the reports of the machines that the whole cluster depends on: all but the workers."""
+    return {name: seen.reports[name] for name, role in seen.roles.items() if role != "worker"}
+
+
+def _failed_server(seen: Observation) -> str:
+    for name, report in _servers(seen).items():
+        if report.phase in (Phase.FAILED, Phase.REFUSED):
+            return f"paused at {name}: {report.reason}"
+        if report.phase == Phase.SKIPPED:  # the machine may be older than the next kubelet
+            problem = "the machine was installed or changed by hand after the rollout began"
+            return f"paused at {name}: {problem}. Apply the newest update bundle"
+    return ""
+
+
+def _unavailable_server(batch: Collection[str], seen: Observation) -> _Wait | None:
+    """Return the wait for a machine outside of the batch that the cluster depends on."""
+    for name, report in _servers(seen).items():
+        if name in batch:
+            continue
+        if report.health_problem:
+            return _Wait(WaitingFor.HEALTH, f"waiting for {name} to become healthy: {report.health_problem}")
+        if report.phase != Phase.DONE and report.phase not in NEXT_ASSIGNMENTS:
+            kind = _BUSY_PHASES.get(report.phase, WaitingFor.HEALTH)
+            return _Wait(kind, f"waiting for {name}: the machine {PHASE_DESCRIPTIONS[report.phase]}")
+    return None
+
+
+def _busy_worker(batch: Sequence[str], rollout: Rollout, seen: Observation) -> _Wait | None:
+    """Return the wait for workers that may still need an assignment, if the batch must come after all workers."""
+    if batch:
+        is_server_rollback = rollout.is_rollback and seen.roles[batch[0]] != "worker"
+        if not is_server_rollback and seen.reports[batch[0]].phase != Phase.EMULATING:
+            return None
+    busy = _in_phase(seen, "worker", *_BUSY_PHASES)
+    if not busy:
+        return None
+    report = seen.reports[busy[0]]
+    reason = report.reason or f"{busy[0]} {PHASE_DESCRIPTIONS[report.phase]}"
+    return _Wait(_BUSY_PHASES[report.phase], f"waiting for {abbreviate(busy)}: {reason}")
+
+
+def _end_round(rollout: Rollout, seen: Observation) -> Rollout:
+    rollout = replace(rollout, keys_finished=rollout.keys_begun)
+    if rollout.round >= len(rollout.rounds):
+        return replace(_conclude(rollout, seen, "finished"), provisional_generation=0)
+    return replace(
+        move(rollout, Trigger.NEXT_ROUND, "starting the next step of the key rotation"),
+        manifest=rollout.rounds[rollout.round],
+        keys_begun=rollout.keys_begun + 1,
+        started=seen.now,
+        canary="",
+        is_forced=False,
+        counts={},
+    )
+
+
+def _conclude(rollout: Rollout, seen: Observation, outcome: str) -> Rollout:
+    parts = [outcome]
     for label, phases in _LEFT_OUT.items():
-        names = [name for name, report in reports.items() if report.phase in phases]
+        names = [name for name, report in seen.reports.items() if report.phase in phases]
         if names:
-            reason = reports[names[0]].reason
+            reason = seen.reports[names[0]].reason
             parts.append(f"{label}: {abbreviate(names)}" + (f" ({reason})" if reason else ""))
-    return replace(rollout, is_finished=True, message="; ".join(parts))
+    if rollout.warning:
+        parts.append(f"warning: {rollout.warning}")
+    concluded = move(rollout, Trigger.DONE, "; ".join(parts))
+    return replace(concluded, workloads={}, blocked_drains=(), is_forced=False, warning="")

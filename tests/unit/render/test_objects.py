@@ -169,6 +169,14 @@ def test_coredns() -> None:
     assert ("PodDisruptionBudget", "coredns") not in alone
 
 
+def test_coredns_has_no_replica_that_only_a_tainted_node_could_run() -> None:
+    """Such a replica stays Pending, and uses up the disruption budget."""
+    worker = samples.node("worker-1", "worker", 21, taints=("dedicated=gpu:NoSchedule",))
+    items = named(samples.ha(nodes=(samples.ha().control_planes[0], worker)))
+    assert items["Deployment", "coredns"]["spec"]["replicas"] == 1
+    assert ("PodDisruptionBudget", "coredns") not in items
+
+
 def test_dns_forwards_only_to_the_configured_upstream() -> None:
     assert "forward" not in objects.corefile(samples.ha())
     assert "forward . 192.168.10.1 192.168.10.2 {" in objects.corefile(

@@ -1,25 +1,65 @@
-"""Test the JSON that machines exchange in a rollout."""
+"""Test the table of a rollout's transitions, and the JSON that machines exchange."""
 
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import asdict
+from pathlib import Path
 
 import pytest
 
 from recipes.agent.protocol import manifest
 from recipes.agent.protocol.generation import Generation
-from recipes.agent.protocol.rollout import MachineReport, Rollout
+from recipes.agent.protocol.rollout import (
+    TRANSITIONS,
+    Assignment,
+    MachineReport,
+    Phase,
+    Rollout,
+    RolloutState,
+    Trigger,
+    WaitingFor,
+)
 from recipes.agent.protocol.rotation import CA, Keys, RotationStep
+
+PAGE = Path(__file__).parents[4] / "recipes/docs/explanation/rollouts.md"
+
+
+def test_the_diagram_equals_the_table_of_transitions() -> None:
+    """The diagram has one arrow for `abort`, because the table has that transition for every state."""
+    arrows = re.findall(r"^ +(\w+) --> (\w+): (.+)$", PAGE.read_text(), re.MULTILINE)
+    drawn = {
+        (state, Trigger(trigger)): RolloutState[target.upper()]
+        for source, target, triggers in arrows
+        for state in (RolloutState if source == "any" else [RolloutState[source.upper()]])
+        for trigger in triggers.split(", ")
+    }
+    assert drawn == TRANSITIONS
+    assert all(TRANSITIONS[state, Trigger.ABORT] == RolloutState.ABORTED for state in RolloutState)
+
+
+def test_the_page_explains_every_state_and_every_wait() -> None:
+    rows = set(re.findall(r"^\| `([\w-]+)` \|", PAGE.read_text(), re.MULTILINE))
+    assert rows == {*RolloutState, *WaitingFor} - {WaitingFor.NOTHING}
 
 
 def test_a_rollout_survives_json_with_fields_of_a_later_version() -> None:
-    rollout = Rollout("b", 1, 2.5, 10, 60, mode="rollback", rounds=["a", "b"], assignments={"worker-1": "drain"})
+    rollout = Rollout(
+        "b",
+        1,
+        2.5,
+        10,
+        60,
+        state=RolloutState.ROLLING_BACK,
+        rounds=("a", "b"),
+        assignments={"worker-1": Assignment.DRAIN},
+    )
     assert Rollout.parse(json.loads(json.dumps(asdict(rollout))) | {"later": 1}) == rollout
 
 
 def test_a_report_survives_json_with_fields_of_a_later_version() -> None:
-    report = MachineReport("2.5/0", "failed", "reason", "problem", needs_drain=True, is_irreversible=True)
+    report = MachineReport("2.5/0", Phase.FAILED, "reason", "problem", needs_drain=True, is_irreversible=True)
     assert MachineReport.parse(json.loads(json.dumps(asdict(report))) | {"later": 1}) == report
 
 

@@ -13,21 +13,30 @@ from unittest.mock import Mock
 import pytest
 
 from recipes.agent.host.identity import Machine
-from recipes.agent.protocol import paths
+from recipes.agent.protocol import paths, versions
 from recipes.agent.protocol.errors import UpdateError
 from recipes.agent.protocol.generation import Generation
 from recipes.agent.protocol.manifest import Manifest, Target
-from recipes.agent.protocol.rollout import MachineReport, Rollout
+from recipes.agent.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
 from recipes.agent.protocol.rotation import Keys
-from recipes.agent.update import command, progress
+from recipes.agent.update import command, plan, progress
 from recipes.agent.update.coordinator import Coordinator
 from recipes.agent.update.rollout_configmap import RolloutConfigMap
 
 WORKER = Target("worker", "amd64", "10.0.0.2", "files", "tarball", "payload", "new", 0, 9, "")
 MACHINES = {"control-1": WORKER._replace(role="control-plane"), "worker-1": WORKER}
 MANIFEST = Manifest(Generation(7), {}, Keys(), [], "blob", {}, [], MACHINES)
-STARTED = Rollout("digest", 7, started=1.0, batch_percent=10, timeout=60, mode="forward", leader="control-1")
-OPTIONS = command.Options(dry_run=False, yes=True, batch_percent=25, timeout=90)
+STARTED = Rollout(
+    "digest",
+    7,
+    started=1.0,
+    batch_percent=10,
+    timeout=60,
+    state=RolloutState.UPDATING,
+    provisional_generation=7,
+    leader="control-1",
+)
+OPTIONS = command.Options(dry_run=False, yes=True, batch_percent=25, timeout=90, canary_time=5)
 
 
 class Cluster:
@@ -37,9 +46,10 @@ class Cluster:
         self.config_map: dict[str, Any] = {}
         self.node: dict[str, Any] = {"metadata": {"annotations": {}}, "spec": {}}
         self.reports = {
-            "control-1": MachineReport(phase="done"),
-            "worker-1": MachineReport(phase="ready", needs_drain=True),
+            "control-1": MachineReport(phase=Phase.DONE),
+            "worker-1": MachineReport(phase=Phase.READY, needs_drain=True),
         }
+        self.commit = Mock(unapplied_objects=Mock(return_value=""), run=Mock(side_effect=lambda *_: iter(())))
         self.content = Mock(call=lambda *_: {name: asdict(report) for name, report in self.reports.items()})
 
     def call(self, method: str, path: str, body: Any = None, **options: object) -> Any:
@@ -51,8 +61,10 @@ class Cluster:
                 self.node["metadata"]["annotations"] |= body["metadata"]["annotations"]
                 self.node["spec"] |= body["spec"]
             return self.node
-        assert (method, path) == ("GET", "/api/v1/pods")
-        return {"items": []}
+        raise AssertionError(path)
+
+    def items(self, path: str, **options: object) -> list[object]:
+        return []
 
     @property
     def rollout(self) -> Rollout:
@@ -65,12 +77,13 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     (tmp_path / "key").write_bytes(b"key")
     monkeypatch.setattr(paths, "HMAC_KEY", str(tmp_path / "key"))
     monkeypatch.setattr(paths, "LAST_ROLLOUT", str(tmp_path / "rollout.json"))
+    monkeypatch.setattr(paths, "ROLLOUT_SEQUENCE", str(tmp_path / "sequence"))
     package = "recipes.agent.update"
     monkeypatch.setattr(f"{package}.rollout_configmap.Identity", Mock())
     monkeypatch.setattr(f"{package}.rollout_configmap.Api", Mock(return_value=cluster))
     monkeypatch.setattr(f"{package}.coordinator.verify_manifest", Mock(return_value=MANIFEST))
     monkeypatch.setattr(f"{package}.coordinator.events", Mock())
-    monkeypatch.setattr(f"{package}.key_rotation.finish_round", lambda keys: iter(()))
+    monkeypatch.setattr(f"{package}.coordinator.commit", cluster.commit)
     config_map = RolloutConfigMap(tmp_path)
     config_map.write(STARTED)
 
@@ -91,56 +104,119 @@ def reconcile(cluster: Cluster, times: int) -> None:
 def test_the_leader_drains_activates_and_uncordons_a_worker(cluster: Cluster) -> None:
     reconcile(cluster, 3)
     assert cluster.rollout.message == "activating the update on worker-1" and cluster.node["spec"]["unschedulable"]
-    cluster.reports["worker-1"] = MachineReport(phase="done")
-    reconcile(cluster, 2)
+    cluster.reports["worker-1"] = MachineReport(phase=Phase.DONE)
+    reconcile(cluster, 5)
     assert cluster.rollout.message == "finished" and not cluster.node["spec"]["unschedulable"]
     assert cluster.node["metadata"]["annotations"]["nodebake.local/update"].startswith("done: update to generation 7")
 
 
-def test_another_control_plane_does_not_take_over_at_once(cluster: Cluster, tmp_path: Path) -> None:
-    RolloutConfigMap(tmp_path).write(replace(STARTED, leader="control-2"))
+def overwrite(folder: Path, rollout: Rollout) -> None:
+    config_map = RolloutConfigMap(folder)
+    config_map.read()
+    config_map.write(rollout)
+
+
+def test_another_control_plane_takes_over_only_after_a_while(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    overwrite(tmp_path, replace(STARTED, leader="control-2"))
     before = cluster.rollout
     reconcile(cluster, 3)
     assert cluster.rollout == before
-
-
-def test_a_forged_or_replayed_rollout_is_ignored(cluster: Cluster, tmp_path: Path) -> None:
-    config_map = RolloutConfigMap(tmp_path)
-    first = cluster.config_map
+    monkeypatch.setattr("recipes.agent.update.coordinator._TAKEOVER_S", -1)
     reconcile(cluster, 1)
-    assert config_map.read() == cluster.rollout
-    cluster.config_map["data"]["rollout"] = json.dumps(asdict(replace(cluster.rollout, mode="rollback")))
-    assert config_map.read() is None
-    cluster.config_map = first
-    assert config_map.read() is None
+    assert cluster.rollout.leader == "control-1"
+
+
+def test_the_irreversible_steps_wait_for_all_machines_and_all_objects(cluster: Cluster) -> None:
+    cluster.commit.unapplied_objects.return_value = "an object is refused"
+    reconcile(cluster, 3)
+    cluster.reports["worker-1"] = MachineReport(phase=Phase.FAILED, reason="not healthy")
+    reconcile(cluster, 5)
+    assert (cluster.rollout.state, cluster.rollout.provisional_generation) == (RolloutState.PAUSED, 7)
+    command.resume(force=False)
+    cluster.reports["worker-1"] = MachineReport(phase=Phase.DONE)
+    reconcile(cluster, 5)
+    assert (cluster.rollout.state, cluster.rollout.message) == (RolloutState.VERIFYING, "an object is refused")
+    cluster.commit.run.assert_not_called()
+    cluster.commit.unapplied_objects.return_value = ""
+    reconcile(cluster, 2)
+    cluster.commit.run.assert_called_once()
+    assert (cluster.rollout.state, cluster.rollout.provisional_generation) == (RolloutState.FINISHED, 0)
+
+
+@pytest.mark.parametrize("state", [RolloutState.UPDATING, RolloutState.ROLLING_BACK])
+def test_a_restored_or_replayed_rollout_is_aborted_also_after_a_reboot(
+    cluster: Cluster, tmp_path: Path, state: RolloutState
+) -> None:
+    overwrite(tmp_path, replace(STARTED, state=state))
+    reconcile(cluster, 2)
+    backup = cluster.config_map
+    command.pause()
+    progress.store(cluster.rollout)
+    Path(paths.LAST_ROLLOUT).unlink()  # it is in memory
+    cluster.config_map = backup
+    assert cluster.rollout.is_running and cluster.node["spec"]["unschedulable"]
+    reconcile(cluster, 1)
+    assert cluster.rollout.state == RolloutState.ABORTED and not cluster.rollout.is_running
+    assert not cluster.node["spec"]["unschedulable"]
+
+
+def test_a_rollout_ends_if_the_restored_backup_is_older_than_any_rollout(cluster: Cluster, tmp_path: Path) -> None:
+    progress.store(cluster.rollout)
+    cluster.config_map = {}
+    reconcile(cluster, 1)
+    assert cluster.rollout.state == RolloutState.ABORTED
+
+
+def test_a_rollout_without_its_bundle_pauses_at_the_deadline(cluster: Cluster, tmp_path: Path) -> None:
+    cluster.content.send.side_effect = OSError("no such blob")
+    overwrite(tmp_path, replace(STARTED, waited=61))
+    reconcile(cluster, 1)
+    assert cluster.rollout.state == RolloutState.PAUSED and "no such blob" in cluster.rollout.message
+
+
+@pytest.mark.parametrize("state", RolloutState)
+def test_abort_ends_a_rollout_in_every_state_without_a_coordinator(
+    cluster: Cluster, tmp_path: Path, state: RolloutState
+) -> None:
+    reconcile(cluster, 2)
+    overwrite(tmp_path, replace(cluster.rollout, state=state))
+    command.abort()
+    assert cluster.rollout.state == RolloutState.ABORTED and not cluster.rollout.is_active
+    assert not cluster.node["spec"]["unschedulable"]
 
 
 def test_pause_resume_and_rollback(cluster: Cluster) -> None:
     command.pause()
     reconcile(cluster, 2)
-    Path(paths.LAST_ROLLOUT).write_text(cluster.config_map["data"]["rollout"])
-    assert progress.as_json(progress.last_rollout())["state"] == "halted"
+    progress.store(cluster.rollout)
+    assert progress.as_json(progress.last_rollout())["state"] == "paused"
     assert "nodebake update resume" in progress.as_lines(progress.last_rollout())[-1]
-    command.resume()
+    with pytest.raises(UpdateError, match="no drain has passed its deadline"):
+        command.resume(force=True)
+    command.resume(force=False)
     assert cluster.rollout.is_running and cluster.rollout.attempt == 1
+    with pytest.raises(UpdateError, match=r'in the state "updating".*update pause\|rollback\|abort'):
+        command.resume(force=False)
     command.roll_back(cluster.content)
     reconcile(cluster, 3)
     assert cluster.rollout.message == "rolling back worker-1"
 
 
 def test_an_irreversible_update_is_not_rolled_back(cluster: Cluster) -> None:
-    cluster.reports["control-1"] = MachineReport(phase="done", is_irreversible=True)
+    cluster.reports["control-1"] = MachineReport(phase=Phase.DONE, is_irreversible=True)
     with pytest.raises(UpdateError, match="a new minor version has stored data"):
         command.roll_back(cluster.content)
-    assert cluster.rollout.mode == "forward"
+    assert cluster.rollout.state == RolloutState.UPDATING
 
 
 @pytest.fixture
 def bundle(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A bundle that passes the checks of the cluster, after a finished rollout."""
-    RolloutConfigMap(tmp_path).write(replace(STARTED, is_finished=True))
-    versions = {"kubernetes": "v1.37.1", "etcd": "v3.6.5", "runc": "v1.5.1"}
-    manifest = replace(MANIFEST, generation=Generation(8), versions={**versions, "runc": "v1.5.2"})
+    overwrite(tmp_path, replace(STARTED, state=RolloutState.FINISHED))
+    installed = {"kubernetes": "v1.37.1", "etcd": "v3.6.5", "runc": "v1.5.1"}
+    manifest = replace(MANIFEST, generation=Generation(8), versions={**installed, "runc": "v1.5.2"})
     package = "recipes.agent.update.command"
     monkeypatch.setattr(command, "Bundle", lambda file: Mock(manifest=manifest, rounds=lambda: {"next": manifest}))
     monkeypatch.setattr(command, "_distribute", Mock())
@@ -149,7 +225,7 @@ def bundle(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(f"{package}.rotation.read", Keys)
     monkeypatch.setattr(f"{package}.preflight.check_cluster", Mock(return_value=[]))
     monkeypatch.setattr(f"{package}.progress.follow", lambda rollout: rollout.is_running)
-    monkeypatch.setattr("recipes.agent.protocol.versions.installed", lambda: versions)
+    monkeypatch.setattr("recipes.agent.protocol.versions.installed", lambda: installed)
     monkeypatch.setattr(paths, "ACTIVATION_STATE", str(tmp_path / "activation.json"))
     (tmp_path / "update.tar").touch()
     return tmp_path / "update.tar"
@@ -158,7 +234,12 @@ def bundle(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 def test_a_bundle_starts_a_rollout_and_a_second_one_is_refused(cluster: Cluster, bundle: Path) -> None:
     assert command.start(bundle, cluster.content, OPTIONS)
     rollout = cluster.rollout
-    assert (rollout.manifest, rollout.mode, rollout.batch_percent, rollout.timeout) == ("next", "forward", 25, 90)
+    assert (rollout.manifest, rollout.state, rollout.batch_percent, rollout.timeout) == (
+        "next",
+        RolloutState.UPDATING,
+        25,
+        90,
+    )
     assert vars(command)["backups"].create.call_args.kwargs == {"is_before_update": True}
     with pytest.raises(UpdateError, match="is running"):
         command.start(bundle, cluster.content, OPTIONS)
@@ -168,7 +249,7 @@ def test_a_dry_run_prints_the_plan_and_restores_the_previous_rollout(
     cluster: Cluster, bundle: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert command.start(bundle, cluster.content, replace(OPTIONS, dry_run=True))
-    assert cluster.rollout.manifest == "digest" and cluster.rollout.is_finished
+    assert cluster.rollout.manifest == "digest" and cluster.rollout.state == RolloutState.FINISHED
     assert capsys.readouterr().out.splitlines()[:-1] == [
         "runc: v1.5.1 -> v1.5.2",
         "workers, updated as one canary and then in batches of 25%: worker-1",
@@ -178,7 +259,16 @@ def test_a_dry_run_prints_the_plan_and_restores_the_previous_rollout(
 
 
 def test_a_machine_that_refuses_prevents_the_start(cluster: Cluster, bundle: Path) -> None:
-    cluster.reports["worker-1"] = MachineReport(phase="refused", reason="the disk is full")
+    cluster.reports["worker-1"] = MachineReport(phase=Phase.REFUSED, reason="the disk is full")
     with pytest.raises(UpdateError, match="worker-1 has refused the bundle: the disk is full"):
         command.start(bundle, cluster.content, OPTIONS)
     assert cluster.rollout.manifest == "digest"
+
+
+def test_the_plan_for_one_machine_announces_no_drain(bundle: Path) -> None:
+    manifest = replace(MANIFEST, versions=versions.installed(), machines={"control-1": MACHINES["control-1"]})
+    reports = {"control-1": MachineReport(phase=Phase.READY, needs_drain=True, impact="restarts kubelet")}
+    assert plan.describe([manifest], reports, 10, []) == [
+        "updated one at a time: control-1",
+        "control-1: restarts kubelet",
+    ]

@@ -12,18 +12,20 @@ import pytest
 
 from recipes.agent.host.identity import Machine
 from recipes.agent.protocol import paths
+from recipes.agent.protocol.errors import UpdateError
 from recipes.agent.protocol.generation import Generation
 from recipes.agent.protocol.manifest import Manifest, Target
-from recipes.agent.protocol.rollout import MachineReport, Rollout
+from recipes.agent.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 from recipes.agent.protocol.rotation import CA, Keys, RotationStep
-from recipes.agent.update import activation
+from recipes.agent.update import activation, progress
 from recipes.agent.update.follower import Follower
+from recipes.agent.update.probe import HealthProblem
 
 VERSIONS = {"kubernetes": "v1.37.1", "etcd": "v3.6.5", "runc": "v1.5.1"}
 TARGET = Target("worker", "amd64", "10.0.0.2", "new-files", "tarball", "payload", "new", 0, 9, "")
 MANIFEST = Manifest(Generation(7), VERSIONS, Keys(), [], "blob", {}, [], {"worker-1": TARGET})
-WAITING = Rollout("digest", 7, started=1000.0, batch_percent=10, timeout=60, mode="forward")
-ASSIGNED = replace(WAITING, assignments={"worker-1": "activate"})
+WAITING = Rollout("digest", 7, started=1000.0, batch_percent=10, timeout=60, state=RolloutState.UPDATING)
+ASSIGNED = replace(WAITING, assignments={"worker-1": Assignment.ACTIVATE})
 
 
 class Worker:
@@ -37,6 +39,8 @@ class Worker:
     def __init__(self) -> None:
         self.follower = Follower(Machine(node="worker-1", role="worker"))
         self.unhealthy_release = ""
+        self.clock = Clock()
+        self.probe = Mock(check=Mock(return_value=None))
         self.installations: list[str] = []
         self.set_installed("old")
         os.utime(paths.INSTALLED, (0, 0))
@@ -79,6 +83,7 @@ def worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Worker:
             monkeypatch.setattr(paths, name, f"{tmp_path}{value}")
     Path(paths.VERSIONS).write_text(json.dumps(VERSIONS))
     Path(paths.UPDATE_ARTIFACT).touch()
+    Path(paths.KUBELET_CERTIFICATE).touch()
     worker = Worker()
     package = "recipes.agent.update"
     monkeypatch.setattr(f"{package}.follower.prepare", Mock())
@@ -86,27 +91,28 @@ def worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Worker:
     monkeypatch.setattr(f"{package}.activation.rollback", Mock())
     monkeypatch.setattr(f"{package}.activation.files.sync", Mock())
     monkeypatch.setattr(f"{package}.activation.transient_unit.run_in_unit", worker.install)
-    monkeypatch.setattr(f"{package}.activation._health_problems", worker.health_problems)
-    monkeypatch.setattr(f"{package}.activation.time", Clock())
+    monkeypatch.setattr(f"{package}.activation.health.find_problems", worker.health_problems)
+    monkeypatch.setattr(f"{package}.activation.Probe", lambda system: worker.probe)
+    monkeypatch.setattr(f"{package}.activation.time", worker.clock)
     return worker
 
 
-@pytest.mark.parametrize("rollout", [WAITING, replace(WAITING, assignments={"worker-1": "drain"})])
+@pytest.mark.parametrize("rollout", [WAITING, replace(WAITING, assignments={"worker-1": Assignment.DRAIN})])
 def test_a_prepared_machine_waits_for_its_assignment(worker: Worker, rollout: Rollout) -> None:
-    assert worker.act(rollout) == MachineReport(phase="ready")
+    assert worker.act(rollout) == MachineReport(phase=Phase.READY)
     assert activation.load() == activation.Activation()
 
 
 def test_an_assigned_machine_is_updated_and_can_be_rolled_back(worker: Worker) -> None:
-    assert worker.act(ASSIGNED).phase == "activating"
+    assert worker.act(ASSIGNED).phase == Phase.ACTIVATING
     stored = activation.load()
-    assert (stored.target_node_files_digest, stored.previous_release) == ("new-files", "old")
+    assert (stored.target_node_files_digest, stored.previous_version) == ("new-files", "old")
     activation.main()
-    assert worker.act(ASSIGNED).phase == "done"
-    rollback = replace(ASSIGNED, mode="rollback", attempt=1)
-    assert worker.act(rollback).phase == "activating"
+    assert worker.act(ASSIGNED).phase == Phase.DONE
+    rollback = replace(ASSIGNED, state=RolloutState.ROLLING_BACK, attempt=1)
+    assert worker.act(rollback).phase == Phase.ACTIVATING
     activation.main()
-    assert worker.act(rollback).phase == "done"
+    assert worker.act(rollback).phase == Phase.DONE
     assert worker.installations == ["--media", "--previous"]
 
 
@@ -115,14 +121,14 @@ def test_an_unhealthy_machine_rolls_back_by_itself_and_tries_again_only_in_the_n
     worker.act(ASSIGNED)
     activation.main()
     report = worker.act(ASSIGNED)
-    assert report.phase == "failed" and "the kubelet is down. The machine was rolled back" in report.reason
+    assert report.phase == Phase.FAILED and "the kubelet is down. The machine was rolled back" in report.reason
     assert worker.installations == ["--media", "--saved"]
-    assert worker.act(replace(ASSIGNED, attempt=1)).phase == "activating"
+    assert worker.act(replace(ASSIGNED, attempt=1)).phase == Phase.ACTIVATING
 
 
 def test_a_machine_that_was_installed_after_the_start_is_skipped(worker: Worker) -> None:
     worker.set_installed("other")
-    assert worker.act(ASSIGNED).phase == "skipped"
+    assert worker.act(ASSIGNED).phase == Phase.SKIPPED
 
 
 def test_a_new_runc_needs_a_drain(worker: Worker) -> None:
@@ -131,8 +137,62 @@ def test_a_new_runc_needs_a_drain(worker: Worker) -> None:
 
 def test_a_node_renews_its_credentials_when_new_keys_are_in_use(worker: Worker) -> None:
     worker.set_installed("new")
-    Path(paths.KUBELET_CERTIFICATE).touch()
     manifest = replace(MANIFEST, keys=Keys(["first"], [CA], RotationStep.USE))
-    assert worker.act(WAITING, manifest).phase == "stale"
-    assert worker.act(replace(WAITING, assignments={"worker-1": "renew"}), manifest).phase == "activating"
-    assert (activation.load().action, activation.load().renewed_keys) == ("renew", manifest.keys.number)
+    assert worker.act(WAITING, manifest).phase == Phase.STALE
+    assert worker.act(replace(WAITING, assignments={"worker-1": Assignment.RENEW}), manifest).phase == Phase.ACTIVATING
+    assert (activation.load().action, activation.load().renewed_keys) == (activation.Action.RENEW, manifest.keys.number)
+
+
+@pytest.mark.parametrize(("is_local", "installations"), [(True, ["--media", "--saved"]), (False, ["--media"])])
+def test_a_missing_probe_pod_causes_a_rollback_only_if_the_machine_is_the_cause(
+    worker: Worker, is_local: bool, installations: list[str]
+) -> None:
+    worker.probe.check.return_value = HealthProblem("the probe pod is missing", is_local)
+    worker.act(ASSIGNED)
+    activation.main()
+    report = worker.act(ASSIGNED)
+    assert report.phase == Phase.FAILED and "the probe pod is missing" in report.reason
+    assert worker.installations == installations
+    worker.probe.close.assert_called_once()
+
+
+@pytest.mark.parametrize(("canary", "phase"), [("worker-1", Phase.FAILED), ("worker-2", Phase.DONE)])
+def test_the_canary_has_to_stay_healthy_for_longer(worker: Worker, canary: str, phase: Phase) -> None:
+    worker.probe.check.side_effect = lambda: HealthProblem("not Ready") if worker.clock.now > 100 else None
+    rollout = replace(ASSIGNED, canary=canary, canary_time=120)
+    worker.act(rollout)
+    activation.main()
+    assert worker.act(rollout).phase == phase
+
+
+def test_an_old_order_to_roll_back_does_not_run_after_a_reboot(worker: Worker) -> None:
+    old_order = replace(ASSIGNED, state=RolloutState.ROLLING_BACK, attempt=1, sequence=5)
+    later = replace(ASSIGNED, started=2000.0, sequence=9)
+    progress.store(later)
+    worker.act(later)
+    activation.main()
+    Path(paths.LAST_ROLLOUT).unlink()  # it is in memory
+    progress.store(old_order)
+    assert worker.act(old_order).phase == Phase.READY
+    assert worker.act(replace(old_order, sequence=10)).phase == Phase.ACTIVATING
+
+
+@pytest.mark.parametrize("text", ["", "{", "[]", "{}", '{"action": "update", "phase": "other"}'])
+def test_a_damaged_record_of_the_last_activation_is_not_taken_for_none(worker: Worker, text: str) -> None:
+    Path(paths.ACTIVATION_STATE).write_text(text)
+    with pytest.raises(UpdateError, match=r"activation.json is damaged.*sudo rm"):
+        worker.act(ASSIGNED)
+
+
+@pytest.mark.parametrize(("version", "is_rolled_back"), [("3.5", True), ("3.6", False), ("", False)])
+def test_a_new_minor_version_of_etcd_is_rolled_back_only_if_etcd_proves_that_safe(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch, version: str, is_rolled_back: bool
+) -> None:
+    metrics = f'etcd_cluster_version{{cluster_version="{version}"}} 1' if version else ""
+    monkeypatch.setattr("recipes.agent.etcd.client.metrics", lambda: metrics)
+    Path(paths.ETCD_MEMBER_DATA).mkdir()
+    Path(paths.VERSIONS).write_text(json.dumps({**VERSIONS, "etcd": "v3.5.9"}))
+    worker.unhealthy_release = "new"
+    worker.act(ASSIGNED)
+    activation.main()
+    assert ("--saved" in worker.installations) == is_rolled_back

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+import json
+from dataclasses import asdict, replace
 
 import pytest
 
-from recipes.agent.protocol.rollout import PAUSED, MachineReport, Phase, Rollout
-from recipes.agent.update.scheduler import advance, next_round
+from recipes.agent.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
+from recipes.agent.update import transitions
+from recipes.agent.update.scheduler import MAX_BATCH, MAX_WORKLOADS, Observation, advance
 
 WORKERS = [f"w{number}" for number in range(6)]
 ROLES = dict.fromkeys(WORKERS, "worker") | {
@@ -16,9 +18,9 @@ ROLES = dict.fromkeys(WORKERS, "worker") | {
     "b": "load-balancer",
     "e": "etcd",
 }
-ROLLOUT = Rollout("digest", 1, 1.0, batch_percent=50, timeout=60, mode="forward")
-READY = MachineReport(phase="ready")
-DONE = MachineReport(phase="done")
+ROLLOUT = Rollout("digest", 1, 1.0, batch_percent=50, timeout=60, state=RolloutState.UPDATING)
+READY = MachineReport(phase=Phase.READY)
+DONE = MachineReport(phase=Phase.DONE)
 
 
 def run(
@@ -28,10 +30,11 @@ def run(
     reports = dict.fromkeys(ROLES, READY) | reports
     becomes = becomes or {}
     groups = []
-    for _ in range(40):
-        rollout = advance(rollout, ROLES, reports)
-        groups += [" ".join(rollout.assignments)] if rollout.assignments else []
-        reports |= {name: MachineReport(phase=becomes.pop(name, "done")) for name in rollout.assignments}
+    for _ in range(60):
+        rollout = advance(rollout, Observation(ROLES, reports, released=rollout.assigned(Assignment.RELEASE), now=2))
+        acting = [name for name, assignment in rollout.assignments.items() if assignment != Assignment.RELEASE]
+        groups += [" ".join(acting)] if acting else []
+        reports |= {name: MachineReport(phase=becomes.pop(name, Phase.DONE)) for name in acting}
     return groups, rollout
 
 
@@ -42,34 +45,43 @@ def test_one_machine_at_a_time_then_one_worker_then_batches() -> None:
 
 
 def test_a_rollback_begins_with_the_workers_and_waits_for_their_reports() -> None:
-    assert run(replace(ROLLOUT, mode="rollback"))[0] == ["w0", "w1 w2 w3", "w4 w5", "c1", "c2", "b", "e"]
-    assert "c1" not in run(replace(ROLLOUT, mode="rollback"), w5=MachineReport())[0]
+    assert run(replace(ROLLOUT, state=RolloutState.ROLLING_BACK))[0] == [
+        "w0",
+        "w1 w2 w3",
+        "w4 w5",
+        "c1",
+        "c2",
+        "b",
+        "e",
+    ]
+    assert "c1" not in run(replace(ROLLOUT, state=RolloutState.ROLLING_BACK), w5=MachineReport())[0]
 
 
-def test_emulation_ends_after_the_last_control_plane_and_before_the_first_worker() -> None:
-    assert run(becomes={"c1": "emulating", "c2": "emulating"})[0][2:7] == ["c1", "c2", "c1", "c2", "w0"]
+def test_emulation_ends_after_the_last_worker() -> None:
+    assert run(becomes={"c1": Phase.EMULATING, "c2": Phase.EMULATING})[0][-3:] == ["w4 w5", "c1", "c2"]
 
 
-@pytest.mark.parametrize("phase", ["failed", "refused", "lost"])
+@pytest.mark.parametrize("phase", [Phase.FAILED, Phase.REFUSED, Phase.LOST])
 def test_a_machine_that_fails_stops_the_update(phase: Phase) -> None:
     groups, rollout = run(becomes={"w0": phase})
-    assert groups[-1] == "w0" and rollout.message.startswith("halted at w0") and not rollout.is_running
+    assert groups[-1] == "w0" and rollout.message.startswith("paused at w0") and not rollout.is_running
 
 
-@pytest.mark.parametrize("phase", ["activating", "offline", "preparing", "ready"])
+@pytest.mark.parametrize("phase", [Phase.ACTIVATING, Phase.OFFLINE, Phase.PREPARING, Phase.READY])
 def test_an_assignment_lasts_until_its_outcome_is_known(phase: Phase) -> None:
     reports = dict.fromkeys(ROLES, READY) | {"c1": MachineReport(phase=phase)}
     assert advance(
-        replace(ROLLOUT, assignments={"c1": "activate"}, halt_reason="paused"), ROLES, reports
-    ).assignments == {"c1": "activate"}
+        replace(ROLLOUT, assignments={"c1": Assignment.ACTIVATE}, state=RolloutState.PAUSED),
+        Observation(ROLES, reports),
+    ).assignments == {"c1": Assignment.ACTIVATE}
 
 
 @pytest.mark.parametrize(
     "report",
     [
         MachineReport(),
-        MachineReport(phase="offline"),
-        MachineReport(phase="activating"),
+        MachineReport(phase=Phase.OFFLINE),
+        MachineReport(phase=Phase.ACTIVATING),
         replace(DONE, health_problem="ill"),
     ],
 )
@@ -82,64 +94,90 @@ def test_an_unhealthy_control_plane_goes_first() -> None:
     assert run(e=DONE, b=DONE, c2=replace(READY, health_problem="ill"))[0][:2] == ["c2", "c1"]
 
 
-@pytest.mark.parametrize("rollout", [replace(ROLLOUT, mode="prepare"), replace(ROLLOUT, halt_reason="paused")])
+@pytest.mark.parametrize(
+    "rollout", [replace(ROLLOUT, state=RolloutState.OFFERED), replace(ROLLOUT, state=RolloutState.PAUSED)]
+)
 def test_nothing_is_activated_before_the_start_or_in_a_pause(rollout: Rollout) -> None:
     assert run(rollout)[0] == []
 
 
 def test_a_worker_that_was_off_is_drained_and_updated_later() -> None:
-    rollout = run(w3=MachineReport(phase="offline"))[1]
-    assert rollout.is_finished and "w3" in rollout.message
+    rollout = run(w3=MachineReport(phase=Phase.OFFLINE))[1]
+    assert rollout.state == RolloutState.FINISHED and "w3" in rollout.message
     reports = dict.fromkeys(ROLES, DONE) | {"w3": replace(READY, needs_drain=True)}
-    rollout = advance(rollout, ROLES, reports)
-    assert rollout.assignments == {"w3": "drain"}
-    assert advance(replace(rollout, halt_reason="paused"), ROLES, reports).assignments == {}
+    seen = Observation(ROLES, reports)
+    rollout = advance(advance(rollout, seen), seen)
+    assert rollout.assignments == {"w3": Assignment.DRAIN}
+    assert transitions.pause(rollout).assignments == {"w3": Assignment.RELEASE}
 
 
-def test_a_pause_takes_the_assignment_from_a_worker_that_never_finishes() -> None:
-    reports = dict.fromkeys(ROLES, DONE) | {"w0": MachineReport(phase="activating")}
-    assert not advance(
-        replace(ROLLOUT, assignments={"w0": "activate"}, halt_reason="paused"), ROLES, reports
-    ).is_running
+def test_a_worker_that_never_finishes_loses_its_assignment_at_the_deadline() -> None:
+    reports = dict.fromkeys(ROLES, DONE) | {"w0": MachineReport(phase=Phase.ACTIVATING)}
+    rollout = advance(
+        replace(ROLLOUT, assignments={"w0": Assignment.ACTIVATE}), Observation(ROLES, reports, elapsed=300)
+    )
+    assert rollout.state == RolloutState.UPDATING
+    rollout = advance(rollout, Observation(ROLES, reports, elapsed=1))
+    assert rollout.message == "paused after 300 s without progress: activating the update on w0"
+    assert rollout.assignments == {"w0": Assignment.RELEASE}
+
+
+def test_workloads_that_do_not_come_back_delay_the_next_drain_only_until_the_deadline() -> None:
+    reports = dict.fromkeys(ROLES, DONE) | {"w1": replace(READY, needs_drain=True)}
+    seen = Observation(ROLES, reports, elapsed=40)
+    rollout = advance(replace(ROLLOUT, workloads={"statefulsets/default/db": 2}), seen)
+    assert rollout.message == "waiting until evicted workloads are available again: statefulsets/default/db"
+    rollout = advance(advance(rollout, seen), seen)
+    assert rollout.assignments == {"w1": Assignment.DRAIN} and "statefulsets/default/db" in rollout.warning
+
+
+def test_machines_that_restart_nothing_are_updated_together_and_without_a_canary() -> None:
+    groups, rollout = run(ROLLOUT, becomes=None, **dict.fromkeys(ROLES, replace(READY, restarts_nothing=True)))
+    assert groups == ["e", "b", "c1 c2", " ".join(WORKERS)] and not rollout.canary
+
+
+def test_the_largest_rollout_fits_into_a_config_map() -> None:
+    roles = {f"{number:063}": "worker" for number in range(5000)}
+    reports = dict.fromkeys(roles, replace(READY, needs_drain=True))
+    workloads = {f"statefulsets/{'n' * 63}/{number:0253}": 5000 for number in range(2 * MAX_WORKLOADS)}
+    seen = Observation(roles, reports, new_workloads=workloads)
+    rollout = advance(advance(replace(ROLLOUT, batch_percent=100, canary="first"), seen), seen)
+    assert (len(rollout.assignments), len(rollout.workloads)) == (MAX_BATCH, MAX_WORKLOADS)
+    assert len(json.dumps(asdict(rollout))) < 900_000
+    assert len(json.dumps(asdict(rollout.for_machine("other")))) < 1500
 
 
 def test_a_control_plane_that_was_reinstalled_meanwhile_stops_the_update() -> None:
-    groups, rollout = run(c2=MachineReport(phase="skipped"))
-    assert not groups and rollout.halt_reason.startswith("halted at c2")
+    groups, rollout = run(c2=MachineReport(phase=Phase.SKIPPED))
+    assert not groups and rollout.pause_reason.startswith("paused at c2")
 
 
 def test_the_only_node_is_not_drained() -> None:
-    assert advance(ROLLOUT, {"c": "control-plane"}, {"c": replace(READY, needs_drain=True)}).assignments == {
-        "c": "activate"
-    }
+    seen = Observation({"c": "control-plane"}, {"c": replace(READY, needs_drain=True)})
+    assert advance(ROLLOUT, seen).assignments == {"c": Assignment.ACTIVATE}
 
 
 def test_credentials_are_renewed_only_when_all_control_planes_sign_with_the_new_keys() -> None:
     groups, rollout = run(
-        becomes={"c1": "stale", "c2": "stale"}, **dict.fromkeys(WORKERS, MachineReport(phase="stale")), rollout=ROLLOUT
+        becomes={"c1": Phase.STALE, "c2": Phase.STALE},
+        **dict.fromkeys(WORKERS, MachineReport(phase=Phase.STALE)),
+        rollout=ROLLOUT,
     )
-    assert groups[2:] == ["c1", "c2", "c1", "c2", "w0", "w1 w2 w3", "w4 w5"] and rollout.is_finished
+    assert groups[2:] == ["c1", "c2", "c1", "c2", "w0", "w1 w2 w3", "w4 w5"] and rollout.state == RolloutState.FINISHED
 
 
 def test_each_round_is_a_whole_update() -> None:
-    first = run(replace(ROLLOUT, rounds=["digest", "second"], keys_begun=2))[1]
-    second = next_round(first, 2.0)
-    assert (second.summary, second.keys_begun, second.is_running) == (
-        "round 2 of 2: starting the next step of the key rotation",
-        3,
-        True,
-    )
+    first = replace(ROLLOUT, state=RolloutState.COMMITTING, rounds=["digest", "second"], keys_begun=2)
+    second = advance(first, Observation(ROLES, dict.fromkeys(ROLES, DONE), now=2))
+    assert second.summary == "round 2 of 2: starting the next step of the key rotation"
+    assert (second.keys_begun, second.keys_finished) == (3, 2) and second.attempt_id != first.attempt_id
     groups, last = run(second)
-    assert (
-        groups == run()[0]
-        and second.attempt_id != first.attempt_id
-        and next_round(last, 3.0) == replace(last, keys_finished=3)
-    )
+    assert groups == run()[0] and last.keys_finished == 3
 
 
 def test_a_paused_rollout_runs_for_all_machines_until_its_assignments_have_ended() -> None:
-    paused = Rollout("digest", 1, 0.0, 10, 60, mode="forward", halt_reason=PAUSED)
-    busy = replace(paused, assignments={"w0": "activate", "w1": "drain"})
-    assert busy.for_machine("w1").assignments == {"w1": "drain"}
+    paused = replace(ROLLOUT, state=RolloutState.PAUSED)
+    busy = replace(paused, assignments={"w0": Assignment.ACTIVATE, "w1": Assignment.DRAIN})
+    assert busy.for_machine("w1").assignments == {"w1": Assignment.DRAIN}
     assert busy.for_machine("c0").is_running and "c0" not in busy.for_machine("c0").assignments
     assert not paused.for_machine("c0").is_running

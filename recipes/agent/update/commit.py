@@ -1,0 +1,58 @@
+"""End a round of a rollout: check that its Kubernetes objects are applied, and then take the irreversible steps."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+
+from ..controller import inventory_configmap
+from ..controller.apply_report import describe_refusal
+from ..controller.inventory import read_artifact
+from ..controller.prune import prune
+from ..host.crypto import compute_hmac
+from ..kube.client import Api
+from ..kube.client_certificates import AUTHORITY, Identity
+from ..protocol import paths
+from ..protocol.daemons import API_PORT
+from ..protocol.manifest import Manifest
+from ..protocol.rollout import Rollout
+from . import key_rotation
+
+
+def unapplied_objects(api: Api, manifest: Manifest) -> str:
+    """Return why the objects of a round's generation are not all applied, or "".
+
+    Raises:
+        ApiError: The API server has refused a request.
+        OSError: The API server does not answer.
+    """
+    record = inventory_configmap.get(api, partial(compute_hmac, Path(paths.HMAC_KEY)))
+    if record is None or record.generation < manifest.generation.number or not record.applied:
+        return "waiting until nodebake-controller has applied the cluster's Kubernetes objects"
+    for title, reason in record.refused.items():
+        others = f" (and {len(record.refused) - 1} more)" if len(record.refused) > 1 else ""
+        return f"waiting for Kubernetes objects: {describe_refusal(title, reason)}{others}"
+    return ""
+
+
+def run(rollout: Rollout, manifest: Manifest) -> Iterator[str]:
+    """Take the irreversible steps of a round, with a short-lived administrator's certificate. All can be repeated.
+
+    Yields:
+        A progress message before each short part of the work. The caller may pause there.
+
+    Raises:
+        AgentError: The API server or etcd has refused a request.
+        OSError: The API server or etcd does not answer.
+    """
+    identity = Identity(AUTHORITY, Path(paths.UPDATE_RUNTIME, "commit.pem"), "nodebake:rekey", "system:masters")
+    try:
+        with closing(Api(f"https://127.0.0.1:{API_PORT}", AUTHORITY.certificate, identity, timeout=15)) as api:
+            yield from key_rotation.update_objects(api, manifest.keys)
+            if rollout.round >= len(rollout.rounds):
+                yield "deleting the Kubernetes objects of removed add-ons"
+                prune(api, read_artifact(Path(paths.INVENTORY).parent))
+    finally:
+        identity.remove()

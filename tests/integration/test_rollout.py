@@ -1,0 +1,273 @@
+"""Test drains, the probe and the end of a rollout against the real API server, with the real permissions.
+
+There are no kubelets and no controllers of Kubernetes. The tests create the pods and write their status.
+"""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from recipes.agent.controller.inventory import read_artifact
+from recipes.agent.controller.prune import prune_unless_provisional
+from recipes.agent.host.identity import Machine
+from recipes.agent.host.system import System
+from recipes.agent.kube.client import MERGE, Api, Connection
+from recipes.agent.kube.client_certificates import Identity
+from recipes.agent.kube.resources import CONFIG_MAPS, NODES
+from recipes.agent.protocol import paths
+from recipes.agent.protocol.generation import Generation
+from recipes.agent.protocol.rollout import CONFIG_MAP, PROBE, PROBE_LABEL, MachineReport, Phase, Rollout, RolloutState
+from recipes.agent.protocol.types import Json
+from recipes.agent.update import commit, drain, probe, transitions
+from recipes.agent.update.coordinator import Coordinator
+from recipes.agent.update.rollout_configmap import RolloutConfigMap
+from tests.support import samples
+from tests.support.layout import on_loopback
+from tests.support.plane import Stand, begun, is_ready
+
+WORKERS = ("worker-1", "worker-2")
+READY = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
+STARTED = Rollout("digest", 1, 1.0, 10, 600, state=RolloutState.UPDATING, leader="control-1")
+PODS = "/api/v1/namespaces/default/pods"
+DNS = {"k8s-app": "kube-dns"}
+
+
+@pytest.fixture(scope="module")
+def stand(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stand]:
+    cluster = on_loopback(samples.ha(nodes=(samples.node("control-1", "control-plane", 11, runs_etcd=True),)))
+    with begun(tmp_path_factory.mktemp("rollout"), binaries, cluster) as (stand, server):
+        server.until_true(lambda: is_ready(stand.admin), "ready")
+        with stand.daemon(stand.artifact(1)):
+            stand.applied(1)
+        for namespace in ("default", "kube-system"):
+            stand.admin.call(
+                "POST", f"/api/v1/namespaces/{namespace}/serviceaccounts", {"metadata": {"name": "default"}}
+            )
+        yield stand
+
+
+class Cluster:
+    """Two workers that need a drain, and the real coordinator. The machines' reports are set by the test."""
+
+    def __init__(self, stand: Stand, folder: Path) -> None:
+        self.stand = stand
+        self.admin = stand.admin
+        self.reports = dict.fromkeys(WORKERS, MachineReport(phase=Phase.READY, needs_drain=True))
+        self.config_map = RolloutConfigMap(folder)
+        self.store(STARTED)
+        self._content = Mock(call=lambda *_: {name: asdict(report) for name, report in self.reports.items()})
+        self.replace_leader()
+
+    @property
+    def rollout(self) -> Rollout:
+        rollout = self.config_map.read()
+        assert rollout is not None
+        return rollout
+
+    def store(self, rollout: Rollout) -> None:
+        self.config_map.read()
+        assert self.config_map.write(rollout)
+
+    def replace_leader(self) -> None:
+        self._coordinator = Coordinator("control-1", self._content)
+
+    def reconcile(self, times: int = 5) -> str:
+        for _ in range(times):
+            self._coordinator.reconcile()
+        return self.rollout.message
+
+    def add_pod(self, name: str, node: str, owner: str = "", namespace: str = "default", **labels: str) -> None:
+        """Create a running pod that ends at once when it is evicted. `owner` is KIND/NAME."""
+        metadata: Json = {"name": name, "labels": labels}
+        if owner:
+            kind, owner_name = owner.split("/", 1)
+            reference = {"apiVersion": "apps/v1", "kind": kind, "name": owner_name, "uid": kind, "controller": True}
+            metadata["ownerReferences"] = [reference]
+        spec = {"nodeName": node, "terminationGracePeriodSeconds": 0, "containers": [{"name": "c", "image": "i"}]}
+        pods = f"/api/v1/namespaces/{namespace}/pods"
+        self.admin.call("POST", pods, {"metadata": metadata, "spec": spec})
+        if node:
+            self.set_status(f"{pods}/{name}", READY)
+
+    def set_status(self, path: str, status: Json) -> None:
+        self.admin.call("PATCH", f"{path}/status", {"status": status}, kind=MERGE)
+
+    def pods(self) -> set[str]:
+        return {pod["metadata"]["name"] for pod in self.admin.items("/api/v1/pods")}
+
+    def cordoned(self) -> set[str]:
+        return {node["metadata"]["name"] for node in self.admin.items(NODES) if node["spec"].get("unschedulable")}
+
+
+@pytest.fixture
+def cluster(stand: Stand, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+    identity = Identity(stand.authority, tmp_path / "update.pem", "nodebake:update")
+    api = Api(stand.server, stand.authority.certificate, identity)
+    machines = dict.fromkeys(WORKERS, Mock(role="worker"))
+    monkeypatch.setattr(paths, "HMAC_KEY", str(stand.machine.path(paths.HMAC_KEY)))
+    monkeypatch.setattr("recipes.agent.update.rollout_configmap.Api", Mock(return_value=api))
+    monkeypatch.setattr("recipes.agent.update.coordinator.verify_manifest", Mock(return_value=Mock(machines=machines)))
+    for name in WORKERS:
+        stand.admin.call("POST", NODES, {"metadata": {"name": name}})
+    with closing(api):
+        yield Cluster(stand, tmp_path)
+    for namespace in ("default", "kube-system"):
+        stand.admin.call("DELETE", f"/api/v1/namespaces/{namespace}/pods", {"gracePeriodSeconds": 0})
+    stand.admin.call("DELETE", NODES)
+    stand.admin.call("DELETE", f"{CONFIG_MAPS}/{CONFIG_MAP}")
+
+
+def test_a_drain_ends_although_a_pod_that_tolerates_the_cordon_comes_back(cluster: Cluster) -> None:
+    cluster.add_pod("operator-0", "worker-1", "ReplicaSet/operator")
+    cluster.add_pod("agent", "worker-1", "DaemonSet/agent")
+    cluster.add_pod("hostile", "worker-1", "ReplicaSet/../../x y")
+    for number in range(1, 6):
+        cluster.reconcile(1)
+        if cluster.pods() == {"agent"}:
+            cluster.add_pod(f"operator-{number}", "worker-1", "ReplicaSet/operator")
+    assert cluster.rollout.message == "activating the update on worker-1"
+    assert len(cluster.pods() - {"agent", "operator-0"}) == 1
+
+
+def test_the_next_drain_waits_for_the_evicted_replica_also_under_a_new_leader(cluster: Cluster) -> None:
+    sets = "/apis/apps/v1/namespaces/default/statefulsets"
+    template = {"metadata": {"labels": {"app": "db"}}, "spec": {"containers": [{"name": "c", "image": "i"}]}}
+    spec = {"replicas": 2, "selector": {"matchLabels": {"app": "db"}}, "template": template}
+    cluster.admin.call("POST", sets, {"metadata": {"name": "db"}, "spec": spec})
+
+    def set_available(count: int) -> None:
+        cluster.set_status(f"{sets}/db", {"replicas": 2, "readyReplicas": count, "availableReplicas": count})
+
+    set_available(2)
+    for number, name in enumerate(WORKERS):
+        cluster.add_pod(f"db-{number}", name, "StatefulSet/db")
+    assert cluster.reconcile() == "activating the update on worker-1"
+    set_available(1)
+    cluster.reports["worker-1"] = MachineReport(phase=Phase.DONE)
+    cluster.replace_leader()
+    assert cluster.reconcile() == "waiting until evicted workloads are available again: statefulsets/default/db"
+    assert (cluster.pods(), cluster.cordoned()) == ({"db-1"}, set())
+    set_available(2)
+    assert cluster.reconcile() == "activating the update on worker-2"
+
+
+def test_a_disruption_budget_pauses_the_rollout_at_the_deadline_and_only_force_overrides_it(cluster: Cluster) -> None:
+    budgets = "/apis/policy/v1/namespaces/default/poddisruptionbudgets"
+    spec = {"minAvailable": 1, "selector": {"matchLabels": {"app": "kept"}}}
+    cluster.admin.call("POST", budgets, {"metadata": {"name": "kept"}, "spec": spec})
+    cluster.set_status(f"{budgets}/kept", {"observedGeneration": 1, "disruptionsAllowed": 0})
+    cluster.add_pod("kept-1", "worker-1", app="kept")
+    cluster.add_pod("kept-2", "worker-2", app="kept")
+    assert cluster.reconcile().startswith("draining worker-1: cannot evict the pod default/kept-1")
+    cluster.store(replace(cluster.rollout, waited=601))
+    message = cluster.reconcile()
+    assert "default/kept-1" in message and message.endswith("sudo nodebake update resume --force")
+    assert (cluster.rollout.state, cluster.cordoned()) == (RolloutState.PAUSED, set())
+    cluster.store(transitions.resume(cluster.rollout, force=True))
+    cluster.reconcile()
+    assert "deletionTimestamp" in cluster.admin.call("GET", f"{PODS}/kept-1")["metadata"]
+    cluster.set_status(f"{PODS}/kept-1", {"phase": "Succeeded"})
+    assert cluster.reconcile() == "activating the update on worker-1"
+    cluster.reports["worker-1"] = MachineReport(phase=Phase.DONE)
+    assert cluster.reconcile().startswith("draining worker-2: cannot evict the pod default/kept-2")
+
+
+@pytest.mark.parametrize(("other_node", "remaining"), [("", {"dns-1", "dns-2"}), ("worker-2", {"dns-2"})])
+def test_the_last_replica_of_coredns_blocks_no_drain(cluster: Cluster, other_node: str, remaining: set[str]) -> None:
+    status = {"observedGeneration": 1, "disruptionsAllowed": 1 if other_node else 0}
+    budget = {"metadata": {"name": "dns"}, "spec": {"maxUnavailable": 1, "selector": {"matchLabels": DNS}}}
+    budgets = "/apis/policy/v1/namespaces/kube-system/poddisruptionbudgets"
+    cluster.admin.call("DELETE", budgets)
+    cluster.admin.call("POST", budgets, budget)
+    cluster.set_status(f"{budgets}/dns", status)
+    cluster.add_pod("dns-1", "worker-1", "ReplicaSet/coredns", "kube-system", **DNS)
+    cluster.add_pod("dns-2", other_node, "ReplicaSet/coredns", "kube-system", **DNS)
+    assert cluster.reconcile() == "activating the update on worker-1"
+    assert cluster.pods() == remaining
+
+
+def test_zones_come_from_the_labels_of_the_nodes(cluster: Cluster) -> None:
+    labels = {"metadata": {"labels": {"topology.kubernetes.io/zone": "a"}}}
+    cluster.admin.call("PATCH", f"{NODES}/worker-2", labels, kind=MERGE)
+    assert drain.zones(cluster.config_map.api) == {"worker-2": "a"}
+
+
+def test_the_rollout_sees_whether_its_objects_are_applied(cluster: Cluster) -> None:
+    api = cluster.config_map.api
+    assert not commit.unapplied_objects(api, Mock(generation=Generation(1, "")))
+    assert commit.unapplied_objects(api, Mock(generation=Generation(2, ""))).startswith("waiting until")
+
+
+@pytest.mark.parametrize(("provisional_generation", "is_pruned"), [(1, False), (0, True)])
+def test_the_controller_deletes_no_object_before_the_rollout_has_finished(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, provisional_generation: int, is_pruned: bool
+) -> None:
+    prune = Mock()
+    monkeypatch.setattr("recipes.agent.controller.prune.prune", prune)
+    cluster.store(replace(STARTED, provisional_generation=provisional_generation))
+    prune_unless_provisional(cluster.admin, read_artifact(cluster.stand.artifact(1)))
+    assert prune.called == is_pruned
+
+
+@pytest.fixture
+def node_probe(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> probe.Probe:
+    """The probe of worker-1, with the permissions of its kubelet. The Node is Ready, and has room for two pods."""
+    stand = cluster.stand
+    identity = Identity(stand.authority, tmp_path / "node.pem", "system:node:worker-1", "system:nodes")
+    identity.renew_if_due()
+    context = ssl.create_default_context(cafile=stand.authority.certificate)
+    context.load_cert_chain(identity.file)
+    monkeypatch.setattr(probe, "connect_as_node", lambda *_: closing(Connection(stand.server, context, 60)))
+    monkeypatch.setattr("recipes.agent.host.identity.identity", lambda system: Machine(node="worker-1"))
+    cluster.set_status(f"{NODES}/worker-1", {"conditions": READY["conditions"], "allocatable": {"pods": "2"}})
+    send_heartbeat(cluster, 0)
+    return probe.Probe(System())
+
+
+def send_heartbeat(cluster: Cluster, second: int) -> None:
+    lease: dict[str, Any] = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": "worker-1"}}
+    lease["spec"] = {"renewTime": f"2030-01-01T00:00:0{second}.000000Z"}
+    path = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/worker-1"
+    cluster.admin.call("PATCH", path, lease, query={"fieldManager": "test"}, kind="application/apply-patch+yaml")
+
+
+def test_only_a_new_probe_pod_decides_and_no_pod_of_a_tenant(cluster: Cluster, node_probe: probe.Probe) -> None:
+    cluster.add_pod("flaky", "worker-1", **{PROBE_LABEL: "true"})
+    cluster.add_pod("old-probe", "worker-1", "", "kube-system", **{PROBE_LABEL: "true"})
+    problem = node_probe.check()
+    assert problem is not None and not problem.is_local and cluster.pods() == {"flaky"}
+    template = cluster.admin.call("GET", f"/apis/apps/v1/namespaces/kube-system/daemonsets/{PROBE}")["spec"]["template"]
+    assert cluster.admin.call("GET", f"{NODES}/worker-1")["metadata"]["labels"] == template["spec"]["nodeSelector"]
+    pods = "/api/v1/namespaces/kube-system/pods"
+    pod = {"metadata": {**template["metadata"], "name": "probe"}, "spec": {**template["spec"], "nodeName": "worker-1"}}
+    cluster.admin.call("POST", pods, pod)
+    assert node_probe.check() == ("the probe pod kube-system/probe does not start: Pending", True)
+    cluster.set_status(f"{pods}/probe", READY)
+    cluster.set_status(f"{PODS}/flaky", {"conditions": [{"type": "Ready", "status": "False"}]})
+    assert node_probe.check() is None
+    node_probe.close()
+    assert "labels" not in cluster.admin.call("GET", f"{NODES}/worker-1")["metadata"]
+
+
+@pytest.mark.parametrize("shortage", ["pods", "DiskPressure"])
+def test_tenants_that_exhaust_a_node_cause_no_rollback(
+    cluster: Cluster, node_probe: probe.Probe, shortage: str
+) -> None:
+    if shortage == "pods":
+        cluster.add_pod("first", "worker-1")
+        cluster.add_pod("second", "worker-1")
+    else:
+        conditions = [{"type": name, "status": "True"} for name in ("Ready", shortage)]
+        cluster.set_status(f"{NODES}/worker-1", {"conditions": conditions})
+    problem = node_probe.check()
+    assert problem is not None and "no heartbeat" in problem.text
+    send_heartbeat(cluster, 1)
+    assert node_probe.check() is None

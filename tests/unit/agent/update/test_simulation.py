@@ -1,0 +1,76 @@
+"""Check the invariants of rollouts in random histories. To repeat a history that fails: Simulation(SEED).run()"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from recipes.agent.protocol.rollout import Rollout, RolloutState
+from recipes.agent.update import assessment, scheduler, transitions
+from tests.support.rollout_simulation import Simulation
+
+QUICK = range(200)
+ADVANCE = scheduler.advance
+NEXT_ACTION = assessment.next_action
+
+
+def simulate(seeds: range) -> set[RolloutState]:
+    """Run the histories, and return all states that have occurred."""
+    states: set[RolloutState] = set()
+    for seed in seeds:
+        simulation = Simulation(seed)
+        try:
+            simulation.run()
+        except AssertionError as error:
+            error.add_note(f"seed: {seed}")
+            raise
+        states |= simulation.states
+    return states
+
+
+def test_the_invariants_hold_in_200_histories() -> None:
+    assert simulate(QUICK) == set(RolloutState)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("first", range(0, 100_000, 5000))
+def test_the_invariants_hold_in_100_000_histories(first: int) -> None:
+    assert simulate(range(first, first + 5000)) == set(RolloutState)
+
+
+def without_deadlines(rollout: Rollout, seen: scheduler.Observation) -> Rollout:
+    return ADVANCE(rollout, replace(seen, elapsed=0))
+
+
+def without_waiting_for_workloads(rollout: Rollout, seen: scheduler.Observation) -> Rollout:
+    return ADVANCE(rollout, replace(seen, recovered=rollout.workloads))
+
+
+def without_zones(rollout: Rollout, seen: scheduler.Observation) -> Rollout:
+    return ADVANCE(rollout, replace(seen, zones={}))
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "old_rule", "finding"),
+    [
+        (scheduler, "advance", without_deadlines, "does not end"),
+        (scheduler, "advance", without_waiting_for_workloads, "before the evicted workloads are back"),
+        (scheduler, "advance", without_zones, "several zones"),
+        (transitions, "reject_if_outdated", lambda stored, highest: stored, "a restored rollout goes on"),
+        (
+            assessment,
+            "next_action",
+            lambda order, name, phase, _: NEXT_ACTION(order, name, phase, 0),
+            "an old order to roll back",
+        ),
+    ],
+    ids=["deadlines", "workloads", "zones", "restore", "replay"],
+)
+def test_the_simulation_finds_the_faults_of_simpler_rules(
+    monkeypatch: pytest.MonkeyPatch, module: Any, name: str, old_rule: Any, finding: str
+) -> None:
+    monkeypatch.setattr(module, name, old_rule)
+    with pytest.raises(AssertionError, match=finding):
+        simulate(QUICK)
