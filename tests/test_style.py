@@ -181,6 +181,18 @@ def test_the_build_host_imports_only_the_agents_protocol() -> None:
     assert {module for module in imported if not module.startswith("agent.protocol.")} == set()
 
 
+def test_only_the_content_service_needs_the_http_server() -> None:
+    """Only the payload of control planes has cheroot. A worker's daemon that imports it cannot start."""
+    imports = {name: imports_of(path) for name, path in modules().items()}
+    servers = {
+        name for name, path in modules().items() if re.search(r"^(from|import) cheroot", path.read_text(), re.MULTILINE)
+    }
+    for name in TopologicalSorter(imports).static_order():
+        if imports.get(name, set()) & servers:
+            servers.add(name)
+    assert {name.rpartition(".")[0] for name in servers} == {"agent.content"}
+
+
 def test_packages_do_not_list_their_files() -> None:
     """Such a list is out of date after the next move."""
     packages = (ROOT / "recipes").rglob("__init__.py")

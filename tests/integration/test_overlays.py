@@ -405,7 +405,7 @@ def _systemd_root(root: Path, cluster: Cluster, node: Node) -> list[str]:
         target.write_text(unit)
         for key in ("ExecStart", "ExecStartPre", "ExecStartPost", "ExecReload"):
             for line in values(unit, key):
-                program = root / line.split()[0].lstrip("/-")
+                program = root / line.split()[0].lstrip("/-+")
                 program.parent.mkdir(parents=True, exist_ok=True)
                 program.write_text("#!/bin/sh\n")
                 program.chmod(0o755)

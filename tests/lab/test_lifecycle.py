@@ -48,6 +48,7 @@ def test_a_cluster_lives_its_life_and_loses_no_write(bake: Baker) -> None:
 
 def install(site: Site) -> None:
     """Switch all machines on. Pods, Services, DNS and a volume must work."""
+    shutil.copyfile(site.lab.build / "seeds/control-1.iso", site.lab.folder / "first.iso")
     wait_settled(site.lab, power_on(site.lab))
 
 
@@ -95,14 +96,18 @@ def fail_an_update(site: Site) -> None:
 
 
 def replace_a_disk(site: Site) -> None:
-    """Give a control plane an empty disk. With its ISO alone, it must become a new voting member of etcd."""
+    """Give a control plane an empty disk. With its first ISO alone, it must catch up, and become a voting member."""
     lab = site.lab
     old_members = voting_members(lab)
     lab.machine("control-1").crash()
-    lab.reinstall("control-1").power_on()
+    plane = lab.reinstall("control-1")
+    plane.insert(lab.folder / "first.iso")
+    plane.power_on()
 
-    checks.wait_installed(lab, BOOT)
+    lab.wait(lambda: releases(lab)["control-1"] == releases(lab)["control-2"], BOOT, "control-1 has the new payload")
+    plane.wait(partial(plane.run, "nodebake status >&2"), BOOT, "the machine is healthy")
 
+    assert "installs generation" in plane.run("journalctl -u nodebake-update").stdout
     lab.wait(lambda: len(voting_members(lab)) == 3, 60, "three members of etcd vote")
     assert len(voting_members(lab) - old_members) == 1
 

@@ -63,6 +63,7 @@ def test_all_keys_are_replaced_on_each_role(bake: Baker) -> None:
             check_that_only_new_tokens_are_accepted,
             check_that_the_new_key_encrypts_all_secrets,
             check_that_the_old_keys_cannot_come_back,
+            use_the_first_iso,
             use_a_new_iso_and_an_older_backup,
         )
 
@@ -77,6 +78,7 @@ def prepare(lab: Lab, project: Project) -> Rotation:
     lab.kubectl("create", "rolebinding", "edit", "--clusterrole=edit", "--serviceaccount=default:default")
     lab.kubectl("create", "secret", "generic", "kept", "--from-literal=key=value")
     token = lab.wait(lambda: lasting_token(lab), 60, "the Secret has a token")
+    shutil.copyfile(lab.build / "seeds/control-1.iso", lab.folder / "first.iso")
     kubeconfig = shutil.copyfile(lab.admin_conf, lab.folder / "old.conf")
     authorities = list(map(lab.machine("control-1").read, AUTHORITIES))
     [backup] = re.findall(r"/\S+\.age", lab.machine("etcd-1").run("nodebake backup 2>&1").stdout)
@@ -143,6 +145,19 @@ def check_that_the_old_keys_cannot_come_back(rotation: Rotation) -> None:
     output = plane.run("nodebake update /root/update.iso --yes", timeout=BOOT).stdout
     [unchanged] = re.findall("unchanged: (.*)", output)
     assert set(unchanged.split(", ")) == set(rotation.lab.machines) and "round" not in output, output
+
+
+def use_the_first_iso(rotation: Rotation) -> None:
+    """The only control plane has no peer to catch up from. It must stay out of service, and say what to do."""
+    lab = rotation.lab
+    lab.machine("control-1").crash()
+    plane = lab.reinstall("control-1")
+    plane.insert(lab.folder / "first.iso")
+    plane.power_on()
+    plane.wait(lambda: "the API server is out of service" in plane.console, BOOT, "the console names the problem")
+    assert plane.run("systemctl show --property=MainPID --value kube-apiserver").stdout == "0\n"
+    plane.run("nodebake", "apply", updates.copy_tarball(plane, lab.build / "nodes/control-1.tar"), timeout=BOOT)
+    assert not is_accepted(lab, rotation.token)
 
 
 def use_a_new_iso_and_an_older_backup(rotation: Rotation) -> None:

@@ -276,6 +276,9 @@ def _add_daemon_programs(commands: _Commands) -> None:
     serve.add_argument("--api-key", type=Path, required=True, help="key of the client certificate, PEM")
 
     commands.add_program("follow-updates", "update.follower:main", "follow the cluster's rollouts")
+    commands.add_program(
+        "wait-until-current", "update.behind:wait_until_current", "wait while this control plane is behind the cluster"
+    )
     commands.add_program("activate", "update.activation:main", "activate an update on this machine")
 
     start = commands.add_program("start-etcd", "etcd.member.start:main", "start this machine's etcd member")

@@ -18,6 +18,10 @@ from ..host.files import write_atomic
 log = logging.getLogger(__name__)
 
 LOSS_MARKER = "entries.lost"  # exists from the loss of both copies until the operator deletes this file
+# The names of the entries with update bundles
+OFFERED = "update/offered"  # the last bundle that an operator has brought
+STARTED = "update/started"  # the last bundle whose rollout has started
+FINISHED = "update/finished"  # the last round that all control planes have had
 
 
 class Entry(NamedTuple):

@@ -16,6 +16,7 @@ from ..kube import api_servers
 from ..protocol import paths
 from ..protocol.daemons import CONTENT_PORT
 from . import administrators
+from .bundles import BundleList
 from .client import Client, client_context
 from .payloads import PayloadDownloads
 from .registry import Registry
@@ -53,6 +54,7 @@ def main(
     routes = [
         Route("GET /healthz", AccessLevel.ANYBODY, Request.answer),
         *Relay(store, workers_key, len(users["nodes"])).routes,
+        *BundleList(store).routes,
         *PayloadDownloads(store).routes,
         *StoreApi(store, replication).routes,
         *Registry(store, replication).routes,

@@ -59,6 +59,8 @@ def check(system: System, unit_names: list[str]) -> Health:
     has_kubelet = any(unit.name == "kubelet.service" for unit in units)
     is_joining = has_kubelet and system.exists(paths.KUBELET_CERTIFICATE) is False
     problems = _unit_problems(units, _endpoint_problems(system, probed), is_joining=is_joining)
+    if behind := system.text(paths.BEHIND):
+        problems.insert(0, behind)
     warnings = []
     if is_joining:
         problems.append(_explain_joining(system, units, probed))

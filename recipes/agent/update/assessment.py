@@ -27,6 +27,8 @@ class LocalState:
         is_emulating: Whether the machine emulates the previous Kubernetes version.
         has_kubelet: Whether a kubelet has joined the cluster.
         last: The last activation.
+        highest_generation: Number of the highest generation that the machine has had. None for workers and load
+            balancers, whose node files have no generation.
     """
 
     name: str
@@ -38,6 +40,7 @@ class LocalState:
     is_emulating: bool
     has_kubelet: bool
     last: Activation
+    highest_generation: int | None = None
 
 
 def assess(rollout: Rollout, manifest: Manifest, local: LocalState) -> MachineReport:
@@ -72,7 +75,8 @@ def assess(rollout: Rollout, manifest: Manifest, local: LocalState) -> MachineRe
     if is_updated:
         return MachineReport(phase=_phase_after_update(manifest, local), is_irreversible=is_irreversible)
     is_reverted = has_failed and last.initial_node_files_digest == local.digest
-    is_changed_by_hand = local.installed_at > rollout.started and not (is_reverted or is_from_update)
+    is_older = local.highest_generation is not None and local.highest_generation < manifest.generation.number
+    is_changed_by_hand = local.installed_at > rollout.started and not (is_reverted or is_from_update or is_older)
     if is_changed_by_hand or rollout.state == RolloutState.ABORTED:
         return MachineReport(phase=Phase.SKIPPED)
     return MachineReport(phase=Phase.PREPARING)

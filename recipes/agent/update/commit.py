@@ -18,7 +18,7 @@ from ..protocol import paths
 from ..protocol.daemons import API_PORT
 from ..protocol.manifest import Manifest
 from ..protocol.rollout import Rollout
-from . import key_rotation
+from . import catch_up, key_rotation
 
 
 def unapplied_objects(api: Api, manifest: Manifest) -> str:
@@ -47,6 +47,8 @@ def run(rollout: Rollout, manifest: Manifest) -> Iterator[str]:
         AgentError: The API server or etcd has refused a request.
         OSError: The API server or etcd does not answer.
     """
+    yield "recording the finished generation"
+    catch_up.record_finished(rollout.manifest, manifest)
     identity = Identity(AUTHORITY, Path(paths.UPDATE_RUNTIME, "commit.pem"), "nodebake:rekey", "system:masters")
     try:
         with closing(Api(f"https://127.0.0.1:{API_PORT}", AUTHORITY.certificate, identity, timeout=15)) as api:

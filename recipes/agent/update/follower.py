@@ -30,6 +30,7 @@ from ..status import health
 from . import activation, assessment, prepare, progress
 from .activation import Activation
 from .assessment import LocalState
+from .catch_up import CatchUp
 from .progress import PHASE_DESCRIPTIONS
 
 if TYPE_CHECKING:
@@ -99,12 +100,15 @@ class Follower:
         self._preparation: tuple[str, Future[None]] | None = None  # with its attempt ID
         self._background = ThreadPoolExecutor(1)
         self._health: tuple[float, str] | None = None  # monotonic time of the last check, and its problems
+        self._catch_up = CatchUp(machine.node) if machine.role == "control-plane" else None
 
     def reconcile(self) -> float:
         """Send the last report, act on the newest rollout, and return the seconds until the next call."""
         with suppress(UpdateError):  # act() reports a damaged file
             if (last := activation.load()).is_running:  # activation.begin() may have been interrupted
                 activation.start_unit(last)
+        if self._catch_up:  # in this thread, so that no activation begins meanwhile
+            self._catch_up.reconcile()
         if self._machine.role == "worker" and not Path(paths.KUBELET_CERTIFICATE).exists():
             return self._interval
         control_planes = self._control_planes()
@@ -139,6 +143,8 @@ class Follower:
         last = activation.load()
         if last.is_running:  # the machine's files are being replaced
             return MachineReport(phase=Phase.ACTIVATING)
+        if self._catch_up and self._catch_up.problem:  # the machine installs the update without an assignment
+            return MachineReport(phase=Phase.SKIPPED)
         local = self._local_state(last)
         report = assessment.assess(rollout, manifest, local)
         if not rollout.is_rollback and local.digest == manifest.machines[local.name].node_files:
@@ -183,6 +189,7 @@ class Follower:
 
     def _local_state(self, last: Activation) -> LocalState:
         digest = activation.installed_digest()
+        highest = generations.highest(System()) if generations.running(System()) else None
         return LocalState(
             name=self._machine.node,
             role=self._machine.role,
@@ -193,6 +200,7 @@ class Follower:
             is_emulating=bool(activation.emulated_version()),
             has_kubelet=Path(paths.KUBELET_CERTIFICATE).exists(),
             last=last,
+            highest_generation=highest.number if highest else None,
         )
 
     def _control_planes(self) -> list[Client]:

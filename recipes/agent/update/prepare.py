@@ -57,7 +57,7 @@ def prepare(manifest: Manifest, control_planes: Sequence[Client]) -> None:
     target = manifest.machines[machine.node]
     _check_target(machine, target, manifest)
     tarball = _download_tarball(machine.node, target, control_planes)
-    _download_payload(target, manifest.sizes[target.payload], control_planes)
+    download_payload(target, manifest.sizes[target.payload], control_planes)
     files.write_atomic(Path(paths.UPDATE_ARTIFACT), tarball, mode=0o600)
     _check_artifact()
     _import_images(Path(paths.PAYLOAD_MOUNTS, target.release))
@@ -105,7 +105,8 @@ def _download_tarball(name: str, target: Target, control_planes: Sequence[Client
     return tarball
 
 
-def _download_payload(target: Target, size: int, control_planes: Sequence[Client]) -> None:
+def download_payload(target: Target, size: int, control_planes: Sequence[Client]) -> None:
+    """Put a payload where first-boot finds it, unless the machine has an intact copy."""
     destination = Path(paths.PAYLOAD_IMAGES, f"{target.release}.img")
     if destination.exists():
         with destination.open("rb") as file:

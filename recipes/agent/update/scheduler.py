@@ -304,7 +304,8 @@ def _failed_server(seen: Observation) -> str:
     for name, report in _servers(seen).items():
         if report.phase in (Phase.FAILED, Phase.REFUSED):
             return f"paused at {name}: {report.reason}"
-        if report.phase == Phase.SKIPPED:  # the machine may be older than the next kubelet
+        # A skipped machine may be older than the next kubelet. An unhealthy one may be catching up, and is waited for.
+        if report.phase == Phase.SKIPPED and not report.health_problem:
             problem = "the machine was installed or changed by hand after the rollout began"
             return f"paused at {name}: {problem}. Apply the newest update bundle"
     return ""

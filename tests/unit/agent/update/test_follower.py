@@ -131,6 +131,17 @@ def test_a_machine_that_was_installed_after_the_start_is_skipped(worker: Worker)
     assert worker.act(ASSIGNED).phase == Phase.SKIPPED
 
 
+@pytest.mark.parametrize(("highest", "phase"), [(6, Phase.ACTIVATING), (7, Phase.SKIPPED)])
+def test_a_machine_with_a_generation_is_skipped_only_if_it_has_had_the_update(
+    worker: Worker, highest: int, phase: Phase
+) -> None:
+    """The machine was installed from an old ISO during the rollout, or was rolled back by hand."""
+    worker.set_installed("other")
+    Path(paths.GENERATION).write_text(json.dumps(Generation(6)))
+    Path(paths.HIGHEST_GENERATION).write_text(json.dumps(Generation(highest)))
+    assert worker.act(ASSIGNED).phase == phase
+
+
 def test_a_new_runc_needs_a_drain(worker: Worker) -> None:
     assert worker.act(WAITING, replace(MANIFEST, versions={**VERSIONS, "runc": "v1.5.2"})).needs_drain
 

@@ -152,6 +152,12 @@ def test_a_control_plane_that_was_reinstalled_meanwhile_stops_the_update() -> No
     assert not groups and rollout.pause_reason.startswith("paused at c2")
 
 
+def test_the_update_waits_for_a_control_plane_that_catches_up() -> None:
+    groups, rollout = run(c2=MachineReport(phase=Phase.SKIPPED, health_problem="out of service"))
+    assert not groups and rollout.state == RolloutState.UPDATING
+    assert rollout.message == "waiting for c2 to become healthy: out of service"
+
+
 def test_the_only_node_is_not_drained() -> None:
     seen = Observation({"c": "control-plane"}, {"c": replace(READY, needs_drain=True)})
     assert advance(ROLLOUT, seen).assignments == {"c": Assignment.ACTIVATE}

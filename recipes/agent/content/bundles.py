@@ -1,0 +1,36 @@
+"""Name the stored update bundles to a control plane that has to catch up. update/catch_up.py is the client."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from pathlib import Path
+
+from ..protocol import manifest
+from .index import FINISHED, OFFERED, STARTED
+from .request import AccessLevel, Request, Route
+from .store import Store
+
+
+class BundleList:
+    """The route that tells a control plane the digests of the manifests that list the machine.
+
+    The machine may have no valid certificate, so it names the digest of its token. A manifest leads only to signed or
+    encrypted files. A bundle lists neither removed nor denied machines.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self.routes = [Route(r"GET /update/bundles/(\w+)", AccessLevel.ANYBODY, self._get_bundles)]
+
+    def _get_bundles(self, request: Request, token_digest: str) -> None:
+        entries = self._store.entries
+        digests = {name: entries[name].top for name in (OFFERED, STARTED, FINISHED) if name in entries}
+        request.answer_json(
+            {name: top for name, top in digests.items() if token_digest in _tokens(self._store.path(top))}
+        )
+
+
+@lru_cache(maxsize=8)  # anybody can send requests, and a manifest may list 5,000 machines
+def _tokens(manifest_file: Path) -> frozenset[str]:
+    machines = manifest.parse(manifest_file.read_bytes()).machines.values()
+    return frozenset(target.token_digest for target in machines if target.role == "control-plane")

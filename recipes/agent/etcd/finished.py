@@ -1,0 +1,84 @@
+"""The last finished generation, which etcd records outside of Kubernetes' keys.
+
+A control plane reads the record before its API server starts, so the record cannot be a Kubernetes object.
+All functions raise EtcdError if etcd does not answer, or has no majority.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+from ..protocol.generation import Generation
+from ..protocol.rotation import Keys, RotationStep
+from ..protocol.versions import Versions
+from .client import Etcd, EtcdError
+
+_FINISHED = "/nodebake/finished"
+_INSTALLED_BY_HAND = "/nodebake/installed-by-hand/"  # followed by the name of a control plane
+_TIMEOUT_S = 3.0
+
+
+class Finished(NamedTuple):
+    """A desired state that all control planes of the cluster have had.
+
+    Attributes:
+        generation: The generation of the state.
+        keys: The state of the shared keys.
+        versions: Name of a component or of a fixed setting -> value.
+    """
+
+    generation: Generation
+    keys: Keys
+    versions: Versions
+
+    @classmethod
+    def parse(cls, text: str | bytes) -> Finished:
+        """Parse the result of json.dumps(). Fields of later versions are ignored."""
+        generation, (rotations, kinds, step, *_), versions, *_ = json.loads(text)
+        return cls(Generation(*generation), Keys(rotations, kinds, RotationStep(step)), versions)
+
+
+def read(etcd: Etcd) -> Finished | None:
+    """Return the last finished generation, or None in a new cluster."""
+    entry = _get(etcd, _FINISHED)
+    return Finished.parse(base64.b64decode(entry["value"])) if entry else None
+
+
+def record(etcd: Etcd, finished: Finished) -> None:
+    """Store a finished generation, unless etcd has that number or a higher number."""
+    entry = _get(etcd, _FINISHED)
+    if entry and Finished.parse(base64.b64decode(entry["value"])).generation.number >= finished.generation.number:
+        return
+    unchanged = {"key": _encode(_FINISHED), "target": "MOD", "mod_revision": entry.get("mod_revision", "0")}
+    put = {"request_put": {"key": _encode(_FINISHED), "value": _encode(json.dumps(finished))}}
+    if not etcd.call("kv/txn", {"compare": [unchanged], "success": [put]}).get("succeeded"):
+        raise EtcdError("cannot record the finished generation in etcd: another machine has written at the same time")
+
+
+def record_installation(etcd: Etcd, name: str, installed: Finished, control_planes: Iterable[str]) -> None:
+    """Store what a control plane has got without a rollout. The state is finished once all control planes have it.
+
+    Args:
+        etcd: A client.
+        name: Name of the control plane.
+        installed: The state from its ISO, or from `nodebake apply`.
+        control_planes: Names of all control planes in that state.
+    """
+    value = _encode(json.dumps(installed.generation))
+    if _get(etcd, _INSTALLED_BY_HAND + name).get("value") != value:
+        etcd.call("kv/put", {"key": _encode(_INSTALLED_BY_HAND + name), "value": value})
+    if all(_get(etcd, _INSTALLED_BY_HAND + other).get("value") == value for other in control_planes):
+        record(etcd, installed)
+
+
+def _get(etcd: Etcd, key: str) -> dict[str, Any]:
+    """Return an entry, or {}. The read is linearizable, so a member that is cut off cannot give an old answer."""
+    entries = etcd.call("kv/range", {"key": _encode(key)}, seconds=_TIMEOUT_S).get("kvs", ())
+    return dict(entries[0]) if entries else {}
+
+
+def _encode(text: str) -> str:
+    return base64.b64encode(text.encode()).decode()

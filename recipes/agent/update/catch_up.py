@@ -1,0 +1,251 @@
+"""Bring a control plane that is behind to the cluster's generation, with a bundle from the other control planes.
+
+The machine may have an ISO from years ago, with expired certificates of retired CAs. So TLS proves nothing here.
+Two keys that no rotation replaces do: the cluster's key has signed the manifest, and only this machine's key opens
+its node files.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+import ssl
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from ..content.client import Client, ContentError, client_context, local_client
+from ..content.index import FINISHED, OFFERED, STARTED, parse_entries
+from ..etcd import client as etcd
+from ..etcd import finished
+from ..etcd.finished import Finished
+from ..host import files, generations
+from ..host.crypto import decrypt, verify_manifest
+from ..host.system import System, run
+from ..install import transient_unit
+from ..kube import api_servers
+from ..protocol import paths, rotation, versions
+from ..protocol.errors import AgentError, UpdateError
+from ..protocol.manifest import Manifest, report_token
+from . import activation, behind, prepare
+
+log = logging.getLogger(__name__)
+
+_INTERVAL_S = 10
+_RETRY_S = 60  # after a failure, because an attempt may copy a payload
+_INSTALL_S = 600  # afterwards first boot continues the installation
+_MAX_BLOB_BYTES = 256 << 20  # the node files of 5,000 machines are much smaller
+_API_SERVER = "kube-apiserver.service"
+_UNKNOWN_AUTHORITY = "CERTIFICATE_VERIFY_FAILED"  # in OpenSSL's message
+
+
+def record_finished(manifest_digest: str, manifest: Manifest) -> None:
+    """Record that all control planes have a round of an update, and keep its files for those that come later.
+
+    Raises:
+        EtcdError: etcd has no majority.
+        OSError: The content service does not answer.
+    """
+    content = local_client(60)
+    stored = {digest for entry in parse_entries(content.send("GET", "/entries")).values() for digest in entry.blobs}
+    blobs = sorted({manifest.tarballs_blob, *manifest.sizes} & stored)
+    content.call("PUT", f"/entries/{FINISHED}", [manifest_digest, *blobs])
+    member, _ = behind.ask_etcd(System())
+    finished.record(member, Finished(manifest.generation, manifest.keys, manifest.versions))
+
+
+def is_suitable(entry: str, manifest: Manifest, local: behind.Installed, cluster: Finished | None) -> bool:
+    """Return whether a control plane may install a bundle outside of a rollout.
+
+    Args:
+        entry: The bundle's entry in another control plane's content store.
+        manifest: The bundle's verified manifest.
+        local: What the control plane has.
+        cluster: The last finished generation, or None if etcd does not answer the control plane.
+    """
+    if cluster is None:  # the API server still starts only after etcd has confirmed the generation
+        return entry == FINISHED and manifest.generation.number > local.highest.number
+    if manifest.generation == cluster.generation:
+        return True
+    # No bundle has a generation that was applied by hand. A running update then repairs the machine, unless the update
+    # changes keys or versions, which have to change in order.
+    is_later = manifest.generation.number > cluster.generation.number
+    is_alike = manifest.keys.number == cluster.keys.number and manifest.versions == cluster.versions
+    return entry == STARTED and is_later and is_alike
+
+
+class CatchUp:
+    """Compares a control plane with the last finished generation, and installs that generation if necessary.
+
+    Attributes:
+        problem: Why the control plane is out of service, with the remedy. Empty if it is not known to be behind.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._system = System()
+        self._due = 0.0  # monotonic time of the next check
+        self._last_checked: behind.Installed | None = None
+        self.problem = ""
+
+    def reconcile(self) -> None:
+        """Check the control plane if a check is due. An installation blocks the caller until it ends."""
+        try:
+            local = behind.installed(self._system)
+            is_due = time.monotonic() >= self._due or local != self._last_checked
+            if is_due and not activation.load().is_running:
+                self._due = time.monotonic() + _INTERVAL_S
+                self._last_checked = local
+                self._check(local)
+        except (AgentError, OSError, ValueError) as error:  # the caller goes on, because an update may repair the files
+            log.debug("cannot compare this control plane with the finished generation: %s", error)
+
+    def _check(self, local: behind.Installed) -> None:
+        try:
+            member, cluster = behind.ask_etcd(self._system)
+        except etcd.EtcdError as error:
+            self._continue_without_etcd(local, error)
+            return
+        if reason := behind.reason(local, cluster):
+            self._stop_serving()
+            self._catch_up(local, cluster, reason)
+            return
+        self._report("")
+        self._maintain_record(member, cluster)
+
+    def _continue_without_etcd(self, local: behind.Installed, error: etcd.EtcdError) -> None:
+        """Ask the other control planes during an installation: etcd may refuse the certificates of an old ISO."""
+        log.debug("cannot read the finished generation: %s", error)
+        if activation.installed_digest():
+            self._report("")
+            return
+        reason = ""
+        if _UNKNOWN_AUTHORITY in str(error) or self._has_unknown_peer():
+            reason = "this control plane does not trust the cluster, probably because the CAs were replaced"
+        self._catch_up(local, None, reason)
+
+    def _catch_up(self, local: behind.Installed, cluster: Finished | None, reason: str) -> None:
+        """Install a suitable bundle. Without one, report the reason why the machine is out of service, if any."""
+        obstacle = "No other control plane has newer files for this machine"
+        try:
+            offers = [offer for entry, offer in self._offers() if is_suitable(entry, offer, local, cluster)]
+            if offers:
+                self._install(max(offers, key=lambda offer: offer.generation.number))
+                return
+        except (AgentError, OSError) as error:
+            self._due = time.monotonic() + _RETRY_S
+            reason = reason or "the cluster has finished a later generation than this control plane has"
+            obstacle = f"The machine has failed to catch up ({error})"
+        remedy = (
+            f"Copy the newest {self._name}.tar from the build host as node.tar into a folder DIR on this machine, and"
+            " run: sudo nodebake apply DIR. If the machine was removed from the cluster or denied, switch it off"
+        )
+        self._report(f"the API server is out of service: {reason}. {obstacle}. {remedy}" if reason else "")
+
+    def _offers(self) -> Iterator[tuple[str, Manifest]]:
+        """Yield entry and verified manifest of each bundle that another control plane has for this machine."""
+        token = report_token(Path(paths.UPDATE_KEY).read_bytes())
+        token_digest = hashlib.sha256(token.encode()).hexdigest()  # the token itself must not go to an unverified peer
+        manifests: dict[str, Manifest] = {}
+        for peer in self._peers(_unverified_context()):
+            try:
+                entries = json.loads(_receive(peer, f"/update/bundles/{token_digest}"))
+                for entry in (FINISHED, STARTED, OFFERED):
+                    if (digest := entries.get(entry)) and digest not in manifests:
+                        manifests[digest] = verify_manifest(_download(digest, [peer]))
+                    if digest and self._name in manifests[digest].machines:
+                        yield entry, manifests[digest]
+            except (ContentError, UpdateError, ValueError, TypeError, AttributeError) as error:
+                log.debug("cannot list the update bundles of the control plane %s: %s", peer.address, error)
+
+    def _install(self, manifest: Manifest) -> None:
+        log.warning("this control plane is behind, and installs %s from the other control planes", manifest.generation)
+        target = manifest.machines[self._name]
+        peers = self._peers(_unverified_context())
+        tarballs = _download(manifest.tarballs_blob, peers)
+        tarball = decrypt(tarballs[target.offset : target.offset + target.size], Path(paths.UPDATE_KEY))
+        prepare.download_payload(target, manifest.sizes[target.payload], peers)
+        files.write_atomic(Path(paths.UPDATE_MEDIA_TARBALL), tarball, mode=0o600)
+        self._report("")  # the installation waits until the machine has no problem
+        command = [paths.FIRST_BOOT, "install", "--media", paths.UPDATE_FOLDER]
+        title = f"Installing {manifest.generation}"
+        if transient_unit.run_in_unit(self._system, command, title, seconds=_INSTALL_S):
+            raise UpdateError("the installation has not finished", "Its log: journalctl -u nodebake-apply")
+
+    def _maintain_record(self, member: etcd.Etcd, cluster: Finished | None) -> None:
+        """Raise the record in etcd if no rollout will: after an installation by hand, and after a restore of etcd."""
+        running = generations.running(self._system)
+        digest = activation.installed_digest()
+        if running is None or not digest:
+            return
+        if cluster is not None and cluster.generation.conflicts_with(running):
+            generations.report_conflict(self._system, running, cluster.generation)
+        local = Finished(running, rotation.read(Path(paths.KEY_STATE)), versions.installed())
+        marker = json.dumps(running)
+        was_finished = self._system.text(paths.FINISHED_GENERATION) == marker
+        if cluster is not None and cluster.generation.number >= running.number:
+            if cluster.generation == running and not was_finished:
+                files.write_atomic(Path(paths.FINISHED_GENERATION), marker)
+        elif was_finished:
+            finished.record(member, local)
+        elif digest != activation.load().target_node_files_digest:
+            finished.record_installation(member, self._name, local, [server.name for server in _control_planes()])
+
+    def _stop_serving(self) -> None:
+        """Restart an API server that was cut off during an update. Its unit then waits in wait_until_current()."""
+        if run(["systemctl", "is-active", "--quiet", _API_SERVER]).code == 0:
+            run(["systemctl", "--no-block", "restart", _API_SERVER])
+
+    def _has_unknown_peer(self) -> bool:
+        for peer in self._peers(client_context()):
+            try:
+                peer.send("GET", "/healthz")
+            except ContentError as error:
+                if _UNKNOWN_AUTHORITY in str(error):
+                    return True
+        return False
+
+    def _peers(self, context: ssl.SSLContext) -> list[Client]:
+        return [Client(server.host, context, 30) for server in _control_planes() if server.name != self._name]
+
+    def _report(self, problem: str) -> None:
+        """Pass the problem to the machine's health check."""
+        if problem and problem != self.problem:
+            log.error("%s", problem)
+            files.write_atomic(Path(paths.BEHIND), problem)
+        elif not problem:
+            Path(paths.BEHIND).unlink(missing_ok=True)
+        self.problem = problem
+
+
+def _control_planes() -> Sequence[api_servers.ApiServer]:
+    return api_servers.listed(Path(paths.API_SERVERS).read_text())
+
+
+def _unverified_context() -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context
+
+
+def _download(digest: str, peers: Sequence[Client]) -> bytes:
+    """Return the blob with this SHA-256 from any control plane, or raise ContentError."""
+    for peer in peers:
+        with suppress(ContentError):
+            blob = _receive(peer, f"/payloads/{digest}")
+            if hashlib.sha256(blob).hexdigest() == digest:
+                return blob
+    raise ContentError("cannot download the update bundle: no other control plane has sent an intact copy")
+
+
+def _receive(peer: Client, path: str) -> bytes:
+    """Return an answer of limited size, because the peer is not verified."""
+    answer = bytearray()
+    for part in peer.stream("GET", path):
+        answer += part
+        if len(answer) > _MAX_BLOB_BYTES:
+            raise ContentError(f"cannot read the answer of the control plane {peer.address}: the answer is too large")
+    return bytes(answer)

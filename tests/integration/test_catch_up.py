@@ -1,0 +1,173 @@
+"""A control plane from an old ISO, beside a real etcd and the content service of another control plane."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from recipes.agent.protocol import paths
+from recipes.agent.protocol.generation import Generation
+from recipes.agent.protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT
+from recipes.agent.update.bundle import Bundle
+from recipes.artifacts.update import Update
+from recipes.credentials import store
+from recipes.render import overlays
+from tests.support import artifacts, samples
+from tests.support.content import client, serving
+from tests.support.layout import Layout, Running, on_loopback
+
+pytestmark = pytest.mark.needs("age")
+CURRENT = Generation(7, "new")
+
+
+@dataclass(frozen=True)
+class Site:
+    """A cluster whose keys were replaced. `old` has the files from before, and `peer` has those from afterwards."""
+
+    old: Layout
+    peer: Layout
+    secrets: store.Secrets
+
+
+def install(machine: Layout, secrets: store.Secrets, generation: Generation) -> None:
+    """Add the files of an installation that has not finished, and programs that replace systemd."""
+    contents = {
+        paths.GENERATION: json.dumps(generation),
+        paths.KEY_STATE: json.dumps(secrets.keys._asdict()),
+        paths.SIGNING_PUBLIC_KEY: secrets.signing.public_pem.decode(),
+        paths.VERSIONS: "{}",
+        "/bin/systemctl": f'#!/bin/sh\necho "$@" >>{machine.root}/commands\n',
+        "/bin/systemd-run": f'#!/bin/sh\necho "$@" >>{machine.root}/commands\n',
+    }
+    for name, content in contents.items():
+        machine.path(name).parent.mkdir(exist_ok=True)
+        machine.path(name).write_text(content)
+        machine.path(name).chmod(0o755)
+    for folder in (paths.UPDATE_FOLDER, paths.PAYLOAD_IMAGES):
+        machine.path(folder).mkdir(parents=True, exist_ok=True)
+
+
+@contextmanager
+def rotated(folder: Path, binaries: Path, kinds: Sequence[str]) -> Iterator[Site]:
+    sample = samples.external_etcd()
+    cluster = on_loopback(replace(sample, nodes=(sample.etcd_members[0], *sample.control_planes[:2])))
+    old = Layout(folder / "old", cluster, cluster.control_planes[1], binaries)
+    install(old, store.open(folder / "secrets", cluster, now=datetime.now(UTC)), Generation(1, "old"))
+    secrets = store.rekey(folder / "secrets", cluster, (), now=datetime.now(UTC), kinds=kinds)
+    peer = Layout(folder / "peer", cluster, cluster.control_planes[0], binaries)
+    install(peer, secrets, CURRENT)
+    member = Layout(folder / "etcd", cluster, cluster.etcd_members[0], binaries)
+    with member.running("etcd.service") as etcd, serving(peer):
+        etcd.until("ready to serve client requests")
+        yield Site(old, peer, secrets)
+
+
+def call(machine: Layout, code: str) -> None:
+    """Run Python code with the machine's copy of the agent."""
+    imports = "from agent.protocol import manifest; from agent.update.catch_up import *"
+    environment = {"PATH": f"{machine.path('/bin')}:{os.environ['PATH']}"}
+    command = [sys.executable, "-Bc", f"{imports}; {code}"]
+    subprocess.run(command, cwd=machine.path(overlays.CURRENT), env=environment, check=True)
+
+
+def reconcile(machine: Layout) -> str:
+    """Let a control plane compare itself with the cluster, and return the problem that it reports."""
+    call(machine, f"CatchUp({machine.node.name!r}).reconcile()")
+    return machine.path(paths.BEHIND).read_text() if machine.path(paths.BEHIND).exists() else ""
+
+
+@contextmanager
+def starting_api_server(machine: Layout) -> Iterator[Running]:
+    """Run the command that the API server's unit runs first."""
+    unit = machine.path("/etc/systemd/system/kube-apiserver.service").read_text()
+    [command] = re.findall(r"^ExecStartPre=\+(.*)$", unit, re.MULTILINE)
+    log = machine.path("start.log")
+    with log.open("wb") as output, subprocess.Popen(command.split(), stderr=output) as process:
+        try:
+            yield Running(process, log)
+        finally:
+            process.kill()
+
+
+def finish_update(site: Site) -> Bundle:
+    """Give a bundle to the peer, and record its generation as finished."""
+    cluster = site.peer.cluster
+    folder = site.peer.root.parent
+    update = Update(cluster, site.secrets, CURRENT)
+    parts = artifacts.Parts(folder / "parts", addons=True)
+    for node in cluster.control_planes:
+        tarball = artifacts.bake(folder, cluster, node, parts, site.secrets)[1]
+        update.add(node, tarball, artifacts.fake_payload(folder, cluster, node, parts))
+    update.write(folder / "update.tar", mtime=7, omitted_payloads=())
+    content = client(site.peer)
+    with (folder / "update.tar").open("rb") as file:
+        bundle = Bundle(file, site.peer.path(paths.SIGNING_PUBLIC_KEY))
+        for digest in bundle.manifest.included:
+            content.send("PUT", f"/blobs/{digest}", bundle.read_blob(digest))
+    content.send("PUT", f"/blobs/{bundle.digest}", bundle.signed_manifest)
+    content.call("PUT", "/entries/update/offered", [bundle.digest, *bundle.manifest.sizes])
+    call(
+        site.peer,
+        f"import agent.content.client as content, agent.update.catch_up as module;"
+        f"context = content.client_context(paths.CONTENT_CERTIFICATE, paths.CONTENT_KEY);"
+        f"module.local_client = lambda seconds: Client('{site.peer.node.address}', context, seconds);"
+        f"record_finished({bundle.digest!r}, manifest.parse({bundle.signed_manifest!r}))",
+    )
+    return bundle
+
+
+def assert_is_being_installed(machine: Layout, bundle: Bundle) -> None:
+    target = bundle.manifest.machines[machine.node.name]
+    assert hashlib.sha256(machine.path(paths.UPDATE_MEDIA_TARBALL).read_bytes()).hexdigest() == target.tarball
+    assert machine.path(f"{paths.PAYLOAD_IMAGES}/{target.release}.img").exists()
+    assert f"first-boot install --media {machine.path(paths.UPDATE_FOLDER)}" in machine.path("commands").read_text()
+
+
+def test_a_control_plane_with_retired_keys_catches_up_before_it_serves(binaries: Path, tmp_path: Path) -> None:
+    with rotated(tmp_path, binaries, [SERVICE_ACCOUNT, ENCRYPTION]) as site:
+        bundle = finish_update(site)
+        with starting_api_server(site.old) as start:
+            start.until("has keys that the cluster has replaced")
+            assert reconcile(site.old) == ""
+            assert "restart kube-apiserver.service" in site.old.path("commands").read_text()
+            assert_is_being_installed(site.old, bundle)
+            install(site.old, site.secrets, CURRENT)
+            assert start.process.wait(120) == 1, "this start has copies of the old keys"
+        with starting_api_server(site.old) as start:
+            assert start.process.wait(120) == 0
+        assert client(site.peer, "").call("GET", f"/update/bundles/{'0' * 64}") == {}
+
+
+def test_a_control_plane_with_retired_cas_says_what_to_do_until_an_update_repairs_it(
+    binaries: Path, tmp_path: Path
+) -> None:
+    with rotated(tmp_path, binaries, [CA]) as site, starting_api_server(site.old) as start:
+        start.until("cannot start the API server")
+        assert re.search("out of service: .*CAs were replaced.* sudo nodebake apply DIR", reconcile(site.old))
+        bundle = finish_update(site)
+        assert reconcile(site.old) == ""
+        assert_is_being_installed(site.old, bundle)
+        assert start.process.poll() is None
+
+
+def test_a_generation_that_all_control_planes_got_by_hand_is_finished(binaries: Path, tmp_path: Path) -> None:
+    with rotated(tmp_path, binaries, [ENCRYPTION]) as site:
+        assert site.secrets.previous is not None
+        for machine in (site.peer, site.old):
+            machine.path(paths.INSTALLED).write_text("digest")
+            assert reconcile(machine) == "", "one control plane with a newer ISO must not stop the others"
+        install(site.old, site.secrets, CURRENT)
+        reconcile(site.old)
+        install(site.old, site.secrets.previous, Generation(1, "old"))
+        assert re.search("out of service: .*No other control plane has newer files", reconcile(site.old))
