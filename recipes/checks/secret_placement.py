@@ -22,7 +22,6 @@ from recipes.credentials import pki, registry_login, tokens
 from recipes.credentials.profiles import (
     AUTHORITIES,
     BACKUP_KEY,
-    HMAC_KEY,
     PKI,
     PROFILES,
     UPDATE_KEY,
@@ -119,7 +118,6 @@ _UPDATE = Kind(
     "key of updates", tuple(SecretLocation(role, UPDATE_KEY) for role in ROLES if role != "worker"), per_machine=True
 )
 _WORKERS = Kind("key of the workers' updates", (SecretLocation("control-plane", WORKERS_KEY),))
-_HMAC = Kind("key of the control planes' ConfigMaps", (SecretLocation("control-plane", HMAC_KEY),))
 _TOKEN = Kind(
     "bootstrap token",
     (
@@ -146,7 +144,6 @@ TABLE: tuple[Kind, ...] = (
     _BACKUP,
     _UPDATE,
     _WORKERS,
-    _HMAC,
     *_LEAF.values(),
     _TOKEN,
     _REGISTRY,
@@ -249,7 +246,7 @@ def _index_of_secrets(cluster: Cluster, secrets: Secrets) -> SecretIndex[Secret]
             for (machine, profile), key in secrets.leaf_keys.items()
         },
     }
-    texts = dict.fromkeys(secrets.backup_key.split(), Secret(_BACKUP)) | {secrets.hmac_key: Secret(_HMAC)}
+    texts = dict.fromkeys(secrets.backup_key.split(), Secret(_BACKUP))
     for owner, identity in secrets.update_keys.items():
         texts[identity.strip()] = Secret(_WORKERS) if owner == WORKERS else Secret(_UPDATE, owner)
     for user, password in filter(None, map(registry_login.credentials, cluster.registries)):

@@ -14,7 +14,6 @@ from recipes.credentials.profiles import (
     AUTHORITIES,
     BACKDATED,
     BACKUP_KEY,
-    HMAC_KEY,
     PKI,
     PROFILES,
     UPDATE_KEY,
@@ -71,7 +70,6 @@ def for_node(cluster: Cluster, node: Node, secrets: Secrets) -> list[File]:
         files += [
             _file(secrets, f"{PKI}/sa.pub", secrets.trusted[SERVICE_ACCOUNT]),
             _file(secrets, f"{PKI}/sa.key", secrets.service_account.private_pem, secret=True),
-            _file(secrets, HMAC_KEY, secrets.hmac_key, secret=True),
             _file(secrets, WORKERS_KEY, secrets.update_keys[WORKERS], secret=True),
         ]
     if node.role != "worker":

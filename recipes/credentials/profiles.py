@@ -28,7 +28,6 @@ ETCD_PKI = "/etc/etcd/pki"
 BACKUP_KEY = f"{ETCD_PKI}/backup.key"
 UPDATE_KEY = "/etc/nodebake/update.key"
 WORKERS_KEY = "/etc/nodebake/workers.key"
-HMAC_KEY = "/etc/nodebake/hmac.key"
 WORKERS = "_workers"  # owns the key to all workers' files in an update. Only control planes have this key.
 CONTENT_CA = "/etc/nodebake/content-ca.crt"
 METRICS_PKI = "/etc/kubernetes/metrics-server"  # a folder of its own, because a pod mounts it

@@ -143,11 +143,6 @@ class Secrets:
         key = self.leaf_keys[admin_owner(name), "admin"]
         return f"{ADMIN_USER}{name}:{hmac.digest(self.serial_seed, key, 'sha256').hex()[:12]}"
 
-    @property
-    def hmac_key(self) -> bytes:
-        """The key with which control planes recognize each other's ConfigMaps. No rotation changes it."""
-        return hmac.digest(self.serial_seed, b"nodebake seal", "sha256").hex().encode()
-
     @cached_property
     def _first(self) -> Life:
         return Life(self.generated, self.install_by)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import gzip
-import hashlib
 import itertools
 import json
 import random
@@ -344,24 +343,18 @@ def test_large_requests_are_not_kept_in_memory() -> None:
 # ---- the inventory, labels, the queue
 
 
-def hmac_of(data: bytes) -> str:
-    return hashlib.sha256(b"control planes only" + data).hexdigest()
-
-
 def held(config_map: Json) -> inventory_configmap.InventoryRecord:
     """Return the record that is read from a ConfigMap after the API server stored it."""
-    return inventory_configmap.read(
-        {**config_map, "metadata": {**config_map["metadata"], "resourceVersion": "42"}}, hmac_of
-    )
+    return inventory_configmap.read({**config_map, "metadata": {**config_map["metadata"], "resourceVersion": "42"}})
 
 
 def test_a_record_survives_storage_in_a_config_map() -> None:
     written = inventory_configmap.InventoryRecord(INVENTORY, True, {"ConfigMap x/y": "no"}, "42")
-    config_map = inventory_configmap.config_map(written, hmac_of)
-    assert config_map == inventory_configmap.config_map(written, hmac_of), "the same bytes"
+    config_map = inventory_configmap.config_map(written)
+    assert config_map == inventory_configmap.config_map(written), "the same bytes"
     assert {key: config_map["data"][key] for key in ("generation", "applied")} == {"generation": "7", "applied": "7"}
     assert held(config_map) == written
-    assert held(inventory_configmap.config_map(replace(written, applied=False), hmac_of)).applied is False
+    assert held(inventory_configmap.config_map(replace(written, applied=False))).applied is False
 
 
 def gzipped(data: bytes) -> str:
@@ -372,14 +365,10 @@ BOMB = gzipped(bytes(400 << 20))
 NESTED = gzipped(b"[" * 500_000)
 
 
-@pytest.mark.parametrize("has_valid_hmac", [True, False])
 @pytest.mark.parametrize(
     "changes",
     [
-        {"data": {"generation": "8"}},
-        {"data": {"applied": "7"}},
-        {"data": {"hmac": None}},
-        {"data": {"hmac": "\xe4"}},
+        {"data": {"applied": None}},
         *({"binaryData": {"inventory.json.gz": value}} for value in (None, "x", BOMB, NESTED, gzipped(b"[]"))),
         *({"binaryData": {"refused.json.gz": value}} for value in (None, "x", BOMB, NESTED, gzipped(b"[]"))),
         {"binaryData": {"inventory.json.gz": gzipped(b"[]" * 99)[:-12]}},
@@ -388,17 +377,10 @@ NESTED = gzipped(b"[" * 500_000)
         {"binaryData": {"inventory.json.gz": packed(generation=10**400)}},
     ],
 )
-def test_a_config_map_without_a_valid_hmac_is_ignored(changes: Json, has_valid_hmac: bool) -> None:
-    """Invalid content is ignored even if its HMAC is valid."""
-    config_map = inventory_configmap.config_map(inventory_configmap.InventoryRecord(INVENTORY), hmac_of)
+def test_a_damaged_config_map_is_ignored(changes: Json) -> None:
+    config_map = inventory_configmap.config_map(inventory_configmap.InventoryRecord(INVENTORY))
     for part, values in changes.items():
         config_map[part] = {key: value for key, value in {**config_map[part], **values}.items() if value is not None}
-    if has_valid_hmac and "data" not in changes:
-        config_map["data"]["hmac"] = inventory_configmap._fields_hmac(
-            {key: value for key, value in config_map["data"].items() if key != "hmac"},
-            config_map["binaryData"],
-            hmac_of,
-        )
     tracemalloc.start()
     try:
         assert held(config_map) == inventory_configmap.InventoryRecord(None, version="42")
@@ -407,10 +389,10 @@ def test_a_config_map_without_a_valid_hmac_is_ignored(changes: Json, has_valid_h
         tracemalloc.stop()
 
 
-@pytest.mark.parametrize("wrong", [{}, {"data": None}, {"data": [], "binaryData": 5}, {"data": {"hmac": 5}}])
+@pytest.mark.parametrize("wrong", [{}, {"data": None}, {"data": [], "binaryData": 5}])
 def test_a_malformed_config_map_is_ignored(wrong: Json) -> None:
     assert inventory_configmap.read(
-        {"metadata": {"resourceVersion": "42"}, **wrong}, hmac_of
+        {"metadata": {"resourceVersion": "42"}, **wrong}
     ) == inventory_configmap.InventoryRecord(None, version="42")
 
 
@@ -440,7 +422,7 @@ def test_the_inventory_of_the_largest_cluster_fits_into_a_config_map() -> None:
         kubelet["tokenId"] = "".join(letters[place * prime % 36] for prime in (7919, 104729, 1299709, 15485863, 31, 7))
     refused = {f"PersistentVolume worker-{i}-data": "spec is immutable after creation " * 8 for i in range(10_000)}
     config_map = inventory_configmap.config_map(
-        inventory_configmap.InventoryRecord(inventory.parse(json.dumps(content).encode()), True, refused), hmac_of
+        inventory_configmap.InventoryRecord(inventory.parse(json.dumps(content).encode()), True, refused)
     )
     assert len(json.dumps(config_map)) < 1 << 19
 
@@ -1114,7 +1096,7 @@ def test_a_worker_can_be_added_to_a_running_cluster(plane: Stand) -> None:
         before = plane.record()
         assert before is not None
         assert inventory_configmap.put(
-            plane.admin, inventory_configmap.InventoryRecord(artifact.inventory, version=before.version), plane.hmac_of
+            plane.control_plane, inventory_configmap.InventoryRecord(artifact.inventory, version=before.version)
         )
         assert plane.outcome("early")[0] == "Approved"
         assert plane.certificate("early").public_key() == x509.load_pem_x509_csr(pem).public_key()
@@ -1396,14 +1378,13 @@ def test_a_problem_is_reported_even_if_no_event_can_be_written(plane: Stand) -> 
         eventually(lambda: bool(plane.report("control-2").get("problems")), "nodebake status says so")
 
 
-def test_a_manipulated_inventory_is_replaced(plane: Stand) -> None:
-    """An attacker may write ConfigMaps in kube-system while the controller runs, and before it starts."""
+def test_a_damaged_inventory_is_replaced(plane: Stand) -> None:
+    """The damage happens while the controller runs, and before it starts."""
     forged = inventory.parse(document(samples.ha(), generation=10**9))
-    whole = inventory_configmap.config_map(inventory_configmap.InventoryRecord(forged), lambda data: "0" * 64)
+    whole = inventory_configmap.config_map(inventory_configmap.InventoryRecord(forged))
     hostile = {
         "a bomb": {**whole, "binaryData": {"inventory.json.gz": BOMB, "refused.json.gz": BOMB}},
         "nested deeply": {**whole, "binaryData": {"inventory.json.gz": NESTED}},
-        "another generation": whole,
         "empty": {"apiVersion": "v1", "kind": "ConfigMap", "metadata": whole["metadata"]},
     }
     artifact = plane.artifact(1)
@@ -1411,15 +1392,15 @@ def test_a_manipulated_inventory_is_replaced(plane: Stand) -> None:
         status = Path(f"/proc/{running.process.pid}/status")
         plane.applied(1)
         for name, config_map in hostile.items():
-            plane.admin.call("PUT", RECORD, config_map)
+            plane.control_plane.call("PUT", RECORD, config_map)
             plane.applied(1)
-            running.until(r"replacing the ConfigMap nodebake-inventory, because its HMAC is not valid")
+            running.until(r"replacing the ConfigMap nodebake-inventory, because its content is damaged")
             assert running.process.poll() is None, name
             [peak] = re.findall(r"^VmHWM:\s+(\d+) kB$", status.read_text(), re.MULTILINE)
             assert int(peak) < 200_000, f"{name}: it was not unpacked"
         plane.ask("still-judged", kubelets_request(plane, "worker-1", KEY), node="worker-1")
         assert plane.outcome("still-judged")[0] == "Approved"
-    plane.admin.call("PUT", RECORD, hostile["a bomb"])
+    plane.control_plane.call("PUT", RECORD, hostile["a bomb"])
     with plane.daemon(artifact):
         plane.applied(1)
 
@@ -1615,7 +1596,7 @@ def test_the_controller_has_only_the_rights_that_it_needs(plane: Stand) -> None:
         (
             "POST",
             CONFIG_MAPS,
-            inventory_configmap.config_map(inventory_configmap.InventoryRecord(INVENTORY), plane.hmac_of),
+            inventory_configmap.config_map(inventory_configmap.InventoryRecord(INVENTORY)),
         ),
         ("GET", "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases", None),
     ):

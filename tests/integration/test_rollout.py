@@ -22,7 +22,6 @@ from recipes.agent.host.system import System
 from recipes.agent.kube.client import MERGE, Api, Connection
 from recipes.agent.kube.client_certificates import Identity
 from recipes.agent.kube.resources import CONFIG_MAPS, NODES
-from recipes.agent.protocol import paths
 from recipes.agent.protocol.generation import Generation
 from recipes.agent.protocol.rollout import CONFIG_MAP, PROBE, PROBE_LABEL, MachineReport, Phase, Rollout, RolloutState
 from recipes.agent.protocol.types import Json
@@ -112,7 +111,6 @@ def cluster(stand: Stand, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> It
     identity = Identity(stand.authority, tmp_path / "update.pem", "nodebake:update")
     api = Api(stand.server, stand.authority.certificate, identity)
     machines = dict.fromkeys(WORKERS, Mock(role="worker"))
-    monkeypatch.setattr(paths, "HMAC_KEY", str(stand.machine.path(paths.HMAC_KEY)))
     monkeypatch.setattr("recipes.agent.update.rollout_configmap.Api", Mock(return_value=api))
     monkeypatch.setattr("recipes.agent.update.coordinator.verify_manifest", Mock(return_value=Mock(machines=machines)))
     for name in WORKERS:
@@ -122,7 +120,7 @@ def cluster(stand: Stand, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> It
     for namespace in ("default", "kube-system"):
         stand.admin.call("DELETE", f"/api/v1/namespaces/{namespace}/pods", {"gracePeriodSeconds": 0})
     stand.admin.call("DELETE", NODES)
-    stand.admin.call("DELETE", f"{CONFIG_MAPS}/{CONFIG_MAP}")
+    stand.control_plane.call("DELETE", f"{CONFIG_MAPS}/{CONFIG_MAP}")
 
 
 def test_a_drain_ends_although_a_pod_that_tolerates_the_cordon_comes_back(cluster: Cluster) -> None:

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import cached_property
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from ipaddress import ip_address
 from pathlib import Path
@@ -33,7 +34,6 @@ from cryptography.x509.oid import NameOID
 
 from recipes.agent.controller import bootstrap_tokens, csr_approver, csr_rules
 from recipes.agent.controller import inventory_configmap as record
-from recipes.agent.host.crypto import compute_hmac
 from recipes.agent.host.files import write_atomic
 from recipes.agent.kube import client_certificates
 from recipes.agent.kube.client import MERGE, Api, ApiError
@@ -43,7 +43,6 @@ from recipes.agent.protocol.types import Json
 from recipes.artifacts import node as nodes
 from recipes.artifacts.payload import BuiltPayload
 from recipes.credentials import store
-from recipes.credentials.profiles import HMAC_KEY
 from recipes.model.cluster import Cluster, Node
 from recipes.render import overlays
 from tests.support.layout import IMAGES, Layout, Running
@@ -127,6 +126,13 @@ class Stand:
     def authority(self) -> client_certificates.Authority:
         return client_certificates.Authority(self.pki / "kubernetes-ca.crt", self.pki / "kubernetes-ca.key")
 
+    @cached_property
+    def control_plane(self) -> Api:
+        """An API client that may also write Nodebake's own ConfigMaps."""
+        file = self.folder / "control-plane.pem"
+        identity = client_certificates.Identity(self.authority, file, "nodebake:apply", "system:masters")
+        return Api(self.server, self.authority.certificate, identity)
+
     def artifact(self, generation: int, cluster: Cluster | None = None, secrets: store.Secrets | None = None) -> Path:
         """Write the controller's files for this generation to a new folder, and return the folder."""
         cluster = cluster or self.cluster
@@ -148,7 +154,7 @@ class Stand:
         _, *words = self.machine.command("nodebake-controller.service")
         command = [sys.executable, "-BI", str(overlays.AGENT), *words]  # with this environment's package cryptography
         command += [f"--authority-key={self.authority.key}", f"--runtime={runtime}", f"--artifact={artifact}"]
-        command += [f"--hmac-key={self.machine.path(HMAC_KEY)}", f"--node={node}", "--retire-after=1", *more]
+        command += [f"--node={node}", "--retire-after=1", *more]
         with log.open("wb") as out:
             process = subprocess.Popen(command, stdout=out, stderr=subprocess.STDOUT, env={**os.environ, **environment})
         running = Running(process, log)
@@ -344,11 +350,8 @@ class Stand:
         names = {token.id: node for node, token in self.secrets.tokens.items()}
         return {names[item["metadata"]["name"].removeprefix("bootstrap-token-")] for item in listed}
 
-    def hmac_of(self, data: bytes) -> str:
-        return compute_hmac(self.machine.path(HMAC_KEY), data)
-
     def record(self) -> record.InventoryRecord | None:
-        return record.get(self.admin, self.hmac_of)
+        return record.get(self.admin)
 
     def applied(self, generation: int, seconds: float = 120, refused: int = 0) -> None:
         """Wait until a generation's objects are applied.
@@ -400,7 +403,7 @@ class Stand:
 
     def remove(self, path: str) -> None:
         try:
-            self.admin.call("DELETE", path)
+            (self.control_plane if path == RECORD else self.admin).call("DELETE", path)
         except ApiError as refused:
             assert refused.status == 404
 

@@ -258,7 +258,6 @@ def _add_controller_program(commands: _Commands) -> None:
     add("--server", required=True, help="this machine's API server, https://host:port")
     add("--authority", type=Path, required=True, help="certificate of the cluster's CA, PEM")
     add("--authority-key", type=Path, default=credentials / "kubernetes-ca.key", help="key of the cluster's CA, PEM")
-    add("--hmac-key", type=Path, default=credentials / "hmac.key", help="key for the HMAC of the inventory")
     add("--artifact", type=Path, required=True, help="folder with inventory.json and objects/")
     add("--runtime", type=Path, default=_unit_folder("RUNTIME_DIRECTORY"), help="folder in memory, for certificates")
     add("--node", default=os.environ.get("NODE_NAME", socket.gethostname()), help="this machine's name")

@@ -27,7 +27,6 @@ from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
-from ..host.crypto import compute_hmac
 from ..host.files import write_atomic
 from ..host.log import printable
 from ..kube.backoff import KeyedBackoff, RetryLoop
@@ -63,7 +62,6 @@ class ControllerConfig:
     Attributes:
         server: URL of the API server.
         authority: The cluster's CA.
-        hmac_key: File with the key for the HMAC of the record.
         artifact: Folder of the installed artifact.
         runtime: Folder in memory, for certificates and for the report to `nodebake status`.
         node: Name of this machine.
@@ -71,7 +69,6 @@ class ControllerConfig:
 
     server: str
     authority: Authority
-    hmac_key: Path
     artifact: Path
     runtime: Path
     node: str
@@ -86,12 +83,10 @@ class Applier:
         on_new_artifact: Called after another artifact was read.
 
     Attributes:
-        hmac_of: Computes the HMAC that authenticates the record.
         authorized: Set as soon as the regular certificate has its permissions.
     """
 
     def __init__(self, config: ControllerConfig, identity: Identity, on_new_artifact: Callable[[], None]) -> None:
-        self.hmac_of: inventory_configmap.HmacFunction = partial(compute_hmac, config.hmac_key)
         self.authorized = threading.Event()
         self._config = config
         self._on_new_artifact = on_new_artifact
@@ -197,7 +192,7 @@ class Applier:
             Whether the certificate has the permission to read the record, and the record if there is one.
         """
         try:
-            record = inventory_configmap.get(self._api, self.hmac_of)
+            record = inventory_configmap.get(self._api)
         except ApiError as error:
             if error.status != 403:
                 raise
@@ -220,7 +215,7 @@ class Applier:
     def _publish_inventory(self, api: Api, inventory: Inventory) -> InventoryRecord:
         """Write this machine's inventory into the record, if it is newer than the cluster's. Return the record."""
         while True:
-            record = inventory_configmap.get(api, self.hmac_of)
+            record = inventory_configmap.get(api)
             if record is not None and record.holds(inventory):
                 return record
             if record is not None and record.is_at_least(inventory):
@@ -229,12 +224,11 @@ class Applier:
                 )
             if record is not None and record.inventory is None:
                 log.warning(
-                    "replacing the ConfigMap %s, because its HMAC is not valid."
-                    " Somebody other than a control plane has changed the ConfigMap. To see who, read the audit log",
+                    "replacing the ConfigMap %s, because its content is damaged",
                     inventory_configmap.NAME,
                 )
             version = record.version if record is not None else None
-            inventory_configmap.put(api, InventoryRecord(inventory, version=version), self.hmac_of)
+            inventory_configmap.put(api, InventoryRecord(inventory, version=version))
 
     def _grant_permissions(self, api: Api, desired: DesiredState) -> None:
         """Apply the controller's roles and bindings, even if somebody changed them. Wait until they take effect."""
@@ -276,7 +270,7 @@ class Applier:
     def _store_results(self, api: Api, inventory: Inventory, applied: set[str], refused: Mapping[str, str]) -> None:
         """Mark the generation as applied in the record, and update the record's list of refused objects."""
         while True:
-            record = inventory_configmap.get(api, self.hmac_of)
+            record = inventory_configmap.get(api)
             if record is None or not record.holds(inventory):
                 return  # another artifact has replaced the record, and all of its objects are due
             candidates = record.refused if record.applied else refused
@@ -285,7 +279,7 @@ class Applier:
             }
             if record.applied and still_refused == record.refused:
                 return
-            if inventory_configmap.put(api, replace(record, applied=True, refused=still_refused), self.hmac_of):
+            if inventory_configmap.put(api, replace(record, applied=True, refused=still_refused)):
                 return
 
     def _report(self, inventory: Inventory, record: InventoryRecord) -> None:

@@ -201,7 +201,7 @@ class TokenManager:
 
     def _delete_replaced(self, name: str, secret: CachedToken | None, machine: str, inventory: Inventory) -> None:
         """Delete a token that the inventory does not list, unless the cluster has a newer inventory."""
-        record = inventory_configmap.get(self._api, self._applier.hmac_of)
+        record = inventory_configmap.get(self._api)
         if secret is not None and record is not None and record.generation == inventory.generation:
             self._delete(name, secret, machine, "the machine has a newer token")
 

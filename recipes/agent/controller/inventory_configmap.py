@@ -2,22 +2,20 @@
 
     data.generation                     the inventory's generation, for administrators
     data.applied                        the same generation after its objects were applied, "0" before
-    data.hmac                           HMAC of all other fields, which proves that a control plane wrote them
     binaryData["inventory.json.gz"]     the inventory, unchanged from the artifact
     binaryData["refused.json.gz"]       objects that the API server refused: title -> reason
 
-Other users may write ConfigMaps in kube-system too. So the HMAC is checked before anything is decompressed. A record
-without a valid HMAC is ignored, and the next control plane replaces it.
+The admission policy own-objects.yaml lets only control planes write the ConfigMap. A damaged record is ignored, and the
+next control plane replaces it.
 """
 
 from __future__ import annotations
 
 import base64
 import gzip
-import hmac
 import json
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from ..kube.client import Api, ApiError
@@ -30,8 +28,6 @@ _INVENTORY = "inventory.json.gz"
 _REFUSED = "refused.json.gz"
 _MAX_SIZE = 16 << 20  # bytes after decompression; the inventory of 5,000 machines has 1.5 MB
 _MAX_REASONS = 100  # more would not fit in a ConfigMap, so further objects have only a title
-
-HmacFunction = Callable[[bytes], str]  # data -> its HMAC with the control planes' key
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,23 +59,20 @@ class InventoryRecord:
         return self.inventory is not None and self.generation >= inventory.generation
 
 
-def read(config_map: Json, hmac_of: HmacFunction) -> InventoryRecord:
-    """Return the record in a ConfigMap. Its inventory is None if somebody else wrote the ConfigMap."""
+def read(config_map: Json) -> InventoryRecord:
+    """Return the record in a ConfigMap. Its inventory is None if the ConfigMap is damaged."""
     version = str(config_map["metadata"]["resourceVersion"])
     try:
-        data = dict(config_map["data"])
+        applied = config_map["data"]["applied"]
         binary = dict(config_map["binaryData"])
-        stored_hmac = str(data.pop("hmac"))
-        if not hmac.compare_digest(stored_hmac.encode(), _fields_hmac(data, binary, hmac_of).encode()):
-            return InventoryRecord(None, version=version)
         inventory = parse(_unpack(binary[_INVENTORY]))
         refused = {str(title): str(reason) for title, reason in json.loads(_unpack(binary[_REFUSED])).items()}
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError, zlib.error):
         return InventoryRecord(None, version=version)
-    return InventoryRecord(inventory, data["applied"] == str(inventory.generation), refused, version)
+    return InventoryRecord(inventory, applied == str(inventory.generation), refused, version)
 
 
-def config_map(record: InventoryRecord, hmac_of: HmacFunction) -> Json:
+def config_map(record: InventoryRecord) -> Json:
     """Return the ConfigMap of a record. If record.version is set, the ConfigMap can replace only that version."""
     if record.inventory is None:
         raise ValueError(f"cannot write the ConfigMap {NAME} without an inventory")
@@ -95,37 +88,33 @@ def config_map(record: InventoryRecord, hmac_of: HmacFunction) -> Json:
         "apiVersion": "v1",
         "kind": "ConfigMap",
         "metadata": metadata,
-        "data": {**data, "hmac": _fields_hmac(data, binary, hmac_of)},
+        "data": data,
         "binaryData": binary,
     }
 
 
-def get(api: Api, hmac_of: HmacFunction) -> InventoryRecord | None:
+def get(api: Api) -> InventoryRecord | None:
     """Return the cluster's record, or None if there is none."""
     try:
-        return read(api.call("GET", f"{CONFIG_MAPS}/{NAME}"), hmac_of)
+        return read(api.call("GET", f"{CONFIG_MAPS}/{NAME}"))
     except ApiError as error:
         if error.status == 404:
             return None
         raise
 
 
-def put(api: Api, record: InventoryRecord, hmac_of: HmacFunction) -> bool:
+def put(api: Api, record: InventoryRecord) -> bool:
     """Write a record, replacing record.version. Return False if another control plane was faster."""
     try:
         if record.version is None:
-            api.call("POST", CONFIG_MAPS, config_map(record, hmac_of))
+            api.call("POST", CONFIG_MAPS, config_map(record))
         else:
-            api.call("PUT", f"{CONFIG_MAPS}/{NAME}", config_map(record, hmac_of))
+            api.call("PUT", f"{CONFIG_MAPS}/{NAME}", config_map(record))
     except ApiError as error:
         if error.status == 409:
             return False
         raise
     return True
-
-
-def _fields_hmac(data: Mapping[str, str], binary: Mapping[str, str], hmac_of: HmacFunction) -> str:
-    return hmac_of(json.dumps([data, binary], sort_keys=True).encode())
 
 
 def _pack(document: bytes) -> str:

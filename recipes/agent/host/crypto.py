@@ -1,9 +1,8 @@
-"""Compute HMACs, verify the build host's signatures with openssl, and decrypt node files with age."""
+"""Verify the build host's signatures with openssl, and decrypt node files with age."""
 
 from __future__ import annotations
 
 import base64
-import hmac
 import subprocess
 import tempfile
 from contextlib import suppress
@@ -12,11 +11,6 @@ from pathlib import Path
 from ..protocol import manifest, paths
 from ..protocol.errors import UpdateError
 from .system import run
-
-
-def compute_hmac(key: Path, data: bytes) -> str:
-    """Return the HMAC-SHA256 of data in hex. Only control planes have the key, so it proves that one wrote the data."""
-    return hmac.digest(key.read_bytes(), data, "sha256").hex()
 
 
 def is_signed(signed: bytes, format_line: bytes, public_key: Path) -> bool:

@@ -84,7 +84,6 @@ SIGNING_PUBLIC_KEY = "/etc/nodebake/signing.pub"  # verifies artifacts and updat
 UPDATE_KEY = "/etc/nodebake/update.key"  # decrypts this machine's node files in an update bundle; workers have none
 KEY_STATE = "/etc/nodebake/keys.json"  # progress of key rotations; only on control planes
 VERSIONS = "/etc/nodebake/versions.json"  # name of a component or of a fixed setting -> value
-HMAC_KEY = "/etc/nodebake/hmac.key"  # authenticates ConfigMaps that control planes have written
 IMAGE_LIST = "/etc/nodebake/images"
 FRONT_PROXY_CA = "/etc/kubernetes/pki/front-proxy-ca.crt"
 EMULATION = "/var/lib/nodebake/emulation.env"  # exists while a control plane emulates the previous Kubernetes version

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing
-from functools import partial
 from pathlib import Path
 
 from ..controller import inventory_configmap
 from ..controller.apply_report import describe_refusal
 from ..controller.inventory import read_artifact
 from ..controller.prune import prune
-from ..host.crypto import compute_hmac
 from ..kube.client import Api
 from ..kube.client_certificates import AUTHORITY, Identity
 from ..protocol import paths
@@ -28,7 +26,7 @@ def unapplied_objects(api: Api, manifest: Manifest) -> str:
         ApiError: The API server has refused a request.
         OSError: The API server does not answer.
     """
-    record = inventory_configmap.get(api, partial(compute_hmac, Path(paths.HMAC_KEY)))
+    record = inventory_configmap.get(api)
     if record is None or record.generation < manifest.generation.number or not record.applied:
         return "waiting until nodebake-controller has applied the cluster's Kubernetes objects"
     for title, reason in record.refused.items():

@@ -1,23 +1,20 @@
 """Store the rollout in the ConfigMap kube-system/nodebake-update.
 
-A write replaces only the version that was read, so two control planes never give assignments at the same time. Other
-users may write ConfigMaps too, so a rollout counts only with a control plane's HMAC.
+A write replaces only the version that was read, so two control planes never give assignments at the same time. The
+admission policy own-objects.yaml lets only control planes write the ConfigMap.
 """
 
 from __future__ import annotations
 
-import hmac
 import json
 import logging
 from dataclasses import asdict, replace
 from http import HTTPStatus
 from pathlib import Path
 
-from ..host.crypto import compute_hmac
 from ..kube.client import Api, ApiError
 from ..kube.client_certificates import AUTHORITY, Identity
 from ..kube.resources import CONFIG_MAPS
-from ..protocol import paths
 from ..protocol.daemons import API_PORT
 from ..protocol.rollout import CONFIG_MAP, PAUSED_STATES, Rollout
 from ..protocol.types import Json
@@ -74,7 +71,7 @@ class RolloutConfigMap:
         text = json.dumps(asdict(rollout))
         config_map = {
             "metadata": {**self._metadata, "name": CONFIG_MAP},
-            "data": {"message": rollout.summary, "rollout": text, "hmac": _hmac_of(text)},
+            "data": {"message": rollout.summary, "rollout": text},
         }
         try:
             if self._metadata:
@@ -92,9 +89,8 @@ class RolloutConfigMap:
     def _read_stored(self) -> Rollout | None:
         config_map = self._get()
         self._metadata = config_map.get("metadata", {})
-        data = config_map.get("data", {})
-        text = data.get("rollout", "")
-        if not hmac.compare_digest(data.get("hmac", "").encode(), _hmac_of(text).encode()):
+        text = config_map.get("data", {}).get("rollout")
+        if text is None:
             return None
         try:
             return Rollout.parse(json.loads(text))
@@ -118,7 +114,3 @@ def _lost_rollout() -> Rollout | None:
     if received is None or not (received.is_active or received.state in PAUSED_STATES):
         return None
     return replace(received, sequence=-1)
-
-
-def _hmac_of(text: str) -> str:
-    return compute_hmac(Path(paths.HMAC_KEY), text.encode())

@@ -93,7 +93,6 @@ def test_a_control_plane_has_only_the_keys_that_its_daemons_read(secrets: Secret
         "/etc/etcd/pki/peer.key",
         "/etc/etcd/pki/client.key",
     }
-    private.add(profiles.HMAC_KEY)
     configs = {path for path in files if path.endswith(".conf")}
     assert configs == {"/etc/kubernetes/controller-manager.conf", "/etc/kubernetes/scheduler.conf"}
     assert {(files[path].owner, files[path].mode) for path in private | configs} == {("root", 0o600)}

@@ -54,7 +54,6 @@ def test_neighbouring_rounds_accept_each_other(rounds: list[store.Secrets], tmp_
             connect(authority, reader, writer, tmp_path)
         assert writer.service_account.public_pem in reader.trusted[SERVICE_ACCOUNT]
         assert next(iter(writer.encryption_keys.items())) in reader.encryption_keys.items()
-        assert writer.hmac_key == reader.hmac_key
 
 
 def test_the_last_round_refuses_the_old_keys(rounds: list[store.Secrets], tmp_path: Path) -> None:

@@ -74,8 +74,6 @@ class Cluster:
 @pytest.fixture
 def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     cluster = Cluster()
-    (tmp_path / "key").write_bytes(b"key")
-    monkeypatch.setattr(paths, "HMAC_KEY", str(tmp_path / "key"))
     monkeypatch.setattr(paths, "LAST_ROLLOUT", str(tmp_path / "rollout.json"))
     monkeypatch.setattr(paths, "ROLLOUT_SEQUENCE", str(tmp_path / "sequence"))
     package = "recipes.agent.update"
