@@ -15,6 +15,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,8 @@ from recipes.agent.kube import client_certificates
 from recipes.agent.kube.client import APPLY, MERGE, Api, ApiError
 from recipes.agent.protocol.types import Json
 from recipes.agent.status import node_condition
+from recipes.agent.status.network.probes import ProbeTarget, find_targets
+from recipes.agent.status.network.topology import Topology
 from recipes.render import overlays
 from tests.support import samples
 from tests.support.layout import on_loopback
@@ -289,9 +292,9 @@ def test_limits_do_not_affect_administrators(stand: Stand) -> None:
 # ---- warnings
 
 
-def test_warnings_are_a_condition_of_the_node(stand: Stand) -> None:
-    """The condition is set with the kubelet's certificate, and becomes False when there are no warnings."""
-    system = System(stand.machine.root)
+@pytest.fixture(scope="module")
+def system(stand: Stand) -> System:
+    """The control plane, with a Node and a kubelet's certificate."""
     name = stand.machine.node.name
     stand.register(name, ready=True)
     now = datetime.now(UTC)
@@ -301,6 +304,34 @@ def test_warnings_are_a_condition_of_the_node(stand: Stand) -> None:
     kubelet = stand.machine.path("/var/lib/kubelet/pki/kubelet-client-current.pem")
     kubelet.parent.mkdir(parents=True)
     write_atomic(kubelet, pem, mode=0o600)
+    return System(stand.machine.root)
+
+
+def test_a_node_may_look_up_which_machines_to_probe(stand: Stand, system: System) -> None:
+    """Only Nodes that are Ready are probed. A worker probes only machines with a DNS pod."""
+    address = IPv4Address("192.168.10.50")
+    pod = IPv4Address("10.244.5.2")
+    for name in ("a-dns", "a-plain", "a-stopped"):
+        stand.register(name, ready=name != "a-stopped")
+        status = {"addresses": [{"type": "InternalIP", "address": str(address)}]}
+        stand.admin.call("PATCH", f"/api/v1/nodes/{name}/status", {"status": status}, kind=MERGE)
+    endpoints = [
+        {"addresses": [str(pod)], "nodeName": name, "conditions": {"ready": name != "a-plain"}}
+        for name in ("a-dns", "a-plain", "a-stopped")
+    ]
+    metadata = {"name": "dns", "labels": {"kubernetes.io/service-name": "kube-dns"}}
+    endpoint_slice = {"metadata": metadata, "addressType": "IPv4", "endpoints": endpoints}
+    stand.admin.call("POST", "/apis/discovery.k8s.io/v1/namespaces/kube-system/endpointslices", endpoint_slice)
+    control_plane = Topology(stand.machine.node.name, "control-plane", address, None, [], [], None)
+    dns = ProbeTarget("a-dns", address, pod)
+    assert find_targets(system, control_plane) == [dns, ProbeTarget("a-plain", address)]
+    assert find_targets(system, replace(control_plane, role="worker")) == [dns]
+
+
+def test_warnings_are_a_condition_of_the_node(stand: Stand, system: System) -> None:
+    """The condition is set with the kubelet's certificate, and becomes False when there are no warnings."""
+    name = stand.machine.node.name
+    now = datetime.now(UTC)
 
     def condition() -> tuple[str, str, str]:
         conditions = stand.admin.call("GET", f"/api/v1/nodes/{name}")["status"]["conditions"]

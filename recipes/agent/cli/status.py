@@ -10,12 +10,14 @@ import os
 from datetime import UTC, datetime
 from pathlib import Path
 
+from ..host import systemd
 from ..host.system import System
 from ..kube.client import ApiError
 from ..protocol.errors import AgentError
 from ..protocol.exit_codes import ExitCode
 from ..status import collect, node_condition, terminal
 from ..status.health import find_problems
+from ..status.network import checks as network_checks
 
 log = logging.getLogger(__name__)
 
@@ -32,7 +34,8 @@ def status(*, as_json: bool) -> ExitCode:
 
 def health() -> ExitCode:
     """Print one line for each problem of this machine. Return FAILURE if there is a problem."""
-    problems = find_problems(System())
+    system = System()
+    problems = find_problems(system) + network_checks.problems(system, systemd.names(system))
     for problem in problems:
         print(problem)
     return ExitCode.FAILURE if problems else ExitCode.OK

@@ -6,7 +6,7 @@ import fcntl
 import logging
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -19,6 +19,7 @@ from ..protocol.errors import InstallError
 from ..protocol.exit_codes import ExitCode
 from ..status import etcd_disk
 from ..status.first_boot import StepEvent
+from ..status.network import checks as network_checks
 from . import cleanup, payloads, preflight, rollback, services, share_payloads, version_check, write_files
 from .artifact import Artifact
 from .progress_log import ProgressLog
@@ -118,7 +119,9 @@ def _run_steps(system: System, artifact: Artifact, progress: ProgressLog) -> Non
     if CONTENT in units and artifact.media is None:  # an installed machine ignores installation media
         share_payloads.upload_from_iso(system)
     progress.begin("health")
+    reported = _warn_about_network(system, units)  # a firewall may be the reason for an endless wait
     services.wait_until_healthy(system, progress)
+    _warn_about_network(system, units, reported)  # the pod network exists only now
     progress.begin("clean")
     _clean_up(system, artifact)
     progress.finish()
@@ -126,6 +129,15 @@ def _run_steps(system: System, artifact: Artifact, progress: ProgressLog) -> Non
     files.sync(system)
     files.replace_folder(artifact.folder)
     log.info("%s (%s of cluster %s) is up and healthy", machine.node, machine.role, machine.cluster)
+
+
+def _warn_about_network(system: System, units: list[str], reported: Collection[str] = ()) -> list[str]:
+    """Log the host's settings that are in the cluster's way, except those in `reported`. Return all of them."""
+    problems = network_checks.problems(system, units)
+    for problem in problems:
+        if problem not in reported:
+            log.warning("WARNING: %s", problem)
+    return problems
 
 
 def _write_files(system: System, artifact: Artifact, units: list[str]) -> None:

@@ -11,6 +11,7 @@ KUBELET_PORT = 10250
 ETCD_CLIENT_PORT = 2379
 ETCD_PEER_PORT = 2380
 ETCD_METRICS_PORT = 2381
+ETCD_STATE_PORT = 2382  # nodebake-heal.service answers the other etcd machines
 NETWORK_POLICIES = "network-policies.service"
 CONTENT = "nodebake-content.service"
 BALANCER = "api-balancer.service"

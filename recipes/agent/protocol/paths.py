@@ -33,6 +33,8 @@ POLICY_CREDENTIALS = "/run/secrets/kubernetes.io/serviceaccount"  # kube-network
 KUBELET_CERTIFICATE = "/var/lib/kubelet/pki/kubelet-client-current.pem"
 KUBELET_SERVING_CERTIFICATE = "/var/lib/kubelet/pki/kubelet-server-current.pem"
 KUBELET_PKI = "/var/lib/kubelet/pki"
+FLANNEL_SUBNET = "/run/flannel/subnet.env"  # flanneld writes this machine's part of the pod network there
+KEEPALIVED_CONFIG = "/etc/nodebake/keepalived.conf"
 
 # etcd
 

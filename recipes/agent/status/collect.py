@@ -20,6 +20,7 @@ from .addons import Addon
 from .certificates import Certificate
 from .endpoints import Endpoint
 from .first_boot import Blocker, FirstBoot
+from .network import checks as network_checks
 
 log = logging.getLogger(__name__)
 
@@ -75,6 +76,7 @@ def gather(system: System, now: datetime | None = None) -> Status:
         status.problems.append(first_boot.explain_unfinished(status.first_boot))
     _check_health(system, status, unit_names)
     _check_node(system, status)
+    _check_network(system, status, unit_names)
     _check_certificates(system, status, now)
     _check_clock(system, status)
     if "kubelet.service" in unit_names:
@@ -114,6 +116,12 @@ def _check_node(system: System, status: Status) -> None:
     status.endpoints.append(node)
     if node.problem:
         status.problems.append(f"node: {node.problem}")
+
+
+def _check_network(system: System, status: Status, unit_names: list[str]) -> None:
+    status.problems += network_checks.problems(system, unit_names)
+    if status.healthy and _is_healthy(status, "node"):  # otherwise the probes would only repeat a known problem
+        status.warnings += network_checks.warnings(system)
 
 
 def _check_certificates(system: System, status: Status, now: datetime) -> None:

@@ -1,6 +1,7 @@
 """Decide whether this machine is healthy, for `nodebake health`, first boot and updates.
 
 A machine is healthy if its units run, their health endpoints answer, and its kubelet has joined the cluster.
+`nodebake status` and `nodebake health` add the checks of network/, which decide no rollback.
 """
 
 from __future__ import annotations

@@ -39,6 +39,16 @@ def test_an_artifact_replaces_the_files_of_the_earlier_one(machine: Machine, ser
     assert write_files.find_differences(machine.system, machine.artifact("b")) == []
 
 
+def test_a_firewall_is_logged_once_and_stops_no_installation(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    findings = Mock(side_effect=[["a port is closed"], ["a port is closed", "pods are cut off"]])
+    monkeypatch.setattr("recipes.agent.status.network.checks.problems", findings)
+    assert machine.install(machine.artifact("a")) == 0
+    output = capsys.readouterr().err
+    assert output.count("WARNING: a port is closed") == output.count("WARNING: pods are cut off") == 1
+
+
 def test_a_folder_is_replaced_as_a_whole(tmp_path: Path) -> None:
     """Otherwise an interrupted run would continue with a part of an artifact."""
     for step in range(100):

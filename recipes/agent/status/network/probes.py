@@ -1,0 +1,189 @@
+"""Send packets to a few other machines and to their DNS pods, to find obstacles outside of this machine.
+
+A machine that answers nothing at its own address counts as switched off, and causes no message.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import socket
+import struct
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from enum import Enum, auto
+from ipaddress import IPv4Address
+from typing import NamedTuple
+
+from ...host.system import System
+from ...kube.as_node import connect_as_node, is_ready
+from ...kube.client import ApiError, Connection
+from ...kube.resources import NODES
+from ...protocol import paths
+from ...protocol.daemons import KUBELET_PORT
+from ...protocol.types import Json
+from .flows import DNS_PORT, VXLAN_PORT
+from .topology import Topology
+
+log = logging.getLogger(__name__)
+
+TIMEOUT_S = 3.5  # long enough for TCP to repeat a lost packet twice
+_MAX_DNS_PODS = 3
+_MAX_KUBELETS = 10
+_PINGS = 3
+_MAX_OTHER_PACKETS = 10  # a raw socket receives all ICMP packets from its peer
+_DNS_ENDPOINTS = (
+    "/apis/discovery.k8s.io/v1/namespaces/kube-system/endpointslices"
+    "?labelSelector=kubernetes.io/service-name=kube-dns&limit=1"
+)
+_RUNBOOK = f"{paths.RUNBOOK}/use-a-host-firewall.md"
+# From ip(7) and RFC 792. Python has no names for these numbers.
+_IP_MTU_DISCOVER = 10
+_IP_PMTUDISC_DO = 2
+_IP_MTU = 14
+_IP_HEADER_BYTES = 20
+_ECHO = struct.Struct("!BBH4s")  # type, code, checksum, and identifier with sequence number
+_ECHO_REQUEST = 8
+_ECHO_REPLY = 0
+
+
+class ProbeTarget(NamedTuple):
+    """Another machine.
+
+    Attributes:
+        node: The machine's name.
+        address: The machine's address.
+        dns_pod: The address of a ready DNS pod on the machine, or None.
+    """
+
+    node: str
+    address: IPv4Address
+    dns_pod: IPv4Address | None = None
+
+
+class _Fault(Enum):
+    KUBELET = auto()
+    POD = auto()
+    LARGE_PACKETS = auto()
+
+
+def find_targets(system: System, topology: Topology) -> list[ProbeTarget]:
+    """Return some machines with DNS pods. On a control plane, add some other machines. Return none without an API."""
+    targets = {}
+    try:
+        with connect_as_node(system) as connection:
+            if topology.role == "control-plane":
+                for node in _get(connection, f"{NODES}?limit={_MAX_KUBELETS}")["items"]:
+                    targets[node["metadata"]["name"]] = _target(node)
+            for name, pod in list(_dns_pods(connection, topology.node).items())[:_MAX_DNS_PODS]:
+                targets[name] = _target(_get(connection, f"{NODES}/{name}"), pod)
+    except (OSError, ApiError, ValueError, LookupError, TypeError) as error:
+        log.debug("cannot read from the API server which machines to probe: %r", error)
+    return [target for target in targets.values() if target and target.node != topology.node]
+
+
+def check(topology: Topology, targets: Sequence[ProbeTarget]) -> list[str]:
+    """Probe all targets at the same time. Return one line for each kind of fault."""
+    with ThreadPoolExecutor(_MAX_KUBELETS + _MAX_DNS_PODS) as pool:
+        results = list(pool.map(lambda target: _probe(topology, target), targets))
+    lines = []
+    for fault in _Fault:
+        nodes = [target.node for target, faults in zip(targets, results, strict=True) if fault in faults]
+        if nodes:
+            lines.append(_explain(topology, fault, ", ".join(nodes)))
+    return lines
+
+
+def _get(connection: Connection, target: str) -> Json:
+    return dict(json.loads(connection.exchange("GET", target, limit=None).checked()))
+
+
+def _target(node: Json, dns_pod: IPv4Address | None = None) -> ProbeTarget | None:
+    addresses = [item["address"] for item in node["status"].get("addresses", ()) if item["type"] == "InternalIP"]
+    if not addresses or not is_ready(node):
+        return None
+    return ProbeTarget(node["metadata"]["name"], IPv4Address(addresses[0]), dns_pod)
+
+
+def _dns_pods(connection: Connection, own_node: str) -> dict[str, IPv4Address]:
+    """Return the name of another machine -> the address of a ready DNS pod there."""
+    pods = {}
+    for endpoint_slice in _get(connection, _DNS_ENDPOINTS)["items"]:
+        for endpoint in endpoint_slice["endpoints"] or ():
+            if endpoint["conditions"].get("ready") and endpoint.get("nodeName", own_node) != own_node:
+                pods[endpoint["nodeName"]] = IPv4Address(endpoint["addresses"][0])
+    return pods
+
+
+def _probe(topology: Topology, target: ProbeTarget) -> list[_Fault]:
+    """Return what does not work on the way to a machine. Return nothing if the machine seems to be switched off."""
+    faults = []
+    if not _answers_tcp(target.address, KUBELET_PORT):
+        if not _answers_ping(target.address):
+            return []
+        if topology.role == "control-plane":  # a firewall may close the port for all other machines
+            faults.append(_Fault.KUBELET)
+    if target.dns_pod is None:
+        return faults
+    if not _answers_tcp(target.dns_pod, DNS_PORT):
+        faults.append(_Fault.POD)
+    elif _answers_ping(target.dns_pod) and not _answers_ping(target.dns_pod, is_large=True):
+        faults.append(_Fault.LARGE_PACKETS)
+    return faults
+
+
+def _explain(topology: Topology, fault: _Fault, nodes: str) -> str:
+    if fault is _Fault.LARGE_PACKETS:
+        return (
+            f"large packets do not reach the pods on {nodes}, although small packets do. So connections between pods"
+            " hang. Give all machines and switches the same MTU (mtu in the cluster file). To see the MTU: ip link"
+        )
+    if fault is _Fault.KUBELET:
+        symptom = f"cannot connect to TCP port {KUBELET_PORT} of {nodes}, so kubectl logs and exec fail for pods there"
+        traffic = "that port"
+    else:
+        symptom = f"cannot reach the DNS pods on {nodes} through the pod network"
+        traffic = f"UDP port {VXLAN_PORT}" if topology.pods and topology.pods.has_tunnel else "the addresses of pods"
+    return (
+        f"{symptom}. The machines themselves answer. Run on {nodes}: sudo nodebake status. If that command names no"
+        f" cause, allow {traffic} in the network between the machines. See {_RUNBOOK}"
+    )
+
+
+def _answers_tcp(address: IPv4Address, port: int) -> bool:
+    """Return whether a port accepts or refuses a connection. A refusal shows that the path works, too."""
+    try:
+        socket.create_connection((str(address), port), TIMEOUT_S).close()
+    except ConnectionRefusedError:
+        return True
+    except OSError:
+        return False
+    return True
+
+
+def _answers_ping(address: IPv4Address, *, is_large: bool = False) -> bool:
+    """Return whether an address answers an ICMP echo request. A large request has the size of the route's MTU."""
+    for _ in range(_PINGS):  # if a router reports a smaller MTU, the next request has that size
+        with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP) as channel:
+            channel.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_DO)
+            channel.connect((str(address), 0))
+            size = channel.getsockopt(socket.IPPROTO_IP, _IP_MTU) - _IP_HEADER_BYTES if is_large else _ECHO.size
+            if _exchange_echo(channel, size):
+                return True
+    return False
+
+
+def _exchange_echo(channel: socket.socket, size: int) -> bool:
+    identifier = os.urandom(4)
+    checksum = -int.from_bytes(_ECHO.pack(_ECHO_REQUEST, 0, 0, identifier)) % 0xFFFF  # RFC 1071; zeros add nothing
+    channel.send(_ECHO.pack(_ECHO_REQUEST, 0, checksum, identifier).ljust(size, b"\0"))
+    channel.settimeout(TIMEOUT_S / _PINGS)
+    for _ in range(_MAX_OTHER_PACKETS):
+        packet = channel.recv(128)
+        header_bytes = (packet[0] & 0xF) * 4
+        kind, _, _, answered = _ECHO.unpack_from(packet, header_bytes)
+        if (kind, answered) == (_ECHO_REPLY, identifier):
+            return True
+    return False
