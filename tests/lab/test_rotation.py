@@ -1,4 +1,4 @@
-"""Replace all keys and certificates of a running cluster with one bundle. The cluster has one machine of each role."""
+"""Replace all keys and certificates of a running cluster with one bundle, and use an ISO from before."""
 
 from __future__ import annotations
 
@@ -66,6 +66,29 @@ def test_all_keys_are_replaced_on_each_role(bake: Baker) -> None:
             use_the_first_iso,
             use_a_new_iso_and_an_older_backup,
         )
+
+
+def test_a_control_plane_from_its_first_iso_gets_the_new_keys_from_its_peers(bake: Baker) -> None:
+    with switched_on(bake, "lifecycle") as lab:
+        first_iso = shutil.copyfile(lab.build / "seeds/control-3.iso", lab.folder / "first.iso")
+        install(lab)
+        create_token = ("create", "token", "default", "--duration=4h")
+        old_token = lab.wait(lambda: lab.kubectl(*create_token).stdout.strip(), 60, "the ServiceAccount exists")
+        context = f"--context={lab.cluster.name}-control-3"
+        assert is_accepted(lab, old_token, context)
+        Operator(lab, bake.project).follow("replace-the-clusters-keys")
+        new_token = lab.kubectl(*create_token).stdout.strip()
+        lab.kubectl("create", "secret", "generic", "new", "--from-literal=key=value")
+        lab.machine("control-3").crash()
+        plane = lab.reinstall("control-3")
+        plane.insert(first_iso)
+
+        plane.power_on()
+
+        wait_healthy(plane)
+        assert "installs generation" in plane.run("journalctl -u nodebake-update").stdout
+        assert is_accepted(lab, new_token, context) and not is_accepted(lab, old_token, context)
+        assert lab.kubectl("get", "secret/new", "-ojsonpath={.data.key}", context).stdout == "dmFsdWU="
 
 
 def prepare(lab: Lab, project: Project) -> Rotation:
@@ -157,7 +180,8 @@ def use_the_first_iso(rotation: Rotation) -> None:
     plane.wait(lambda: "the API server is out of service" in plane.console, BOOT, "the console names the problem")
     assert plane.run("systemctl show --property=MainPID --value kube-apiserver").stdout == "0\n"
     plane.run("nodebake", "apply", updates.copy_tarball(plane, lab.build / "nodes/control-1.tar"), timeout=BOOT)
-    assert not is_accepted(lab, rotation.token)
+    token = lab.wait(lambda: lasting_token(lab), 60, "the API answers")
+    assert is_accepted(lab, token) and not is_accepted(lab, rotation.token)
 
 
 def use_a_new_iso_and_an_older_backup(rotation: Rotation) -> None:
@@ -174,6 +198,7 @@ def lasting_token(lab: Lab) -> str:
     return base64.b64decode(get(lab, "secret/lasting").get("data", {}).get("token", "")).decode()
 
 
-def is_accepted(lab: Lab, token: str) -> bool:
+def is_accepted(lab: Lab, token: str, *options: str) -> bool:
     review = resource("authentication.k8s.io/v1", "TokenReview", "review", spec={"token": token})
-    return lab.kubectl("create", "-f-", "-ojsonpath={.status.authenticated}", stdin=json.dumps(review)).stdout == "true"
+    command = ("create", "-f-", "-ojsonpath={.status.authenticated}", *options)
+    return lab.kubectl(*command, stdin=json.dumps(review)).stdout == "true"
