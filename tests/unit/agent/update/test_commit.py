@@ -1,0 +1,23 @@
+"""Test the order of the steps that end a round."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from recipes.agent.etcd.client import EtcdError
+from recipes.agent.protocol.rollout import Rollout
+from recipes.agent.update import commit
+
+
+def test_no_object_changes_before_the_generation_is_recorded_as_finished(monkeypatch: pytest.MonkeyPatch) -> None:
+    record_finished = Mock(side_effect=EtcdError("no majority"))
+    api = Mock()
+    manifest = Mock()
+    monkeypatch.setattr("recipes.agent.update.catch_up.record_finished", record_finished)
+    monkeypatch.setattr(commit, "Api", api)
+    with pytest.raises(EtcdError):
+        list(commit.run(Rollout("digest", 7, 1.0, 10, 60), manifest))
+    record_finished.assert_called_once_with("digest", manifest)
+    api.assert_not_called()
