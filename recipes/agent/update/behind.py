@@ -29,7 +29,7 @@ _MAX_RETRY_S = 0.5  # the API server of a new cluster must start soon after etcd
 
 
 class Installed(NamedTuple):
-    """What a control plane has on its disk.
+    """The state on the disk of a control plane.
 
     Attributes:
         highest: The highest generation that the machine has had. After a rollback, the machine runs a lower one.
