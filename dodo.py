@@ -9,7 +9,7 @@ Arguments:
     source=release|modules  download the components, or build them from Go modules
     mirror=URL-or-DIR       a mirror, which gets no password: `https://HOST/PATH` becomes `MIRROR/HOST/PATH`
     images=DIR              for `doit lab`: a folder with image archives to load on all nodes
-    include=all             for `doit update`: also include the payloads and key rotations of earlier bundles
+    include=all             for `doit update`: also include the payloads and key rotations that machines should have
     round=0|1|2             build artifacts for a cluster that has not finished replacing its keys
     after=N                 build a generation above N, if the cluster refuses the secret store's numbers
 """

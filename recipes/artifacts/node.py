@@ -1,12 +1,15 @@
 """Build the node tarball of a machine: the payload of its role, and the node files.
 
-The node files are the files that only this machine has, such as certificates, tokens and addresses.
+The node files are the settings, which all machines of a role share, and the files that only this machine has, such as
+certificates, tokens and addresses.
 """
 
 from __future__ import annotations
 
 import hashlib
+import io
 import json
+import tarfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -18,10 +21,10 @@ from typing import Any
 from recipes.agent.protocol import paths as agent_paths
 from recipes.agent.protocol.generation import Generation
 from recipes.artifacts import sbom
-from recipes.artifacts.payload import BuiltPayload, title
+from recipes.artifacts.payload import BuiltPayload, versions, wanted_links
 from recipes.credentials import certificates, store, tokens
 from recipes.formats import signed_tarball, targz
-from recipes.model.cluster import Cluster, Node
+from recipes.model.cluster import Arch, Cluster, Node, Role
 from recipes.model.distribution import Fetch
 from recipes.model.files import File
 from recipes.render import addons, objects, overlays, registries
@@ -52,7 +55,43 @@ class Packed:
         return hashlib.sha256(self.data).hexdigest()
 
 
+def settings(cluster: Cluster, role: Role, arch: Arch, image: Mapping[str, str]) -> list[File]:
+    """Return the node files that all machines of a role and architecture share, sorted by path. None is secret.
+
+    Args:
+        image: Name -> reference of the images in the payload.
+    """
+    view = cluster.payload_view
+    files = overlays.settings(view, role, arch, image)
+    files += wanted_links(files)
+    files.append(File(agent_paths.VERSIONS, data=json.dumps(versions(view), indent=1).encode() + b"\n"))
+    if role in ("control-plane", "worker"):
+        files += registries.registry_files(view)
+    lines = [f"{hashlib.sha256(file.data or b'').hexdigest()} {file.path}\n" for file in files]
+    files.append(File(agent_paths.SETTINGS, data="".join(lines).encode()))
+    return sorted(files, key=lambda file: file.path)
+
+
 def node_files(
+    cluster: Cluster,
+    node: Node,
+    secrets: store.Secrets,
+    payload: BuiltPayload,
+    *,
+    fetch: Fetch | None = None,
+    image: Mapping[str, str],
+    definitions: Mapping[str, Sequence[Object]] = MappingProxyType({}),
+    generation: Generation = _NO_GENERATION,
+) -> list[File]:
+    """Return all node files of a machine, sorted by path: settings() and own_files(), with their arguments."""
+    files = settings(cluster, node.role, node.arch, image)
+    files += own_files(
+        cluster, node, secrets, payload, fetch=fetch, image=image, definitions=definitions, generation=generation
+    )
+    return sorted(files, key=lambda file: file.path)
+
+
+def own_files(
     cluster: Cluster,
     node: Node,
     secrets: store.Secrets,
@@ -63,7 +102,7 @@ def node_files(
     definitions: Mapping[str, Sequence[Object]] = MappingProxyType({}),
     generation: Generation = _NO_GENERATION,
 ) -> list[File]:
-    """Return the node files of a machine, sorted by path.
+    """Return the node files that only this machine has, sorted by path.
 
     The result depends on the arguments, the overlays, and the operator's files with registry passwords and objects.
 
@@ -85,9 +124,7 @@ def node_files(
             generation=generation.number,
         ),
         File(agent_paths.SIGNING_PUBLIC_KEY, data=secrets.signing.public_pem),
-        sbom.node_files(
-            f"{cluster.name}/{node.name}", title(cluster, node.role, node.arch), payload.sha256, life.generated
-        ),
+        sbom.node_files(f"{cluster.name}/{node.name}", f"{node.role}-{node.arch}", payload.sha256, life.generated),
         File(ABOUT, data=_about(cluster, node, secrets, payload)),
     ]
     if fetch is not None:
@@ -108,14 +145,27 @@ def node_files(
     return sorted(files, key=lambda file: file.path)
 
 
-def pack(files: Sequence[File], *, mtime: int) -> Packed:
-    """Pack the files from node_files().
+def pack(files: Sequence[File], *, mtime: int, beginning: Packed | None = None) -> Packed:
+    """Pack node files.
+
+    Args:
+        mtime: Seconds since 1970.
+        beginning: More files, from pack_beginning().
+    """
+    data, unpacked = targz.pack(files, mtime=mtime)
+    return Packed(beginning.data + data, beginning.unpacked + unpacked) if beginning else Packed(data, unpacked)
+
+
+def pack_beginning(files: Sequence[File], *, mtime: int) -> Packed:
+    """Pack the files that many machines share, as a gzip member that further files can follow.
 
     Args:
         mtime: Seconds since 1970.
     """
-    data, unpacked = targz.pack(files, mtime=mtime)
-    return Packed(data, unpacked)
+    archive = io.BytesIO()
+    targz.add(files, targz.PlainStream(archive), mtime=mtime)
+    entries = archive.getvalue()[: -2 * tarfile.BLOCKSIZE]  # without the blocks that end an archive
+    return Packed(bytes(targz.compress(entries)), len(entries))
 
 
 def write(

@@ -1,7 +1,7 @@
 """Build the payload of a role: a read-only image that all machines of one role and architecture share.
 
-A payload holds no secret and no worker's name. In the image, `files/` has the files that the machine copies to their
-places, such as /etc/systemd/system/kubelet.service. Everything else is used from where the image is mounted.
+A payload holds no secret and no setting: the cluster file only chooses its programs and images. In the image, `files/`
+has the files that the machine copies to their places. Everything else is used from where the image is mounted.
 """
 
 from __future__ import annotations
@@ -16,12 +16,13 @@ from types import MappingProxyType
 from typing import Any
 
 from recipes.agent.protocol import paths as agent_paths
+from recipes.agent.protocol import restarts
 from recipes.agent.protocol import versions as agent_versions
 from recipes.formats import squashfs
 from recipes.formats.targz import Entry
 from recipes.model.cluster import Arch, Cluster, Role
 from recipes.model.files import Fetched, File, Image, Origin
-from recipes.render import overlays, registries
+from recipes.render import overlays
 from recipes.render.overlays import CURRENT
 from recipes.sources.components import load_components
 from recipes.sources.oci.reference import containerd_names
@@ -104,11 +105,11 @@ def files(
     """
     runs_kubelet = role in ("control-plane", "worker")
     component_files = _component_files(cluster, role, arch, binaries, images if runs_kubelet else ())
-    rendered = overlays.payload(cluster, role, arch, {image.name: image.reference for image in images})
-    listed = File(agent_paths.VERSIONS, data=json.dumps(versions(cluster), indent=1).encode() + b"\n")
-    contents = [*component_files, *rendered, *runbook(), listed, *map(_runtime_file, runtime.items())]
+    copied = overlays.payload(cluster, role)
+    contents = [*component_files, *copied, *runbook(), *map(_runtime_file, runtime.items())]
+    contents.append(_program_digests(component_files, copied))
     if runs_kubelet:
-        contents += [_image_list(images), *registries.registry_files(cluster)]
+        contents.append(_image_list(images))
     return sorted([*contents, *wanted_links(contents)], key=lambda file: file.path)
 
 
@@ -253,6 +254,16 @@ def _component_files(
         File(f"{CURRENT}/{path}", source=fetched.path, mode=mode, sha256=fetched.sha256, origin=fetched.origin)
         for path, mode, fetched in placed
     ]
+
+
+def _program_digests(component_files: Iterable[File], copied: Iterable[File]) -> File:
+    """Return the digests of the components' programs and of the agent, by which machines decide what restarts.
+
+    Debian's programs are not listed. They load libraries from their own payload, so they restart with each payload.
+    """
+    digests = {file.path: file.sha256 for file in component_files if file.mode & 0o100}
+    digests[restarts.AGENT] = release_of(file for file in copied if file.path.startswith(f"{restarts.AGENT}/"))
+    return File(agent_paths.PROGRAM_DIGESTS, data=json.dumps(digests, indent=1, sort_keys=True).encode() + b"\n")
 
 
 def _runtime_file(item: tuple[str, Path]) -> File:

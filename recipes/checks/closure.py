@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import cache, lru_cache
@@ -41,6 +41,7 @@ class CheckedPayload:
     names: frozenset[str]  # paths of files and directories, and full names of images
     links: Mapping[str, str]  # path -> target
     requirements: tuple[Requirement, ...]  # not satisfied by the payload alone
+    owners: Mapping[str, str]  # path -> owner, for files that other users cannot read
 
     def as_record(self) -> dict[str, Any]:
         """Return the result as JSON-compatible data, which from_record() reads."""
@@ -48,6 +49,7 @@ class CheckedPayload:
             "names": sorted(self.names),
             "links": dict(self.links),
             "requirements": [asdict(requirement) for requirement in self.requirements],
+            "owners": dict(self.owners),
         }
 
     @classmethod
@@ -56,7 +58,7 @@ class CheckedPayload:
             Requirement(**{**requirement, "any_of": tuple(requirement["any_of"])})
             for requirement in record["requirements"]
         )
-        return cls(frozenset(record["names"]), record["links"], tuple(requirements))
+        return cls(frozenset(record["names"]), record["links"], tuple(requirements), record["owners"])
 
 
 def check_payload(
@@ -87,13 +89,19 @@ def check_payload(
     ]
     if role in ("control-plane", "worker"):
         requirements += chain.from_iterable(map(_required_names, images))
-    contents = _contents_of(files)
-    machine = _Machine(contents.names, contents.links, files)
-    unmet = machine.unmet(requirements)
-    _raise([requirement for requirement in unmet if not requirement.any_of or requirement.reader])
-    # If the node files contain the file that a user must read, only they tell its owner and mode.
-    unmet += [item for item in requirements if item.reader and not machine.has(item.any_of[0])]
-    return replace(contents, requirements=tuple(dict.fromkeys(unmet)))
+    return _check_shared(_contents_of(files), requirements)
+
+
+def check_settings(payload: CheckedPayload, cluster: Cluster, settings: Sequence[File]) -> CheckedPayload:
+    """Check the node files that all machines with this payload share, once for all of these machines.
+
+    Returns:
+        The contents of payload and settings together, for check_machine() with the other node files.
+
+    Raises:
+        BakeErrors: One error for each problem that no machine's own files can solve.
+    """
+    return _check_shared(*_combined(payload, cluster, settings))
 
 
 def check_machine(payload: CheckedPayload, cluster: Cluster, node: Node, node_files: Sequence[File]) -> None:
@@ -102,8 +110,28 @@ def check_machine(payload: CheckedPayload, cluster: Cluster, node: Node, node_fi
     Raises:
         BakeErrors: One error for each missing part, and for each file that is in both.
     """
-    contents = _contents_of(node_files)
-    machine = _Machine(payload.names | contents.names, {**payload.links, **contents.links}, node_files)
+    contents, requirements = _combined(payload, cluster, node_files)
+    _raise(_Machine(contents).unmet(requirements), f"{node.name}:")
+
+
+def _check_shared(contents: CheckedPayload, requirements: Sequence[Requirement]) -> CheckedPayload:
+    """Return the contents with the requirements that further files may meet. Raise BakeErrors for all others."""
+    machine = _Machine(contents)
+    unmet = machine.unmet(requirements)
+    _raise([requirement for requirement in unmet if not requirement.any_of or requirement.reader])
+    # If the node files contain the file that a user must read, only they tell its owner and mode.
+    unmet += [item for item in requirements if item.reader and not machine.has(item.any_of[0])]
+    return replace(contents, requirements=tuple(dict.fromkeys(unmet)))
+
+
+def _combined(
+    payload: CheckedPayload, cluster: Cluster, node_files: Sequence[File]
+) -> tuple[CheckedPayload, list[Requirement]]:
+    """Return the contents of a payload with these node files, and their requirements."""
+    added = _contents_of(node_files)
+    contents = CheckedPayload(
+        payload.names | added.names, {**payload.links, **added.links}, (), {**payload.owners, **added.owners}
+    )
     requirements = [
         *payload.requirements,
         *chain.from_iterable(requirements_of(file, cluster) for file in node_files),
@@ -117,7 +145,7 @@ def check_machine(payload: CheckedPayload, cluster: Cluster, node: Node, node_fi
         for file in node_files
         if file.path in payload.names
     ]
-    _raise(machine.unmet(requirements), f"{node.name}:")
+    return contents, requirements
 
 
 def _raise(unmet: Sequence[Requirement], prefix: str = "") -> None:
@@ -134,7 +162,9 @@ def _contents_of(files: Sequence[File]) -> CheckedPayload:
         elif file.source is not None and file.path.startswith(_ARCHIVES):
             with suppress(InvalidArchive):  # _invalid_parts() reports it
                 names.update(name for image in _archived_images(file.source, file.sha256) for name in image.names)
-    return CheckedPayload(frozenset(names), {file.path: file.link for file in files if file.link is not None}, ())
+    links = {file.path: file.link for file in files if file.link is not None}
+    owners = {file.path: file.owner for file in files if not file.mode & 0o004}
+    return CheckedPayload(frozenset(names), links, (), owners)
 
 
 def _folders(path: str) -> Iterator[str]:
@@ -145,10 +175,10 @@ def _folders(path: str) -> Iterator[str]:
 class _Machine:
     """The files, programs and images on a machine after the artifact is installed."""
 
-    def __init__(self, names: Set[str], links: Mapping[str, str], files: Iterable[File]) -> None:
-        self._names = names
-        self._links = {**_MERGED, **links}
-        self._files = {file.path: file for file in files}  # files with a known mode and owner
+    def __init__(self, contents: CheckedPayload) -> None:
+        self._names = contents.names
+        self._links = {**_MERGED, **contents.links}
+        self._owners = contents.owners
 
     def unmet(self, requirements: Iterable[Requirement]) -> list[Requirement]:
         """Return the requirements that this machine does not satisfy."""
@@ -158,8 +188,7 @@ class _Machine:
         names = requirement.any_of
         if requirement.reader is None:
             return any(map(self.has, names))
-        file = self._files.get(self.resolve(names[0]))
-        return file is None or bool(file.mode & 0o004) or file.owner == requirement.reader
+        return self._owners.get(self.resolve(names[0]), requirement.reader) == requirement.reader
 
     def has(self, name: str) -> bool:
         if not name.startswith("/"):  # an image

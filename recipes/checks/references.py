@@ -63,6 +63,7 @@ _NOT_SEARCHED = (
     "/etc/nodebake/inventory.json",
     "/etc/ssh",
     "/etc/nodebake/node.json",
+    "/etc/nodebake/settings",
     "/etc/nodebake/node.cdx.json",
     # These also name paths on machines of other roles.
     "/opt/nodebake/runbook/",

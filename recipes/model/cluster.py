@@ -294,10 +294,10 @@ class Cluster:
 
     @cached_property
     def payload_view(self) -> Cluster:
-        """The part of the cluster that payloads and workers may know.
+        """The part of the cluster that a role's settings and workers may know.
 
-        It contains no workers. Of other machines, it contains only what configuration files need. Payloads are rendered
-        from this view alone. They therefore cannot name a worker, and a change outside of this view changes no payload.
+        It contains no workers. Of other machines, it contains only what configuration files need. Settings are rendered
+        from this view alone. They therefore cannot name a worker, and a change outside of this view changes no setting.
         """
         nodes = tuple(
             Node(

@@ -2,8 +2,8 @@
 
 The templates in overlays/ take their values from this module.
 
-Settings in payloads change only at the steps of cluster.SCALES, so that adding one worker changes no payload. Values
-outside of payloads, such as loads and recommended machines, follow the exact number of nodes.
+Settings of daemons change only at the steps of cluster.SCALES, so that adding one worker restarts no daemon. Other
+values, such as loads and recommended machines, follow the exact number of nodes.
 
 Sources are cited by these short names:
 
@@ -27,7 +27,7 @@ WORKER_OVERHEAD = (0.2, 712)  # CPUs and MiB that pods cannot use: the kubelet's
 
 @dataclass(frozen=True, slots=True)
 class Sizing:
-    """Settings in payloads for clusters with up to `workers` workers. Times are in seconds unless noted."""
+    """Settings of daemons for clusters with up to `workers` workers. Times are in seconds unless noted."""
 
     workers: int
     max_requests_inflight: int  # this limit and the next hold for each API server, so that one can carry the full load

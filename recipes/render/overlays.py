@@ -1,8 +1,8 @@
 """Render overlays: directory trees with the files for the machines (see recipes/docs/reference/overlays.md).
 
-The path of a file in its tree is its path on the machine. Files that end in `.j2` are Jinja templates. Templates of a
-payload can use cluster, sizing, role, arch and image. Templates of the node files (the tree `per-node`) can use
-cluster, node, generated, install_by, fetch and generation.
+The path of a file in its tree is its path on the machine. Files that end in `.j2` are Jinja templates. They become node
+files, so that no setting changes a payload. Templates of a role's layers can use cluster, sizing, role, arch and image.
+Templates of the tree `per-node` can use cluster, node, generated, install_by, fetch and generation.
 An unknown name is an error, never an empty string.
 """
 
@@ -81,12 +81,25 @@ def packages(cluster: Cluster, role: Role, root: Path = OVERLAYS) -> dict[str, l
     return dict(sorted(chosen.items()))
 
 
-def payload(cluster: Cluster, role: Role, arch: str, image: Mapping[str, str], root: Path = OVERLAYS) -> list[File]:
-    """Render all layers of a role, add the agent, and return the files sorted by path.
+def payload(cluster: Cluster, role: Role, root: Path = OVERLAYS) -> list[File]:
+    """Return the files of a role's layers that are not templates, and the agent, sorted by path.
+
+    Raises:
+        BakeError: A layer is missing.
+    """
+    files = [_file(tree, path) for tree, path in _sources(cluster, role, root) if not _is_template(path)]
+    for path in agent_modules():
+        name = f"{CURRENT}/agent/{path.relative_to(AGENT).as_posix()}"
+        files.append(File(name, data=path.read_bytes(), mode=0o755 if path.stat().st_mode & 0o100 else 0o644))
+    return sorted(files, key=lambda file: file.path)
+
+
+def settings(cluster: Cluster, role: Role, arch: str, image: Mapping[str, str], root: Path = OVERLAYS) -> list[File]:
+    """Render the templates of a role's layers, and return the files sorted by path.
 
     Args:
-        cluster: The cluster that the payload is for.
-        role: The role of the machines that get the payload.
+        cluster: The cluster that the files are for.
+        role: The role of the machines that get the files.
         arch: The architecture of these machines.
         image: Name -> reference of the images in the payload.
         root: The folder with the layers.
@@ -95,11 +108,8 @@ def payload(cluster: Cluster, role: Role, arch: str, image: Mapping[str, str], r
         BakeError: A layer is missing, or a template cannot be rendered.
     """
     context = {"cluster": cluster, "sizing": sizing.for_cluster(cluster), "role": role, "arch": arch, "image": image}
-    files = {file.path: file for layer in layers(cluster, role) for file in render(root / layer, context)}
-    for path in agent_modules():
-        name = f"{CURRENT}/agent/{path.relative_to(AGENT).as_posix()}"
-        files[name] = File(name, data=path.read_bytes(), mode=0o755 if path.stat().st_mode & 0o100 else 0o644)
-    return [files[path] for path in sorted(files)]
+    files = [_rendered(tree, path, context) for tree, path in _sources(cluster, role, root) if _is_template(path)]
+    return sorted(filter(None, files), key=lambda file: file.path)
 
 
 def agent_modules() -> list[Path]:
@@ -160,22 +170,36 @@ def render(tree: Path, context: Mapping[str, Any]) -> list[File]:
     Raises:
         BakeError: The tree does not exist, or a template cannot be rendered. The error has the location.
     """
-    environment = _environment(tree)
-    files: list[File] = []
-    for path in _walk(tree):
-        name = path.relative_to(tree).as_posix()
-        if path.is_symlink():
-            files.append(File(path=f"/{name}", link=str(path.readlink())))
-            continue
-        target = f"/{name.removesuffix('.j2')}"
-        mode = _mode(path, target)
-        if path.suffix != ".j2":
-            files.append(File(path=target, data=path.read_bytes(), mode=mode))
-            continue
-        text = _render(environment, tree, name, context)
-        if text.strip():
-            files.append(File(path=target, data=text.encode(), mode=mode))
-    return sorted(files, key=lambda file: file.path)
+    files = [_rendered(tree, path, context) if _is_template(path) else _file(tree, path) for path in _walk(tree)]
+    return sorted(filter(None, files), key=lambda file: file.path)
+
+
+def _sources(cluster: Cluster, role: Role, root: Path) -> Iterable[tuple[Path, Path]]:
+    """Return tree and path of the file in the last layer that has one, for each path on a role's machines."""
+    trees = [root / layer for layer in layers(cluster, role)]
+    return {_target(tree, path): (tree, path) for tree in trees for path in _walk(tree)}.values()
+
+
+def _is_template(path: Path) -> bool:
+    return path.suffix == ".j2" and not path.is_symlink()
+
+
+def _target(tree: Path, path: Path) -> str:
+    name = f"/{path.relative_to(tree).as_posix()}"
+    return name.removesuffix(".j2") if _is_template(path) else name
+
+
+def _file(tree: Path, path: Path) -> File:
+    target = _target(tree, path)
+    if path.is_symlink():
+        return File(target, link=str(path.readlink()))
+    return File(target, data=path.read_bytes(), mode=_mode(path, target))
+
+
+def _rendered(tree: Path, path: Path, context: Mapping[str, Any]) -> File | None:
+    text = _render(_environment(tree), tree, path.relative_to(tree).as_posix(), context)
+    target = _target(tree, path)
+    return File(target, data=text.encode(), mode=_mode(path, target)) if text.strip() else None
 
 
 def _mode(source: Path, target: str) -> int:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable
 from functools import cache
 
 from recipes.agent.protocol.generation import Generation
+from recipes.artifacts import payload
 from recipes.checks import changes
 from recipes.checks.changes import RestrictedValues
+from recipes.model.cluster import Arch, Role
 from recipes.tasks import inputs
 from recipes.tasks.context import Build
 from recipes.tasks.fingerprint import digest
@@ -57,6 +60,26 @@ def remember(build: Build) -> None:
     if (current := check_changes(build)) is not None:
         record = {"of": _digest_of_inputs(build), **current._asdict()}
         _last_build(build).remember("last", "bake", record)
+    payloads = first_payloads(build) or _built_payloads(build, build.cluster.payloads)
+    _last_build(build).remember("first", "payloads", payloads)
+
+
+def first_payloads(build: Build) -> dict[str, str]:
+    """Return "ROLE-ARCH" -> digest of the first payload that was built. Machines have it from their ISOs.
+
+    The result is empty until a build has finished. If a role is added later and has thin media, its payload is not
+    listed: its machines download the payload from the control planes, which get it from an update.
+    """
+    recorded = _last_build(build).get("first", "payloads")
+    if not recorded:
+        return {}
+    thin = {(node.role, node.arch) for node in build.cluster.fetching}
+    return _built_payloads(build, set(build.cluster.payloads) - thin) | dict(recorded)
+
+
+def _built_payloads(build: Build, kinds: Iterable[tuple[Role, Arch]]) -> dict[str, str]:
+    images = [build.paths.payload(*kind) for kind in kinds]
+    return {image.stem: payload.read_record(image, "sha256")[0] for image in images if image.exists()}
 
 
 def _last_build(build: Build) -> StateFile:

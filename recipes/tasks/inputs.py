@@ -14,9 +14,11 @@ from pathlib import Path
 
 from recipes.artifacts import payload
 from recipes.credentials.profiles import admin_owner
+from recipes.model.cluster import Role
 from recipes.render import overlays
 from recipes.tasks.context import Build
 from recipes.tasks.fingerprint import digest, digest_of_files, stamp
+from recipes.util.hashing import sha256_of
 
 
 def desired_state(build: Build) -> str:
@@ -55,6 +57,14 @@ def common_node_files(build: Build) -> str:
     return digest({"cluster": build.cluster.payload_view, "users": build.cluster.users, "overlays": templates})
 
 
+@cache
+def settings(build: Build, role: Role) -> Sequence[object]:
+    """Return digests of the templates and files from which the settings of a role are made."""
+    cluster = build.cluster
+    authorities = [sha256_of(registry.ca) for registry in cluster.registries if registry.ca is not None]
+    return [digest_of_overlays(*overlays.layers(cluster, role)), authorities]
+
+
 def admins(build: Build) -> Sequence[object]:
     """Return user name and times of each administrator's certificate."""
     secrets = build.secrets
@@ -63,10 +73,6 @@ def admins(build: Build) -> Sequence[object]:
 
 def extra_objects(build: Build) -> Sequence[str]:
     return [hashlib.sha256(path.read_bytes()).hexdigest() for path in build.cluster.extra_objects]
-
-
-def registry_cas(build: Build) -> Sequence[object]:
-    return [stamp(registry.ca) for registry in build.cluster.registries if registry.ca is not None]
 
 
 def registry_passwords(build: Build) -> Sequence[object]:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from recipes.agent.protocol.generation import Generation
 from recipes.artifacts import node as node_recipe
 from recipes.artifacts import payload as payload_recipe
+from recipes.artifacts.node import Packed
 from recipes.artifacts.payload import BuiltPayload
 from recipes.checks import closure
 from recipes.checks.closure import CheckedPayload
@@ -20,26 +23,34 @@ from recipes.tasks.context import Build
 def render(
     build: Build, node: Node, payload: BuiltPayload, *, fetch: Fetch | None = None, generation: Generation | None = None
 ) -> list[File]:
-    """Return the files of one machine.
+    """Return the files that only this machine has.
 
     Args:
         fetch: The download of its payload; None if the machine does not use the payload server.
         generation: Replaces the build's generation, which is only known after all payloads are built.
     """
     if not node.has_generation:
-        return node_recipe.node_files(build.cluster.payload_view, node, build.secrets, payload, fetch=fetch)
-    images = {image.name: image.reference for image in records.read_images(build.record("images", node.arch))}
+        return node_recipe.own_files(build.cluster.payload_view, node, build.secrets, payload, fetch=fetch)
     binaries = records.read_fetched(build.record("binaries", node.arch))
-    return node_recipe.node_files(
+    return node_recipe.own_files(
         build.cluster.control_plane_view,
         node,
         build.secrets,
         payload,
         fetch=fetch,
-        image=images,
+        image=_image_references(build, node.arch),
         definitions=definitions.read(binaries),
         generation=generation or history.generation(build),
     )
+
+
+def settings(build: Build, role: Role, arch: Arch) -> list[File]:
+    """Return the node files that all machines of a role and architecture share."""
+    return node_recipe.settings(build.cluster, role, arch, _image_references(build, arch))
+
+
+def _image_references(build: Build, arch: Arch) -> dict[str, str]:
+    return {image.name: image.reference for image in records.read_images(build.record("images", arch))}
 
 
 def built_payload(build: Build, role: Role, arch: Arch) -> BuiltPayload:
@@ -54,35 +65,47 @@ def built_payload(build: Build, role: Role, arch: Arch) -> BuiltPayload:
     return BuiltPayload(path, path.stat().st_size, sha256, release)
 
 
+class _Shared(NamedTuple):
+    """The parts that all machines of one role and architecture have in common."""
+
+    payload: BuiltPayload
+    settings: Packed
+    checked: CheckedPayload
+
+
 class NodeFiles:
-    """The files of machines whose payloads exist. Each payload is read once, however many machines there are."""
+    """The files of machines whose payloads exist. Shared parts are read once, however many machines there are."""
 
     def __init__(self, build: Build) -> None:
         self._build = build
-        self._payloads: dict[tuple[Role, Arch], tuple[CheckedPayload, BuiltPayload]] = {}
+        self._by_kind: dict[tuple[Role, Arch], _Shared] = {}
 
-    def checked(self, node: Node) -> list[File]:
-        """Return the files of one machine.
+    def packed(self, node: Node) -> Packed:
+        """Return the checked node files of one machine.
 
         Raises:
             BakeErrors: If they refer to something that neither they nor the payload contain, or if they contain a
                 secret that the machine must not have.
         """
         build = self._build
-        checked, built = self._payload(node.role, node.arch)
-        fetch = distribution.fetch(build.cluster, node, sha256=built.sha256, size=built.size)
-        files = render(build, node, built, fetch=fetch)
-        closure.check_machine(checked, build.cluster, node, files)
+        shared = self._shared(node.role, node.arch)
+        fetch = distribution.fetch(build.cluster, node, sha256=shared.payload.sha256, size=shared.payload.size)
+        files = render(build, node, shared.payload, fetch=fetch)
+        closure.check_machine(shared.checked, build.cluster, node, files)
         build.audit.node_files(files, node)
-        return files
+        return node_recipe.pack(files, mtime=build.mtime, beginning=shared.settings)
 
     def payload_of(self, node: Node) -> BuiltPayload:
         """Return the payload of a machine. Its digest is checked only once."""
-        return self._payload(node.role, node.arch)[1]
+        return self._shared(node.role, node.arch).payload
 
-    def _payload(self, role: Role, arch: Arch) -> tuple[CheckedPayload, BuiltPayload]:
-        if (role, arch) not in self._payloads:
-            built = built_payload(self._build, role, arch)
+    def _shared(self, role: Role, arch: Arch) -> _Shared:
+        if (role, arch) not in self._by_kind:
+            build = self._build
+            built = built_payload(build, role, arch)
             [record] = payload_recipe.read_record(built.path, "closure")
-            self._payloads[role, arch] = CheckedPayload.from_record(record), built
-        return self._payloads[role, arch]
+            files = settings(build, role, arch)
+            checked = closure.check_settings(CheckedPayload.from_record(record), build.cluster, files)
+            build.audit.payload(files, f"settings {role} {arch}")
+            self._by_kind[role, arch] = _Shared(built, node_recipe.pack_beginning(files, mtime=build.mtime), checked)
+        return self._by_kind[role, arch]

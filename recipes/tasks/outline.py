@@ -3,38 +3,67 @@
 from __future__ import annotations
 
 import hashlib
-from collections import defaultdict
-from collections.abc import Iterable
+import sys
+from collections.abc import Collection, Iterable
 from pathlib import Path
 
+from recipes.agent.protocol import restarts
 from recipes.artifacts import payload
 from recipes.model import addons
-from recipes.model.cluster import Arch, Cluster, Role
+from recipes.model.cluster import Cluster, Role
 from recipes.model.files import File
-from recipes.render import overlays, registries
-from recipes.sources.components import load_components
+from recipes.render import overlays
+from recipes.sources.components import Component, load_components
+from recipes.tasks.fingerprint import digest
 from recipes.util.hashing import sha256_of
 
-Listing = dict[str, str]  # path -> digest, or name of an ingredient -> its version
-PLACEHOLDER = "example.invalid/not-built:0"
+Listing = dict[str, str]  # path -> text or digest, or name of an ingredient -> its version
 
 
-def outline(cluster: Cluster, role: Role, arch: Arch) -> Listing:
+def outline(cluster: Cluster, role: Role) -> Listing:
     """Return what a payload is made of, without building it. Debian's packages have no versions here."""
-    files = overlays.payload(cluster.payload_view, role, arch, defaultdict(lambda: PLACEHOLDER))
+    files = overlays.payload(cluster, role)
     files += [*payload.wanted_links(files), *payload.runbook()]
-    listing = payload.versions(cluster) | {f"package {name}": "" for name in overlays.packages(cluster, role)}
-    if role in ("control-plane", "worker"):
-        files += registries.registry_files(cluster)
-        unused = {addon.component for addon in addons.ALL if addon not in addons.enabled(cluster)}
-        listing |= {name: component.version for name, component in load_components().items() if name not in unused}
-        for image in cluster.images:
-            if image.startswith("/"):  # an archive
-                listing[f"image {Path(image).name}"] = sha256_of(Path(image))[:12]
-            else:
-                listing[f"image {image}"] = ""
+    listing = {f"package {name}": "" for name in overlays.packages(cluster, role)}
+    programs = payload.programs(cluster, role)
+    for name, component in load_components().items():
+        if name not in addons.unused_components(cluster) and _is_in_payload(name, component, role, programs):
+            listing[name] = component.version
+    for image in cluster.images if role in ("control-plane", "worker") else ():
+        if image.startswith("/"):  # an archive
+            listing[f"image {Path(image).name}"] = sha256_of(Path(image))[:12]
+        else:
+            listing[f"image {image}"] = ""
     return listing | listing_of(files)
 
 
 def listing_of(files: Iterable[File]) -> Listing:
-    return {file.path: hashlib.sha256(file.data or b"").hexdigest() for file in files}
+    """Return path -> text. The files in /opt/nodebake are large and configure no unit, so they have digests."""
+    listing = {}
+    for file in files:
+        if file.path.startswith(payload.INSTALL_FOLDER):
+            listing[file.path] = hashlib.sha256(file.data or b"").hexdigest()
+        else:
+            text = file.link or (file.data or b"").decode("latin-1")
+            listing[file.path] = sys.intern(text)  # most texts are on all machines
+    return listing
+
+
+def installed_files(payload_outline: Listing, node_files: Listing) -> restarts.Files:
+    """Return a machine's files for restarts.impact(). The versions of components stand for their programs' digests."""
+    agent = {path: text for path, text in payload_outline.items() if path.startswith(restarts.AGENT)}
+    texts = {path: text for path, text in payload_outline.items() if path.startswith("/") and path not in agent}
+    texts[restarts.AGENT] = digest(agent)
+    texts[overlays.CURRENT] = digest(payload_outline)
+    for name, component in load_components().items():
+        if name in payload_outline and component.install != "image":
+            texts |= {
+                f"{overlays.CURRENT}/{component.install}/{file}": payload_outline[name] for file in component.files
+            }
+    return {path: restarts.Content(text) for path, text in (texts | node_files).items()}
+
+
+def _is_in_payload(name: str, component: Component, role: Role, programs: Collection[str]) -> bool:
+    if component.install == "bin":
+        return any(file in programs for file in component.files)
+    return any(addons.needs_image(role, file) for file in component.files or [name])

@@ -2,6 +2,7 @@
 
 `python -m tests.bench [ROUNDS]`: build the sample cluster, and compare the time with the least work.
 `python -m tests.bench boot [ROUNDS]`: boot clusters in the lab.
+`python -m tests.bench updates`: apply small changes to six machines in the lab.
 `python -m tests.bench addons`: compare builds with and without the default add-ons.
 `python -m tests.bench scale`: build clusters of up to 5,000 machines.
 `python -m tests.bench phases`: measure where a full build spends its time.
@@ -22,7 +23,7 @@ from statistics import median
 
 from recipes.sources import records
 from recipes.util.workers import CORES
-from tests.bench import addons, boot, content, crowd, flood, images, measure, others, phases, scale
+from tests.bench import addons, boot, content, crowd, flood, images, measure, others, phases, scale, updates
 from tests.bench.measure import Floor, Goal, Run
 from tests.bench.table import Result, written
 from tests.conftest import REMEMBERED, ROOT, Project, copy_project
@@ -33,6 +34,9 @@ CLUSTER = "ha"
 def main() -> None:
     if sys.argv[1:2] == ["boot"]:
         boot.main(int(sys.argv[2]) if len(sys.argv) > 2 else 3, build_host())
+        return
+    if sys.argv[1:2] == ["updates"]:
+        updates.main(build_host())
         return
     if sys.argv[1:2] == ["addons"]:
         addons.main(build_host())

@@ -267,7 +267,10 @@ def test_all_programs_read_the_same_tarball_contents(baked: Project, worker: Mac
     assert list(members_by_python(tarball)) == ["payload.img", "node-files.tar.gz", "seal"]
     contents = members_by_python(packed)
     assert members_by_bsdtar(packed) == contents
-    by_tar = {path.relative_to(worker.node).as_posix(): sha256(path) for path in files_below(worker.node)}
+    by_tar = {
+        path.relative_to(worker.node).as_posix(): None if path.is_symlink() else sha256(path)
+        for path in files_below(worker.node)
+    }
     assert by_tar == {name: digest for name, (about, digest) in contents.items() if not about.startswith("dir")}
 
 
@@ -717,7 +720,7 @@ def parts(baked: Project, tmp_path_factory: pytest.TempPathFactory) -> Parts:
     programs = runtime.extract(archive.path, tmp_path_factory.mktemp("runtime"))
     contents = payload.files(cluster.payload_view, node.role, node.arch, by_component, images, programs)
     built = nodefiles.built_payload(build, node.role, node.arch)
-    node_files = nodefiles.render(build, node, built)
+    node_files = [*nodefiles.settings(build, node.role, node.arch), *nodefiles.render(build, node, built)]
     return Parts(cluster, node, images, [*contents, *node_files], {file.path for file in node_files})
 
 
@@ -777,12 +780,12 @@ def test_the_closure_check_finds_programs_for_another_architecture(parts: Parts,
 
 
 def test_a_failed_closure_check_keeps_the_old_payload(rebaking: Project) -> None:
-    unit = rebaking.root / "overlays/kubelet/etc/systemd/system/kubelet.service.j2"
+    unit = rebaking.root / "overlays/kubelet/etc/systemd/system/containerd.service"
     unit.write_text(unit.read_text().replace("[Service]\n", "[Service]\nExecStartPre=/usr/bin/no-such-program\n"))
     before = sha256(ha(rebaking) / "payloads" / "worker-amd64.img")
     errors = rebaking.doit("node:worker-1", fails=True).stdout
     assert "this file refers to /usr/bin/no-such-program, which is not in the artifact" in errors
-    assert "kubelet.service" in errors and "Traceback" not in errors
+    assert "containerd.service" in errors and "Traceback" not in errors
     assert sha256(ha(rebaking) / "payloads" / "worker-amd64.img") == before
 
 
@@ -813,11 +816,11 @@ def test_artifacts_contain_the_operator_s_images_and_registries(
     assert entry["source"] == "operator"
     folder = "etc/containerd/certs.d/docker.io"
     image = thin.folder("single") / "payloads" / "control-plane-amd64.img"
-    output(*unsquashfs, "-no-progress", "-d", tmp_path / "image", image, "images/app.tar", f"files/{folder}")
+    output(*unsquashfs, "-no-progress", "-d", tmp_path / "image", image, "images/app.tar")
     assert sha256(tmp_path / "image/images/app.tar") == sha256(thin.project.clusters / "app.tar")
-    hosts = (tmp_path / "image/files" / folder / "hosts.toml").read_text()
-    assert '[host."https://mirror.example.internal"]' in hosts and f'ca = "/{folder}/ca.crt"' in hosts
     files = node_files(thin.node("single", "only"))
+    hosts = files[f"{folder}/hosts.toml"].decode()
+    assert '[host."https://mirror.example.internal"]' in hosts and f'ca = "/{folder}/ca.crt"' in hosts
     auth = json.loads(files["var/lib/kubelet/config.json"])["auths"]["registry.example.internal:5000"]["auth"]
     assert base64.b64decode(auth).decode() == f"puller:{PASSWORD}"
     assert b"PRIVATE KEY" in files["etc/ssh/ssh_host_ed25519_key"]

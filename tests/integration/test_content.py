@@ -32,6 +32,7 @@ from recipes.agent.protocol.errors import AgentError, InstallError, UpdateError
 from recipes.agent.protocol.exit_codes import ExitCode
 from recipes.agent.protocol.generation import Generation
 from recipes.agent.protocol.rollout import MachineReport, Phase, Rollout
+from recipes.agent.update import prepare
 from recipes.agent.update.bundle import Bundle
 from recipes.artifacts import seed
 from recipes.artifacts.update import LABEL, Update
@@ -82,6 +83,27 @@ def test_images_are_copied_and_stay_removed(planes: list[Layout], archive: Path)
         eventually(lambda: not list(second.root.rglob(digest[7:])), "the control plane that was off deletes its copy")
     with pytest.raises(ContentError, match="not have"):
         client(first, NODE).send("GET", MANIFEST)
+
+
+def test_a_new_list_of_nodes_counts_without_a_restart(planes: list[Layout]) -> None:
+    file = planes[0].path(paths.CONTENT_USERS)
+    listed = file.read_text()
+    new_node = "system:node:worker-4"
+    unknown_image = MANIFEST.replace("ghcr", "quay")
+    try:
+        for allowed, denied in ((NODE, new_node), (new_node, NODE)):
+            write_atomic(file, listed.replace(NODE, allowed))
+            for user, message in ((allowed, "not have"), (denied, "access denied")):
+                with pytest.raises(ContentError, match=message):
+                    client(planes[0], user).send("GET", unknown_image)
+    finally:
+        write_atomic(file, listed)
+
+
+def test_a_machine_refuses_an_update_whose_payload_nobody_has(planes: list[Layout]) -> None:
+    target = manifest.Target("worker", "amd64", "", "", "", "0" * 64, "missing", 0, 0, "")
+    with pytest.raises(UpdateError, match=r"incremental.*include=all"):
+        prepare.download_payload(target, 1, [client(planes[0], NODE)], is_in_bundle=False)
 
 
 @pytest.mark.needs("skopeo")

@@ -461,8 +461,8 @@ def test_a_changed_etcd_unit_rebuilds_only_control_planes(editing: BuildHost) ->
     unit = editing.project.root / "overlays/etcd/etc/systemd/system/etcd.service.j2"
     with edited(unit, lambda text: text.replace("[Unit]\n", "[Unit]\n# edited\n", 1)):
         output = editing.doit("node")
-    assert tasks_in(output) == {"payload:control-plane-amd64", "node:control-1"}
-    assert changed(before, editing.times()) == payload_files("control-plane") | artifacts_of("control-1")
+    assert tasks_in(output) == {"node:control-1"}
+    assert changed(before, editing.times()) == artifacts_of("control-1")
 
 
 def test_a_new_host_key_changes_known_hosts(editing: BuildHost) -> None:

@@ -30,7 +30,6 @@ from recipes.formats import targz
 from recipes.model import distribution
 from recipes.model.cluster import Cluster
 from recipes.model.files import File
-from recipes.render import overlays, registries
 from recipes.util.errors import BakeError, BakeErrors, Location
 from tests.support import artifacts, reading, samples
 from tests.support.artifacts import ADDON_IMAGES
@@ -411,24 +410,21 @@ def contents(cluster: Cluster, secrets: store.Secrets) -> dict[str, Any]:
     return {place: reading.content(file) for place, file in render(cluster, secrets).items()}
 
 
-# The cluster file does not affect the agent and the runbook. Comparing their words would take minutes.
-PROGRAMS_AND_DOCUMENTS = ("/usr/local/", f"{overlays.CURRENT}/agent/", "/opt/nodebake/runbook/")
+# The cluster file does not affect the programs, and the list of settings has only digests.
+NOT_COMPARED = ("/usr/local/", "/etc/nodebake/settings")
 
 
 def render(cluster: Cluster, secrets: store.Secrets) -> dict[str, File]:
     """Return every file on every machine that depends on the cluster file, by machine or role and path."""
     files_of: dict[str, list[File]] = {}
     for role, arch in cluster.payloads:
-        files = [
-            *overlays.payload(cluster.payload_view, role, arch, IMAGES),
-            *registries.registry_files(cluster.payload_view),
-        ]
-        files_of[role] = [file for file in files if not file.path.startswith(PROGRAMS_AND_DOCUMENTS)]
+        files = node.settings(cluster, role, arch, IMAGES)
+        files_of[role] = [file for file in files if not file.path.startswith(NOT_COMPARED)]
     for number, machine in enumerate(cluster.nodes):
         documents = seed.documents(cluster, machine, secrets.life(machine.name), sha256="0" * 64, sign=bytes)
         fetch = distribution.fetch(cluster, machine, sha256="0" * 64, size=1)
         files_of[str(number)] = [
-            *node.node_files(cluster, machine, secrets, BUILT, fetch=fetch, image=IMAGES, generation=Generation(7)),
+            *node.own_files(cluster, machine, secrets, BUILT, fetch=fetch, image=IMAGES, generation=Generation(7)),
             *(File(name, data=data) for name, data in documents.items() if name in CLOUD_INIT_FILES),
         ]
     files_of["admin"] = [

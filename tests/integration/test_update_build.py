@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import tarfile
 from itertools import pairwise
@@ -24,26 +25,40 @@ def test_diff_names_machines_and_files_and_changes_no_secret(rebaking: Project) 
     assert (store / "cluster.json").read_bytes() == record
 
 
-def test_diff_says_that_the_load_balancer_restarts_only_with_a_new_payload(rebaking: Project) -> None:
+def bundle_payloads(project: Project, *words: str) -> list[str]:
+    project.doit("update", *words)
+    with tarfile.open(project.root / "build/ha/update.tar") as tar:
+        return sorted(tar.getnames()[2:])
+
+
+def test_a_small_change_is_a_small_update(rebaking: Project) -> None:
+    """Each change is a bundle of less than 2 MB, even the first one. `doit diff` names what restarts."""
     file = rebaking.clusters / "ha.yaml"
-    file.write_text(file.read_text().replace("52:54:00:00:10:15", "52:54:00:00:99:15"))
-    output = rebaking.doit("diff").stdout
-    assert "worker-1:" in output and "kube-proxy" in output and "api-balancer" not in output
-    file.write_text(file.read_text() + "maxPods: 90\n")
-    assert "restarts: api-balancer" in rebaking.doit("diff").stdout
+    objects = rebaking.clusters / "objects.yaml"
+    objects.write_text("{apiVersion: v1, kind: ConfigMap, metadata: {name: shop, namespace: default}, data: {a: b}}\n")
+    worker = '  - {name: worker-4, role: worker, address: 192.168.10.24, mac: "52:54:00:00:10:18"}\n'
+    images = sorted((rebaking.root / "build/ha/payloads").glob("*.img"))
+    built = [image.stat().st_mtime_ns for image in images]
+    for old, new, expected in (
+        ("nodes:\n", "maxPods: 90\nnodes:\n", {"restarts kubelet"}),
+        ("nodes:\n", f"extraObjects: [objects.yaml]\nnodes:\n{worker}", {"restarts nothing"}),
+    ):
+        file.write_text(file.read_text().replace(old, new))
+        output = rebaking.doit("diff").stdout
+        assert set(re.findall("restarts .*", output)) == expected and "payload: new" not in output, output
+        assert bundle_payloads(rebaking) == []
+        assert (rebaking.root / "build/ha/update.iso").stat().st_size < 2e6
+    assert [image.stat().st_mtime_ns for image in images] == built, "no payload was packed again"
 
 
-def test_an_update_has_only_the_payloads_that_the_one_before_lacked(rebaking: Project) -> None:
-    def payloads(*words: str) -> list[str]:
-        rebaking.doit("update", *words)
-        with tarfile.open(rebaking.root / "build/ha/update.tar") as tar:
-            return sorted(tar.getnames()[2:])
-
-    both = ["control-plane-amd64.img", "worker-amd64.img"]
-    assert payloads() == payloads() == both
+def test_an_update_has_only_the_payloads_that_the_machines_lack(rebaking: Project) -> None:
+    file = rebaking.root / "overlays/load-balancer/etc/motd"  # a layer that control planes do not have
+    file.write_text("new\n")
+    assert "restarts api-balancer, containerd, " in rebaking.doit("diff").stdout, "no unit names this file"
+    assert bundle_payloads(rebaking) == bundle_payloads(rebaking) == ["worker-amd64.img"]
     rebaking.doit("rekey", "control-1")
-    assert payloads() == []
-    assert payloads("include=all") == both
+    assert bundle_payloads(rebaking) == []
+    assert bundle_payloads(rebaking, "include=all") == ["control-plane-amd64.img", "worker-amd64.img"]
 
 
 def test_an_update_has_the_rounds_that_the_one_before_lacked(rebaking: Project) -> None:

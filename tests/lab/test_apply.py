@@ -36,7 +36,7 @@ from tests.lab.scenario import (
     wait_healthy,
     wait_settled,
 )
-from tests.lab.updates import copy_tarball, damaged_copy
+from tests.lab.updates import change_payloads, copy_tarball, damaged_copy
 
 CLUSTER = "roles"
 RACK = "example.internal/rack"
@@ -122,12 +122,14 @@ def test_a_later_artifact_is_applied_to_running_machines(bake: Baker) -> None:
 
 
 def build_cluster(bake: Baker, name: str) -> BuildResult:
-    """Bake the cluster with an additional unit, and keep its tarballs."""
+    """Bake the cluster with an additional unit, and keep its tarballs. Applying them restarts all units."""
     build = bake.project.root / "build" / CLUSTER
     overlay = bake.project.root / f"overlays/common/etc/systemd/system/lab-{name}.service"
     overlay.write_text(UNIT)
+    marker = change_payloads(bake.project, name)
     bake.run(CLUSTER)
     overlay.unlink()
+    marker.unlink()
     nodes = shutil.copytree(build / "nodes", build.with_name(f"nodes-{name}"))
     images = (build / "payloads").glob("*.img")
     releases = {image.stem.removesuffix("-amd64"): payload.read_record(image, "release")[0] for image in images}

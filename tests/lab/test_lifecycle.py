@@ -17,7 +17,7 @@ from tests.lab import checks, workload
 from tests.lab.ledger import Ledger
 from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, etcdctl, power_on, report, switched_on, wait_settled
-from tests.lab.updates import WHOLE, build, built_releases, carry, releases
+from tests.lab.updates import WHOLE, build, built_releases, carry, change_payloads, releases
 
 CONTROL_PLANES = ("control-1", "control-2", "control-3")
 WORKER = "worker-1"
@@ -53,12 +53,11 @@ def install(site: Site) -> None:
 
 
 def update(site: Site) -> None:
-    """Bring a new payload and a new setting to all machines. No container may restart."""
+    """Bring a new payload and a new setting to all machines. All daemons restart, but no container may."""
     lab = site.lab
     old_releases = releases(lab)
     containers = web_containers(lab)
-    runbook = site.project.root / "recipes/docs/runbook/README.md"  # every payload has it
-    runbook.write_text(f"{runbook.read_text()}\nA new line.\n")
+    change_payloads(site.project)
     plane = lab.machine("control-1")
     bundle = carry(plane, build(lab, site.project, "maxPods: 90"))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import time
 from pathlib import Path
@@ -32,9 +33,12 @@ from tests.lab.updates import (
     build,
     built_releases,
     carry,
+    change_payloads,
     damaged_copy,
+    invocations,
     progress,
     releases,
+    restarted_since,
     wait_message,
 )
 
@@ -65,7 +69,7 @@ def run_image(lab: Lab, image: str, *nodes: str) -> None:
 
 def test_a_single_machine_is_installed_without_cloud_init_updated_and_rolled_back(bake: Baker) -> None:
     with switched_on(bake, "single") as lab:
-        run_steps(Operator(lab, bake.project), install_without_cloud_init, update_and_roll_back)
+        run_steps(Operator(lab, bake.project), install_without_cloud_init, change_a_setting, update_and_roll_back)
 
 
 def install_without_cloud_init(operator: Operator) -> None:
@@ -83,6 +87,24 @@ def install_without_cloud_init(operator: Operator) -> None:
     output = operator.follow("install-without-cloud-init", machine.name, {1: None, 2: None}, DIR="/root/media")
     assert "removed /root/media/node.tar" in output and not (media / "node.tar").exists()
     checks.wait_ready(lab, BOOT)
+
+
+def change_a_setting(operator: Operator) -> None:
+    """The first bundle has no payload. The update and its rollback restart only the kubelet, as the plan says."""
+    lab = operator.lab
+    machine = lab.machine("only")
+    daemons = invocations(lab)
+    iso = build(lab, operator.project, "maxPods: 80")
+    assert iso.stat().st_size < 2e6
+
+    output = machine.run(f"nodebake update {carry(machine, iso)} --yes", timeout=WHOLE).stdout
+    assert re.search("restarts kubelet$", output, re.MULTILINE), output
+    checks.wait_max_pods(lab, machine.name, 80)
+
+    machine.run("nodebake update rollback")
+    wait_message(machine, "finished rolling back")
+    checks.wait_max_pods(lab, machine.name, lab.cluster.max_pods)
+    assert restarted_since(lab, daemons) == {(machine.name, "kubelet")}
 
 
 def update_and_roll_back(operator: Operator) -> None:
@@ -154,6 +176,7 @@ def refuse_wrong_bundles_and_a_full_disk(operator: Operator) -> None:
     plane = lab.machine("control-1")
     worker = lab.machine("worker-2")
     before = releases(lab)
+    change_payloads(operator.project)
     iso = build(lab, operator.project, "maxPods: 90")
     assert_refused(plane, carry(plane, damaged_copy(iso, lab.folder)), "incomplete or damaged")
     assert_refused(plane, carry(plane, lab.build / "seeds/worker-1.iso"), "not an update bundle")

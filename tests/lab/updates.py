@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import json
 import shutil
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from recipes.agent.protocol import paths
+from recipes.agent.protocol.daemons import enabled_units
+from recipes.agent.protocol.restarts import HOST_UNITS
 from recipes.lab.lab import Lab
 from recipes.lab.machine import Machine, wait
 from tests.conftest import Project
@@ -23,6 +27,32 @@ def build(lab: Lab, project: Project, *lines: str) -> Path:
     file.write_text("\n".join([*kept, *lines, ""]))
     project.doit(f"cluster={file}", "update")
     return lab.build / "update.iso"
+
+
+def change_payloads(project: Project, name: str = "later") -> Path:
+    """Add a file to all payloads of the next build, and return it. No unit names the file, so all units restart."""
+    file = project.root / "overlays/common/etc/lab-build"
+    file.write_text(f"{name}\n")
+    return file
+
+
+def invocations(lab: Lab) -> dict[tuple[str, str], str]:
+    """Return (machine, service) -> ID of its current run, for the daemons of the artifact and of systemd."""
+    ids = {}
+    for machine in lab.machines.values():
+        units = {*enabled_units(machine.read(paths.INSTALLED_FILES)), *HOST_UNITS}
+        output = machine.run("systemctl", "show", "--property=Id,SubState,InvocationID", *sorted(units)).stdout
+        for block in output.strip().split("\n\n"):
+            properties = dict(line.split("=", 1) for line in block.splitlines())
+            if properties["Id"].endswith(".service") and properties["SubState"] == "running":
+                ids[machine.name, properties["Id"].removesuffix(".service")] = properties["InvocationID"]
+    return ids
+
+
+def restarted_since(lab: Lab, earlier: Mapping[tuple[str, str], str]) -> set[tuple[str, str]]:
+    """Return (machine, service) for each daemon of invocations() that has been stopped or restarted since."""
+    current = invocations(lab)
+    return {daemon for daemon, invocation in earlier.items() if current.get(daemon) != invocation}
 
 
 def carry(machine: Machine, file: Path) -> str:

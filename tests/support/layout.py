@@ -38,7 +38,9 @@ _BIN = "/opt/nodebake/current/bin/"
 
 
 def payload(cluster: Cluster, role: Role) -> list[File]:
-    return overlays.payload(cluster, role, "amd64", IMAGES)
+    """Return the files that all machines of a role have from the overlays: in the payload, and in the settings."""
+    files = [*overlays.payload(cluster, role), *overlays.settings(cluster, role, "amd64", IMAGES)]
+    return sorted(files, key=lambda file: file.path)
 
 
 def node_files(cluster: Cluster, node: Node) -> list[File]:

@@ -91,7 +91,7 @@ def address(text: str) -> x509.IPAddress:
 def bake(folder: Path, cluster: Cluster, node: Node, secrets: store.Secrets, generation: int) -> Path:
     """Write the controller's files from a control plane's artifact to a folder, which replaces /etc/nodebake."""
     payload = BuiltPayload(Path("payload.img"), 1, "5" * 64, "0123456789abcdef")
-    files = nodes.node_files(cluster, node, secrets, payload, image=IMAGES, generation=Generation(generation))
+    files = nodes.own_files(cluster, node, secrets, payload, image=IMAGES, generation=Generation(generation))
     for file in files:
         if file.path.startswith(("/etc/nodebake/objects/", "/etc/nodebake/inventory.json")):
             assert (file.mode, file.owner) == (0o600, "nodebake")

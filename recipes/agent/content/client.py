@@ -27,6 +27,10 @@ class ContentError(AgentError, OSError):
     """The content service does not answer, or rejects a request."""
 
 
+class NotFoundError(ContentError):
+    """The content service does not have what the request names."""
+
+
 def parts_of(file: IO[bytes]) -> Iterator[bytes]:
     """Return the rest of a file in parts of 1 MiB."""
     return iter(partial(file.read, 1 << 20), b"")
@@ -86,7 +90,7 @@ class Client:
             raise ContentError(
                 f"the service nodebake-content on the control plane {self.address} does not answer: {error}"
             ) from error
-        raise ContentError(message)
+        raise NotFoundError(message) if response.status == HTTPStatus.NOT_FOUND else ContentError(message)
 
     def send(self, method: str, path: str, body: bytes | Iterable[bytes] | None = None) -> bytes:
         """Send a request, and return the whole answer."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import shutil
@@ -18,6 +17,7 @@ from ..protocol.daemons import CONTENT_PORT
 from . import administrators
 from .bundles import BundleList
 from .client import Client, client_context
+from .node_users import NodeUsers
 from .payloads import PayloadDownloads
 from .registry import Registry
 from .relay import Relay
@@ -47,13 +47,13 @@ def main(
         api_certificate: File with the service's client certificate for the API server.
         api_key: File with the private key of that certificate.
     """
-    users = json.loads(Path(paths.CONTENT_USERS).read_text())
+    nodes = NodeUsers(Path(paths.CONTENT_USERS))
     folder = Path(paths.CONTENT_STORE)
     store = Store(folder, _size_limit(folder))
     replication = Replication(store, _other_control_planes(certificate, key))
     routes = [
         Route("GET /healthz", AccessLevel.ANYBODY, Request.answer),
-        *Relay(store, workers_key, len(users["nodes"])).routes,
+        *Relay(store, workers_key, len(nodes)).routes,
         *BundleList(store).routes,
         *PayloadDownloads(store).routes,
         *StoreApi(store, replication).routes,
@@ -62,7 +62,7 @@ def main(
     context = tls_context(certificate, key, [paths.CONTENT_CA, paths.KUBERNETES_CA])
     api_context = client_context(api_certificate, api_key, authority=paths.KUBERNETES_CA)
     check_administrator = partial(administrators.check, api_context)
-    server = ContentServer((address, CONTENT_PORT), context, routes, check_administrator, users["nodes"], Limits())
+    server = ContentServer((address, CONTENT_PORT), context, routes, check_administrator, nodes, Limits())
     server.prepare()
     threading.Thread(target=server.serve, daemon=True).start()
     threading.Thread(target=_scrub_daily, args=(store,), daemon=True).start()

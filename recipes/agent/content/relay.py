@@ -68,6 +68,9 @@ class Relay:
         else:
             log.debug("received the rollout of a new update bundle, with the manifest %s", rollout.manifest)
             self._current = _CurrentUpdate(rollout, manifest.parse(b"".join(self._store.read(rollout.manifest))))
+            # New workers do not restart this service.
+            self._machine_count = max(self._machine_count, len(self._current.manifest.machines))
+            self._worker_interval = poll_interval(self._machine_count)
             self._first_received = now
             self._reports = {}
         self._last_received = now

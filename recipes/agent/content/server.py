@@ -15,7 +15,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
@@ -105,7 +105,7 @@ class ContentServer(HTTPServer):  # type: ignore[misc]
         context: The result of tls_context().
         routes: The requests that the server answers.
         check_administrator: Raises RequestError unless its argument is the user name of a current administrator.
-        nodes: User names of the current nodes.
+        nodes: User names of the current nodes. They are looked up for each connection, which has one request.
         limits: Limits for connections.
     """
 
@@ -118,7 +118,7 @@ class ContentServer(HTTPServer):  # type: ignore[misc]
         context: ssl.SSLContext,
         routes: Sequence[Route],
         check_administrator: Callable[[str], None],
-        nodes: Collection[str],
+        nodes: Container[str],
         limits: Limits,
     ) -> None:
         super().__init__(address, _Gateway, server_name="nodebake-content")
@@ -128,9 +128,7 @@ class ContentServer(HTTPServer):  # type: ignore[misc]
         self._check_administrator = check_administrator
         self._limits = limits
         self._open_connections = ConcurrencyLimit(limits.connections, limits.connections_per_address)
-        # (common name of the issuer, common name of the subject) -> access level
-        self._access = {("front-proxy-ca", "nodebake-content"): AccessLevel.CONTROL_PLANE}
-        self._access |= {("kubernetes-ca", name): AccessLevel.NODE for name in nodes}
+        self._nodes = nodes
 
     def process_conn(self, conn: HTTPConnection) -> None:
         """Start a thread for a new TCP connection, or close the connection if a limit is reached."""
@@ -179,9 +177,11 @@ class ContentServer(HTTPServer):  # type: ignore[misc]
         subject = _common_name(certificate.get("subject", ()))
         if issuer == "kubernetes-ca" and subject.startswith(ADMIN_USER):
             return self.confirm(Peer(address, subject, AccessLevel.ADMINISTRATOR))
-        if (issuer, subject) not in self._access:
-            return Peer(address, "", AccessLevel.ANYBODY)
-        return Peer(address, subject, self._access[issuer, subject])
+        if issuer == "kubernetes-ca" and subject in self._nodes:
+            return Peer(address, subject, AccessLevel.NODE)
+        if (issuer, subject) == ("front-proxy-ca", "nodebake-content"):
+            return Peer(address, subject, AccessLevel.CONTROL_PLANE)
+        return Peer(address, "", AccessLevel.ANYBODY)
 
 
 class _Headers(dict[bytes, bytes]):

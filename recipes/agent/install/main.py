@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import json
 import logging
 import os
 import shutil
@@ -14,17 +15,20 @@ from ..host import files, generations
 from ..host.identity import environment, identity
 from ..host.system import System
 from ..protocol import paths
-from ..protocol.daemons import BALANCER, CONTENT, CONTROLLER
+from ..protocol.daemons import CONTENT, CONTROLLER
 from ..protocol.errors import InstallError
 from ..protocol.exit_codes import ExitCode
+from ..protocol.restarts import HOST_UNITS, Impact
 from ..status import etcd_disk
 from ..status.first_boot import StepEvent
 from ..status.network import checks as network_checks
-from . import cleanup, payloads, preflight, rollback, services, share_payloads, version_check, write_files
+from . import changes, cleanup, payloads, preflight, rollback, services, share_payloads, version_check, write_files
 from .artifact import Artifact
 from .progress_log import ProgressLog
 
 log = logging.getLogger(__name__)
+
+IMPACT_PREFIX = "effect on the services: "  # begins the line in which a check prints an Impact as JSON
 
 
 def main(
@@ -40,7 +44,7 @@ def main(
     Args:
         folder: A verified, unpacked artifact to install.
         check: An artifact for which the machine is only checked.
-        previous: Roll back to the previous payload.
+        previous: Roll back to the previous payload and settings.
         force: Roll back even if the previous versions may be unable to read the cluster's data.
         saved: A folder of rollback.save_snapshot() to restore.
 
@@ -53,7 +57,7 @@ def main(
     try:
         with _disk_errors_as_install_errors():
             if check is not None:
-                _run_preflight_checks(system, Artifact(system, check))
+                _check(system, Artifact(system, check))
             elif previous:
                 _roll_back(system, progress, force=force)
             elif saved is not None:
@@ -66,6 +70,12 @@ def main(
         progress.record(StepEvent.FAILED, error.problem.partition("\n")[0])
         _clean_up_after_failure(system, folder or check or saved)
         raise
+
+
+def _check(system: System, artifact: Artifact) -> None:
+    _run_preflight_checks(system, artifact)
+    if system.exists(paths.INSTALLED):
+        print(f"{IMPACT_PREFIX}{json.dumps(changes.impact_of(system, artifact)._asdict())}")
 
 
 def _install_new(system: System, artifact: Artifact, progress: ProgressLog) -> None:
@@ -111,11 +121,12 @@ def _run_steps(system: System, artifact: Artifact, progress: ProgressLog) -> Non
     machine = identity(artifact.node_files)
     units = artifact.units()
     progress.begin("place")
-    _write_files(system, artifact, units)
+    impact = _plan_restarts(system, artifact)
+    _write_files(system, artifact, impact)
     progress.begin("system")
-    _prepare_system(system, units)
+    _prepare_system(system, units, impact)
     progress.begin("units")
-    _start_units(system, units)
+    _start_units(system, units, impact)
     if CONTENT in units and artifact.media is None:  # an installed machine ignores installation media
         share_payloads.upload_from_iso(system)
     progress.begin("health")
@@ -140,35 +151,42 @@ def _warn_about_network(system: System, units: list[str], reported: Collection[s
     return problems
 
 
-def _write_files(system: System, artifact: Artifact, units: list[str]) -> None:
+def _plan_restarts(system: System, artifact: Artifact) -> Impact:
+    impact = changes.impact_of(system, artifact)
+    if system.exists(paths.ETCD_DATA_OWNER):
+        log.info("this installation %s", impact.describe())
+    else:  # on a new machine, only the operating system's units are running
+        impact = impact._replace(restarted=[unit for unit in impact.restarted if unit in HOST_UNITS])
+    changes.remember(system, impact)
+    return impact
+
+
+def _write_files(system: System, artifact: Artifact, impact: Impact) -> None:
     rollback.commit_previous(system, artifact)
     system.path(paths.INSTALLED).unlink(missing_ok=True)
     files.sync(system)  # / and /var may be separate file systems
     files.write_atomic(system.path(paths.ETCD_DATA_OWNER), preflight.etcd_data_owner(identity(artifact.node_files)))
     # Create the users before the units are enabled, because units start as these users after a power failure.
     services.create_users(artifact.files()[paths.SYSTEM_USERS])
-    write_files.write_all(system, artifact, services.stop)
+    # The controller would apply the new objects at once. A CustomResourceDefinition that an API server accepts just
+    # before that server stops stays unusable for minutes.
+    controller = [CONTROLLER] if CONTROLLER in impact.restarted else []
+    write_files.write_all(system, artifact, lambda removed: services.stop([*removed, *controller]))
     if generation := generations.running(system):
         generations.remember(system, generation)
-    if CONTROLLER in units and system.exists(paths.RESTART_MARKER):
-        # The controller would apply the new objects now. A CustomResourceDefinition that an API server accepts just
-        # before that server stops stays unusable for minutes.
-        services.stop([CONTROLLER])
 
 
-def _prepare_system(system: System, units: list[str]) -> None:
-    services.prepare_system(turn_swap_off=environment(system)["SWAP"] == "off")
+def _prepare_system(system: System, units: list[str], impact: Impact) -> None:
+    services.prepare_system(impact, turn_swap_off=environment(system)["SWAP"] == "off")
     if "etcd.service" in units and not system.exists(paths.ETCD_MEMBER_DATA):
         etcd_disk.measure_latency(system)
         for warning in etcd_disk.warnings(etcd_disk.read_latency(system)):
             log.warning("WARNING: %s", warning)  # the console does not show the level
 
 
-def _start_units(system: System, units: list[str]) -> None:
-    reloadable = (system.text(paths.RESTART_MARKER) or "").split()
-    reloaded = [unit for unit in reloadable if services.reload(unit)]
-    needs_restart = bool(system.exists(paths.RESTART_MARKER))
-    services.start([unit for unit in units if unit not in reloaded], restart=needs_restart)
+def _start_units(system: System, units: list[str], impact: Impact) -> None:
+    not_reloaded = [unit for unit in impact.reloaded if unit in units and not services.reload(unit)]
+    services.start(units, restarted=[*impact.restarted, *not_reloaded])
     system.path(paths.RESTART_MARKER).unlink(missing_ok=True)
 
 
@@ -210,19 +228,8 @@ def _commit(system: System, artifact: Artifact, *, record_previous: bool = True)
     write_files.check_disk_space(system, artifact)
     if record_previous:
         rollback.record_previous(system, artifact)
-    if system.exists(paths.ETCD_DATA_OWNER):  # services of an earlier artifact may be running
-        reloadable = BALANCER if _can_reload_balancer(system, artifact) else ""
-        files.write_atomic(system.path(paths.RESTART_MARKER), reloadable)
     files.write_atomic(system.path(paths.FIRST_BOOT_COPY), artifact.files()[paths.FIRST_BOOT].read_text())
     return artifact.commit()
-
-
-def _can_reload_balancer(system: System, artifact: Artifact) -> bool:
-    """Return whether HAProxy already runs with the artifact's payload and unit. A reload keeps clients connected."""
-    if BALANCER not in artifact.units() or system.exists(paths.RESTART_MARKER):
-        return False
-    changed = write_files.find_differences(system, artifact)
-    return not any(path == paths.CURRENT_PAYLOAD or BALANCER in path for path in changed)
 
 
 def _clean_up_after_failure(system: System, artifact_folder: Path | None) -> None:

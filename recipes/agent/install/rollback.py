@@ -2,17 +2,18 @@
 
 There are two kinds of rollback:
 
-- `nodebake rollback` returns to the previous payload and its configuration. Certificates, keys, tokens and denials stay
-  the newest.
+- `nodebake rollback` returns to the payload and the configuration from before the last change of payload or settings.
+  Certificates, keys, tokens and denials stay the newest.
 - An update that fails restores a snapshot of all node files, which was saved before the update.
 """
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import os
 import shutil
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from fnmatch import fnmatchcase
 from pathlib import Path
 
@@ -32,8 +33,9 @@ _PRESERVED_LINES = {
     paths.NODE_ENV: ("APISERVER_AUTHORIZATION=",),  # denies machines
     paths.BOOTSTRAP_KUBECONFIG: ("    token:", "    certificate-authority-data:"),
 }
-# Patterns of all node files that are rolled back with the payload.
+# Patterns of the node files that are rolled back, besides those that paths.SETTINGS lists.
 CONFIGURATION = (
+    paths.SETTINGS,
     *_PRESERVED_LINES,
     paths.NODE_JSON,
     paths.GENERATION,
@@ -47,17 +49,25 @@ CONFIGURATION = (
 )
 
 
+def installed_version(system: System) -> str:
+    """Return a text that changes with the payload and with the settings, but not with credentials or objects."""
+    return _version(payloads.current_release(system), system)
+
+
 def record_previous(system: System, artifact: Artifact) -> None:
     """Copy the installed release and configuration into the folder of the artifact that replaces them.
 
-    Nothing is copied if the payload stays the same, as with renewed certificates. Nothing is copied either if the
-    machine is not completely installed, or if its configuration lacks a file.
+    Nothing is copied if payload and settings stay the same, as with renewed certificates or a repair. Nothing is copied
+    either if the machine is not completely installed, or if its configuration lacks a file.
     """
     digest = system.text(paths.INSTALLED)
     release = payloads.current_release(system)
-    if digest is None or release is None or release == artifact.release:
+    if digest is None or release is None or digest.strip() == artifact.digest:
         return
-    configuration = [path for path in _installed_node_files(system, release) if _is_configuration(path)]
+    if installed_version(system) == _version(artifact.release, artifact.node_files):
+        return
+    settings = _listed_settings(system.path(paths.SETTINGS))
+    configuration = [path for path in _installed_node_files(system, release) if _is_configuration(path, settings)]
     has_identity = paths.NODE_ENV in configuration and paths.NODE_JSON in configuration
     if not has_identity or not all(os.path.lexists(system.path(path)) for path in configuration):
         log.debug("not keeping the payload %s for a rollback: a file of its configuration is missing", release)
@@ -131,9 +141,11 @@ def stage_snapshot(system: System, snapshot: Path) -> Artifact:
 
 def _add_credentials(folder: Path, newest_node_files: dict[str, Path]) -> None:
     """Add to an artifact's folder all parts of the newest node files that are not rolled back."""
+    settings = _listed_settings(newest_node_files.get(paths.SETTINGS))
+    settings |= _listed_settings(_node_file(folder, paths.SETTINGS))
     for path, source in newest_node_files.items():
         target = _node_file(folder, path)
-        if not _is_configuration(path) and os.path.lexists(source):
+        if not _is_configuration(path, settings) and os.path.lexists(source):
             files.copy(source, target)
         elif path in _PRESERVED_LINES and source.exists() and target.exists():
             target.write_text(_replace_lines(target.read_text(), source.read_text(), _PRESERVED_LINES[path]))
@@ -168,5 +180,15 @@ def _installed_node_files(system: System, release: str) -> list[str]:
     return sorted(set(installed_files(system)) - payload_files(system, release).keys())
 
 
-def _is_configuration(path: str) -> bool:
-    return any(fnmatchcase(path, pattern) for pattern in CONFIGURATION)
+def _version(release: str | None, node_files: System) -> str:
+    return f"{release} {hashlib.sha256(node_files.read(paths.SETTINGS) or b'').hexdigest()[:16]}"
+
+
+def _listed_settings(listing: Path | None) -> set[str]:
+    """Return the paths in a copy of paths.SETTINGS, which may be missing."""
+    text = listing.read_text(errors="replace") if listing is not None and listing.is_file() else ""
+    return {line.partition(" ")[2] for line in text.splitlines()}
+
+
+def _is_configuration(path: str, settings: Collection[str]) -> bool:
+    return path in settings or any(fnmatchcase(path, pattern) for pattern in CONFIGURATION)

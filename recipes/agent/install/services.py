@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -13,15 +13,14 @@ from ..protocol import paths
 from ..protocol.daemons import CONTROLLER, NETWORK_POLICIES
 from ..protocol.errors import InstallError
 from ..protocol.exit_codes import ExitCode
+from ..protocol.restarts import HOST_UNITS, Impact
 from ..status import health
 from ..status.first_boot import StepEvent
 from .progress_log import ProgressLog
 
 log = logging.getLogger(__name__)
 
-# Services of the operating system whose configuration the artifact extends. Some of them may not be installed.
-_RESTARTED = ("systemd-journald", "systemd-resolved", "systemd-timesyncd", "chrony", "chronyd")
-_RELOADED = ("systemd-logind", "ssh", "sshd")
+_KERNEL_UNITS = ("systemd-modules-load.service", "systemd-sysctl.service")
 _STARTED_FIRST = ("kube-apiserver.service", "etcd.service")
 _MAX_PAUSE_S = 15
 _PAUSE_FACTOR = 12  # a pause is at least this many times as long as the health check before it
@@ -38,26 +37,28 @@ def create_users(sysusers_file: Path) -> None:
         )
 
 
-def prepare_system(*, turn_swap_off: bool) -> None:
-    """Create folders, load kernel modules and set kernel parameters, or raise InstallError."""
+def prepare_system(impact: Impact, *, turn_swap_off: bool) -> None:
+    """Create folders, and restart the operating system's units that the impact names, or raise InstallError."""
     run(["systemd-tmpfiles", "--create"], seconds=120)  # unchecked, because it also fails for files of other packages
     if turn_swap_off:
         _disable_swap()
     _systemctl("daemon-reload")
-    if run(["systemctl", "restart", "systemd-modules-load.service", "systemd-sysctl.service"], seconds=120).code != 0:
+    kernel_units = [unit for unit in _KERNEL_UNITS if unit in impact.restarted]
+    if kernel_units and run(["systemctl", "restart", *kernel_units], seconds=120).code != 0:
         raise InstallError(
             ExitCode.MISSING_KERNEL_MODULE,
             "cannot load kernel modules or set kernel parameters: systemd-modules-load or systemd-sysctl has failed",
             "read the reason on this machine: journalctl -b -u systemd-modules-load -u systemd-sysctl",
         )
-    run(["systemctl", "--quiet", "--no-block", "try-restart", *_RESTARTED])
-    run(["systemctl", "--quiet", "--no-block", "try-reload-or-restart", *_RELOADED])
+    for verb, units in (("try-restart", impact.restarted), ("try-reload-or-restart", impact.reloaded)):
+        if host_units := [unit for unit in units if unit in HOST_UNITS and unit not in _KERNEL_UNITS]:
+            run(["systemctl", "--quiet", "--no-block", verb, *host_units])
     # systemd-timesyncd is not running if nodebake-time.service has set the clock until now.
     if run(["systemctl", "is-enabled", "systemd-timesyncd"]).code == 0:
         run(["systemctl", "--no-block", "start", "systemd-timesyncd"])
 
 
-def start(units: Sequence[str], *, restart: bool) -> None:
+def start(units: Sequence[str], *, restarted: Collection[str]) -> None:
     """Start all units, but do not wait until they are ready: they may need other machines, which may still be off.
 
     Everything else waits for the API server and etcd, so these two get the processors first. The API server is
@@ -65,16 +66,20 @@ def start(units: Sequence[str], *, restart: bool) -> None:
 
     Args:
         units: Names of the units.
-        restart: Stop running units first.
+        restarted: The units to stop first if they are running.
     """
     # systemctl requests one restart after the other, and systemd stops a unit at once unless a unit that is ordered
     # after it is already stopping. In reverse alphabetical order, the API server stops before etcd, which it needs. The
     # controller comes last, so that it waits for the new API server instead of giving its objects to the old one.
     ordered = sorted(units, key=lambda unit: (unit != CONTROLLER, unit), reverse=True)
+    if to_restart := [unit for unit in ordered if unit in restarted]:
+        _systemctl("--no-block", "restart", *to_restart)
+    to_start = [unit for unit in ordered if unit not in restarted]
     for unit in _STARTED_FIRST:
-        if unit in units and not restart:
+        if unit in to_start:
             _systemctl("--no-block", "start", unit)
-    _systemctl("--no-block", "restart" if restart else "start", *ordered)
+    if to_start:
+        _systemctl("--no-block", "start", *to_start)
 
 
 def reload(unit: str) -> bool:

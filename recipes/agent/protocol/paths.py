@@ -19,6 +19,7 @@ NODE_ENV = "/etc/nodebake/node.env"
 GENERATION = "/etc/nodebake/generation.json"  # only on control planes and etcd machines
 INVENTORY = "/etc/nodebake/inventory.json"  # only on control planes
 API_SERVERS = "/etc/nodebake/api-servers"  # one line "NAME ADDRESS" for each control plane
+SETTINGS = "/etc/nodebake/settings"  # one line "SHA-256 PATH" for each node file that all machines of the role share
 INSTALLED_FILES = "/etc/nodebake/files"  # lists all files that the artifact has put on the machine's disk
 
 # Kubernetes
@@ -51,6 +52,7 @@ ETCD_DISK_LATENCY = "/var/lib/nodebake/etcd-disk"
 
 PAYLOAD_MOUNTS = "/opt/nodebake"  # one mount point for each payload, named after its release
 CURRENT_PAYLOAD = f"{PAYLOAD_MOUNTS}/current"  # link to the mount point of the active payload
+PROGRAM_DIGESTS = "/etc/nodebake/programs.json"  # path -> digest, for programs that can outlive their payload
 PAYLOAD_IMAGES = "/var/lib/nodebake/payloads"  # one file RELEASE.img for each payload
 FIRST_BOOT_JOURNAL = "/var/lib/nodebake/journal"
 INSTALLED = "/var/lib/nodebake/installed"  # exists after a complete installation, and has the digest of the node files
@@ -64,7 +66,7 @@ FIRST_BOOT_RUNTIME = "/run/nodebake"  # in memory: locks, and artifacts that are
 FIRST_BOOT_LOCK = f"{FIRST_BOOT_RUNTIME}/lock"
 PAYLOADS_ISO_MOUNT = f"{FIRST_BOOT_RUNTIME}/media/nodebake"
 FIRST_BOOT_COPY = "/var/lib/nodebake/first-boot"  # the copy of FIRST_BOOT that nodebake-first-boot.service runs
-# Exists while services of an earlier artifact may be running, and lists the units for which a reload is enough.
+# Exists while services of an earlier artifact may be running, and lists those to restart or reload. Empty means all.
 RESTART_MARKER = "/var/lib/nodebake/restart"
 APPLY_LOCK = "/run/nodebake-apply.lock"
 SYSTEM_USERS = "/etc/sysusers.d/nodebake.conf"

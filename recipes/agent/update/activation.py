@@ -104,6 +104,7 @@ class Activation:
         renewed_keys: Keys.number of the last round in which this node has begun to renew its credentials.
         initial_emulated_version: emulated_version() when this activation began.
         initial_release: installed_release() when this activation began.
+        initial_version: installed_version() when this activation began.
         initial_node_files_digest: installed_digest() when this activation began.
     """
 
@@ -121,6 +122,7 @@ class Activation:
     renewed_keys: int = 0
     initial_emulated_version: str = ""
     initial_release: str = ""
+    initial_version: str = ""
     initial_node_files_digest: str = ""
 
     @property
@@ -152,8 +154,8 @@ def load() -> Activation:
 
 
 def installed_version() -> str:
-    """Return an ID of everything that a rollback replaces."""
-    return installed_release()
+    """Return an ID of everything that a rollback replaces: the payload and the settings."""
+    return rollback.installed_version(System())
 
 
 def installed_release() -> str:
@@ -185,6 +187,7 @@ def begin(activation: Activation) -> None:
         reason="",
         initial_emulated_version=emulated_version(),
         initial_release=installed_release(),
+        initial_version=installed_version(),
         initial_node_files_digest=installed_digest(),
     )
     start_unit(_store(activation))
@@ -251,7 +254,7 @@ def _apply(system: System, activation: Activation) -> None:
         renewal.renew(system, activation.timeout)
     else:
         # After a power failure, first boot may have completed the rollback.
-        if installed_release() == activation.initial_release or not installed_digest():
+        if installed_version() == activation.initial_version or not installed_digest():
             _install(system, _install_command("--previous"), activation.timeout)
         if emulated_version() == versions.minor(activation.previous_versions["kubernetes"]):
             _set_emulated_version("")

@@ -202,14 +202,6 @@ def _remaining_rounds(bundle: Bundle, previous: Rollout | None) -> dict[str, Man
 def _distribute(bundle: Bundle, content: Client) -> None:
     """Verify the bundle's blobs, and copy them to all control planes."""
     manifest = bundle.manifest
-    entries = parse_entries(content.send("GET", "/entries"))
-    stored_blobs = {digest for entry in entries.values() for digest in entry.blobs}
-    if manifest.sizes.keys() - stored_blobs - set(manifest.included):
-        raise UpdateError(
-            "cannot start the update: the bundle is incremental, and the cluster lacks an earlier bundle's"
-            " software payloads",
-            "Apply the earlier bundle first, or build a full bundle on the build host: doit update include=all",
-        )
     megabytes = sum(manifest.sizes[digest] for digest in manifest.included) / 1e6
     print(f"verifying the {title(manifest.generation.number)}: {megabytes:.0f} MB")
     bundle.verify_blobs()
@@ -217,7 +209,14 @@ def _distribute(bundle: Bundle, content: Client) -> None:
     for digest in manifest.included:
         content.send("PUT", f"/blobs/{digest}", bundle.read_blob(digest))
     content.send("PUT", f"/blobs/{bundle.digest}", bundle.signed_manifest)
-    content.call("PUT", "/entries/update/offered?spread=yes", [bundle.digest, *manifest.sizes])
+    content.call("PUT", "/entries/update/offered?spread=yes", [bundle.digest, *_blobs(manifest, content)])
+
+
+def _blobs(manifest: Manifest, content: Client) -> list[str]:
+    """Return the update's blobs that the bundle or the control planes have. Machines have the other ones already."""
+    entries = parse_entries(content.send("GET", "/entries"))
+    stored_blobs = {digest for entry in entries.values() for digest in entry.blobs}
+    return [digest for digest in manifest.sizes if digest in stored_blobs or digest in manifest.included]
 
 
 @contextmanager
@@ -303,6 +302,6 @@ def _begin_rollout(
     backup = backups.create(identity.environment(System()), is_before_update=True)
     print(f"etcd is backed up in {backup}")
     last_digest = list(rounds)[-1]
-    content.call("PUT", "/entries/update/started?spread=yes", [last_digest, *rounds[last_digest].sizes])
+    content.call("PUT", "/entries/update/started?spread=yes", [last_digest, *_blobs(rounds[last_digest], content)])
     keys_begun = rounds[offer.manifest].keys.number
     return _modify(config_map, lambda stored: transitions.start(_require_offer(stored, offer), keys_begun))

@@ -25,6 +25,7 @@ from ..kube.client import ApiError
 from ..protocol import paths, versions
 from ..protocol.errors import UpdateError
 from ..protocol.manifest import Manifest, report_token, title
+from ..protocol.restarts import Impact
 from ..protocol.rollout import MachineReport, Phase, Rollout, poll_interval
 from ..status import health
 from . import activation, assessment, prepare, progress
@@ -97,7 +98,7 @@ class Follower:
         self._report = MachineReport()
         self._interval = poll_interval(0)
         self._manifest: tuple[str, Manifest] | None = None  # with its digest
-        self._preparation: tuple[str, Future[None]] | None = None  # with its attempt ID
+        self._preparation: tuple[str, Future[Impact]] | None = None  # with its attempt ID
         self._background = ThreadPoolExecutor(1)
         self._health: tuple[float, str] | None = None  # monotonic time of the last check, and its problems
         self._catch_up = CatchUp(machine.node) if machine.role == "control-plane" else None
@@ -248,8 +249,13 @@ class Follower:
             if isinstance(error, ContentError):
                 self._preparation = None
             raise error.with_traceback(None)
-        needs_drain = versions.needs_drain(self._machine.role, versions.installed(), manifest.versions)
-        return MachineReport(phase=Phase.READY, needs_drain=needs_drain)
+        impact = future.result()
+        return MachineReport(
+            phase=Phase.READY,
+            needs_drain=impact.needs_drain,
+            impact=impact.describe(),
+            restarts_nothing=impact.is_empty,
+        )
 
 
 def _log_report(rollout: Rollout, report: MachineReport) -> None:

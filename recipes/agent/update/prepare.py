@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import logging
 import random
 import shutil
@@ -10,15 +11,17 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from ..content.client import Client, ContentError
+from ..content.client import Client, ContentError, NotFoundError
 from ..host import files, generations, identity
 from ..host.crypto import decrypt
 from ..host.system import System, run
 from ..install import fetch
+from ..install.main import IMPACT_PREFIX
 from ..protocol import paths, rotation, versions
 from ..protocol.daemons import CONTENT_PORT
 from ..protocol.errors import UpdateError
 from ..protocol.manifest import Manifest, Target
+from ..protocol.restarts import Impact
 from . import activation
 
 log = logging.getLogger(__name__)
@@ -45,8 +48,8 @@ def download(control_planes: Sequence[Client], path: str) -> bytes:
     raise last_error
 
 
-def prepare(manifest: Manifest, control_planes: Sequence[Client]) -> None:
-    """Make this machine ready to activate an update.
+def prepare(manifest: Manifest, control_planes: Sequence[Client]) -> Impact:
+    """Make this machine ready to activate an update. Return what the activation will restart.
 
     Raises:
         ContentError: A download has failed, and a later attempt may work.
@@ -57,10 +60,12 @@ def prepare(manifest: Manifest, control_planes: Sequence[Client]) -> None:
     target = manifest.machines[machine.node]
     _check_target(machine, target, manifest)
     tarball = _download_tarball(machine.node, target, control_planes)
-    download_payload(target, manifest.sizes[target.payload], control_planes)
+    is_in_bundle = target.payload in manifest.included
+    download_payload(target, manifest.sizes[target.payload], control_planes, is_in_bundle=is_in_bundle)
     files.write_atomic(Path(paths.UPDATE_ARTIFACT), tarball, mode=0o600)
-    _check_artifact()
+    impact = _check_artifact()
     _import_images(Path(paths.PAYLOAD_MOUNTS, target.release))
+    return impact
 
 
 def discard() -> None:
@@ -105,7 +110,7 @@ def _download_tarball(name: str, target: Target, control_planes: Sequence[Client
     return tarball
 
 
-def download_payload(target: Target, size: int, control_planes: Sequence[Client]) -> None:
+def download_payload(target: Target, size: int, control_planes: Sequence[Client], *, is_in_bundle: bool = True) -> None:
     """Put a payload where first-boot finds it, unless the machine has an intact copy."""
     destination = Path(paths.PAYLOAD_IMAGES, f"{target.release}.img")
     if destination.exists():
@@ -114,6 +119,12 @@ def download_payload(target: Target, size: int, control_planes: Sequence[Client]
                 log.debug("the payload %s is already on this machine", target.release)
                 return
         destination = Path(paths.UPDATE_MEDIA_PAYLOAD)
+    if not is_in_bundle and all(_lacks(plane, target.payload) for plane in control_planes):
+        raise UpdateError(
+            "cannot prepare the update: the bundle is incremental, and neither the machine nor the control planes"
+            " have the machine's software payload",
+            "On the build host, build a full bundle: doit update include=all",
+        )
     _check_free_space(Path(paths.UPDATE_FOLDER), size)
     log.info(
         "downloading the update's software payload %s (%.0f MB) from the control planes", target.release, size / 1e6
@@ -127,12 +138,27 @@ def download_payload(target: Target, size: int, control_planes: Sequence[Client]
     files.rename_durably(partial, destination)
 
 
-def _check_artifact() -> None:
-    """Let first-boot verify the artifact, mount its payload, and check the machine's requirements."""
+def _lacks(control_plane: Client, payload_digest: str) -> bool:
+    """Return whether a control plane answers that it does not have a payload."""
+    try:
+        next(control_plane.stream("GET", f"/payloads/{payload_digest}"), None)
+    except ContentError as error:
+        return isinstance(error, NotFoundError)
+    return False
+
+
+def _check_artifact() -> Impact:
+    """Let first-boot verify the artifact, mount its payload, and check the machine's requirements.
+
+    The artifact's own agent computes the impact, because that agent will install the artifact.
+    """
     result = run([paths.FIRST_BOOT, "check", "--media", activation.create_media()], seconds=1800, errors=True)
-    if result.code != 0:
+    impacts = [line.removeprefix(IMPACT_PREFIX) for line in result.text.splitlines() if line.startswith(IMPACT_PREFIX)]
+    if result.code != 0 or not impacts:
         last_message = " ".join(result.text.rpartition("first-boot: ")[2].split())
         raise UpdateError(f"cannot prepare the update: {last_message or result.error}")
+    fields = json.loads(impacts[-1])
+    return Impact(**{name: fields[name] for name in Impact._fields})
 
 
 def _import_images(payload: Path) -> None:

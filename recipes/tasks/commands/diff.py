@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from recipes.agent.protocol import versions
-from recipes.agent.protocol.daemons import BALANCER, enabled_units
+from recipes.agent.protocol import paths as agent_paths
+from recipes.agent.protocol import restarts, versions
 from recipes.artifacts import node as node_recipe
 from recipes.artifacts import payload
 from recipes.credentials import store
@@ -21,9 +21,11 @@ from recipes.model.cluster import Cluster
 from recipes.model.files import File
 from recipes.sources import definitions, records
 from recipes.tasks.context import Build
-from recipes.tasks.outline import PLACEHOLDER, Listing, listing_of, outline
+from recipes.tasks.outline import Listing, installed_files, listing_of, outline
 from recipes.util.errors import BakeError
 from recipes.util.progress import abbreviate
+
+_PLACEHOLDER = "example.invalid/not-built:0"
 
 
 class Machine(NamedTuple):
@@ -61,16 +63,20 @@ def _changes(old: Machine | None, new: Machine | None) -> Iterator[str]:
         return
     before = old.payload | old.node_files
     after = new.payload | new.node_files
-    for name in sorted({name for name, _ in before.items() ^ after.items()}):
+    for name in sorted({name for name, _ in before.items() ^ after.items()} - {agent_paths.SETTINGS}):
         if name not in before or name not in after:
             yield f"{'+' if name in after else '-'} {name}"
         else:
             yield f"~ {name}" if name.startswith("/") else f"~ {name}: {before[name]} -> {after[name]}"
-    restarted = [unit for unit in enabled_units("\n".join(after)) if unit != BALANCER or old.payload != new.payload]
-    services = [unit.removesuffix(".service") for unit in restarted if unit.endswith(".service")]
+    old_versions, new_versions = (json.loads(files[agent_paths.VERSIONS]) for files in (before, after))
+    impact = restarts.impact(
+        installed_files(old.payload, old.node_files),
+        installed_files(new.payload, new.node_files),
+        needs_drain=versions.needs_drain(new.role, old_versions, new_versions),
+    )
     yield f"payload: {'the same' if old.payload == new.payload else 'new'}"
-    yield f"restarts: {', '.join(services)}"
-    yield "drain: yes, its pods move" if versions.needs_drain(new.role, before, after) else "drain: no"
+    yield impact.describe()
+    yield "drain: yes, its pods move" if impact.needs_drain else "drain: no"
 
 
 def _built(build: Build) -> dict[str, Machine]:
@@ -82,10 +88,9 @@ def _built(build: Build) -> dict[str, Machine]:
     for tarball in sorted(build.paths.nodes.glob("*.tar")):
         block, thin = signed_tarball.without_payload(tarball)
         with tarfile.open(fileobj=io.BytesIO(thin[tarfile.BLOCKSIZE :][: block.node.size]), mode="r:gz") as tar:
-            contents = {f"/{member.name}": file.read() for member in tar if (file := tar.extractfile(member))}
+            files = listing_of(_file(tar, member) for member in tar)
         if block.payload.release in outlines:
-            files = listing_of(File(path, data=data) for path, data in contents.items())
-            role = json.loads(contents[node_recipe.ABOUT])["role"]
+            role = json.loads(files[node_recipe.ABOUT])["role"]
             machines[tarball.stem] = Machine(role, outlines[block.payload.release], files)
         elif any(node.name == tarball.stem for node in build.cluster.nodes):
             raise BakeError(
@@ -95,11 +100,16 @@ def _built(build: Build) -> dict[str, Machine]:
     return machines
 
 
+def _file(tar: tarfile.TarFile, member: tarfile.TarInfo) -> File:
+    content = None if member.issym() else tar.extractfile(member)
+    return File(f"/{member.name}", data=content.read()) if content else File(f"/{member.name}", link=member.linkname)
+
+
 def _planned(build: Build, cluster: Cluster) -> dict[str, Machine]:
     """Render all machines, with the last build's payloads and generation, so that only real changes show."""
     secrets = store.preview(build.store_dir, cluster, now=build.now, key=build.key)
     generation = build.ownership.last()
-    images: dict[str, str] = defaultdict(lambda: PLACEHOLDER)
+    images: dict[str, str] = defaultdict(lambda: _PLACEHOLDER)
     images |= {
         image.name: image.reference
         for path in build.paths.folder.glob("images/*.json")
@@ -108,16 +118,20 @@ def _planned(build: Build, cluster: Cluster) -> dict[str, Machine]:
     custom = definitions.read(
         file for path in build.paths.folder.glob("binaries/*.json") for file in records.read_fetched(path)
     )
-    payloads = {kind: (outline(cluster, *kind), _last_payload(build.paths.payload(*kind))) for kind in cluster.payloads}
+    outlines = {role: outline(cluster, role) for role, _ in cluster.payloads}
+    payloads = {kind: _last_payload(build.paths.payload(*kind)) for kind in cluster.payloads}
+    settings = {kind: listing_of(node_recipe.settings(cluster, *kind, images)) for kind in cluster.payloads}
     machines = {}
     for node in cluster.nodes:
-        listing, image = payloads[node.role, node.arch]
+        image = payloads[node.role, node.arch]
         view = cluster.control_plane_view if node.has_generation else cluster.payload_view
         fetch = distribution.fetch(cluster, node, sha256=image.sha256, size=image.size)
-        files = node_recipe.node_files(
+        files = node_recipe.own_files(
             view, node, secrets, image, fetch=fetch, image=images, definitions=custom, generation=generation
         )
-        machines[node.name] = Machine(node.role, listing, listing_of(files))
+        machines[node.name] = Machine(
+            node.role, outlines[node.role], settings[node.role, node.arch] | listing_of(files)
+        )
     return machines
 
 

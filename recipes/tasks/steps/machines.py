@@ -24,6 +24,7 @@ class Seeds(MachineStep):
         return {
             "node": key,
             "common": inputs.common_node_files(build),
+            "settings": inputs.settings(build, key.role),
             "generation": history.generation(build) if key.has_generation else None,
             "cluster id": build.secrets.cluster_id,
             "shared keys": build.secrets.keys,
@@ -44,7 +45,7 @@ class Seeds(MachineStep):
     def run(self, key: Node) -> None:
         build = self.build
         paths = self.build.paths
-        packed = node.pack(self.files.checked(key), mtime=build.mtime)
+        packed = self.files.packed(key)
         documents = seed.documents(
             build.cluster,
             key,

@@ -19,9 +19,8 @@ from recipes.render import overlays
 from recipes.sources import records
 from recipes.sources.debian import packages, runtime
 from recipes.sources.golang import native_arch
-from recipes.tasks import inputs, nodefiles
+from recipes.tasks import nodefiles
 from recipes.tasks.fingerprint import digest_of_files
-from recipes.tasks.inputs import digest_of_overlays
 from recipes.tasks.nodefiles import built_payload
 from recipes.tasks.outline import outline
 from recipes.tasks.steps.step import ClusterStep, PayloadKey, PayloadStep
@@ -32,12 +31,10 @@ class Payloads(PayloadStep):
     def inputs(self, key: PayloadKey) -> Mapping[str, object]:
         build = self.build
         return {
-            "overlays": digest_of_overlays(*overlays.layers(build.cluster, key.role)),
-            "agent": digest_of_files(overlays.agent_modules(), overlays.AGENT),
+            "overlays": payload.release_of(overlays.payload(build.cluster, key.role)),  # with the agent
             "runbook": digest_of_files(overlays.RUNBOOK.glob("*.md"), overlays.RUNBOOK),
-            "cluster": build.cluster.payload_view,
+            "programs": payload.programs(build.cluster, key.role),
             "cluster id": build.secrets.cluster_id,
-            "registry CAs": inputs.registry_cas(build),
             "mtime": build.mtime,
         }
 
@@ -75,7 +72,7 @@ class Payloads(PayloadStep):
             programs |= runtime.compile_modules(agent, folder / "agent", self._tools)
             files = payload.files(cluster.payload_view, role, arch, components, images, programs)
             release = payload.release_of(files)
-            sbom_file = sbom.payload(title, release, arch, files, components, images, debs, mtime=build.mtime)
+            sbom_file = sbom.payload(self.name(key), release, arch, files, components, images, debs, mtime=build.mtime)
             files.append(sbom_file)
             checked_payload = closure.check_payload(files, cluster, role, arch, images)
             build.audit.payload(files, f"payload {role} {arch}")
@@ -83,6 +80,7 @@ class Payloads(PayloadStep):
             example = next(node for node in cluster.nodes if (node.role, node.arch) == key)
             not_built = payload.BuiltPayload(paths.payload(*key), 0, "0" * 64, release)
             node_files = nodefiles.render(build, example, not_built, generation=Generation(0))
+            node_files += nodefiles.settings(build, role, arch)
             closure.check_machine(checked_payload, cluster, example, node_files)
             build.audit.node_files(node_files, example)
             runtime.relocate(programs, f"{payload.INSTALL_FOLDER}/{release}", arch)
@@ -94,7 +92,7 @@ class Payloads(PayloadStep):
                 title=title,
                 mtime=build.mtime,
                 progress=build.host.progress,
-                record_extras={"closure": checked_payload.as_record(), "outline": outline(cluster, role, arch)},
+                record_extras={"closure": checked_payload.as_record(), "outline": outline(cluster, role)},
             )
         for path in (paths.payload(*key), paths.payload_record(*key)):
             records.remember(path, build.host.choices)

@@ -19,18 +19,15 @@ from recipes.tasks.steps.step import ClusterStep
 from recipes.util.errors import BakeError
 from recipes.util.statefile import StateFile
 
-_NOTHING: dict[str, Any] = {
-    "generation": 0,
-    "payloads": [],
-    "keys": 0,
-}  # what a cluster has had before its first update
+# What a cluster has had before its first update
+_NOTHING: dict[str, Any] = {"generation": 0, "payloads": {}, "keys": 0}
 
 
 class UpdateBundle(ClusterStep):
     """Writes update.tar and update.iso.
 
     Args:
-        is_complete: Also include the payloads and the rounds of key rotations that earlier updates had.
+        is_complete: Also include the payloads and the rounds of key rotations that the ISOs or earlier updates had.
     """
 
     def __init__(self, build: Build, *, is_complete: bool) -> None:
@@ -62,16 +59,18 @@ class UpdateBundle(ClusterStep):
         # Building the same update again must not drop anything: the first bundle may never have left the build host.
         base = last["base"] if last["identity"] == identity else {name: last[name] for name in _NOTHING}
         delivered = _NOTHING if self._is_complete else base
-        omitted = bundle.payloads.keys() & delivered["payloads"]
+        from_isos = {} if self._is_complete else history.first_payloads(build)
+        omitted = bundle.payloads.keys() & (from_isos | delivered["payloads"]).values()
         rounds = rotation.rounds(build.secrets)[delivered["keys"] + 1 : -1]
         earlier = [_round(build.with_secrets(secrets)) for secrets in rounds if secrets.authorities_end > build.now]
         bundle.write(tar, mtime=build.mtime, omitted_payloads=omitted, earlier=earlier)
         seed.write_iso({tar.name: tar}, iso, label=update.LABEL, mtime=build.mtime)
-        included = {"generation": generation.number, "payloads": [*bundle.payloads], "keys": build.secrets.keys.number}
+        payloads = {image.path.stem: image.sha256 for image in bundle.payloads.values()}
+        included = {"generation": generation.number, "payloads": payloads, "keys": build.secrets.keys.number}
         record.remember("last", "update", {"identity": identity, **included, "base": base})
-        if omitted:
+        if from_updates := omitted - set(from_isos.values()):
             build.host.progress.warn(
-                f"this update bundle is incremental: it leaves out {len(omitted)} payloads that the "
+                f"this update bundle is incremental: it leaves out {len(from_updates)} payloads that the "
                 f"{title(base['generation'])} had. If you skipped that update, build a full bundle: "
                 "doit update include=all"
             )
@@ -85,7 +84,7 @@ def _round(build: Build) -> Update:
     tarball = build.paths.nodes / ".round.tar"  # prepare_build() removes a leftover
     with build.host.progress.step(f"files that {build.secrets.keys.step} keys", len(machines), "machines") as advance:
         for count, machine in enumerate(machines, 1):
-            packed = node.pack(files.checked(machine), mtime=build.mtime)
+            packed = files.packed(machine)
             payload = files.payload_of(machine)
             node.write(packed, tarball, build.secrets, mtime=build.mtime, payload=payload, full=False)
             bundle.add(machine, tarball, payload)

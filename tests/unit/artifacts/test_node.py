@@ -21,7 +21,7 @@ from recipes.model.cluster import Cluster
 from recipes.model.files import File
 from tests.support import artifacts, samples
 
-IMAGE = {"coredns": "nodebake.local/coredns:v1"}
+IMAGE = {"pause": "nodebake.local/pause:3", "coredns": "nodebake.local/coredns:v1"}
 PAYLOAD = BuiltPayload(Path("worker-amd64.img"), 1, "5" * 64, "0123456789abcdef")
 
 
@@ -90,7 +90,7 @@ def test_node_files_change_with_the_payload(cluster: Cluster, secrets: store.Sec
     """Only a change of the node files makes a machine install the new payload."""
     node = cluster.workers[0]
     packed = {
-        nodes.pack(nodes.node_files(cluster, node, secrets, payload), mtime=0).sha256
+        nodes.pack(nodes.node_files(cluster, node, secrets, payload, image=IMAGE), mtime=0).sha256
         for payload in (PAYLOAD, replace(PAYLOAD, sha256="6" * 64), replace(PAYLOAD, release="f" * 16))
     }
     assert len(packed) == 3
@@ -133,7 +133,7 @@ def test_only_machines_that_download_their_payload_have_a_program_for_it(
     cluster: Cluster, secrets: store.Secrets
 ) -> None:
     fetch = distribution.Fetch("http://files.test/worker-amd64.img", PAYLOAD.sha256, PAYLOAD.size, 7)
-    files = {file.path: file for file in nodes.node_files(cluster, cluster.workers[0], secrets, PAYLOAD, fetch=fetch)}
+    files = {file.path: file for file in nodes.own_files(cluster, cluster.workers[0], secrets, PAYLOAD, fetch=fetch)}
     assert files[nodes.FETCH].mode == 0o755 and (files[nodes.FETCH].data or b"").startswith(b"#!/usr/bin/env python3\n")
     environment = (files["/etc/nodebake/node.env"].data or b"").decode()
     assert "\nPAYLOAD_URL='http://files.test/worker-amd64.img'\n" in environment

@@ -183,7 +183,7 @@ def test_an_image_has_the_programs_at_its_root_and_all_other_files_in_a_folder(
     assert (built.size, built.sha256) == (len(data), hashlib.sha256(data).hexdigest())
     with tarfile.open(built.path) as tar:
         members = {member.name: member for member in tar}
-    assert {"bin/kubelet", "cni/bridge", "images/pause.tar", "files/etc/systemd/system/kubelet.service"} <= {*members}
+    assert {"bin/kubelet", "cni/bridge", "images/pause.tar", "files/etc/crictl.yaml"} <= {*members}
     packed = {f"/{name}" for name, member in members.items() if not member.isdir()}
     assert len(packed) == len(files)
     assert members["bin"].isdir() and members["bin/kubelet"].mode == 0o755

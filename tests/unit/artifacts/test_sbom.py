@@ -89,11 +89,11 @@ def test_the_document_of_node_files_names_the_payload(tmp_path: Path) -> None:
     cluster = samples.ha()
     secrets = artifacts.secrets(tmp_path, cluster)
     built = BuiltPayload(tmp_path / "worker-amd64.img", 1, "ab" * 32, "0123456789abcdef")
-    files = nodes.node_files(cluster, cluster.workers[0], secrets, built)
+    files = nodes.own_files(cluster, cluster.workers[0], secrets, built)
     document = parsed(next(file.data for file in files if file.path == sbom.IDENTITY) or b"")
     assert document["metadata"]["component"]["name"] == "ha/worker-1"
     [part] = document["components"]
-    assert (part["name"], part["hashes"][0]["content"]) == ("ha/worker-amd64", "ab" * 32)
+    assert (part["name"], part["hashes"][0]["content"]) == ("worker-amd64", "ab" * 32)
     assert part["externalReferences"] == [{"type": "bom", "url": "file:///opt/nodebake/current/payload.cdx.json"}]
 
 

@@ -126,7 +126,11 @@ def test_the_result_for_a_payload_is_read_back_from_its_record(parts: artifacts.
     assert checked == checked_payload(cluster, cluster.workers[0], parts)
     assert "/opt/nodebake/current/bin/haproxy" in checked.names and "nodebake.local/coredns:v1" in checked.names
     required = {name for requirement in checked.requirements for name in requirement.any_of}
-    assert "/etc/nodebake/node.env" in required and "/etc/containerd/config.toml" not in required
+    assert (
+        "/etc/nodebake/node.env" in required
+        and "/etc/kubernetes/kube-proxy.yaml" in required
+        and "/etc/crictl.yaml" not in required
+    )
 
 
 def test_some_errors_are_found_without_node_files(parts: artifacts.Parts) -> None:
@@ -155,7 +159,7 @@ def test_errors_in_node_files_name_the_machine(parts: artifacts.Parts, folder: P
             closure.check_machine(payload, cluster, node, [*files, File("/etc/tried.conf", data=b"x = /srv/absent\n")])
 
 
-@pytest.mark.parametrize("path", ["/etc/containerd/config.toml", f"{CURRENT}/bin/haproxy", "/etc/containerd"])
+@pytest.mark.parametrize("path", ["/etc/crictl.yaml", f"{CURRENT}/bin/haproxy", "/etc/sysctl.d"])
 def test_node_files_must_not_repeat_files_of_the_payload(path: str, parts: artifacts.Parts, folder: Path) -> None:
     cluster = samples.ha()
     node = cluster.workers[0]

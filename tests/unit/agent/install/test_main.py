@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
 import shutil
 from collections.abc import Callable
@@ -13,8 +14,9 @@ import pytest
 
 from recipes.agent.cli import main as cli
 from recipes.agent.host.files import replace_folder
-from recipes.agent.install import rollback, write_files
+from recipes.agent.install import changes, rollback, write_files
 from recipes.agent.install.artifact import Artifact
+from recipes.agent.install.main import IMPACT_PREFIX
 from recipes.agent.protocol import paths
 from recipes.agent.protocol.daemons import BALANCER
 from recipes.agent.protocol.paths import CURRENT_PAYLOAD, ETCD_DATA_OWNER, PAYLOAD_MOUNTS, PENDING_ARTIFACT
@@ -24,6 +26,12 @@ from tests.support.machine import UNITS, WANTS, Killed, Machine, power_failure
 CONFIG = "/etc/containerd/config.toml"
 KEY = "/etc/kubernetes/pki/node.key"
 ENVIRONMENT = "/etc/nodebake/node.env"
+
+
+def restarted(services: Mock) -> list[str]:
+    """Return the units that the last installation has restarted."""
+    (units,) = services.start.call_args.args
+    return [unit for unit in units if unit in services.start.call_args.kwargs["restarted"]]
 
 
 def test_an_artifact_replaces_the_files_of_the_earlier_one(machine: Machine, services: Mock) -> None:
@@ -159,7 +167,7 @@ def test_the_installed_artifact_repairs_what_was_changed(
     assert machine.install(machine.artifact("a")) == 0
     assert f"that were changed since the installation: {name}\n" in capsys.readouterr().err
     assert machine.state() == before
-    assert services.start.call_args.kwargs == {"restart": True}
+    assert restarted(services) == (["kubelet.service"] if what in ("content", "mode", "missing file") else [])
 
 
 @pytest.mark.parametrize(
@@ -169,7 +177,7 @@ def test_the_installed_artifact_repairs_what_was_changed(
 def test_the_load_balancer_is_restarted_only_if_a_reload_is_not_enough(
     machine: Machine, services: Mock, case: str, is_restarted: bool
 ) -> None:
-    files = {f"{UNITS}/{BALANCER}": "unit", f"{WANTS}/{BALANCER}": "link"}
+    files = {f"{UNITS}/{BALANCER}": f"ExecStart={CURRENT_PAYLOAD}/bin/haproxy {KEY}", f"{WANTS}/{BALANCER}": "link"}
     assert machine.install(machine.artifact("a", files)) == 0
     services.reload.return_value = case != "rejected"
     if case == "repaired unit":
@@ -177,9 +185,70 @@ def test_the_load_balancer_is_restarted_only_if_a_reload_is_not_enough(
     if case == "interrupted":
         machine.write("/var/lib/nodebake/restart", "")
     assert machine.install(machine.artifact("b" if case == "new payload" else "a", {**files, KEY: "new"})) == 0
-    (restarted,) = services.start.call_args.args
-    assert "kubelet.service" in restarted and (BALANCER in restarted) == is_restarted
+    assert (BALANCER in restarted(services)) == is_restarted
     assert is_restarted or services.reload.call_args.args == (BALANCER,)
+
+
+PROXY = "kube-proxy.service"
+PROXY_CONFIG = "/etc/kubernetes/kube-proxy.yaml"
+
+
+def with_settings(machine: Machine, proxy: str, key: str = "key a") -> Artifact:
+    """Return an artifact with the payload a, and a second unit whose configuration is a setting."""
+    node = {
+        f"{UNITS}/{PROXY}": f"ExecStart=kube-proxy --config={PROXY_CONFIG}",
+        f"{WANTS}/{PROXY}": "link",
+        PROXY_CONFIG: proxy,
+        paths.SETTINGS: f"{proxy} {PROXY_CONFIG}\n",
+        KEY: key,
+    }
+    artifact = machine.artifact("a", node)
+    (artifact.folder / "digest").write_text(f"{proxy} {key}\n")
+    return artifact
+
+
+def test_a_check_names_the_units_that_the_installation_restarts(
+    machine: Machine, services: Mock, capsys: pytest.CaptureFixture[str]
+) -> None:
+    machine.install(with_settings(machine, "old"))
+    assert restarted(services) == [], "a new machine only starts its units"
+    artifact = with_settings(machine, "new")
+    assert cli.main(["install", "--check", str(artifact.folder)]) == 0
+    planned = json.loads(capsys.readouterr().out.removeprefix(IMPACT_PREFIX))
+    assert machine.install(artifact) == 0
+    assert planned["restarted"] == restarted(services) == [PROXY]
+    assert services.prepare_system.call_args.args[0].restarted == (PROXY,)
+
+
+@pytest.mark.parametrize(("runc", "needs_drain"), [("v1.5.1", False), ("v1.5.2", True)])
+def test_a_new_runc_needs_a_drain(machine: Machine, runc: str, needs_drain: bool) -> None:
+    versions = {"kubernetes": "v1.37.1", "runc": "v1.5.1"}
+    machine.install(machine.artifact("a", {paths.VERSIONS: json.dumps(versions)}))
+    artifact = machine.artifact("b", {paths.VERSIONS: json.dumps({**versions, "runc": runc})})
+    assert changes.impact_of(machine.system, artifact).needs_drain == needs_drain
+
+
+def test_a_restart_is_not_lost_in_an_interruption(machine: Machine, services: Mock) -> None:
+    """Once the files are replaced, they no longer show what has changed."""
+    machine.install(with_settings(machine, "old"))
+    services.prepare_system.side_effect = Killed
+    with pytest.raises(Killed):
+        machine.install(with_settings(machine, "new"))
+    services.prepare_system.side_effect = None
+    assert machine.install(with_settings(machine, "new", "another key")) == 0
+    assert restarted(services) == [PROXY, "kubelet.service"]
+
+
+def test_a_setting_can_be_rolled_back_without_a_new_payload(machine: Machine, services: Mock) -> None:
+    machine.install(with_settings(machine, "old"))
+    old_version = rollback.installed_version(machine.system)
+    machine.install(with_settings(machine, "new"))
+    new_version = rollback.installed_version(machine.system)
+    machine.install(with_settings(machine, "new", "renewed key"))
+    assert rollback.installed_version(machine.system) == new_version != old_version
+    assert cli.main(["install", "--previous"]) == 0
+    assert (machine.path(PROXY_CONFIG).read_text(), machine.path(KEY).read_text()) == ("old", "renewed key")
+    assert restarted(services) == [PROXY] and rollback.installed_version(machine.system) == old_version
 
 
 def test_an_unchanged_machine_is_left_alone(machine: Machine, services: Mock) -> None:

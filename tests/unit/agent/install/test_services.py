@@ -4,13 +4,15 @@ import logging
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.host.system import System
+from recipes.agent.host.system import CommandResult, System
 from recipes.agent.install import services
 from recipes.agent.install.progress_log import ProgressLog
 from recipes.agent.protocol.paths import FIRST_BOOT_JOURNAL
+from recipes.agent.protocol.restarts import Impact
 
 
 @pytest.fixture
@@ -69,17 +71,37 @@ def test_a_busy_machine_is_checked_less_often(system: System, monkeypatch: pytes
 
 
 @pytest.mark.parametrize(
-    ("units", "restart", "requests"),
+    ("units", "restarted", "requests"),
     [
-        ("etcd kube-apiserver kubelet", False, ["kube-apiserver", "etcd", "kubelet kube-apiserver etcd"]),
-        ("etcd kube-apiserver kubelet", True, ["kubelet kube-apiserver etcd"]),
-        ("containerd kubelet", False, ["kubelet containerd"]),
+        ("etcd kube-apiserver kubelet", "", ["kube-apiserver", "etcd", "kubelet kube-apiserver etcd"]),
+        ("etcd kube-apiserver kubelet", "etcd kube-apiserver kubelet", ["kubelet kube-apiserver etcd"]),
+        ("containerd kubelet", "kubelet", ["kubelet", "containerd"]),
+        ("containerd kubelet", "", ["kubelet containerd"]),
     ],
 )
 def test_a_new_control_plane_starts_the_api_server_and_etcd_first(
-    monkeypatch: pytest.MonkeyPatch, units: str, restart: bool, requests: list[str]
+    monkeypatch: pytest.MonkeyPatch, units: str, restarted: str, requests: list[str]
 ) -> None:
     calls: list[tuple[str, ...]] = []
     monkeypatch.setattr(services, "_systemctl", lambda *arguments: calls.append(arguments))
-    services.start([f"{unit}.service" for unit in units.split()], restart=restart)
+    services.start(
+        [f"{unit}.service" for unit in units.split()], restarted=[f"{unit}.service" for unit in restarted.split()]
+    )
     assert [" ".join(call[2:]).replace(".service", "") for call in calls] == requests
+    assert [
+        unit.removesuffix(".service") for call in calls if call[1] == "restart" for unit in call[:1:-1]
+    ] == restarted.split()
+
+
+def test_units_of_the_operating_system_restart_only_if_their_files_change(monkeypatch: pytest.MonkeyPatch) -> None:
+    run = Mock(return_value=CommandResult("", 0))
+    monkeypatch.setattr(services, "run", run)
+
+    def restarts(impact: Impact) -> list[str]:
+        run.reset_mock()
+        services.prepare_system(impact, turn_swap_off=False)
+        return [call.args[0][-1] for call in run.call_args_list if "restart" in " ".join(call.args[0])]
+
+    assert restarts(Impact(["kubelet.service"])) == []
+    units = ["systemd-sysctl.service", "systemd-timesyncd.service"]
+    assert restarts(Impact(units, ["ssh.service"])) == [*units, "ssh.service"]

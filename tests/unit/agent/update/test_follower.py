@@ -15,6 +15,7 @@ from recipes.agent.protocol import paths
 from recipes.agent.protocol.errors import UpdateError
 from recipes.agent.protocol.generation import Generation
 from recipes.agent.protocol.manifest import Manifest, Target
+from recipes.agent.protocol.restarts import Impact
 from recipes.agent.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 from recipes.agent.protocol.rotation import CA, Keys, RotationStep
 from recipes.agent.update import activation, progress
@@ -33,12 +34,16 @@ class Worker:
 
     Attributes:
         unhealthy_release: The payload with which the worker is not healthy.
+        new_release: The payload that the update installs. The update always changes the settings.
+        impact: The result of the preparation.
         installations: The option with which the installer was called, for each call.
     """
 
     def __init__(self) -> None:
         self.follower = Follower(Machine(node="worker-1", role="worker"))
         self.unhealthy_release = ""
+        self.new_release = "new"
+        self.impact = Impact(["kubelet.service"])
         self.clock = Clock()
         self.probe = Mock(check=Mock(return_value=None))
         self.installations: list[str] = []
@@ -48,10 +53,11 @@ class Worker:
     def act(self, rollout: Rollout, manifest: Manifest = MANIFEST) -> MachineReport:
         return self.follower.act(rollout, manifest, [])
 
-    def set_installed(self, release: str) -> None:
+    def set_installed(self, build: str) -> None:
         Path(paths.CURRENT_PAYLOAD).unlink(missing_ok=True)
-        Path(paths.CURRENT_PAYLOAD).symlink_to(release)
-        Path(paths.INSTALLED).write_text(f"{release}-files\n")
+        Path(paths.CURRENT_PAYLOAD).symlink_to(self.new_release if build == "new" else build)
+        Path(paths.SETTINGS).write_text(f"{build}-settings\n")
+        Path(paths.INSTALLED).write_text(f"{build}-files\n")
 
     def install(self, system: object, command: list[str], *arguments: object, **options: object) -> int:
         option = command[command.index("install") + 1]
@@ -86,9 +92,9 @@ def worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Worker:
     Path(paths.KUBELET_CERTIFICATE).touch()
     worker = Worker()
     package = "recipes.agent.update"
-    monkeypatch.setattr(f"{package}.follower.prepare", Mock())
+    monkeypatch.setattr(f"{package}.follower.prepare", Mock(prepare=lambda *arguments: worker.impact))
     monkeypatch.setattr(f"{package}.activation.start_unit", Mock())
-    monkeypatch.setattr(f"{package}.activation.rollback", Mock())
+    monkeypatch.setattr(f"{package}.activation.rollback.save_snapshot", Mock())
     monkeypatch.setattr(f"{package}.activation.files.sync", Mock())
     monkeypatch.setattr(f"{package}.activation.transient_unit.run_in_unit", worker.install)
     monkeypatch.setattr(f"{package}.activation.health.find_problems", worker.health_problems)
@@ -99,14 +105,17 @@ def worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Worker:
 
 @pytest.mark.parametrize("rollout", [WAITING, replace(WAITING, assignments={"worker-1": Assignment.DRAIN})])
 def test_a_prepared_machine_waits_for_its_assignment(worker: Worker, rollout: Rollout) -> None:
-    assert worker.act(rollout) == MachineReport(phase=Phase.READY)
+    assert worker.act(rollout) == MachineReport(phase=Phase.READY, impact="restarts kubelet")
     assert activation.load() == activation.Activation()
 
 
-def test_an_assigned_machine_is_updated_and_can_be_rolled_back(worker: Worker) -> None:
+@pytest.mark.parametrize("release", ["new", "old"], ids=["payload", "settings"])
+def test_an_assigned_machine_is_updated_and_can_be_rolled_back(worker: Worker, release: str) -> None:
+    worker.new_release = release
+    old_version = activation.installed_version()
     assert worker.act(ASSIGNED).phase == Phase.ACTIVATING
     stored = activation.load()
-    assert (stored.target_node_files_digest, stored.previous_version) == ("new-files", "old")
+    assert (stored.target_node_files_digest, stored.previous_version) == ("new-files", old_version)
     activation.main()
     assert worker.act(ASSIGNED).phase == Phase.DONE
     rollback = replace(ASSIGNED, state=RolloutState.ROLLING_BACK, attempt=1)
@@ -142,8 +151,29 @@ def test_a_machine_with_a_generation_is_skipped_only_if_it_has_had_the_update(
     assert worker.act(ASSIGNED).phase == phase
 
 
-def test_a_new_runc_needs_a_drain(worker: Worker) -> None:
-    assert worker.act(WAITING, replace(MANIFEST, versions={**VERSIONS, "runc": "v1.5.2"})).needs_drain
+def test_the_report_asks_for_the_drain_that_the_preparation_has_found(worker: Worker) -> None:
+    worker.impact = Impact(["containerd.service"], needs_drain=True)
+    assert worker.act(WAITING).needs_drain
+
+
+def test_an_update_that_restarts_nothing_needs_no_probe_pod_and_no_wait(worker: Worker) -> None:
+    worker.impact = Impact()
+    assert worker.act(WAITING).restarts_nothing
+    worker.act(ASSIGNED)
+    activation.main()
+    assert worker.act(ASSIGNED).phase == Phase.DONE and worker.clock.now == 0
+    worker.probe.check.assert_not_called()
+
+
+def test_a_rollback_of_settings_that_first_boot_has_completed_is_not_repeated(worker: Worker) -> None:
+    """A second rollback would return to the newer settings."""
+    worker.new_release = "old"
+    worker.act(ASSIGNED)
+    activation.main()
+    worker.act(replace(ASSIGNED, state=RolloutState.ROLLING_BACK, attempt=1))
+    worker.set_installed("old")
+    activation.main()
+    assert worker.installations == ["--media"]
 
 
 def test_a_node_renews_its_credentials_when_new_keys_are_in_use(worker: Worker) -> None:

@@ -1,0 +1,71 @@
+"""Compare an artifact with the files on the machine, and remember the restarts until they are done."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from ..host import files, identity
+from ..host.system import System
+from ..protocol import paths, restarts, versions
+from ..protocol.restarts import Content, Impact
+from . import payloads, write_files
+from .artifact import Artifact
+
+
+def impact_of(system: System, artifact: Artifact) -> Impact:
+    """Return what the installation of an artifact does to the units, with what an interrupted one has left to do.
+
+    The comparison is with the files on the disk. So the repair of a damaged file restarts the units that read the file.
+    """
+    sources = artifact.files()
+    installed = {path: system.path(path) for path in (*write_files.installed_files(system), *sources)}
+    before = _read(installed, payloads.current_release(system))
+    after = _read(sources, artifact.release)
+    role = identity.identity(artifact.node_files).role
+    impact = restarts.impact(before, after, needs_drain=_needs_drain(role, before, after))
+    return impact.including(_pending(system, artifact))
+
+
+def remember(system: System, impact: Impact) -> None:
+    """Store the restarts before any file is replaced. Afterwards, the files no longer show what has changed."""
+    files.write_atomic(system.path(paths.RESTART_MARKER), json.dumps([impact.restarted, impact.reloaded]))
+
+
+def _pending(system: System, artifact: Artifact) -> Impact:
+    """Return the restarts from remember(). An empty or damaged marker stands for all units."""
+    text = system.text(paths.RESTART_MARKER)
+    if text is None:
+        return Impact()
+    units = {*artifact.units(), *restarts.HOST_UNITS}
+    try:
+        restarted, reloaded = json.loads(text)
+        return Impact(sorted(units.intersection(restarted)), sorted(units.intersection(reloaded)))
+    except (ValueError, TypeError):
+        return Impact(artifact.units())
+
+
+def _read(sources: Mapping[str, Path], release: str | None) -> restarts.Files:
+    contents = {}
+    for path, source in sources.items():
+        with suppress(OSError):  # missing, or a folder
+            status = source.lstat()
+            text = str(source.readlink()) if source.is_symlink() else source.read_bytes().decode("latin-1")
+            group = "" if source.is_symlink() else status.st_gid
+            contents[path] = Content(text, f"{status.st_mode:o} {status.st_uid}:{group}")
+    if release is not None:
+        contents[paths.CURRENT_PAYLOAD] = Content(release)
+    with suppress(KeyError, ValueError, AttributeError):  # without the digests, the programs count as changed
+        digests = json.loads(contents[paths.PROGRAM_DIGESTS].text)
+        contents |= {path: Content(digest) for path, digest in digests.items()}
+    return contents
+
+
+def _needs_drain(role: str, before: restarts.Files, after: restarts.Files) -> bool:
+    try:
+        old, new = (json.loads(contents[paths.VERSIONS].text) for contents in (before, after))
+        return versions.needs_drain(role, old, new)
+    except (ValueError, LookupError, TypeError):  # a new machine, or a repair
+        return False

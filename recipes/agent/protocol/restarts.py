@@ -1,0 +1,275 @@
+"""Decide which units a change of a machine's files restarts. No I/O.
+
+The installation, the plan of an update and `doit diff` all call impact(). A unit restarts if one of its inputs changes.
+The inputs of a unit are:
+
+- its unit file and drop-ins, and the files that _UNNAMED_INPUTS lists for it
+- every file, folder and program that one of its inputs names
+- the variables of node.env that it gets
+
+A missed restart is worse than a needless one. So a changed file that nothing here accounts for restarts all units.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from fnmatch import translate
+from functools import cache, lru_cache
+from typing import NamedTuple
+
+from . import paths
+from .daemons import BALANCER, CONTENT, CONTROLLER, NETWORK_POLICIES, enabled_units
+
+AGENT = f"{paths.CURRENT_PAYLOAD}/agent"
+_UNITS = "/etc/systemd/system"
+_API_SERVER = "kube-apiserver.service"
+
+# Files that no running program keeps in memory. A change takes effect without a restart.
+READ_AT_EACH_USE = (
+    paths.INVENTORY,
+    "/etc/nodebake/objects/*",
+    paths.CONTENT_USERS,
+    paths.ETCD_ROSTER,
+    paths.GENERATION,
+    paths.NODE_JSON,
+    paths.KEY_STATE,
+    paths.VERSIONS,
+    paths.SETTINGS,
+    paths.PROGRAM_DIGESTS,
+    paths.ADDON_LIST,
+    paths.ETCD_BACKUP_KEY,
+    "/etc/nodebake/node.cdx.json",
+    "/etc/nodebake/fetch-payload",
+    "/etc/containerd/certs.d/*",  # containerd reads them for each pull
+    "/etc/kubernetes/metrics-server/*",  # the pod watches its certificate
+    "/etc/crictl.yaml",
+    "/etc/profile.d/*",
+    "/etc/sysusers.d/*",  # every installation runs systemd-sysusers and systemd-tmpfiles
+    "/etc/tmpfiles.d/*",
+    f"{_UNITS}/*.wants/*",
+    f"{paths.RUNBOOK}/*",
+    paths.FIRST_BOOT,
+)
+# Units of the operating system -> the files with which an artifact configures them. Some may not be installed.
+HOST_UNITS: Mapping[str, Sequence[str]] = {
+    "systemd-modules-load.service": ("/etc/modules-load.d/*",),
+    "systemd-sysctl.service": ("/etc/sysctl.d/*", "/etc/modules-load.d/*"),  # modules bring parameters
+    "systemd-journald.service": ("/etc/systemd/journald.conf.d/*",),
+    "systemd-resolved.service": ("/etc/systemd/resolved.conf.d/*",),
+    "systemd-timesyncd.service": ("/etc/systemd/timesyncd.conf.d/*",),
+    "systemd-logind.service": ("/etc/systemd/logind.conf.d/*",),
+    "chrony.service": (),
+    "chronyd.service": (),
+    "ssh.service": ("/etc/ssh/*",),
+    "sshd.service": ("/etc/ssh/*",),
+}
+# Unit -> files that its programs read although none of its files names them
+_UNNAMED_INPUTS: Mapping[str, Sequence[str]] = {
+    "api-vip.service": ("/etc/keepalived/*",),
+    "etcd.service": (f"{paths.ETCD_PKI}/*",),
+    "nodebake-heal.service": (f"{paths.ETCD_PKI}/*",),
+    "kubelet.service": (paths.KUBERNETES_CA_KEY,),
+    "kube-scheduler.service": (paths.KUBERNETES_CA,),
+    NETWORK_POLICIES: (paths.KUBERNETES_CA, paths.KUBE_PROXY_KUBECONFIG),
+    CONTENT: (paths.CONTENT_CA, paths.KUBERNETES_CA, paths.API_SERVERS, paths.SIGNING_PUBLIC_KEY),
+    CONTROLLER: (paths.SIGNING_PUBLIC_KEY,),
+    "nodebake-update.service": (
+        f"{paths.KUBERNETES_PKI}/*-ca.*",
+        f"{paths.KUBERNETES_PKI}/*-etcd-client.*",
+        f"{paths.KUBERNETES_PKI}/content*",
+        f"{paths.ETCD_PKI}/*",
+        "/etc/nodebake/*.key",
+        paths.CONTENT_CA,
+        paths.SIGNING_PUBLIC_KEY,
+        paths.API_SERVERS,
+    ),
+}
+# Unit -> the unit with which it restarts, because it cannot work while that unit is down. The order matters.
+_RESTARTS_WITH = {
+    _API_SERVER: "etcd.service",
+    "kube-controller-manager.service": _API_SERVER,
+    "kube-scheduler.service": _API_SERVER,
+    CONTROLLER: _API_SERVER,
+}
+# Units that read their configuration again without an interruption, as long as their unit and program stay the same
+_RELOADABLE = (BALANCER, "systemd-logind.service", "ssh.service", "sshd.service")
+# Variables of node.env that no program reads from its environment. They are inputs only of units that name them.
+NAMED_VARIABLES = re.compile(
+    r"NODE_LABELS|NODE_ADDRESSES|INITIAL_CLUSTER|APISERVER_\w+|MACS|SERIAL|GENERATED|INSTALL_BY|SWAP|PAYLOAD_\w+"
+)
+# Folders with files of many units. A unit that names such a folder does not read all of its files.
+_SHARED_FOLDERS = ("/etc", "/etc/nodebake", "/opt", "/usr", "/var", f"{paths.CURRENT_PAYLOAD}/bin")
+# `start-etcd` replaces itself by etcd. All other daemons of the agent keep loading modules from their payload.
+_AGENT_DAEMON = re.compile(rf"^ExecStart={paths.NODEBAKE} (?!start-etcd )", re.MULTILINE)
+_COMMENT = re.compile(r"^\s*#.*", re.MULTILINE)
+_PATH = re.compile(r"(?<![\w./])(?:/[\w.@+:-]+)+")
+_VARIABLE = re.compile(r"\$\{?(\w+)")
+_ASSIGNMENT = re.compile(r"^(\w+)=(.*)$", re.MULTILINE)
+
+
+class Content(NamedTuple):
+    """The state of one file.
+
+    Attributes:
+        text: The content, the target of a link, or the digest of a program.
+        attributes: Type, mode and owner, in any fixed form.
+    """
+
+    text: str
+    attributes: str = ""
+
+
+# Path -> content, for all files that an artifact puts on a machine. paths.CURRENT_PAYLOAD has the release, and the
+# entries of paths.PROGRAM_DIGESTS have their digests. All other programs of the payload change with the release.
+Files = Mapping[str, Content]
+
+
+class Impact(NamedTuple):
+    """The effect of a change on a machine. Names of units are sorted, and have their suffix.
+
+    Attributes:
+        restarted: Units that are restarted, or started for the first time.
+        reloaded: Units that read their configuration again while they keep running.
+        stopped: Units that the machine does not have any more.
+        needs_drain: Whether the machine's pods have to be evicted first.
+    """
+
+    restarted: Sequence[str] = ()
+    reloaded: Sequence[str] = ()
+    stopped: Sequence[str] = ()
+    needs_drain: bool = False
+
+    @property
+    def is_empty(self) -> bool:
+        """True if the change touches no unit."""
+        return not (self.restarted or self.reloaded or self.stopped)
+
+    def describe(self) -> str:
+        """Return a text such as "restarts kubelet; reloads api-balancer", or "restarts nothing"."""
+        parts = [f"restarts {_names(self.restarted) or 'nothing'}"]
+        if self.reloaded:
+            parts.append(f"reloads {_names(self.reloaded)}")
+        if self.stopped:
+            parts.append(f"stops {_names(self.stopped)}")
+        return "; ".join(parts)
+
+    def including(self, other: Impact) -> Impact:
+        """Return this impact together with the restarts and reloads of another one."""
+        restarted = {*self.restarted, *other.restarted} - set(self.stopped)
+        reloaded = {*self.reloaded, *other.reloaded} - restarted - set(self.stopped)
+        return self._replace(restarted=tuple(sorted(restarted)), reloaded=tuple(sorted(reloaded)))
+
+
+def impact(before: Files, after: Files, *, needs_drain: bool = False) -> Impact:
+    """Return what happens to the units of a machine whose files change.
+
+    Args:
+        before: The files with which the units are running.
+        after: The new files.
+        needs_drain: The result of versions.needs_drain() for this change.
+    """
+    old_units = enabled_units("\n".join(before))
+    units = enabled_units("\n".join(after))
+    old_inputs = inputs(before)
+    new_inputs = inputs(after)
+    changed_files = _differences(before, after)
+    restarted = set(units) - set(old_units)
+    if changed_files & (unaccounted(before, old_inputs) | unaccounted(after, new_inputs)):
+        restarted.update(units)
+    reloaded = set()
+    for unit in (*units, *HOST_UNITS):
+        changed = _differences(old_inputs.get(unit, {}), new_inputs.get(unit, {}))
+        if unit in _RELOADABLE and not any(path.startswith((_UNITS, paths.CURRENT_PAYLOAD)) for path in changed):
+            reloaded.update([unit] if changed else [])
+        elif changed:
+            restarted.add(unit)
+    for unit, needed_unit in _RESTARTS_WITH.items():
+        if unit in units and needed_unit in restarted:
+            restarted.add(unit)
+    stopped = set(old_units) - set(units)
+    return Impact(tuple(sorted(restarted)), tuple(sorted(reloaded - restarted)), tuple(sorted(stopped)), needs_drain)
+
+
+def inputs(files: Files) -> dict[str, Files]:
+    """Return unit -> its inputs. A variable of node.env has the key "$NAME"."""
+    tracked = {path: content for path, content in files.items() if not _matches(path, READ_AT_EACH_USE)}
+    names = {path.split("/")[4].removesuffix(".d") for path in tracked if path.startswith(f"{_UNITS}/")}
+    by_unit: dict[str, Files] = {unit: _own_inputs(unit, tracked) for unit in names - HOST_UNITS.keys()}
+    for unit, patterns in HOST_UNITS.items():
+        by_unit[unit] = {path: tracked[path] for path in tracked if _matches(path, (f"{_UNITS}/{unit}.d/*", *patterns))}
+    return by_unit
+
+
+def unaccounted(files: Files, by_unit: Mapping[str, Files]) -> set[str]:
+    """Return the files that are neither an input of a unit nor read at each use. Programs do not count.
+
+    Args:
+        files: The files of a machine.
+        by_unit: The result of inputs() for these files.
+    """
+    patterns = (*READ_AT_EACH_USE, paths.NODE_ENV, f"{paths.CURRENT_PAYLOAD}*")
+    return {path for path in set(files).difference(*by_unit.values()) if not _matches(path, patterns)}
+
+
+def _own_inputs(unit: str, files: Files) -> Files:
+    """Return the inputs of one of the artifact's own units."""
+    patterns = (f"{_UNITS}/{unit}", f"{_UNITS}/{unit}.d/*", *_UNNAMED_INPUTS.get(unit, ()))
+    variables = dict(_ASSIGNMENT.findall(files.get(paths.NODE_ENV, Content("")).text))
+    waiting = [path for path in files if _matches(path, patterns)]
+    collected: dict[str, Content] = {}
+    while waiting:
+        name = waiting.pop()
+        if name in collected:
+            continue
+        if name == paths.NODE_ENV:
+            collected[name] = files[name]._replace(text="")
+            waiting += [f"${variable}" for variable in variables if not NAMED_VARIABLES.fullmatch(variable)]
+            continue
+        collected[name] = Content(variables[name[1:]]) if name.startswith("$") else files[name]
+        references = (AGENT,) if name == paths.NODEBAKE else _references(collected[name].text)
+        for reference in references:
+            if reference.startswith("/"):
+                waiting += _files_at(reference, files)
+            elif reference[1:] in variables:
+                waiting.append(reference)
+    return collected
+
+
+@lru_cache(maxsize=256)  # most files are the same before and after a change, and on all machines
+def _references(text: str) -> tuple[str, ...]:
+    """Return the absolute paths and the variables ("$NAME") that a text names outside of comments."""
+    text = _COMMENT.sub("", text)
+    references = {f"${name}" for name in _VARIABLE.findall(text)}
+    for path in _PATH.findall(text):
+        references.update(path.split(":"))  # as in PATH
+    if _AGENT_DAEMON.search(text):
+        references.add(paths.CURRENT_PAYLOAD)
+    return tuple(references)
+
+
+def _files_at(path: str, files: Files) -> Iterator[str]:
+    """Yield the file with this path, or the files in this folder. The release stands for programs without a digest."""
+    if path in _SHARED_FOLDERS:
+        return
+    names = [path] if path in files else [name for name in files if name.startswith(f"{path}/")]
+    if not names and path.startswith(f"{paths.CURRENT_PAYLOAD}/") and paths.CURRENT_PAYLOAD in files:
+        yield paths.CURRENT_PAYLOAD
+    yield from names
+
+
+def _differences(before: Files, after: Files) -> set[str]:
+    return {name for name in before.keys() | after.keys() if before.get(name) != after.get(name)}
+
+
+def _matches(path: str, patterns: tuple[str, ...]) -> bool:
+    return _compile(patterns).match(path) is not None
+
+
+@cache  # `doit diff` compares up to 5,000 machines
+def _compile(patterns: tuple[str, ...]) -> re.Pattern[str]:
+    return re.compile("|".join(map(translate, patterns)))
+
+
+def _names(units: Iterable[str]) -> str:
+    return ", ".join(unit.removesuffix(".service") for unit in units)

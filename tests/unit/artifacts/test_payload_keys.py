@@ -1,0 +1,154 @@
+"""Change every key of the cluster file in turn. Only keys that choose programs or images may change a payload."""
+
+from __future__ import annotations
+
+import copy
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from recipes.artifacts import payload
+from recipes.clusterfile import schema, validation
+from recipes.model import addons
+from recipes.model.cluster import Cluster
+from recipes.render import overlays
+from tests.support import artifacts, samples
+
+# Keys that choose programs or images, or say where they come from
+CHOICES = (
+    "arch baseImages debianMirror etcd images ingress loadBalancer metrics networkPolicy packages podNetwork"
+    " nodes.arch nodes.role pools.arch pools.role"
+)
+BASE: dict[str, Any] = {
+    "name": "keys",
+    "machineNetwork": {"subnet": "192.168.10.0/24", "interface": "e*"},
+    "nodes": [
+        {"name": "control-1", "role": "control-plane", "address": "192.168.10.11"},
+        {"name": "worker", "role": "worker", "address": "192.168.10.20"},
+    ],
+    "pools": [{"name": "pool", "role": "worker", "count": 1, "firstAddress": "192.168.10.30"}],
+    "storageClasses": ["local"],
+    # These three choose a program or an image by being set. Their values are settings.
+    "virtualIP": "192.168.10.9",
+    "localStorage": "/srv/volumes",
+    "serviceAddresses": ["192.168.10.200-192.168.10.210"],
+}
+# Last part of a key -> a value other than that of BASE
+VALUES: dict[str, Any] = {
+    "address": "192.168.10.12",
+    "admins": ["alice"],
+    "approval": "group",
+    "bond": "active-backup",
+    "ca": "4000d",
+    "certSANs": ["api.example.internal"],
+    "controlPlaneEndpoint": "api.example.internal:6443",
+    "count": 150,
+    "denied": True,
+    "dnsDomain": "other.local",
+    "dnsUpstream": ["192.168.10.2"],
+    "extraAddresses": ["192.168.11.11/24"],
+    "extraObjects": ["objects.yaml"],
+    "firstAddress": "192.168.10.40",
+    "flannelBackend": "host-gw",
+    "gateway": "192.168.10.1",
+    "installBy": "30d",
+    "interface": "eno1",
+    "keyType": "ecdsa-p384",
+    "kubelet": "100d",
+    "labels": {"rack": "a"},
+    "leaf": "300d",
+    "links": [{"name": "eno1"}],
+    "localStorage": "/srv/other",
+    "mac": "52:54:00:00:00:03",
+    "macs": ["52:54:00:00:00:04"],
+    "maxPods": 90,
+    "media": "thin",
+    "mtu": 9000,
+    "name": "other",
+    "nameservers": ["192.168.10.2"],
+    "nodeCIDRMaskSize": 23,
+    "ntp": ["192.168.10.2"],
+    "payloadServer": "http://192.168.10.2:8080",
+    "podSubnet": "10.200.0.0/16",
+    "registries": [{"host": "registry.example.internal", "mirrors": ["https://mirror.example.internal"]}],
+    "search": ["example.internal"],
+    "serial": "CZ1",
+    "serials": ["CZ2"],
+    "serviceAddresses": ["192.168.10.220-192.168.10.230"],
+    "serviceSubnet": "10.100.0.0/16",
+    "sshHostKeys": "baked",
+    "storage": "nvme",
+    "storageClasses": ["other"],
+    "subnet": "192.168.10.0/23",
+    "swap": "off",
+    "taints": ["dedicated=storage:NoSchedule"],
+    "users": [{"name": "alice", "sshAuthorizedKeys": [samples.SSH_KEY]}],
+    "virtualIP": "192.168.10.8",
+    "vlan": 10,
+    "volumes": [{"name": "data", "path": "/srv/data", "size": "1Gi"}],
+}
+
+
+def keys() -> Iterator[str]:
+    """Yield all keys of the schema. Those of sections, nodes and pools have a dot."""
+    document = schema.json_schema()
+    for key, entry in document["properties"].items():
+        reference = entry["items"]["$ref"] if key in ("nodes", "pools") else entry.get("$ref")
+        if reference is None:
+            yield key
+        else:
+            yield from (f"{key}.{name}" for name in document["$defs"][reference.rpartition("/")[2]]["properties"])
+
+
+def with_other_value(key: str) -> dict[str, Any]:
+    document = copy.deepcopy(BASE)
+    section, _, name = key.rpartition(".")
+    target = document.setdefault(section, {}) if section else document
+    if isinstance(target, list):
+        target = target[-1 if name == "denied" else 0]
+    target[name] = ["worker"] if key == "denied" else VALUES[name]
+    if name == "bond":
+        target["links"] = [{"name": "eno1"}, {"name": "eno2"}]
+    if section == "machineNetwork" and name in ("bond", "links"):
+        del target["interface"]
+    return document
+
+
+def load(document: dict[str, Any], folder: Path) -> Cluster:
+    (folder / "objects.yaml").write_text("{apiVersion: v1, kind: Namespace, metadata: {name: shop}}\n")
+    file = folder / "cluster.yaml"
+    file.write_text(json.dumps(document))
+    return validation.load(file, now=artifacts.NOW)
+
+
+def ingredients(cluster: Cluster, parts: artifacts.Parts) -> list[object]:
+    """Return everything that the payloads are made of."""
+    return [
+        (
+            payload.files(cluster, role, arch, parts.binaries, parts.images, parts.runtime),
+            overlays.packages(cluster, role),
+            addons.unused_components(cluster),
+        )
+        for role, arch in cluster.payloads
+    ]
+
+
+def test_no_setting_changes_a_payload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A new key needs a value in VALUES, or an entry in CHOICES."""
+    monkeypatch.setattr(overlays, "agent_modules", list)  # saves time
+    monkeypatch.setattr(payload, "runbook", list)
+    parts = artifacts.Parts(tmp_path / "cache", addons=True)
+    base = load(BASE, tmp_path)
+    before = ingredients(base, parts)
+    settings = [key for key in keys() if key not in CHOICES.split()]
+    assert {"maxPods", "networking.podSubnet", "nodes.address"} <= set(settings)
+    changing = []
+    for key in settings:
+        cluster = load(with_other_value(key), tmp_path)
+        assert cluster != base, key
+        if ingredients(cluster, parts) != before:
+            changing.append(key)
+    assert changing == []
