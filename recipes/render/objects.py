@@ -7,6 +7,7 @@ the API server, not an object that is applied.
 from __future__ import annotations
 
 import base64
+import hashlib
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -95,8 +96,9 @@ def document(objects: Iterable[Object]) -> bytes:
     return portable_yaml.documents(objects)
 
 
-def _encryption_key_name(number: int) -> str:
-    return "baked" if number == 1 else f"baked-{number}"
+def _encryption_key_name(number: int, key: bytes) -> str:
+    """Return the name that etcd stores with each Secret. Its digest lets `nodebake recover` recognize another key."""
+    return f"baked-{number}-{hashlib.sha256(key).hexdigest()[:8]}"
 
 
 def encryption_configuration(keys: Mapping[int, bytes]) -> Object:
@@ -115,7 +117,7 @@ def encryption_configuration(keys: Mapping[int, bytes]) -> Object:
     for number, key in keys.items():
         if len(key) != 32:
             raise ValueError(f"a secretbox key must have 32 bytes, not {len(key)}")
-        named.append({"name": _encryption_key_name(number), "secret": base64.b64encode(key).decode()})
+        named.append({"name": _encryption_key_name(number, key), "secret": base64.b64encode(key).decode()})
     return {
         "apiVersion": "apiserver.config.k8s.io/v1",
         "kind": "EncryptionConfiguration",
@@ -180,13 +182,16 @@ def _bindings(cluster: Cluster, admins: Iterable[str]) -> list[Object]:
 
 
 def _joining() -> list[Object]:
-    """Return the permission with which a new worker sees that kube-controller-manager has started (api_wait.py)."""
+    """Return the permissions with which a worker sees that it can join, and which cluster it has joined."""
     name = "nodebake:joining"
     namespace = "kube-system"
     rules = [rule("coordination.k8s.io", "leases", "get", resourceNames=["kube-controller-manager"])]
+    identity = [rule("", "namespaces", "get", resourceNames=[namespace])]
     return [
         resource(f"{RBAC}/v1", "Role", name, namespace=namespace, rules=rules),
         _role_binding(name, namespace, "Group", "system:bootstrappers"),
+        resource(f"{RBAC}/v1", "ClusterRole", "nodebake:cluster-identity", rules=identity),
+        _cluster_binding("cluster-identity", "nodebake:cluster-identity", "Group", "system:nodes"),
     ]
 
 

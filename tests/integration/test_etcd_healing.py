@@ -1,24 +1,32 @@
-"""Test with real etcd how members begin a cluster, repair it by themselves, and return to a backup."""
+"""Test with real etcd how members begin a cluster, repair it by themselves, and what `nodebake recover` does."""
 
 from __future__ import annotations
 
+import json
 import random
+import re
+import shutil
 import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from recipes.agent.etcd import retention
+from recipes.agent.etcd import database, retention
+from recipes.agent.etcd.client import revision_of
+from recipes.agent.etcd.member import removal
 from recipes.agent.protocol import paths
 from recipes.credentials import pki, store
+from recipes.render import objects
 from tests.support import samples
 from tests.support.layout import on_loopback
 from tests.support.members import Members
+from tests.support.plane import eventually
 
 PLANES = ("control-1", "control-2", "control-3")
 
@@ -53,6 +61,34 @@ def back_up(members: Members, name: str) -> Path:
     return max(members.machines[name].path(paths.ETCD_BACKUPS).glob("*.age"))
 
 
+def recover(members: Members, name: str, *words: str) -> str:
+    result = members.nodebake(name, "recover", *words, typed="y\n")
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
+
+
+def refusal(members: Members, name: str, *words: str) -> str:
+    result = members.nodebake(name, "recover", *words, typed="y\n")
+    assert result.returncode == 1, result.stdout + result.stderr
+    return result.stdout + result.stderr
+
+
+def reports(members: Members, name: str, text: str) -> bool:
+    return text in members.problem(name)
+
+
+def grow_from_one_to_three(members: Members) -> None:
+    """The new members are a majority in their cluster file, and the first member does not know them."""
+    members.set_roster("control-1", members={"control-1": members.url("control-1")})
+    members.on("control-1")
+    members.ready("control-1")
+    members.ctl("control-1", "put key value")
+    for name in PLANES[1:]:
+        members.set_roster(name, generation=1)
+        members.on(name)
+    assert_value(members, "value")
+
+
 def test_three_empty_members_start_one_cluster_despite_power_cuts(members: Members) -> None:
     pauses = random.Random(1)  # noqa: S311
     for _ in range(6):
@@ -62,101 +98,144 @@ def test_three_empty_members_start_one_cluster_despite_power_cuts(members: Membe
             members.off(name)
     members.on()
     members.ready()
-    assert len(members.clusters()) == 1
+    assert len(set(map(members.cluster, PLANES))) == 1
 
 
-def test_five_members_with_different_agreements_start_one_cluster(tmp_path: Path, binaries: Path) -> None:
-    nodes = [samples.node(f"etcd-{number}", "etcd", 30 + number) for number in range(1, 6)]
-    cluster = samples.external_etcd()
-    cluster = replace(cluster, nodes=(*nodes, *cluster.control_planes))
-    members = Members(tmp_path, on_loopback(cluster), binaries)
-    for names in (("etcd-1", "etcd-2"), ("etcd-3", "etcd-4"), ("etcd-5",)):
-        members.agree(*names)
-    try:
-        members.on()
-        members.ready()
-        assert len(members.clusters()) == 1
-    finally:
-        members.off()
-
-
-def test_members_wait_for_a_missing_member_until_it_is_confirmed_to_be_empty(members: Members) -> None:
-    members.on("control-1")
-    members.waits("control-1", "control-2 does not answer; control-3 does not answer. Switch on more etcd machines")
-    early = members.nodebake("control-1", "confirm-empty", "control-2", "control-3")
-    assert early.returncode == 1 and "Switch on more etcd machines" in early.stderr
-    members.on("control-2")
-    command = members.waits("control-2", "sudo nodebake confirm-empty control-3").split()[1:]
-    for wrong, why in (("control-1", "control-1 is on"), ("control-4", "control-4 is not an etcd member")):
-        refused = members.nodebake("control-2", "confirm-empty", wrong)
-        assert refused.returncode == 1 and why in refused.stderr
-    assert members.nodebake("control-2", *command[1:]).returncode == 0
-    members.ready("control-1", "control-2")
-    members.ctl("control-1", "put key value")
-    refused = members.nodebake("control-2", *command[1:])
-    assert refused.returncode == 1 and "control-2 runs etcd" in refused.stderr
-    members.on("control-3")
-    members.ready("control-3")
-    assert members.ctl("control-3", "get key") == "key\nvalue\n"
-    assert len(members.clusters()) == 1
-
-
-def test_two_members_that_lost_their_disks_get_the_data_of_the_third(members: Members) -> None:
-    members.on()
-    members.ready()
-    members.ctl("control-1", "put key precious")
-    assert "precious" in members.ctl("control-3", "get key")
-    members.ctl("control-3", "put later value")  # etcd stores that a write was committed with the next write
-    members.off()
-    members.lose_disk("control-1", "control-2")
+def test_members_wait_for_a_missing_member_until_an_operator_begins_without_it(members: Members) -> None:
     members.on("control-1", "control-2")
-    members.waits("control-1", "control-3 does not answer")
+    assert "sudo nodebake recover" in members.waits("control-1", "control-3 does not answer")
+    assert "recover empty" in refusal(members, "control-1")
+    assert "Warning: control-3 does not answer" in recover(members, "control-1", "empty")
+    members.ctl("control-2", "put key value")
     members.on("control-3")
-    assert_value(members, "precious")
+    assert_value(members, "value")
+    assert "needs no recovery" in recover(members, "control-3")
 
 
-def test_a_member_that_lost_its_disk_does_not_join_one_with_old_data(members: Members) -> None:
-    """control-2 was switched off before control-3 first ran. So its old data says that control-3 is a new member."""
-    members.agree(*PLANES)  # the state after a power failure before the start
-    members.on("control-1", "control-2")
-    members.ready("control-1", "control-2")
-    members.off("control-2")
-    members.on("control-3")
-    members.ready("control-3")
-    members.ctl("control-1", "put key precious")
-    members.off()
-    members.lose_disk("control-3")
-    members.on("control-2", "control-3")
-    members.waits("control-3", "only 1 of 3 members run")
+def test_a_wrong_founding_stops_at_the_first_contact(members: Members) -> None:
+    grow_from_one_to_three(members)
+    right = members.cluster("control-2")
+    members.off("control-1")
+    members.lose_disk("control-1")
+    members.freeze("control-2", "control-3")
+    members.on("control-1")  # from its first ISO, by which it is the only member
+    members.ready("control-1")
+    wrong = members.cluster("control-1")
+    members.ctl("control-1", "put key wrong")
+
+    members.thaw("control-2", "control-3")
+
+    members.waits("control-1", f"this member of the etcd cluster {wrong} has stopped, because it has found")
+    for name in PLANES[1:]:
+        members.healers[name].until_true(partial(reports, members, name, f"also the etcd cluster {wrong}"), "reports")
+    members.off("control-1")
+    members.freeze("control-2", "control-3")
     members.on("control-1")
-    members.ready("control-1", "control-2")
-    members.ready("control-3")
-    assert members.ctl("control-3", "get key") == "key\nprecious\n"
+    members.waits("control-1", "has stopped")  # silence does not end the conflict
+    members.thaw("control-2", "control-3")
+    members.ready("control-2", "control-3")
+    assert members.cluster("control-1") is None and not members.set_aside("control-1")
+    assert re.search(r"Run on control-[23]: sudo nodebake recover control-[23]", refusal(members, "control-1"))
+    assert f"This replaces the etcd cluster {wrong}" in recover(members, "control-2")
+    assert_value(members, "value")
+    assert members.cluster("control-1") == right and len(members.set_aside("control-1")) == 1
+    eventually(lambda: not any(map(members.problem, PLANES)), "no machine reports a problem")
 
 
-def test_a_member_that_lost_its_disk_replaces_its_predecessor(running: Members) -> None:
-    before = running.clusters()
+def test_a_majority_keeps_its_data_after_a_recovery_on_a_member_that_was_cut_off(running: Members) -> None:
+    right = running.cluster("control-1")
+    running.freeze("control-1", "control-2")
+    output = recover(running, "control-3")
+    assert "may be part of a working majority" in output and f"This replaces the etcd cluster {right}" in output
+    running.freeze("control-3")
+    running.thaw("control-1", "control-2")
+    running.ready("control-1", "control-2")
+    running.ctl("control-1", "put key acknowledged")
+
+    running.thaw("control-3")
+
+    running.waits("control-3", "has stopped, because it has found")
+    eventually(partial(reports, running, "control-1", "there is also"), "the majority reports the conflict")
+    assert not running.set_aside("control-1") and not running.set_aside("control-2")
+    recover(running, "control-1")
+    assert_value(running, "acknowledged")
+    assert running.cluster("control-3") == right
+
+
+@pytest.mark.needs("age")
+def test_a_lost_majority_waits_for_an_operator_who_is_offered_the_newest_data(running: Members) -> None:
     running.off("control-3")
-    running.lose_disk("control-3")
-    running.set_roster("control-3", installBy="2020-01-01T00:00:00Z")
-    running.on("control-3")
-    assert_value(running, "value")
-    assert running.clusters() == before
+    running.ready("control-1", "control-2")
+    running.ctl("control-1", "put key newer")
+    backup = back_up(running, "control-1")
+    running.off()
+    for name in PLANES[:2]:
+        shutil.rmtree(running.machines[name].path(paths.ETCD_MEMBER_DATA))
+
+    running.on()
+
+    running.waits("control-1", "etcd has no majority, although all etcd machines answer")
+    output = refusal(running, "control-3")
+    assert re.search(r"control-3 +member +\w+ +\d+ +\d+ min +v1\.37\.1 ", output), output
+    assert f"Run on control-1: sudo nodebake recover {backup}" in output
+    assert not any(map(running.cluster, PLANES))
+    recover(running, "control-1")
+    assert_value(running, "newer")
 
 
-def test_a_survivor_waits_for_a_silent_member_until_its_loss_is_confirmed(running: Members) -> None:
-    running.off("control-2", "control-3")
+@pytest.mark.long
+def test_a_disk_with_newer_data_is_kept_when_it_returns_after_a_recovery(running: Members) -> None:
+    running.off("control-3")
+    running.ready("control-1", "control-2")
+    running.ctl("control-1", "put key newer")
+    running.ctl("control-1", "put later value")
+    folder = running.machines["control-1"].path(paths.ETCD_MEMBER_DATA)
+    revision = json.loads(running.ctl("control-1", "get later -w json"))["header"]["revision"]
+    eventually(lambda: database.revision(folder / "snap/db") >= revision, "the database has the writes")
+    running.off()
     running.lose_disk("control-2")
-    running.on("control-2")
-    running.waits("control-2", "on control-1: sudo nodebake confirm-empty control-3")
-    assert running.nodebake("control-1", "confirm-empty", "control-3").returncode == 0
-    assert_value(running, "value", "control-1", "control-2")
-    running.ctl("control-1", "put key later")
-    running.on("control-3")  # it has old data after all
+    running.on("control-2", "control-3")
+    running.waits("control-2", "etcd has no majority: control-1 does not answer")
+    recover(running, "control-3")
+
+    running.on("control-1")
+
+    running.waits("control-1", "has stopped, because it has found")
+    assert not running.set_aside("control-1")
+    recover(running, "control-1", "control-1", f"--end-cluster={running.cluster('control-3')}")
+    assert_value(running, "newer")
+
+
+def test_a_member_replaces_itself_after_a_lost_disk_a_snapshot_or_damage(running: Members) -> None:
+    before = running.cluster("control-1")
+    leader = next(member.name for member in running.client("control-1").members() if member.leads)
+    name = next(other for other in PLANES if other != leader)
+    running.freeze(name)
+    running.take_snapshot(name)
+    running.thaw(name)
+    running.ctl(name, "put key later")
+    running.off(name)
+    running.revert_to_snapshot(name)
+    running.on(name)
     assert_value(running, "later")
 
+    running.off(name)
+    running.machines[name].path(f"{paths.ETCD_MEMBER_DATA}/snap/db").write_bytes(b"damaged" * 9999)
+    running.on(name)
+    running.waits(name, "its data is damaged")
+    assert_value(running, "later")
+    assert len(running.set_aside(name)) == 1
 
-def test_the_newest_of_two_survivors_wins(tmp_path: Path, binaries: Path) -> None:
+    running.off(name)
+    running.lose_disk(name)
+    running.set_roster(name, installBy="2020-01-01T00:00:00Z")
+    running.on(name)
+    assert_value(running, "later")
+    assert running.cluster(name) == before
+
+
+@pytest.mark.long
+def test_the_newest_of_two_survivors_is_recommended(tmp_path: Path, binaries: Path) -> None:
     nodes = tuple(samples.node(f"etcd-{number}", "etcd", 30 + number) for number in range(1, 6))
     cluster = replace(samples.external_etcd(), nodes=(*nodes, *samples.external_etcd().control_planes))
     members = Members(tmp_path, on_loopback(cluster), binaries)
@@ -166,65 +245,96 @@ def test_the_newest_of_two_survivors_wins(tmp_path: Path, binaries: Path) -> Non
         members.off("etcd-1")
         members.ready("etcd-2")
         members.ctl("etcd-2", "put key newest")
-        members.ctl("etcd-2", "put later value")
-        members.off()
+        members.off("etcd-3", "etcd-4", "etcd-5")
         members.lose_disk("etcd-3", "etcd-4", "etcd-5")
-        members.on()
+        members.on("etcd-3", "etcd-4", "etcd-5")
+        members.waits("etcd-3", "etcd has no majority")
+        assert "Run on etcd-2" in refusal(members, "etcd-3")
+        recover(members, "etcd-2")
+        members.on("etcd-1")
         assert_value(members, "newest")
     finally:
         members.off()
 
 
-def test_one_member_becomes_three_and_one_again(members: Members) -> None:
-    """The new members are a majority in their cluster file, and the first member does not know them."""
-    alone = {"control-1": f"https://{members.machines['control-1'].node.address}:2380"}
-    members.set_roster("control-1", members=alone)
-    members.on("control-1")
-    members.ready("control-1")
-    members.ctl("control-1", "put key value")
-    for name in PLANES[1:]:
-        members.set_roster(name, generation=1)
-        members.on(name)
-    assert_value(members, "value")
+def test_only_a_finished_update_removes_members(members: Members) -> None:
+    grow_from_one_to_three(members)
+    members.set_roster("control-1", generation=1)  # the same generation as the others, but without them
+    members.healers["control-1"].until("list different etcd members for generation 1")
+    members.set_roster("control-1", generation=2)  # an update that may still fail
     members.off("control-1")
     members.lose_disk("control-1")
-    members.on("control-1")  # from its first ISO, by which it is the only member
-    assert_value(members, "value")
-    members.off("control-1")
-    members.set_roster("control-1", generation=2)
     members.on("control-1")
+    assert_value(members, "value")
+
+    removal.retire_others(members.client("control-1"), 2, [str(members.machines["control-1"].node.address)])
+
     for name in PLANES[1:]:
-        members.running[name].until(f"{name} was removed from the cluster file", 120)
+        members.waits(name, f"{name} was removed from the cluster file")
     assert_value(members, "value", "control-1")
+    members.set_roster("control-2", generation=3)
+    assert_value(members, "value", "control-1", "control-2")
 
 
 @pytest.mark.needs("age")
-def test_a_backup_replaces_the_data_of_running_and_absent_members(running: Members, tmp_path: Path) -> None:
+def test_a_backup_replaces_a_working_cluster_and_that_can_be_undone(running: Members, tmp_path: Path) -> None:
     backup = back_up(running, "control-2")
     content = backup.read_bytes()
     assert content.startswith(b"age-encryption.org/v1") and backup.stat().st_mode & 0o777 == 0o600
-    running.ctl("control-1", "put key wrong")
+    running.ctl("control-1", "put key later")
+    first = str(running.cluster("control-1"))
     recipient = subprocess.run(["age-keygen"], capture_output=True, text=True).stderr.split()[-1]
     plain = subprocess.check_output(["age", "-d", "-i", tmp_path / "secrets/backup.key", backup])
     foreign = subprocess.check_output(["age", "-r", recipient], input=plain)
     for wrong in (b"", content[:-1], content[:-20] + bytes(20), content + b"x", foreign, plain):
         (tmp_path / "wrong").write_bytes(wrong)
-        refused = running.nodebake("control-1", "restore", "--replace", str(tmp_path / "wrong"))
-        assert refused.returncode == 1 and "damaged, or not a backup of this cluster" in refused.stderr
-    refused = running.nodebake("control-1", "restore", str(backup))
-    assert refused.returncode == 1 and "--replace" in refused.stderr
-    assert_value(running, "wrong")
-    assert running.nodebake("control-1", "restore", "--replace", str(backup)).returncode == 0
+        assert "damaged, or not a backup of this cluster" in refusal(running, "control-1", str(tmp_path / "wrong"))
+    for words in ((), ("--yes",), ("--yes", "--end-cluster=1234")):
+        assert f"add: --end-cluster {first}" in refusal(running, "control-1", str(backup), *words)
+    assert_value(running, "later")
+
+    result = running.nodebake("control-1", "recover", str(backup), typed=f"{first}\ny\n")
+
+    assert result.returncode == 0, result.stderr
     assert_value(running, "value")
     before, after = (retention.parse_name(file.name) for file in (backup, back_up(running, "control-2")))
     assert before and after and before.cluster_id != after.cluster_id, "the names of backups show the restore"
-    running.ctl("control-1", "put key wrong")
-    running.off("control-1", "control-2")  # a majority of the cluster that is replaced
-    assert "may have newer data" in running.nodebake("control-3", "restore", str(backup)).stderr
-    assert running.nodebake("control-3", "restore", "--replace", str(backup)).returncode == 0
-    running.on("control-1", "control-2")
-    assert_value(running, "value")
-    assert len(list(running.machines["control-2"].path("/var/lib/etcd").glob("before-*/snap/db"))) == 2
+    [folder] = running.set_aside("control-3")
+    recover(running, "control-3", str(folder), f"--end-cluster={running.cluster('control-3')}")
+    assert_value(running, "later")
+
+
+@pytest.mark.needs("age")
+def test_data_that_needs_another_key_or_a_newer_kubernetes_is_refused(tmp_path: Path, binaries: Path) -> None:
+    members = Members(tmp_path, on_loopback(samples.single()), binaries)
+    [(name, machine)] = members.machines.items()
+    configuration = machine.path(paths.ENCRYPTION_CONFIGURATION)
+    [key] = re.findall(r"baked-[\w-]+", configuration.read_text())
+    with ExitStack() as stack:
+        stack.callback(members.off)
+        members.on()
+        members.ready()
+        etcd = members.client(name)
+        etcd.put("/registry/secrets/default/deleted", "k8s:enc:secretbox:v1:retired:")
+        etcd.delete("/registry/secrets/default/deleted")
+        etcd.put("/registry/configmaps/default/hostile", "k8s:enc:secretbox:v1:hostile:")
+        for number in range(100):  # several levels of pages
+            etcd.put(f"/registry/secrets/default/{number % 20}", f"k8s:enc:secretbox:v1:{key}:{'x' * 100 * number}")
+        eventually(lambda: bool(etcd.read_prefix(database.ABOUT_KEY.decode())), "the cluster is described")
+        backup = back_up(members, name)
+        words = (str(backup), f"--end-cluster={members.cluster(name)}")
+        right = configuration.read_bytes()
+
+        configuration.write_bytes(objects.document([objects.encryption_configuration({1: bytes(32)})]))
+        assert f"its Secrets are encrypted with the key {key}, and this" in refusal(members, name, *words)
+        configuration.write_bytes(right)
+        machine.path(paths.VERSIONS).write_text(json.dumps({"kubernetes": "v1.36.4"}))
+        assert "Kubernetes v1.37.1 has written the data" in refusal(members, name, *words)
+        assert not members.set_aside(name)
+    file = machine.path(f"{paths.ETCD_MEMBER_DATA}/snap/db")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(paths, "PROGRAMS", binaries)
+        assert database.revision(file) == revision_of(file) > 100
 
 
 def test_a_kubelet_prevents_an_empty_cluster_even_after_it_is_off(members: Members, tmp_path: Path) -> None:
@@ -237,7 +347,7 @@ def test_a_kubelet_prevents_an_empty_cluster_even_after_it_is_off(members: Membe
     expired = pki.leaf(subject, key, authority, start=now - timedelta(hours=1), end=now, serial_seed=bytes(32))
     (tmp_path / "kubelet.pem").write_bytes(expired + key)
     command = ["openssl", "s_server", "-www", "-accept", f"{worker.address}:10250", "-cert", "kubelet.pem"]
-    objection = "worker-2 has been a node of this cluster. Restore a backup: sudo nodebake restore FILE"
+    objection = "worker-2 has been a node of this cluster. To restore a backup"
     with subprocess.Popen(command, cwd=tmp_path) as kubelet, ExitStack() as stack:
         stack.callback(kubelet.kill)
         members.on()
@@ -246,7 +356,7 @@ def test_a_kubelet_prevents_an_empty_cluster_even_after_it_is_off(members: Membe
     members.on()
     for name in PLANES:
         members.waits(name, objection)
-    assert members.nodebake("control-3", "confirm-new").returncode == 0
+    recover(members, "control-3", "empty")
     assert_value(members, "")
 
 
@@ -254,4 +364,4 @@ def test_no_cluster_begins_by_itself_after_install_by(members: Members) -> None:
     for name in PLANES:
         members.set_roster(name, installBy="2020-01-01T00:00:00Z")
     members.on()
-    assert "confirm-new" in members.waits("control-1", "no member has data, but installBy has passed")
+    assert "nodebake recover" in members.waits("control-1", "no member has data, but installBy")

@@ -57,6 +57,7 @@ def members(folder: Path, binaries: Path, count: int) -> Iterator[list[Recorder]
             text = unit.read_text().replace(f",https://{machine.localhost}:2379", "")
             unit.write_text(text.replace(machine.localhost, str(node.address)))
             running.append(stack.enter_context(machine.running("etcd.service", *FLAGS)))
+            stack.enter_context(machine.running("nodebake-heal.service"))  # the members agree through it
             clients.append(Recorder(machine, url))
         for member in running:
             member.until("ready to serve client requests")

@@ -1,9 +1,11 @@
-"""Test a cluster with external etcd, whose machines repair etcd with their ISO and power alone."""
+"""Test a cluster with external etcd, which loses its majority."""
 
 from __future__ import annotations
 
 from datetime import date, timedelta
+from functools import partial
 
+from recipes.lab.machine import Machine
 from tests.lab import benchmark, checks, workload
 from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, etcdctl, install, power_on, run_steps, switched_on
@@ -12,7 +14,7 @@ from tests.lab.scenario import BOOT, Baker, etcdctl, install, power_on, run_step
 ETCD_FILES = ("1.1.7", "1.1.8", "1.1.11", "1.1.12")
 
 
-def test_external_etcd_is_hardened_and_heals_after_two_members_lost_their_disks(bake: Baker) -> None:
+def test_external_etcd_is_hardened_and_is_recovered_after_two_members_lost_their_disks(bake: Baker) -> None:
     with switched_on(bake, "separate") as lab:
         install(lab)
         run_steps(Operator(lab, bake.project), run_the_cis_benchmark, replace_two_disks_after_install_by)
@@ -46,6 +48,9 @@ def replace_two_disks_after_install_by(operator: Operator) -> None:
         lab.reinstall(name)
 
     power_on(lab, *lost)
+    for machine in map(lab.machine, lost):
+        machine.wait(partial(asks_for_recovery, machine), BOOT, "the console asks for a recovery")
+    operator.follow("recover-etcd", "etcd-3", by_hand={1: None, 2: None})
 
     checks.wait_installed(lab, BOOT)
     member = lab.machine("etcd-1")
@@ -54,3 +59,7 @@ def replace_two_disks_after_install_by(operator: Operator) -> None:
     lab.wait(lambda: lab.kubectl(*job), 120, "the API accepts a Job")
     lab.wait(lambda: checks.get(lab, "job/probe")["status"].get("succeeded"), BOOT, "the Job has run")
     assert checks.web_containers(lab) == containers
+
+
+def asks_for_recovery(machine: Machine) -> bool:
+    return "etcd has no majority, although all etcd machines answer" in machine.console

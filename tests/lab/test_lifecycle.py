@@ -11,6 +11,7 @@ from functools import partial
 
 import pytest
 
+from recipes.agent.protocol import paths
 from recipes.lab.lab import Lab
 from tests.conftest import Project
 from tests.lab import checks, workload
@@ -127,7 +128,7 @@ def restore_a_backup(site: Site) -> None:
     for name in CONTROL_PLANES:
         lab.reinstall(name).power_on()
     plane = lab.machine("control-3")
-    plane.wait(lambda: "nodebake restore" in plane.console, BOOT, "the console asks for a backup")
+    plane.wait(lambda: "no member has data" in plane.console, BOOT, "the console asks for a backup")
     # The writes end with the old disks. Any write that is acknowledged from now on must be kept.
     site.ledger.rewind(backup_started, time.time())
 
@@ -139,6 +140,8 @@ def restore_a_backup(site: Site) -> None:
     secrets = lab.wait(lambda: checks.items(lab, "secrets"), 60, "the API server lists Secrets")
     assert {secret["metadata"]["name"]: secret["data"] for secret in secrets} == {"before-backup": {"key": "dmFsdWU="}}
     assert web_containers(lab) == containers
+    cluster_uid = checks.get(lab, "namespace", "kube-system")["metadata"]["uid"]
+    assert lab.machine(WORKER).read(paths.JOINED_CLUSTER) == cluster_uid, "the worker knows its cluster"
 
 
 def cut_the_power(site: Site) -> None:

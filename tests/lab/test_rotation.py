@@ -9,6 +9,7 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
+from recipes.agent.protocol import paths
 from recipes.lab.lab import Lab
 from recipes.render.resources import resource
 from tests.conftest import Project
@@ -158,7 +159,8 @@ def check_that_only_new_tokens_are_accepted(rotation: Rotation) -> None:
 def check_that_the_new_key_encrypts_all_secrets(rotation: Rotation) -> None:
     lab = rotation.lab
     keys = etcdctl(lab.machine("etcd-1"), "get --prefix /registry/secrets/ | grep -ao 'secretbox:v1:[^:]*'")
-    assert set(keys.split()) == {"secretbox:v1:baked-2"}
+    [key] = set(keys.split())
+    assert key.startswith("secretbox:v1:baked-2-")
     assert get(lab, "secret/kept")["data"] == {"key": "dmFsdWU="}
 
 
@@ -189,7 +191,9 @@ def use_a_new_iso_and_an_older_backup(rotation: Rotation) -> None:
     lab.machine("control-1").crash()
     lab.reinstall("control-1")
     install(lab, "control-1")
-    lab.machine("etcd-1").run("nodebake", "restore", "--replace", rotation.backup, timeout=BOOT)
+    member = lab.machine("etcd-1")
+    end_cluster = f"--end-cluster={member.read(paths.ETCD_JOINED_CLUSTER)}"
+    member.run("nodebake", "recover", rotation.backup, "--yes", end_cluster, timeout=BOOT)
     lab.wait(lambda: lasting_token(lab) == rotation.token, BOOT, "the API has the objects of the backup")
     assert lab.wait(lambda: get(lab, "secret/kept"), 60, "the API answers")["data"] == {"key": "dmFsdWU="}
 

@@ -10,18 +10,19 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from dataclasses import asdict
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
-from recipes.agent.etcd.client import Credentials, Etcd
-from recipes.agent.etcd.member import lineage
-from recipes.agent.etcd.member.decide import Agreement, Empty
+from recipes.agent.etcd.client import Credentials, Etcd, EtcdError
+from recipes.agent.host.files import write_atomic
+from recipes.agent.protocol import paths
 from recipes.model.cluster import Cluster
 from tests.support.layout import Layout
 from tests.support.layout import Running as Process
 from tests.support.plane import eventually
+
+_DISK = (paths.ETCD_DATA, str(Path(paths.ETCD_JOINED_CLUSTER).parent), paths.ETCD_BACKUPS)
 
 
 def credentials(machine: Layout, name: str = "peer") -> Credentials:
@@ -30,11 +31,17 @@ def credentials(machine: Layout, name: str = "peer") -> Credentials:
 
 
 @contextmanager
-def _restarting(machine: Layout, unit: str) -> Iterator[Process]:
+def _restarting(machine: Layout, unit: str, group: int | None) -> Iterator[Process]:
     """Run a unit's command again whenever it ends, as systemd does."""
     log = machine.root / f"{unit}.log"
     command = ["sh", "-c", 'while :; do "$@"; sleep 1; done', "sh", *machine.command(unit)]
-    with log.open("wb") as output, subprocess.Popen(command, stdout=output, stderr=output, process_group=0) as process:
+    environment = {**os.environ, **machine.environment}
+    with (
+        log.open("wb") as output,
+        subprocess.Popen(
+            command, stdout=output, stderr=output, env=environment, process_group=0, group=group
+        ) as process,
+    ):
         try:
             yield Process(process, log)
         finally:
@@ -42,59 +49,107 @@ def _restarting(machine: Layout, unit: str) -> Iterator[Process]:
 
 
 class Members:
-    """A cluster's etcd members. Each has its own folder and loopback address."""
+    """A cluster's etcd members. Each has its own folder and loopback address.
+
+    groups: name -> ID of the group with which the machine's programs run, so that a packet filter can tell them apart
+    """
 
     def __init__(self, folder: Path, cluster: Cluster, binaries: Path) -> None:
         self.machines = {
             node.name: Layout(folder / node.name, cluster, node, binaries) for node in cluster.etcd_members
         }
         self.running: dict[str, Process] = {}
+        self.healers: dict[str, Process] = {}
+        self.groups: dict[str, int] = {}
         self._stacks: dict[str, ExitStack] = {}
+        for machine in self.machines.values():
+            machine.path(paths.VERSIONS).write_text(json.dumps({"kubernetes": "v1.37.1"}))
 
     def on(self, *names: str) -> None:
         for name in names or self.machines:
-            machine = self.machines[name]
             stack = ExitStack()
-            self.running[name] = stack.enter_context(_restarting(machine, "etcd.service"))
-            stack.enter_context(machine.running("nodebake-heal.service"))
+            start = partial(_restarting, self.machines[name], group=self.groups.get(name))
+            self.running[name] = stack.enter_context(start("etcd.service"))
+            self.healers[name] = stack.enter_context(start("nodebake-heal.service"))
             self._stacks[name] = stack
+
+    def is_on(self, name: str) -> bool:
+        return name in self._stacks
 
     def off(self, *names: str) -> None:
         """Kill members, like a power failure."""
         for name in names or list(self._stacks):
             self._stacks.pop(name).close()
+            self.machines[name].path(paths.ETCD_PROBLEM).unlink(missing_ok=True)
+
+    def freeze(self, *names: str) -> None:
+        """Halt all programs of these machines. To the other machines, they are unreachable."""
+        self._signal(signal.SIGSTOP, names)
+
+    def thaw(self, *names: str) -> None:
+        self._signal(signal.SIGCONT, names)
+
+    def _signal(self, number: int, names: tuple[str, ...]) -> None:
+        for name in names:
+            for unit in (self.running[name], self.healers[name]):
+                os.killpg(unit.process.pid, number)
 
     def lose_disk(self, *names: str) -> None:
         for name in names:
-            shutil.rmtree(self.machines[name].path("/var/lib/etcd"))
-            self.machines[name].path("/var/lib/etcd").mkdir(mode=0o700)
+            for folder in _DISK:
+                shutil.rmtree(self.machines[name].path(folder), ignore_errors=True)
+            self.machines[name].path(paths.ETCD_DATA).mkdir(mode=0o700)
 
-    def agree(self, *names: str) -> None:
-        """Store on these machines an agreement to start a cluster without the others."""
-        numbers = {
-            f"https://{machine.node.address}:2380": name if name in names else ""
-            for name, machine in self.machines.items()
-        }
-        for name in names:
-            folder = self.machines[name].path("/var/lib/etcd/member")
-            folder.mkdir(parents=True)
-            (folder / "beginning.json").write_text(json.dumps(asdict(Empty(name, Agreement(numbers, 1)))))
+    def take_snapshot(self, name: str) -> None:
+        """Copy the disk of a machine that is frozen or off, as a hypervisor does."""
+        machine = self.machines[name]
+        shutil.rmtree(machine.path("/snapshot"), ignore_errors=True)
+        machine.path("/snapshot").mkdir()
+        for folder in filter(Path.exists, map(machine.path, _DISK)):
+            subprocess.run(["cp", "-a", "--sparse=always", folder, machine.path("/snapshot")], check=True)
+
+    def revert_to_snapshot(self, name: str) -> None:
+        machine = self.machines[name]
+        self.lose_disk(name)
+        subprocess.run(["cp", "-aT", machine.path("/snapshot"), machine.path("/var/lib")], check=True)
+
+    def url(self, name: str) -> str:
+        return f"https://{self.machines[name].node.address}:2380"
+
+    def client(self, name: str) -> Etcd:
+        machine = self.machines[name]
+        return Etcd(credentials(machine), f"https://{machine.node.address}:2379")
+
+    def problem(self, name: str) -> str:
+        """Return the line with which nodebake-heal.service makes the machine unhealthy, or ""."""
+        with suppress(FileNotFoundError):
+            return self.machines[name].path(paths.ETCD_PROBLEM).read_text()
+        return ""
+
+    def set_aside(self, name: str) -> list[Path]:
+        return sorted(self.machines[name].path(paths.ETCD_DATA).glob("before-*"))
 
     def ready(self, *names: str) -> None:
         for name in names or self.machines:
             eventually(partial(self.is_ready, name), f"{name} is ready", 240)
 
     def is_ready(self, name: str) -> bool:
-        """Return whether a member votes, and serves clients."""
-        assert "panic" not in self.running[name].said and "Traceback" not in self.running[name].said
-        machine = self.machines[name]
-        return lineage.position(Etcd(credentials(machine), f"https://{machine.node.address}:2379")) is not None
+        """Return whether a member votes, serves clients, and has stored the ID of its cluster."""
+        assert "Traceback" not in self.running[name].said + self.healers[name].said
+        with suppress(FileNotFoundError):
+            return self.cluster(name) == self.machines[name].path(paths.ETCD_JOINED_CLUSTER).read_text()
+        return False
+
+    def cluster(self, name: str) -> str | None:
+        """Return the ID of the cluster that a member serves, or None without a majority."""
+        with suppress(EtcdError):
+            return f"{int(self.client(name).call('kv/range', {'key': 'AA=='}, seconds=2)['header']['cluster_id']):x}"
+        return None
 
     def waits(self, name: str, text: str) -> str:
         """Wait for this text in a member's output. Return the line, from this text on."""
-        said = self.running[name].until(re.escape(text))
-        assert "starting an etcd server" not in said
-        return said[said.rindex(text) :].splitlines()[0]
+        output = self.running[name].until(re.escape(text))
+        return output[output.rindex(text) :].splitlines()[0]
 
     def ctl(self, name: str, words: str) -> str:
         machine = self.machines[name]
@@ -109,10 +164,13 @@ class Members:
             time.sleep(1)
         raise AssertionError(f"etcdctl {words} has failed on {name}: {result.stderr}")
 
-    def nodebake(self, name: str, *words: str) -> subprocess.CompletedProcess[str]:
+    def nodebake(self, name: str, *words: str, typed: str = "") -> subprocess.CompletedProcess[str]:
         """Run a command of the agent. It finds no program of this host, such as systemctl."""
-        program = self.machines[name].path("/usr/local/bin/nodebake")
-        return subprocess.run([program, *words], capture_output=True, text=True, env={"PATH": "/nonexistent"})
+        command = [str(self.machines[name].path(paths.NODEBAKE)), *words]
+        environment = {"PATH": "/nonexistent"}
+        return subprocess.run(
+            command, input=typed, capture_output=True, text=True, env=environment, group=self.groups.get(name)
+        )
 
     def voters(self, name: str) -> set[str]:
         listed = json.loads(self.ctl(name, "member list --consistency=s -w json"))["members"]
@@ -120,9 +178,4 @@ class Members:
 
     def set_roster(self, name: str, **fields: object) -> None:
         file = self.machines[name].path("/etc/etcd/roster.json")
-        file.write_text(json.dumps(json.loads(file.read_text()) | fields))
-
-    def clusters(self) -> set[str]:
-        """Return the IDs of the clusters that the members serve."""
-        answers = (json.loads(self.ctl(name, "member list -w json")) for name in self._stacks)
-        return {str(answer["header"]["cluster_id"]) for answer in answers}
+        write_atomic(file, json.dumps(json.loads(file.read_text()) | fields))

@@ -1,4 +1,4 @@
-"""The commands that work on etcd: backup, restore, confirm-empty, confirm-new, repair-etcd and maintain-etcd."""
+"""The commands that work on etcd: backup, recover, repair-etcd and maintain-etcd."""
 
 from __future__ import annotations
 
@@ -7,8 +7,7 @@ from pathlib import Path
 
 from ..etcd import backups, maintenance
 from ..etcd import client as etcd
-from ..etcd.member.confirm import confirm
-from ..etcd.member.restore import restore as restore_backup
+from ..etcd.member.recover import recover as recover_cluster
 from ..host import identity
 from ..host.system import System
 from ..protocol import paths
@@ -22,21 +21,10 @@ def backup() -> None:
     print(f"Wrote {file}. Copy it to a place outside of the cluster.")
 
 
-def restore(file: Path, *, replace: bool) -> None:
-    """Return the whole cluster to a backup. `replace` allows that even if etcd works."""
+def recover(candidate: str | None, ended: Sequence[str], *, yes: bool) -> None:
+    """Let etcd continue with a candidate. `ended` are the IDs of clusters that may end although they work."""
     require_etcd_key(etcd.PEER.key)
-    restore_backup(_node_name(), file, replace=replace)
-    print("The backup is restored. Other etcd machines join by themselves when they are on.")
-
-
-def confirm_empty(names: Sequence[str]) -> None:
-    """Let etcd start without the named members, which are off and have no data."""
-    _confirm(names, is_new=False)
-
-
-def confirm_new(names: Sequence[str]) -> None:
-    """Let etcd start an empty cluster without the named members, although a cluster has run before."""
-    _confirm(names, is_new=True)
+    recover_cluster(identity.environment(System())["NODE_NAME"], candidate, yes=yes, ended=ended)
 
 
 def repair() -> None:
@@ -52,13 +40,3 @@ def maintain() -> None:
     """Compact and defragment the databases that are nearly full."""
     require_etcd_key(etcd.PEER.key)
     maintenance.maintain(etcd.Etcd(etcd.CLIENT))
-
-
-def _confirm(names: Sequence[str], *, is_new: bool) -> None:
-    require_etcd_key(etcd.PEER.key)
-    confirm(_node_name(), names, is_new=is_new)
-    print(f"The etcd cluster starts without {', '.join(names) or 'data'}. To see the progress: sudo nodebake status")
-
-
-def _node_name() -> str:
-    return identity.environment(System())["NODE_NAME"]

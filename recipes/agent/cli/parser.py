@@ -209,28 +209,30 @@ def _add_etcd_commands(commands: _Commands) -> None:
     commands.add(
         "backup", "cli.etcd:backup", "back up etcd", help=f"write an encrypted backup of etcd to {paths.ETCD_BACKUPS}"
     )
-    restore = commands.add(
-        "restore", "cli.etcd:restore", "restore the backup", help="return the whole cluster to a backup of etcd"
+    recover = commands.add(
+        "recover",
+        "cli.etcd:recover",
+        "recover etcd",
+        help="bring etcd back without a majority, return to a backup, or choose between two clusters",
+        description="List the data on all etcd machines, recommend a candidate, say what would be lost, and ask. "
+        "Members keep the data that is replaced.",
     )
-    restore.add_argument("file", metavar="FILE", type=Path, help="a file of `nodebake backup`")
-    restore.add_argument("--replace", action="store_true", help="also if etcd works; all later changes are lost")
-    confirm_empty = commands.add(
-        "confirm-empty",
-        "cli.etcd:confirm_empty",
-        "start etcd without these members",
-        help="start etcd although some members are off",
-        description="Let etcd start without the members NAME, which join later. Name only machines that are off and "
-        "have no data of this cluster: they were never switched on, or their disks are lost.",
+    add = recover.add_argument
+    add(
+        "candidate",
+        nargs="?",
+        metavar="CANDIDATE",
+        help="a name from the list, the file of a backup, or `empty` (default: the recommended candidate)",
     )
-    confirm_empty.add_argument("names", metavar="NAME", nargs="+", help="an etcd member that is off and has no data")
-    confirm_new = commands.add(
-        "confirm-new",
-        "cli.etcd:confirm_new",
-        "start an empty cluster",
-        help="start an empty cluster instead of restoring a backup",
-        description="Let etcd start without data, although the cluster has run before. Nodes then end all their pods.",
+    add("--yes", action="store_true", help="continue without asking")
+    add(
+        "--end-cluster",
+        dest="ended",
+        action="append",
+        default=[],
+        metavar="ID",
+        help="end the etcd cluster with this ID although it has a majority",
     )
-    confirm_new.add_argument("names", metavar="NAME", nargs="*", help="an etcd member that is off and has no data")
     commands.add(
         "repair-etcd",
         "cli.etcd:repair",

@@ -9,19 +9,21 @@ from __future__ import annotations
 import fcntl
 import filecmp
 import gzip
+import json
 import logging
 import shutil
 import subprocess
 import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from ..host.files import rename_durably
+from ..host.files import rename_durably, write_atomic
 from ..host.system import System
 from ..protocol import paths
-from . import retention
+from . import database, retention
 from .client import API_SERVER, CLIENT, OWN_URL, Etcd, EtcdError, revision_of, run_tool
 from .retention import Backup
 
@@ -71,6 +73,7 @@ def create(environment: Mapping[str, str], *, is_before_update: bool = False) ->
         now = datetime.now(UTC)
         backup = retention.next_backup(listed(system), now, cluster_id, is_before_update=is_before_update)
         file = Path(paths.ETCD_BACKUPS, backup.name)
+        write_atomic(_description(file), json.dumps(asdict(database.inspect(snapshot))), mode=0o644)
         rename_durably(encrypted, file)
         prune(system, budget=_SHARE * shutil.disk_usage(folder).total)
     return file
@@ -97,6 +100,19 @@ def listed(system: System) -> dict[Backup, str]:
     return files
 
 
+def contents(backup: Path) -> database.Contents:
+    """Return what a backup contains, without decrypting it. The revision is 0 for a backup from another machine."""
+    try:
+        fields = json.loads(_description(backup).read_text())
+        return database.Contents(fields["revision"], fields["cluster"], fields["kubernetes"], tuple(fields["keys"]))
+    except (OSError, ValueError, LookupError, TypeError):
+        return database.Contents(0)
+
+
+def _description(backup: Path) -> Path:
+    return backup.with_name(f".{backup.name}.json")
+
+
 def prune(system: System, *, budget: float) -> None:
     """Delete the backups that are no longer needed. Files with other names stay.
 
@@ -109,6 +125,7 @@ def prune(system: System, *, budget: float) -> None:
     for backup in files.keys() - retention.retained(sizes, budget):
         log.debug("deleting the old backup %s", files[backup])
         files[backup].unlink()
+        _description(files[backup]).unlink(missing_ok=True)
 
 
 def state(system: System, now: datetime) -> tuple[str, list[str]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import http.client
 import json
 import logging
@@ -206,6 +207,20 @@ class Etcd:
             raise EtcdError(f"the etcd member {url} does not answer: {getattr(error, 'reason', error)}") from error
         return content if isinstance(content, dict) else {}
 
+    def read_prefix(self, prefix: str, **options: Any) -> dict[str, str]:
+        """Return the rest of each key that has this prefix -> its value. `options` are fields of a RangeRequest."""
+        end = prefix[:-1] + chr(ord(prefix[-1]) + 1)
+        entries = self.call("kv/range", {"key": _encode(prefix), "range_end": _encode(end), **options}).get("kvs", ())
+        return {_decode(entry["key"]).removeprefix(prefix): _decode(entry.get("value", "")) for entry in entries}
+
+    def put(self, key: str, value: str) -> None:
+        """Store a value."""
+        self.call("kv/put", {"key": _encode(key), "value": _encode(value)})
+
+    def delete(self, key: str) -> None:
+        """Delete a key, if it exists."""
+        self.call("kv/deleterange", {"key": _encode(key)})
+
     def members(self) -> list[Member]:
         """Return all members, with the state of those that answer."""
         listed = self.call("cluster/member/list", {})["members"]
@@ -234,6 +249,14 @@ class Etcd:
         """Return the IDs of the members that raised the alarm NOSPACE."""
         alarms = self.call("maintenance/alarm", {"action": "GET"}).get("alarms", ())
         return [alarm["memberID"] for alarm in alarms if alarm["alarm"] == NO_SPACE]
+
+
+def _encode(text: str) -> str:
+    return base64.b64encode(text.encode()).decode()
+
+
+def _decode(text: str) -> str:
+    return base64.b64decode(text).decode(errors="replace")
 
 
 def _parse_object(text: bytes) -> dict[str, Any]:

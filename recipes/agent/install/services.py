@@ -21,7 +21,7 @@ from .progress_log import ProgressLog
 log = logging.getLogger(__name__)
 
 _KERNEL_UNITS = ("systemd-modules-load.service", "systemd-sysctl.service")
-_STARTED_FIRST = ("kube-apiserver.service", "etcd.service")
+_STARTED_FIRST = ("kube-apiserver.service", "etcd.service", "nodebake-heal.service")
 _MAX_PAUSE_S = 15
 _PAUSE_FACTOR = 12  # a pause is at least this many times as long as the health check before it
 
@@ -61,8 +61,9 @@ def prepare_system(impact: Impact, *, turn_swap_off: bool) -> None:
 def start(units: Sequence[str], *, restarted: Collection[str]) -> None:
     """Start all units, but do not wait until they are ready: they may need other machines, which may still be off.
 
-    Everything else waits for the API server and etcd, so these two get the processors first. The API server is
-    requested alone: together with etcd, systemd would not load the API server until etcd is ready.
+    Everything else waits for the API server and etcd, so these get the processors first, with the service through
+    which etcd's members agree. The API server is requested alone: together with etcd, systemd would not load the API
+    server until etcd is ready.
 
     Args:
         units: Names of the units.

@@ -42,7 +42,9 @@ class Daemon(NamedTuple):
 
 
 DAEMONS = (
-    Daemon("etcd.service", ETCD_METRICS_PORT, "/health", other_ports=(ETCD_CLIENT_PORT, ETCD_PEER_PORT)),
+    Daemon(
+        "etcd.service", ETCD_METRICS_PORT, "/health", other_ports=(ETCD_CLIENT_PORT, ETCD_PEER_PORT, ETCD_STATE_PORT)
+    ),
     Daemon("kube-apiserver.service", API_PORT, "/readyz", "verified"),
     Daemon("kube-controller-manager.service", 10257, "/healthz", "unverified"),
     Daemon("kube-scheduler.service", 10259, "/healthz", "unverified"),

@@ -36,6 +36,8 @@ KUBELET_SERVING_CERTIFICATE = "/var/lib/kubelet/pki/kubelet-server-current.pem"
 KUBELET_PKI = "/var/lib/kubelet/pki"
 FLANNEL_SUBNET = "/run/flannel/subnet.env"  # flanneld writes this machine's part of the pod network there
 KEEPALIVED_CONFIG = "/etc/nodebake/keepalived.conf"
+ENCRYPTION_CONFIGURATION = "/etc/kubernetes/encryption.yaml"  # only on control planes
+JOINED_CLUSTER = "/var/lib/nodebake/cluster"  # on workers: UID of kube-system in the cluster that they have joined
 
 # etcd
 
@@ -46,6 +48,8 @@ ETCD_PKI = "/etc/etcd/pki"
 ETCD_KUBELET_CA = f"{ETCD_PKI}/kubelet-serving-ca.crt"
 ETCD_BACKUP_KEY = f"{ETCD_PKI}/backup.key"
 ETCD_BACKUPS = "/var/lib/nodebake-backups"
+ETCD_JOINED_CLUSTER = "/var/lib/nodebake-heal/cluster"  # ID of the etcd cluster that the machine has joined last
+ETCD_PROBLEM = "/run/nodebake-heal/problem"  # why the member makes the machine unhealthy; empty if it does not
 ETCD_DISK_LATENCY = "/var/lib/nodebake/etcd-disk"
 
 # Installation
@@ -102,4 +106,5 @@ ACTIVATION_UNIT = "/etc/systemd/system/nodebake-activate.service"  # in no paylo
 ROLLOUT_SEQUENCE = "/var/lib/nodebake/rollout-sequence"  # the highest Rollout.sequence that was ever received
 UPDATE_RUNTIME = "/run/nodebake-update"
 BEHIND = f"{UPDATE_RUNTIME}/behind"  # why this control plane is out of service, and the remedy
+OTHER_CLUSTER_PROBLEM = f"{UPDATE_RUNTIME}/other-cluster"  # exists while a worker refuses the cluster that answers
 LAST_ROLLOUT = f"{UPDATE_RUNTIME}/rollout.json"  # the last rollout state that this machine has received

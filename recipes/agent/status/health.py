@@ -62,6 +62,7 @@ def check(system: System, unit_names: list[str]) -> Health:
     problems = _unit_problems(units, _endpoint_problems(system, probed), is_joining=is_joining)
     if behind := system.text(paths.BEHIND):
         problems.insert(0, behind)
+    problems += filter(None, map(system.text, (paths.ETCD_PROBLEM, paths.OTHER_CLUSTER_PROBLEM)))
     warnings = []
     if is_joining:
         problems.append(_explain_joining(system, units, probed))

@@ -16,6 +16,7 @@ from threading import Thread
 from typing import TYPE_CHECKING, NoReturn
 
 from ..content.client import Client, ContentError, client_context, local_client
+from ..helpers.cluster_guard import guard_for
 from ..host import generations, identity
 from ..host.crypto import verify_manifest
 from ..host.system import System
@@ -51,6 +52,7 @@ def main() -> None:
     machine = identity.identity(System())
     Path(paths.UPDATE_FOLDER).mkdir(mode=0o700, exist_ok=True)
     loops = {"check for cluster updates": Follower(machine).reconcile}
+    loops["check which cluster this machine works for"] = guard_for(machine.role)
     if machine.role == "control-plane":
         loops["coordinate cluster updates"] = _LazyCoordinator(machine.node).reconcile
     threads = [Thread(target=_repeat, args=loop, daemon=True) for loop in loops.items()]

@@ -101,6 +101,7 @@ def test_bindings_follow_the_approval_setting() -> None:
         ("cluster-admin", *ADMINS),
         ("system:node-proxier", "system:nodes"),
         ("nodebake:flannel", "system:nodes"),
+        ("nodebake:cluster-identity", "system:nodes"),
         ("nodebake:coredns", "coredns"),
         ("nodebake:controller", "nodebake:controller"),
         ("nodebake:update", "nodebake:update"),
@@ -203,7 +204,7 @@ def test_encryption_at_rest() -> None:
     configuration = objects.encryption_configuration({2: second, 1: first})
     secretbox, identity = configuration["resources"][0]["providers"]
     keys = [(key["name"], base64.b64decode(key["secret"])) for key in secretbox["secretbox"]["keys"]]
-    assert keys == [("baked-2", second), ("baked", first)], "the first one writes"
+    assert keys == [("baked-2-72dbb733", second), ("baked-1-630dcd29", first)], "the first one writes"
     assert identity == {"identity": {}}
     with pytest.raises(ValueError, match="32 bytes"):
         objects.encryption_configuration({1: b"short"})

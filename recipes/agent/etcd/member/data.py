@@ -1,11 +1,13 @@
-"""The data of this machine's member: replace it, so that a power failure leaves either the old or the new data.
+"""The data folder of this machine's member. A power failure leaves either the old or the new data.
 
-Other programs only stage new data and stop etcd. systemd then runs start-etcd again, which puts the data in place.
+Only start-etcd moves the folder, while etcd is stopped. Other programs stage new data and stop etcd, and systemd then
+runs start-etcd again.
 """
 
 from __future__ import annotations
 
 import fcntl
+import json
 import logging
 import os
 import secrets
@@ -14,98 +16,114 @@ import shutil
 import signal
 import tempfile
 import time
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, replace
 from pathlib import Path
 
 from ...host.files import fsync, write_atomic
 from ...protocol import paths
 from ..client import revision_of, run_tool
-from .decide import member_id
+from .state import PARSE_ERRORS, MemberRecord, parse_record, token
 
 log = logging.getLogger(__name__)
 
-_ROOT = Path(paths.ETCD_DATA)
-# The agent's files about the data are in this folder too, so that they are replaced with the data.
 FOLDER = Path(paths.ETCD_MEMBER_DATA)
-DATABASE = FOLDER / "snap/db"
-BEGINNING = FOLDER / "beginning.json"  # the state of a member until it has been part of a majority
-CONFIRMED = FOLDER / "confirmed"  # an operator's confirmation: the parameter `confirmed` of decide()
-_RESCUE = FOLDER / "rescue"
-_BOOT = Path("/proc/sys/kernel/random/boot_id")
+DATABASE = "snap/db"  # within a data folder
+_RECORD = "record.json"  # within a data folder
+_ROOT = Path(paths.ETCD_DATA)
 _STAGED = _ROOT / "staged"
-_PROCESS = _ROOT / "process"
-_STOP_S = 15
+_PROCESS = _ROOT / "process"  # locked while etcd runs
+_ENDING = _ROOT / "ending"  # locked while `nodebake recover` runs
+_STOP_S = 10
+_REVISION_STEP = 10**9
 
 
-def exists() -> bool:
-    """Return whether the member has data, by the same test as etcd."""
+def has_log() -> bool:
+    """Return whether the member has a write-ahead log, by the same test as etcd."""
     return any((FOLDER / "wal").glob("*.wal"))
 
 
-def rescue() -> None:
-    """Restart etcd as the only member of a new cluster with this member's data."""
-    write(_RESCUE, _BOOT.read_text())
-    stop_etcd()
+def read_record(folder: Path = FOLDER) -> MemberRecord:
+    """Return the record of a data folder. A missing or damaged record gives an empty one."""
+    try:
+        return parse_record(json.loads((folder / _RECORD).read_text()))
+    except (FileNotFoundError, *PARSE_ERRORS):
+        return MemberRecord()
 
 
-def take_rescue() -> bool:
-    """Return once whether rescue() has just been called. After a longer interruption, its reasons may be gone."""
-    if not _RESCUE.exists():
-        return False
-    is_recent = _RESCUE.read_text() == _BOOT.read_text() and time.time() - _RESCUE.stat().st_mtime < 6 * _STOP_S
-    _RESCUE.unlink()
-    return is_recent
+def change_record(change: Callable[[MemberRecord], MemberRecord]) -> None:
+    """Apply a change to the record, and give the folder its disk number if it has none."""
+    with _locked():
+        _write_record(FOLDER, change(read_record()))
 
 
-def stage_empty() -> None:
-    """Let the member start without data the next time, unless other data is staged already."""
-    _STAGED.mkdir(mode=0o700, exist_ok=True)
+def swap_record(expected: MemberRecord, record: MemberRecord) -> bool:
+    """Store a record that was decided from `expected`. Return False if another program has changed it since."""
+    with _locked():
+        if read_record() != expected or is_staged():
+            return False
+        _write_record(FOLDER, record)
+        return True
 
 
-def stage_restored(database: Path, name: str, url: str, *, after: int) -> int:
-    """Let the member start the next time as the only member of a new cluster with this database.
+def _write_record(folder: Path, record: MemberRecord) -> None:
+    folder.mkdir(mode=0o700, exist_ok=True)
+    record = replace(record, number=record.number or new_number())
+    # root writes a file that the user etcd reads. Other users cannot open the folder.
+    write_atomic(folder / _RECORD, json.dumps(asdict(record)), mode=0o644)
+    fsync(folder.parent)
 
-    The cluster's revision begins at the present time in microseconds. So clients notice that their caches are outdated,
-    even if the same backup is restored twice, and of two clusters the later one has the higher revision.
+
+def new_number() -> str:
+    """Generate a disk number."""
+    return secrets.token_hex(16)
+
+
+def stage(record: MemberRecord, name: str, database: Path | None, *, is_snapshot: bool) -> None:
+    """Let the member start the next time as the only member of a new cluster.
+
+    The cluster's revision begins above those of all replaced clusters, so that clients notice their outdated caches.
+    It is also at least the time in microseconds, because clients may have seen revisions that no disk has any more.
 
     Args:
-        database: A snapshot, or this member's own database.
-        name: Name of this member.
-        url: Peer URL of this member.
-        after: The highest known revision of any earlier cluster, in case this machine's clock is slow.
-
-    Returns:
-        The member's new ID.
+        record: The record of the new cluster's member.
+        name: Name of this machine.
+        database: The cluster's data, or None for an empty cluster.
+        is_snapshot: The database is a snapshot, which ends with a hash.
 
     Raises:
         EtcdError: The database is damaged. Nothing is staged then.
     """
-    revision = max(time.time_ns() // 1000, after + 10**9)
-    step = max(revision - revision_of(database), 10**9)
-    token = secrets.token_hex(16)
+    [url] = record.origin.founders
+    for leftover in _ROOT.glob("restoring-*"):
+        shutil.rmtree(leftover)
     with tempfile.TemporaryDirectory(prefix="restoring-", dir=_ROOT) as temporary:
-        run_tool(
-            "etcdutl",
-            "snapshot",
-            "restore",
-            database,
-            f"--data-dir={temporary}",
-            f"--name={name}",
-            f"--initial-cluster={name}={url}",
-            f"--initial-advertise-peer-urls={url}",
-            f"--initial-cluster-token={token}",
-            f"--bump-revision={step}",
-            "--mark-compacted",
-            f"--skip-hash-check={str(database == DATABASE).lower()}",  # only snapshots have a hash
-        )
+        if database:
+            revision = max(time.time_ns() // 1000, max(record.origin.replaces.values(), default=0) + _REVISION_STEP)
+            run_tool(
+                "etcdutl",
+                "snapshot",
+                "restore",
+                database,
+                f"--data-dir={temporary}",
+                f"--name={name}",
+                f"--initial-cluster={name}={url}",
+                f"--initial-advertise-peer-urls={url}",
+                f"--initial-cluster-token={token(record.origin.founders)}",
+                f"--bump-revision={max(revision - revision_of(database), _REVISION_STEP)}",
+                "--mark-compacted",
+                f"--skip-hash-check={str(not is_snapshot).lower()}",
+            )
+        _write_record(Path(temporary, "member"), record)
         owner = _ROOT.stat()
         for path in Path(temporary).rglob("*"):
             os.chown(path, owner.st_uid, owner.st_gid)
             fsync(path)
-        shutil.rmtree(_STAGED, ignore_errors=True)
-        Path(temporary, "member").rename(_STAGED)
+        with _locked():
+            shutil.rmtree(_STAGED, ignore_errors=True)
+            Path(temporary, "member").rename(_STAGED)
     fsync(_ROOT)
-    return member_id(url, token)
 
 
 def is_staged() -> bool:
@@ -114,38 +132,100 @@ def is_staged() -> bool:
 
 
 def activate_staged() -> None:
-    """Put staged data in place, if there is any. Keep the earlier data beside it."""
-    if not is_staged():
+    """Put staged data in place, if there is any. The earlier data is set aside."""
+    with _locked():
+        if is_staged():
+            _move_away(is_copy=False)
+            _STAGED.rename(FOLDER)
+            fsync(_ROOT)
+
+
+def set_aside(expected: MemberRecord, *, is_copy: bool) -> None:
+    """Move the data folder away, unless its record has changed since the decision.
+
+    Args:
+        expected: The record from which the step was decided.
+        is_copy: The cluster of the data lives on. Only the last such copy is kept, or a crashing member fills the disk.
+    """
+    with _locked():
+        if read_record() == expected:
+            _move_away(is_copy=is_copy)
+            _write_record(FOLDER, MemberRecord(contacts=tuple({*expected.members, *expected.contacts})))
+
+
+def _move_away(*, is_copy: bool) -> None:
+    if not has_log() and not (FOLDER / DATABASE).exists():
+        shutil.rmtree(FOLDER, ignore_errors=True)
         return
-    if DATABASE.exists():
-        aside = FOLDER.rename(tempfile.mkdtemp(prefix=time.strftime("before-%Y%m%d-%H%M%S-", time.gmtime()), dir=_ROOT))
-        log.warning("moved the earlier data of this machine's etcd member to %s. Delete it when etcd works", aside)
-    shutil.rmtree(FOLDER, ignore_errors=True)
-    _STAGED.rename(FOLDER)
-    fsync(_ROOT)
+    suffix = "copy" if is_copy else secrets.token_hex(4)
+    target = _ROOT / f"before-{read_record().origin.cluster}-{suffix}"
+    shutil.rmtree(target, ignore_errors=True)
+    FOLDER.rename(target)
+    log.warning("moved the earlier data of this machine's etcd member to %s. Delete it when etcd works", target)
+
+
+def set_aside_folders() -> list[Path]:
+    """Return the data folders that were set aside on this machine."""
+    return sorted(_ROOT.glob("before-*"))
+
+
+@contextmanager
+def _locked() -> Iterator[None]:
+    descriptor = os.open(_ROOT, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)
 
 
 def claim() -> None:
-    """Record this process for stop_etcd(). The lock lasts until the process ends, also after it has become etcd."""
-    descriptor = os.open(_PROCESS, os.O_WRONLY | os.O_CREAT, 0o600)
-    os.write(descriptor, f"{os.getpid():10}".encode())  # always the same size, which works on a full disk
-    fcntl.flock(descriptor, fcntl.LOCK_EX)
-    os.set_inheritable(descriptor, True)
+    """Record that this process is about to become etcd. The lock lasts until etcd ends."""
+    os.set_inheritable(_publish(_PROCESS, f"{os.getpid():10}"), True)  # a constant size works on a full disk too
+
+
+def is_running() -> bool:
+    """Return whether etcd runs."""
+    return bool(_published(_PROCESS))
 
 
 def stop_etcd() -> None:
-    """End the process of etcd.service, if there is one. Unlike systemctl, this works for the user etcd too."""
-    with suppress(FileNotFoundError, ProcessLookupError), _PROCESS.open() as file:
-        with suppress(BlockingIOError):
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            return
-        with os.fdopen(os.pidfd_open(int(file.read()))) as process:
+    """End etcd, if it runs. Unlike systemctl, this works for the user etcd too."""
+    if pid := _published(_PROCESS):
+        with suppress(ProcessLookupError), os.fdopen(os.pidfd_open(int(pid))) as process:
             for number in (signal.SIGTERM, signal.SIGKILL):
                 signal.pidfd_send_signal(process.fileno(), number)
                 select.select([process], [], [], _STOP_S)
 
 
-def write(path: Path, text: str) -> None:
-    """Replace a file in FOLDER. After a power failure it has either the old content or the new content."""
-    write_atomic(path, text, mode=0o644)  # root writes files that the user etcd reads; others cannot open the folder
-    fsync(_ROOT)
+@contextmanager
+def announce_ending(clusters: Mapping[str, bool]) -> Iterator[None]:
+    """Keep the members of these clusters stopped. They start again by themselves if this process dies."""
+    descriptor = _publish(_ENDING, json.dumps(clusters))
+    try:
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def ending() -> dict[str, bool]:
+    """Return the clusters that `nodebake recover` is replacing at this moment. See MemberState.ending."""
+    return dict(json.loads(_published(_ENDING) or "{}"))
+
+
+def _publish(path: Path, text: str) -> int:
+    """Write a text that is valid until the returned descriptor is closed."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o644)  # the user etcd owns the folder
+    os.fchmod(descriptor, 0o644)
+    os.ftruncate(descriptor, os.write(descriptor, text.encode()))
+    fcntl.flock(descriptor, fcntl.LOCK_EX)
+    return descriptor
+
+
+def _published(path: Path) -> str:
+    with suppress(FileNotFoundError), path.open() as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return file.read()
+    return ""

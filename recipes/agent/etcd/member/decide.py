@@ -1,290 +1,340 @@
-"""Decide what an empty etcd member does next, from its stored state and the answers of the other members. No I/O."""
+"""Decide the next automatic step of an etcd member, from its own state and the other machines' answers. No I/O."""
 
 from __future__ import annotations
 
-import hashlib
-import json
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from urllib.parse import urlsplit
 
-NEW_CLUSTER = "+new"  # confirms that the cluster may begin without data; no machine has this name
+from .state import (
+    Answer,
+    ClusterView,
+    ListedMember,
+    MemberRecord,
+    MemberState,
+    Origin,
+    Quorum,
+    answering,
+    cluster_id,
+    clusters_of,
+    member_id,
+    token,
+)
 
-
-@dataclass(frozen=True)
-class Agreement:
-    """The empty members that create a new cluster. A majority must store the agreement before etcd starts.
-
-    Attributes:
-        numbers: Peer URL of each initial member -> its number, or "" if an operator confirmed that the member is empty.
-        attempt: 1, or one more than in the earlier agreements that no majority can store any more.
-        is_confirmed: An operator has overruled all objections.
-    """
-
-    numbers: Mapping[str, str]
-    attempt: int
-    is_confirmed: bool = False
-
-
-@dataclass(frozen=True)
-class Empty:
-    """An initial member without data.
-
-    Attributes:
-        number: Random, generated once for each disk.
-        agreement: The last agreement that the member stored.
-        objection: Evidence that the cluster is not new. It is stored, because its source may be switched off.
-        members: Peer URLs in the member's roster.
-    """
-
-    number: str
-    agreement: Agreement | None = None
-    objection: str = ""
-    members: tuple[str, ...] = ()
+RECOVER = "sudo nodebake recover"
+_FAILED_STARTS = 3  # after so many starts without a majority, the member's data counts as damaged
+_CHOOSE = f"No data was deleted. To choose one cluster, run on an etcd machine: {RECOVER}"
 
 
 @dataclass(frozen=True)
-class ListedMember:
-    """A member in the member list of a cluster.
+class StoreRecord:
+    """Store this record, then decide again."""
 
-    Attributes:
-        id: The member's ID.
-        name: Name of its machine, or "" if the member has never started.
-        url: Its peer URL.
-        started: True if the member has published its client URLs, which means that it has had data.
-        learner: True if the member copies the data, and does not vote yet.
-    """
-
-    id: int
-    name: str
-    url: str
-    started: bool
-    learner: bool = False
+    record: MemberRecord
 
 
 @dataclass(frozen=True)
-class Running:
-    """A member that runs etcd.
-
-    Attributes:
-        cluster: ID of its cluster, in hex.
-        members: Member list of its cluster.
-    """
-
-    cluster: str
-    members: tuple[ListedMember, ...]
-
-    @property
-    def voters(self) -> list[ListedMember]:
-        """The members that are not learners."""
-        return [member for member in self.members if not member.learner]
-
-
-Answer = Empty | Running | str  # str: why there is no valid answer, such as "does not answer"
+class Search:
+    """Search for kubelets of an earlier cluster, and store the result in the record."""
 
 
 @dataclass(frozen=True)
 class Start:
-    """Start etcd with these values for --initial-cluster, --initial-cluster-state and --initial-cluster-token."""
+    """Store a record, then start etcd.
 
-    cluster: str
-    state: str
+    Attributes:
+        record: The record to store.
+        members: Name -> peer URL, for --initial-cluster.
+        token: --initial-cluster-token if the member founds a cluster, otherwise empty.
+    """
+
+    record: MemberRecord
+    members: Mapping[str, str]
     token: str = ""
 
 
 @dataclass(frozen=True)
-class Agree:
-    """Store this agreement, then query the members again.
+class Enrol:
+    """Ask the member with the peer URL `voter` to add this machine as a learner."""
 
-    Attributes:
-        agreement: The agreement to store.
-        is_proposal: No member has the agreement yet, so first search for evidence of an earlier cluster.
-    """
-
-    agreement: Agreement
-    is_proposal: bool = field(default=False, compare=False)
+    voter: str
 
 
 @dataclass(frozen=True)
-class Enrol:
-    """Remove this machine's earlier member from the running cluster, or add this member as a learner.
+class Promote:
+    """Make a learner a voting member. etcd refuses that until the learner has copied the data."""
+
+    member: ListedMember
+
+
+@dataclass(frozen=True)
+class Remove:
+    """Ask the member with the peer URL `voter` to remove a member."""
+
+    voter: str
+    member: ListedMember
+    reason: str
+
+
+@dataclass(frozen=True)
+class SetAside:
+    """Stop etcd, and move its data away.
 
     Attributes:
-        voters: Peer URLs of running members that can make the change.
-        predecessor: ID of the earlier member, if there is one.
+        reason: Why that is allowed.
+        is_copy: The cluster of this data lives on.
     """
 
-    voters: tuple[str, ...]
-    predecessor: int | None
+    reason: str
+    is_copy: bool
 
 
 @dataclass(frozen=True)
 class Wait:
-    """Query the members again later.
-
-    Attributes:
-        reason: What is missing, and what an operator can do about it.
-    """
+    """Stop etcd, or leave it stopped. The reason says what is missing, and what an operator can do."""
 
     reason: str
 
 
-def decide(
-    name: str, members: Mapping[str, str], state: Empty, answers: Mapping[str, Answer], confirmed: Collection[str] = ()
-) -> Start | Agree | Enrol | Wait:
-    """Return the next step of an empty member.
+@dataclass(frozen=True)
+class KeepRunning:
+    """Leave etcd running. A conflict makes the machine unhealthy."""
+
+    conflict: str = ""
+
+
+Step = StoreRecord | Search | Start | Enrol | Promote | Remove | SetAside | Wait | KeepRunning
+
+
+def decide(local: MemberState, answers: Mapping[str, Answer]) -> Step:
+    """Return the next step of a member.
 
     Args:
-        name: Name of this member.
-        members: Name -> peer URL, for all initial members.
-        state: Stored state of this member.
-        answers: Name -> answer, for all other initial members.
-        confirmed: Names of the members that an operator confirmed to be empty, and NEW_CLUSTER.
+        local: The state of this machine. It must have been read before the answers.
+        answers: Peer URL -> answer, for all other etcd machines that any answering machine knows.
     """
-    running = {other: answer for other, answer in answers.items() if isinstance(answer, Running)}
-    empty = {name: state, **{other: answer for other, answer in answers.items() if isinstance(answer, Empty)}}
-    if running:
-        off = [other for other, answer in answers.items() if isinstance(answer, str)]
-        return _join(name, members, state, running, off)
-    is_confirmed = NEW_CLUSTER in confirmed
-    agreements = [answer.agreement for answer in empty.values() if answer.agreement]
-    if possible := [agreement for agreement in agreements if _can_begin(agreement, members, empty)]:
-        step = _agree(name, members, empty, possible)
-        if isinstance(step, Agree) and state.objection and not (step.agreement.is_confirmed or is_confirmed):
-            return _objecting(state.objection, [])
-        return step
-    unreachable = [other for other in members if other not in empty]
-    reasons = "; ".join(f"{other} {answers[other]}" for other in unreachable)
-    if 2 * len(empty) <= len(members):
-        return Wait(
-            f"{reasons}. Switch on more etcd machines: etcd needs a majority of them, and then starts by itself"
-        )
-    if not set(unreachable) <= set(confirmed):
-        return Wait(
-            f"{reasons}. An unreachable member may have etcd's data. "
-            f"Switch on {_and(unreachable)}: etcd then starts by itself. "
-            f"Only if {_and(unreachable)} never had data of this cluster, "
-            f"start without: sudo nodebake confirm-empty {' '.join(unreachable)}"
-        )
-    if (objection := max(answer.objection for answer in empty.values())) and not is_confirmed:
-        return _objecting(objection, unreachable)
-    numbers = {url: empty[other].number if other in empty else "" for other, url in members.items()}
-    attempt = max((agreement.attempt for agreement in agreements), default=0) + 1
-    return Agree(Agreement(numbers, attempt, is_confirmed), is_proposal=True)
-
-
-def _objecting(objection: str, unreachable: Sequence[str]) -> Wait:
-    return Wait(
-        f"no member has data, but {objection}. Restore a backup: sudo nodebake restore FILE. Only to give up all "
-        f"Kubernetes objects, and start an empty cluster: {' '.join(('sudo nodebake confirm-new', *unreachable))}"
+    if local.is_running and not local.has_log:  # etcd has just started, and is about to create its log
+        return KeepRunning()
+    peers = answering(answers)
+    clusters = clusters_of([local, *peers])
+    if local.quorum and (record := _refreshed(local, local.quorum, clusters[local.cluster])) != local.record:
+        return StoreRecord(record)
+    if not local.has_data:
+        return _without_data(local, answers, clusters)
+    cluster = clusters.pop(local.cluster, ClusterView("", (local,)))
+    rivals = [rival for rival in clusters.values() if rival.has_served and cluster.id]
+    return (
+        _yield_to_rival(local, cluster, rivals)
+        or _wait_for_recovery(cluster, [local, *peers])
+        or _replace_itself(local, cluster)
+        or _run(local, answers, [rival for rival in rivals if not cluster.has_ended(rival)])
     )
 
 
-def _agree(
-    name: str, members: Mapping[str, str], empty: Mapping[str, Empty], possible: Sequence[Agreement]
-) -> Start | Agree | Wait:
-    """Return the next step of a member while a majority can still store one of the `possible` agreements."""
-    if storable := [agreement for agreement in possible if _can_store(empty[name], members[name], agreement)]:
-        agreement = max(storable, key=lambda agreement: agreement.attempt)
-        if agreement != empty[name].agreement:
-            return Agree(agreement)
-        able = [other for other, answer in empty.items() if _can_store(answer, members[other], agreement)]
-        # Start only after every member that can store the agreement has stored it. Once one member has started, etcd
-        # lets no other member join until the new cluster has a leader.
-        if 2 * len(able) > len(members) and all(empty[other].agreement == agreement for other in able):
-            return Start(_flag(members), "new", _token(agreement))
-    others = _and([other for other in members if other != name])
-    return Wait(
-        f"a new etcd cluster starts only after the members {others} have agreed to create it. "
-        "Switch these machines on, or reinstall them from the same build"
+def _refreshed(local: MemberState, quorum: Quorum, cluster: ClusterView) -> MemberRecord:
+    """Return the record of a member that has a majority."""
+    record = local.record
+    listed = quorum.listed(local.url)
+    urls = tuple(sorted(member.url for member in quorum.members))
+    founders = {name for name, url in local.roster.items() if url in record.origin.founders}
+    is_joined = not set(urls) <= record.origin.founders.keys() or not founders.issuperset(quorum.nodes)
+    return replace(
+        record,
+        origin=replace(
+            record.origin, cluster=cluster.id, is_joined=record.origin.is_joined or is_joined, replaces=cluster.replaces
+        ),
+        member=listed.id if listed else record.member,
+        has_voted=True,
+        members=urls,
+        contacts=record.contacts if urls == record.members else (),
+        starts=0,
     )
 
 
-def _can_begin(agreement: Agreement, members: Mapping[str, str], empty: Mapping[str, Empty]) -> bool:
-    """Return True if a majority has stored this agreement, or can still store it.
+def _yield_to_rival(local: MemberState, cluster: ClusterView, rivals: Sequence[ClusterView]) -> Step | None:
+    """Return what the member does in favour of another cluster, or None if the member may run."""
+    active = [rival for rival in rivals if not rival.is_stopped]
+    if successors := [rival for rival in active if rival.has_ended(cluster)]:
+        successor = max(successors, key=lambda rival: rival.has_quorum)
+        reason = f"`nodebake recover` has replaced this member's cluster {cluster.id} by {successor}"
+        if successor.has_quorum:
+            return SetAside(reason, is_copy=False)
+        return Wait(f"{reason}, which has no majority yet. If that lasts, run: {RECOVER}")
+    winners = [rival for rival in active if not cluster.has_ended(rival) and _prevails(rival, cluster)]
+    if not local.record.conflict:
+        conflict = f"this member of the etcd cluster {cluster.id} has stopped, because it has found"
+        return StoreRecord(replace(local.record, conflict=f"{conflict} {winners[0]}")) if winners else None
+    # The member stays stopped if the other cluster falls silent. It only follows a majority of its own cluster.
+    if winners or not any(machine.quorum and not machine.record.conflict for machine in cluster.machines):
+        return Wait(f"{local.record.conflict}. {_CHOOSE}")
+    return StoreRecord(replace(local.record, conflict=""))
 
-    A member that does not answer may have stored it.
-    """
-    able = [
-        _can_store(empty[other], url, agreement) if other in empty else bool(agreement.numbers.get(url))
-        for other, url in members.items()
-    ]
-    return 2 * sum(able) > len(members)
+
+def _prevails(rival: ClusterView, cluster: ClusterView) -> bool:
+    """Return whether `cluster` has to stop serving. Of two equal clusters, both have to stop."""
+    is_replaced = cluster.id in rival.replaces
+    if is_replaced == (rival.id in cluster.replaces):
+        return rival.rank >= cluster.rank
+    # A recovery was a mistake if the replaced cluster still has a majority.
+    return not cluster.is_alive if is_replaced else rival.has_quorum
 
 
-def _can_store(member: Empty, url: str, agreement: Agreement) -> bool:
-    """Return True if a member has stored this agreement, or can still store it. False is final."""
-    if agreement.numbers.get(url) != member.number:
-        return False
-    stored = member.agreement
-    return stored is None or stored == agreement or stored.attempt < agreement.attempt
+def _wait_for_recovery(cluster: ClusterView, machines: Sequence[MemberState]) -> Wait | None:
+    """Stop for a running `nodebake recover`. A majority only stops if the operator has typed its cluster's ID."""
+    for machine in machines:
+        if cluster.id in machine.ending and (machine.ending[cluster.id] or not cluster.has_quorum):
+            return Wait(f"`nodebake recover` on {machine.name} is replacing the etcd cluster {cluster.id}")
+    return None
 
 
-def _join(
-    name: str, members: Mapping[str, str], state: Empty, running: Mapping[str, Running], off: Sequence[str]
-) -> Start | Enrol | Wait:
-    """Return how this member joins the running cluster, or what it has to wait for.
+def _replace_itself(local: MemberState, cluster: ClusterView) -> Step | None:
+    """Return how a removed or damaged member leaves its cluster. Only a living majority can allow that."""
+    is_crashing = local.record.starts >= _FAILED_STARTS and not local.is_running
+    is_damaged = is_crashing or not local.has_log or bool(local.quorum and local.quorum.is_corrupt)
+    for voter in cluster.machines:
+        if voter is local or not voter.quorum:
+            continue
+        listed = voter.quorum.listed(local.url)
+        if listed is None or local.record.member not in (0, listed.id):
+            return SetAside(f"the etcd cluster {cluster.id} has removed this member", is_copy=True)
+        if is_damaged:
+            return Remove(voter.url, listed, "its data is damaged, or comes from a snapshot of the machine")
+    return None
 
-    Args:
-        name: Name of this member.
-        members: Name -> peer URL, for all initial members.
-        state: Stored state of this member.
-        running: Name -> answer, for the members that run etcd.
-        off: Names of the members that do not answer.
-    """
-    url = members[name]
-    host = min(running)
-    if len({answer.cluster for answer in running.values()}) > 1:
+
+def _run(local: MemberState, answers: Mapping[str, Answer], rivals: Sequence[ClusterView]) -> Step:
+    """Return the step of a member that may run. Only the leader changes the member list, so changes never overlap."""
+    if not local.has_log:
+        return Wait(f"etcd's write-ahead log is missing on {local.name}. {no_majority(local, answers)}")
+    if not local.is_running:
+        return Start(replace(local.record, starts=local.record.starts + 1), local.roster)
+    if rivals:
+        return KeepRunning(
+            f"this member belongs to the etcd cluster {local.cluster}, but there is also {rivals[0]}. {_CHOOSE}"
+        )
+    if not local.quorum or not local.quorum.is_leader:
+        return KeepRunning()
+    machines = [local, *answering(answers)]
+    running = {machine.url for machine in machines if machine.is_running and machine.cluster == local.cluster}
+    for member in local.quorum.members:
+        if member.is_learner and member.name and member.url in running:
+            return Promote(member)
+    retired = {url for url, generation in local.quorum.retired.items() if not _is_newer(url, generation, machines)}
+    staying = {member.url for member in local.quorum.members if not member.is_learner} - retired
+    # The cluster may need the vote of a retired member, until all other members run.
+    removable = retired if staying and staying <= running else retired - running
+    for member in sorted(local.quorum.members, key=lambda member: (member.url in running, member.url == local.url)):
+        if member.url in removable:
+            return Remove(local.url, member, "a finished update has removed its machine from the cluster")
+    return KeepRunning()
+
+
+def _is_newer(url: str, generation: int, machines: Sequence[MemberState]) -> bool:
+    return any(machine.url == url and machine.generation > generation for machine in machines)
+
+
+def _without_data(local: MemberState, answers: Mapping[str, Answer], clusters: Mapping[str, ClusterView]) -> Step:
+    origin = local.record.origin
+    if origin.is_recovered and _is_founder(local, origin) and origin.cluster not in clusters:
+        return _found(local, origin, {local.name: local.url})  # `nodebake recover empty`
+    served = [cluster for cluster in clusters.values() if cluster.has_served]
+    if not served:
+        return _begin(local, answers)
+    if not local.record.objection:
+        return StoreRecord(replace(local.record, objection=f"{local.name} has seen {served[0]}"))
+    active = [cluster for cluster in served if not cluster.is_stopped]
+    for cluster in active:
+        rivals = [rival for rival in active if rival is not cluster and not cluster.has_ended(rival)]
+        for voter in cluster.machines:
+            if voter.quorum and rivals:
+                return Wait(f"{local.name} cannot choose between {cluster} and {rivals[0]}. {_CHOOSE}")
+            if voter.quorum and not voter.record.conflict:
+                waiting = _wait_for_recovery(cluster, [local, *answering(answers)])
+                return waiting or _join(local, cluster, voter, voter.quorum)
+    return Wait(f"{local.name} has no etcd data, and cannot join {served[0]}. {no_majority(local, answers)}")
+
+
+def _join(local: MemberState, cluster: ClusterView, voter: MemberState, quorum: Quorum) -> Step:
+    """Return how an empty member joins a living majority."""
+    if local.remembered not in ("", cluster.id, *cluster.replaces):
         return Wait(
-            f"{_and(sorted(running))} run different etcd clusters, so this member cannot choose one to join. "
-            "After a restore, wait a minute. Otherwise run as root on each machine whose data you do not need: "
-            "systemctl stop etcd && mv /var/lib/etcd/member /var/lib/etcd/other && systemctl start etcd"
+            f"{local.name} belongs to the etcd cluster {local.remembered}, and does not join {cluster}. {_CHOOSE}"
         )
-    entries = {next((member for member in answer.members if member.url == url), None) for answer in running.values()}
-    if len(entries) > 1:
+    if local.generation <= quorum.retired.get(local.url, -1):
         return Wait(
-            "the running etcd members report different member lists, because a member is being added or removed."
-            " This member checks again by itself"
+            f"{local.name} was removed from the cluster file, and may not join etcd. Switch {local.name} off. "
+            f"If {local.name} should be a member, copy its newest node.tar into a folder DIR there, and run:"
+            " sudo nodebake apply DIR"
         )
-    listed = entries.pop()
-    current = running[host].members
-    voters = {member.url for member in running[host].voters}
-    active = tuple(members[other] for other in running if members[other] in voters)
-    off = [other for other in off if members[other] in voters]
-    if off:
-        command = f"sudo nodebake confirm-empty {' '.join(off)}"
-        remedy = f"Switch on {_and(off)}. Only if the data of {_and(off)} is lost, run on {host}: {command}"
-    else:
-        remedy = (
-            "Wait: etcd recovers by itself from the newest data left, and loses writes that only the lost disks had."
-            f" Its log, on {host}: journalctl -u nodebake-heal"
+    listed = quorum.listed(local.url)
+    if listed is None:
+        return Enrol(voter.url)
+    # A voter that has lost its disk may have forgotten votes and writes, so it needs a new ID.
+    if listed.name or not (listed.is_learner or _is_founder(local, voter.record.origin)):
+        return Remove(voter.url, listed, "its data is gone, and its machine joins again")
+    origin = replace(voter.record.origin, cluster=cluster.id, replaces=cluster.replaces)
+    members = {
+        local.name if member is listed else member.name or f"{member.id:x}": member.url for member in quorum.members
+    }
+    urls = tuple(sorted(members.values()))
+    return Start(replace(local.record, origin=origin, member=listed.id, members=urls, starts=1), members)
+
+
+def _begin(local: MemberState, answers: Mapping[str, Answer]) -> Step:
+    """Return the step of an empty member that sees no cluster which has ever had a majority."""
+    if silence := describe_silence(local, answers):
+        return Wait(
+            f"{silence}. A machine that does not answer may have etcd's data. Switch on all etcd machines: "
+            f"etcd then starts by itself. Only if a machine cannot come back, run: {RECOVER}"
         )
-    too_few = f"{name} has no etcd data, and cannot join: only {len(active)} of {len(voters)} members run. {remedy}"
-    if listed is None or listed.started:
-        unknown = voters - set(members.values())  # of another build; etcd refuses the change if they are needed and off
-        if active and 2 * (len(active) + len(unknown)) > len(voters):
-            return Enrol(active, listed.id if listed else None)
-        return Wait(too_few)
-    if state.agreement and listed.id == member_id(url, _token(state.agreement)):
-        return Start(_flag(members), "new", _token(state.agreement))  # the others may need this member for a majority
-    # A running member may have been off while this member had data. Only a majority or all members can rule that out.
-    if off and 2 * len(active) < len(voters):
-        return Wait(too_few)
-    names = {name if member.url == url else member.name or f"{member.id:x}": member.url for member in current}
-    return Start(_flag(names), "existing")
+    machines = [local, *answering(answers)]
+    urls = set(local.roster.values())
+    for machine in machines:
+        origin = machine.record.origin
+        if machine.has_data and _is_founder(local, origin) and origin.founders.keys() == urls:
+            return _found(local, origin, local.roster)
+    for machine in machines:
+        if machine.has_data:
+            return Wait(f"{local.name} has no etcd data, but {machine.name} has. {no_majority(local, answers)}")
+    for machine in machines:
+        if objection := machine.record.objection or machine.objection:
+            return Wait(f"no member has data, but {objection}. To restore a backup, or to begin again, run: {RECOVER}")
+    founders = [machine for machine in machines if machine.url in urls]
+    for machine in founders:
+        if machine.roster != local.roster:
+            return Wait(
+                f"cannot begin an etcd cluster: the ISOs of {local.name} and {machine.name} list different "
+                "etcd members. Install all etcd machines from the same build"
+            )
+    if not local.record.has_searched:
+        return Search()
+    if searching := [machine.name for machine in founders if not machine.record.has_searched]:
+        return Wait(f"a new etcd cluster begins as soon as these members have agreed: {', '.join(searching)}")
+    numbers = {machine.url: machine.record.number for machine in founders}
+    return _found(local, Origin(cluster_id(numbers), numbers), local.roster)
 
 
-def _flag(members: Mapping[str, str]) -> str:
-    return ",".join(f"{name}={url}" for name, url in members.items())
+def _is_founder(local: MemberState, origin: Origin) -> bool:
+    return origin.founders.get(local.url) == local.record.number
 
 
-def _token(agreement: Agreement) -> str:
-    return hashlib.sha256(json.dumps(asdict(agreement), sort_keys=True).encode()).hexdigest()
+def _found(local: MemberState, origin: Origin, members: Mapping[str, str]) -> Start:
+    record = replace(local.record, origin=origin, member=member_id(local.url, origin.founders), starts=1)
+    return Start(record, members, token(origin.founders))
 
 
-def member_id(url: str, token: str) -> int:
-    """Return the ID that etcd gives an initial member (computeMemberID in etcd's membership/member.go, v3.7)."""
-    return int.from_bytes(hashlib.sha1(f"{url}{token}".encode(), usedforsecurity=False).digest()[:8], "big")
+def describe_silence(local: MemberState, answers: Mapping[str, Answer]) -> str:
+    """Return which machines do not answer, and why. The text is empty if all machines answer."""
+    names = {url: name for machine in (*answering(answers), local) for name, url in machine.roster.items()}
+    silent = {url: answer for url, answer in sorted(answers.items()) if isinstance(answer, str)}
+    return "; ".join(f"{names.get(url, urlsplit(url).hostname)} {reason}" for url, reason in silent.items())
 
 
-def _and(names: Sequence[str]) -> str:
-    return " and ".join([", ".join(names[:-1]), names[-1]] if len(names) > 1 else names)
+def no_majority(local: MemberState, answers: Mapping[str, Answer]) -> str:
+    """Return what an operator can do if etcd has no majority."""
+    if silence := describe_silence(local, answers):
+        return (
+            f"etcd has no majority: {silence}. Switch on all etcd machines, and check the network. "
+            f"Only if a majority cannot come back, run: {RECOVER}"
+        )
+    return f"etcd has no majority, although all etcd machines answer. If that lasts, run: {RECOVER}"

@@ -1,110 +1,141 @@
-"""Run beside each etcd member, and make the repairs that need a member with data: nodebake heal-etcd CREDENTIALS"""
+"""Answer the other etcd machines, and carry out the steps of a member that runs: nodebake heal-etcd CREDENTIALS"""
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
-from ..client import Credentials, EtcdError
-from . import data, lineage, peers, repairs, roster
-from .decide import Answer, Running
+from ...host.files import write_atomic
+from ...protocol import paths, versions
+from ...protocol.daemons import ETCD_STATE_PORT
+from ..client import Credentials, Etcd, EtcdError
+from ..database import ABOUT_KEY
+from . import data, observe, peers
+from .decide import KeepRunning, Promote, Remove, SetAside, StoreRecord, Wait, decide, no_majority
+from .state import MemberState, Quorum, answering
 
 log = logging.getLogger(__name__)
 
 _PAUSE_S = 4
-_GRACE_S = 15  # how long a member has no majority before it acts; members that are starting need less
+_SHORT_PAUSE_S = 1  # while the member has no majority, or after a change
+_GRACE_S = 20  # until a missing majority is reported; members that are starting need less
 
 
 def main(certificate: Path, key: Path, authority: Path) -> NoReturn:
-    """Reconcile the membership every few seconds. The parameters are the member's peer credentials."""
-    healer = _Healer(os.environ["NODE_NAME"], Credentials(certificate, key, authority))
-    last_message = ""
+    """Reconcile the member every few seconds. The parameters are the member's peer credentials."""
+    name = os.environ["NODE_NAME"]
+    credentials = Credentials(certificate, key, authority)
+    handlers: dict[bytes, Callable[[], object]] = {
+        peers.STATE: partial(observe.state, name, credentials),
+        peers.CANDIDATES: partial(observe.candidates, name),
+    }
+    peers.Listener((os.environ["NODE_IP"], ETCD_STATE_PORT), credentials, handlers)
+    healer = _Healer(name, credentials)
     while True:
-        time.sleep(_PAUSE_S)
         try:
-            message = healer.reconcile() or ""
-            level = logging.WARNING
+            pause = healer.reconcile()
         except (EtcdError, OSError) as error:
-            message = f"cannot check or repair the membership of the etcd cluster: {error}; trying again"
-            level = logging.ERROR
-        if message and message != last_message:
-            log.log(level, "%s", message)
-        last_message = message
+            healer.warn(f"cannot check or repair the membership of the etcd cluster: {error}; trying again")
+            pause = _PAUSE_S
+        time.sleep(pause)
 
 
 class _Healer:
     def __init__(self, name: str, credentials: Credentials) -> None:
-        self._roster = roster.read()
+        self._name = name
         self._credentials = credentials
-        self._url = self._roster.members[name]
-        self._etcd = peers.client(self._url, credentials)
         self._last_majority = time.monotonic()
+        self._problem = ""
+        self._last_warning = ""
 
-    def reconcile(self) -> str | None:
-        """Make at most one repair, and return a message about it.
+    def reconcile(self) -> float:
+        """Carry out at most one step, and return the seconds until the next call.
 
         Raises:
             EtcdError: etcd does not answer, or refuses a change.
-            OSError: A peer does not answer, or a file cannot be written.
+            OSError: A file cannot be written.
         """
-        if not data.exists():
+        local = observe.state(self._name, self._credentials)
+        if local.quorum or not local.has_data or local.record.conflict:
             self._last_majority = time.monotonic()
-            return None
-        if current := lineage.position(self._etcd):
-            self._last_majority = time.monotonic()
-            lineage.remember(current)
-            data.BEGINNING.unlink(missing_ok=True)
         is_stuck = time.monotonic() - self._last_majority > _GRACE_S
-        answers = peers.survey(self._roster.members.values(), self._credentials)
-        cluster = answers[self._url]
-        if not isinstance(cluster, Running):
-            return None
-        own_position = lineage.remembered() or (self._first_position(cluster) if is_stuck else None)
-        if own_position and (reason := lineage.why_outdated(own_position, answers, self._credentials)):
-            data.stage_empty()
-            data.stop_etcd()
-            return f"this etcd member sets its outdated data aside, and joins again without data: {reason}"
-        if current:
-            return self._change_members(cluster, answers)
-        survivors = repairs.survivors(cluster, answers) if is_stuck else []
-        if survivors and peers.newest(survivors, self._credentials) == self._url:
-            data.rescue()
-            self._last_majority = time.monotonic()
-            return "most etcd members have lost their data: rebuilding the etcd cluster from the data of this member"
-        unreachable = sorted(url for url, answer in answers.items() if isinstance(answer, str))
-        if is_stuck and unreachable and repairs.survivors(cluster, answers, unreachable):
-            command = f"sudo nodebake confirm-empty {' '.join(unreachable)}"
-            return (
-                "etcd has no majority, because other members do not answer. Switch the other etcd machines on. "
-                f"Only if their data is lost for good, run on this machine: {command}"
-            )
-        return None
+        if not local.is_running and not is_stuck:
+            self._set_problem("")
+            return _SHORT_PAUSE_S
+        answers = peers.survey(local, self._credentials)
+        step = decide(local, answers)
+        conflict = step.conflict if isinstance(step, KeepRunning) else ""
+        is_alone = is_stuck and not any(peer.quorum for peer in answering(answers))
+        self._set_problem(conflict or (no_majority(local, answers) if is_alone else ""))
+        if not local.is_running:  # start-etcd carries out the step
+            return _PAUSE_S
+        etcd = peers.client(local.url, self._credentials)
+        match step:
+            case StoreRecord(record):
+                try:
+                    data.swap_record(local.record, record)
+                finally:
+                    if record.conflict:  # also if the disk is full
+                        self._stop(record.conflict)
+            case Wait(reason) | SetAside(reason):  # start-etcd decides again, from data that no longer changes
+                self._stop(reason)
+            case Promote(member):
+                with suppress(EtcdError):
+                    etcd.call("cluster/member/promote", {"ID": str(member.id)})
+                    log.info("promoted the new etcd member %s to a voting member: it has copied the data", member.name)
+            case Remove(voter, member, reason):
+                peers.client(voter, self._credentials).call("cluster/member/remove", {"ID": str(member.id)})
+                log.warning("removed the etcd member %s: %s", member.name or member.url, reason)
+        if local.quorum and local.cluster != local.remembered:
+            write_atomic(Path(paths.ETCD_JOINED_CLUSTER), local.cluster)
+        if local.quorum and local.quorum.is_leader and isinstance(step, KeepRunning):
+            _clear_alarms_of_removed_members(etcd, local.quorum)
+            _describe_cluster(etcd, local)
+        for peer in answering(answers):
+            if peer.generation == local.generation and peer.roster != local.roster:
+                self.warn(
+                    f"{local.name} and {peer.name} list different etcd members for generation {local.generation}. "
+                    "No member is removed until an update has finished. On the build host, run: doit update"
+                )
+                break
+        return _PAUSE_S if local.quorum and isinstance(step, KeepRunning) else _SHORT_PAUSE_S
 
-    def _first_position(self, cluster: Running) -> lineage.Position:
-        """Return the position of a member that has never been part of a majority."""
-        member = next((member.id for member in cluster.members if member.url == self._url), 0)
-        return lineage.Position(int(cluster.cluster, 16), member, peers.revision(self._url, self._credentials))
+    def warn(self, message: str) -> None:
+        """Log a warning, unless it repeats the last one."""
+        if message != self._last_warning:
+            log.warning("%s", message)
+        self._last_warning = message
 
-    def _change_members(self, cluster: Running, answers: Mapping[str, Answer]) -> str | None:
-        """Promote a learner, or remove a member. Only the leader's machine does this, so changes never overlap."""
-        status = self._etcd.call("maintenance/status", {})
-        leads = status.get("leader") == status["header"]["member_id"]
-        for member in cluster.members:
-            if leads and member.learner and member.started and isinstance(answers.get(member.url), Running):
-                with suppress(EtcdError):  # etcd refuses until the learner has copied the data
-                    self._etcd.call("cluster/member/promote", {"ID": str(member.id)})
-                    return f"promoted the new etcd member {member.name} to a voting member: it has copied the data"
-        if leads and status.get("errors"):  # the alarm of a replaced member would refuse writes forever
-            for alarm in self._etcd.call("maintenance/alarm", {"action": "GET"}).get("alarms", ()):
-                if int(alarm.get("memberID", 0)) not in {0, *(member.id for member in cluster.members)}:
-                    self._etcd.call("maintenance/alarm", {"action": "DEACTIVATE", **alarm})
-        wanted = roster.newest_members(self._etcd, self._roster).values()
-        if leads and (surplus := repairs.surplus(cluster, wanted, answers)):
-            self._etcd.call("cluster/member/remove", {"ID": str(surplus.id)})
-            return f"removed the etcd member {surplus.name or surplus.url}: it is not in the cluster file any more"
-        return None
+    def _stop(self, reason: str) -> None:
+        log.warning("stopping etcd: %s", reason)
+        data.stop_etcd()
+
+    def _set_problem(self, problem: str) -> None:
+        """Make the machine unhealthy, or healthy again. `nodebake status` reads the file."""
+        if problem != self._problem:
+            if problem:
+                log.error("%s", problem)
+            write_atomic(Path(paths.ETCD_PROBLEM), problem, mode=0o644)
+            self._problem = problem
+
+
+def _clear_alarms_of_removed_members(etcd: Etcd, quorum: Quorum) -> None:
+    """Clear the alarms that would otherwise make etcd refuse writes forever."""
+    if etcd.call("maintenance/status", {}).get("errors"):
+        for alarm in etcd.call("maintenance/alarm", {"action": "GET"}).get("alarms", ()):
+            if int(alarm.get("memberID", 0)) not in {0, *(member.id for member in quorum.members)}:
+                etcd.call("maintenance/alarm", {"action": "DEACTIVATE", **alarm})
+
+
+def _describe_cluster(etcd: Etcd, local: MemberState) -> None:
+    """Store the facts that `nodebake recover` reads from a copy of the database."""
+    about = json.dumps({"cluster": local.cluster, "kubernetes": versions.installed()["kubernetes"]})
+    if etcd.read_prefix(ABOUT_KEY.decode()) != {"": about}:
+        etcd.put(ABOUT_KEY.decode(), about)

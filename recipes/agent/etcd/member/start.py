@@ -1,153 +1,111 @@
-"""Wait until it is safe to start etcd, then replace this process with etcd."""
+"""Carry out the steps of a member that does not run, until this process may become etcd: nodebake start-etcd"""
 
 from __future__ import annotations
 
-import json
 import logging
 import os
-import secrets
 import socket
 import time
 from collections.abc import Sequence
-from dataclasses import asdict, replace
-from datetime import UTC, datetime
+from dataclasses import replace
 from pathlib import Path
-from typing import NoReturn
+from urllib.parse import urlsplit
 
-from ...protocol import paths
+from ...protocol.daemons import ETCD_PEER_PORT
 from ..client import Credentials, EtcdError
-from . import data, evidence, lineage, peers, roster
-from .decide import NEW_CLUSTER, Agree, Empty, Enrol, Running, Start, Wait, decide
+from . import data, evidence, observe, peers, removal, roster
+from .decide import Enrol, Remove, Search, SetAside, Start, Step, StoreRecord, Wait, decide
+from .state import MemberState
 
 log = logging.getLogger(__name__)
 
-_LISTEN_S = 0.25  # a running etcd calls each of its members ten times in a second
+_LISTEN_S = 1.0  # a running etcd calls each of its members ten times in a second
+_SHORT_PAUSE_S = 0.2  # after a change, because other members may be about to change too
+_PAUSE_S = 1.0
 
 
-def main(etcd_command: Sequence[str]) -> NoReturn:
-    """Start etcd as soon as it is safe.
+def main(etcd_command: Sequence[str]) -> None:
+    """Start etcd as soon as it is safe. If this function returns, systemd runs it again.
 
     Args:
         etcd_command: The command line of etcd, each flag as --name=value.
     """
     flags = dict(word.removeprefix("--").split("=", 1) for word in etcd_command[1:] if "=" in word)
-    name = flags["name"]
-    machines = roster.read()
     credentials = Credentials(
         Path(flags["peer-cert-file"]), Path(flags["peer-key-file"]), Path(flags["peer-trusted-ca-file"])
     )
-    data.claim()
-    data.activate_staged()
-    _replace_data(name, machines, credentials)
-    while not data.exists() and data.DATABASE.exists() and not data.BEGINNING.exists():
-        _report(
-            f"etcd's write-ahead log {data.FOLDER}/wal is missing, but its database exists. "
-            f"Put the folder wal back, or move {data.FOLDER} away to let this member join again without data"
-        )
-        time.sleep(60)
-    step = Start(flags["initial-cluster"], "existing") if data.exists() else _wait(name, machines, credentials)
+    step = _wait(flags["name"], credentials)
     _report("")
-    cluster_flags = [f"--initial-cluster={step.cluster}", f"--initial-cluster-state={step.state}"]
+    data.claim()
+    if data.is_staged() or step.record.origin.cluster in data.ending():  # `nodebake recover` began after the decision
+        return
+    members = ",".join(f"{name}={url}" for name, url in step.members.items())
+    cluster_flags = [f"--initial-cluster={members}", f"--initial-cluster-state={'new' if step.token else 'existing'}"]
     if step.token:
         cluster_flags.append(f"--initial-cluster-token={step.token}")
     log.debug("starting etcd with %s", " ".join(cluster_flags))
     os.execv(etcd_command[0], [*etcd_command, *cluster_flags])  # noqa: S606
 
 
-def _replace_data(name: str, machines: roster.Roster, credentials: Credentials) -> None:
-    """Set outdated data aside before any client can read it, or rescue the data if that was decided."""
-    own_position = lineage.remembered()
-    reason = None
-    if own_position:
-        answers = peers.survey(machines.members.values(), credentials)
-        reason = lineage.why_outdated(own_position, answers, credentials)
-    if reason:
-        log.warning("this etcd member sets its outdated data aside, and joins again without data: %s", reason)
-        data.stage_empty()
-    elif data.take_rescue():
-        try:
-            data.stage_restored(data.DATABASE, name, machines.members[name], after=0)
-        except (EtcdError, OSError) as error:
-            log.error("cannot rebuild the etcd cluster from the data of this member: %s", error)
-    data.activate_staged()
-
-
-def _wait(name: str, machines: roster.Roster, credentials: Credentials) -> Start:
-    """Talk to the other members until this empty member may start."""
-    members = machines.members
-    state = _save(replace(_load(), members=tuple(members.values())))
-    listener = peers.Listener(members[name], credentials, state)
-    last = ""
-    reported = ""
-    time.sleep(_LISTEN_S)
+def _wait(name: str, credentials: Credentials) -> Start:
+    local = observe.state(name, credentials)
+    if not local.has_data:
+        data.change_record(lambda record: replace(record, has_searched=False))
+        # A cluster that the roster of an old ISO does not know shows itself by calling this machine's peer port.
+        peers.Listener((urlsplit(local.url).hostname or "", ETCD_PEER_PORT), credentials, {})
+        time.sleep(_LISTEN_S)
+    last_reason = ""
+    repeats = 0
     while True:
-        confirmed = _take_confirmed()
-        answers = peers.query({other: url for other, url in members.items() if other != name}, credentials)
-        callers = {other: url for other, url in listener.callers.items() if other not in members}
-        later = {
-            other: answer for other, answer in peers.query(callers, credentials).items() if isinstance(answer, Running)
-        }
-        everybody = members | {other: callers[other] for other in later}
-        state = replace(state, members=tuple(everybody.values()))
-        listener.state = state
-        step = decide(name, everybody, state, answers | later, confirmed)
-        log.debug("answers: %s; next step: %s", answers | later, step)
-        if isinstance(step, Start):
+        data.activate_staged()
+        local = observe.state(name, credentials)
+        step = decide(local, peers.survey(local, credentials))
+        log.debug("next step: %s", step)
+        if isinstance(step, Start) and _store_for_start(local, step):
             return step
-        if isinstance(step, Agree):
-            objection = _objection(machines) if step.is_proposal and NEW_CLUSTER not in confirmed else ""
-            state = replace(state, objection=objection) if objection else replace(state, agreement=step.agreement)
-            listener.state = _save(state)  # only after saving, because the other members rely on the state on the disk
-            continue
-        if isinstance(step, Enrol):
-            step = _enrol(step, name, machines, credentials)
-        if step.reason == last and last != reported:  # ignore a short wait, as for a member that is starting etcd
-            _report(step.reason)
-            reported = step.reason
-        last = step.reason
-        time.sleep(1)
+        try:
+            reason = _carry_out(step, local, credentials)
+        except EtcdError as error:
+            reason = f"cannot join the etcd cluster yet: {error.reason}. Switch on all other etcd machines"
+        repeats = repeats + 1 if reason == last_reason else 0
+        last_reason = reason
+        if reason and repeats == _PAUSE_S / _SHORT_PAUSE_S:  # ignore a short wait, as for a member that is starting
+            _report(reason)
+        if reason:
+            time.sleep(_SHORT_PAUSE_S if repeats * _SHORT_PAUSE_S < _PAUSE_S else _PAUSE_S)
 
 
-def _objection(machines: roster.Roster) -> str:
-    """Return a reason to doubt that the cluster is new, or ""."""
-    if node := evidence.find_node(machines.kubelets):
-        return f"the cluster is not new: {node} has been a node of this cluster"
-    if any(Path(paths.ETCD_BACKUPS).glob("*.age")):
-        return f"there are backups in {paths.ETCD_BACKUPS}"
-    if datetime.now(UTC) >= machines.install_by:
-        return (
-            "installBy has passed, so the cluster is probably not new (installBy is the deadline for installing"
-            " machines)"
-        )
+def _store_for_start(local: MemberState, step: Start) -> bool:
+    try:
+        return data.swap_record(local.record, step.record)
+    except OSError:
+        if local.has_data:  # only the count of starts is lost, and etcd may work on a full disk
+            return True
+        raise
+
+
+def _carry_out(step: Step, local: MemberState, credentials: Credentials) -> str:
+    """Carry out a step. Return what the member waits for, or "" to decide again at once."""
+    match step:
+        case Wait(reason):
+            return reason
+        case StoreRecord(record):
+            data.swap_record(local.record, record)
+        case Search():
+            node = evidence.find_node(roster.read().kubelets)
+            objection = f"the cluster is not new: {node} has been a node of this cluster" if node else ""
+            data.swap_record(local.record, replace(local.record, has_searched=True, objection=objection))
+        case SetAside(reason, is_copy):
+            log.warning("this etcd member sets its data aside, and joins again without data: %s", reason)
+            data.set_aside(local.record, is_copy=is_copy)
+        case Remove(voter, member, reason):
+            peers.client(voter, credentials).call("cluster/member/remove", {"ID": str(member.id)})
+            log.warning("removed the etcd member %s: %s", member.name or member.url, reason)
+        case Enrol(voter):
+            etcd = peers.client(voter, credentials)
+            removal.readmit(etcd, local.url)
+            etcd.call("cluster/member/add", {"peerURLs": [local.url], "isLearner": True})
     return ""
-
-
-def _enrol(step: Enrol, name: str, machines: roster.Roster, credentials: Credentials) -> Wait:
-    etcd = peers.client(secrets.choice(step.voters), credentials)
-    url = machines.members[name]
-    try:
-        if url not in roster.newest_members(etcd, machines).values():
-            return Wait(
-                f"{name} was removed from the cluster file, and may not join etcd. Switch {name} off. "
-                f"If {name} should be a member, copy its newest node.tar into a folder DIR there, and run:"
-                " sudo nodebake apply DIR"
-            )
-        if step.predecessor is None:
-            etcd.call("cluster/member/add", {"peerURLs": [url], "isLearner": True})
-        else:
-            etcd.call("cluster/member/remove", {"ID": str(step.predecessor)})
-    except EtcdError as error:
-        return Wait(f"cannot join the etcd cluster yet: {error.reason}. Switch on all other etcd machines")
-    return Wait(f"{name} is joining the etcd cluster")
-
-
-def _take_confirmed() -> list[str]:
-    try:
-        words = data.CONFIRMED.read_text().split()
-        data.CONFIRMED.unlink()
-    except FileNotFoundError:
-        return []
-    return words
 
 
 def _report(text: str) -> None:
@@ -157,17 +115,3 @@ def _report(text: str) -> None:
     if address := os.environ.get("NOTIFY_SOCKET"):
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
             systemd.sendto(f"STATUS={text}".encode(), address.replace("@", "\0", 1) if address[0] == "@" else address)
-
-
-def _load() -> Empty:
-    """Return the state that this member stored earlier, or a new state."""
-    try:
-        return peers.empty(json.loads(data.BEGINNING.read_text()))
-    except (OSError, ValueError, LookupError, TypeError, AttributeError):
-        return Empty(secrets.token_hex(16))
-
-
-def _save(state: Empty) -> Empty:
-    data.FOLDER.mkdir(mode=0o700, exist_ok=True)
-    data.write(data.BEGINNING, json.dumps(asdict(state)))
-    return state

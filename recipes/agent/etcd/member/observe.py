@@ -1,0 +1,109 @@
+"""Read the state of this machine from its disk and from its etcd member."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from dataclasses import asdict, replace
+from datetime import UTC, datetime
+from pathlib import Path
+
+from ...host.system import System
+from ...protocol import paths
+from ...protocol.types import Json
+from .. import backups, database
+from ..client import Credentials, Etcd, EtcdError, metrics
+from . import data, peers, removal, roster
+from .recovery import Candidate, CandidateKind
+from .state import ListedMember, MemberRecord, MemberState, Quorum
+
+log = logging.getLogger(__name__)
+
+_NODES = "/registry/minions/"
+_MORE_THAN_FOUNDERS = 10  # so many Nodes cannot all be initial members of etcd
+
+
+def state(name: str, credentials: Credentials) -> MemberState:
+    """Return the state of this machine. `credentials` are its peer credentials."""
+    is_running = data.is_running()  # first, because start-etcd changes the other facts until etcd runs
+    machines = roster.read()
+    record = data.read_record()
+    local = MemberState(
+        name,
+        machines.members,
+        machines.generation,
+        record,
+        has_log=data.has_log(),
+        is_running=is_running,
+        revision=database.revision(data.FOLDER / data.DATABASE),
+        remembered=remembered(),
+        objection=_objection(name, machines),
+        ending=data.ending(),
+    )
+    # Without a leader, etcd lets requests wait until their timeout.
+    if is_running and "\netcd_server_has_leader 0" not in metrics():
+        try:
+            return replace(local, quorum=_quorum(peers.client(local.url, credentials), record))
+        except EtcdError as error:
+            log.debug("this etcd member has no majority: %s", error)
+    return local
+
+
+def remembered() -> str:
+    """Return the ID of the etcd cluster that this machine has joined last, or ""."""
+    with suppress(FileNotFoundError):
+        return Path(paths.ETCD_JOINED_CLUSTER).read_text(errors="replace").strip()
+    return ""
+
+
+def _objection(name: str, machines: roster.Roster) -> str:
+    if any(Path(paths.ETCD_BACKUPS).glob("*.age")):
+        return f"{name} has backups in {paths.ETCD_BACKUPS}"
+    if data.set_aside_folders() or remembered():
+        return f"{name} has been a member of an etcd cluster"
+    if datetime.now(UTC) >= machines.install_by:
+        return "installBy (the deadline for installing machines) has passed, so the cluster is probably not new"
+    return ""
+
+
+def _quorum(etcd: Etcd, record: MemberRecord) -> Quorum:
+    listing = etcd.call("cluster/member/list", {"linearizable": True})
+    own_id = listing["header"]["member_id"]
+    status = etcd.call("maintenance/status", {})
+    corruption = [error for error in status.get("errors", ()) if "CORRUPT" in error]
+    quorum = Quorum(
+        f"{int(listing['header']['cluster_id']):x}",
+        tuple(map(_listed_member, listing["members"])),
+        is_leader=status.get("leader") == own_id,
+        is_corrupt=any(own_id in error for error in corruption),
+    )
+    if corruption:  # etcd refuses all reads until the alarm is cleared
+        return quorum
+    nodes = {} if record.origin.is_joined else etcd.read_prefix(_NODES, keys_only=True, limit=_MORE_THAN_FOUNDERS)
+    return replace(quorum, retired=removal.retired(etcd), nodes=tuple(nodes))
+
+
+def _listed_member(fields: Json) -> ListedMember:
+    name = fields["name"] if fields.get("clientURLs") else ""  # etcd knows a founder's name before the founder starts
+    return ListedMember(int(fields["ID"]), name, fields["peerURLs"][0], "isLearner" in fields)
+
+
+def candidates(name: str) -> list[Candidate]:
+    """Return the data on this machine from which a cluster can continue. Damaged data has the revision 0."""
+    folders = {data.FOLDER: (CandidateKind.MEMBER, name)}
+    folders |= {folder: (CandidateKind.SET_ASIDE, str(folder)) for folder in data.set_aside_folders()}
+    listed = []
+    for folder, (kind, label) in folders.items():
+        file = folder / data.DATABASE
+        if not file.exists():
+            continue
+        try:
+            contents = database.inspect(file)
+        except EtcdError:  # etcd may have changed pages meanwhile
+            contents = database.Contents(database.revision(file))
+        contents = replace(contents, cluster=data.read_record(folder).origin.cluster)
+        listed.append(Candidate(kind, name, label, written=file.stat().st_mtime, **asdict(contents)))
+    for backup, path in sorted(backups.listed(System()).items(), reverse=True):
+        contents = replace(backups.contents(Path(path)), cluster=f"{backup.cluster_id:x}")
+        listed.append(Candidate(CandidateKind.BACKUP, name, path, written=backup.time.timestamp(), **asdict(contents)))
+    return listed

@@ -1,0 +1,253 @@
+"""Implement `nodebake recover`: an operator chooses the data with which etcd continues."""
+
+from __future__ import annotations
+
+import logging
+import re
+import time
+from collections.abc import Callable, Collection, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from ...host.system import run
+from ...protocol import paths, versions
+from .. import backups, database
+from ..client import PEER, EtcdError, revision_of
+from . import data, observe, peers, recovery
+from .decide import RECOVER, describe_silence
+from .recovery import Candidate, CandidateKind, RecoveryPlan
+from .state import MemberState, answering, clusters_of, from_json
+
+log = logging.getLogger(__name__)
+
+_STOP_S = 120
+_JOIN_S = 600
+
+
+def recover(name: str, choice: str | None, *, yes: bool, ended: Collection[str]) -> None:
+    """List the candidates, ask, and continue with one of them.
+
+    Args:
+        name: Name of this machine.
+        choice: Name of a candidate, or the path of a backup. None for the recommended candidate.
+        yes: Do not ask whether to continue.
+        ended: IDs of clusters that may be ended although they have a majority.
+
+    Raises:
+        EtcdError: The recovery is refused, and nothing has changed. Or not all members have got the data.
+    """
+    local = observe.state(name, PEER)
+    answers = peers.survey(local, PEER)
+    machines = [local, *answering(answers)]
+    for machine in machines:
+        if machine.ending:
+            raise EtcdError(f"cannot recover etcd: `nodebake recover` runs on {machine.name}", "Wait until it ends")
+    candidates = _all_candidates(machines, must_be_complete=choice is None)
+    recommended = recovery.recommend(machines, candidates)
+    _print_candidates(machines, candidates, recommended)
+    if silence := describe_silence(local, answers):
+        print(f"Warning: {silence}. Such a machine may have newer data, or may be part of a working majority.")
+    if choice is None and recommended is None and any(machine.quorum for machine in machines):
+        print(f"etcd works, and needs no recovery. To return to earlier data: {RECOVER} CANDIDATE")
+        return
+    with ExitStack() as stack:
+        chosen, file = _open(_choose(name, choice, candidates, recommended), stack)
+        plan = recovery.plan(machines, candidates, chosen)
+        if plan.keeps_running and not plan.replaced:
+            raise EtcdError(f"cannot recover from {chosen.name}: its etcd cluster works, and there is no other cluster")
+        if file and not plan.keeps_running:
+            contents = database.inspect(file)
+            chosen = replace(chosen, revision=contents.revision, kubernetes=contents.kubernetes, keys=contents.keys)
+            recovery.check_usable(chosen, versions.installed()["kubernetes"], _encryption_keys())
+        _print_plan(plan, chosen)
+        _confirm(plan, yes=yes, ended=ended)
+        cluster = _carry_out(name, plan, file)
+    log.info("waiting until all etcd machines that are on have joined the cluster %s", cluster)
+    _wait(
+        name,
+        lambda states: all(state.quorum and state.cluster == cluster for state in states if _is_wanted(state, states)),
+        _JOIN_S,
+        f"cannot finish the recovery: the etcd cluster {cluster} runs, but not all etcd machines have joined it",
+    )
+    print(f"etcd is recovered, and has the cluster ID {cluster}. Machines that are off join when they are on.")
+
+
+def _is_wanted(machine: MemberState, machines: Sequence[MemberState]) -> bool:
+    return not any(other.quorum and machine.url in other.quorum.retired for other in machines)
+
+
+def _all_candidates(machines: Sequence[MemberState], *, must_be_complete: bool) -> list[Candidate]:
+    """Return the candidates of these machines. This machine is the first."""
+    candidates = observe.candidates(machines[0].name)
+    names = {peer.url: peer.name for peer in machines[1:]}
+    for url, listed in peers.ask(names, peers.CANDIDATES, _parse_candidates, PEER).items():
+        if not isinstance(listed, str):
+            candidates += listed
+        elif must_be_complete:  # that machine may have the newest data
+            raise EtcdError(
+                f"cannot list the data and the backups of {names[url]}: the machine {listed}",
+                f"Try again, or choose without a recommendation: {RECOVER} CANDIDATE",
+            )
+        else:
+            print(f"Warning: the list lacks the data and the backups of {names[url]}, because the machine {listed}.")
+    return candidates
+
+
+def _parse_candidates(content: Any) -> list[Candidate]:
+    return [from_json(Candidate, fields, kind=CandidateKind(fields["kind"])) for fields in content]
+
+
+def _print_candidates(
+    machines: Sequence[MemberState], candidates: Sequence[Candidate], recommended: Candidate | None
+) -> None:
+    for cluster in clusters_of(machines).values():
+        print(f"Found {cluster}. It has {'a' if cluster.has_quorum else 'no'} majority.")
+    rows: list[tuple[str, ...]] = [
+        ("", "MACHINE", "KIND", "CLUSTER", "REVISION", "AGE", "KUBERNETES", "KEYS", "CANDIDATE")
+    ]
+    for candidate in sorted(candidates, key=lambda candidate: -candidate.revision):
+        mark = "*" if candidate is recommended else ""
+        facts = (candidate.cluster, str(candidate.revision or ""), _age(candidate), candidate.kubernetes)
+        cells = [fact or "?" for fact in facts]
+        rows.append((mark, candidate.machine, candidate.kind, *cells, ",".join(candidate.keys) or "-", candidate.name))
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows if candidates else ():
+        print("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
+    if recommended:
+        print(f"Recommended (*): {recommended.name} on {recommended.machine}.")
+
+
+def _age(candidate: Candidate) -> str:
+    minutes = int(time.time() - candidate.written) // 60
+    if minutes < -1:  # one of the clocks is wrong
+        return ""
+    if minutes < 120:
+        return f"{max(minutes, 0)} min"
+    return f"{minutes // 60} h" if minutes < 48 * 60 else f"{minutes // (24 * 60)} days"
+
+
+def _choose(name: str, choice: str | None, candidates: Sequence[Candidate], recommended: Candidate | None) -> Candidate:
+    if choice == CandidateKind.EMPTY:
+        return Candidate(CandidateKind.EMPTY, name, choice)
+    chosen = recommended
+    if choice is not None:
+        chosen = next((candidate for candidate in candidates if candidate.name == choice), None)
+        if (chosen is None or chosen.machine != name) and Path(choice).is_file():
+            return Candidate(CandidateKind.BACKUP, name, choice)
+    if chosen is None:
+        raise EtcdError(
+            f"cannot recover etcd: {choice} is neither a candidate nor a file"
+            if choice
+            else "cannot recover etcd: no machine that answers has data or a backup",
+            f"Copy a backup to this machine, and run: {RECOVER} FILE. "
+            f"Only to begin without any Kubernetes objects, run: {RECOVER} {CandidateKind.EMPTY}",
+        )
+    if chosen.machine != name:
+        raise EtcdError(
+            f"cannot recover etcd on {name}: the data is on {chosen.machine}",
+            f"Run on {chosen.machine}: {RECOVER} {chosen.name}",
+        )
+    return chosen
+
+
+def _open(candidate: Candidate, stack: ExitStack) -> tuple[Candidate, Path | None]:
+    """Return a candidate of this machine with all its facts, and its database."""
+    if candidate.kind == CandidateKind.EMPTY:
+        return candidate, None
+    if candidate.kind != CandidateKind.BACKUP:
+        folder = data.FOLDER if candidate.kind == CandidateKind.MEMBER else Path(candidate.name)
+        return candidate, folder / data.DATABASE
+    log.info("decrypting and verifying the backup %s", candidate.name)
+    snapshot = stack.enter_context(backups.opened(Path(candidate.name)))
+    cluster = candidate.cluster or database.inspect(snapshot).cluster
+    return replace(candidate, cluster=cluster, revision=revision_of(snapshot)), snapshot
+
+
+def _encryption_keys() -> list[str] | None:
+    with suppress(FileNotFoundError):
+        return re.findall(r'\bname"?: "?([\w-]+)', Path(paths.ENCRYPTION_CONFIGURATION).read_text())
+    return None
+
+
+def _print_plan(plan: RecoveryPlan, chosen: Candidate) -> None:
+    if chosen.kind == CandidateKind.EMPTY:
+        print("etcd will begin without any Kubernetes objects.")
+    else:
+        print(f"etcd will continue with {chosen.name}: cluster {chosen.cluster or '?'}, revision {chosen.revision}.")
+    for cluster, revision in plan.replaced.items():
+        if cluster != chosen.cluster:
+            loss = "all its changes that the chosen data lacks"
+        else:
+            loss = f"all changes after revision {chosen.revision}, even if no machine that answers has them"
+        print(f"This replaces the etcd cluster {cluster}, whose last known revision is {revision}. Lost: {loss}.")
+    if plan.replaced:
+        print(f"Members keep their data in {paths.ETCD_DATA}/before-*. To undo the recovery, choose such a folder.")
+    if chosen.keys and not plan.keeps_running and _encryption_keys() is None:
+        print(
+            f"Warning: Secrets are only readable if {paths.ENCRYPTION_CONFIGURATION} on each control plane has "
+            f"the key {', '.join(chosen.keys)}. This machine cannot check that."
+        )
+
+
+def _confirm(plan: RecoveryPlan, *, yes: bool, ended: Collection[str]) -> None:
+    for cluster in sorted(plan.running - set(ended)):
+        question = f"The etcd cluster {cluster} works, and accepts writes until it ends. To end it, type its ID: "
+        if yes or _ask(question) != cluster:
+            raise EtcdError(
+                f"cannot recover etcd without ending the etcd cluster {cluster}, which has a majority",
+                f"Nothing was changed. To end that cluster and lose its changes, add: --end-cluster {cluster}",
+            )
+    if not yes and _ask("Continue? [y/N] ").lower() not in ("y", "yes"):
+        raise EtcdError("cannot recover etcd without a confirmation", "Nothing was changed. Answer y, or add: --yes")
+
+
+def _ask(question: str) -> str:
+    with suppress(EOFError):
+        return input(question).strip()
+    return ""
+
+
+def _carry_out(name: str, plan: RecoveryPlan, file: Path | None) -> str:
+    """Stop the replaced clusters, put the chosen data in place, and return the ID of the cluster that continues."""
+    with data.announce_ending(plan.ending):
+        log.info("waiting until the members of the replaced etcd clusters have stopped")
+        if not plan.keeps_running:  # nodebake-heal.service would do that only after some seconds
+            data.stop_etcd()
+        machines = _wait(
+            name,
+            plan.is_decided,
+            _STOP_S,
+            "cannot recover etcd: members of the replaced cluster do not stop. No data was replaced",
+        )
+        record = recovery.conclude(plan, machines, data.new_number())
+        if plan.keeps_running:
+            data.change_record(lambda stored: record if stored.number == record.number else stored)
+        else:
+            data.stage(record, name, file, is_snapshot=plan.candidate.kind == CandidateKind.BACKUP)
+            data.stop_etcd()  # in case it runs with data of an unknown cluster
+        run(["systemctl", "--no-block", "start", "etcd.service", "nodebake-heal.service"])  # they may be stopped
+        cluster = record.origin.cluster
+        local, *_ = _wait(
+            name,
+            lambda states: states[0].cluster == cluster and bool(states[0].quorum or states[0].record.conflict),
+            _JOIN_S,
+            "cannot finish the recovery: the data is in place, but etcd does not start on this machine",
+        )
+    if local.record.conflict:
+        raise EtcdError(f"cannot finish the recovery: {local.record.conflict}", f"To choose a cluster, run: {RECOVER}")
+    return cluster
+
+
+def _wait(name: str, is_done: Callable[[list[MemberState]], bool], seconds: float, problem: str) -> list[MemberState]:
+    """Return the states of all machines that answer, as soon as they meet a condition. This machine is the first."""
+    end = time.monotonic() + seconds
+    while True:
+        local = observe.state(name, PEER)
+        machines = [local, *answering(peers.survey(local, PEER))]
+        if is_done(machines):
+            return machines
+        if time.monotonic() > end:
+            raise EtcdError(problem, "To see why, run on each etcd machine: sudo nodebake status")
+        time.sleep(1)

@@ -1,0 +1,184 @@
+"""Decide what `nodebake recover` recommends, and which clusters it replaces. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import StrEnum
+
+from ...protocol import versions
+from ..client import EtcdError
+from .decide import RECOVER
+from .state import MemberRecord, MemberState, Origin, cluster_id, clusters_of, highest_revisions, member_id
+
+
+class CandidateKind(StrEnum):
+    """Where the data of a candidate is."""
+
+    MEMBER = "member"
+    SET_ASIDE = "set aside"
+    BACKUP = "backup"
+    EMPTY = "empty"
+
+
+@dataclass(frozen=True)
+class Candidate:
+    """Data from which a cluster can continue.
+
+    Attributes:
+        kind: Where the data is.
+        machine: Name of the machine that has the data.
+        name: The argument of `nodebake recover` that selects the candidate.
+        cluster: ID of the cluster that wrote the data, or "" if it is unknown.
+        revision: The data's last revision, or 0 if it is unknown.
+        written: Time of the last write, in seconds since 1970 by that machine's clock. No decision depends on it.
+        kubernetes: Version of Kubernetes that wrote the data, or "" if it is unknown.
+        keys: Names of the keys with which its Secrets are encrypted.
+    """
+
+    kind: CandidateKind
+    machine: str
+    name: str
+    cluster: str = ""
+    revision: int = 0
+    written: float = 0
+    kubernetes: str = ""
+    keys: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class RecoveryPlan:
+    """The effect of a recovery, to which an operator agrees.
+
+    Attributes:
+        candidate: The data that the cluster continues with.
+        replaced: ID -> highest known revision, for each cluster that the recovery ends.
+        running: IDs of the replaced clusters that have a majority. Each needs a second confirmation.
+        keeps_running: The candidate is a member of a working cluster, which continues without an interruption.
+    """
+
+    candidate: Candidate
+    replaced: Mapping[str, int]
+    running: frozenset[str]
+    keeps_running: bool
+
+    @property
+    def ending(self) -> dict[str, bool]:
+        """MemberState.ending while the plan is carried out."""
+        return {cluster: cluster in self.running for cluster in self.replaced}
+
+    def is_decided(self, machines: Sequence[MemberState]) -> bool:
+        """Return whether the replaced clusters have stopped, or one of them has unexpectedly got a majority."""
+        members = [machine for machine in machines if machine.cluster in self.replaced]
+        has_returned = any(member.quorum and member.cluster not in self.running for member in members)
+        return has_returned or not any(member.is_running for member in members)
+
+
+def recommend(machines: Sequence[MemberState], candidates: Sequence[Candidate]) -> Candidate | None:
+    """Return the candidate that loses least. None if there is no data, or if etcd works and has no rival.
+
+    Args:
+        machines: The states of all machines that answer. Of equal candidates, that of the first machine wins.
+        candidates: The candidates of these machines.
+    """
+    clusters = clusters_of(machines).values()
+    active = [cluster for cluster in clusters if not cluster.is_stopped]
+    working = {cluster.id for cluster in active if cluster.has_quorum}
+    stopped = {cluster.id for cluster in clusters if cluster.is_stopped}
+    replaced = {name for cluster in active for name in cluster.replaces}
+
+    def merit(candidate: Candidate) -> tuple[bool, bool, int, bool, bool]:
+        is_member = candidate.kind == CandidateKind.MEMBER
+        return (
+            is_member and candidate.cluster in working,
+            candidate.cluster not in stopped | replaced,
+            0 if candidate.cluster in working else candidate.revision,  # its members have the same data in a moment
+            is_member,
+            candidate.machine == machines[0].name,
+        )
+
+    best = max((candidate for candidate in candidates if candidate.revision > 1), key=merit, default=None)
+    if best is None:
+        return None
+    proposal = plan(machines, candidates, best)
+    return None if proposal.keeps_running and not proposal.replaced else best
+
+
+def plan(machines: Sequence[MemberState], candidates: Sequence[Candidate], chosen: Candidate) -> RecoveryPlan:
+    """Return the effect of continuing with the chosen candidate."""
+    clusters = clusters_of(machines)
+    working = {name for name, cluster in clusters.items() if cluster.has_quorum}
+    is_working_member = chosen.kind == CandidateKind.MEMBER and chosen.cluster in working
+    keeps_running = is_working_member and not clusters[chosen.cluster].is_stopped
+    names = {*clusters, *(machine.remembered for machine in machines), chosen.cluster} - {""}
+    if keeps_running:
+        names.remove(chosen.cluster)
+    replaced = highest_revisions(
+        [
+            {name: clusters[name].revision if name in clusters else 0 for name in sorted(names)},
+            *({other.cluster: other.revision} for other in (chosen, *candidates) if other.cluster in names),
+        ]
+    )
+    return RecoveryPlan(chosen, replaced, frozenset(working & names), keeps_running)
+
+
+def check_usable(candidate: Candidate, kubernetes: str, keys: Collection[str] | None) -> None:
+    """Check that this machine's Kubernetes can read a candidate.
+
+    Args:
+        candidate: The chosen candidate.
+        kubernetes: This machine's version of Kubernetes.
+        keys: Names of this machine's encryption keys. None if the machine runs no API server.
+
+    Raises:
+        EtcdError: The data needs another key, or a newer version.
+    """
+    remedy = (
+        "Copy the newest node.tar of each control plane into a folder DIR there, and run: sudo nodebake apply DIR. "
+        f"Then run again: {RECOVER}"
+    )
+    if keys is not None and (missing := sorted(set(candidate.keys) - set(keys))):
+        raise EtcdError(
+            f"cannot recover from {candidate.name}: its Secrets are encrypted with the key {', '.join(missing)}, "
+            f"and this machine has only {', '.join(sorted(keys))}",
+            remedy,
+        )
+    if candidate.kubernetes and versions.distance(kubernetes, candidate.kubernetes) > 0:
+        raise EtcdError(
+            f"cannot recover from {candidate.name}: Kubernetes {candidate.kubernetes} has written the data, "
+            f"and this machine has only {kubernetes}",
+            remedy,
+        )
+
+
+def conclude(agreed: RecoveryPlan, machines: Sequence[MemberState], number: str) -> MemberRecord:
+    """Return the record with which this machine continues.
+
+    Args:
+        agreed: The plan to which the operator has agreed.
+        machines: The states after the members of the replaced clusters have stopped. This machine is the first.
+        number: A new disk number.
+
+    Raises:
+        EtcdError: The recovery would now lose more than the operator has agreed to.
+    """
+    local = machines[0]
+    clusters = clusters_of(machines)
+    kept = agreed.candidate.cluster if agreed.keeps_running else ""
+    final = {name: cluster.revision for name, cluster in clusters.items() if name != kept}
+    has_grown = any(final[name] > agreed.replaced.get(name, -1) for name in final.keys() - agreed.running)
+    is_serving = any(clusters[name].has_quorum for name in final)
+    is_candidate_gone = agreed.candidate.kind == CandidateKind.MEMBER and local.cluster != agreed.candidate.cluster
+    if has_grown or is_serving or is_candidate_gone:
+        raise EtcdError(
+            "cannot recover etcd: its state has changed since the list of candidates was printed",
+            f"No data was replaced. To see the present state, run again: {RECOVER}",
+        )
+    replaces = highest_revisions([agreed.replaced, final, *(cluster.replaces for cluster in clusters.values())])
+    if agreed.keeps_running:
+        replaces.pop(kept, None)
+        return replace(local.record, origin=replace(local.record.origin, replaces=replaces), conflict="")
+    has_data = agreed.candidate.kind != CandidateKind.EMPTY
+    founders = {local.url: number}
+    origin = Origin(cluster_id(founders), founders, is_recovered=True, is_joined=has_data, replaces=replaces)
+    return MemberRecord(number, origin, member_id(local.url, founders), has_voted=has_data)

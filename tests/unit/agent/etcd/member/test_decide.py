@@ -1,0 +1,37 @@
+"""Test decisions in moments that the simulation's model of etcd does not have."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from recipes.agent.etcd.member.decide import KeepRunning, Remove, Wait, decide
+from recipes.agent.etcd.member.state import ListedMember, MemberRecord, MemberState, Origin, Quorum
+
+ROSTER = {name: f"https://{name}:2380" for name in "abc"}
+LISTED = tuple(ListedMember(number, name, url) for number, (name, url) in enumerate(ROSTER.items(), start=1))
+
+
+def member(name: str, origin: Origin) -> MemberState:
+    record = MemberRecord(name, origin, "abc".index(name) + 1, has_voted=True, members=tuple(ROSTER.values()))
+    return MemberState(name, ROSTER, 1, record, has_log=True, revision=5, is_running=True)
+
+
+def test_a_member_that_has_just_started_is_not_taken_for_an_empty_member() -> None:
+    answers = {ROSTER["b"]: replace(member("b", Origin("old")), quorum=Quorum("old", LISTED))}
+    empty = MemberState("a", ROSTER, 1, MemberRecord("a", objection="seen"))
+    assert isinstance(decide(empty, answers), Remove)
+    assert decide(replace(empty, is_running=True), answers) == KeepRunning()
+
+
+def test_a_majority_does_not_yield_to_a_recovery_during_an_election() -> None:
+    recovered = member("c", Origin("new", is_recovered=True, replaces={"old": 5}))
+    answers = {ROSTER["b"]: member("b", Origin("old")), ROSTER["c"]: replace(recovered, quorum=Quorum("new", ()))}
+    step = decide(member("a", Origin("old")), answers)
+    assert isinstance(step, KeepRunning) and "there is also the etcd cluster new" in step.conflict
+
+
+def test_a_majority_only_stops_for_a_recovery_that_may_end_it() -> None:
+    local = replace(member("a", Origin("old", is_joined=True)), quorum=Quorum("old", LISTED))
+    for may_end, kind in ((False, KeepRunning), (True, Wait)):
+        recovering = replace(member("c", Origin("old")), ending={"old": may_end})
+        assert isinstance(decide(local, {ROSTER["c"]: recovering}), kind)

@@ -1,0 +1,81 @@
+"""Check etcd's invariants in random histories, and that the simulation finds rules which break them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import pytest
+
+from recipes.agent.etcd.member import decide
+from recipes.agent.etcd.member.recovery import RecoveryPlan
+from recipes.agent.etcd.member.state import ClusterView, answering
+from tests.support.etcd_simulation import Machine, World
+
+
+def run_histories(seeds: Iterable[int], kind: type[World] = World) -> list[tuple[int, int]]:
+    """Return the numbers of acknowledged writes and of recoveries, for each history."""
+    counts = []
+    for seed in seeds:
+        world = kind(seed)
+        try:
+            world.run()
+        except AssertionError as error:
+            raise AssertionError(f"{error} ({seed=})") from error
+        counts.append((len(world.acknowledged), world.recoveries))
+    return counts
+
+
+def search_from(seed: int, kind: type[World] = World) -> None:
+    """Run histories until one fails. The first seed is that of a known failure, which only saves time."""
+    run_histories(range(seed, seed + 5000), kind)
+
+
+def test_no_history_breaks_an_invariant() -> None:
+    writes, recoveries = map(sum, zip(*run_histories(range(200)), strict=True))
+    assert writes > 500 and recoveries > 100, "the histories exercise too little"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("first", range(0, 100_000, 20_000))
+def test_none_of_100_000_histories_breaks_an_invariant(first: int) -> None:
+    assert len(run_histories(range(first, first + 20_000))) == 20_000
+
+
+def test_the_simulation_finds_a_wrong_founding_that_keeps_serving(monkeypatch: pytest.MonkeyPatch) -> None:
+    prevails = decide._prevails
+    monkeypatch.setattr(decide, "_prevails", lambda *pair: any(side.replaces for side in pair) and prevails(*pair))
+    with pytest.raises(AssertionError, match="two clusters serve"):
+        search_from(152)
+
+
+def test_the_simulation_finds_a_majority_that_yields_to_a_later_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ClusterView, "has_ended", lambda cluster, other: other.id in cluster.replaces)
+    with pytest.raises(AssertionError, match="data is set aside that no operator has given up"):
+        search_from(38)
+
+
+class SelfRescuingWorld(World):
+    """A member continues alone with its own data as soon as most members answer that they are empty."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        self.rescues: list[RecoveryPlan | None] = []
+
+    def decide(self, machine: Machine) -> None:
+        local, answers = self.survey(machine)
+        empty = [peer for peer in answering(answers) if not peer.has_data]
+        if local.is_running and not local.quorum and not machine.plan and 2 * len(empty) > len(answers) + 1:
+            self.begin_recovery(machine)
+            self.rescues.append(machine.plan)
+        super().decide(machine)
+
+    def confirm(self, plan: RecoveryPlan) -> None:
+        if plan in self.rescues:  # members obey, but no operator has given up a write
+            self.named |= plan.replaced
+        else:
+            super().confirm(plan)
+
+
+def test_the_simulation_finds_a_survivor_that_goes_back_to_its_old_data() -> None:
+    with pytest.raises(AssertionError, match=r"gone back to older data by itself|an acknowledged write is lost"):
+        search_from(20, SelfRescuingWorld)

@@ -1,0 +1,44 @@
+"""Test that a machine does not work for another cluster than the one that it has joined."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from recipes.agent.helpers import cluster_guard
+from recipes.agent.protocol import paths
+
+
+@pytest.fixture
+def commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Return the list that gets the verb and the unit of each call of systemctl."""
+    calls: list[str] = []
+    monkeypatch.setattr(cluster_guard, "run", lambda words: calls.append(" ".join(words[2:])))
+    for name in ("JOINED_CLUSTER", "OTHER_CLUSTER_PROBLEM", "ETCD_JOINED_CLUSTER"):
+        monkeypatch.setattr(paths, name, str(tmp_path / name))
+    return calls
+
+
+def test_a_worker_only_works_for_the_cluster_that_it_has_joined(commands: list[str]) -> None:
+    problem = Path(paths.OTHER_CLUSTER_PROBLEM)
+    assert cluster_guard.accept("first") and not commands
+
+    assert not cluster_guard.accept("second")
+    assert commands == ["stop kubelet.service"] and "belongs to another cluster" in problem.read_text()
+
+    assert cluster_guard.accept("first")
+    assert commands[1:] == ["start kubelet.service"] and not problem.exists()
+
+
+def test_kubernetes_restarts_only_when_the_member_has_changed_clusters(commands: list[str]) -> None:
+    check = cluster_guard.guard_for("control-plane")
+    check()
+    Path(paths.ETCD_JOINED_CLUSTER).write_text("ab")
+    check()
+    check()
+    assert not commands
+
+    Path(paths.ETCD_JOINED_CLUSTER).write_text("cd")
+    check()
+    assert "try-restart kube-apiserver" in commands
