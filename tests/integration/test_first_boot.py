@@ -78,7 +78,7 @@ def test_a_folder_is_checked_like_an_iso(tarballs: Tarballs, tmp_path: Path) -> 
 def test_only_the_payload_of_the_same_build_belongs_to_a_thin_tarball(tarballs: Tarballs, tmp_path: Path) -> None:
     done = run("verify", tarballs.thin, tarballs.payload)
     assert done.returncode == 0 and "not checked" not in done.stdout, done.stderr
-    cluster = samples.ha(dns_domain="other.local")
+    cluster = samples.ha(network_policy=True)  # one more program
     other = artifacts.fake_payload(tmp_path, cluster, cluster.workers[0], artifacts.Parts(tmp_path / "cache"))
     done = run("verify", tarballs.thin, other.path)
     assert done.returncode == DAMAGED and "or not the payload of" in done.stderr, done.stderr

@@ -25,6 +25,11 @@ STARTED = {
     "nodebake-content.service": "serving",
     "kubelet.service": "must be run as root|cgroup v1|[Bb]ootstrap|swap|connection refused|Kubelet version",
 }
+# A new API server serves before it has created the roles for this lookup.
+OPTIONS = {
+    "kube-controller-manager.service": ["--authentication-skip-lookup"],
+    "kube-scheduler.service": ["--authentication-skip-lookup"],
+}
 
 
 @contextmanager
@@ -75,7 +80,7 @@ def test_daemons_open_only_their_inputs(binaries: Path, tmp_path: Path) -> None:
         for unit, machine in machines.items():
             watches[unit] = stack.enter_context(watching(machine.root))
             programs = str(tmp_path) if unit == "kubelet.service" else None  # it must not find the host's programs
-            stack.enter_context(machine.running(unit, path=programs)).until(STARTED[unit])
+            stack.enter_context(machine.running(unit, *OPTIONS.get(unit, ()), path=programs)).until(STARTED[unit])
         opened = {unit: watch() for unit, watch in watches.items()}
     assert paths.KUBERNETES_CA in opened["kube-apiserver.service"] & opened["nodebake-content.service"]
     missed = {unit: names - {*inputs[unit], *restarts.READ_AT_EACH_USE} for unit, names in opened.items()}

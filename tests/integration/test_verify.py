@@ -191,7 +191,7 @@ def test_nothing_is_parsed_before_the_signature_is_checked(
     built: BuiltCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = bytearray(built.tarball(built.full).read_bytes())
-    data[data.index(b"\nnode ") + 6] ^= 1  # in the signature block
+    data[data.index(b"\nnode ") + 7] ^= 1  # in the signature block; a first digit could become 0
     path = tmp_path / "node.tar"
     path.write_bytes(data)
     monkeypatch.setattr(signed_tarball, "layout", lambda *_: pytest.fail("the content was read"))
