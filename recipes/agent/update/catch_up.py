@@ -166,7 +166,8 @@ class CatchUp:
         peers = self._peers(_unverified_context())
         tarballs = _download(manifest.tarballs_blob, peers)
         tarball = decrypt(tarballs[target.offset : target.offset + target.size], Path(paths.UPDATE_KEY))
-        prepare.download_payload(target, manifest.sizes[target.payload], peers)
+        is_in_bundle = target.payload in manifest.included
+        prepare.download_payload(target, manifest.sizes[target.payload], peers, is_in_bundle=is_in_bundle)
         files.write_atomic(Path(paths.UPDATE_MEDIA_TARBALL), tarball, mode=0o600)
         self._report("")  # the installation waits until the machine has no problem
         command = [paths.FIRST_BOOT, "install", "--media", paths.UPDATE_FOLDER]
