@@ -22,7 +22,6 @@ PACKAGES = {  # program -> Debian package
     "age": "age",
     "apt-ftparchive": "apt-utils",
     "bsdtar": "libarchive-tools",
-    "faketime": "faketime",
     "fsck.vfat": "dosfstools",
     "ip": "iproute2",
     "iptables": "iptables",
