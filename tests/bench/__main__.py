@@ -9,6 +9,7 @@
 `python -m tests.bench others [ROUNDS]`: compare the build with shell scripts that do the same work.
 `python -m tests.bench flood`: let 5,000 machines request their certificates.
 `python -m tests.bench crowd`: let 500 machines download their payload from one server.
+`python -m tests.bench rollout [MACHINES]`: update 5,000 simulated machines.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from statistics import median
 
 from recipes.sources import records
 from recipes.util.workers import CORES
-from tests.bench import addons, boot, content, crowd, flood, images, measure, others, phases, scale, updates
+from tests.bench import addons, boot, content, crowd, flood, images, measure, others, phases, rollout, scale, updates
 from tests.bench.measure import Floor, Goal, Run
 from tests.bench.table import Result, written
 from tests.conftest import REMEMBERED, ROOT, Project, copy_project
@@ -58,6 +59,9 @@ def main() -> None:
         return
     if sys.argv[1:2] == ["flood"]:
         flood.main(build_host())
+        return
+    if sys.argv[1:2] == ["rollout"]:
+        rollout.main(build_host(), int(sys.argv[2]) if len(sys.argv) > 2 else rollout.MACHINES)
         return
     rounds = int(sys.argv[1]) if len(sys.argv) > 1 else 5
     (ROOT / "build" / "bench").mkdir(parents=True, exist_ok=True)

@@ -110,7 +110,7 @@ class Relay:
             self._reports[name] = time.monotonic(), report
             if time.monotonic() - self._last_received < _FRESH_S:
                 rollout = asdict(self._current.rollout.for_machine(name))
-        request.answer_json({"interval": self._next_poll(name, target), "rollout": rollout})
+        request.answer_json({"interval": self._next_poll(name, target, report), "rollout": rollout})
 
     def _get_manifest(self, request: Request, name: str) -> None:
         if self._current is None or self._authenticate(request, name) is None:
@@ -140,7 +140,7 @@ class Relay:
                 raise RequestError(HTTPStatus.INTERNAL_SERVER_ERROR, error.problem, error.remedy) from error
         request.answer(HTTPStatus.OK, tarball)
 
-    def _next_poll(self, name: str, target: Target | None) -> float:
+    def _next_poll(self, name: str, target: Target | None, report: MachineReport) -> float:
         """Return the seconds until a machine's next report. The machines that a rollout waits for report sooner."""
         longest = self._poll_interval(target)
         if self._current is None or target is None or not self._current.rollout.is_active:
@@ -148,7 +148,8 @@ class Relay:
         rollout = self._current.rollout
         if target.role != "worker":
             return _BATCH_POLL_S if name in rollout.assignments else _ACTIVE_POLL_S
-        if name in rollout.assignments or name in rollout.upcoming:
+        # A machine reports the end of its activation at once, so it need not poll more often until then.
+        if report.phase != Phase.ACTIVATING and (name in rollout.assignments or name in rollout.upcoming):
             return min(longest, poll_interval(len(rollout.assignments) + len(rollout.upcoming), at_least=_BATCH_POLL_S))
         return poll_interval(self._machine_count, at_least=_ACTIVE_POLL_S)
 

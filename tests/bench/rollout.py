@@ -1,0 +1,261 @@
+"""Update thousands of simulated machines with the real coordinator, content service and API server.
+
+README.md describes what is measured.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import random
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import asdict
+from functools import partial
+from math import ceil, inf
+from pathlib import Path
+
+from recipes.agent.content.client import Client, ContentError, client_context
+from recipes.agent.kube.resources import CONFIG_MAPS, NODES
+from recipes.agent.protocol.generation import Generation
+from recipes.agent.protocol.manifest import Manifest, Target
+from recipes.agent.protocol.rollout import (
+    CONFIG_MAP,
+    WORKING_STATES,
+    MachineReport,
+    Phase,
+    Rollout,
+    RolloutState,
+    poll_interval,
+)
+from recipes.agent.protocol.rotation import Keys
+from recipes.agent.update import assessment, scheduler
+from recipes.artifacts import payload
+from recipes.credentials import store
+from recipes.credentials.profiles import CONTENT_CA, PKI
+from recipes.render import overlays
+from tests.bench import flood, table
+from tests.bench.measure import Goal
+from tests.conftest import ROOT
+from tests.support import content, plane
+from tests.support.layout import Running
+
+MACHINES = 5_000
+ACTIVATION_S = 30.0
+BATCH_PERCENT = 10
+_CONNECTIONS = 48  # all machines have the same address here, and one address gets 64 connections
+_TOKEN = "the control plane's token"
+
+
+class SimulatedFollower:
+    """A machine that reports like update/follower.py, and whose activation only takes time.
+
+    Attributes:
+        due: Monotonic time of the next report.
+        phase: The machine's phase.
+        activations: How often the machine has begun an activation.
+        failed_requests: How often the content service has not answered.
+    """
+
+    def __init__(self, name: str, client: Client, activation_s: float, interval: float) -> None:
+        self.due = time.monotonic() + random.uniform(0, interval)  # noqa: S311 - not a secret
+        self.phase = Phase.PREPARING
+        self.activations = 0
+        self.failed_requests = 0
+        self._name = name
+        self._client = client
+        self._activation_s = activation_s
+        self._interval = interval
+        self._report = MachineReport()
+        self._activation_end = inf
+
+    def poll(self) -> None:
+        previous = self._report
+        try:
+            self._exchange()
+        except ContentError:
+            self.failed_requests += 1
+        delay = self._interval * random.uniform(0.8, 1) if self._report == previous else 0.1  # noqa: S311
+        self.due = max(min(time.monotonic() + delay, self._activation_end), time.monotonic() + 0.1)
+
+    def _exchange(self) -> None:
+        answer = self._client.call("POST", f"/update/reports/{self._name}", asdict(self._report))
+        self._interval = answer["interval"]
+        if not answer["rollout"]:
+            return
+        rollout = Rollout.parse(answer["rollout"])
+        if self.phase == Phase.PREPARING:
+            self._client.send("GET", f"/update/manifest/{self._name}")
+            self.phase = Phase.READY
+        if time.monotonic() >= self._activation_end:
+            self.phase = Phase.DONE
+            self._activation_end = inf
+        if assessment.next_action(rollout, self._name, self.phase, 0):
+            self.phase = Phase.ACTIVATING
+            self.activations += 1
+            self._activation_end = time.monotonic() + self._activation_s
+        self._report = MachineReport(rollout.attempt_id, self.phase, needs_drain=self.phase == Phase.READY)
+
+
+def main(build_host: str, machines: int) -> None:
+    """Write build/bench/rollout.md and rollout.json, and print the former."""
+    folder = ROOT / "build" / "bench"
+    folder.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix="rollout-", dir=folder) as temporary:
+        programs = flood.obtain_programs(Path(temporary))
+        with plane.begun(Path(temporary), programs, flood.cluster_of(machines)) as (stand, server):
+            server.until_true(lambda: plane.is_ready(stand.admin), "ready")
+            goals, facts = measure(stand, ACTIVATION_S)
+    lines = [*table.rows(goals), "", f"{machines} workers, one round; {build_host}.", ""]
+    text = "\n".join([*lines, *(f"- {name}: {value}" for name, value in facts.items())])
+    (folder / "rollout.md").write_text(text + "\n")
+    results = {"goals": table.facts(goals), "facts": facts, "admin": build_host}
+    (folder / "rollout.json").write_text(json.dumps(results, indent=1) + "\n")
+    print(text)
+
+
+def measure(stand: plane.Stand, activation_s: float) -> tuple[list[Goal], dict[str, str]]:
+    """Run one rollout, and check that it has updated each machine once and left no Node cordoned."""
+    _prepare_cluster(stand)
+    with stand.machine.running("nodebake-content.service") as service:
+        service.until("serving")
+        fields = {"manifest": _upload_manifest(stand), "generation": 1, "leader": "control-1"}
+        fields |= {"batch_percent": BATCH_PERCENT, "timeout": 600}
+        followers = _followers(stand, activation_s)
+        with _program(stand, "coordinate", "control-1") as first, _program(stand, "coordinate", "control-2") as second:
+            started = time.monotonic()
+            with _program(stand, "start", json.dumps(fields)) as command:
+                sizes = _follow(stand, followers, len(followers) // 2, [service, first, second], command)
+                command_memory = int(command.said.split()[-1])
+            coordinator_memory = flood.memory(first.process)
+            first.process.kill()
+            sizes += _follow(stand, followers, None, [service, second], command)
+            seconds = time.monotonic() - started
+            coordinator_memory = max(coordinator_memory, flood.memory(second.process))
+        content_memory = flood.memory(service.process)
+        content_seconds = flood.processor(service.process)
+    assert {(follower.phase, follower.activations) for follower in followers} == {(Phase.DONE, 1)}
+    assert not [node for node in stand.admin.items(NODES) if node["spec"].get("unschedulable")]
+    workers = len(followers) - 1
+    batch_size = min(max(workers * BATCH_PERCENT // 100, 1), scheduler.MAX_BATCH)
+    batches = 2 + ceil((workers - 1) / batch_size)  # with the control plane and the canary
+    goals = [
+        Goal("the time that coordination adds", seconds - batches * activation_s, 600, 1, "the goal"),
+        Goal("the coordinator's memory", coordinator_memory, 300e6, 1, "300 MB", "MB"),
+        Goal("the content service's memory", content_memory, 300e6, 1, "300 MB", "MB"),
+        Goal("the command's memory", command_memory, 300e6, 1, "300 MB", "MB"),
+        Goal("the rollout's ConfigMap", max(sizes), 1 << 20, 1, "1 MiB", "MB"),
+    ]
+    facts = {
+        "whole rollout": f"{seconds:.0f} s, with {batches} batches of {activation_s:g} s",
+        "last leader": Rollout.parse(json.loads(_stored_rollout(stand))).leader,
+        "processor time of the content service": f"{content_seconds:.0f} s",
+        "failed requests": str(sum(follower.failed_requests for follower in followers)),
+    }
+    return goals, facts
+
+
+def _prepare_cluster(stand: plane.Stand) -> None:
+    """Apply the objects, register the Nodes, and let Python import the control plane's agent as `recipes.agent`."""
+    artifact = stand.artifact(1)
+    shutil.copytree(artifact, stand.machine.path("/etc/nodebake"), dirs_exist_ok=True)
+    with stand.daemon(artifact, flood.PATIENCE):
+        stand.applied(1, 600)
+    for node in stand.cluster.nodes:
+        stand.admin.call("POST", NODES, {"metadata": {"name": node.name}})
+    current = stand.machine.path(overlays.CURRENT)
+    (current / "__init__.py").touch()
+    (stand.folder / "recipes").symlink_to(current)
+
+
+def _upload_manifest(stand: plane.Stand) -> str:
+    """Give a signed manifest of the real size to the content service, and return its digest."""
+    machines = {}
+    for node in stand.cluster.nodes:
+        digest = hashlib.sha256(node.name.encode()).hexdigest()
+        token_digest = "" if node.role == "worker" else hashlib.sha256(_TOKEN.encode()).hexdigest()
+        address = str(node.address)
+        machines[node.name] = Target(
+            node.role, node.arch, address, digest, digest, digest, "0" * 16, 0, 0, token_digest
+        )
+    manifest = Manifest(Generation(1, "0" * 64), payload.versions(stand.cluster), Keys(), [], "", {}, [], machines)
+    signed = manifest.signed(partial(store.sign, stand.secrets))
+    digest = hashlib.sha256(signed).hexdigest()
+    root = _client(stand, [stand.machine.path(f"{PKI}/content.{kind}") for kind in ("crt", "key")])
+    root.send("PUT", f"/blobs/{digest}", signed)
+    root.call("PUT", "/entries/update/started", [digest])
+    return digest
+
+
+def _client(stand: plane.Stand, certificate: Sequence[Path], token: str = "") -> Client:
+    context = client_context(*certificate, authority=stand.machine.path(CONTENT_CA))
+    return Client(stand.machine.localhost, context, 10, token)
+
+
+def _followers(stand: plane.Stand, activation_s: float) -> list[SimulatedFollower]:
+    clients = {}
+    for node in stand.cluster.nodes:
+        if node.role == "worker":
+            clients[node.name] = _client(stand, [content.certificate(stand.machine, f"system:node:{node.name}")])
+        else:
+            clients[node.name] = _client(stand, [], _TOKEN)
+    interval = poll_interval(len(clients))
+    return [SimulatedFollower(name, client, activation_s, interval) for name, client in clients.items()]
+
+
+@contextmanager
+def _program(stand: plane.Stand, *arguments: str) -> Iterator[Running]:
+    command = [sys.executable, "-BP", str(Path(__file__).with_name("rollout_programs.py")), *arguments]
+    environment = {**os.environ, "PYTHONPATH": str(stand.folder)}
+    log = stand.folder / f"{arguments[0]}-{time.monotonic_ns()}.log"
+    with log.open("wb") as out:
+        process = subprocess.Popen(command, stdout=out, stderr=subprocess.STDOUT, env=environment, cwd=stand.folder)
+    try:
+        yield Running(process, log)
+    finally:
+        process.kill()
+        process.wait()
+
+
+def _stored_rollout(stand: plane.Stand) -> str:
+    config_map = stand.found(f"{CONFIG_MAPS}/{CONFIG_MAP}")
+    return str(config_map["data"]["rollout"]) if config_map else ""
+
+
+def _follow(
+    stand: plane.Stand,
+    followers: Sequence[SimulatedFollower],
+    enough: int | None,
+    daemons: Sequence[Running],
+    command: Running,
+) -> list[int]:
+    """Let the machines poll until the rollout has finished, or `enough` are done. Return its sizes in bytes."""
+    sizes = []
+    polls: list[Future[None]] = []
+    with ThreadPoolExecutor(_CONNECTIONS) as pool:
+        while enough is None or sum(follower.phase == Phase.DONE for follower in followers) < enough:
+            for _ in range(10):
+                now = time.monotonic()
+                for follower in followers:
+                    if follower.due <= now:
+                        follower.due = inf
+                        polls.append(pool.submit(follower.poll))
+                time.sleep(0.1)
+            polls = [poll for poll in polls if not poll.done() or poll.result()]  # result() raises a poll's error
+            for daemon in daemons:
+                assert daemon.process.poll() is None, daemon.said
+            assert not command.process.poll(), command.said
+            if text := _stored_rollout(stand):
+                sizes.append(len(text))
+                rollout = Rollout.parse(json.loads(text))
+                if rollout.state == RolloutState.FINISHED:
+                    break
+                assert rollout.state in WORKING_STATES, rollout.message
+    return sizes

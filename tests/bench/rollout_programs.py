@@ -1,0 +1,36 @@
+"""The programs of rollout.py. Each runs in its own process, with the agent of a control plane in a folder."""
+
+from __future__ import annotations
+
+import json
+import resource
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from recipes.agent.content.client import local_client
+from recipes.agent.protocol import paths
+from recipes.agent.protocol.rollout import Rollout
+from recipes.agent.update import command, follower, transitions
+from recipes.agent.update.coordinator import Coordinator
+from recipes.agent.update.rollout_configmap import RolloutConfigMap
+
+
+def coordinate(name: str) -> None:
+    follower._repeat("coordinate cluster updates", Coordinator(name, local_client(30)).reconcile)
+
+
+def start(fields: str) -> None:
+    """Offer a rollout and start it, as `nodebake update` does. Print the peak memory of this process, in bytes."""
+    config_map = RolloutConfigMap(Path(paths.UPDATE_RUNTIME))
+    offer = Rollout(started=time.time(), **json.loads(fields))
+    command._modify(config_map, lambda stored: offer)
+    command._wait_until_prepared(config_map, local_client(), offer)
+    command._modify(config_map, lambda stored: transitions.start(command._require_offer(stored, offer), 0))
+    print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024)
+
+
+if __name__ == "__main__":
+    paths.UPDATE_RUNTIME = tempfile.mkdtemp(dir=".")  # the processes share one machine's files, but not this folder
+    {"coordinate": coordinate, "start": start}[sys.argv[1]](sys.argv[2])
