@@ -460,6 +460,8 @@ class World:
             self.given_up |= set(raft.log).difference(kept)
 
     def follow_the_recommendation(self) -> None:
+        for machine in self.machines.values():
+            machine.ending = {}  # an earlier command that still waits for a majority has reached its timeout
         waiting = [machine for machine in self.machines.values() if not self.replicate(machine)]
         self.begin_recovery(self.random.choice(waiting or list(self.machines.values())))
 
