@@ -30,6 +30,13 @@ pytestmark = pytest.mark.vm
 
 WORKER = "worker-1"
 OTHER_CARD = "52:54:00:00:99:01"
+# Without these settings, the kubelet waits 10 minutes before it deletes an image, and 5 before it accepts pods again.
+IMPATIENT_KUBELET = """\
+apiVersion: kubelet.config.k8s.io/v1beta1
+kind: KubeletConfiguration
+imageMinimumGCAge: 1s
+evictionPressureTransitionPeriod: 1s
+"""
 
 
 class OlderMachine(VirtualMachine):
@@ -231,6 +238,10 @@ def test_a_full_disk_does_not_delete_images_of_the_artifact(lab: Lab, tmp_path: 
     machine.run("base64 -d >/root/other.tar", stdin=base64.b64encode(other.read_bytes()).decode())
     machine.run("/opt/nodebake/current/bin/ctr -n k8s.io images import /root/other.tar && rm /root/other.tar")
     assert "lab.local/other:1" in machine.run(list_images).stdout
+    drop_in = "/etc/kubernetes/kubelet.conf.d/90-impatient.conf"
+    machine.run(
+        f"mkdir -p $(dirname {drop_in}) && cat >{drop_in} && systemctl restart kubelet", stdin=IMPATIENT_KUBELET
+    )
     machine.run("fallocate -l $(($(stat -f -c '%a * %S' /) * 9 / 10)) /full")
     machine.wait(lambda: "lab.local/other:1" not in machine.run(list_images).stdout, 240, "the other image is deleted")
     assert images <= set(machine.run(list_images).stdout.split())
@@ -238,6 +249,7 @@ def test_a_full_disk_does_not_delete_images_of_the_artifact(lab: Lab, tmp_path: 
     lab.wait(
         lambda: not checks.condition(get(lab, "node", WORKER), "DiskPressure"), 180, "the disk has free space again"
     )
+    machine.run(f"rm {drop_in} && systemctl restart kubelet")
     checks.wait_pods(lab, "app=web", 1)  # the kubelet may have evicted pods
     checks.wait_pods(lab, "app=on-storage", 3)
 
