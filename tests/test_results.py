@@ -46,9 +46,9 @@ def test_the_table_has_a_row_for_each_test_of_the_lab() -> None:
     assert collected == {test for test in results.read() if test.startswith("tests/lab/")} != set()
 
 
-def test_no_document_cites_a_test_that_cannot_pass_on_two_cores() -> None:
+def test_no_document_cites_a_test_that_has_never_passed() -> None:
     rows = results.read()
-    unproven = {test for test, row in rows.items() if int(row.cores) > 2 and row.commit == NEVER}
+    unproven = {test for test, row in rows.items() if row.commit == NEVER}
     proven_modules = {test.partition("::")[0] for test in rows.keys() - unproven}
     names = {test.partition("::")[2] for test in unproven}
     names |= {Path(module).name for module in {test.partition("::")[0] for test in unproven} - proven_modules}

@@ -20,7 +20,7 @@ _HEAD = """\
 `sudo .ci/run long` and `sudo .ci/run vm` write this table. Commit it after a run. The seconds include the test's setup.
 
 "never" means that the test has not passed since this table exists. A test that needs more cores than the host has is
-skipped. No document may cite a test as proof if the test needs more than two cores and has never passed.
+skipped. No document may cite a test as proof if the test has never passed.
 
 | test | machines | cores | commit | date | seconds |
 |---|---|---|---|---|---|
