@@ -29,9 +29,9 @@ APPLY = "application/apply-patch+yaml"  # JSON is valid YAML
 METADATA = "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io"
 METADATA_LIST = "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io"
 
-_WATCH_S = 540  # seconds after which the API server ends a watch
-# Seconds without data after which a watch counts as broken. The API server sends a bookmark about every minute, so a
-# longer silence means that the connection is dead, even if TCP has not noticed.
+_WATCH_S = 80  # seconds after which the API server ends a watch
+# Seconds without data after which a watch counts as broken, even if TCP has not noticed. A working watch has ended by
+# then. Bookmarks are no sign of life: the API server need not send any, and sends none for Events.
 _WATCH_SILENCE_S = 100.0
 _MAX_BODY = 16 << 20  # bytes; the API server stores no single object of this size
 
