@@ -31,7 +31,7 @@ METADATA_LIST = "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.i
 
 _WATCH_S = 80  # seconds after which the API server ends a watch
 # Seconds without data after which a watch counts as broken, even if TCP has not noticed. A working watch has ended by
-# then. Bookmarks are no sign of life: the API server need not send any, and sends none for Events.
+# then. Bookmarks cannot show that: the API server need not send any, and sends none for Events.
 _WATCH_SILENCE_S = 100.0
 _MAX_BODY = 16 << 20  # bytes; the API server stores no single object of this size
 
