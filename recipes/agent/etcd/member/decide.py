@@ -113,12 +113,12 @@ def decide(local: MemberState, answers: Mapping[str, Answer]) -> Step:
         local: The state of this machine. It must have been read before the answers.
         answers: Peer URL -> answer, for all other etcd machines that any answering machine knows.
     """
-    if local.is_running and not local.has_log:  # etcd has just started, and is about to create its log
-        return KeepRunning()
     peers = answering(answers)
     clusters = clusters_of([local, *peers])
     if local.quorum and (record := _refreshed(local, local.quorum, clusters[local.cluster])) != local.record:
         return StoreRecord(record)
+    if local.is_running and not local.has_log:  # etcd has just started, and is about to create its log
+        return KeepRunning()
     if not local.has_data:
         return _without_data(local, answers, clusters)
     cluster = clusters.pop(local.cluster, ClusterView("", (local,)))
