@@ -74,7 +74,7 @@ def check(system: System, artifact: Artifact, *, is_new: bool) -> None:
     if "etcd.service" in units:
         _check_etcd_data(system, machine)
     if paths.KEY_STATE in sources:
-        _check_key_rotation(system, sources[paths.KEY_STATE])
+        _check_key_rotation(system, artifact)
     if is_new:
         _check_ports(system, units)
 
@@ -221,12 +221,16 @@ def _check_apparmor(system: System) -> None:
         )
 
 
-def _check_key_rotation(system: System, artifact_state_file: Path) -> None:
+def _check_key_rotation(system: System, artifact: Artifact) -> None:
+    """Refuse older keys. Refuse skipped rounds too, unless the machine has to catch up with the cluster."""
     try:
         installed_state = rotation.read(system.path(paths.KEY_STATE))
     except (OSError, ValueError, TypeError):
         return  # a new machine, or a machine that the artifact repairs
-    if rotation.read(artifact_state_file).refusal(installed_state):
+    refusal = rotation.read(artifact.files()[paths.KEY_STATE]).refusal(installed_state)
+    is_in_service = system.exists(paths.INSTALLED) and not system.exists(paths.BEHIND)
+    is_from_cluster = artifact.media == Path(paths.UPDATE_FOLDER)  # update/ has compared the keys with the cluster's
+    if isinstance(refusal, rotation.OutdatedKeysError) or (refusal and is_in_service and not is_from_cluster):
         raise _unmet(
             ExitCode.BAD_SIGNATURE,
             "the artifact was built for another round of the key rotation than the round that this machine is in."

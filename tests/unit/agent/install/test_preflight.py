@@ -107,9 +107,22 @@ def test_checks_depend_on_what_the_machine_runs(machine: Machine) -> None:
 
 def test_a_control_plane_skips_no_round_of_a_key_rotation(machine: Machine) -> None:
     artifact = machine.artifact("a", {**ETCD, paths.KEY_STATE: '{"rotations": ["first"]}'})
+    machine.write(paths.INSTALLED, "digest")
     for accepted in ("damaged", '{"rotations": ["first"], "step": "use"}'):
         machine.write(paths.KEY_STATE, accepted)
         preflight.check(machine.system, artifact, is_new=False)
     machine.write(paths.KEY_STATE, "{}")
+    with pytest.raises(InstallError, match="another round"):
+        preflight.check(machine.system, artifact, is_new=False)
+
+
+@pytest.mark.parametrize("markers", [(), (paths.INSTALLED, paths.BEHIND)], ids=["old ISO", "behind"])
+def test_a_control_plane_that_is_out_of_service_may_skip_rounds(machine: Machine, markers: tuple[str, ...]) -> None:
+    artifact = machine.artifact("a", {**ETCD, paths.KEY_STATE: '{"rotations": ["first"]}'})
+    for marker in markers:
+        machine.write(marker, "text")
+    machine.write(paths.KEY_STATE, "{}")
+    preflight.check(machine.system, artifact, is_new=False)
+    machine.write(paths.KEY_STATE, '{"rotations": ["first", "second"]}')
     with pytest.raises(InstallError, match="another round"):
         preflight.check(machine.system, artifact, is_new=False)
