@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from recipes.agent.etcd.member.decide import KeepRunning, Remove, Wait, decide
+from recipes.agent.etcd.member.decide import KeepRunning, Remove, StoreRecord, Wait, decide
 from recipes.agent.etcd.member.state import ListedMember, MemberRecord, MemberState, Origin, Quorum
 
 ROSTER = {name: f"https://{name}:2380" for name in "abc"}
@@ -21,6 +21,12 @@ def test_a_member_that_has_just_started_is_not_taken_for_an_empty_member() -> No
     empty = MemberState("a", ROSTER, 1, MemberRecord("a", objection="seen"))
     assert isinstance(decide(empty, answers), Remove)
     assert decide(replace(empty, is_running=True), answers) == KeepRunning()
+
+
+def test_a_founder_records_a_majority_that_came_while_its_state_was_read() -> None:
+    founder = MemberState("a", ROSTER, 1, MemberRecord("a"), is_running=True, quorum=Quorum("new", LISTED))
+    step = decide(founder, {})
+    assert isinstance(step, StoreRecord) and step.record.has_voted
 
 
 def test_a_majority_does_not_yield_to_a_recovery_during_an_election() -> None:
