@@ -24,6 +24,7 @@ from pathlib import Path
 
 from recipes.agent.content.client import Client, ContentError, client_context
 from recipes.agent.kube.resources import CONFIG_MAPS, NODES
+from recipes.agent.protocol import paths
 from recipes.agent.protocol.generation import Generation
 from recipes.agent.protocol.manifest import Manifest, Target
 from recipes.agent.protocol.rollout import (
@@ -51,6 +52,7 @@ MACHINES = 5_000
 ACTIVATION_S = 30.0
 BATCH_PERCENT = 10
 _CONNECTIONS = 48  # all machines have the same address here, and one address gets 64 connections
+_STUCK_S = 240  # without progress; the deadlines of the rollout itself are up to an hour
 _TOKEN = "the control plane's token"
 
 
@@ -166,6 +168,7 @@ def _prepare_cluster(stand: plane.Stand) -> None:
     """Apply the objects, register the Nodes, and let Python import the control plane's agent as `recipes.agent`."""
     artifact = stand.artifact(1)
     shutil.copytree(artifact, stand.machine.path("/etc/nodebake"), dirs_exist_ok=True)
+    stand.machine.path(paths.SIGNING_PUBLIC_KEY).write_bytes(stand.secrets.signing.public_pem)
     with stand.daemon(artifact, flood.PATIENCE):
         stand.applied(1, 600)
     for node in stand.cluster.nodes:
@@ -257,5 +260,5 @@ def _follow(
                 rollout = Rollout.parse(json.loads(text))
                 if rollout.state == RolloutState.FINISHED:
                     break
-                assert rollout.state in WORKING_STATES, rollout.message
+                assert rollout.state in WORKING_STATES and rollout.waited < _STUCK_S, rollout.message
     return sizes
