@@ -50,8 +50,10 @@ def test_no_document_cites_a_test_that_has_never_passed() -> None:
     rows = results.read()
     unproven = {test for test, row in rows.items() if row.commit == NEVER}
     proven_modules = {test.partition("::")[0] for test in rows.keys() - unproven}
-    names = {test.partition("::")[2] for test in unproven}
-    names |= {Path(module).name for module in {test.partition("::")[0] for test in unproven} - proven_modules}
+    names = {test.partition("::")[2].partition("[")[0] for test in unproven}
+    # Modules in other folders have quick tests too, which the table does not list.
+    lab_modules = {test.partition("::")[0] for test in unproven if test.startswith("tests/lab/")}
+    names |= {Path(module).name for module in lab_modules - proven_modules}
     documents = [ROOT / "README.md", *ROOT.glob(".github/*.md"), *ROOT.glob("recipes/docs/**/*.md")]
     assert [(path.name, name) for path in documents for name in names if name in path.read_text()] == []
 
