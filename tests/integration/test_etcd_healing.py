@@ -9,7 +9,7 @@ import shutil
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from recipes.agent.etcd import database, retention
-from recipes.agent.etcd.client import revision_of
+from recipes.agent.etcd.client import EtcdError, revision_of
 from recipes.agent.etcd.member import removal
 from recipes.agent.protocol import paths
 from recipes.credentials import pki, store
@@ -44,7 +44,16 @@ def running(members: Members) -> Members:
     members.ready()
     members.ctl("control-1", "put key value")
     assert_value(members, "value")
+    eventually(lambda: all(has_stored_everything(members, name) for name in PLANES), "the databases are complete")
     return members
+
+
+def has_stored_everything(members: Members, name: str) -> bool:
+    """Return whether a member's file has the test's key and the leader's description. Both arrive with a delay."""
+    with suppress(EtcdError):  # etcd is changing the file
+        contents = database.inspect(members.machines[name].path(f"{paths.ETCD_MEMBER_DATA}/snap/db"))
+        return bool(contents.kubernetes) and contents.revision >= 3
+    return False
 
 
 def assert_value(members: Members, value: str, *names: str) -> None:
