@@ -17,7 +17,7 @@ NEVER = "never"
 _HEAD = """\
 # The last pass of each long test
 
-`sudo .ci/run long` and `sudo .ci/run vm` write this table. Commit it after a run. The seconds include the test's setup.
+`sudo .ci/run long`, `vm` and `simulation` write this table. Commit it after a run. The seconds include the setup.
 
 "never" means that the test has not passed since this table exists. A test that needs more cores than the host has is
 skipped. No document may cite a test as proof if the test has never passed.

@@ -35,9 +35,10 @@ def test_the_invariants_hold_in_200_histories() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("first", range(0, 100_000, 5000))
+@pytest.mark.simulation
+@pytest.mark.parametrize("first", range(0, 100_000, 20_000))
 def test_the_invariants_hold_in_100_000_histories(first: int) -> None:
-    assert simulate(range(first, first + 5000)) == set(RolloutState)
+    assert simulate(range(first, first + 20_000)) == set(RolloutState)
 
 
 def without_deadlines(rollout: Rollout, seen: scheduler.Observation) -> Rollout:

@@ -36,6 +36,7 @@ def test_no_history_breaks_an_invariant() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.simulation
 @pytest.mark.parametrize("first", range(0, 100_000, 20_000))
 def test_none_of_100_000_histories_breaks_an_invariant(first: int) -> None:
     assert len(run_histories(range(first, first + 20_000))) == 20_000
