@@ -41,9 +41,19 @@ _UNIT = "nodebake-first-boot.service"
 _WANTS = "/etc/systemd/system/multi-user.target.wants"
 # cloud-init marks a module as done before the module runs, so a power cut can keep the mark and lose the module's work.
 # This script runs at every boot. It removes all marks until this seed's runcmd has enabled first boot.
+# A power cut can also leave the network configuration empty. cloud-init writes it only for a new instance, and before
+# this script runs. So the script deletes the instance ID, and reboots.
+_NETWORK_FOLDERS = "/etc/netplan /etc/systemd/network /etc/network/interfaces.d"  # one for each of Debian's renderers
 _REPEAT_AFTER_POWER_CUT = f"""\
 cd /var/lib/cloud/instance/sem || exit 0
-test -e config_scripts_user && test -e {_WANTS}/{_UNIT} || rm -f config_*
+test -e config_scripts_user && test -e {_WANTS}/{_UNIT} && exit 0
+rm -f config_*
+if find {_NETWORK_FOLDERS} -name '*cloud-init*' -type f -empty -print -delete 2>&- | grep -q .; then
+  echo "nodebake: the network configuration is empty after a power cut; rebooting to write it again"
+  rm -f /var/lib/cloud/data/instance-id
+  sync
+  systemctl --no-block reboot
+fi
 """
 
 

@@ -9,17 +9,27 @@ import pytest
 
 from recipes.agent.status.first_boot import STEPS
 from recipes.lab.container import Container
-from tests.lab.scenario import BOOT, MESSAGES, Baker, cut_power_at, install, power_on, switched_on, wait_settled
+from tests.lab.scenario import BOOT, Baker, cut_power_at, install, power_on, switched_on, wait_settled
 from tests.lab.virtual import VirtualMachine, virtual
 
 pytestmark = pytest.mark.vm
 
+# What the console shows at each step that follows or makes a change of the disk. A boot takes more than a minute.
+WRITING = (
+    "running 'modules:final'",
+    "looking for this machine's artifact",
+    "copying and verifying the payload",
+    STEPS["place"],
+    STEPS["units"],
+    STEPS["health"],
+)
+
 
 def test_power_is_cut_at_each_step(bake: Baker) -> None:
-    """Kill a worker's QEMU at each step. Data that the machine has not flushed is lost."""
+    """Kill a worker's QEMU at each step that writes. Data that the machine has not flushed is lost."""
     with switched_on(bake, "worker", VirtualMachine, {"control-1": Container}) as lab:
         install(lab, "control-1")
-        for message in ("running 'init-local'", "running 'modules:final'", *MESSAGES[:-1]):
+        for message in WRITING:
             cut_power_at(lab.machine("worker-1"), message)
         wait_settled(lab, power_on(lab, "worker-1"))
 

@@ -190,6 +190,28 @@ def test_cloud_init_repeats_its_modules_until_it_has_enabled_first_boot(
     assert len([*marks.iterdir()]) == (3 if is_enabled and last_module == "scripts_user" else 0)
 
 
+@pytest.mark.parametrize("content", ["", "configuration"])
+@pytest.mark.parametrize(
+    "name",
+    ["netplan/50-cloud-init.yaml", "systemd/network/10-cloud-init-nic0.network", "network/interfaces.d/50-cloud-init"],
+)
+def test_a_machine_reboots_once_as_a_new_instance_if_its_network_configuration_is_empty(
+    tmp_path: Path, name: str, content: str
+) -> None:
+    ((shell, option, script),) = user_data(samples.ha())["bootcmd"]
+    script = re.sub(r"(?<= )/", f"{tmp_path}/", script).replace("systemctl", "echo")
+    instance_id = tmp_path / "var/lib/cloud/data/instance-id"
+    for file, text in {instance_id: "worker-1", tmp_path / "etc" / name: content}.items():
+        file.parent.mkdir(parents=True)
+        file.write_text(text)
+    (tmp_path / "var/lib/cloud/instance/sem").mkdir(parents=True)
+
+    reboots = ["reboot" in subprocess.check_output([shell, option, script], text=True) for _ in range(2)]
+
+    assert reboots == [content == "", False]
+    assert instance_id.exists() == (content != "")
+
+
 def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     files = {file["path"]: file["content"] for file in user_data(samples.ha())["write_files"]}
     unit = tmp_path / "nodebake-first-boot.service"
