@@ -61,6 +61,24 @@ def test_a_machine_with_another_machines_iso_is_refused(bake: Baker) -> None:
         checks.check_nothing_was_sent_outside(lab)
 
 
+def test_a_network_configuration_that_a_power_cut_has_emptied_is_written_again(bake: Baker) -> None:
+    """A container loses no data when it crashes. So the test does what a power cut has done to a virtual machine."""
+    with switched_on(bake, "worker") as lab:
+        machine = lab.machine("worker-1")
+        shorten_wait_for_network(machine)
+        machine.power_on()
+        wait_console(machine, "looking for this machine's artifact")
+        machine.run("systemctl disable --now nodebake-first-boot")
+        machine.run("truncate --size=0 /etc/systemd/network/10-cloud-init-nic0.network")
+        machine.crash()
+
+        machine.power_on()
+        lab.wait(lambda: machine.wants_reboot, BOOT, "the machine reboots by itself")
+        machine.power_on()
+        wait_console(machine, "starting the services")
+        assert str(machine.node.address) in machine.run("ip -brief address show nic0").stdout
+
+
 def test_the_virtual_ip_moves_to_the_second_load_balancer(bake: Baker) -> None:
     with switched_on(bake, "balanced") as lab:
         install(lab)
