@@ -87,11 +87,14 @@ def reports(members: Members, name: str, text: str) -> bool:
 
 
 def grow_from_one_to_three(members: Members) -> None:
-    """The new members are a majority in their cluster file, and the first member does not know them."""
+    """The new members are a majority in their cluster file. The first member has a snapshot from before they came."""
     members.set_roster("control-1", members={"control-1": members.url("control-1")})
     members.on("control-1")
     members.ready("control-1")
     members.ctl("control-1", "put key value")
+    members.freeze("control-1")
+    members.take_snapshot("control-1")
+    members.thaw("control-1")
     for name in PLANES[1:]:
         members.set_roster(name, generation=1)
         members.on(name)
@@ -149,6 +152,25 @@ def test_a_wrong_founding_stops_at_the_first_contact(members: Members) -> None:
     assert_value(members, "value")
     assert members.cluster("control-1") == right and len(members.set_aside("control-1")) == 1
     eventually(lambda: not any(map(members.problem, PLANES)), "no machine reports a problem")
+
+
+def test_a_snapshot_of_the_only_member_does_not_replace_the_cluster_that_has_grown(members: Members) -> None:
+    grow_from_one_to_three(members)
+    members.ctl("control-1", "put key later")
+    members.off()
+    members.revert_to_snapshot("control-1")
+    members.on("control-1")
+    members.ready("control-1")  # alone, with the ID of the cluster
+
+    members.on("control-2", "control-3")
+
+    eventually(partial(reports, members, "control-2", "there is also"), "the majority reports the conflict")
+    assert not any(map(members.set_aside, PLANES))
+    members.waits("control-1", "other members have another history")
+    members.ready("control-2", "control-3")
+    recover(members, "control-2")
+    assert_value(members, "later")
+    assert len(members.set_aside("control-1")) == 1
 
 
 def test_a_majority_keeps_its_data_after_a_recovery_on_a_member_that_was_cut_off(running: Members) -> None:

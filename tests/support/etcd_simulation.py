@@ -268,6 +268,9 @@ class World:
             case StoreRecord(new) if is_current:
                 folder.record = new
                 machine.is_running &= not new.conflict
+                if folder.raft and new.origin.cluster != folder.raft.id:  # the member has split off
+                    split = Raft(new.origin.cluster, {}, folder.writes, folder.raft.first_revision)
+                    folder.raft = self.rafts.setdefault(split.id, split)
             case Search() if is_current:
                 folder.record = replace(record, has_searched=True)
             case Start() if is_current and step.record.origin.cluster not in machine.ending:

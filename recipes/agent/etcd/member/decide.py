@@ -115,6 +115,8 @@ def decide(local: MemberState, answers: Mapping[str, Answer]) -> Step:
     """
     peers = answering(answers)
     clusters = clusters_of([local, *peers])
+    if local.cluster and clusters[local.cluster].has_split(local):
+        return StoreRecord(_split_off(local))
     if local.quorum and (record := _refreshed(local, local.quorum, clusters[local.cluster])) != local.record:
         return StoreRecord(record)
     if local.is_running and not local.has_log:  # etcd has just started, and is about to create its log
@@ -131,6 +133,16 @@ def decide(local: MemberState, answers: Mapping[str, Answer]) -> Step:
     )
 
 
+def _split_off(local: MemberState) -> MemberRecord:
+    """Return the record with which a member stops, and counts as a cluster of its own."""
+    origin = replace(local.record.origin, cluster=f"{local.cluster}-{local.revision}")
+    conflict = (
+        f"this member of the etcd cluster {local.cluster} has stopped, because other members have another history. "
+        "A machine was probably reset to a snapshot from the time when it was the only member"
+    )
+    return replace(local.record, origin=origin, conflict=conflict)
+
+
 def _refreshed(local: MemberState, quorum: Quorum, cluster: ClusterView) -> MemberRecord:
     """Return the record of a member that has a majority."""
     record = local.record
@@ -138,10 +150,17 @@ def _refreshed(local: MemberState, quorum: Quorum, cluster: ClusterView) -> Memb
     urls = tuple(sorted(member.url for member in quorum.members))
     founders = {name for name, url in local.roster.items() if url in record.origin.founders}
     is_joined = not set(urls) <= record.origin.founders.keys() or not founders.issuperset(quorum.nodes)
+    growths = {growth for machine in cluster.machines for growth in machine.record.origin.growths}
+    if local.is_only_member:
+        growths |= {member.id for member in quorum.members if member.url != local.url}
     return replace(
         record,
         origin=replace(
-            record.origin, cluster=cluster.id, is_joined=record.origin.is_joined or is_joined, replaces=cluster.replaces
+            record.origin,
+            cluster=cluster.id,
+            is_joined=record.origin.is_joined or is_joined,
+            replaces=cluster.replaces,
+            growths=tuple(sorted(growths)),
         ),
         member=listed.id if listed else record.member,
         has_voted=True,
@@ -191,10 +210,10 @@ def _replace_itself(local: MemberState, cluster: ClusterView) -> Step | None:
     """Return how a removed or damaged member leaves its cluster. Only a living majority can allow that."""
     is_crashing = local.record.starts >= _FAILED_STARTS and not local.is_running
     is_damaged = is_crashing or not local.has_log or bool(local.quorum and local.quorum.is_corrupt)
-    for voter in cluster.machines:
-        if voter is local or not voter.quorum:
+    for voter, quorum in cluster.voters:
+        if voter is local:
             continue
-        listed = voter.quorum.listed(local.url)
+        listed = quorum.listed(local.url)
         if listed is None or local.record.member not in (0, listed.id):
             return SetAside(f"the etcd cluster {cluster.id} has removed this member", is_copy=True)
         if is_damaged:
@@ -245,12 +264,12 @@ def _without_data(local: MemberState, answers: Mapping[str, Answer], clusters: M
     active = [cluster for cluster in served if not cluster.is_stopped]
     for cluster in active:
         rivals = [rival for rival in active if rival is not cluster and not cluster.has_ended(rival)]
-        for voter in cluster.machines:
-            if voter.quorum and rivals:
+        for voter, quorum in cluster.voters:
+            if rivals:
                 return Wait(f"{local.name} cannot choose between {cluster} and {rivals[0]}. {_CHOOSE}")
-            if voter.quorum and not voter.record.conflict:
+            if not voter.record.conflict:
                 waiting = _wait_for_recovery(cluster, [local, *answering(answers)])
-                return waiting or _join(local, cluster, voter, voter.quorum)
+                return waiting or _join(local, cluster, voter, quorum)
     return Wait(f"{local.name} has no etcd data, and cannot join {served[0]}. {no_majority(local, answers)}")
 
 

@@ -23,6 +23,7 @@ class Origin:
         is_recovered: `nodebake recover` has started the cluster.
         is_joined: A machine other than the founders has joined, or the cluster has the data of an earlier cluster.
         replaces: ID of a cluster -> its last revision that an operator has given up in `nodebake recover`.
+        growths: IDs of the members that were added while the cluster had only one member.
     """
 
     cluster: str = ""
@@ -30,6 +31,7 @@ class Origin:
     is_recovered: bool = False
     is_joined: bool = False
     replaces: Mapping[str, int] = field(default_factory=dict)
+    growths: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -151,6 +153,11 @@ class MemberState:
         return self.record.origin.cluster if self.has_data else ""
 
     @property
+    def is_only_member(self) -> bool:
+        """True if the cluster had no other member, when this member last had a majority."""
+        return self.record.members == (self.url,)
+
+    @property
     def known_urls(self) -> set[str]:
         """Peer URLs of all etcd machines that this machine knows."""
         listed = [member.url for member in self.quorum.members] if self.quorum else []
@@ -215,6 +222,22 @@ class ClusterView:
             max(machine.generation for machine in self.machines),
             any(origin.is_recovered for origin in origins),
         )
+
+    @property
+    def voters(self) -> list[tuple[MemberState, Quorum]]:
+        """The machines that can speak for a living majority, with their views."""
+        return [
+            (machine, machine.quorum) for machine in self.machines if machine.quorum and not self.has_split(machine)
+        ]
+
+    def has_split(self, machine: MemberState) -> bool:
+        """Return whether a machine continues another history under this cluster's ID.
+
+        A snapshot from the time when the cluster had one member is a majority by itself, and etcd notices nothing.
+        """
+        growths = set(machine.record.origin.growths)
+        others = [set(other.record.origin.growths) for other in self.machines]
+        return any(other - growths and (machine.is_only_member or growths - other) for other in others)
 
     def has_ended(self, other: ClusterView) -> bool:
         """Return whether an operator has given up all that the other cluster has, in favour of this cluster."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from recipes.agent.etcd.member.decide import KeepRunning, Remove, StoreRecord, Wait, decide
+from recipes.agent.etcd.member.decide import KeepRunning, Remove, Start, StoreRecord, Wait, decide
 from recipes.agent.etcd.member.state import ListedMember, MemberRecord, MemberState, Origin, Quorum
 
 ROSTER = {name: f"https://{name}:2380" for name in "abc"}
@@ -41,3 +41,29 @@ def test_a_majority_only_stops_for_a_recovery_that_may_end_it() -> None:
     for may_end, kind in ((False, KeepRunning), (True, Wait)):
         recovering = replace(member("c", Origin("old")), ending={"old": may_end})
         assert isinstance(decide(local, {ROSTER["c"]: recovering}), kind)
+
+
+def only_member(origin: Origin) -> MemberState:
+    state = member("a", origin)
+    return replace(state, record=replace(state.record, members=(state.url,)), quorum=Quorum("old", LISTED[:1]))
+
+
+def test_the_only_member_records_that_its_cluster_grows() -> None:
+    step = decide(replace(only_member(Origin("old")), quorum=Quorum("old", LISTED[:2])), {})
+    assert isinstance(step, StoreRecord) and step.record.origin.growths == (2,)
+
+
+def test_a_snapshot_of_the_only_member_stops_and_nobody_follows_it() -> None:
+    snapshot = only_member(Origin("old"))
+    survivor = replace(member("b", Origin("old", growths=(2,))), is_running=False)
+    empty = MemberState("c", ROSTER, 1, MemberRecord("c", objection="seen"))
+    assert isinstance(decide(survivor, {snapshot.url: snapshot}), Start)
+    assert isinstance(decide(empty, {snapshot.url: snapshot, survivor.url: survivor}), Wait)
+    step = decide(snapshot, {survivor.url: survivor})
+    assert isinstance(step, StoreRecord) and step.record.conflict and step.record.origin.cluster != "old"
+
+
+def test_a_member_keeps_its_data_if_a_snapshot_of_the_only_member_has_grown_again() -> None:
+    snapshot = replace(member("a", Origin("old", growths=(3,))), quorum=Quorum("old", LISTED[::2]))
+    step = decide(member("b", Origin("old", growths=(2,))), {snapshot.url: snapshot})
+    assert isinstance(step, StoreRecord) and step.record.conflict
