@@ -86,12 +86,17 @@ def recommend(machines: Sequence[MemberState], candidates: Sequence[Candidate]) 
     working = {cluster.id for cluster in active if cluster.has_quorum}
     stopped = {cluster.id for cluster in clusters if cluster.is_stopped}
     replaced = {name for cluster in active for name in cluster.replaces}
+    # A founding that no other machine has joined may be wrong, although it works.
+    wanted = {state.cluster for state in machines if state.record.origin.is_joined or state.record.origin.is_recovered}
+    # A recovery raises the revision, so the backups of an abandoned recovery would otherwise win for ever.
+    latest = {name for machine in machines for name in (machine.cluster, machine.remembered) if name}
 
-    def merit(candidate: Candidate) -> tuple[bool, bool, int, bool, bool]:
+    def merit(candidate: Candidate) -> tuple[bool, bool, bool, int, bool, bool]:
         is_member = candidate.kind == CandidateKind.MEMBER
         return (
-            is_member and candidate.cluster in working,
+            is_member and candidate.cluster in working & wanted,
             candidate.cluster not in stopped | replaced,
+            candidate.cluster in latest,
             0 if candidate.cluster in working else candidate.revision,  # its members have the same data in a moment
             is_member,
             candidate.machine == machines[0].name,
