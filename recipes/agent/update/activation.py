@@ -97,6 +97,7 @@ class Activation:
         timeout: Seconds in which the machine has to become healthy.
         stable_time: Seconds for which the machine has to stay healthy.
         restarts_nothing: Whether the change only replaces files. Then the machine has to be healthy only once.
+        target_generation: Number of the update's generation.
         target_node_files_digest: Digest of the update's node files.
         target_versions: The update's versions.
         previous_versions: The versions before the update.
@@ -115,6 +116,7 @@ class Activation:
     timeout: int = 0
     stable_time: int = STABLE_S
     restarts_nothing: bool = False
+    target_generation: int = 0
     target_node_files_digest: str = ""
     target_versions: versions.Versions = field(default_factory=dict)
     previous_versions: versions.Versions = field(default_factory=dict)

@@ -68,7 +68,8 @@ def assess(rollout: Rollout, manifest: Manifest, local: LocalState) -> MachineRe
                 "cannot roll back the machine: its new minor version of Kubernetes or etcd has already stored data."
                 f" To return to the backup from before the update, follow {paths.RUNBOOK}/update-the-cluster.md"
             )
-        if not has_previous:
+        # A worker's node files stay the same over many generations, so an earlier update may have installed them.
+        if not has_previous or last.target_generation != manifest.generation.number:
             return MachineReport(phase=Phase.DONE)
         needs_drain = versions.needs_drain(local.role, local.components, last.previous_versions)
         return MachineReport(phase=Phase.READY, needs_drain=needs_drain)
@@ -118,6 +119,7 @@ def plan_activation(
         return planned
     return replace(
         planned,
+        target_generation=manifest.generation.number,
         target_node_files_digest=manifest.machines[local.name].node_files,
         target_versions=manifest.versions,
         previous_versions=local.components,

@@ -125,6 +125,15 @@ def test_an_assigned_machine_is_updated_and_can_be_rolled_back(worker: Worker, r
     assert worker.installations == ["--media", "--previous"]
 
 
+@pytest.mark.parametrize(("generation", "phase"), [(7, Phase.ACTIVATING), (8, Phase.DONE)])
+def test_a_rollback_undoes_no_earlier_update(worker: Worker, generation: int, phase: Phase) -> None:
+    """Generation 7 was applied a second time, or generation 8 has changed only the control planes."""
+    worker.act(ASSIGNED)
+    activation.main()
+    rollback = replace(ASSIGNED, generation=generation, started=2000.0, state=RolloutState.ROLLING_BACK, attempt=1)
+    assert worker.act(rollback, replace(MANIFEST, generation=Generation(generation))).phase == phase
+
+
 def test_an_unhealthy_machine_rolls_back_by_itself_and_tries_again_only_in_the_next_attempt(worker: Worker) -> None:
     worker.unhealthy_release = "new"
     worker.act(ASSIGNED)
