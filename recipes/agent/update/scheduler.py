@@ -101,7 +101,9 @@ def advance(rollout: Rollout, seen: Observation) -> Rollout:
     current = replace(rollout, assignments=assignments)
     if seen.error:
         message = seen.error if current.state in WORKING_STATES else current.message
-        result = _wait(current, _Wait(WaitingFor.HEALTH, message))
+        # A shorter deadline may have passed already, and then one failed request would end a long wait.
+        kind = current.waiting_for if current.deadline > current.timeout else WaitingFor.HEALTH
+        result = _wait(current, _Wait(kind, message))
     else:
         result = _step(_count_phases(current, seen), seen)
     if not result.is_active:

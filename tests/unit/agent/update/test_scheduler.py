@@ -122,6 +122,18 @@ def test_a_worker_that_never_finishes_loses_its_assignment_at_the_deadline() -> 
     assert rollout.assignments == {"w0": Assignment.RELEASE}
 
 
+def test_one_error_does_not_end_a_long_wait() -> None:
+    """The leader restarts its own content service when it rolls back, which is always after the timeout."""
+    reports = dict.fromkeys(ROLES, READY) | {"c1": MachineReport(phase=Phase.ACTIVATING)}
+    rollout = replace(ROLLOUT, assignments={"c1": Assignment.ACTIVATE})
+    rollout = advance(rollout, Observation(ROLES, reports, elapsed=70))
+    rollout = advance(rollout, Observation(error="no answer", elapsed=1))
+    assert (rollout.state, rollout.message) == (RolloutState.UPDATING, "no answer")
+    assert advance(rollout, Observation(error="no answer", elapsed=300)).state == RolloutState.PAUSED
+    reports["c1"] = MachineReport(phase=Phase.FAILED, reason="not healthy")
+    assert advance(rollout, Observation(ROLES, reports)).message == "paused at c1: not healthy"
+
+
 def test_workloads_that_do_not_come_back_delay_the_next_drain_only_until_the_deadline() -> None:
     reports = dict.fromkeys(ROLES, DONE) | {"w1": replace(READY, needs_drain=True)}
     seen = Observation(ROLES, reports, elapsed=40)
