@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
+import time
 from collections.abc import Mapping
 from http import HTTPStatus
 
@@ -22,6 +23,7 @@ _UNFINISHED = "status.phase!=Succeeded,status.phase!=Failed"
 _WORKLOAD_RESOURCES = {("apps/v1", "ReplicaSet"): "replicasets", ("apps/v1", "StatefulSet"): "statefulsets"}
 _OBJECT_NAME = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
 _FORCED_GRACE_S = 30
+_FORCED_WAIT_S = 45  # a pod that is still there afterwards has no working kubelet, or cannot be killed
 
 
 class NodeDrain:
@@ -41,6 +43,7 @@ class NodeDrain:
     def __init__(self, api: Api, name: str) -> None:
         self._api = api
         self._name = name
+        self._forced_at: dict[str, float] = {}  # UID of a pod -> monotonic time of its first forced step
         _annotate(api, name, "draining", cordon=True)
         pods = [pod for pod in self._pods() if _owner(pod).get("kind") not in ("DaemonSet", "Node")]
         self._uids = {pod["metadata"]["uid"] for pod in pods}
@@ -52,7 +55,7 @@ class NodeDrain:
 
         Args:
             stored_workloads: Rollout.workloads. Nothing is evicted until another leader could wait for its return.
-            is_forced: Delete the pods, whatever their disruption budgets and grace periods say.
+            is_forced: Delete the pods, whatever their disruption budgets and grace periods say. Wait only briefly.
         """
         if self.workloads.keys() - stored_workloads.keys() and len(stored_workloads) < MAX_WORKLOADS:
             return "recording the workloads that have pods on the Node"
@@ -64,6 +67,9 @@ class NodeDrain:
             if self._is_last_own_replica(pod):
                 log.debug("leaving the pod %s on %s: no other Node has a replica", metadata["name"], self._name)
                 continue
+            if is_forced and self._is_stuck(metadata):
+                log.debug("not waiting for the pod %s on %s: it does not terminate", metadata["name"], self._name)
+                continue
             terminating = f"waiting for the pod {metadata['namespace']}/{metadata['name']} to terminate"
             if is_forced or "deletionTimestamp" not in metadata:
                 refusal = _remove_pod(self._api, metadata, is_forced=is_forced) or refusal
@@ -72,6 +78,11 @@ class NodeDrain:
     def _pods(self) -> list[Json]:
         selector = f"spec.nodeName={self._name},{_UNFINISHED}"
         return list(self._api.items("/api/v1/pods", accept=METADATA_LIST, fieldSelector=selector))
+
+    def _is_stuck(self, metadata: Json) -> bool:
+        """Return whether a pod has been terminating for too long since a forced drain first saw it."""
+        first_seen = self._forced_at.setdefault(metadata["uid"], time.monotonic())
+        return "deletionTimestamp" in metadata and time.monotonic() - first_seen > _FORCED_WAIT_S
 
     def _is_last_own_replica(self, pod: Json) -> bool:
         """Return whether a pod of Nodebake's has to stay, because its budget would block the drain or DNS would end."""

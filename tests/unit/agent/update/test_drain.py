@@ -1,0 +1,28 @@
+"""Test drains with a fake API server. tests/integration/test_rollout.py uses the real one."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from recipes.agent.update.drain import NodeDrain
+
+
+@pytest.mark.parametrize(
+    ("is_forced", "result"), [(True, ""), (False, "waiting for the pod default/stuck to terminate")]
+)
+def test_only_a_forced_drain_gives_up_a_pod_that_never_terminates(
+    monkeypatch: pytest.MonkeyPatch, is_forced: bool, result: str
+) -> None:
+    """The Node's kubelet is down, or a process hangs in the kernel."""
+    clock = Mock(return_value=0)
+    monkeypatch.setattr("time.monotonic", clock)
+    pod = {"metadata": {"namespace": "default", "name": "stuck", "uid": "1", "deletionTimestamp": "long ago"}}
+    api = Mock(call=Mock(return_value={"metadata": {}, "spec": {}}), items=Mock(return_value=[pod]))
+    drain = NodeDrain(api, "worker-1")
+    for seconds in (0, 30):
+        clock.return_value = seconds
+        assert drain.step({}, is_forced=is_forced) == "waiting for the pod default/stuck to terminate"
+    clock.return_value = 60
+    assert drain.step({}, is_forced=is_forced) == result
