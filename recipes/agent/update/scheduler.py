@@ -53,9 +53,7 @@ _LEFT_OUT = {  # the machines that a finished rollout has not updated
     "skipped, because they were installed or changed by hand after the rollout began": (Phase.SKIPPED,),
     "not updated because of an error": (Phase.REFUSED, Phase.FAILED),
 }
-_FORCE_REMEDY = (
-    "To delete the remaining pods in spite of disruption budgets and grace periods: sudo nodebake update resume --force"
-)
+_FORCE_REMEDY = "in spite of disruption budgets and grace periods: sudo nodebake update resume --force"
 _MAX_NAMES = 5
 
 
@@ -175,7 +173,8 @@ def _pass_deadline(rollout: Rollout, seen: Observation) -> Rollout:
     if rollout.waiting_for == WaitingFor.DRAIN:
         blocked = tuple(name for name in rollout.assigned(Assignment.DRAIN) if seen.drains.get(name) != "")
         rollout = replace(rollout, blocked_drains=blocked, is_forced=False)
-        return transitions.pause(rollout, Trigger.PROBLEM, f"{reason}. {_FORCE_REMEDY}")
+        remedy = f"To delete the remaining pods of {abbreviate(blocked)} {_FORCE_REMEDY}"
+        return transitions.pause(rollout, Trigger.PROBLEM, f"{reason}. {remedy}")
     unreleased = [name for name, assignment in rollout.assignments.items() if assignment != Assignment.RELEASE]
     if rollout.state in WORKING_STATES:
         rollout = transitions.pause(rollout, Trigger.PROBLEM, reason)

@@ -134,6 +134,13 @@ def test_one_error_does_not_end_a_long_wait() -> None:
     assert advance(rollout, Observation(ROLES, reports)).message == "paused at c1: not healthy"
 
 
+def test_a_blocked_drain_names_all_nodes_whose_pods_force_would_delete() -> None:
+    drains = {"w0": "cannot evict the pod a/web", "w1": "cannot evict the pod b/db"}
+    rollout = replace(ROLLOUT, assignments=dict.fromkeys(drains, Assignment.DRAIN))
+    rollout = advance(rollout, Observation(ROLES, dict.fromkeys(ROLES, READY), drains=drains, elapsed=61))
+    assert rollout.blocked_drains == ("w0", "w1") and "delete the remaining pods of w0, w1 " in rollout.message
+
+
 def test_workloads_that_do_not_come_back_delay_the_next_drain_only_until_the_deadline() -> None:
     reports = dict.fromkeys(ROLES, DONE) | {"w1": replace(READY, needs_drain=True)}
     seen = Observation(ROLES, reports, elapsed=40)
