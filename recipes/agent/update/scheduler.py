@@ -175,10 +175,19 @@ def _pass_deadline(rollout: Rollout, seen: Observation) -> Rollout:
         rollout = replace(rollout, blocked_drains=blocked, is_forced=False)
         remedy = f"To delete the remaining pods of {abbreviate(blocked)} {_FORCE_REMEDY}"
         return transitions.pause(rollout, Trigger.PROBLEM, f"{reason}. {remedy}")
-    unreleased = [name for name, assignment in rollout.assignments.items() if assignment != Assignment.RELEASE]
+    given_up = rollout.assigned(Assignment.RELEASE)
+    remaining = [name for name in rollout.assignments if name not in given_up]
     if rollout.state in WORKING_STATES:
         rollout = transitions.pause(rollout, Trigger.PROBLEM, reason)
-    return replace(rollout, assignments=dict.fromkeys(unreleased, Assignment.RELEASE), waited=0)
+    if given_up:  # no later step releases these Nodes
+        rollout = _warn(rollout, f"{abbreviate(given_up)} may still be cordoned. Run: kubectl uncordon NAME")
+    return replace(rollout, assignments=dict.fromkeys(remaining, Assignment.RELEASE), waited=0)
+
+
+def _warn(rollout: Rollout, warning: str) -> Rollout:
+    """Add a warning to the message, also for the rest of a pause."""
+    message = f"{rollout.message}; warning: {warning}"
+    return replace(rollout, warning=warning, message=message, pause_reason=message if rollout.pause_reason else "")
 
 
 def _continue_batch(rollout: Rollout, seen: Observation) -> Rollout:

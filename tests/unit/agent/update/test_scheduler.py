@@ -141,6 +141,14 @@ def test_a_blocked_drain_names_all_nodes_whose_pods_force_would_delete() -> None
     assert rollout.blocked_drains == ("w0", "w1") and "delete the remaining pods of w0, w1 " in rollout.message
 
 
+def test_a_node_that_cannot_be_uncordoned_is_named_in_the_pause_and_at_the_end() -> None:
+    rollout = replace(ROLLOUT, assignments={"w0": Assignment.RELEASE})
+    rollout = advance(rollout, Observation(error="a webhook refuses changes of Nodes", elapsed=61))
+    rollout = advance(rollout, Observation(ROLES, dict.fromkeys(ROLES, DONE)))
+    assert not rollout.is_active and "w0 may still be cordoned" in rollout.message
+    assert run(transitions.resume(rollout), w0=DONE)[1].message.startswith("finished; warning: w0 may still be")
+
+
 def test_workloads_that_do_not_come_back_delay_the_next_drain_only_until_the_deadline() -> None:
     reports = dict.fromkeys(ROLES, DONE) | {"w1": replace(READY, needs_drain=True)}
     seen = Observation(ROLES, reports, elapsed=40)
