@@ -181,17 +181,22 @@ class Coordinator:
 
     def _release(self, rollout: Rollout, seen: Observation) -> set[str]:
         released = set()
-        for name in self._within_step(rollout.assigned(Assignment.RELEASE)):
+        names = set(rollout.assigned(Assignment.RELEASE))
+        if rollout.state == RolloutState.ABORTED:  # the last step may have cordoned Nodes after `abort` released them
+            names.update(self._drains)
+        for name in self._within_step(names):
             outcome = str(seen.reports[name].phase) if name in seen.reports else "unknown"
             if rollout.is_rollback and outcome == Phase.DONE:
                 outcome = "rolled back"
             drain.release(self._api, name, f"{outcome}: {title(rollout.generation)}")
+            self._drains.pop(name, None)
             released.add(name)
         return released
 
     def _observe_kubernetes(self, rollout: Rollout, seen: Observation) -> Observation:
         draining = rollout.assigned(Assignment.DRAIN)
-        self._drains = {name: self._drains[name] for name in draining if name in self._drains}
+        if rollout.state != RolloutState.ABORTED:
+            self._drains = {name: self._drains[name] for name in draining if name in self._drains}
         if rollout.state != RolloutState.COMMITTING:
             self._commit = None
         if rollout.state in (RolloutState.VERIFYING, RolloutState.COMMITTING):

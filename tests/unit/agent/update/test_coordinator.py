@@ -21,6 +21,7 @@ from recipes.agent.protocol.rollout import MachineReport, Phase, Rollout, Rollou
 from recipes.agent.protocol.rotation import Keys
 from recipes.agent.update import command, plan, progress
 from recipes.agent.update.coordinator import Coordinator
+from recipes.agent.update.drain import NodeDrain
 from recipes.agent.update.rollout_configmap import RolloutConfigMap
 
 WORKER = Target("worker", "amd64", "10.0.0.2", "files", "tarball", "payload", "new", 0, 9, "")
@@ -182,6 +183,24 @@ def test_abort_ends_a_rollout_in_every_state_without_a_coordinator(
     overwrite(tmp_path, replace(cluster.rollout, state=state))
     command.abort()
     assert cluster.rollout.state == RolloutState.ABORTED and not cluster.rollout.is_active
+    assert not cluster.node["spec"]["unschedulable"]
+
+
+def test_an_abort_during_a_step_of_the_leader_leaves_no_node_cordoned(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def abort_and_drain(api: Any, name: str) -> NodeDrain:
+        command.abort()
+        return NodeDrain(api, name)
+
+    coordinator = Coordinator("control-1", cluster.content)
+    coordinator.reconcile()
+    with monkeypatch.context() as patch:
+        patch.setattr("recipes.agent.update.drain.NodeDrain", abort_and_drain)
+        patch.setattr(coordinator._config_map, "write", Mock(return_value=None))  # the abort was faster
+        coordinator.reconcile()
+    assert cluster.node["spec"]["unschedulable"] and not cluster.rollout.is_active
+    coordinator.reconcile()
     assert not cluster.node["spec"]["unschedulable"]
 
 
