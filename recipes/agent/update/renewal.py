@@ -61,7 +61,7 @@ def _ready_pods(system: System) -> list[str]:
     path = f"/api/v1/pods?fieldSelector=spec.nodeName={identity.identity(system).node}"
     try:
         with connect_as_node(system, 15) as connection:
-            pods = json.loads(connection.exchange("GET", path).checked())["items"]
+            pods = json.loads(connection.exchange("GET", path, limit=None).checked())["items"]
     except (OSError, ApiError) as error:
         log.warning("cannot list this node's pods: %s; the update will not wait for their new tokens", error)
         return []
