@@ -24,8 +24,9 @@ from recipes.agent.kube.client_certificates import Identity
 from recipes.agent.kube.resources import CONFIG_MAPS, NODES
 from recipes.agent.protocol.generation import Generation
 from recipes.agent.protocol.rollout import CONFIG_MAP, PROBE, PROBE_LABEL, MachineReport, Phase, Rollout, RolloutState
+from recipes.agent.protocol.rotation import SERVICE_ACCOUNT, Keys, RotationStep
 from recipes.agent.protocol.types import Json
-from recipes.agent.update import commit, drain, probe, transitions
+from recipes.agent.update import commit, drain, key_rotation, probe, transitions
 from recipes.agent.update.coordinator import Coordinator
 from recipes.agent.update.rollout_configmap import RolloutConfigMap
 from tests.support import samples
@@ -213,6 +214,17 @@ def test_the_controller_deletes_no_object_before_the_rollout_has_finished(
     cluster.store(replace(STARTED, provisional_generation=provisional_generation))
     prune_unless_provisional(cluster.admin, read_artifact(cluster.stand.artifact(1)))
     assert prune.called == is_pruned
+
+
+def test_an_immutable_token_of_a_tenant_blocks_no_key_rotation(stand: Stand) -> None:
+    secrets = "/api/v1/namespaces/default/secrets"
+    for name in ("frozen", "normal"):
+        metadata = {"name": name, "annotations": {"kubernetes.io/service-account.name": "default"}}
+        token = {"type": "kubernetes.io/service-account-token", "data": {"token": "b2xk"}}
+        stand.admin.call("POST", secrets, {"metadata": metadata, "immutable": name == "frozen", **token})
+    messages = key_rotation.update_objects(stand.admin, Keys(["first"], [SERVICE_ACCOUNT], RotationStep.USE))
+    assert next(message for message in messages if not message.startswith("replacing")).startswith("waiting a minute")
+    assert "data" not in stand.admin.call("GET", f"{secrets}/normal")
 
 
 @pytest.fixture

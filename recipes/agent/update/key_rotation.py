@@ -5,6 +5,7 @@ Every action can be repeated, so a new leader simply begins again.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Iterator, Mapping
 from http import HTTPStatus
@@ -20,6 +21,8 @@ from ..protocol.rollout import MachineReport, Phase
 from ..protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys, RotationStep
 from ..protocol.types import Json
 from .scheduler import abbreviate
+
+log = logging.getLogger(__name__)
 
 _TOKEN_RELOAD_S = 65  # Kubernetes' client libraries read a pod's token once in a minute
 _ROTATION_ANNOTATION = "nodebake.local/rotation"  # so that the token in a Secret is replaced only once in a rotation
@@ -86,7 +89,8 @@ def _replace_tokens(api: Api, rotation_id: str) -> Iterator[str]:
     for path, last_rotation_id in secrets.items():
         if last_rotation_id != rotation_id:
             yield "replacing the service account tokens in Secrets by tokens signed with the new key"
-            yield from _patch(api, path, remove_token)  # kube-controller-manager then signs a new token
+            # kube-controller-manager then signs a new token. A tenant can prevent that with an immutable Secret.
+            yield from _patch(api, path, remove_token, is_optional=True)
     for _ in range(_TOKEN_RELOAD_S):
         yield "waiting a minute, so that pods read their new service account tokens"
         time.sleep(1)
@@ -111,14 +115,20 @@ def _list_secrets(api: Api, **query: str) -> dict[str, str]:
     return secrets
 
 
-def _patch(api: Api, path: str, change: Json) -> Iterator[str]:
-    """Try until the object is changed or gone. An admission webhook may refuse the change, or may be down."""
+def _patch(api: Api, path: str, change: Json, *, is_optional: bool = False) -> Iterator[str]:
+    """Try until the object is changed or gone. An admission webhook may refuse the change, or may be down.
+
+    An optional change is left out if the API server says that the change is invalid.
+    """
     while True:
         try:
             api.call("PATCH", path, change, kind=MERGE, accept=METADATA)
             return
         except (ApiError, OSError) as error:
             if isinstance(error, ApiError) and error.status == HTTPStatus.NOT_FOUND:
+                return
+            if is_optional and isinstance(error, ApiError) and error.status == HTTPStatus.UNPROCESSABLE_ENTITY:
+                log.warning("cannot rewrite the object %s: %s. Create it again", path, printable(error, 300))
                 return
             yield f"cannot rewrite the object {path} for the key rotation: {printable(error, 300)}; trying again"
             time.sleep(2)
