@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from recipes.agent.protocol.rollout import PROBE_LABEL
 from recipes.model.cluster import Cluster
 from recipes.render.resources import resource
 from recipes.util.compact_json import Object
@@ -71,6 +72,28 @@ def _quota(name: str, rule: Object, refusal: str) -> list[Object]:
         matchConstraints={"resourceRules": [rule], "matchPolicy": "Exact"},
         variables=[{"name": "blocked", "expression": "[]"}],
         validations=[validation],
+    )
+
+
+def probe_binding() -> list[Object]:
+    """Return the policy that puts each probe pod of an update on its node, without the scheduler.
+
+    The scheduler also obeys the anti-affinity of other pods. So a tenant could keep probe pods off all nodes.
+    """
+    # The controller of DaemonSets names the node in this field.
+    required = "object.spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution"
+    node = f"{required}.nodeSelectorTerms[0].matchFields[0].values[0]"
+    patch = {"expression": f"[JSONPatch{{op: 'add', path: '/spec/nodeName', value: {node}}}]"}
+    return _mutating(
+        "nodebake-probe-binding",
+        failurePolicy="Ignore",  # the scheduler then binds the pod
+        matchConstraints={
+            "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}},
+            "objectSelector": {"matchLabels": {PROBE_LABEL: "true"}},
+            "resourceRules": [_rule("", "pods", "CREATE")],
+        },
+        reinvocationPolicy="Never",
+        mutations=[{"patchType": "JSONPatch", "jsonPatch": patch}],
     )
 
 

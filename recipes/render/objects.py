@@ -51,6 +51,7 @@ def other_objects(cluster: Cluster, image: Mapping[str, str]) -> list[Object]:
         *_priority_classes(),
         *admission.request_quota(),
         *admission.event_quota(),
+        *admission.probe_binding(),
         *admission.placement(cluster),
         *_coredns(cluster, image["coredns"]),
         _probe(image["pause"]),

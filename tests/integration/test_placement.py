@@ -13,6 +13,7 @@ import pytest
 from recipes.agent.kube.client import MERGE, Api, ApiError
 from recipes.agent.kube.client_certificates import Identity
 from recipes.agent.kube.resources import NODES
+from recipes.agent.protocol.rollout import PROBE_LABEL
 from recipes.agent.protocol.types import Json
 from recipes.render.resources import RBAC, rule
 from tests.support import samples
@@ -169,3 +170,21 @@ def test_a_user_cannot_select_a_control_plane_for_a_volume(stand: Stand, user: A
     scheduler = Api(stand.server, stand.authority.certificate, identity)
     scheduler.call("PATCH", f"{claims}/{name}", select, kind=MERGE)
     user.call("PATCH", f"{claims}/{name}", {"metadata": {"labels": {"a": "b"}}}, kind=MERGE)
+
+
+def test_a_tenant_cannot_keep_the_probe_pod_of_an_update_off_a_node(stand: Stand, user: Api) -> None:
+    probes = {"matchLabels": {PROBE_LABEL: "true"}}
+    term = {"labelSelector": probes, "namespaceSelector": {}, "topologyKey": HOSTNAME}
+    user.call("POST", f"{TENANT}/pods", pod(nodeName="worker-1", affinity={"podAntiAffinity": {REQUIRED: [term]}}))
+    stand.admin.call("PATCH", f"{NODES}/worker-1", {"metadata": {"labels": probes["matchLabels"]}}, kind=MERGE)
+
+    def specs() -> list[Json]:
+        pods = stand.admin.items("/api/v1/namespaces/kube-system/pods", labelSelector=PROBE_LABEL)
+        return [probe["spec"] for probe in pods if "nodeName" in probe["spec"] or "conditions" in probe["status"]]
+
+    with (
+        stand.machine.running("kube-scheduler.service", "--secure-port=0", "--leader-elect=false"),
+        stand.machine.running("kube-controller-manager.service", "--secure-port=0", "--leader-elect=false"),
+    ):
+        eventually(lambda: bool(specs()), "the probe pod has a node, or the scheduler has found none")
+        assert [spec.get("nodeName") for spec in specs()] == ["worker-1"]

@@ -267,13 +267,18 @@ def test_only_a_new_probe_pod_decides_and_no_pod_of_a_tenant(cluster: Cluster, n
     assert "labels" not in cluster.admin.call("GET", f"{NODES}/worker-1")["metadata"]
 
 
-@pytest.mark.parametrize("shortage", ["pods", "DiskPressure"])
+@pytest.mark.parametrize("shortage", ["pods", "OutOfpods", "DiskPressure"])
 def test_tenants_that_exhaust_a_node_cause_no_rollback(
     cluster: Cluster, node_probe: probe.Probe, shortage: str
 ) -> None:
     if shortage == "pods":
         cluster.add_pod("first", "worker-1")
         cluster.add_pod("second", "worker-1")
+    elif shortage == "OutOfpods":  # the node was full for a moment, and its kubelet has rejected the probe pod
+        node_probe.check()
+        cluster.add_pod("probe", "worker-1", "", "kube-system", **{PROBE_LABEL: "true"})
+        rejected = {"phase": "Failed", "reason": shortage, "conditions": None}
+        cluster.set_status("/api/v1/namespaces/kube-system/pods/probe", rejected)
     else:
         conditions = [{"type": name, "status": "True"} for name in ("Ready", shortage)]
         cluster.set_status(f"{NODES}/worker-1", {"conditions": conditions})

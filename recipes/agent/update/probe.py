@@ -123,6 +123,8 @@ def _shortage(node: Json, pods: list[Json]) -> str:
     for condition in _conditions(node):
         if condition["type"] in _PRESSURES and condition["status"] == "True":
             return str(condition["type"])
+    if any(_is_probe(pod) and pod["status"].get("reason") == "OutOfpods" for pod in pods):
+        return "it was full when the probe pod arrived"
     running = [pod for pod in pods if not _is_probe(pod) and pod["status"]["phase"] not in ("Succeeded", "Failed")]
     capacity = node["status"].get("allocatable", {}).get("pods", "")
     is_full = capacity.isdecimal() and len(running) >= int(capacity)
