@@ -68,6 +68,7 @@ RestartSec=20
 """
 STABLE_S = 10  # how long a machine has to stay healthy after a restart, unless it is the canary
 _MAX_REASON = 300  # characters, so that the outcome of the rollback fits into the report too
+_REVERTED = "The machine was rolled back to its previous software, certificates and settings"
 _ACTION_DESCRIPTIONS: Mapping[Action, str] = {
     Action.UPDATE: "installing the update",
     Action.FINALIZE: "restarting the control plane, so that it stops behaving like the previous Kubernetes version",
@@ -232,6 +233,8 @@ def main() -> None:
     if activation.phase == ActivationPhase.REVERTING:
         outcome = _revert(system, activation)
         _store(replace(activation, phase=ActivationPhase.FAILED, reason=f"{activation.reason}. {outcome}"))
+        if outcome == _REVERTED:  # not earlier, because a power failure would repeat the rollback without its files
+            shutil.rmtree(paths.UPDATE_SAVED_FILES, ignore_errors=True)
     for file in (Path(paths.UPDATE_MEDIA_PAYLOAD), Path(paths.ACTIVATION_UNIT), _boot_link()):
         file.unlink(missing_ok=True)
 
@@ -312,8 +315,7 @@ def _revert(system: System, activation: Activation) -> str:
         _install(system, _install_command("--saved", paths.UPDATE_SAVED_FILES), activation.timeout)
     except (UpdateError, OSError, transient_unit.NotStartedError) as error:
         return f"The automatic rollback has failed too: {error}. Run on that machine: sudo nodebake status"
-    shutil.rmtree(paths.UPDATE_SAVED_FILES, ignore_errors=True)
-    return "The machine was rolled back to its previous software, certificates and settings"
+    return _REVERTED
 
 
 def _install_command(*arguments: str) -> list[str]:

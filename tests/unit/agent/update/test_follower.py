@@ -144,6 +144,17 @@ def test_an_unhealthy_machine_rolls_back_by_itself_and_tries_again_only_in_the_n
     assert worker.act(replace(ASSIGNED, attempt=1)).phase == Phase.ACTIVATING
 
 
+def test_the_saved_files_stay_for_as_long_as_a_power_failure_would_repeat_the_rollback(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    phases = []
+    monkeypatch.setattr("shutil.rmtree", lambda *_, **__: phases.append(activation.load().phase))
+    worker.unhealthy_release = "new"
+    worker.act(ASSIGNED)
+    activation.main()
+    assert phases == [activation.ActivationPhase.FAILED]
+
+
 def test_a_machine_that_was_installed_after_the_start_is_skipped(worker: Worker) -> None:
     worker.set_installed("other")
     assert worker.act(ASSIGNED).phase == Phase.SKIPPED
