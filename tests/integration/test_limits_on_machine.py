@@ -117,6 +117,25 @@ def test_a_machine_cannot_store_large_objects(stand: Stand) -> None:
     assert limit in refused(send("PUT", NODE, {**node, "metadata": noted}))
 
 
+def test_a_machine_reports_the_status_of_a_large_pod(stand: Stand) -> None:
+    """The creator's spec, annotations and managedFields each exceed the limit. What the machine writes still counts."""
+    stand.admin.call("POST", "/api/v1/namespaces", {"metadata": {"name": "large"}})
+    namespace = "/api/v1/namespaces/large"
+    stand.admin.call("POST", f"{namespace}/serviceaccounts", {"metadata": {"name": "default"}})
+    variables = [{"name": f"VARIABLE_{number}", "value": "x" * 50} for number in range(2500)]
+    pod = {
+        "metadata": {"name": "large", "annotations": {"a": LARGE * 8}},
+        "spec": {"nodeName": "worker-1", "containers": [{"name": "x", "image": "x", "env": variables}]},
+    }
+    stand.admin.call("POST", f"{namespace}/pods", pod)
+    api = api_of(stand, "system:node:worker-1", "system:nodes")
+    write = partial(api.call, "PATCH", f"{namespace}/pods/large/status", kind=MERGE)
+    write({"status": {"phase": "Running"}})
+    for patch in ({"status": {"message": LARGE * 8}}, {"metadata": {"annotations": {"a": LARGE * 9}}}):
+        with pytest.raises(ApiError, match="the limit for machines is 131072"):
+            write(patch)
+
+
 def test_a_machine_cannot_create_resource_slices(stand: Stand) -> None:
     """The API server does not limit their number."""
     pool = {"name": "a", "generation": 1, "resourceSliceCount": 1}

@@ -64,8 +64,19 @@ spec:
     - name: written
       expression: >-
         variables.subresource == 'status' ? [object.metadata, has(object.status) ? object.status : null] : [object]
+    # The creator's annotations and managedFields do not count either. Otherwise a large pod would never get a status.
+    - name: annotations
+      expression: >-
+        object.metadata.?annotations.orValue({}) == oldObject.metadata.?annotations.orValue({})
+        ? object.metadata.?annotations.orValue({}) : {}
+    - name: managers
+      expression: object.metadata.?managedFields.orValue([]).filter(entry, entry.?subresource.orValue('') != 'status')
+    - name: ignored
+      expression: >-
+        variables.subresource == 'status' && request.resource.resource in ['pods', 'persistentvolumeclaims']
+        ? size(bytes('%s%s'.format([dyn(variables.annotations), dyn(variables.managers)]))) : 0
     - name: size
-      expression: size(bytes('%s'.format([variables.written])))
+      expression: size(bytes('%s'.format([variables.written]))) - variables.ignored
   validations:
     # A Node with 50 images and many volumes has about 40 kB.
     - expression: variables.size <= 131072
