@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from recipes.agent.protocol import paths
 from tests.support import namespaces
 from tests.support.firewalls import ONLY_SSH, remedies
 from tests.support.namespaces import Host, connects
@@ -50,6 +51,13 @@ def iptables(program: str, *rules: str) -> str:
     return "\n".join(f"{program} {rule}" for rule in rules)
 
 
+def translated(policy: str, rule: str) -> str:
+    """Return commands for a table that nft and iptables share. iptables-save prints the rule without its set."""
+    start = f"type filter hook input priority 0; policy {policy}"
+    table = nft(f"table ip filter {{\nchain INPUT {{ {start}; {rule}; }}\n}}")
+    return f"{table}\niptables-nft -I INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT"
+
+
 def works(hosts: Hosts, seconds: float) -> bool:
     """Return whether the connections that a cluster needs succeed, from and to the first machine."""
     host, peer, _ = hosts
@@ -58,6 +66,7 @@ def works(hosts: Hosts, seconds: float) -> bool:
         (host.pod, peer.pod_address, 53),
         (host, host.pod_address, 53),
         (host.pod, namespaces.API_SERVICE, 6443),
+        (host.pod, peer.address, 6443),
     ]
     connections += [(peer, host.address, port) for port in (2379, 2380, 2382, 6443, 6444, 10250)]
     connections += [(host, peer.address, port) for port in (2380, 2382, 6444, 10250)]
@@ -95,6 +104,8 @@ BLOCKING = {
     "verdict map": (chain("input", "accept", "tcp dport vmap { 22 : accept, 6444 : drop }"), "drops TCP port 6444"),
     "iptables": (iptables("iptables-nft", *UFW), 'chain INPUT of the table "filter" in iptables)'),
     "Docker": (iptables("iptables-nft", *DOCKER), "whose policy Docker sets) drops packets between pods"),
+    "translated": (translated("drop", "tcp dport { 22, 80 } accept"), "drops TCP port 10250"),
+    "answers": (iptables("iptables-nft", *DOCKER, "-A FORWARD -s 10.244.0.0/16 -j ACCEPT"), "drops answers of the API"),
 }
 HARMLESS = {
     "none": "true",
@@ -112,6 +123,13 @@ HARMLESS = {
     "unused chain": chain("input", "accept", "counter", "chain unused { drop; }"),
     "iptables": iptables("iptables-nft", *UFW, "-A user-input ! -s 172.16.0.0/12 -j ACCEPT"),
     "extension": iptables("iptables-nft", "-P INPUT DROP", "-A INPUT -m addrtype --src-type UNICAST -j ACCEPT"),
+    "translated": translated("accept", "tcp dport { 23, 25 } drop"),
+    "answers": iptables(
+        "iptables-nft",
+        *DOCKER,
+        "-A FORWARD -s 10.244.0.0/16 -j ACCEPT",
+        "-A FORWARD -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT",
+    ),
 }
 
 
@@ -133,6 +151,19 @@ def test_a_firewall_that_lets_the_cluster_work_is_no_problem(hosts: Hosts, name:
     hosts[0].run(HARMLESS[name])
     assert works(hosts, LONG_S)
     assert hosts[0].problems() == []
+
+
+def test_a_load_balancer_may_open_its_port_only_at_the_virtual_ip(hosts: Hosts) -> None:
+    host = hosts[0]
+    variables = host.system.path(paths.NODE_ENV).read_text()
+    host.write(paths.NODE_ENV, variables.replace("control-plane", "load-balancer"))
+    try:
+        host.run(chain("input", "accept", "tcp dport 6443 drop"))
+        assert len(host.problems()) == 1
+        host.run("nft insert rule inet test input ip daddr 192.168.10.100 tcp dport 6443 accept")
+        assert host.problems() == []
+    finally:
+        host.write(paths.NODE_ENV, variables)
 
 
 def test_status_names_a_firewall_that_rolls_no_update_back(hosts: Hosts) -> None:

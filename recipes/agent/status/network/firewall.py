@@ -41,14 +41,20 @@ def problems(system: System, flows: Sequence[Flow]) -> list[str]:
 
 
 def _read_tables(system: System) -> Iterator[FilterTable]:
+    nft_tables = {table.name: table for table in _read_nft_tables(system)}
     save = _find(system, "iptables-save", "iptables-nft-save")
-    filter_table = save and _read(system, [save, "-t", "filter"], partial(iptables.parse, "iptables"))
-    if filter_table:
+    if filter_table := save and _read(system, [save, "-t", "filter"], partial(iptables.parse, "iptables")):
+        if "ip filter" in nft_tables:
+            _merge(filter_table, nft_tables["ip filter"])
         yield filter_table
     if "filter" in (system.text(_LEGACY_TABLES) or "").split():  # otherwise the program would create the table
         command = ["iptables-legacy-save", "-t", "filter"]
         if legacy_table := _read(system, command, partial(iptables.parse, "iptables-legacy")):
             yield legacy_table
+    yield from nft_tables.values()
+
+
+def _read_nft_tables(system: System) -> Iterator[FilterTable]:
     nft = _find(system, "nft", "nft")
     if nft is None:
         return
@@ -58,10 +64,22 @@ def _read_tables(system: System) -> Iterator[FilterTable]:
             continue
         full_name = f"{family} {name}"
         if table := _read(system, [nft, "--json", "list", "table", family, name], partial(nftables.parse, full_name)):
-            if filter_table and full_name == "ip filter":
-                for chain_name in table.chains.keys() & filter_table.chains.keys():
-                    table.chains[chain_name].hook = ""  # the chain was checked already
             yield table
+
+
+def _merge(from_iptables: FilterTable, from_nft: FilterTable) -> None:
+    """Move the chains that both programs have printed to the first table, each rule in its complete form.
+
+    iptables-save silently omits the sets in a rule that nft has written. Such a rule would seem to match all packets.
+    """
+    for name in from_iptables.chains.keys() & from_nft.chains.keys():
+        rules = from_iptables.chains[name].rules
+        chain = from_nft.chains[name]
+        chain.hook = ""  # otherwise the chain would be reported twice
+        if len(rules) == len(chain.rules):  # the chain may have changed between the two commands
+            for index, rule in enumerate(chain.rules):
+                if nftables.is_native(rule):
+                    rules[index] = rule
 
 
 def _find(system: System, payload_name: str, host_name: str) -> str | None:

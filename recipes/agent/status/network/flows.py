@@ -35,7 +35,7 @@ class Flow(NamedTuple):
 
     Attributes:
         title: The connection's name for operators.
-        packet: The first packet of such a connection.
+        packet: The first packet of such a connection, or its answer.
         permission: The rule that allows all such connections.
     """
 
@@ -62,6 +62,7 @@ def _between_machines(system: System, topology: Topology, unit_names: Collection
     is_control_plane = topology.role == "control-plane"
     has_etcd = "etcd.service" in unit_names
     members = _other_members(system, topology)
+    own_address = None if is_balancer else topology.address  # clients of a load balancer use the virtual IP
     tcp = IpProtocol.TCP
     for is_needed, purpose, protocol, port, senders in (
         ("kubelet.service" in unit_names, "kubectl logs and exec", tcp, daemons.KUBELET_PORT, topology.control_planes),
@@ -76,7 +77,7 @@ def _between_machines(system: System, topology: Topology, unit_names: Collection
         ("api-vip.service" in unit_names, "the virtual IP", IpProtocol.VRRP, None, _other_holders(system)),
     ):
         for sender in senders if is_needed else ():
-            packet = Packet(Hook.INPUT, protocol, port, sender, topology.address, _interface_to(topology, sender))
+            packet = Packet(Hook.INPUT, protocol, port, sender, own_address, _interface_to(topology, sender))
             permission = Permission(source=_subnet_of(topology, sender), protocol=protocol, port=port)
             yield Flow(f"{_port_name(protocol, port)} from other machines (for {purpose})", packet, permission)
     for is_needed, purpose, protocol, port, receivers in (
@@ -114,6 +115,8 @@ def _between_pods_and_machines(topology: Topology, pods: PodNetwork) -> Iterator
         interface = kernel.interface_to(server)
         request = Packet(Hook.FORWARD, tcp, daemons.API_PORT, pod, server, BRIDGE, interface, is_translated=True)
         yield Flow("packets from pods to the API servers", request, Permission(source=pods.network))
+        answer = Packet(Hook.FORWARD, tcp, None, server, pod, interface, BRIDGE, is_translated=True, is_answer=True)
+        yield Flow("answers of the API servers to pods", answer, Permission(destination=pods.network))
     if topology.role != "control-plane":
         return
     request = Packet(Hook.INPUT, tcp, daemons.API_PORT, pod, topology.address, BRIDGE, is_translated=True)

@@ -99,7 +99,8 @@ def _matches(option: _Option, packet: Packet) -> bool | None:
             return _has_port(option.value, packet.port)
         case "--state" | "--ctstate":
             states = option.value.split(",")
-            if "NEW" in states or ("DNAT" in states and packet.is_translated):
+            state = "ESTABLISHED" if packet.is_answer else "NEW"
+            if state in states or ("DNAT" in states and packet.is_translated):
                 return True
             return None if "UNTRACKED" in states else False
     return None

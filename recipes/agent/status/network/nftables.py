@@ -4,12 +4,23 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from functools import partial
+from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network
 from typing import Any
 
 from ...protocol.types import Json
-from .rules import Chain, FilterTable, IpProtocol, Packet, RuleAction, RuleEffect, any_of, is_protocol, negate
+from .rules import (
+    Chain,
+    FilterRule,
+    FilterTable,
+    IpProtocol,
+    Packet,
+    RuleAction,
+    RuleEffect,
+    any_of,
+    is_protocol,
+    negate,
+)
 
 _ACTIONS = {
     "accept": RuleAction.ACCEPT,
@@ -25,6 +36,20 @@ _MAY_NOT_MATCH = {"limit", "quota", "meter", "ct count", "set"}
 _PROTOCOL_HEADERS = {"tcp", "udp", "udplite", "sctp", "dccp", "icmp", "icmpv6", "igmp", "esp", "ah", "ip6"}
 
 _Sets = Mapping[str, list[Any]]  # "@NAME" -> elements
+
+
+@dataclass(frozen=True)
+class _Rule:
+    statements: list[Json]
+    sets: _Sets
+
+    def __call__(self, packet: Packet) -> RuleEffect | None:
+        return _effect(self.statements, self.sets, packet)
+
+
+def is_native(rule: FilterRule) -> bool:
+    """Return whether nft has printed all of a rule. It prints no options of the extensions of iptables."""
+    return isinstance(rule, _Rule) and all(isinstance(item, dict) and "xt" not in item for item in rule.statements)
 
 
 def parse(name: str, text: str) -> FilterTable:
@@ -45,7 +70,7 @@ def parse(name: str, text: str) -> FilterTable:
             case {"set": content} | {"map": content} if _is_static(content):
                 sets[f"@{content['name']}"] = content.get("elem", [])
             case {"rule": rule}:
-                chains[rule["chain"]].rules.append(partial(_effect, rule["expr"], sets))
+                chains[rule["chain"]].rules.append(_Rule(rule["expr"], sets))
     return FilterTable("nft", name, chains)
 
 
@@ -135,7 +160,7 @@ def _contains(pattern: Any, expression: Json, sets: _Sets, packet: Packet) -> bo
         case {"meta": {"key": "nfproto"}} if isinstance(pattern, str):
             return pattern == "ipv4"
         case {"ct": {"key": "state"}} if pattern in ("new", "established", "related", "invalid"):
-            return bool(pattern == "new")
+            return bool(pattern == ("established" if packet.is_answer else "new"))
         case {"ct": {"key": "status"}} if pattern == "dnat":
             return packet.is_translated
     return None

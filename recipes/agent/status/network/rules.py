@@ -31,7 +31,7 @@ class IpProtocol(IntEnum):
 
 @dataclass(frozen=True)
 class Packet:
-    """The first IPv4 packet of a connection. None stands for any value.
+    """The first IPv4 packet of a connection, or its answer. None stands for any value.
 
     Attributes:
         hook: Where the packet is filtered.
@@ -42,6 +42,7 @@ class Packet:
         incoming: The interface through which the packet has arrived.
         outgoing: The interface through which the packet leaves.
         is_translated: True if kube-proxy has replaced the address of a Service by the destination.
+        is_answer: True if the connection counts as established, and not as new.
     """
 
     hook: Hook
@@ -52,6 +53,7 @@ class Packet:
     incoming: str | None = None
     outgoing: str | None = None
     is_translated: bool = False
+    is_answer: bool = False
 
 
 class RuleAction(Enum):
