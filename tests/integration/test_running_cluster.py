@@ -26,11 +26,13 @@ from recipes.agent.host.files import write_atomic
 from recipes.agent.kube import client_certificates
 from recipes.agent.kube.client import APPLY, ApiError
 from recipes.agent.protocol import paths
+from recipes.agent.protocol.errors import AgentError
 from recipes.agent.protocol.types import Json
 from recipes.checks import changes
 from recipes.credentials import certificates, store
 from recipes.credentials.profiles import CONTENT_CA, admin_owner
 from recipes.model.cluster import Cluster
+from recipes.render.resources import ADDON_LABEL, resource
 from tests.lab.workload import write_image
 from tests.support import samples
 from tests.support.content import client, serving
@@ -206,6 +208,21 @@ def test_removing_an_addon_deletes_no_copies_of_its_objects(plane: Stand, tmp_pa
     plane.admin.call("POST", f"{RBAC}/clusterroles", saved_role)
     apply_policy_addon(plane, 4, plane.cluster)
     assert [path for path in (f"{namespaces}/copied", f"{namespaces}/baked-policies", role) if is_deleted(path)] == []
+
+
+def test_an_addon_that_returns_waits_until_its_old_namespace_is_gone(plane: Stand) -> None:
+    """Otherwise the namespace would count as applied, and nothing would create it again after its deletion."""
+    path = "/api/v1/namespaces/returning"
+    item = resource("v1", "Namespace", "returning", labels={ADDON_LABEL: "metrics"})
+    ServerSideApply(plane.admin, read_artifact(plane.artifact(1)).inventory).apply_once(item)
+    terminating = plane.admin.call("DELETE", path)
+    client = ServerSideApply(plane.admin, read_artifact(plane.artifact(3)).inventory)
+    with pytest.raises(AgentError, match="is still being deleted"):
+        client.apply_once(item)
+    plane.admin.call("PUT", f"{path}/finalize", {**terminating, "spec": {"finalizers": []}})
+    plane.remove(path)
+    client.apply_once(item)
+    assert plane.admin.call("GET", path)["status"]["phase"] == "Active"
 
 
 def pods(**more: Any) -> Json:

@@ -50,6 +50,8 @@ class ServerSideApply:
             return
         annotations = {ORIGIN: self._origin}
         if ADDON_LABEL in (item["metadata"].get("labels") or {}):
+            if "deletionTimestamp" in metadata:  # once it counts as applied, nothing would create the object again
+                raise AgentError("the object of the add-on's earlier installation is still being deleted")
             metadata = metadata or self._patch(item, {})  # an object has no UID before its creation
             annotations[ADDON_UID] = metadata["uid"]
         self._patch(item, annotations)
