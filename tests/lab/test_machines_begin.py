@@ -57,6 +57,9 @@ def test_the_clock_is_set_and_swap_is_turned_off(bake: Baker) -> None:
         machine.wait(lambda: STEPS["units"] in machine.console, BOOT, "first boot has changed the machine")
         assert "/swap" not in machine.read("/proc/swaps")
         machine.crash()
-        wait_settled(lab, power_on(lab))
+        before = len(machine.console)
+        machine.power_on()
+        # With all other services beside it, an emulated API server does not finish starting on two cores.
+        machine.wait(lambda: STEPS["health"] in machine.console[before:], BOOT, "first boot has started the services")
         assert "/swap" not in machine.read("/proc/swaps")
         assert "NTPSynchronized=yes" in machine.run("timedatectl show").stdout
