@@ -88,15 +88,18 @@ class Quota:
     def reconcile(self, informers: Sequence[Informer[Any]]) -> None:
         """Count the objects of each machine, and update the admission policy.
 
+        An incomplete count can only be too low, so it blocks machines but unblocks none.
+
         Args:
             informers: The caches of the objects. Each cached item has the attribute `username`.
         """
-        if not all(informer.synced.is_set() for informer in informers):
-            return
+        is_complete = all(informer.synced.is_set() for informer in informers)
         over_limit = _machines_over_limit(informers)
         path = f"{_POLICIES}/{self._kind.policy}"
         [variable] = self._api.call("GET", path)["spec"]["variables"]
         blocked = set(json.loads(variable["expression"]))
+        if not is_complete:  # this can last: an API server that emulates an older version does not serve all kinds
+            over_limit |= blocked
         if over_limit == blocked:
             return
         variable["expression"] = json.dumps(sorted(over_limit), ensure_ascii=False)  # this JSON is also valid CEL
