@@ -22,7 +22,7 @@ from ..host.system import System, run
 from ..install import rollback, transient_unit, version_check
 from ..kube.client import ApiError
 from ..protocol import paths, versions
-from ..protocol.errors import UpdateError
+from ..protocol.errors import AgentError, UpdateError
 from ..status import health
 from . import renewal
 from .probe import HealthProblem, Probe
@@ -220,12 +220,12 @@ def main() -> None:
             _wait_until_healthy(system, activation)
             activation = _store(replace(activation, phase=ActivationPhase.DONE))
             shutil.rmtree(paths.UPDATE_SAVED_FILES, ignore_errors=True)  # the folder contains the replaced keys
-    except (UpdateError, OSError, transient_unit.NotStartedError) as error:
+    except Exception as error:  # after a crash, systemd would repeat the activation for ever
         is_final = activation.phase == ActivationPhase.SAVING or isinstance(
             error, (transient_unit.NotStartedError, UnprovenError)
         )
         phase = ActivationPhase.FAILED if is_final else ActivationPhase.REVERTING
-        activation = replace(activation, phase=phase, reason=str(error)[:_MAX_REASON])
+        activation = replace(activation, phase=phase, reason=_describe(error))
         with suppress(OSError):  # on a full disk, try to roll back anyway
             _store(activation)
         if is_final:
@@ -237,6 +237,14 @@ def main() -> None:
             shutil.rmtree(paths.UPDATE_SAVED_FILES, ignore_errors=True)
     for file in (Path(paths.UPDATE_MEDIA_PAYLOAD), Path(paths.ACTIVATION_UNIT), _boot_link()):
         file.unlink(missing_ok=True)
+
+
+def _describe(error: Exception) -> str:
+    """Return the reason for the machine's report. Log the traceback if the error is a defect."""
+    if isinstance(error, (AgentError, OSError)):
+        return str(error)[:_MAX_REASON]
+    log.error("the activation has failed with an unexpected error", exc_info=error)
+    return f"unexpected error: {error!r}"[:_MAX_REASON]
 
 
 def _boot_link() -> Path:
@@ -304,17 +312,19 @@ def _wait_until_stable(find_problem: Callable[[], HealthProblem | None], stable_
 
 def _revert(system: System, activation: Activation) -> str:
     """Restore payload and node files, including credentials, which may be the cause. Return the outcome."""
-    if activation.action == Action.UPDATE and version_check.may_have_upgraded_etcd(
-        system, activation.previous_versions["etcd"], activation.target_versions["etcd"]
-    ):
-        return "The machine keeps the update, because the previous etcd version may no longer be able to read the data"
     try:
+        if activation.action == Action.UPDATE and version_check.may_have_upgraded_etcd(
+            system, activation.previous_versions["etcd"], activation.target_versions["etcd"]
+        ):
+            return (
+                "The machine keeps the update, because the previous etcd version may no longer be able to read the data"
+            )
         _set_emulated_version(activation.initial_emulated_version)
         if activation.action == Action.FINALIZE:
             run(["systemctl", "restart", *_EMULATING_UNITS], seconds=activation.timeout)
         _install(system, _install_command("--saved", paths.UPDATE_SAVED_FILES), activation.timeout)
-    except (UpdateError, OSError, transient_unit.NotStartedError) as error:
-        return f"The automatic rollback has failed too: {error}. Run on that machine: sudo nodebake status"
+    except Exception as error:
+        return f"The automatic rollback has failed too: {_describe(error)}. Run on that machine: sudo nodebake status"
     return _REVERTED
 
 

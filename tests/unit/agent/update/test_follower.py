@@ -11,6 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from recipes.agent.host.identity import Machine
+from recipes.agent.install import transient_unit
 from recipes.agent.protocol import paths
 from recipes.agent.protocol.errors import UpdateError
 from recipes.agent.protocol.generation import Generation
@@ -142,6 +143,16 @@ def test_an_unhealthy_machine_rolls_back_by_itself_and_tries_again_only_in_the_n
     assert report.phase == Phase.FAILED and "the kubelet is down. The machine was rolled back" in report.reason
     assert worker.installations == ["--media", "--saved"]
     assert worker.act(replace(ASSIGNED, attempt=1)).phase == Phase.ACTIVATING
+
+
+def test_a_defect_of_the_agent_ends_the_activation(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the program crashed instead, systemd would repeat the installation for ever."""
+    monkeypatch.setattr(transient_unit, "run_in_unit", Mock(side_effect=KeyError("role")))
+    worker.act(ASSIGNED)
+    activation.main()
+    report = worker.act(ASSIGNED)
+    assert report.phase == Phase.FAILED
+    assert report.reason.startswith("unexpected error: KeyError('role'). The automatic rollback has failed too")
 
 
 def test_the_saved_files_stay_for_as_long_as_a_power_failure_would_repeat_the_rollback(
