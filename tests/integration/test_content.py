@@ -15,6 +15,7 @@ from dataclasses import asdict
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pyrage
 import pytest
@@ -32,7 +33,7 @@ from recipes.agent.protocol.errors import AgentError, InstallError, UpdateError
 from recipes.agent.protocol.exit_codes import ExitCode
 from recipes.agent.protocol.generation import Generation
 from recipes.agent.protocol.rollout import MachineReport, Phase, Rollout
-from recipes.agent.update import prepare
+from recipes.agent.update import command, prepare
 from recipes.agent.update.bundle import Bundle
 from recipes.artifacts import seed
 from recipes.artifacts.update import LABEL, Update
@@ -265,6 +266,22 @@ def test_a_damaged_blob_without_a_copy_is_reported(tmp_path: Path, archive: Path
         images.add(root, archive)
         root.call("PUT", "/entries/update/started", [layer.removeprefix("sha256:")])
         assert images.usage(root)[1] == [], "both remedies end their warnings"
+
+
+def test_a_lost_payload_does_not_block_an_update_that_does_not_bring_it(tmp_path: Path) -> None:
+    cluster = on_loopback(samples.single())
+    plane = Layout(tmp_path / "plane", cluster, cluster.nodes[0])
+    root = client(plane)
+    blobs = {hashlib.sha256(blob).hexdigest(): blob for blob in (b"kept", b"lost")}
+    kept, lost = blobs
+    with serving(plane):
+        for digest, blob in blobs.items():
+            root.send("PUT", f"/blobs/{digest}", blob)
+        root.call("PUT", "/entries/update/started", [kept, lost])
+        stored_file(plane, lost).unlink()
+        offered = command._blobs(Mock(sizes=dict.fromkeys(blobs, 4), included=[]), root)
+        root.call("PUT", "/entries/update/offered", offered)
+    assert offered == [kept]
 
 
 @pytest.fixture

@@ -111,6 +111,10 @@ class Store:
         """Return the sorted names of the entries that lack a blob."""
         return sorted(name for name, entry in self.entries.items() if not self._has_blobs(entry))
 
+    def lost_blobs(self) -> list[str]:
+        """Return the sorted digests of the blobs that entries list, but the store does not have."""
+        return sorted(digest for digest in self._referenced_digests() if not self.path(digest).exists())
+
     def upload(self, name: str = "") -> Path:
         """Return the path of the upload with this name, or of a new upload."""
         return self.path(name or secrets.token_hex(32)).with_suffix(".part")

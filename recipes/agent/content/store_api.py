@@ -56,6 +56,7 @@ class StoreApi:
             "limit": self._store.limit,
             "problems": self._replication.problems,
             "incomplete": incomplete,
+            "lost_blobs": self._store.lost_blobs(),
             "has_lost_entries": self._store.index.has_lost_entries,
         }
         request.answer_json(usage)

@@ -214,9 +214,15 @@ def _distribute(bundle: Bundle, content: Client) -> None:
 
 def _blobs(manifest: Manifest, content: Client) -> list[str]:
     """Return the update's blobs that the bundle or the control planes have. Machines have the other ones already."""
+    if _lost_blobs(content):
+        content.send("POST", "/entries")  # copies them if another control plane has them
     entries = parse_entries(content.send("GET", "/entries"))
-    stored_blobs = {digest for entry in entries.values() for digest in entry.blobs}
+    stored_blobs = {digest for entry in entries.values() for digest in entry.blobs} - _lost_blobs(content)
     return [digest for digest in manifest.sizes if digest in stored_blobs or digest in manifest.included]
+
+
+def _lost_blobs(content: Client) -> set[str]:
+    return set(content.call("GET", "/usage")["lost_blobs"])
 
 
 @contextmanager
