@@ -133,7 +133,7 @@ def _choose(name: str, choice: str | None, candidates: Sequence[Candidate], reco
         return Candidate(CandidateKind.EMPTY, name, choice)
     chosen = recommended
     if choice is not None:
-        chosen = next((candidate for candidate in candidates if candidate.name == choice), None)
+        chosen = next((candidate for candidate in candidates if Path(candidate.name) == Path(choice)), None)
         if (chosen is None or chosen.machine != name) and Path(choice).is_file():
             return Candidate(CandidateKind.BACKUP, name, choice)
     if chosen is None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from recipes.agent.etcd.member import recover
 from recipes.agent.etcd.member.recovery import Candidate, CandidateKind, recommend
 from recipes.agent.etcd.member.state import MemberRecord, MemberState, Origin, Quorum
 
@@ -24,3 +25,8 @@ def test_a_founding_that_no_machine_has_joined_is_not_preferred_to_a_backup() ->
 
     joined = replace(founder, record=MemberRecord("b", Origin("new", is_joined=True)))
     assert recommend([EMPTY, joined], [BACKUP, member]) == member
+
+
+def test_a_folder_can_be_named_as_the_shell_completes_it() -> None:
+    folder = Candidate(CandidateKind.SET_ASIDE, "a", "/var/lib/set-aside/1", "real", 4000)
+    assert recover._choose("a", "/var/lib/set-aside/1/", [BACKUP, folder], BACKUP) == folder
