@@ -284,8 +284,8 @@ def _wait_until_prepared(config_map: RolloutConfigMap, content: Client, offer: R
         if not busy:
             return reports
         line = f"waiting for machines to download and check the update: {abbreviate(busy)}"
-        if reason := max(reports[name].reason for name in busy):
-            line += f" ({reason})"
+        if delayed := next((name for name in busy if reports[name].reason), None):
+            line += f" ({delayed}: {reports[delayed].reason})"
         if line != last_line:
             print(line)
             last_line = line

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import random
 import time
@@ -231,12 +230,7 @@ class Follower:
 
     def _fetch_manifest(self, digest: str, control_planes: Sequence[Client]) -> Manifest:
         if self._manifest is None or self._manifest[0] != digest:
-            signed = prepare.download(control_planes, f"/update/manifest/{self._machine.node}")
-            if hashlib.sha256(signed).hexdigest() != digest:
-                raise ContentError(
-                    "cannot download the update's manifest: a control plane has sent the manifest of another update",
-                    "This machine tries again by itself",
-                )
+            signed = prepare.download(control_planes, f"/update/manifest/{self._machine.node}", digest)
             self._manifest = digest, verify_manifest(signed)
         return self._manifest[1]
 

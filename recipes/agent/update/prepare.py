@@ -32,19 +32,33 @@ _CTR_IMAGES = (str(paths.PROGRAMS / "ctr"), "--namespace=k8s.io", "images")
 _PINNED_LABEL = "io.cri-containerd.pinned"
 
 
-def download(control_planes: Sequence[Client], path: str) -> bytes:
-    """Return a small file from any control plane.
+def download(control_planes: Sequence[Client], path: str, sha256: str, key: Path | None = None) -> bytes:
+    """Return a small file from any control plane that has it. The others may still serve the previous update.
+
+    Args:
+        sha256: Digest of the file, after decryption.
+        key: File with the key that decrypts the file, or None if it is not encrypted.
 
     Raises:
         ContentError: No control plane has sent the file.
+        UpdateError: The key does not decrypt the file.
     """
     last_error = ContentError("cannot download the update: this machine knows no control plane's address")
     for control_plane in random.sample(control_planes, len(control_planes)):
         try:
-            return control_plane.send("GET", path)
+            content = control_plane.send("GET", path)
         except ContentError as error:
             log.debug("cannot download %s from %s: %s", path, control_plane.address, error)
             last_error = error
+            continue
+        if key is not None:
+            content = decrypt(content, key)
+        if hashlib.sha256(content).hexdigest() == sha256:
+            return content
+        last_error = ContentError(
+            f"cannot download the update: the control plane {control_plane.address} still serves another update",
+            "The machine tries again by itself",
+        )
     raise last_error
 
 
@@ -98,16 +112,8 @@ def _check_target(machine: identity.Machine, target: Target, manifest: Manifest)
 
 
 def _download_tarball(name: str, target: Target, control_planes: Sequence[Client]) -> bytes:
-    tarball = download(control_planes, f"/update/files/{name}")
-    if target.role != "worker":  # workers have no key, so the control plane decrypts for them
-        tarball = decrypt(tarball, Path(paths.UPDATE_KEY))
-    if hashlib.sha256(tarball).hexdigest() != target.tarball:
-        raise ContentError(
-            "cannot download the machine's new certificates and settings:"
-            " a control plane has sent the files of another update",
-            "The machine tries again by itself",
-        )
-    return tarball
+    key = None if target.role == "worker" else Path(paths.UPDATE_KEY)  # control planes decrypt for workers
+    return download(control_planes, f"/update/files/{name}", target.tarball, key)
 
 
 def download_payload(target: Target, size: int, control_planes: Sequence[Client], *, is_in_bundle: bool = True) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 from dataclasses import replace
@@ -10,6 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from recipes.agent.content.client import ContentError
 from recipes.agent.host.identity import Machine
 from recipes.agent.install import transient_unit
 from recipes.agent.protocol import paths
@@ -21,6 +23,7 @@ from recipes.agent.protocol.rollout import Assignment, MachineReport, Phase, Rol
 from recipes.agent.protocol.rotation import CA, Keys, RotationStep
 from recipes.agent.update import activation, progress
 from recipes.agent.update.follower import Follower
+from recipes.agent.update.prepare import download
 from recipes.agent.update.probe import HealthProblem
 
 VERSIONS = {"kubernetes": "v1.37.1", "etcd": "v3.6.5", "runc": "v1.5.1"}
@@ -268,3 +271,12 @@ def test_a_new_minor_version_of_etcd_is_rolled_back_only_if_etcd_proves_that_saf
     worker.act(ASSIGNED)
     activation.main()
     assert ("--saved" in worker.installations) == is_rolled_back
+
+
+def test_a_file_comes_from_the_control_plane_that_already_serves_the_update() -> None:
+    lagging = [Mock(address="192.0.2.1", send=Mock(return_value=b"previous")) for _ in range(50)]
+    current = Mock(send=Mock(return_value=b"next"))
+    digest = hashlib.sha256(b"next").hexdigest()
+    assert download([*lagging, current], "/update/files/worker-1", digest) == b"next"
+    with pytest.raises(ContentError, match=r"192\.0\.2\.1 still serves another update"):
+        download(lagging, "/update/files/worker-1", digest)
