@@ -53,7 +53,7 @@ def main(
     replication = Replication(store, _other_control_planes(certificate, key))
     routes = [
         Route("GET /healthz", AccessLevel.ANYBODY, Request.answer),
-        *Relay(store, workers_key, len(nodes)).routes,
+        *Relay(store, workers_key, nodes).routes,
         *BundleList(store).routes,
         *PayloadDownloads(store).routes,
         *StoreApi(store, replication).routes,

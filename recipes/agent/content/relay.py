@@ -16,6 +16,7 @@ from ..protocol import manifest
 from ..protocol.errors import UpdateError
 from ..protocol.manifest import Manifest, Target
 from ..protocol.rollout import MachineReport, Phase, Rollout, poll_interval
+from .node_users import NodeUsers
 from .request import AccessLevel, Request, Route
 from .store import RequestError, Store
 
@@ -32,6 +33,7 @@ _BATCH_POLL_S = 0.5  # the same for the current and the next batch
 class _CurrentUpdate(NamedTuple):
     rollout: Rollout
     manifest: Manifest
+    new_workers: frozenset[str]  # they cannot report before the control planes have activated the update
 
 
 class Relay:
@@ -40,14 +42,15 @@ class Relay:
     Args:
         store: Holds the update bundle.
         workers_key: File with the key that decrypts the workers' node files.
-        machine_count: Number of machines that poll. The more there are, the less often workers poll.
+        nodes: The nodes that may report. The more there are, the less often workers poll.
     """
 
-    def __init__(self, store: Store, workers_key: Path, machine_count: int) -> None:
+    def __init__(self, store: Store, workers_key: Path, nodes: NodeUsers) -> None:
         self._store = store
         self._workers_key = workers_key
-        self._machine_count = machine_count
-        self._worker_interval = poll_interval(machine_count)
+        self._nodes = nodes
+        self._machine_count = len(nodes)
+        self._worker_interval = poll_interval(self._machine_count)
         self._current: _CurrentUpdate | None = None
         self._first_received = -float(_FRESH_S)  # monotonic time at which the current rollout first arrived
         self._last_received = -float(_FRESH_S)
@@ -64,10 +67,13 @@ class Relay:
         rollout = Rollout.parse(json.loads(request.content()))
         now = time.monotonic()
         if self._current and self._current.rollout.manifest == rollout.manifest:
-            self._current = _CurrentUpdate(rollout, self._current.manifest)
+            self._current = self._current._replace(rollout=rollout)
         else:
             log.debug("received the rollout of a new update bundle, with the manifest %s", rollout.manifest)
-            self._current = _CurrentUpdate(rollout, manifest.parse(b"".join(self._store.read(rollout.manifest))))
+            parsed = manifest.parse(b"".join(self._store.read(rollout.manifest)))
+            workers = (name for name, target in parsed.machines.items() if target.role == "worker")
+            new_workers = frozenset(name for name in workers if f"system:node:{name}" not in self._nodes)
+            self._current = _CurrentUpdate(rollout, parsed, new_workers)
             # New workers do not restart this service.
             self._machine_count = max(self._machine_count, len(self._current.manifest.machines))
             self._worker_interval = poll_interval(self._machine_count)
@@ -87,16 +93,18 @@ class Relay:
             )
         reports = {}
         for name, target in current.manifest.machines.items():
-            reports[name] = vars(self._effective_report(name, target, current.rollout))
+            reports[name] = vars(self._effective_report(name, target, current))
         request.answer_json(reports)
 
-    def _effective_report(self, name: str, target: Target, rollout: Rollout) -> MachineReport:
+    def _effective_report(self, name: str, target: Target, current: _CurrentUpdate) -> MachineReport:
         """Return the last report of a machine, or a substitute if that report is old, missing or of another attempt."""
+        rollout = current.rollout
         received, report = self._reports.get(name, (self._first_received, MachineReport()))
         overdue_s = time.monotonic() - received - _MISSED_REPORTS * self._poll_interval(target) - _GRACE_S
         # A machine that has not learned of the rollout yet still polls as rarely as a worker.
         tolerance_s = 0 if name in self._reports else self._worker_interval
-        if overdue_s > tolerance_s:
+        is_awaited = name in self._reports or name not in current.new_workers
+        if overdue_s > tolerance_s or not is_awaited:
             return MachineReport(phase=Phase.LOST if overdue_s > rollout.timeout else Phase.OFFLINE)
         return report if report.attempt_id == rollout.attempt_id else MachineReport()
 
