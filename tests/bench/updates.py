@@ -96,7 +96,8 @@ def update(lab: Lab, project: Project, *lines: str) -> Measurement:
         wait_healthy(machine)
     daemons = invocations(lab)
     started = time.monotonic()
-    output = plane.run(f"nodebake update {bundle} --yes", timeout=WHOLE).stdout
+    with_times = f'nodebake update {bundle} --yes | while read -r line; do echo "$SECONDS s: $line"; done'
+    output = plane.run("bash", "-o", "pipefail", "-c", with_times, timeout=WHOLE).stdout
     seconds = time.monotonic() - started
     print(output, file=sys.stderr, flush=True)
     return Measurement(iso.stat().st_size, seconds, restarted_since(lab, daemons))
