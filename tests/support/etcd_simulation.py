@@ -476,10 +476,10 @@ class World:
             machine.side = 0
         quiet_rounds = 0
         for _ in range(_ROUNDS):
-            before = [(machine.is_running, machine.ending) for machine in machines]
+            before = self.progress()
             self.let_time_pass()
             is_quiet = all(self.is_at_rest(machine) for machine in machines)
-            is_same = before == [(machine.is_running, machine.ending) for machine in machines]
+            is_same = before == self.progress()
             quiet_rounds = quiet_rounds + 1 if is_quiet and is_same else 0
             if quiet_rounds == 2:
                 break
@@ -489,6 +489,10 @@ class World:
         assert len(serving) <= 1, "two clusters serve, although their machines reach each other"
         unhealthy = [machine for machine in machines if not self.is_healthy(machine)]
         return any(all(other.url in raft.retired and not other.folder.raft for other in unhealthy) for raft in serving)
+
+    def progress(self) -> list[object]:
+        """Return what must stay the same at rest. A new contact counts, because its machine has yet to call back."""
+        return [(other.is_running, other.ending, other.folder.record.contacts) for other in self.machines.values()]
 
     def is_at_rest(self, machine: Machine) -> bool:
         has_failed = isinstance(machine.last_step, Start) and not machine.is_running
