@@ -1,6 +1,6 @@
 """Test an arm64 worker, from its disk image to a node that runs pods.
 
-The test is slow and only runs on request: Debian is installed and booted by emulation.
+The test takes about an hour on two cores, because Debian is installed and booted by emulation.
 """
 
 from __future__ import annotations
