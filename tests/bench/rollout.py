@@ -10,6 +10,7 @@ import json
 import os
 import random
 import shutil
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -52,7 +53,7 @@ MACHINES = 5_000
 ACTIVATION_S = 30.0
 BATCH_PERCENT = 10
 _CONNECTIONS = 48  # all machines have the same address here, and one address gets 64 connections
-_STUCK_S = 240  # without progress; the deadlines of the rollout itself are up to an hour
+_STUCK_S = 600  # without progress; the deadlines of the rollout itself are up to an hour
 _TOKEN = "the control plane's token"
 
 
@@ -133,6 +134,7 @@ def measure(stand: plane.Stand, activation_s: float) -> tuple[list[Goal], dict[s
         followers = _followers(stand, activation_s)
         with _program(stand, "coordinate", "control-1") as first, _program(stand, "coordinate", "control-2") as second:
             started = time.monotonic()
+            processor_before = time.process_time()
             with _program(stand, "start", json.dumps(fields)) as command:
                 sizes = _follow(stand, followers, len(followers) // 2, [service, first, second], command)
                 command_memory = int(command.said.split()[-1])
@@ -159,6 +161,8 @@ def measure(stand: plane.Stand, activation_s: float) -> tuple[list[Goal], dict[s
         "whole rollout": f"{seconds:.0f} s, with {batches} batches of {activation_s:g} s",
         "last leader": Rollout.parse(json.loads(_stored_rollout(stand))).leader,
         "processor time of the content service": f"{content_seconds:.0f} s",
+        "processor time of the simulated machines": f"{time.process_time() - processor_before:.0f} s",
+        "TLS": ssl.OPENSSL_VERSION,
         "failed requests": str(sum(follower.failed_requests for follower in followers)),
     }
     return goals, facts

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-import resource
+import re
 import sys
 import tempfile
 import time
@@ -28,7 +28,8 @@ def start(fields: str) -> None:
     command._modify(config_map, lambda stored: offer)
     command._wait_until_prepared(config_map, local_client(), offer)
     command._modify(config_map, lambda stored: transitions.start(command._require_offer(stored, offer), 0))
-    print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024)
+    [kibibytes] = re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())  # ru_maxrss counts the parent's
+    print(int(kibibytes) * 1024)
 
 
 if __name__ == "__main__":
