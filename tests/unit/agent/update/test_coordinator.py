@@ -238,6 +238,7 @@ def bundle(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(command, "Bundle", lambda file: Mock(manifest=manifest, rounds=lambda: {"next": manifest}))
     monkeypatch.setattr(command, "_distribute", Mock())
     cluster.content.send.return_value = b"{}"  # the store has no entries
+    monkeypatch.setattr(command, "_lost_blobs", lambda content: set())
     monkeypatch.setattr(command, "backups", Mock())
     monkeypatch.setattr(f"{package}.identity.identity", lambda system: Machine(node="control-1"))
     monkeypatch.setattr(f"{package}.rotation.read", Keys)
