@@ -257,6 +257,15 @@ def test_a_member_replaces_itself_after_a_lost_disk_a_snapshot_or_damage(running
     assert_value(running, "later")
     assert len(running.set_aside(name)) == 1
 
+    joined = running.machines[name].path(paths.ETCD_JOINED_CLUSTER)
+    assert joined.read_text() == before
+    running.off(name)
+    for file in running.machines[name].path(paths.ETCD_MEMBER_DATA).rglob("*"):
+        if file.is_file():
+            file.write_bytes(b"damaged" * 9999)
+    running.on(name)
+    assert_value(running, "later")
+
     running.off(name)
     running.lose_disk(name)
     running.set_roster(name, installBy="2020-01-01T00:00:00Z")

@@ -125,10 +125,12 @@ def decide(local: MemberState, answers: Mapping[str, Answer]) -> Step:
         return _without_data(local, answers, clusters)
     cluster = clusters.pop(local.cluster, ClusterView("", (local,)))
     rivals = [rival for rival in clusters.values() if rival.has_served and cluster.id]
+    # The damage may include the record. Intact data needs no guess: etcd names its cluster when it has a majority.
+    joined = clusters.get(local.remembered, cluster) if _is_damaged(local) and not cluster.id else cluster
     return (
         _yield_to_rival(local, cluster, rivals)
         or _wait_for_recovery(cluster, [local, *peers])
-        or _replace_itself(local, cluster)
+        or _replace_itself(local, joined)
         or _run(local, answers, [rival for rival in rivals if not cluster.has_ended(rival)])
     )
 
@@ -206,17 +208,20 @@ def _wait_for_recovery(cluster: ClusterView, machines: Sequence[MemberState]) ->
     return None
 
 
+def _is_damaged(local: MemberState) -> bool:
+    is_crashing = local.record.starts >= _FAILED_STARTS and not local.is_running
+    return is_crashing or not local.has_log or bool(local.quorum and local.quorum.is_corrupt)
+
+
 def _replace_itself(local: MemberState, cluster: ClusterView) -> Step | None:
     """Return how a removed or damaged member leaves its cluster. Only a living majority can allow that."""
-    is_crashing = local.record.starts >= _FAILED_STARTS and not local.is_running
-    is_damaged = is_crashing or not local.has_log or bool(local.quorum and local.quorum.is_corrupt)
     for voter, quorum in cluster.voters:
         if voter is local:
             continue
         listed = quorum.listed(local.url)
         if listed is None or local.record.member not in (0, listed.id):
             return SetAside(f"the etcd cluster {cluster.id} has removed this member", is_copy=True)
-        if is_damaged:
+        if _is_damaged(local):
             return Remove(voter.url, listed, "its data is damaged, or comes from a snapshot of the machine")
     return None
 

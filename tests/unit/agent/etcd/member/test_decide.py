@@ -43,6 +43,14 @@ def test_a_majority_only_stops_for_a_recovery_that_may_end_it() -> None:
         assert isinstance(decide(local, {ROSTER["c"]: recovering}), kind)
 
 
+def test_a_damaged_member_without_a_record_only_leaves_the_cluster_that_its_machine_has_joined() -> None:
+    answers = {ROSTER["b"]: replace(member("b", Origin("old")), quorum=Quorum("old", LISTED))}
+    damaged = MemberState("a", ROSTER, 1, MemberRecord("a", starts=3), has_log=True, remembered="old")
+    assert isinstance(decide(damaged, answers), Remove)
+    assert isinstance(decide(replace(damaged, remembered="other"), answers), Start)
+    assert isinstance(decide(replace(damaged, record=MemberRecord("a")), answers), Start)
+
+
 def only_member(origin: Origin) -> MemberState:
     state = member("a", origin)
     return replace(state, record=replace(state.record, members=(state.url,)), quorum=Quorum("old", LISTED[:1]))
