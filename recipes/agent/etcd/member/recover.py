@@ -46,7 +46,14 @@ def recover(name: str, choice: str | None, *, yes: bool, ended: Collection[str])
             raise EtcdError(f"cannot recover etcd: `nodebake recover` runs on {machine.name}", "Wait until it ends")
     candidates = _all_candidates(machines, must_be_complete=choice is None)
     recommended = recovery.recommend(machines, candidates)
-    _print_candidates(machines, candidates, recommended)
+    diverged = recovery.diverged_from(candidates, recommended) if recommended else None
+    _print_candidates(machines, candidates, None if diverged else recommended)
+    if diverged and choice is None:
+        raise EtcdError(
+            f"cannot recommend a candidate: the stopped member on {diverged.machine} has another history than the "
+            "rest of its cluster, and a higher revision",
+            f"Find out which machine was reset to a snapshot. Choose the other history: {RECOVER} CANDIDATE",
+        )
     if silence := describe_silence(local, answers):
         print(f"Warning: {silence}. Such a machine may have newer data, or may be part of a working majority.")
     if choice is None and recommended is None and any(machine.quorum for machine in machines):

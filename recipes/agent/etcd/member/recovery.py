@@ -109,6 +109,16 @@ def recommend(machines: Sequence[MemberState], candidates: Sequence[Candidate]) 
     return None if proposal.keeps_running and not proposal.replaced else best
 
 
+def diverged_from(candidates: Sequence[Candidate], best: Candidate) -> Candidate | None:
+    """Return a member that has split off from the cluster of `best` with a higher revision, if there is one.
+
+    One of the two histories comes from a snapshot of a machine. Only an operator can know which.
+    """
+    members = [candidate for candidate in candidates if candidate.kind == CandidateKind.MEMBER]
+    split_off = [member for member in members if member.cluster.startswith(f"{best.cluster}-")]
+    return next((member for member in split_off if member.revision > best.revision), None)
+
+
 def plan(machines: Sequence[MemberState], candidates: Sequence[Candidate], chosen: Candidate) -> RecoveryPlan:
     """Return the effect of continuing with the chosen candidate."""
     clusters = clusters_of(machines)

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from recipes.agent.etcd.member import recover
+import pytest
+
+from recipes.agent.etcd.client import EtcdError
+from recipes.agent.etcd.member import observe, peers, recover
 from recipes.agent.etcd.member.recovery import Candidate, CandidateKind, recommend
 from recipes.agent.etcd.member.state import MemberRecord, MemberState, Origin, Quorum
 
@@ -25,6 +28,25 @@ def test_a_founding_that_no_machine_has_joined_is_not_preferred_to_a_backup() ->
 
     joined = replace(founder, record=MemberRecord("b", Origin("new", is_joined=True)))
     assert recommend([EMPTY, joined], [BACKUP, member]) == member
+
+
+@pytest.mark.parametrize(("revision", "is_recommended"), [(900_000, False), (400, True)])
+def test_a_grown_snapshot_is_not_recommended_over_a_longer_history(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], revision: int, is_recommended: bool
+) -> None:
+    snapshot = replace(EMPTY, record=MemberRecord("a", Origin("real", is_joined=True)), quorum=Quorum("real", ()))
+    record = MemberRecord("b", Origin(f"real-{revision}"), has_voted=True, conflict="another history")
+    stopped = MemberState("b", ROSTER, 1, record, revision=revision)
+    candidates = [
+        Candidate(CandidateKind.MEMBER, "a", "a", "real", 500),
+        Candidate(CandidateKind.MEMBER, "b", "b", stopped.cluster, revision),
+    ]
+    monkeypatch.setattr(observe, "state", lambda *_: stopped)
+    monkeypatch.setattr(peers, "survey", lambda *_: {snapshot.url: snapshot})
+    monkeypatch.setattr(recover, "_all_candidates", lambda *_, **__: candidates)
+    with pytest.raises(EtcdError, match="the data is on a" if is_recommended else "cannot recommend a candidate"):
+        recover.recover("b", None, yes=True, ended=())
+    assert ("Recommended" in capsys.readouterr().out) == is_recommended
 
 
 def test_a_folder_can_be_named_as_the_shell_completes_it() -> None:
