@@ -6,6 +6,7 @@ There are no kubelets and no controllers of Kubernetes. The tests create the pod
 from __future__ import annotations
 
 import ssl
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import asdict, replace
@@ -216,7 +217,7 @@ def test_the_controller_deletes_no_object_before_the_rollout_has_finished(
     assert prune.called == is_pruned
 
 
-def test_an_immutable_token_of_a_tenant_blocks_no_key_rotation(stand: Stand) -> None:
+def test_a_key_rotation_skips_an_immutable_token_but_waits_for_an_operators_policy(stand: Stand) -> None:
     secrets = "/api/v1/namespaces/default/secrets"
     for name in ("frozen", "normal"):
         metadata = {"name": name, "annotations": {"kubernetes.io/service-account.name": "default"}}
@@ -225,6 +226,26 @@ def test_an_immutable_token_of_a_tenant_blocks_no_key_rotation(stand: Stand) -> 
     messages = key_rotation.update_objects(stand.admin, Keys(["first"], [SERVICE_ACCOUNT], RotationStep.USE))
     assert next(message for message in messages if not message.startswith("replacing")).startswith("waiting a minute")
     assert "data" not in stand.admin.call("GET", f"{secrets}/normal")
+
+    group = "/apis/admissionregistration.k8s.io/v1"
+    rule = {"apiGroups": [""], "apiVersions": ["v1"], "resources": ["secrets"], "operations": ["UPDATE"]}
+    policy = {"matchConstraints": {"resourceRules": [rule]}, "validations": [{"expression": "false"}]}
+    binding = {"policyName": "site", "validationActions": ["Deny"]}
+    stand.admin.call("POST", f"{group}/validatingadmissionpolicies", {"metadata": {"name": "site"}, "spec": policy})
+    bindings = f"{group}/validatingadmissionpolicybindings"
+    stand.admin.call("POST", bindings, {"metadata": {"name": "site"}, "spec": binding})
+    try:
+        for attempt in range(30):  # the API server needs a moment until it applies a new policy
+            messages = key_rotation.update_objects(
+                stand.admin, Keys([str(attempt)], [SERVICE_ACCOUNT], RotationStep.USE)
+            )
+            message = next(message for message in messages if not message.startswith("replacing"))
+            if "denied request" in message:
+                break
+            time.sleep(0.5)
+        assert message.startswith("cannot rewrite the object")
+    finally:
+        stand.admin.call("DELETE", f"{bindings}/site")
 
 
 @pytest.fixture

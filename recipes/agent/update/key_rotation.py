@@ -127,8 +127,14 @@ def _patch(api: Api, path: str, change: Json, *, is_optional: bool = False) -> I
         except (ApiError, OSError) as error:
             if isinstance(error, ApiError) and error.status == HTTPStatus.NOT_FOUND:
                 return
-            if is_optional and isinstance(error, ApiError) and error.status == HTTPStatus.UNPROCESSABLE_ENTITY:
+            if is_optional and _is_invalid(error):
                 log.warning("cannot rewrite the object %s: %s. Create it again", path, printable(error, 300))
                 return
             yield f"cannot rewrite the object {path} for the key rotation: {printable(error, 300)}; trying again"
             time.sleep(2)
+
+
+def _is_invalid(error: Exception) -> bool:
+    """Return False for a denial by a policy or a webhook. It may have the same status, but an operator can end it."""
+    has_status = isinstance(error, ApiError) and error.status == HTTPStatus.UNPROCESSABLE_ENTITY
+    return has_status and not any(words in str(error) for words in ("denied request", "denied the request"))
