@@ -55,6 +55,7 @@ _LEFT_OUT = {  # the machines that a finished rollout has not updated
 }
 _FORCE_REMEDY = "in spite of disruption budgets and grace periods: sudo nodebake update resume --force"
 _MAX_NAMES = 5
+_MAX_WARNINGS = 1000  # characters
 
 
 @dataclass(frozen=True)
@@ -168,7 +169,8 @@ def _pass_deadline(rollout: Rollout, seen: Observation) -> Rollout:
     if rollout.waiting_for == WaitingFor.WORKLOADS:  # otherwise any tenant could stop all updates
         names = abbreviate(rollout.workloads)
         warning = f"evicted workloads were not available again after {rollout.deadline} s: {names}"
-        return replace(rollout, workloads={}, waited=0, warning=warning, message=f"continuing, although {warning}")
+        message = f"continuing, although {warning}"
+        return replace(rollout, workloads={}, waited=0, warning=_add_warning(rollout, warning), message=message)
     reason = f"paused after {rollout.deadline} s without progress: {rollout.message}"
     if rollout.waiting_for == WaitingFor.DRAIN:
         blocked = tuple(name for name in rollout.assigned(Assignment.DRAIN) if seen.drains.get(name) != "")
@@ -187,7 +189,15 @@ def _pass_deadline(rollout: Rollout, seen: Observation) -> Rollout:
 def _warn(rollout: Rollout, warning: str) -> Rollout:
     """Add a warning to the message, also for the rest of a pause."""
     message = f"{rollout.message}; warning: {warning}"
-    return replace(rollout, warning=warning, message=message, pause_reason=message if rollout.pause_reason else "")
+    pause_reason = message if rollout.pause_reason else ""
+    return replace(rollout, warning=_add_warning(rollout, warning), message=message, pause_reason=pause_reason)
+
+
+def _add_warning(rollout: Rollout, warning: str) -> str:
+    """Return all warnings of the rollout. If they become too long, the first ones stay: later ones often follow."""
+    if warning in rollout.warning or len(rollout.warning) > _MAX_WARNINGS:
+        return rollout.warning
+    return f"{rollout.warning}; {warning}" if rollout.warning else warning
 
 
 def _continue_batch(rollout: Rollout, seen: Observation) -> Rollout:

@@ -149,6 +149,13 @@ def test_a_node_that_cannot_be_uncordoned_is_named_in_the_pause_and_at_the_end()
     assert run(transitions.resume(rollout), w0=DONE)[1].message.startswith("finished; warning: w0 may still be")
 
 
+def test_a_later_warning_does_not_hide_a_cordoned_node() -> None:
+    reports = dict.fromkeys(ROLES, DONE) | {"w1": replace(READY, needs_drain=True)}
+    rollout = replace(ROLLOUT, workloads={"statefulsets/default/db": 2}, warning="w0 may still be cordoned")
+    warning = advance(rollout, Observation(ROLES, reports, elapsed=61)).warning
+    assert warning.startswith("w0 may still be cordoned; evicted workloads")
+
+
 def test_workloads_that_do_not_come_back_delay_the_next_drain_only_until_the_deadline() -> None:
     reports = dict.fromkeys(ROLES, DONE) | {"w1": replace(READY, needs_drain=True)}
     seen = Observation(ROLES, reports, elapsed=40)
