@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
@@ -135,12 +136,13 @@ def measure(stand: plane.Stand, activation_s: float) -> tuple[list[Goal], dict[s
         with _program(stand, "coordinate", "control-1") as first, _program(stand, "coordinate", "control-2") as second:
             started = time.monotonic()
             processor_before = time.process_time()
+            waits = Counter[str]()
             with _program(stand, "start", json.dumps(fields)) as command:
-                sizes = _follow(stand, followers, len(followers) // 2, [service, first, second], command)
+                sizes = _follow(stand, followers, len(followers) // 2, [service, first, second], command, waits)
                 command_memory = int(command.said.split()[-1])
             coordinator_memory = flood.memory(first.process)
             first.process.kill()
-            sizes += _follow(stand, followers, None, [service, second], command)
+            sizes += _follow(stand, followers, None, [service, second], command, waits)
             seconds = time.monotonic() - started
             coordinator_memory = max(coordinator_memory, flood.memory(second.process))
         content_memory = flood.memory(service.process)
@@ -159,6 +161,7 @@ def measure(stand: plane.Stand, activation_s: float) -> tuple[list[Goal], dict[s
     ]
     facts = {
         "whole rollout": f"{seconds:.0f} s, with {batches} batches of {activation_s:g} s",
+        "waited for": ", ".join(f"{kind} {total:.0f} s" for kind, total in waits.items()),
         "last leader": Rollout.parse(json.loads(_stored_rollout(stand))).leader,
         "processor time of the content service": f"{content_seconds:.0f} s",
         "processor time of the simulated machines": f"{time.process_time() - processor_before:.0f} s",
@@ -242,12 +245,17 @@ def _follow(
     enough: int | None,
     daemons: Sequence[Running],
     command: Running,
+    waits: Counter[str],
 ) -> list[int]:
-    """Let the machines poll until the rollout has finished, or `enough` are done. Return its sizes in bytes."""
+    """Let the machines poll until the rollout has finished, or `enough` are done. Return its sizes in bytes.
+
+    The seconds of each kind of wait are added to `waits`.
+    """
     sizes = []
     polls: list[Future[None]] = []
     with ThreadPoolExecutor(_CONNECTIONS) as pool:
         while enough is None or sum(follower.phase == Phase.DONE for follower in followers) < enough:
+            began = time.monotonic()
             for _ in range(10):
                 now = time.monotonic()
                 for follower in followers:
@@ -262,6 +270,7 @@ def _follow(
             if text := _stored_rollout(stand):
                 sizes.append(len(text))
                 rollout = Rollout.parse(json.loads(text))
+                waits[rollout.waiting_for] += time.monotonic() - began
                 if rollout.state == RolloutState.FINISHED:
                     break
                 assert rollout.state in WORKING_STATES and rollout.waited < _STUCK_S, rollout.message

@@ -36,6 +36,11 @@ class _CurrentUpdate(NamedTuple):
     new_workers: frozenset[str]  # they cannot report before the control planes have activated the update
 
 
+def _slowdown(report: MachineReport) -> int:
+    """Return how many times less often a worker of a large cluster polls. Each report costs a TLS handshake."""
+    return 2 if report.phase == Phase.DONE else 1
+
+
 class Relay:
     """The routes between the coordinator of a rollout and the machines.
 
@@ -100,7 +105,10 @@ class Relay:
         """Return the last report of a machine, or a substitute if that report is old, missing or of another attempt."""
         rollout = current.rollout
         received, report = self._reports.get(name, (self._first_received, MachineReport()))
-        overdue_s = time.monotonic() - received - _MISSED_REPORTS * self._poll_interval(target) - _GRACE_S
+        interval = self._poll_interval(target)
+        if target.role == "worker":
+            interval = poll_interval(self._machine_count * _slowdown(report))
+        overdue_s = time.monotonic() - received - _MISSED_REPORTS * interval - _GRACE_S
         # A machine that has not learned of the rollout yet still polls as rarely as a worker.
         tolerance_s = 0 if name in self._reports else self._worker_interval
         is_awaited = name in self._reports or name not in current.new_workers
@@ -157,12 +165,14 @@ class Relay:
         if target.role != "worker":
             return _BATCH_POLL_S if name in rollout.assignments else _ACTIVE_POLL_S
         # A machine reports the end of its activation at once, so it need not poll more often until then.
-        if report.phase != Phase.ACTIVATING and (name in rollout.assignments or name in rollout.upcoming):
+        if report.phase not in (Phase.ACTIVATING, Phase.DONE) and name in rollout.assignments:
+            return min(longest, poll_interval(len(rollout.assignments), at_least=_BATCH_POLL_S))
+        if report.phase != Phase.ACTIVATING and name in rollout.upcoming:
             return min(longest, poll_interval(len(rollout.assignments) + len(rollout.upcoming), at_least=_BATCH_POLL_S))
-        return poll_interval(self._machine_count, at_least=_ACTIVE_POLL_S)
+        return poll_interval(self._machine_count * _slowdown(report), at_least=_ACTIVE_POLL_S)
 
     def _poll_interval(self, target: Target | None) -> float:
-        """Return the longest time between two reports, in seconds.
+        """Return the time between two reports while no rollout is active, in seconds.
 
         Safety checks need recent reports of all machines but workers."""
         return self._worker_interval if target is None or target.role == "worker" else poll_interval(0)
