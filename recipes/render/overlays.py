@@ -33,6 +33,7 @@ CURRENT = "/opt/nodebake/current"  # where a machine has the contents of its pay
 AGENT = OVERLAYS.parent / "recipes" / "agent"
 RUNBOOK = OVERLAYS.parent / "recipes" / "docs" / "runbook"  # copied to machines, which may be offline
 SNIPPETS = "snippets"  # parts that several templates include; never copied to a machine
+SYMLINK = ".symlink"  # the ending of a file that describes a symbolic link, because a wheel cannot contain links
 
 # TLS 1.2 cipher suites with forward secrecy and authenticated encryption. Go programs cannot choose those of TLS 1.3.
 CIPHERS = tuple(
@@ -165,7 +166,7 @@ def render(tree: Path, context: Mapping[str, Any]) -> list[File]:
     - A file that ends in `.j2` is rendered and loses this ending. If only white space results, it is left out.
     - Executable files get the mode 0755, files that only root may read 0600, and all others 0644.
       The umask of the checkout does not matter.
-    - Symbolic links stay links.
+    - A file that ends in `.symlink` becomes a symbolic link without this ending. Its one line is the link's target.
 
     Raises:
         BakeError: The tree does not exist, or a template cannot be rendered. The error has the location.
@@ -181,18 +182,18 @@ def _sources(cluster: Cluster, role: Role, root: Path) -> Iterable[tuple[Path, P
 
 
 def _is_template(path: Path) -> bool:
-    return path.suffix == ".j2" and not path.is_symlink()
+    return path.suffix == ".j2"
 
 
 def _target(tree: Path, path: Path) -> str:
     name = f"/{path.relative_to(tree).as_posix()}"
-    return name.removesuffix(".j2") if _is_template(path) else name
+    return name.removesuffix(".j2" if _is_template(path) else SYMLINK)
 
 
 def _file(tree: Path, path: Path) -> File:
     target = _target(tree, path)
-    if path.is_symlink():
-        return File(target, link=str(path.readlink()))
+    if path.suffix == SYMLINK:
+        return File(target, link=path.read_text(encoding="utf-8").strip())
     return File(target, data=path.read_bytes(), mode=_mode(path, target))
 
 
@@ -217,11 +218,10 @@ def _walk(tree: Path) -> list[Path]:
             "cannot read this overlay: the folder does not exist", where=tree, remedy="restore it from the repository"
         )
     paths: list[Path] = []
-    for root, folders, names in os.walk(tree):
+    for root, _, names in os.walk(tree):
         folder = Path(root)
         if folder.name != "__pycache__":  # written by Python when a program runs from the overlay
             paths += [folder / name for name in names]
-        paths += [path for path in map(folder.joinpath, folders) if path.is_symlink()]
     return sorted(paths)
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import json
-import os
 from collections.abc import Iterable, Mapping
 from datetime import date, timedelta
 from importlib.metadata import version
@@ -43,13 +42,12 @@ _encode = json.JSONEncoder(default=_as_json, sort_keys=True, separators=(",", ":
 
 
 def digest_of_files(paths: Iterable[Path], root: Path) -> str:
-    """Return the SHA-256 (hex) of names below root, execute bits, and contents or targets of symbolic links."""
+    """Return the SHA-256 (hex) of names below root, execute bits and contents."""
     total = hashlib.sha256()
     for path in sorted(paths):
-        is_link = path.is_symlink()
-        kind = "link" if is_link else path.stat().st_mode & 0o100
-        total.update(f"{path.relative_to(root)}\0{kind}\0".encode())
-        total.update(hashlib.sha256(os.fsencode(path.readlink()) if is_link else path.read_bytes()).digest())
+        execute_bit = path.stat().st_mode & 0o100
+        total.update(f"{path.relative_to(root)}\0{execute_bit}\0".encode())
+        total.update(hashlib.sha256(path.read_bytes()).digest())
     return total.hexdigest()
 
 

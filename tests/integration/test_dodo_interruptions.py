@@ -264,21 +264,20 @@ def test_a_terminal_shows_a_progress_bar(apart: BuildHost) -> None:
 def test_changed_links_and_execute_bits_in_overlays_rebuild_payloads(apart: BuildHost, unsquashfs: list[str]) -> None:
     """A link's target counts, not the file there: the target is a path on the machine, not on the build host."""
     tree = apart.project.root / "overlays/load-balancer"
-    link = tree / "etc/nodebake/zones"
+    link = tree / "etc/nodebake/zones.symlink"
     program = tree / "usr/local/bin/example"
     with ExitStack() as stack:
         stack.callback(apart.doit, "node:balancer-1")  # other tests need the original artifacts
         for path in (link, program):
             path.parent.mkdir(parents=True, exist_ok=True)
             stack.callback(path.unlink)
-        link.symlink_to("/run/systemd")
+        link.write_text("/run/systemd\n")
         program.write_text("#!/bin/sh\n")
         assert "payload:load-balancer-amd64" in tasks_in(apart.doit("payload:load-balancer-amd64"))
         assert tasks_in(apart.doit("payload:load-balancer-amd64")) == set()
         program.chmod(0o755)
         assert tasks_in(apart.doit("payload:load-balancer-amd64")) == {"payload:load-balancer-amd64"}
-        link.unlink()
-        link.symlink_to("/run/missing-on-the-build-host")
+        link.write_text("/run/missing-on-the-build-host\n")
         assert tasks_in(apart.doit("payload:load-balancer-amd64")) == {"payload:load-balancer-amd64"}
         listing = subprocess.run(
             [*unsquashfs, "-lls", apart.build / "payloads/load-balancer-amd64.img"], capture_output=True, text=True

@@ -35,8 +35,8 @@ def rendered(tree: Path, **context: object) -> dict[str, str]:
 def test_a_path_in_the_tree_is_the_path_on_the_machine(tmp_path: Path) -> None:
     tree = make(tmp_path, etc__plain="{{ kept }}\n")
     (tree / "etc/made.conf.j2").write_text("name={{ name }}\n")
-    (tree / "etc/masked.service").symlink_to("/dev/null")
-    (tree / "etc/folder").symlink_to("elsewhere")
+    (tree / "etc/masked.service.symlink").write_text("/dev/null\n")
+    (tree / "etc/folder.symlink").write_text("elsewhere")
     (tree / "etc/run.j2").write_text("#!/bin/sh\n")
     (tree / "etc/run.j2").chmod(0o700)
     (tree / "etc/plain").chmod(0o600)
@@ -49,6 +49,11 @@ def test_a_path_in_the_tree_is_the_path_on_the_machine(tmp_path: Path) -> None:
     assert (files["/etc/masked.service"].link, files["/etc/folder"].link) == ("/dev/null", "elsewhere")
     assert (files["/etc/run"].mode, files["/etc/plain"].mode) == (0o755, 0o644)
     assert {file.owner for file in files.values()} == {"root"}
+
+
+def test_the_overlays_have_no_real_links() -> None:
+    """A wheel would have a copy of the target instead. Write the target into a file NAME.symlink."""
+    assert [path for path in overlays.OVERLAYS.rglob("*") if path.is_symlink()] == []
 
 
 def test_compiled_python_files_are_left_out(tmp_path: Path) -> None:
