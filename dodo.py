@@ -1,26 +1,19 @@
 """The build graph: every task, and what it is built from.
 
-`doit` builds the whole cluster, `doit node:NAME` one machine. `doit list` lists the tasks.
-
-Arguments:
-    cluster=FILE            the cluster file. Default: recipes/clusters/ha.yaml
-    secrets=DIR             the secret store, if it is not beside the cluster file
-    key=FILE                the passphrase or the key of an encrypted secret store
-    source=release|modules  download the components, or build them from Go modules
-    mirror=URL-or-DIR       a mirror, which gets no password: `https://HOST/PATH` becomes `MIRROR/HOST/PATH`
-    images=DIR              for `doit lab`: a folder with image archives to load on all nodes
-    include=all             for `doit update`: also include the payloads and key rotations that machines should have
-    round=0|1|2             build artifacts for a cluster that has not finished replacing its keys
-    after=N                 build a generation above N, if the cluster refuses the secret store's numbers
+`doit` builds the whole cluster, `doit node:NAME` one machine. `doit list` lists the tasks, and `doit help` the commands
+and arguments. In this folder, the default is the sample cluster. An operator's site loads this same file, with its own
+cluster file as the default.
 """
 
 from functools import partial
+from pathlib import Path
 
 from recipes.tasks.arguments import read_build, requested_machines
 from recipes.tasks.commands.lab import LabCommands
 from recipes.tasks.commands.main import finish
 from recipes.tasks.doit_plugin import runner
 from recipes.tasks.doit_plugin.loader import argument
+from recipes.tasks.doit_plugin.main import ensure_main
 from recipes.tasks.doit_plugin.tasks import Task, Tasks, action, task, tasks
 from recipes.tasks.prepare import prepare_build
 from recipes.tasks.steps.admin import AdminFiles, Schema
@@ -30,7 +23,8 @@ from recipes.tasks.steps.payloads import Payloads, Volume
 from recipes.tasks.steps.sources import Binaries, Images, Packages
 from recipes.tasks.steps.update import UpdateBundle
 
-build = read_build()
+ensure_main()
+build = read_build(default=Path(__file__).parent / "recipes/clusters/ha.yaml")
 machines = partial(requested_machines, build)
 binaries = Binaries(build)
 packages = Packages(build)

@@ -107,10 +107,6 @@ def test_the_reference_of_commands_is_current(program: str, request: pytest.Fixt
     assert page.read_text() == text, "to write the page again: pytest --update-golden tests/test_documents.py"
 
 
-def test_every_argument_of_doit_is_described() -> None:
-    assert {form.partition("=")[0] for form in command_reference.doit_arguments()} == set(ARGUMENTS)
-
-
 def test_every_exit_code_is_described() -> None:
     rows = "".join(f"| {code} | {reason} |\n" for code, reason in FIRST_BOOT_REASONS.items())
     assert f"|---|---|\n{rows}" in (RUNBOOK / "codes-of-first-boot.md").read_text()
@@ -166,7 +162,8 @@ def test_the_code_names_documents_that_exist() -> None:
 
 def test_documents_name_commands_that_exist() -> None:
     text = "\n".join(path.read_text() for path in documents() if path != CHANGELOG)
-    doit_words = {*command_reference.doit_tasks(), *command_reference.doit_commands(), *ARGUMENTS}
+    argument_names = [form.partition("=")[0] for form in ARGUMENTS]
+    doit_words = {*command_reference.doit_tasks(), *command_reference.doit_commands(), *argument_names}
     assert set(re.findall(r"[`/]doit ([a-z]+)", text)) <= doit_words
     commands = command_reference.nodebake_commands()
     for command, arguments in re.findall(r"(?<![\w/-])nodebake ([a-z][a-z-]*)([^`\n]*)", text):

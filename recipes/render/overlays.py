@@ -23,15 +23,16 @@ from recipes.model.cluster import Cluster, Node, Role
 from recipes.model.distribution import Fetch
 from recipes.model.files import USERS, File
 from recipes.util.errors import BakeError, Location
+from recipes.util.installation import PACKAGE, PROJECT
 from recipes.util.portable_yaml import LOADER
 from recipes.util.quoting import env_value, quoted, unit_argument, word
 
-OVERLAYS = Path(__file__).resolve().parents[2] / "overlays"
+OVERLAYS = PROJECT / "overlays"
 PER_NODE = "per-node"  # the only tree whose templates can use `node`
 TRUST = "trust"  # files for the OS image; in no payload
 CURRENT = "/opt/nodebake/current"  # where a machine has the contents of its payload
-AGENT = OVERLAYS.parent / "recipes" / "agent"
-RUNBOOK = OVERLAYS.parent / "recipes" / "docs" / "runbook"  # copied to machines, which may be offline
+AGENT = PACKAGE / "agent"
+RUNBOOK = PACKAGE / "docs" / "runbook"  # copied to machines, which may be offline
 SNIPPETS = "snippets"  # parts that several templates include; never copied to a machine
 SYMLINK = ".symlink"  # the ending of a file that describes a symbolic link, because a wheel cannot contain links
 

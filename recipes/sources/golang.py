@@ -109,7 +109,7 @@ def find_go() -> Go:
     raise BakeError(
         f"cannot build Go modules: Go {'.'.join(map(str, OLDEST_GO))} or newer is required, but "
         f"{', '.join(unsuitable) or 'this build host has no Go'}",
-        remedy=f"{sys.executable} -m pip install -e '.[go]', or install Go from go.dev",
+        remedy=f"{sys.executable} -m pip install 'nodebake[go]', or install Go from go.dev",
     )
 
 

@@ -16,24 +16,38 @@ from recipes.model.cluster import Node, Source
 from recipes.sources.build_host import BuildHost
 from recipes.tasks.context import Build
 from recipes.tasks.doit_plugin.loader import argument, check_argument_names, requested_names
-from recipes.tasks.fingerprint import PACKAGE
 from recipes.tasks.paths import BUILD
+from recipes.tasks.shared_cache import DOWNLOADS
 from recipes.util.errors import BakeError
 from recipes.util.progress import for_this_terminal
 from recipes.util.statefile import StateFile
 
-ARGUMENTS = ("cluster", "secrets", "key", "source", "mirror", "images", "include", "round", "after")
+# NAME=VALUE -> description, for `doit help` and the reference
+ARGUMENTS = {
+    "cluster=FILE": "the cluster file. Default: the site's, or the sample in Nodebake's checkout",
+    "secrets=DIR": "the secret store, if it is not beside the cluster file",
+    "key=FILE": "the passphrase or the key of an encrypted secret store",
+    "source=release|modules": "download the components, or build them from Go modules",
+    "mirror=URL-or-DIR": "a mirror, which gets no password: `https://HOST/PATH` becomes `MIRROR/HOST/PATH`",
+    "images=DIR": "for `doit lab`: a folder with image archives to load on all nodes",
+    "include=all": "for `doit update`: also include the payloads and key rotations that machines should have",
+    "round=0|1|2": "build artifacts for a cluster that has not finished replacing its keys",
+    "after=N": "build a generation above N, if the cluster refuses the secret store's numbers",
+}
 
 
-def read_build() -> Build:
+def read_build(*, default: Path) -> Build:
     """Read name=value arguments and the cluster file.
+
+    Args:
+        default: The cluster file, if no argument names one.
 
     Raises:
         BakeErrors: If they are invalid.
     """
-    check_argument_names(*ARGUMENTS)
+    check_argument_names(*(form.partition("=")[0] for form in ARGUMENTS))
     now = datetime.now(UTC)
-    file = Path(argument("cluster") or PACKAGE / "clusters" / "ha.yaml")
+    file = Path(argument("cluster") or default)
     store_dir = Path(argument("secrets") or store.default_directory(file))
     key = argument("key")
     number = argument("round", one_of=["0", "1", "2"])
@@ -78,7 +92,8 @@ def _return_to_user(store_dir: Path) -> None:
     user, group = (int(os.environ.get(name, "0")) for name in ("SUDO_UID", "SUDO_GID"))
     if os.geteuid() != 0 or user == 0:
         return
-    for top in (BUILD, store_dir):
+    shared_cache = [DOWNLOADS.resolve()] if DOWNLOADS.is_symlink() else []
+    for top in (BUILD, store_dir, *shared_cache):
         if top.absolute().parent.stat().st_uid != user:
             continue
         for folder, folders, files in os.walk(top):

@@ -12,7 +12,8 @@ from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Any
 
-PACKAGE = Path(__file__).parent.parent
+from recipes.util.installation import PACKAGE
+
 LIBRARIES = ("cryptography", "deflate", "jinja2", "pycdlib", "pyyaml")  # their versions can change artifacts
 
 

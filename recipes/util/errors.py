@@ -6,6 +6,8 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
+from recipes.util.installation import with_installed_paths
+
 
 @dataclass(frozen=True, slots=True)
 class Location:
@@ -38,7 +40,7 @@ class BakeError(Exception):
         super().__init__(problem)
         self.problem = problem
         self.where = where
-        self.remedy = remedy
+        self.remedy = remedy and with_installed_paths(remedy)
 
     def __str__(self) -> str:
         text = f"{self.where}: {self.problem}" if self.where is not None else self.problem

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -32,7 +33,7 @@ def locked(path: Path, waiting: Callable[[], None] | None = None) -> Iterator[No
             "cannot lock this file: it belongs to another user",
             where=path,
             remedy="run doit as the owner of the file. If the owner is root, any doit command with sudo gives "
-            "the files back to you: sudo .venv/bin/doit list",
+            f"the files back to you: sudo {sys.executable} -m doit list",
         ) from error
     try:
         try:

@@ -17,6 +17,7 @@ from rich.progress import BarColumn, TextColumn, TimeElapsedColumn
 from rich.progress import Progress as Live
 
 from recipes.util.errors import printable
+from recipes.util.installation import with_installed_paths
 
 Unit = Literal["bytes", "packages", "files", "machines"]
 Advance = Callable[[int], None]
@@ -34,6 +35,10 @@ class Progress(Protocol):
 
     @contextmanager
     def step(self, title: str, total: int | None, unit: Unit) -> Iterator[Advance]: ...
+
+
+def _warning(text: str) -> str:
+    return printable(f"warning: {with_installed_paths(text)}")
 
 
 def counter(advance: Advance, first: int = 0, last: int | None = None) -> Callable[[], None]:
@@ -94,7 +99,7 @@ class Lines:
         print(printable(text), file=sys.stderr, flush=True)
 
     def warn(self, text: str) -> None:
-        print(printable(f"warning: {text}"), file=sys.stderr, flush=True)
+        print(_warning(text), file=sys.stderr, flush=True)
 
     @contextmanager
     def step(self, title: str, total: int | None, unit: Unit) -> Iterator[Advance]:
@@ -125,7 +130,7 @@ class Bars:
         self._console.print(printable(text), markup=False, highlight=False)
 
     def warn(self, text: str) -> None:
-        self._console.print(printable(f"warning: {text}"), style="yellow", markup=False, highlight=False)
+        self._console.print(_warning(text), style="yellow", markup=False, highlight=False)
 
     @contextmanager
     def step(self, title: str, total: int | None, unit: Unit) -> Iterator[Advance]:

@@ -150,9 +150,11 @@ def main() -> None:
     sys.path[0] = str(Path.cwd())
     from doit.doit_cmd import DoitMain
 
-    code = DoitMain().run(sys.argv[2:])
-    running.end()
-    sys.exit(code)
+    del sys.argv[1]  # Nodebake's main program reads the command line again, and exits
+    try:
+        sys.exit(DoitMain().run(sys.argv[1:]))
+    finally:
+        running.end()
 
 
 if __name__ == "__main__":

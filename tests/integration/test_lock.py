@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import re
 import subprocess
-import sys
 import tomllib
 from collections.abc import Iterator
 from importlib.metadata import requires, version
@@ -15,9 +13,10 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from tests.support.environments import LOCK, locked_environment
+
 pytestmark = pytest.mark.built
 ROOT = Path(__file__).parents[2]
-LOCK = ROOT / "recipes" / "requirements.txt"
 DECLARED = tomllib.loads((ROOT / "pyproject.toml").read_text())
 
 
@@ -79,17 +78,8 @@ def test_the_lock_names_no_index_and_has_files_for_all_platforms() -> None:
 
 
 def test_a_new_environment_can_be_installed_with_hashes_only(tmp_path: Path) -> None:
-    python = tmp_path / "venv" / "bin" / "python"
-    subprocess.run([sys.executable, "-m", "venv", tmp_path / "venv"], check=True)
+    python = locked_environment(tmp_path / "venv")
     pip: list[str | Path] = [python, "-m", "pip", "install", "--quiet", "--no-compile"]
-    result = subprocess.run([*pip, "--require-hashes", "-r", LOCK], capture_output=True, text=True)
-    if (
-        "CI" not in os.environ
-        and re.search("connection|resolution", result.stderr, re.IGNORECASE)
-        and result.returncode
-    ):
-        pytest.skip("no package index can be reached")
-    assert result.returncode == 0, result.stderr
     subprocess.run([*pip, "--no-deps", "--no-build-isolation", "--no-index", "-e", ROOT], check=True)
     subprocess.run([python, "-m", "pip", "check"], check=True)
     tasks = subprocess.run([python, "-m", "doit", "list"], cwd=ROOT, capture_output=True, text=True)

@@ -7,25 +7,21 @@ from __future__ import annotations
 
 import argparse
 import ast
-import pkgutil
+import json
 import re
-import tomllib
+import subprocess
+import sys
 from collections.abc import Iterable, Iterator
+from functools import cache
 from pathlib import Path
 
 from recipes.agent.cli import parser as agent_parser
+from recipes.tasks.arguments import ARGUMENTS
+from recipes.tasks.commands.new import SETTINGS
 
 ROOT = Path(__file__).parents[2]
 FIRST_BOOT = ROOT / "overlays/common/opt/nodebake/first-boot"
 NOTICE = "<!-- Generated from the code. To write this page again: pytest --update-golden tests/test_documents.py -->"
-
-# Commands of the build tool whose own descriptions do not say what they do in Nodebake.
-BUILT_IN_COMMANDS = {
-    "run": ("[TASK ...]", "run tasks. The word `run` can be left out"),
-    "clean": ("[TASK ...]", "remove what was built, but never the secret store or the download cache"),
-    "list": ("", "list the tasks"),
-    "help": ("[COMMAND]", "show the build tool's help, with its own options of a command"),
-}
 
 
 def doit_tasks() -> dict[str, str]:
@@ -39,20 +35,16 @@ def doit_tasks() -> dict[str, str]:
     return tasks
 
 
+@cache
 def doit_commands() -> dict[str, tuple[str, str]]:
     """Return the usage and the description of each command, by name."""
-    plugins = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["doit"]["plugins"]["command"]
-    commands = {}
-    for name, location in plugins.items():
-        command = pkgutil.resolve_name(location)
-        commands[name] = (command.doc_usage, command.doc_purpose)
-    return dict(sorted((commands | BUILT_IN_COMMANDS).items()))
-
-
-def doit_arguments() -> dict[str, str]:
-    """Return the descriptions of the arguments in dodo.py's docstring, by their form NAME=VALUE."""
-    docstring = ast.get_docstring(ast.parse((ROOT / "dodo.py").read_text())) or ""
-    return dict(re.findall(r"^ +(\w+=\S+) +(.+)$", docstring, re.MULTILINE))
+    # In another process, because the import changes doit and the garbage collector.
+    program = (
+        "import json; from recipes.tasks.doit_plugin.main import Main; "
+        "print(json.dumps([(cls.get_name(), cls.doc_usage, cls.doc_purpose) for cls in Main.DOIT_CMDS]))"
+    )
+    output = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, check=True).stdout
+    return {name: (usage, purpose) for name, usage, purpose in sorted(json.loads(output))}
 
 
 def doit_page() -> str:
@@ -62,7 +54,7 @@ def doit_page() -> str:
         NOTICE,
         "# `doit`",
         "[doit](https://pydoit.org) is a build tool like make: it builds only what has changed. Run it on the build\n"
-        "host, in the folder with Nodebake's source.",
+        "host, in [your site](site.md) or in Nodebake's checkout. `doit --version` shows Nodebake's version.",
         "```text\n.venv/bin/doit [TASK ...] [NAME=VALUE ...]\n.venv/bin/doit COMMAND ... [NAME=VALUE ...]\n```",
         "You can interrupt a build at any time, and the next one continues. Proxies and private CAs come from the\n"
         "usual environment variables. See also the [exit codes](exit-codes.md#doit).",
@@ -73,7 +65,10 @@ def doit_page() -> str:
         "## Commands",
         _table("command", ((f"doit {name} {usage}".strip(), text) for name, (usage, text) in commands)),
         "## Arguments",
-        _table("argument", doit_arguments().items()),
+        _table("argument", ARGUMENTS.items()),
+        "## Arguments of `doit new`",
+        "`subnet=` and `interface=` are required. If one is missing, the command asks for all missing values.",
+        _table("argument", (setting.help for setting in SETTINGS)),
     ]
     return "\n\n".join(paragraphs) + "\n"
 

@@ -19,12 +19,11 @@ from recipes.sources.components import COMPONENTS, Component, load_components
 from recipes.sources.download import fetch_unpinned
 from recipes.sources.http_client import NotServed, Unreachable
 from recipes.sources.oci.pull import find_index
-from recipes.tasks.fingerprint import PACKAGE
 from recipes.util import atomic
 from recipes.util.errors import BakeError
+from recipes.util.installation import PROJECT
 from recipes.util.progress import counter
 
-ROOT = PACKAGE.parent
 MAX_CHECKSUM_FILE = 1 << 20  # bytes
 
 
@@ -53,7 +52,7 @@ def change_version(name: str, version: str, host: BuildHost) -> Sequence[str]:
     new = replace(old, version=version)
     text = _with_digests(COMPONENTS.read_text(encoding="utf-8"), old, version, _new_digests(new, host))
     files = {COMPONENTS: text}
-    for readme in ROOT.glob("README.md"):
+    for readme in PROJECT.glob("README.md"):
         prose = readme.read_text(encoding="utf-8")
         files[readme] = prose.replace(f"{name.title()} {old.version}", f"{name.title()} {version}")
     if new.modules is not None:
@@ -187,7 +186,7 @@ def replace_files(files: Mapping[Path, str]) -> None:
             out.write(text.encode())
             out.flush()
     for path in changed:
-        print(f"Changed {path.relative_to(ROOT)}.")
+        print(f"Changed {path.relative_to(PROJECT)}.")
 
 
 def _mentions(old: Component, version: str) -> Iterator[str]:
@@ -197,19 +196,19 @@ def _mentions(old: Component, version: str) -> Iterator[str]:
     if old_parts[:2] != new_parts[:2]:
         numbers.append(".".join(old_parts[:2]))
     old_version = re.compile(rf"(?<![\d.])({'|'.join(map(re.escape, numbers))})(?!\.?\d)")
-    files = [*ROOT.glob("*.md"), *ROOT.glob("*.toml")]
-    files += [path for top in ("recipes", "overlays", "tests") for path in sorted((ROOT / top).rglob("*.*"))]
+    files = [*PROJECT.glob("*.md"), *PROJECT.glob("*.toml")]
+    files += [path for top in ("recipes", "overlays", "tests") for path in sorted((PROJECT / top).rglob("*.*"))]
     for path in files:
         if path.suffix in (".md", ".py", ".toml", ".yaml") and path != binaries.PINS:
             for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1):
                 if old.name in line.lower() and old_version.search(line):
-                    yield f"{path.relative_to(ROOT)}:{number} mentions the old version: {line.strip()}"
+                    yield f"{path.relative_to(PROJECT)}:{number} mentions the old version: {line.strip()}"
 
 
 def _how_to_pin(component: Component) -> Iterator[str]:
     if component.modules is not None:
         yield (
-            f"{binaries.PINS.relative_to(ROOT)} has no digests of {component.name} {component.version} yet. To "
+            f"{binaries.PINS.relative_to(PROJECT)} has no digests of {component.name} {component.version} yet. To "
             f"compile it for {' and '.join(get_args(Arch))} and pin the results, run the same command again: "
             f"doit bump {component.name} {component.version}"
         )

@@ -18,6 +18,7 @@ from recipes.tasks.commands.diff import describe
 from recipes.tasks.commands.verify import Verifier
 from recipes.tasks.context import Build
 from recipes.util.errors import BakeError, BakeErrors
+from recipes.util.installation import runs_in_checkout
 
 
 def info(build: Build, names: Sequence[str]) -> None:
@@ -83,6 +84,11 @@ def verify(build: Build, names: Sequence[str]) -> None:
 
 def bump(build: Build, words: Sequence[str]) -> None:
     """Move a component to another version, and print what remains to be done."""
+    if not runs_in_checkout():
+        raise BakeError(
+            "cannot change a version in a site: the versions of components are part of Nodebake's source",
+            remedy="install a newer Nodebake. Or run doit bump in Nodebake's checkout, and install Nodebake from there",
+        )
     if len(words) != 2:
         raise BakeError(
             "cannot change a version: name the component and its new version",

@@ -27,7 +27,12 @@ def build_lock() -> AbstractContextManager[object]:
 class Clean(DoitClean):  # type: ignore[misc]
     """`doit clean`. Wait for a running build first. The secret store and the cache are not targets, so they stay."""
 
+    doc_purpose = "remove what was built, but never the secret store or the download cache"
+    doc_description = None
+
     def execute(self, params: Any, args: list[str]) -> Any:
+        with without_traceback():
+            self.loader.enter_folder(params)
         if not args:  # clean every task, also those that `doit` without arguments does not run
             params["cleanall"] = True
         with without_traceback(), build_lock():
@@ -114,7 +119,7 @@ class Decrypt(_ExclusiveCommand):
 class Bump(_ExclusiveCommand):
     """`doit bump COMPONENT VERSION`: change the version of a component in components.yaml and modules/."""
 
-    doc_purpose = "change the version of a component, with its digests, Go modules and pins"
+    doc_purpose = "in Nodebake's checkout: change the version of a component, with its digests, Go modules and pins"
     doc_usage = "COMPONENT VERSION"
     implementation = staticmethod(main.bump)
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import difflib
+import os
 from collections.abc import Collection, Sequence
 from fnmatch import fnmatch
+from pathlib import Path
 from typing import Any
 
 from doit import doit_cmd, get_var
@@ -13,9 +15,6 @@ from doit.cmd_base import DodoTaskLoader
 from recipes.tasks.doit_plugin.commands import Command
 from recipes.tasks.doit_plugin.errors import without_traceback
 from recipes.util.errors import BakeError, BakeErrors
-
-# The remaining commands of doit serve only to debug doit itself.
-COMMANDS = ("bump", "clean", "decrypt", "diff", "encrypt", "help", "info", "list", "rekey", "verify")
 
 
 def argument(name: str, *, one_of: Sequence[str] = ()) -> str | None:
@@ -65,9 +64,31 @@ class Loader(DodoTaskLoader):  # type: ignore[misc]
 
     requested: tuple[str, ...] | None = None
 
+    def enter_folder(self, options: Any) -> None:
+        """Change to the folder that doit works in, as its options -f, -d and -k say. Later calls change nothing.
+
+        doit would do so when it loads dodo.py, but a build must lock the folder before that.
+
+        Raises:
+            BakeError: If dodo.py or the folder does not exist.
+        """
+        parents = Path.cwd().parents if options["seek_file"] else ()
+        candidates = [folder / options["dodoFile"] for folder in (Path.cwd(), *parents)]
+        file = next((path for path in candidates if path.is_file()), None)
+        if file is None:
+            remedy = "run doit in the folder of a site. To create one: doit new DIR"
+            raise BakeError("cannot load the tasks: this file does not exist", where=candidates[0], remedy=remedy)
+        try:
+            os.chdir(options["cwdPath"] or file.parent)
+        except OSError as error:
+            raise BakeError(f"cannot work in this folder: {error.strerror}", where=error.filename) from error
+        options["dodoFile"] = str(file)
+        options["cwdPath"] = str(Path.cwd())
+
     def setup(self, opt_values: Any) -> None:
         self._needs_subtasks = opt_values.get("subtasks", True)  # only `doit list` has this option
         with without_traceback():
+            self.enter_folder(opt_values)
             super().setup(opt_values)
 
     def load_tasks(self, cmd: Any, pos_args: list[str]) -> Any:
@@ -80,8 +101,8 @@ class Loader(DodoTaskLoader):  # type: ignore[misc]
             Loader.requested = ()
         with without_traceback():
             tasks = super().load_tasks(cmd, pos_args)
-            if not isinstance(cmd, Command) and cmd.get_name() != "help":  # the arguments of these are not task names
-                _check_task_names(tasks, names)
+            if not isinstance(cmd, Command):  # the arguments of these are not task names
+                _check_task_names(tasks, names, self.cmd_names)
             return tasks
 
 
@@ -98,7 +119,7 @@ def requested_names(*kinds: str, needed_by: Collection[str] = ()) -> list[str] |
     return list(dict.fromkeys(name for kind, _, name in parts if kind in kinds))
 
 
-def _check_task_names(tasks: Sequence[Any], names: Sequence[str]) -> None:
+def _check_task_names(tasks: Sequence[Any], names: Sequence[str], commands: Sequence[str]) -> None:
     """Raise BakeErrors with an error for each name that is neither a task nor a target."""
     valid_names = {task.name for task in tasks} | {target for task in tasks for target in task.targets}
     kinds = sorted(task.name for task in tasks if ":" not in task.name and not task.name.startswith("_"))
@@ -110,8 +131,8 @@ def _check_task_names(tasks: Sequence[Any], names: Sequence[str]) -> None:
         if subtasks := [task.name for task in tasks if colon and task.name.startswith(f"{kind}:")]:
             remedy = f"{_suggestion(name, subtasks)}Tasks: {', '.join(subtasks)}"
         else:
-            suggestion = _suggestion(name, [*kinds, *COMMANDS])
-            remedy = f"{suggestion}Tasks: {', '.join(kinds)}. Commands: {', '.join(COMMANDS)}"
+            suggestion = _suggestion(name, [*kinds, *commands])
+            remedy = f"{suggestion}Tasks: {', '.join(kinds)}. Commands: {', '.join(commands)}"
         errors.append(BakeError(f"unknown task {name}", remedy=remedy))
     if errors:
         raise BakeErrors(errors)

@@ -17,7 +17,7 @@ from doit.reporter import ConsoleReporter
 from doit.runner import Runner as DoitRunner
 
 from recipes.tasks.doit_plugin.commands import build_lock
-from recipes.tasks.doit_plugin.errors import error_message
+from recipes.tasks.doit_plugin.errors import error_message, without_traceback
 from recipes.tasks.doit_plugin.state import Checker, State
 from recipes.tasks.doit_plugin.tasks import PARALLEL
 from recipes.tasks.paths import BUILD
@@ -37,7 +37,12 @@ atexit.register(gc.freeze)
 class Run(DoitRun):  # type: ignore[misc]
     """`doit` and `doit TASK`. Allow one build at a time in a folder, and handle SIGTERM like Ctrl-C."""
 
+    doc_purpose = "run tasks. The word `run` can be left out"
+    doc_usage = "[TASK ...]"
+
     def execute(self, params: Any, args: list[str]) -> int:
+        with without_traceback():
+            self.loader.enter_folder(params)
         try:
             with safe_interrupts(), build_lock():
                 return int(super().execute(params, args))

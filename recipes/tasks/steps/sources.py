@@ -12,8 +12,9 @@ from recipes.render import overlays
 from recipes.sources import binaries, definitions, images, records
 from recipes.sources.components import load_components
 from recipes.sources.debian import packages, runtime
-from recipes.tasks.fingerprint import PACKAGE, digest_of_files, stamp
+from recipes.tasks.fingerprint import digest_of_files, stamp
 from recipes.tasks.steps.step import ArchitectureStep, PayloadKey, PayloadStep
+from recipes.util.installation import PACKAGE
 
 
 class Binaries(ArchitectureStep):

@@ -21,7 +21,7 @@ from recipes.model.cluster import BaseImage, Cluster, Endpoint, Link
 from recipes.util.errors import BakeError
 from tests.support import samples
 from tests.support.cluster_files import NOW, cluster, errors, load, node
-from tests.support.runbook import DOCS, REFERENCE
+from tests.support.runbook import REFERENCE
 
 CLUSTERS = Path(validation.__file__).parent.parent / "clusters"
 DIGEST = f"sha256:{'0123456789abcdef' * 4}"
@@ -932,8 +932,8 @@ def test_the_reference_names_every_key() -> None:
 
 @pytest.mark.parametrize(
     "document",
-    [CLUSTERS.parent.parent / "README.md", REFERENCE / "cluster-file.md", DOCS / "tutorial.md"],
-    ids=["project", "clusters", "tutorial"],
+    [CLUSTERS.parent.parent / "README.md", REFERENCE / "cluster-file.md"],
+    ids=["project", "clusters"],
 )
 def test_cluster_files_in_the_documentation_are_valid(document: Path, tmp_path: Path) -> None:
     examples = [

@@ -336,7 +336,7 @@ def test_a_missing_go_is_reported_with_the_failed_download(tmp_path: Path, monke
     build_host = new_run(tmp_path, mirror=str(tmp_path / "mirror"))
     with pytest.raises(BakeError, match=r"from the mirror directory.*this build host has no Go") as caught:
         obtain_all([tool("0" * 64)], "amd64", build_host)
-    assert "pip install -e '.[go]'" in (caught.value.remedy or "")
+    assert "pip install 'nodebake[go]'" in (caught.value.remedy or "")
     assert isinstance(build_host.progress, RecordedProgress)
     assert build_host.progress.counts == {}
 

@@ -1,0 +1,273 @@
+"""Implement `doit new`: write a cluster file, and the other files that a site needs."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import shutil
+import sys
+import tempfile
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from ipaddress import IPv4Address, IPv4Network
+from pathlib import Path
+from typing import Any
+
+from jinja2 import Environment, FileSystemLoader, StrictUndefined
+
+from recipes.clusterfile import fields, validation
+from recipes.clusterfile.fields import Malformed
+from recipes.util import atomic, portable_yaml
+from recipes.util.errors import BakeError, BakeErrors, printable
+
+TEMPLATES = Path(__file__).with_name("site_files")
+IGNORED = ("/build/", "/.venv/", "__pycache__/")  # lines of .gitignore; the secret store has its own
+MAX_WORKERS = 240  # with the control planes, they fit into a pod network of the size /16
+# The first of each list that does not overlap the machines' network is used.
+POD_SUBNETS = ("10.244.0.0/16", "172.20.0.0/16")
+SERVICE_SUBNETS = ("10.96.0.0/16", "172.21.0.0/16")
+
+
+def _count(lowest: int, highest: int) -> Callable[[str], int]:
+    def parse(text: str) -> int:
+        if not re.fullmatch("[0-9]{1,9}", text) or not lowest <= int(text) <= highest:
+            raise Malformed(f'"{text}" is not a number from {lowest} to {highest}', "Write such a number.")
+        return int(text)
+
+    return parse
+
+
+def _subnet(text: str) -> IPv4Network:
+    subnet = fields.subnet(text)
+    if subnet.prefixlen > 30:
+        raise Malformed(f"{subnet} has no room for machines", "Write the whole network, like 192.168.10.0/24.")
+    return subnet
+
+
+def _addresses(text: str) -> list[IPv4Address]:
+    return [fields.address(word.strip()) for word in text.split(",")]
+
+
+def _ssh_keys(text: str) -> list[str]:
+    """Read the keys of a .pub file or of an authorized_keys file."""
+    remedy = "Name a file with a public key, like ~/.ssh/id_ed25519.pub."
+    try:
+        lines = Path(os.path.expanduser(text)).read_text("utf-8", "replace").splitlines()  # noqa: PTH111 - never raises
+    except OSError as error:
+        raise Malformed(f"cannot read {text}: {error.strerror}", remedy) from error
+    try:
+        keys = [fields.ssh_key(line.strip()) for line in lines if line.strip() and not line.startswith("#")]
+    except Malformed:  # its message quotes the line, which may be a secret
+        keys = []
+    if not keys:
+        raise Malformed(f"{text} is not a file of public SSH keys", remedy)
+    return keys
+
+
+@dataclass(frozen=True)
+class Setting:
+    """A value that `doit new` takes as NAME=VALUE, or asks for.
+
+    Attributes:
+        placeholder: The word for the value in the help.
+        parse: Converts the operator's text, or raises Malformed.
+        default: The text if the operator gives none. Empty: the cluster file lacks the setting. None: it is required.
+    """
+
+    name: str
+    placeholder: str
+    description: str
+    parse: Callable[[str], Any]
+    default: str | None = ""
+
+    @property
+    def help(self) -> tuple[str, str]:
+        """The argument as it is typed, and its description with the default."""
+        default = f". Default: {self.default}" if self.default else ""
+        return f"{self.name}={self.placeholder}", f"{self.description}{default}"
+
+
+SETTINGS = (
+    Setting("name", "NAME", "name of the cluster, usually that of the folder", fields.cluster_name),
+    Setting("subnet", "CIDR", "network of the machines, like 192.168.10.0/24", _subnet, None),
+    Setting("interface", "NAME", "network card of the machines, like eno1", fields.interface_name, None),
+    Setting("gateway", "ADDRESS", "default gateway", fields.address),
+    Setting("ntp", "ADDRESS,...", "addresses of time servers", _addresses),
+    Setting("controlPlanes", "N", "number of control planes", _count(1, validation.MAX_ETCD), "3"),
+    Setting("workers", "N", "number of workers", _count(0, MAX_WORKERS), "3"),
+    Setting("sshKey", "FILE", "file with your public SSH key, to log in to the machines", _ssh_keys),
+)
+
+
+def create_site(folder: Path, arguments: Mapping[str, str]) -> str:
+    """Write the files of a site, or none of them. Return a text that says what was written, and what to do next.
+
+    Args:
+        folder: It is created if it is missing. It may contain other files, and an existing .gitignore is extended.
+        arguments: Name of a setting -> text. If a required one is missing, a terminal is asked for all missing ones.
+
+    Raises:
+        BakeError: If a value is missing or invalid, or if a file exists or cannot be written.
+    """
+    try:
+        _refuse_existing(folder, ["dodo.py", "doit.cfg"])  # before the operator answers any question
+        values = _values(folder, arguments)
+        files = _render(values)
+        _refuse_existing(folder, list(files))
+        _write(folder, files | _gitignore(folder))
+    except OSError as error:
+        raise BakeError(
+            f"cannot create a site: {error.strerror}", where=error.filename or folder, remedy="choose another folder"
+        ) from error
+    return _next_steps(folder, f"{values['name']}.yaml")
+
+
+def _refuse_existing(folder: Path, names: Sequence[str]) -> None:
+    for path in (folder / name for name in names):
+        if os.path.lexists(path):
+            raise BakeError(
+                "cannot create a site: this file exists already",
+                where=path,
+                remedy="choose another folder, or move the file away",
+            )
+
+
+def _values(folder: Path, arguments: Mapping[str, str]) -> dict[str, Any]:
+    """Return the parsed value of each setting; None for an optional setting without a value."""
+    defaults = {setting.name: setting.default for setting in SETTINGS} | {"name": folder.resolve().name}
+    missing = [setting for setting in SETTINGS if setting.default is None and setting.name not in arguments]
+    if missing and not sys.stdin.isatty():
+        words = " ".join(f"{setting.name}={setting.placeholder}" for setting in missing)
+        raise BakeError(
+            "cannot create a site: arguments are missing, and there is no terminal to ask for them",
+            remedy=f"add {words}. doit help new shows all arguments",
+        )
+    to_ask = [setting for setting in SETTINGS if missing and setting.name not in arguments]
+    values = {}
+    errors = []
+    for setting in (setting for setting in SETTINGS if setting not in to_ask):
+        text = arguments.get(setting.name, defaults[setting.name])
+        try:
+            values[setting.name] = setting.parse(text) if text else None
+        except Malformed as error:
+            remedy = error.remedy if setting.name in arguments else f"Add {setting.name}={setting.placeholder}."
+            errors.append(BakeError(f"cannot use {setting.name}={text}: {error.problem}", remedy=remedy))
+    if errors:
+        raise BakeErrors(errors)
+    return values | {setting.name: _ask(setting, defaults[setting.name]) for setting in to_ask}
+
+
+def _ask(setting: Setting, default: str | None) -> Any:
+    """Ask until the answer is valid. An empty answer takes the default."""
+    hint = "" if default is None else f" [{default or 'none'}]"
+    while True:
+        try:
+            text = input(f"{setting.description[0].upper()}{setting.description[1:]}{hint}: ").strip() or default
+            if text is not None:
+                return setting.parse(text) if text else None
+        except EOFError:
+            raise BakeError("cannot create a site: the input has ended", remedy="run doit new again") from None
+        except Malformed as error:
+            print(printable(f"  {error.problem}. {error.remedy}"))
+
+
+def _render(values: Mapping[str, Any]) -> dict[str, str]:
+    """Return file name -> content. Raises BakeErrors if the cluster file would be invalid."""
+    subnet = values["subnet"]
+    first_control_plane, first_worker = _first_addresses(
+        subnet, values["gateway"], values["controlPlanes"], values["workers"]
+    )
+    context = {
+        **values,
+        "first_control_plane": first_control_plane,
+        "first_worker": first_worker,
+        "pod_subnet": _free_subnet(POD_SUBNETS, subnet),
+        "service_subnet": _free_subnet(SERVICE_SUBNETS, subnet),
+    }
+    environment = Environment(  # noqa: S701 - the output is not HTML
+        loader=FileSystemLoader(TEMPLATES), undefined=StrictUndefined, trim_blocks=True, keep_trailing_newline=True
+    )
+    environment.filters["scalar"] = _scalar
+    files = {name: environment.get_template(f"{name}.j2").render(context) for name in ("dodo.py", "doit.cfg")}
+    cluster_file = environment.get_template("cluster.yaml.j2").render(context)
+    _validate(cluster_file)
+    return {f"{values['name']}.yaml": cluster_file, **files}
+
+
+def _first_addresses(
+    subnet: IPv4Network, gateway: IPv4Address | None, control_planes: int, workers: int
+) -> tuple[IPv4Address, IPv4Address]:
+    """Return the addresses of control-1 and worker-1: the 11th and 21st of the network, or lower ones if necessary."""
+    for control_plane, worker in ((11, 21), (2, 2 + control_planes), (1, 1 + control_planes)):
+        offsets = [*range(control_plane, control_plane + control_planes), *range(worker, worker + workers)]
+        if max(offsets) < subnet.num_addresses - 1 and gateway not in [subnet[offset] for offset in offsets]:
+            return subnet[0] + control_plane, subnet[0] + worker
+    raise BakeError(
+        f"cannot create a site: {subnet} has no room for {control_planes + workers} machines in a row",
+        remedy="choose a larger network, or start with fewer machines and add the others to the cluster file",
+    )
+
+
+def _free_subnet(candidates: Sequence[str], subnet: IPv4Network) -> str:
+    return next((text for text in candidates if not IPv4Network(text).overlaps(subnet)), candidates[0])
+
+
+def _scalar(text: str) -> str:
+    """Return a text as a YAML scalar, in quotes unless it is a plain word."""
+    is_plain = re.fullmatch(r"[a-z][a-z0-9-]*", text) and portable_yaml.is_text(text)
+    return text if is_plain else json.dumps(text, ensure_ascii=False)
+
+
+def _validate(cluster_file: str) -> None:
+    """Check the rules between the settings, such as that the gateway is in the machines' network."""
+    with tempfile.NamedTemporaryFile("w", encoding="utf-8", suffix=".yaml") as file:
+        file.write(cluster_file)
+        file.flush()
+        try:
+            validation.load(Path(file.name), now=datetime.now(UTC))
+        except BakeError as error:  # its place is in a file that the operator never sees
+            causes = error.errors if isinstance(error, BakeErrors) else [error]
+            errors = [BakeError(f"cannot create a site: {cause.problem}", remedy=cause.remedy) for cause in causes]
+            raise BakeErrors(errors) from error
+
+
+def _gitignore(folder: Path) -> dict[str, str]:
+    """Return .gitignore with the lines that it has now, and with those that it lacks."""
+    path = folder / ".gitignore"
+    lines = path.read_text("utf-8", "surrogateescape").splitlines() if path.exists() else []
+    lines += [line for line in IGNORED if line not in lines]
+    return {path.name: "".join(f"{line}\n" for line in lines)}
+
+
+def _write(folder: Path, files: Mapping[str, str]) -> None:
+    with ExitStack() as stack:  # the files get their names only when all of them are written
+        for name, text in files.items():
+            out = stack.enter_context(atomic.atomic_write(folder / name, mode=0o644))
+            out.write(text.encode("utf-8", "surrogateescape"))
+            out.flush()
+
+
+def _next_steps(folder: Path, cluster_file: str) -> str:
+    steps = [f"Check {cluster_file}, above all the machines' addresses.", f"Build the machines: {_doit_in(folder)}"]
+    if folder.resolve() != Path.cwd():
+        steps.insert(0, f"cd {shlex.quote(str(folder))}")
+    lines = [
+        f"Wrote {cluster_file}, dodo.py, doit.cfg and .gitignore to {folder.resolve()}. You can commit them.",
+        "",
+        "Next:",
+        *(f"  {number}. {step}" for number, step in enumerate(steps, 1)),
+    ]
+    return "\n".join(lines)
+
+
+def _doit_in(folder: Path) -> str:
+    """Return the shortest command that starts this installation's doit in a folder."""
+    program = Path(sys.executable).with_name("doit")
+    if shutil.which("doit") == str(program) or not program.exists():
+        return "doit"
+    is_inside = program.is_relative_to(folder.resolve())
+    return shlex.quote(str(program.relative_to(folder.resolve()) if is_inside else program))

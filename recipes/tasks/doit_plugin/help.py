@@ -1,0 +1,97 @@
+"""`doit help` and `doit list`, which describe Nodebake instead of doit."""
+
+from __future__ import annotations
+
+import signal
+import textwrap
+from collections.abc import Iterable
+from typing import Any
+
+from doit.cmd_base import DoitCmdBase
+from doit.cmd_help import Help as DoitHelp
+from doit.cmd_list import List as DoitList
+from doit.cmdparse import CmdOption
+
+from recipes.tasks.arguments import ARGUMENTS
+from recipes.util.installation import with_installed_paths
+
+WIDTH = 80  # columns
+NAME_WIDTH = 26  # columns before the description in a table
+
+
+class Help(DoitHelp):  # type: ignore[misc]
+    """`doit help [COMMAND|TASK]`. Only the help of a task needs a valid cluster file."""
+
+    doc_purpose = "show all commands and arguments, or the help of one command or task"
+    doc_usage = "[COMMAND|TASK]"
+
+    def execute(self, params: Any, args: list[str]) -> int:
+        if not args:
+            print(self._overview())
+        elif args[0] in self.cmds:
+            print(describe(self.cmds[args[0]](cmds=self._cmds, **self.init_kwargs)))
+        else:
+            DoitCmdBase.execute(self, params, args)  # loads the tasks, and prints the description of one
+        return 0
+
+    def _overview(self) -> str:
+        usage = [
+            ("doit", "build all machines"),
+            ("doit node:NAME", "build one machine"),
+            ("doit update", "build the one file that updates a running cluster"),
+        ]
+        commands = [(f"doit {name} {command.doc_usage}", command.doc_purpose) for name, command in self.cmds.items()]
+        paragraphs = [
+            "Nodebake builds one signed ISO per machine for an offline Kubernetes cluster.",
+            f"Usage:\n{table(usage)}",
+            f"Commands:\n{table(commands)}",
+            f"Arguments, after any task or command:\n{table(ARGUMENTS.items())}",
+            with_installed_paths("Documentation: recipes/docs/README.md"),
+        ]
+        return "\n\n".join(paragraphs)
+
+
+class List(DoitList):  # type: ignore[misc]
+    """`doit list`: doit's list of tasks, with a heading unless a program may read the list."""
+
+    doc_purpose = "list the tasks"
+
+    def execute(self, params: Any, args: list[str]) -> Any:
+        signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # `doit list | head` must not end with a traceback
+        self._has_heading = not params["quiet"] and not params["template"]
+        return super().execute(params, args)
+
+    def _print_task(self, *arguments: Any) -> None:
+        if self._has_heading:
+            self._has_heading = False
+            name = self.loader.namespace["build"].cluster.name
+            self.outstream.write(f"Nodebake's tasks for the cluster {name}. `doit help` shows the commands.\n\n")
+        super()._print_task(*arguments)
+
+
+def describe(command: Any) -> str:
+    """Return the help of a command. It leaves out doit's options for its database, which Nodebake sets itself."""
+    paragraphs = [
+        f"Usage: doit {command.name} {command.doc_usage}".rstrip(),
+        textwrap.fill(f"Nodebake: {command.doc_purpose}.", WIDTH),
+    ]
+    if command.doc_description:
+        paragraphs.append(command.doc_description)
+    options = [option for option in map(CmdOption, command.cmd_options) if option.short or option.long]
+    if options:
+        rows = [(option.help_param(), option.help % {"default": option.default}) for option in options]
+        paragraphs.append(f"Options:\n{table(rows)}")
+    return "\n\n".join(paragraphs)
+
+
+def table(rows: Iterable[tuple[str, str]]) -> str:
+    """Return indented lines with names and wrapped descriptions. A long name gets a line of its own."""
+    lines = []
+    indent = " " * NAME_WIDTH
+    for name, description in rows:
+        first = f"  {name.strip()}  ".ljust(NAME_WIDTH)
+        if len(first) > NAME_WIDTH:
+            lines.append(first.rstrip())
+            first = indent
+        lines += textwrap.wrap(" ".join(description.split()), WIDTH, initial_indent=first, subsequent_indent=indent)
+    return "\n".join(lines)

@@ -1,0 +1,88 @@
+"""Replace doit's main program by one with Nodebake's commands, help and version."""
+
+from __future__ import annotations
+
+import getopt
+import os
+import sys
+from collections.abc import Sequence
+from importlib.metadata import version
+from typing import Any
+
+from doit import loader as doit_loader
+from doit.cmdparse import CmdParse, CmdParseError
+from doit.doit_cmd import DoitMain
+
+from recipes.sources.components import load_components
+from recipes.tasks.doit_plugin import commands
+from recipes.tasks.doit_plugin.help import Help, List
+from recipes.tasks.doit_plugin.loader import Loader
+from recipes.tasks.doit_plugin.new import New
+from recipes.tasks.doit_plugin.runner import Run
+
+
+class Main(DoitMain):  # type: ignore[misc]
+    """The program `doit` in Nodebake's checkout and in a site.
+
+    Attributes:
+        has_started: Whether this program runs, and not doit's own.
+    """
+
+    BIN_NAME = "doit"
+    # The other commands of doit serve only to debug doit itself.
+    DOIT_CMDS = (
+        New,
+        Run,
+        List,
+        commands.Info,
+        commands.Diff,
+        commands.Verify,
+        commands.Rekey,
+        commands.Encrypt,
+        commands.Decrypt,
+        commands.Clean,
+        commands.Bump,
+        Help,
+    )
+    has_started = False
+
+    def __init__(self) -> None:
+        super().__init__(Loader(), extra_config={"BACKEND": {"state": "recipes.tasks.doit_plugin.state:State"}})
+
+    def run(self, all_args: Sequence[str]) -> int:
+        Main.has_started = True
+        if "--version" in all_args:
+            kubernetes = load_components()["kubernetes"].version
+            print(f"Nodebake {version('nodebake')} (Kubernetes {kubernetes}, doit {version('doit')})")
+            return 0
+        if "-h" in all_args or "--help" in all_args:
+            topics = [word for word in all_args if word in self.get_cmds()]
+            all_args = ["help", *topics[:1]]
+        return int(super().run(all_args) or 0)  # `doit clean` returns None
+
+
+def ensure_main() -> None:
+    """Start again with Nodebake's main program, if doit's own is loading dodo.py.
+
+    That happens with `doit -f FOLDER/dodo.py`, because doit reads its configuration only in the working directory.
+    """
+    if Main.has_started or doit_loader.initial_workdir is None:
+        return
+    os.chdir(doit_loader.initial_workdir)
+    program = f"import sys, {__name__} as main; sys.exit(main.Main().run(sys.argv[1:]))"
+    os.execv(sys.executable, [sys.executable, "-P", "-c", program, *sys.argv[1:]])  # noqa: S606 - it is this Python
+
+
+def _parse_options(parser: CmdParse, *arguments: Any) -> Any:
+    """Parse options as doit does. For an unknown option, doit's own message would list its Python objects."""
+    try:
+        return _doits_parse_options(parser, *arguments)
+    except CmdParseError as error:
+        if not isinstance(error.__context__, getopt.GetoptError):
+            raise
+        remedy = "write arguments as NAME=VALUE, and options before the names of tasks. See doit help"
+        raise CmdParseError(f"cannot read the command line: {error.__context__}\n  -> {remedy}") from None
+
+
+_doits_parse_options = CmdParse.parse_only
+CmdParse.parse_only = _parse_options  # doit has no option for this

@@ -1,0 +1,88 @@
+"""doit's help, version and usage errors speak of Nodebake, in a site that has no valid cluster file."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from importlib.metadata import version
+from pathlib import Path
+
+import pytest
+
+from recipes.tasks.commands.new import create_site
+
+# Start doit as its script does, once for each command line. One process saves the time for the imports.
+PROGRAM = """\
+import shlex, sys
+from doit.__main__ import main
+for line in sys.argv[1:]:
+    sys.argv = ["doit", *shlex.split(line)]
+    try:
+        main()
+    except SystemExit as end:
+        print(f"exit code {end.code}", end="\\0", flush=True)
+"""
+HELP = ("help", "-h", "--help", "node:worker-3 -h")
+COMMAND_HELP = ("help clean", "clean -h", "cluster=x.yaml clean --help")
+WRONG_OPTIONS = ("--colour", "info --colour", "list -x", "run -v")
+OTHERS = ("--version", "new -h", "list", "-f missing/dodo.py")
+
+
+@pytest.fixture(scope="module")
+def outputs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """Command line -> output, with the exit code as its last line."""
+    site = tmp_path_factory.mktemp("site")
+    create_site(site, {"name": "fra1", "subnet": "192.168.10.0/24", "interface": "eno1"})
+    (site / "fra1.yaml").write_text("")
+    lines = [*HELP, *COMMAND_HELP, *WRONG_OPTIONS, *OTHERS]
+    done = subprocess.run(
+        [sys.executable, "-u", "-c", PROGRAM, *lines],
+        cwd=site,
+        env={"XDG_CACHE_HOME": str(site / "cache"), "PYTHONPATH": str(Path(__file__).parents[2])},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    )
+    return dict(zip(lines, done.stdout.split("\0")[:-1], strict=True))
+
+
+@pytest.mark.parametrize("line", HELP)
+def test_the_help_names_commands_arguments_and_documents(outputs: dict[str, str], line: str) -> None:
+    *lines, documents, exit_code = outputs[line].splitlines()
+    assert lines[0].startswith("Nodebake builds")
+    for name in ("doit new DIR", "doit rekey NODE", "cluster=FILE"):
+        assert f"\n  {name}" in outputs[line]
+    assert max(map(len, lines)) <= 80
+    assert Path(documents.removeprefix("Documentation: ")).is_absolute()
+    assert Path(documents.removeprefix("Documentation: ")).is_file()
+    assert exit_code == "exit code 0"
+
+
+@pytest.mark.parametrize("line", COMMAND_HELP)
+def test_the_help_of_a_command_has_only_its_own_options(outputs: dict[str, str], line: str) -> None:
+    assert outputs[line].startswith("Usage: doit clean [TASK ...]\n\nNodebake: remove what was built")
+    assert "--dry-run" in outputs[line]
+    assert "--db-file" not in outputs[line]
+
+
+def test_the_help_of_new_has_its_arguments(outputs: dict[str, str]) -> None:
+    assert "subnet=CIDR" in outputs["new -h"]
+
+
+def test_the_version_is_nodebakes(outputs: dict[str, str]) -> None:
+    assert outputs["--version"].startswith(f"Nodebake {version('nodebake')} (Kubernetes v1.")
+
+
+@pytest.mark.parametrize("line", WRONG_OPTIONS)
+def test_a_wrong_option_is_named_without_python_objects(outputs: dict[str, str], line: str) -> None:
+    assert outputs[line].startswith(f"ERROR: cannot read the command line: option {line.split()[-1]} ")
+    assert "CmdOption" not in outputs[line]
+    assert outputs[line].endswith("See doit help\nexit code 3")
+
+
+def test_other_commands_read_the_sites_cluster_file(outputs: dict[str, str]) -> None:
+    assert outputs["list"].startswith("ERROR: fra1.yaml:1:1: the file is empty")
+
+
+def test_a_missing_dodo_file_is_reported_with_the_way_to_a_site(outputs: dict[str, str]) -> None:
+    assert outputs["-f missing/dodo.py"].endswith("doit new DIR\nexit code 3")
