@@ -20,6 +20,7 @@ from recipes.tasks.steps.admin import AdminFiles, Schema
 from recipes.tasks.steps.disks import Bases, Disks
 from recipes.tasks.steps.machines import Seeds
 from recipes.tasks.steps.payloads import Payloads, Volume
+from recipes.tasks.steps.settings import SettingsCheck
 from recipes.tasks.steps.sources import Binaries, Images, Packages
 from recipes.tasks.steps.update import UpdateBundle
 
@@ -53,6 +54,11 @@ def task__check() -> Tasks:
     yield {"name": "lab", "actions": [action(lab.check)]}
 
 
+def task__settings() -> Tasks:
+    """check the flags and fields of the cluster file with the real programs"""
+    return tasks(SettingsCheck(build), after=["_store"])
+
+
 def task_binaries() -> Tasks:
     """download or build the components"""
     return tasks(binaries, after=["_store"])
@@ -70,7 +76,7 @@ def task_images() -> Tasks:
 
 def task_payload() -> Tasks:
     """pack the payloads, which all machines of one role share"""
-    return tasks(payloads, needs=[binaries, images, packages])
+    return tasks(payloads, needs=[binaries, images, packages], after=["_settings"])
 
 
 def task_node() -> Tasks:

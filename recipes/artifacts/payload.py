@@ -34,7 +34,7 @@ from recipes.util.progress import Progress
 INSTALL_FOLDER = "/opt/nodebake"
 UNITS = "/etc/systemd/system"
 
-_KUBELET = ("containerd", "containerd-shim-runc-v2", "crictl", "ctr", "kube-proxy", "kubelet", "runc")
+_KUBELET = ("containerd", "containerd-shim-runc-v2", "crictl", "ctr", "kubelet", "runc")
 _DEBIAN = Origin("runtime", "", "debian")
 _CONTROL_PLANE = ("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubectl")
 
@@ -60,6 +60,8 @@ def programs(cluster: Cluster, role: Role) -> tuple[str, ...]:
     needed: set[str] = set()
     if role in ("control-plane", "worker"):
         needed.update(_KUBELET)
+        if cluster.kube_proxy:
+            needed.add("kube-proxy")
         if cluster.pod_network == "flannel":
             needed.add("flanneld")
         if cluster.network_policy:

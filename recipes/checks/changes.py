@@ -138,6 +138,7 @@ def restricted_values(
             "podNetwork": cluster.pod_network,
             "flannelBackend": cluster.flannel_backend,
             "etcd": cluster.etcd,
+            "kubeProxy": "true" if cluster.kube_proxy else "false",
         },
         {node.name: f"{node.role} {node.address}{' etcd' if node.runs_etcd else ''}" for node in cluster.nodes},
         earlier | {name: fields for name, fields in current.items() if fields},

@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.serialization import load_ssh_public_key
 
 from recipes.model.cluster import AddressRange, Endpoint
 from recipes.model.files import USERS
+from recipes.util.portable_yaml import AmbiguousScalar
 
 # Accounts and groups of Debian (base-passwd, systemd, openssh, cloud images). Nobody may take over an account, and
 # useradd refuses the name of a group.
@@ -174,6 +175,18 @@ _CARD: Final = r"(?!(all|default|lo|cni0|flannel\.1)$)[A-Za-z0-9]"
 _CARD_REMEDY: Final = "Write it like eno1, with at most 15 characters."
 link_name = _pattern(_CARD + "[A-Za-z0-9._-]{0,14}", "the name of a network card", _CARD_REMEDY)
 interface_name = _pattern(_CARD + "[A-Za-z0-9._*?-]{0,14}", "the name of a network card", _CARD_REMEDY)
+flag_name = _pattern("[a-z][a-z0-9-]*", "the name of a flag", "Write it like event-ttl, without dashes before it.")
+
+
+def flag_value(value: object) -> str:
+    """Return the value of a flag as it is written."""
+    if isinstance(value, dict | list):
+        raise Malformed("the value of a flag cannot be a list or a mapping", 'Write one text, like "a,b" or "a=true".')
+    if isinstance(value, AmbiguousScalar):
+        if value.meaning == "nothing":
+            raise Malformed("the flag has no value", 'Write true, or "" for an empty text.')
+        return value.raw
+    return str(value).lower() if isinstance(value, bool) else str(value)
 
 
 def not_empty(text: str) -> str:

@@ -25,6 +25,8 @@ MAX_DEPTH: Final = 20  # a cluster file needs 5; bounds the recursion
 _INVISIBLE: Final = "\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u200e\u200f\u2028-\u202e\u2066-\u2069\ufeff\ufffe\uffff"
 _NOT_IN_FILE: Final = re.compile(f"[{_INVISIBLE}]")
 _NOT_IN_VALUE: Final = re.compile(f"[\t\n\r{_INVISIBLE}]")
+# Only here a text may have several lines: certificates in PEM format, and expressions.
+_MULTILINE: Final = ("apiServer", "authentication")
 _NO_CHILDREN: Final[Mapping[str | int, YamlValue]] = {}
 
 
@@ -129,14 +131,18 @@ class _Parser:
         next(self._events)  # the start of the stream
         if isinstance(next(self._events), yaml.StreamEndEvent):
             return None
-        root = self._node(0)
+        root = self._node(())
         next(self._events)  # the end of the document
         if isinstance(event := next(self._events), yaml.DocumentStartEvent):
             raise self._error(event, "a second YAML document begins here", "Write one cluster per file: remove ---.")
         return root
 
-    def _node(self, depth: int) -> YamlValue | None:
-        """Return the next value, or None at the end of the list or mapping around it."""
+    def _node(self, parents: tuple[str, ...]) -> YamlValue | None:
+        """Return the next value, or None at the end of the list or mapping around it.
+
+        Args:
+            parents: The key of the value in each mapping around it. "" stands for a list, or for a key itself.
+        """
         event: Any = next(self._events)
         if isinstance(event, yaml.CollectionEndEvent):
             return None
@@ -146,20 +152,20 @@ class _Parser:
         column = event.start_mark.column + 1
         if isinstance(event, yaml.ScalarEvent):
             raw = event.value
-            if invisible := _NOT_IN_VALUE.search(raw):
+            if invisible := _NOT_IN_VALUE.search(raw.replace("\n", "") if parents[:2] == _MULTILINE else raw):
                 problem = f"the text contains the invisible character U+{ord(invisible[0]):04X}"
                 raise self._error(event, problem, "Write the text on one line, without that character.")
             is_bare_word = event.implicit[0] and not event.style
             return YamlValue(resolve(raw) if is_bare_word else raw, line, column, raw, _NO_CHILDREN)
-        if depth == MAX_DEPTH:
+        if len(parents) == MAX_DEPTH:
             raise self._error(event, f"nested deeper than {MAX_DEPTH} levels", "Check brackets and indentation.")
         children: dict[str | int, YamlValue] = {}
-        while (child := self._node(depth + 1)) is not None:
+        while (child := self._node((*parents, ""))) is not None:
             if isinstance(event, yaml.SequenceStartEvent):
                 children[len(children)] = child
                 continue
             self._check_key(child, children)
-            value: Any = self._node(depth + 1)  # PyYAML gives every key a value
+            value: Any = self._node((*parents, child.raw))  # PyYAML gives every key a value
             value.key = child
             children[child.raw] = value
         if isinstance(event, yaml.SequenceStartEvent):

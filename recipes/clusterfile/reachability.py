@@ -35,12 +35,14 @@ class Finding(NamedTuple):
         remedy: The correction, as an imperative.
         loc: Keys and indices that lead to the value.
         fatal: True if the cluster cannot work. False if it works in part, or after a change outside the cluster file.
+        key: True if an error is about the key of the value.
     """
 
     problem: str
     remedy: str
     loc: Loc
     fatal: bool = True
+    key: bool = False
 
 
 class _Server(NamedTuple):

@@ -90,6 +90,9 @@ RegistryHost = Annotated[str, *_text(fields.registry_host, examples=["registry.e
 RegistryUser = Annotated[str, *_text(fields.registry_user)]
 Sha256 = Annotated[str, *_text(fields.sha256, pattern="^[0-9a-f]{64}$")]
 Text = Annotated[str, *_text(fields.not_empty)]
+FlagName = Annotated[str, *_text(fields.flag_name)]
+FlagValue = Annotated[str, PlainValidator(fields.flag_value), WithJsonSchema({"type": ["string", "number", "boolean"]})]
+Topology = Literal["stacked", "external"]
 BondMode = Literal["802.3ad", "active-backup", "balance-alb", "balance-rr", "balance-tlb", "balance-xor", "broadcast"]
 
 
@@ -146,10 +149,42 @@ class MachineNetwork(NetworkSettings):
     ntp: list[Host] = Field([], max_length=MAX_ITEMS, description="Time servers of the machines")
 
 
-class ApiServer(Section):
+class Daemon(Section):
+    extra_args: dict[FlagName, FlagValue] = Field({}, description="Flags of the program, without dashes before them")
+
+
+class Etcd(Daemon):
+    topology: Topology = Field(
+        "stacked",
+        description="Where etcd runs. stacked: on the control planes; external: on machines with the role etcd",
+    )
+
+
+def _expand_etcd(value: object) -> object:
+    return value if isinstance(value, dict) else {"topology": value}
+
+
+class Kubelet(Section):
+    config: dict[str, Any] = Field({}, description="Fields of upstream's KubeletConfiguration")
+
+
+class KubeProxy(Section):
+    config: dict[str, Any] = Field({}, description="Fields of upstream's KubeProxyConfiguration")
+
+
+def _expand_kube_proxy(value: object) -> object:
+    if isinstance(value, bool):
+        return {} if value else None
+    if not isinstance(value, dict):
+        raise fields.Malformed("the value is neither a mapping nor false", "Write {config: {...}}, or false.")
+    return value
+
+
+class ApiServer(Daemon):
     cert_sans: list[SubjectName] = Field(
         [], alias="certSANs", description="More names for the API servers' certificates"
     )
+    authentication: dict[str, Any] = Field({}, description="Fields of upstream's AuthenticationConfiguration: jwt")
 
 
 class Volume(Section):
@@ -174,6 +209,9 @@ class MachineEntry(NetworkSettings):
         None, description="Taints as key=value:Effect. They replace the taint of a control plane"
     )
     volumes: list[Volume] = Field([], description="Local PersistentVolumes")
+    kubelet: Kubelet = Field(
+        default_factory=Kubelet.defaults, description="Settings of the kubelet, merged into the cluster's"
+    )
 
 
 class NodeEntry(MachineEntry):
@@ -233,10 +271,17 @@ class ClusterFile(Section):
     machine_network: MachineNetwork = Field(
         default_factory=MachineNetwork.defaults, description="Network settings that all machines share"
     )
-    etcd: Literal["stacked", "external"] = Field(
-        "stacked",
-        description="Where etcd runs. stacked: on the control planes; external: on machines with the role etcd",
+    controller_manager: Daemon = Field(
+        default_factory=Daemon.defaults, description="Settings of the controller-manager"
     )
+    scheduler: Daemon = Field(default_factory=Daemon.defaults, description="Settings of the scheduler")
+    etcd: Annotated[Etcd, BeforeValidator(_expand_etcd, json_schema_input_type=Topology | Etcd)] = Field(
+        default_factory=Etcd.defaults, description="Settings of etcd, or only its topology: stacked or external"
+    )
+    kubelet: Kubelet = Field(default_factory=Kubelet.defaults, description="Settings of all kubelets")
+    kube_proxy: Annotated[
+        KubeProxy | None, BeforeValidator(_expand_kube_proxy, json_schema_input_type=bool | KubeProxy)
+    ] = Field(default_factory=KubeProxy.defaults, description="Settings of kube-proxy, or false for none")
     load_balancer: Literal["local", "nodes", "external"] = Field(
         "local",
         description="Where the API servers' load balancer runs. local: on each worker; nodes: on machines with the role"

@@ -19,9 +19,9 @@ from pathlib import Path, PurePosixPath
 from typing import Any, Final, TypeVar
 from urllib.parse import urlsplit
 
-from recipes.clusterfile import addon_rules, fields, reachability, schema
+from recipes.clusterfile import addon_rules, fields, reachability, schema, settings_rules
 from recipes.clusterfile.locations import Document
-from recipes.clusterfile.reachability import Loc, Machine, first_of_each_entry
+from recipes.clusterfile.reachability import Finding, Loc, Machine, first_of_each_entry
 from recipes.clusterfile.schema import MAX_WORKERS, ClusterFile, NetworkSettings, NodeEntry, Pool, RegistryEntry
 from recipes.model import sizing
 from recipes.model.cluster import (
@@ -94,6 +94,13 @@ class _Rules:
         """Warn of something at a place in the file."""
         self.warnings.append(f"{self.document.place(*loc)}: {problem}. {remedy}")
 
+    def _report(self, findings: Iterable[Finding]) -> None:
+        for finding in findings:
+            if finding.fatal:
+                self.error(finding.problem, finding.remedy, *finding.loc, key=finding.key)
+            else:
+                self.warn(finding.problem, finding.remedy, *finding.loc)
+
     def cluster(self) -> Cluster | None:
         """Return the cluster, or None if there are errors."""
         spec = self.spec
@@ -102,6 +109,7 @@ class _Rules:
         self._check_networks(machines)
         self._check_unique_values(machines)
         self._check_unique_items()
+        self._report(settings_rules.findings(spec))
         if len(machines) == self.machine_count:  # otherwise the missing machines would cause more errors
             self._check_roles(machines)
             self._check_names(machines)
@@ -113,9 +121,7 @@ class _Rules:
         base_images = tuple(self._base_images())
         objects = [self._file(text, "extraObjects", at) for at, text in enumerate(spec.extra_objects)]
         if not self.errors:  # an error may be the reason why something is out of reach
-            for finding in chain(reachability.findings(spec, machines), addon_rules.findings(spec, machines)):
-                report = self.error if finding.fatal else self.warn
-                report(finding.problem, finding.remedy, *finding.loc)
+            self._report(chain(reachability.findings(spec, machines), addon_rules.findings(spec, machines)))
         if self.errors:
             return None
         # Most settings have the same name in the cluster file and in Cluster.
@@ -130,6 +136,9 @@ class _Rules:
             "ntp": tuple(spec.machine_network.ntp),
             "scale": scale_of(sum(machine.node.role == "worker" for machine in machines)),
             "network_policy": spec.network_policy and spec.pod_network == "flannel",
+            "etcd": spec.etcd.topology,
+            "kube_proxy": spec.kube_proxy is not None,
+            "settings": settings_rules.settings(spec),
             "vip": spec.virtual_ip,
             "cert_sans": tuple(dict.fromkeys(spec.api_server.cert_sans)),
             "validity": Lifetimes(spec.validity.ca, spec.validity.leaf, spec.validity.kubelet),
@@ -244,7 +253,8 @@ class _Rules:
             labels=tuple(sorted(entry.labels.items())),
             taints=tuple(taints),
             volumes=tuple(self._volumes(entry, loc)),
-            runs_etcd=entry.role == ("control-plane" if spec.etcd == "stacked" else "etcd"),
+            runs_etcd=entry.role == ("control-plane" if spec.etcd.topology == "stacked" else "etcd"),
+            kubelet_config=settings_rules.kubelet_config(spec, entry),
         )
         start = int(first)
         for at, name in enumerate(names):
@@ -416,7 +426,7 @@ class _Rules:
         )
         if not planes:
             self.error("no machine has the role control-plane", "Give it to one, three or five machines.", "nodes")
-        if spec.etcd == "external" and not etcd:
+        if spec.etcd.topology == "external" and not etcd:
             self.error(
                 "etcd is external, but no machine has the role etcd",
                 "Add one, three or five machines with this role.",
@@ -425,7 +435,7 @@ class _Rules:
         for machine in first_of_each_entry([*etcd, *balancers]):
             if machine.node.role == "etcd":
                 setting = "etcd: external"
-                is_set = spec.etcd == "external"
+                is_set = spec.etcd.topology == "external"
             else:
                 setting = "loadBalancer: nodes"
                 is_set = spec.load_balancer == "nodes"
@@ -437,7 +447,7 @@ class _Rules:
                     role = machine.node.role
                     problem = f"{machine.entry.name} cannot have {key}: machines with the role {role} have no kubelet"
                     self.error(problem, "Remove it.", *machine.loc, key, key=True)
-        members = planes if spec.etcd == "stacked" else etcd
+        members = planes if spec.etcd.topology == "stacked" else etcd
         count = len(members)
         if count > MAX_ETCD:
             problem = f"{count} etcd members are too many: each write waits for {count // 2 + 1} of them"
@@ -446,7 +456,7 @@ class _Rules:
             self.warnings.append(f"{count} etcd members tolerate no more failures than {count - 1}: use an odd number")
         if count == 1:
             self.warnings.append("one etcd member: the cluster fails when that machine fails")
-        if len(planes) == 1 and spec.etcd == "external":
+        if len(planes) == 1 and spec.etcd.topology == "external":
             self.warnings.append("one control plane: the API fails when that machine fails")
         tainted = CONTROL_PLANE_TAINT.partition("=")[0]
         schedulable = [

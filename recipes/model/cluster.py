@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from recipes.model.lifetimes import Lifetimes
+from recipes.model.settings import Settings
 from recipes.util.errors import BakeError
 
 Arch = Literal["amd64", "arm64"]
@@ -145,6 +146,7 @@ class Node(NamedTuple):
     volumes: tuple[LocalVolume, ...] = ()
     runs_etcd: bool = False
     denied: bool = False  # API servers reject the node, and it gets no new certificates
+    kubelet_config: str = ""  # fields of a KubeletConfiguration as JSON, from the cluster and from the node or pool
 
     @property
     def address(self) -> IPv4Address:
@@ -245,6 +247,8 @@ class Cluster:
     ingress: bool
     extra_objects: tuple[Path, ...]  # the operator's manifests, as absolute paths on the build host
     warnings: tuple[str, ...] = field(compare=False)  # printed by each build, which continues
+    kube_proxy: bool = True  # False: the nodes have no kube-proxy
+    settings: Settings = field(default_factory=Settings)
 
     def base_image(self, arch: Arch) -> BaseImage | None:
         return next((image for image in self.base_images if image.arch == arch), None)

@@ -22,6 +22,7 @@ from recipes.model import addons, sizing
 from recipes.model.cluster import Cluster, Node, Role
 from recipes.model.distribution import Fetch
 from recipes.model.files import USERS, File
+from recipes.render.settings import with_fields, with_flags
 from recipes.util.errors import BakeError, Location
 from recipes.util.installation import PACKAGE, PROJECT
 from recipes.util.portable_yaml import LOADER
@@ -48,6 +49,8 @@ CIPHERS = tuple(
 _ROOT_ONLY = re.compile(
     r"/etc/systemd/system/(etcd|kube-[acs].*|kubelet)\.service|/etc/kubernetes/(flannel|kube-proxy|kubelet).*"
 )
+# kube-proxy.conf is not listed: the agent and other daemons use this kubeconfig too.
+_KUBE_PROXY = ("/etc/kubernetes/kube-proxy.yaml", "/etc/systemd/system/kube-proxy.service")
 
 
 def layers(cluster: Cluster, role: Role) -> tuple[str, ...]:
@@ -179,7 +182,9 @@ def render(tree: Path, context: Mapping[str, Any]) -> list[File]:
 def _sources(cluster: Cluster, role: Role, root: Path) -> Iterable[tuple[Path, Path]]:
     """Return tree and path of the file in the last layer that has one, for each path on a role's machines."""
     trees = [root / layer for layer in layers(cluster, role)]
-    return {_target(tree, path): (tree, path) for tree in trees for path in _walk(tree)}.values()
+    sources = {_target(tree, path): (tree, path) for tree in trees for path in _walk(tree)}
+    unused = () if cluster.kube_proxy else _KUBE_PROXY
+    return [source for target, source in sources.items() if target not in unused]
 
 
 def _is_template(path: Path) -> bool:
@@ -236,6 +241,7 @@ def _environment(tree: Path) -> Environment:
         keep_trailing_newline=True,
     )
     environment.filters.update(env=env_value, unit=unit_argument, quoted=quoted, word=word, taint=_taint)
+    environment.filters.update(with_fields=with_fields, with_flags=with_flags)
     environment.globals.update(USERS=USERS, CIPHERS=CIPHERS, vip_role=vip_role, addons=addons.enabled)
     return environment
 

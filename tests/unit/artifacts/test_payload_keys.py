@@ -36,20 +36,23 @@ BASE: dict[str, Any] = {
     "localStorage": "/srv/volumes",
     "serviceAddresses": ["192.168.10.200-192.168.10.210"],
 }
-# Last part of a key -> a value other than that of BASE
+# A key, or its last part -> a value other than that of BASE
 VALUES: dict[str, Any] = {
     "address": "192.168.10.12",
     "admins": ["alice"],
     "approval": "group",
+    "authentication": {"jwt": []},
     "bond": "active-backup",
     "ca": "4000d",
     "certSANs": ["api.example.internal"],
+    "config": {"eventBurst": 9},
     "controlPlaneEndpoint": "api.example.internal:6443",
     "count": 150,
     "denied": True,
     "dnsDomain": "other.local",
     "dnsUpstream": ["192.168.10.2"],
     "extraAddresses": ["192.168.11.11/24"],
+    "extraArgs": {"v": 2},
     "extraObjects": ["objects.yaml"],
     "firstAddress": "192.168.10.40",
     "flannelBackend": "host-gw",
@@ -57,7 +60,8 @@ VALUES: dict[str, Any] = {
     "installBy": "30d",
     "interface": "eno1",
     "keyType": "ecdsa-p384",
-    "kubelet": "100d",
+    "kubelet": {"config": {"eventBurst": 9}},
+    "kubeProxy": {"config": {"oomScoreAdj": 0}},  # false leaves the program out
     "labels": {"rack": "a"},
     "leaf": "300d",
     "links": [{"name": "eno1"}],
@@ -86,6 +90,7 @@ VALUES: dict[str, Any] = {
     "swap": "off",
     "taints": ["dedicated=storage:NoSchedule"],
     "users": [{"name": "alice", "sshAuthorizedKeys": [samples.SSH_KEY]}],
+    "validity.kubelet": "100d",
     "virtualIP": "192.168.10.8",
     "vlan": 10,
     "volumes": [{"name": "data", "path": "/srv/data", "size": "1Gi"}],
@@ -109,7 +114,7 @@ def with_other_value(key: str) -> dict[str, Any]:
     target = document.setdefault(section, {}) if section else document
     if isinstance(target, list):
         target = target[-1 if name == "denied" else 0]
-    target[name] = ["worker"] if key == "denied" else VALUES[name]
+    target[name] = ["worker"] if key == "denied" else VALUES.get(key, VALUES[name])
     if name == "bond":
         target["links"] = [{"name": "eno1"}, {"name": "eno2"}]
     if section == "machineNetwork" and name in ("bond", "links"):

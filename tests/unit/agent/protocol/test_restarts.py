@@ -23,6 +23,7 @@ from recipes.agent.protocol.restarts import Content, Files
 from recipes.artifacts import payload
 from recipes.credentials import rotation, store
 from recipes.model.cluster import Cluster, Registry
+from recipes.model.settings import Settings
 from recipes.render import overlays
 from tests.conftest import ROOT
 from tests.support import artifacts, samples
@@ -31,6 +32,7 @@ CLUSTER = samples.ha(network_policy=True)
 API = "kube-apiserver, kube-controller-manager, kube-scheduler, nodebake-controller"
 NOTHING = "restarts nothing"
 UNITS = "/etc/systemd/system"
+VERBOSE = (("v", "2"),)
 
 
 @dataclass(frozen=True)
@@ -110,6 +112,21 @@ CHANGES = {
     "label": (with_node("worker-1", labels=(("rack", "a"),)), NOTHING, "restarts kubelet"),
     "certSANs": ({"cert_sans": ("api.example.internal",)}, f"restarts {API}", NOTHING),
     "denial": (with_node("worker-3", denied=True), f"restarts {API}", NOTHING),
+    "flag of the API server": ({"settings": Settings(api_server=VERBOSE)}, f"restarts {API}", NOTHING),
+    "authentication": ({"settings": Settings(authentication='{"jwt": []}')}, f"restarts {API}", NOTHING),
+    "flag of the controller-manager": (
+        {"settings": Settings(controller_manager=VERBOSE)},
+        "restarts kube-controller-manager",
+        NOTHING,
+    ),
+    "flag of the scheduler": ({"settings": Settings(scheduler=VERBOSE)}, "restarts kube-scheduler", NOTHING),
+    "flag of etcd": ({"settings": Settings(etcd=(("max-wals", "9"),))}, f"restarts etcd, {API}", NOTHING),
+    "field of a kubelet": (with_node("worker-1", kubelet_config='{"eventBurst": 9}'), NOTHING, "restarts kubelet"),
+    "field of kube-proxy": (
+        {"settings": Settings(kube_proxy='{"oomScoreAdj": 0}')},
+        "restarts kube-proxy",
+        "restarts kube-proxy",
+    ),
     "scale": ({"scale": 1000}, f"restarts {API}", "restarts nothing; reloads api-balancer"),
     "ntp": (
         {"ntp": ("192.168.10.2",)},
@@ -123,8 +140,18 @@ CHANGES = {
 def test_a_change_restarts_only_the_units_that_it_concerns(site: Site, plane: Files, worker: Files, name: str) -> None:
     changes, on_plane, on_worker = CHANGES[name]
     cluster = replace(CLUSTER, **changes)  # type: ignore[arg-type]
-    assert restarts.impact(plane, site.files(cluster, "control-1")).describe() == on_plane
-    assert restarts.impact(worker, site.files(cluster, "worker-1")).describe() == on_worker
+    for before, machine, expected in ((plane, "control-1", on_plane), (worker, "worker-1", on_worker)):
+        after = site.files(cluster, machine)
+        assert restarts.impact(before, after).describe() == expected
+        assert after[paths.CURRENT_PAYLOAD] == before[paths.CURRENT_PAYLOAD], "no setting changes the payload"
+
+
+def test_a_changed_issuer_restarts_only_the_api_server_and_its_clients(site: Site) -> None:
+    before, after = (
+        site.files(replace(CLUSTER, settings=Settings(authentication=json.dumps({"jwt": [url]}))), "control-1")
+        for url in ("https://a.test", "https://b.test")
+    )
+    assert restarts.impact(before, after).describe() == f"restarts {API}"
 
 
 def restarted(before: Files, after: Files) -> set[str]:

@@ -1,0 +1,140 @@
+"""Check upstream's settings without the programs: what Nodebake owns, and what weakens the cluster.
+
+checks/settings.py gives the remaining settings to the real programs.
+"""
+
+from __future__ import annotations
+
+import difflib
+import json
+import re
+from collections.abc import Iterator, Mapping
+from fnmatch import fnmatchcase
+from typing import Any, Final
+
+from recipes.clusterfile import settings_tables as tables
+from recipes.clusterfile.reachability import Finding, Loc
+from recipes.clusterfile.schema import ClusterFile, MachineEntry
+from recipes.model.settings import Settings, merge
+from recipes.util.portable_yaml import AmbiguousScalar
+
+_DECIMAL: Final = re.compile(r"(0|[1-9][0-9]{0,8})\.[0-9]{1,9}")  # every YAML reader takes this for the same number
+_FILE_FLAG: Final = re.compile(
+    r".*(file|filepath.*|-dir|-path|(?<!runtime)-config|kubeconfig|-endpoint|-manifest|-cert-key)"
+)
+
+
+def settings(spec: ClusterFile) -> Settings:
+    """Return the settings for the whole cluster."""
+    return Settings(
+        api_server=tuple(sorted(spec.api_server.extra_args.items())),
+        controller_manager=tuple(sorted(spec.controller_manager.extra_args.items())),
+        scheduler=tuple(sorted(spec.scheduler.extra_args.items())),
+        etcd=tuple(sorted(spec.etcd.extra_args.items())),
+        authentication=_as_json(spec.api_server.authentication),
+        kube_proxy=_as_json(spec.kube_proxy.config if spec.kube_proxy else {}),
+    )
+
+
+def kubelet_config(spec: ClusterFile, entry: MachineEntry) -> str:
+    """Return the fields for the kubelets of a node or pool as JSON, or "" if there are none."""
+    if entry.role not in ("control-plane", "worker"):
+        return ""
+    return _as_json(merge(spec.kubelet.config, entry.kubelet.config))
+
+
+def _as_json(fields: Mapping[str, Any]) -> str:
+    def resolve(scalar: AmbiguousScalar) -> float | str:
+        return float(scalar.raw) if _DECIMAL.fullmatch(scalar.raw) else scalar.raw
+
+    return json.dumps(fields, default=resolve, sort_keys=True) if fields else ""
+
+
+def findings(spec: ClusterFile) -> Iterator[Finding]:
+    """Yield errors and warnings, each with its place in the cluster file."""
+    for component, section in (
+        ("apiServer", spec.api_server),
+        ("controllerManager", spec.controller_manager),
+        ("scheduler", spec.scheduler),
+        ("etcd", spec.etcd),
+    ):
+        yield from _section(component, section.extra_args, (component, "extraArgs"))
+    yield from _section("authentication", spec.api_server.authentication, ("apiServer", "authentication"))
+    yield from _section("kubelet", spec.kubelet.config, ("kubelet", "config"))
+    for key, entries in (("nodes", spec.nodes), ("pools", spec.pools)):
+        for at, entry in enumerate(entries):
+            yield from _kubelet_of(spec, entry, (key, at, "kubelet"))
+    if spec.kube_proxy:
+        yield from _section("kubeProxy", spec.kube_proxy.config, ("kubeProxy", "config"))
+    else:
+        problem = "without kube-proxy, no Service works until something replaces it, not even the cluster's DNS"
+        yield Finding(problem, "Install a replacement, such as Cilium or kube-router.", ("kubeProxy",), fatal=False)
+
+
+def _kubelet_of(spec: ClusterFile, entry: MachineEntry, loc: Loc) -> Iterator[Finding]:
+    if entry.role not in ("control-plane", "worker"):
+        if entry.kubelet.config:
+            problem = f"{entry.name} cannot have kubelet: machines with the role {entry.role} have no kubelet"
+            yield Finding(problem, "Remove it.", loc, key=True)
+        return
+    yield from _section("kubelet", entry.kubelet.config, (*loc, "config"))
+    merged = dict(_leaves(merge(spec.kubelet.config, entry.kubelet.config)))
+    for path in merged:
+        if path[0] == "evictionSoft" and len(path) == 2 and ("evictionSoftGracePeriod", path[1]) not in merged:
+            section = loc if path in dict(_leaves(entry.kubelet.config)) else ("kubelet",)
+            remedy = f"Add evictionSoftGracePeriod: {{{path[1]}: 1m}}."
+            yield Finding(f"evictionSoft of {path[1]} has no grace period", remedy, (*section, "config", *path))
+
+
+def _section(component: str, fields: Mapping[str, Any], loc: Loc) -> Iterator[Finding]:
+    """Check the flags of one program, or the fields of one configuration file."""
+    for name, value in fields.items():
+        if remedy := _remedy_if_owned(component, name):
+            yield Finding(f"cannot set {name}: Nodebake manages this setting", remedy, (*loc, name), key=True)
+        elif loc[-1] == "extraArgs" and _FILE_FLAG.fullmatch(name):
+            problem = f"cannot set {name}: the cluster file cannot put a file or folder on the machines"
+            yield Finding(problem, "Remove it.", (*loc, name), key=True)
+        else:
+            for path, leaf in _leaves(value, (name,)):
+                yield from _value(component, path, leaf, (*loc, *path))
+
+
+def _remedy_if_owned(component: str, name: str) -> str | None:
+    for remedy, patterns in tables.OWNED[component].items():
+        if any(fnmatchcase(name, pattern) for pattern in patterns.split()):
+            return remedy
+    return None
+
+
+def _leaves(value: Any, path: Loc = ()) -> Iterator[tuple[Loc, Any]]:
+    """Yield the path and the value of each scalar."""
+    if isinstance(value, dict | list):
+        for step, child in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _leaves(child, (*path, step))
+    else:
+        yield path, value
+
+
+def _value(component: str, path: Loc, value: object, loc: Loc) -> Iterator[Finding]:
+    name = ".".join(step for step in path if isinstance(step, str))
+    text = json.dumps(value) if isinstance(value, int) else str(value)
+    if isinstance(value, AmbiguousScalar):
+        text = value.raw
+        if value.meaning == "nothing":
+            yield Finding(f"{name} has no value", "Give it a value, or remove the key.", loc)
+            return
+        if not _DECIMAL.fullmatch(text):
+            problem = f"{name} is {text}, which some YAML readers read as {value.meaning}"
+            yield Finding(problem, f'Write true, false, a decimal number, or "{text}" with quotes.', loc)
+            return
+    keys = tables.KUBELET_KEYS.get(str(path[0])) if component == "kubelet" and len(path) > 1 else None
+    if keys and path[1] not in keys:
+        close = difflib.get_close_matches(str(path[1]), keys, n=1)
+        remedy = f"Did you mean {close[0]}?" if close else f"Use one of {', '.join(keys)}."
+        yield Finding(f"unknown key {path[1]} in {path[0]}", remedy, loc, key=True)
+    for rule in tables.REQUIRED:
+        if rule.concerns(component, name) and not re.fullmatch(rule.values, text):
+            yield Finding(f'cannot set {name} to "{text}"', rule.text, loc)
+    for rule in tables.WEAKENING:
+        if rule.concerns(component, name) and re.fullmatch(rule.values, text):
+            yield Finding(f"this value of {name} {rule.text}", "Remove it unless you need it.", loc, fatal=False)

@@ -1,0 +1,252 @@
+"""The flags and fields that Nodebake owns, restricts or warns about. Names are separated by spaces, and may have *."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from fnmatch import fnmatchcase
+from typing import Final, NamedTuple
+
+_NEEDED: Final = "Remove it: the cluster depends on Nodebake's value."
+_CREDENTIALS: Final = "Remove it: Nodebake sets up the certificates and keys, and who is trusted."
+_HEADER: Final = "Remove it: Nodebake writes apiVersion and kind."
+_NO_DAEMON: Final = "Remove it: the program would end at once."
+_UPDATES: Final = "Remove it: updates set the emulated version."
+_EMULATION: Final = "emulated-version emulation-forward-compatible min-compatibility-version"
+_DELEGATION: Final = "authentication-kubeconfig authentication-skip-lookup authorization-kubeconfig requestheader-*"
+
+# Component -> remedy -> names
+OWNED: Final[Mapping[str, Mapping[str, str]]] = {
+    "apiServer": {
+        "Use apiServer.authentication.": "authentication-config oidc-*",
+        "Use networking.serviceSubnet.": "service-cluster-ip-range",
+        "Use networking.dnsDomain, which is part of the issuer's name.": "service-account-issuer",
+        "Use the address of the node.": "advertise-address",
+        "Use controlPlaneEndpoint for another address or port outside the cluster.": "bind-address secure-port",
+        "Use apiServer.certSANs for more names in the certificate.": "cert-dir tls-*-file tls-sni-cert-key",
+        "Use the key etcd, and machines with the role etcd.": "etcd-servers* etcd-prefix",
+        "Use RBAC objects in extraObjects, or denied for machines.": "authorization-mode authorization-config",
+        "Use enable-admission-plugins.": "admission-control",
+        _CREDENTIALS: "anonymous-auth client-ca-file enable-bootstrap-token-auth encryption-provider-config* etcd-*file"
+        " kubelet-certificate-authority kubelet-client-* proxy-client-* requestheader-* service-account-*-file",
+        _NEEDED: "admission-control-config-file allow-privileged audit-log-format audit-log-path audit-policy-file"
+        " enable-aggregator-routing kubelet-port kubelet-preferred-address-types storage-backend storage-media-type",
+        _UPDATES: _EMULATION,
+        _NO_DAEMON: "help version",
+    },
+    "controllerManager": {
+        "Use name.": "cluster-name",
+        "Use networking.podSubnet.": "allocate-node-cidrs cidr-allocator-type cluster-cidr",
+        "Use networking.nodeCIDRMaskSize.": "node-cidr-mask-size*",
+        "Use networking.serviceSubnet.": "service-cluster-ip-range",
+        "Use validity.kubelet.": "cluster-signing-duration",
+        _CREDENTIALS: f"{_DELEGATION} cluster-signing-*-file kubeconfig master root-ca-file service-account-*-file"
+        " use-service-account-credentials",
+        _NEEDED: "flex-volume-plugin-dir leader-elect leader-elect-resource-* secure-port",
+        _UPDATES: _EMULATION,
+        _NO_DAEMON: "help version",
+    },
+    "scheduler": {
+        "Remove it: the scheduler ignores this flag, because it has a configuration file.": "*profiling kube-api-*",
+        _CREDENTIALS: f"{_DELEGATION} kubeconfig master",
+        _NEEDED: "config leader-elect leader-elect-resource-* secure-port",
+        _UPDATES: _EMULATION,
+        _NO_DAEMON: "help version write-config-to",
+    },
+    "etcd": {
+        "Use the name of the node.": "name",
+        "Use the address of the node.": "*advertise-*-urls listen-client-* listen-peer-urls",
+        "Use nodes: Nodebake adds and removes the members.": "discovery* initial-cluster* max-learners"
+        " strict-reconfig-check",
+        "Use nodebake recover on a machine.": "force-new-cluster*",
+        "Mount a disk at /var/lib/etcd instead.": "data-dir wal-dir",
+        _CREDENTIALS: "auth-token auto-tls cert-file client-cert-* key-file peer-* trusted-ca-file",
+        _NEEDED: "config-file enable-grpc-gateway enable-log-rotation log-outputs logger unsafe-no-fsync",
+        _NO_DAEMON: "h help version",
+    },
+    "authentication": {
+        _HEADER: "apiVersion kind",
+        "Remove it: load balancers need /livez, /readyz and /healthz without a credential.": "anonymous",
+    },
+    "kubelet": {
+        _HEADER: "apiVersion kind",
+        "Use maxPods of the cluster.": "maxPods",
+        "Use networking.dnsDomain.": "clusterDomain",
+        "Use networking.serviceSubnet, whose tenth address is the DNS server.": "clusterDNS",
+        "Use networking.podSubnet.": "podCIDR",
+        "Use dnsUpstream.": "resolvConf",
+        "Use taints of the node or pool.": "registerWithTaints",
+        "Use swap: machines run without swap.": "failSwapOn memorySwap",
+        "Use a DaemonSet in extraObjects: machines may not create pods.": "staticPod*",
+        _CREDENTIALS: "authentication authorization rotateCertificates serverTLSBootstrap tls*File tlsCipherSuites",
+        _NEEDED: "address cgroupDriver containerRuntimeEndpoint enableServer failCgroupV1 healthz* imageServiceEndpoint"
+        " podLogsDir port registerNode runOnce volumePluginDir",
+    },
+    "kubeProxy": {
+        _HEADER: "apiVersion kind",
+        "Use networking.podSubnet.": "clusterCIDR",
+        "Use the name of the node.": "hostnameOverride",
+        "Remove it: kube-proxy runs in the mode nftables. For another proxy, write kubeProxy: false.": "iptables ipvs"
+        " winkernel",
+    },
+}
+
+
+class Rule(NamedTuple):
+    """A rule for the values of some flags or fields.
+
+    Attributes:
+        components: Keys of OWNED.
+        names: Flags, or paths of fields with dots and without the indexes of lists.
+        values: A regular expression for the whole value.
+        text: The remedy of an error, or the end of a warning.
+    """
+
+    components: str
+    names: str
+    values: str
+    text: str
+
+    def concerns(self, component: str, name: str) -> bool:
+        return component in self.components.split() and any(fnmatchcase(name, item) for item in self.names.split())
+
+
+_TRUE: Final = "(?i:1|t|true)"  # Go's strconv.ParseBool
+_FALSE: Final = "(?i:0|f|false)"
+_QUANTITY: Final = r"[0-9]+(\.[0-9]+)?([KMGTPE]i|[mkMGTPE]|[eE][0-9]+)?"
+_DURATION: Final = r"([0-9]+(\.[0-9]+)?(ms|s|m|h))+"
+_LOCAL_OR_ALL: Final = r"(127\.0\.0\.1|0\.0\.0\.0)"
+_GATES: Final = "ManifestBasedAdmissionControlConfig|MutatingAdmissionPolicy|RotateKubeletServerCertificate"
+_CONTROLLERS: Final = "csr(signing|cleaner)|certificatesigningrequest-(signing|cleaner)|daemonset|node-?ipam|token-?cl"
+
+
+def _with_item(item: str) -> str:
+    """Return a regular expression for a list with commas that has such an item."""
+    return f"(.*,)? *({item}) *(,.*)?"
+
+
+def _without_item(item: str) -> str:
+    return f"(?!{_with_item(item)}$).*"
+
+
+# Values that the cluster needs, and formats that a program checks only after it has begun to change the machine.
+REQUIRED: Final = (
+    Rule(
+        "apiServer",
+        "disable-admission-plugins",
+        _without_item("(Mutating|Validating)AdmissionPolicy"),
+        "Keep MutatingAdmissionPolicy and ValidatingAdmissionPolicy: they limit what machines and tenants can do.",
+    ),
+    Rule(
+        "apiServer controllerManager",
+        "feature-gates",
+        _without_item(f"(kube:)?({_GATES}) *= *{_FALSE}"),
+        f"Keep these features, which the cluster needs: {_GATES.replace('|', ', ')}.",
+    ),
+    Rule(
+        "controllerManager",
+        "controllers",
+        _without_item(f"-({_CONTROLLERS})[a-z-]*"),
+        "Keep the controllers for certificate requests, bootstrap tokens, DaemonSets and the nodes' pod networks.",
+    ),
+    Rule(
+        "controllerManager scheduler",
+        "bind-address",
+        _LOCAL_OR_ALL,
+        "Write 0.0.0.0: health checks connect to 127.0.0.1.",
+    ),
+    Rule(
+        "etcd",
+        "listen-metrics-urls",
+        rf"http://{_LOCAL_OR_ALL}:2381",
+        "Write http://0.0.0.0:2381: health checks connect to http://127.0.0.1:2381.",
+    ),
+    Rule("etcd", "auto-compaction-retention", f"[0-9]+|{_DURATION}", "Write a number, or a duration like 30m."),
+    Rule("etcd", "log-level", "debug|info|warn|error|panic|fatal", "Write debug, info, warn, error, panic or fatal."),
+    Rule("kubelet", "featureGates.RotateKubeletServerCertificate", "true", _NEEDED),
+    Rule("kubelet", "cpuManagerPolicy", "none|static", "Write none or static."),
+    Rule("kubelet", "memoryManagerPolicy", "None|Static", "Write None or Static."),
+    Rule("kubelet", "tlsMinVersion", "VersionTLS1[23]", "Write VersionTLS12 or VersionTLS13."),
+    Rule(
+        "kubelet",
+        "containerLogMaxSize kubeReserved.* systemReserved.*",
+        _QUANTITY,
+        "Write a quantity like 500m or 100Mi.",
+    ),
+    Rule(
+        "kubelet",
+        "evictionHard.* evictionMinimumReclaim.* evictionSoft.*",
+        rf"{_QUANTITY}|(100|[0-9]{{1,2}}(\.[0-9]+)?)%",
+        "Write a quantity like 500Mi, or a percentage like 10%.",
+    ),
+    Rule("kubelet", "evictionSoftGracePeriod.*", _DURATION, "Write a duration like 1m30s."),
+    Rule(
+        "kubelet",
+        "allowedUnsafeSysctls",
+        r"(kernel[./](shm|msg|sem|domainname)|fs[./]mqueue[./]|net[./]|user[./])[a-z0-9_./-]*\*?",
+        "Write a parameter that each pod has for itself, like net.core.somaxconn or kernel.msg*.",
+    ),
+    Rule("kubeProxy", "mode", "nftables", "Remove it. For another proxy, write kubeProxy: false."),
+    Rule("kubeProxy", "clientConnection.kubeconfig", r"/etc/kubernetes/kube-proxy\.conf", _CREDENTIALS),
+    Rule(
+        "kubeProxy",
+        "healthzBindAddress",
+        f"{_LOCAL_OR_ALL}:10256",
+        "Write 0.0.0.0:10256: health checks connect to 127.0.0.1:10256.",
+    ),
+    Rule("kubeProxy", "metricsBindAddress", f"{_LOCAL_OR_ALL}:10249", "Write 0.0.0.0:10249."),
+)
+
+_SIGNALS: Final = (
+    "allocatableMemory.available",
+    "containerfs.available",
+    "containerfs.inodesFree",
+    "imagefs.available",
+    "imagefs.inodesFree",
+    "memory.available",
+    "nodefs.available",
+    "nodefs.inodesFree",
+    "pid.available",
+)
+# Field of the kubelet -> the keys of its mapping. The kubelet checks them only after it has begun to start.
+KUBELET_KEYS: Final[Mapping[str, tuple[str, ...]]] = {
+    **dict.fromkeys(("evictionHard", "evictionMinimumReclaim", "evictionSoft", "evictionSoftGracePeriod"), _SIGNALS),
+    **dict.fromkeys(("kubeReserved", "systemReserved"), ("cpu", "ephemeral-storage", "memory", "pid")),
+}
+
+
+def _cis(check: str) -> str:
+    """Return the end of a warning. The numbers are those of kube-bench's profile cis-1.12."""
+    return f"violates check {check} of the CIS Kubernetes Benchmark"
+
+
+_WEAK_CIPHER: Final = _with_item(r"\w*(_CBC_|_RC4_|_3DES_|TLS_RSA_)\w*")
+WEAKENING: Final = (
+    Rule("apiServer", "enable-admission-plugins", _with_item("AlwaysAdmit"), _cis("1.2.10")),
+    Rule("apiServer", "disable-admission-plugins", _with_item("ServiceAccount"), _cis("1.2.12")),
+    Rule("apiServer", "disable-admission-plugins", _with_item("NamespaceLifecycle"), _cis("1.2.13")),
+    Rule("apiServer", "disable-admission-plugins", _with_item("PodSecurity"), _cis("5.2.1")),
+    Rule("apiServer", "profiling", _TRUE, _cis("1.2.15")),
+    Rule("apiServer", "audit-log-maxage", "[12]?[0-9]", _cis("1.2.17")),
+    Rule("apiServer", "audit-log-maxbackup", "[0-9]", _cis("1.2.18")),
+    Rule("apiServer", "audit-log-maxsize", "[0-9]{1,2}", _cis("1.2.19")),
+    Rule("apiServer", "service-account-lookup", _FALSE, _cis("1.2.21")),
+    Rule("apiServer", "tls-cipher-suites", f"|{_WEAK_CIPHER}", _cis("1.2.29")),
+    Rule("apiServer", "service-account-extend-token-expiration", _TRUE, _cis("1.2.30")),
+    Rule("controllerManager", "profiling", _TRUE, _cis("1.3.2")),
+    Rule("controllerManager", "bind-address", r"0\.0\.0\.0", _cis("1.3.7")),
+    Rule("scheduler", "bind-address", r"0\.0\.0\.0", _cis("1.4.2")),
+    Rule("kubelet", "readOnlyPort", "[1-9][0-9]*", _cis("4.2.4")),
+    Rule("kubelet", "streamingConnectionIdleTimeout", "(0[hms]?)+", _cis("4.2.5")),
+    Rule("kubelet", "makeIPTablesUtilChains", "false", _cis("4.2.6")),
+    Rule("kubelet", "podPidsLimit", "0|-1", _cis("4.2.13")),
+    Rule("kubelet", "seccompDefault", "false", _cis("4.2.14")),
+    Rule("kubeProxy", "metricsBindAddress", r"0\.0\.0\.0:.*", _cis("4.3.1")),
+    Rule("apiServer controllerManager scheduler", "tls-min-version", "VersionTLS1[01]", "allows obsolete TLS"),
+    Rule("etcd", "listen-metrics-urls", r".*0\.0\.0\.0.*", "shows etcd's metrics to the network without a credential"),
+    Rule(
+        "authentication",
+        "jwt.claimMappings.groups.prefix jwt.claimMappings.username.prefix",
+        "",
+        "lets the issuer choose any name, also system:masters or that of a node",
+    ),
+)

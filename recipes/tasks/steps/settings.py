@@ -1,0 +1,45 @@
+"""The step that checks upstream's settings with the real programs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from recipes.checks import settings
+from recipes.render import overlays
+from recipes.sources import binaries
+from recipes.sources.components import load_components
+from recipes.sources.golang import native_arch
+from recipes.tasks import inputs
+from recipes.tasks.steps.step import ClusterStep
+
+
+class SettingsCheck(ClusterStep):
+    """Runs the programs for the build host's architecture, which it obtains even if no machine has that one."""
+
+    def keys(self) -> Sequence[None]:
+        return [None] if settings.needed_programs(self.build.cluster) else []
+
+    def inputs(self, key: None) -> Mapping[str, object]:
+        cluster = self.build.cluster
+        return {
+            "cluster": cluster.payload_view,
+            "kubelets": sorted({node.kubelet_config for node in cluster.nodes}),
+            "overlays": inputs.digest_of_overlays("etcd", *overlays.layers(cluster, "control-plane")),
+        }
+
+    def outputs(self, key: None) -> Sequence[Path]:
+        return []
+
+    def run(self, key: None) -> None:
+        host = self.build.host
+        names = settings.needed_programs(self.build.cluster)
+        arch = native_arch()
+        if arch is None:
+            host.progress.warn(f"cannot check the settings of {', '.join(names)}: this host cannot run the programs")
+            return
+        components = [component for component in load_components().values() if set(names) & set(component.files)]
+        obtained = binaries.obtain_all(components, arch, host)
+        programs = {file.name: file.path for files in obtained.values() for file in files}
+        with host.cache.temporary_folder() as folder:
+            settings.check(self.build.cluster, programs, folder)

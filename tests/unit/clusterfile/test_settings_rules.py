@@ -1,0 +1,171 @@
+"""Upstream's settings in the cluster file: their way into the machines' files, and the rules that need no program."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+import yaml
+
+from recipes.artifacts import payload
+from recipes.checks import settings
+from recipes.clusterfile import schema
+from recipes.render.settings import flags_of
+from recipes.util.errors import BakeError
+from tests.support.cluster_files import cluster, errors, load, node
+from tests.support.rendered import texts
+
+DROP_IN = "/etc/kubernetes/kubelet.conf.d/20-cluster-file.conf"
+API_SERVER = "/etc/systemd/system/kube-apiserver.service"
+
+
+def flag(component: str, text: str) -> str:
+    return f"{component}: {{extraArgs: {{{text}}}}}"
+
+
+def field(component: str, text: str) -> str:
+    return f"{component}: {{config: {{{text}}}}}"
+
+
+# line of the cluster file, the text at which the error points, part of the message, part of the remedy
+MISTAKES = [
+    (flag("apiServer", "oidc-issuer-url: x"), "oidc", "Nodebake manages", "apiServer.authentication"),
+    (flag("apiServer", "service-cluster-ip-range: x"), "service-", "Nodebake manages", "networking.serviceSubnet"),
+    (flag("apiServer", "service_cluster_ip_range: x"), "service_", "not the name of a flag", "event-ttl"),
+    (flag("apiServer", "--v: 2"), "--v", "not the name of a flag", "without dashes"),
+    (flag("apiServer", "v: [1]"), "[1]", "cannot be a list", '"a,b"'),
+    (flag("apiServer", "v: null"), "null", "has no value", "true"),
+    (flag("apiServer", "audit-webhook-config-file: a"), "audit", "cannot put a file", "Remove"),
+    (flag("apiServer", "disable-admission-plugins: 'A,ValidatingAdmissionPolicy'"), "'A", "cannot set", "Keep"),
+    (flag("apiServer", "feature-gates: ManifestBasedAdmissionControlConfig=0"), "Mani", "cannot set", "Keep"),
+    (flag("controllerManager", "cluster-cidr: x"), "cluster-", "Nodebake manages", "networking.podSubnet"),
+    (flag("controllerManager", "controllers: -csrsigning"), "-csr", "cannot set controllers", "certificate requests"),
+    (flag("controllerManager", "bind-address: 10.0.0.1"), "10.", '"10.0.0.1"', "Write 0.0.0.0"),
+    (flag("scheduler", "kube-api-qps: 9"), "kube-api", "Nodebake manages", "ignores this flag"),
+    (flag("etcd", "initial-cluster-state: new"), "initial", "Nodebake manages", "nodes"),
+    (flag("etcd", "auto-compaction-retention: 1d"), "1d", "cannot set", "30m"),
+    ("etcd: {extraArg: {}}", "extraArg", "unknown key", "Did you mean extraArgs?"),
+    ("apiServer: {authentication: {anonymous: {}}}", "anonymous", "Nodebake manages", "load balancers"),
+    (field("kubelet", "maxPods: 9"), "maxPods", "Nodebake manages", "maxPods of the cluster"),
+    (field("kubelet", "serializeImagePulls: no"), "no", "read as true or false", "Write true, false"),
+    (field("kubelet", "eventBurst: null"), "null", "has no value", "remove the key"),
+    (field("kubelet", "evictionHard: {memory.available1: 1Gi}"), "memory", "unknown key", "mean memory.available?"),
+    (field("kubelet", "evictionHard: {memory.available: 1GB}"), "1GB", "cannot set", "500Mi"),
+    (field("kubelet", "evictionSoft: {memory.available: 1Gi}"), "1Gi", "no grace period", "evictionSoftGracePeriod"),
+    (field("kubelet", "allowedUnsafeSysctls: [net.core.*, vm.swappiness]"), "vm.", "cannot set", "each pod"),
+    (node(field("kubelet", "registerWithTaints: []")), "register", "Nodebake manages", "taints"),
+    (field("kubeProxy", "mode: ipvs"), "ipvs", "cannot set mode", "kubeProxy: false"),
+    ("kubeProxy: none", "none", "neither a mapping nor false", "config"),
+    ("kubeProxy: {konfig: {}}", "konfig", "unknown key", "Did you mean config?"),
+]
+
+
+@pytest.mark.parametrize(("line", "culprit", "problem", "remedy"), MISTAKES, ids=[item[0] for item in MISTAKES])
+def test_an_error_has_its_place_and_a_remedy(
+    tmp_path: Path, line: str, culprit: str, problem: str, remedy: str
+) -> None:
+    [error] = errors(tmp_path, cluster(line))
+    assert error[:2] == (8, line.index(culprit) + 1)
+    assert problem in error[2]
+    assert remedy in error[3]
+
+
+def test_a_machine_without_a_kubelet_has_no_settings_for_one(tmp_path: Path) -> None:
+    member = "- {name: e, role: etcd, address: 192.168.10.99%s}"
+    loaded = load(tmp_path, cluster(member % "", "etcd: {topology: external}", field("kubelet", "eventBurst: 9")))
+    assert (loaded.etcd, loaded.node("e").kubelet_config) == ("external", "")
+    [error] = errors(tmp_path, cluster(member % f", {field('kubelet', 'eventBurst: 9')}", "etcd: external"))
+    assert "have no kubelet" in error[2]
+
+
+@pytest.mark.parametrize(
+    ("template", "weak", "harmless", "expected"),
+    [
+        (flag("apiServer", "profiling: %s"), "True", "false", "check 1.2.15"),
+        (flag("apiServer", "audit-log-maxage: %s"), "29", "30", "check 1.2.17"),
+        (flag("apiServer", "disable-admission-plugins: 'Priority,%s'"), "ServiceAccount", "LimitRanger", "1.2.12"),
+        (flag("apiServer", "tls-cipher-suites: TLS_%s_WITH_AES_128_GCM_SHA256"), "RSA", "ECDHE_RSA", "check 1.2.29"),
+        (flag("scheduler", "bind-address: %s"), "0.0.0.0", "127.0.0.1", "check 1.4.2"),  # noqa: S104
+        (field("kubelet", "readOnlyPort: %s"), "10255", "0", "check 4.2.4"),
+        (field("kubeProxy", "metricsBindAddress: '%s:10249'"), "0.0.0.0", "127.0.0.1", "check 4.3.1"),  # noqa: S104
+        ("apiServer: {authentication: {jwt: [{claimMappings: {groups: {prefix: '%s'}}}]}}", "", "a:", "system:masters"),
+    ],
+)
+def test_a_weakening_value_gives_a_warning(
+    tmp_path: Path, template: str, weak: str, harmless: str, expected: str
+) -> None:
+    usual = load(tmp_path, cluster()).warnings
+    assert load(tmp_path, cluster(template % harmless)).warnings == usual
+    [warning] = set(load(tmp_path, cluster(template % weak)).warnings) - set(usual)
+    assert "c.yaml:8:" in warning
+    assert expected in warning
+
+
+def test_flags_replace_or_extend_those_of_the_unit(tmp_path: Path) -> None:
+    flags = "audit-log-maxage: 90, goaway-chance: 0.010, enable-admission-plugins: AlwaysPullImages, watch-cache: true"
+    loaded = load(tmp_path, cluster(flag("apiServer", flags)))
+    unit = texts(loaded, loaded.node("p1"))[API_SERVER]
+    plain = load(tmp_path, cluster())
+    assert flags_of(unit) == flags_of(texts(plain, plain.node("p1"))[API_SERVER]) | {
+        "audit-log-maxage": "90",
+        "goaway-chance": "0.010",
+        "enable-admission-plugins": "NodeRestriction,EventRateLimit,DenyServiceExternalIPs,AlwaysPullImages",
+        "watch-cache": "true",
+    }
+    assert unit.count("--audit-log-maxage") == 1
+    assert "--watch-cache=true\nRestart=always\n" in unit
+
+
+def test_systemd_expands_nothing_in_a_value(tmp_path: Path) -> None:
+    loaded = load(tmp_path, cluster(flag("apiServer", r"""cors-allowed-origins: '%h ${NODE_IP} "; \'""")))
+    expected = r'''    "--cors-allowed-origins=%%h $${NODE_IP} \"; \\"'''
+    assert expected in texts(loaded, loaded.node("p1"))[API_SERVER].splitlines()
+
+
+def test_the_kubelets_mappings_merge_and_its_lists_replace(tmp_path: Path) -> None:
+    shared = "kubeReserved: {cpu: 1m, memory: 1Gi}, allowedUnsafeSysctls: [net.a], memoryThrottlingFactor: 0.8"
+    specific = field("kubelet", "kubeReserved: {cpu: '2'}, allowedUnsafeSysctls: [net.b]")
+    pool = f"pools: [{{name: x, role: worker, count: 1, firstAddress: 192.168.10.99, {specific}}}]"
+    loaded = load(tmp_path, cluster(pool, field("kubelet", shared)))
+    header = {"apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration"}
+    assert yaml.safe_load(texts(loaded, loaded.node("w1"))[DROP_IN]) == header | yaml.safe_load(f"{{{shared}}}")
+    assert yaml.safe_load(texts(loaded, loaded.node("x-1"))[DROP_IN]) == header | {
+        "kubeReserved": {"cpu": "2", "memory": "1Gi"},
+        "allowedUnsafeSysctls": ["net.b"],
+        "memoryThrottlingFactor": 0.8,
+    }
+    assert settings.needed_programs(loaded) == ["kubelet"]
+
+
+def test_the_fields_of_kube_proxy_merge_into_its_configuration(tmp_path: Path) -> None:
+    loaded = load(tmp_path, cluster(field("kubeProxy", "nftables: {syncPeriod: 9s}")))
+    configuration = yaml.safe_load(texts(loaded, loaded.node("w1"))["/etc/kubernetes/kube-proxy.yaml"])
+    assert configuration["nftables"] == {"masqueradeAll": False, "minSyncPeriod": "1s", "syncPeriod": "9s"}
+
+
+def test_a_cluster_without_kube_proxy_has_only_its_kubeconfig(tmp_path: Path) -> None:
+    loaded = load(tmp_path, cluster("kubeProxy: false"))
+    for machine in (loaded.node("p1"), loaded.node("w1")):
+        assert [path for path in texts(loaded, machine) if "kube-proxy" in path] == ["/etc/kubernetes/kube-proxy.conf"]
+        assert "kube-proxy" not in payload.programs(loaded, machine.role)
+    assert any("no Service works" in warning for warning in loaded.warnings)
+
+
+def test_only_the_authentication_has_texts_with_several_lines(tmp_path: Path) -> None:
+    lines = ["apiServer:", "  authentication:", "    jwt:", "    - issuer:", "        certificateAuthority: |"]
+    loaded = load(tmp_path, cluster(*lines, "          a", "          b"))
+    assert json.loads(loaded.settings.authentication) == {"jwt": [{"issuer": {"certificateAuthority": "a\nb\n"}}]}
+    assert settings.needed_programs(loaded) == ["kube-apiserver"]
+    with pytest.raises(BakeError, match="invisible character"):
+        load(tmp_path, cluster(flag("apiServer", 'v: "1\\n--x"')))
+
+
+def test_a_cluster_without_settings_needs_no_program(tmp_path: Path) -> None:
+    assert settings.needed_programs(load(tmp_path, cluster("kubeProxy: true", "etcd: stacked"))) == []
+
+
+def test_editors_know_the_short_forms() -> None:
+    keys = schema.json_schema()["properties"]
+    assert {"enum": ["stacked", "external"], "type": "string"} in keys["etcd"]["anyOf"]
+    assert {"type": "boolean"} in keys["kubeProxy"]["anyOf"]
