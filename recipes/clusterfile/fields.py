@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_ssh_public_key
 
-from recipes.model.cluster import AddressRange, Endpoint
+from recipes.model.cluster import ROLE_LABEL, AddressRange, Endpoint
 from recipes.model.files import USERS
 from recipes.util.portable_yaml import AmbiguousScalar
 
@@ -116,6 +116,7 @@ _RESERVED: Final = tuple(
     )
 )
 LONGEST: Final = timedelta(days=36_500)
+_LONGEST_DOTTED_NAME: Final = 64 - len("system:node:")  # of a common name (RFC 5280, ub-common-name)
 _LABEL: Final = "[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?"
 _LABEL_VALUE: Final = "[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?"
 _COMPONENT: Final = r"[a-z0-9]+([._-]+[a-z0-9]+)*"
@@ -202,6 +203,17 @@ def name(text: str) -> str:
     return _label(text)
 
 
+def node_name(text: str) -> str:
+    """Parse the name of a node: an RFC 1123 label, or several with dots between them."""
+    if "." not in text:
+        return name(text)
+    if len(text) > _LONGEST_DOTTED_NAME:
+        remedy = f"Use at most {_LONGEST_DOTTED_NAME} characters, or only the part before the first dot."
+        raise Malformed(f"{_quote(text)} is too long for the node's certificate", remedy)
+    name(text.partition(".")[0])  # the machine's host name
+    return dns_name(text)
+
+
 def cluster_name(text: str) -> str:
     if text in BUILD_FOLDERS:
         raise Malformed(f"Nodebake itself uses the folder build/{text}", "Choose another name.")
@@ -278,6 +290,8 @@ def host(text: str) -> str:
 
 def subject_name(text: str) -> str:
     """Parse a name for a certificate: a host, or a DNS name whose first label is *."""
+    if text == "127.0.0.1":  # usual in other installers' files; the certificates have it in any case
+        return text
     return f"*.{dns_name(text[2:])}" if text.startswith("*.") else host(text)
 
 
@@ -343,15 +357,17 @@ def duration(text: str, remedy: str = "Write days or weeks, like 365d or 52w.") 
 
 
 def label_key(text: str) -> str:
-    """Parse the key of a label that a kubelet may set on its own Node (kubelet's --node-labels)."""
+    """Parse the key of a role's label, or of a label that a kubelet may set on its own Node (--node-labels)."""
     domain = f".{_qualified(text).rpartition('/')[0]}"
     if (
         domain.endswith((".kubernetes.io", ".k8s.io"))
         and not domain.endswith((".node.kubernetes.io", ".kubelet.kubernetes.io"))
+        and not text.startswith(ROLE_LABEL)
         and text not in ("topology.kubernetes.io/zone", "topology.kubernetes.io/region")
     ):
         remedy = (
-            "Use a prefix of your own, node.kubernetes.io/, or topology.kubernetes.io/zone or /region."
+            "Use a prefix of your own, node-role.kubernetes.io/, node.kubernetes.io/, or topology.kubernetes.io/zone"
+            " or /region."
             " The key storage: sets node-restriction.kubernetes.io/storage."
         )
         raise Malformed(f"Kubernetes does not let a kubelet set {text}", remedy)

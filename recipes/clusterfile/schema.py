@@ -52,6 +52,7 @@ _NO_CLUSTER: Final = {"not": {"enum": list(fields.BUILD_FOLDERS)}}
 _DATE_OR_DURATION: Final = "^([0-9]{4}-[0-9]{2}-[0-9]{2}|[1-9][0-9]*[dw])$"
 
 Name = Annotated[str, *_text(fields.name, **_NAME)]
+NodeName = Annotated[str, *_text(fields.node_name, maxLength=63, pattern="^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$")]
 ClusterName = Annotated[str, *_text(fields.cluster_name, **_NAME, **_NO_CLUSTER)]
 DnsName = Annotated[str, *_text(fields.dns_name, maxLength=253)]
 Host = Annotated[str, *_text(fields.host)]
@@ -204,7 +205,7 @@ class MachineEntry(NetworkSettings):
     arch: Arch | None = Field(None, description="Processor architecture, if it differs from the cluster's")
     media: Media | None = Field(None, description="full or thin, if it differs from the cluster's media")
     storage: LabelValue | None = Field(None, description="Value of the label node-restriction.kubernetes.io/storage")
-    labels: dict[LabelKey, LabelValue] = Field({}, description="Node labels that the kubelet sets")
+    labels: dict[LabelKey, LabelValue] = Field({}, description="Labels of the Node")
     taints: list[Taint] | None = Field(
         None, description="Taints as key=value:Effect. They replace the taint of a control plane"
     )
@@ -215,6 +216,7 @@ class MachineEntry(NetworkSettings):
 
 
 class NodeEntry(MachineEntry):
+    name: NodeName = Field(description="Name of the node (RFC 1123 subdomain)")
     address: Address = Field(description="Address of the machine in subnet")
     extra_addresses: list[Interface] = Field([], description="More addresses on the same card, with their prefix")
     mac: Mac | None = Field(None, description="MAC address of the machine's only network card, in quotes")
@@ -319,7 +321,7 @@ class ClusterFile(Section):
         "inventory",
         description="Who gets a certificate. inventory: machines in this file; group: everybody with a valid token",
     )
-    denied: list[Name] = Field([], description="Names of machines that API servers refuse")
+    denied: list[NodeName] = Field([], description="Names of machines that API servers refuse")
     swap: Annotated[Literal["refuse", "off"], _AS_WRITTEN] = Field(
         "refuse", description="What first boot does if swap is on. refuse: stop; off: turn it off"
     )

@@ -26,6 +26,7 @@ from recipes.clusterfile.schema import MAX_WORKERS, ClusterFile, NetworkSettings
 from recipes.model import sizing
 from recipes.model.cluster import (
     BOND,
+    ROLE_LABEL,
     Address,
     BaseImage,
     Cluster,
@@ -203,6 +204,10 @@ class _Rules:
         keys_and_effects = [(taint.partition("=")[0], taint.rpartition(":")[2]) for taint in taints]
         for at, _ in _duplicates(keys_and_effects):
             self.error(f"duplicate taint {taints[at]}", "Remove one of them.", *loc, "taints", at)
+        for label in (f"{ROLE_LABEL}control-plane", f"{ROLE_LABEL}master"):  # pods and updates trust these labels
+            if label in entry.labels and entry.role != "control-plane":
+                problem = f"{entry.name} cannot have the label {label}: its role is {entry.role}"
+                self.error(problem, "Remove the label.", *loc, "labels", label, key=True)
         subnet = entry.subnet or shared.subnet
         if subnet is None or subnet.prefixlen > 30:
             problem = f"the subnet {subnet} is too small" if subnet else f"{entry.name} has no subnet"

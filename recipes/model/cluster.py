@@ -51,6 +51,7 @@ def join_ranges(names: Sequence[str]) -> str:
     return ", ".join(texts) if len(texts) <= 20 else f"{', '.join(texts[:20])} and more"
 
 
+ROLE_LABEL = "node-role.kubernetes.io/"  # prefix of labels that no kubelet may set. nodebake-controller sets them
 BOND = "bond0"  # name of the bond device on every machine
 
 
@@ -134,7 +135,7 @@ class Node(NamedTuple):
     long.
     """
 
-    name: str  # RFC 1123 label
+    name: str  # RFC 1123 subdomain
     role: Role
     arch: Arch
     network: Network
@@ -155,6 +156,11 @@ class Node(NamedTuple):
     @property
     def addresses(self) -> tuple[IPv4Address, ...]:
         return tuple([address.ip for address in self.network.addresses])
+
+    @property
+    def kubelet_labels(self) -> tuple[tuple[str, str], ...]:
+        """The labels that the kubelet sets. It does not start if it is given a role's label."""
+        return tuple(label for label in self.labels if not label[0].startswith(ROLE_LABEL))
 
     @property
     def has_generation(self) -> bool:

@@ -1,0 +1,66 @@
+"""Names with dots, labels of roles and 127.0.0.1, as cluster files of other installers have them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from recipes.agent.controller import csr_rules
+from tests.conftest import copy_project
+from tests.support import plane
+from tests.support.cluster_files import cluster, errors, load, node
+from tests.support.layout import on_loopback
+from tests.support.rendered import texts
+
+PLANE = "cp-1.fra1.example.internal"
+WORKER = "gpu-1.fra1.example.internal"
+TEXT = f"""\
+name: c
+machineNetwork: {{subnet: 192.168.10.0/24, interface: eno1}}
+apiServer: {{certSANs: [127.0.0.1]}}
+sshHostKeys: baked
+metrics: false
+localStorage: false
+nodes:
+  - {{name: {PLANE}, role: control-plane, address: 192.168.10.11}}
+  - {{name: {WORKER}, role: worker, address: 192.168.10.21, labels: {{node-role.kubernetes.io/gpu: "", rack: a}}}}
+"""
+
+
+def test_the_kubelet_gets_no_label_of_a_role(tmp_path: Path) -> None:
+    loaded = load(tmp_path, TEXT)
+    assert "NODE_LABELS='rack=a'\n" in texts(loaded, loaded.node(WORKER))["/etc/nodebake/node.env"]
+
+
+def test_a_worker_cannot_have_the_label_of_a_control_plane(tmp_path: Path) -> None:
+    [error] = errors(tmp_path, cluster(node('labels: {node-role.kubernetes.io/control-plane: ""}')))
+    assert "its role is worker" in error[2]
+
+
+def test_a_node_with_dots_gets_its_certificate_and_its_role(binaries: Path, tmp_path: Path) -> None:
+    with plane.begun(tmp_path, binaries, on_loopback(load(tmp_path, TEXT))) as (stand, _):
+        plane.eventually(lambda: plane.is_ready(stand.admin), "the API server is ready")
+        with stand.daemon(stand.artifact(1), node=PLANE):
+            stand.applied(1)
+            stand.ask("first", plane.request_pem(f"{csr_rules.NODE_USER_PREFIX}{WORKER}"), token=stand.bearer(WORKER))
+            assert stand.outcome("first")[0] == "Approved"
+            stand.register(WORKER)
+            plane.eventually(lambda: "node-role.kubernetes.io/gpu" in stand.labels(WORKER), "the Node has its role")
+
+
+@pytest.mark.usefixtures("binaries")
+def test_names_with_dots_are_built_compared_and_verified(tmp_path: Path) -> None:
+    """The cluster has no kube-proxy, so that the closure check sees such a payload too."""
+    project = copy_project(tmp_path)
+    file = project.clusters / "c.yaml"
+    file.write_text(f"{TEXT}kubeProxy: false\n")
+    project.remember("c")
+    project.doit(f"cluster={file}")
+    project.doit(f"cluster={file}", "verify", f"build/c/seeds/{PLANE}.iso", f"build/c/nodes/{WORKER}.tar")
+    file.write_text(f"{TEXT}kubeProxy: false\nkubelet: {{config: {{eventBurst: 9}}}}\n")
+    output = project.doit(f"cluster={file}", "diff").stdout
+    assert WORKER in output and "restarts kubelet" in output
+    project.doit(f"cluster={file}", "update")
+    file.write_text(TEXT)
+    assert "cannot change kubeProxy of a running cluster" in project.doit(f"cluster={file}", fails=True).stdout
