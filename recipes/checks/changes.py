@@ -261,7 +261,8 @@ class _Comparison:
             for node in self._cluster.nodes:
                 if any(f"{node.name}-{volume.name}" == name for volume in node.volumes):
                     return self._place(node.name, "volumes")
-        return next(_lines_naming(self._cluster.extra_objects, name), Location(self._cluster.file))
+        files = [file.path for file in self._cluster.extra_objects]
+        return next(_lines_naming(files, name), Location(self._cluster.file))
 
 
 def _etcd_members(machines: Mapping[str, str]) -> list[str]:

@@ -10,11 +10,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from recipes.checks import pod_security
-from recipes.formats import kubeyaml
 from recipes.formats.kubeyaml import Manifest
 from recipes.model.addons import STORAGE_CLASS
 from recipes.model.cluster import Cluster
-from recipes.render import operator_objects
+from recipes.render import kinds, operator_objects
 
 _SHOWN: Final = 5  # warnings for one kind of problem, and fields in one warning
 _ENFORCE: Final = "pod-security.kubernetes.io/enforce"
@@ -24,19 +23,13 @@ _WORKLOADS: Final = ("DaemonSet", "Deployment", "Job", "ReplicaSet", "Replicatio
 def warnings(cluster: Cluster) -> list[str]:
     """Return a warning, with place and remedy, for each repeated key and each object without effect in extraObjects.
 
-    If many objects have the same problem, the last warning only counts the rest. The manifests must be valid, which
-    operator_objects.read() checks.
+    If many objects have the same problem, the last warning only counts the rest.
+
+    Raises:
+        BakeErrors: The manifests are not valid.
     """
-    manifests: list[Manifest] = []
-    lines: list[str] = []
-    for file in cluster.extra_objects:
-        contained, repeated_keys = kubeyaml.read(file)
-        manifests += (
-            manifest
-            for manifest in contained
-            if manifest.content["apiVersion"].rpartition("/")[0] in operator_objects.OWN_GROUPS
-        )
-        lines += repeated_keys
+    contained, lines = operator_objects.read(cluster.extra_objects)
+    manifests = [item for item in contained if kinds.group_kind(item.content)[0] in operator_objects.OWN_GROUPS]
     warnings_by_remedy: dict[str, list[str]] = defaultdict(list)
     for manifest, problem, remedy in _problems(cluster, manifests):
         warnings_by_remedy[remedy].append(f"{manifest.where}: {_title(manifest.content)} {problem}. {remedy}")
@@ -54,15 +47,15 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
         item["metadata"]["name"]: item["metadata"].get("labels") or {} for item in _of_kind(contents, "Namespace")
     }
     classes = _storage_classes(cluster, contents)
-    enforcers = _accounts_that_may(contents, "networkpolicies", "watch")
+    enforcers = accounts_that_may(contents, "networkpolicies", "watch")
     enforcing = [
         item
         for item in _of_kind(contents, "DaemonSet")
         if (_namespace(item), _pod(item)[1].get("serviceAccountName")) in enforcers
     ]
     enforces_policies = cluster.network_policy or cluster.pod_network != "flannel" or enforcing
-    has_load_balancer = cluster.service_addresses or _accounts_that_may(contents, "services/status", "update", "patch")
-    has_ingress = cluster.ingress or _accounts_that_may(contents, "ingresses/status", "update", "patch")
+    has_load_balancer = cluster.service_addresses or accounts_that_may(contents, "services/status", "update", "patch")
+    has_ingress = cluster.ingress or accounts_that_may(contents, "ingresses/status", "update", "patch")
     for manifest in manifests:
         item = manifest.content
         kind = manifest.content["kind"]
@@ -162,7 +155,7 @@ def _storage_classes(cluster: Cluster, contents: Sequence[Mapping[str, Any]]) ->
 
     "" stands for a claim that names none: a default class or a volume without a class serves it.
     """
-    if _accounts_that_may(contents, "storageclasses", "create"):
+    if accounts_that_may(contents, "storageclasses", "create"):
         return None
     names = set(cluster.storage_classes)
     if cluster.local_storage:
@@ -175,11 +168,22 @@ def _storage_classes(cluster: Cluster, contents: Sequence[Mapping[str, Any]]) ->
     return names | {(volume.get("spec") or {}).get("storageClassName") or "" for volume in volumes}
 
 
-def _accounts_that_may(contents: Sequence[Mapping[str, Any]], resource: str, *verbs: str) -> set[tuple[str, str]]:
-    """Return namespace and name of the service accounts that have one of the verbs on a resource."""
+def accounts_that_may(
+    contents: Sequence[Mapping[str, Any]], resource: str, *verbs: str, group: str | None = None
+) -> set[tuple[str, str]]:
+    """Return namespace and name of the service accounts that have one of the verbs on a resource.
+
+    Args:
+        contents: Valid objects of Kubernetes' own API groups.
+        resource: The plural name, as the rules of roles have it.
+        *verbs: Verbs of the API, such as create.
+        group: The resource's API group. None accepts rules for any group.
+    """
     roles = {"cluster-admin"}
     for role in _of_kind(contents, "ClusterRole", "Role"):
         for rule in role.get("rules") or ():
+            if group is not None and not {"*", group} & set(rule.get("apiGroups") or ()):
+                continue
             if {"*", resource} & set(rule.get("resources") or ()) and {"*", *verbs} & set(rule.get("verbs") or ()):
                 roles.add(role["metadata"]["name"])
     return {

@@ -250,6 +250,19 @@ class BaseImageEntry(Section):
     sha256: Sha256 | None = Field(None, description="SHA-256 of the image. Required with a URL")
 
 
+class ManifestEntry(Section):
+    path: Text = Field(description="A manifest, or a folder with manifests")
+    namespace: Name | None = Field(None, description="Namespace of the objects that need one and name none")
+
+
+ManifestEntryOrPath = Annotated[
+    ManifestEntry,
+    BeforeValidator(
+        lambda value: value if isinstance(value, dict) else {"path": value}, json_schema_input_type=Text | ManifestEntry
+    ),
+]
+
+
 class ValidityEntry(Section):
     ca: Duration = Field(_LIFETIMES.ca, description="CA certificates")
     leaf: Duration = Field(_LIFETIMES.leaf, description="Certificates from the build host, which machines do not renew")
@@ -350,7 +363,9 @@ class ClusterFile(Section):
         [], max_length=MAX_ITEMS, description="Unused addresses of the nodes' network, for LoadBalancer Services"
     )
     ingress: bool = Field(False, description="Whether the cluster has a controller for Ingress and the Gateway API")
-    extra_objects: list[Text] = Field([], description="Your own manifests, which the cluster applies")
+    extra_objects: list[ManifestEntryOrPath] = Field(
+        [], description="Your own manifests, which the cluster applies: files or folders"
+    )
 
 
 class _ForEditors(GenerateJsonSchema):

@@ -21,6 +21,7 @@ from urllib.parse import urlsplit
 
 from recipes.clusterfile import addon_rules, fields, reachability, schema, settings_rules
 from recipes.clusterfile.locations import Document
+from recipes.clusterfile.manifest_folders import manifests_in
 from recipes.clusterfile.reachability import Finding, Loc, Machine, first_of_each_entry
 from recipes.clusterfile.schema import MAX_WORKERS, ClusterFile, NetworkSettings, NodeEntry, Pool, RegistryEntry
 from recipes.model import sizing
@@ -32,6 +33,7 @@ from recipes.model.cluster import (
     Cluster,
     Link,
     LocalVolume,
+    ManifestFile,
     Network,
     Node,
     Registry,
@@ -120,7 +122,7 @@ class _Rules:
         registries = tuple(self._registry(entry, ("registries", at)) for at, entry in enumerate(spec.registries))
         images = tuple(self._image(text, at) for at, text in enumerate(spec.images))
         base_images = tuple(self._base_images())
-        objects = [self._file(text, "extraObjects", at) for at, text in enumerate(spec.extra_objects)]
+        manifests = tuple(self._manifests())
         if not self.errors:  # an error may be the reason why something is out of reach
             self._report(chain(reachability.findings(spec, machines), addon_rules.findings(spec, machines)))
         if self.errors:
@@ -148,7 +150,7 @@ class _Rules:
             "base_images": base_images,
             "images": images,
             "registries": registries,
-            "extra_objects": tuple(path for path in objects if path),
+            "extra_objects": manifests,
             "warnings": tuple(self.warnings),
         }
         return Cluster(**{field.name: settings[field.name] for field in dataclasses.fields(Cluster)})
@@ -175,7 +177,10 @@ class _Rules:
             "admins": spec.admins,
             "registries": [registry.host for registry in spec.registries],
             "images": spec.images,
-            "extraObjects": spec.extra_objects,
+            "extraObjects": [
+                f"{entry.path} for the namespace {entry.namespace}" if entry.namespace else entry.path
+                for entry in spec.extra_objects
+            ],
             "storageClasses": spec.storage_classes,
         }
         for key, values in lists.items():
@@ -626,6 +631,22 @@ class _Rules:
         except fields.Malformed as malformed:
             self.error(malformed.problem, malformed.remedy, *loc)
             return text
+
+    def _manifests(self) -> Iterator[ManifestFile]:
+        for at, entry in enumerate(self.spec.extra_objects):
+            loc = ("extraObjects", at, "path")
+            names = [entry.path]
+            folder = self._resolve(entry.path)
+            if os.path.isdir(folder):  # noqa: PTH112 (Path.is_dir() raises errors that _file() reports)
+                try:
+                    files = manifests_in(folder, self.document.file)
+                except fields.Malformed as error:
+                    self.error(f"cannot use the folder {entry.path}: {error.problem}", error.remedy, *loc)
+                    continue
+                names = [str(entry.path / file.relative_to(folder)) for file in files]
+            for name in names:
+                if path := self._file(name, *loc):
+                    yield ManifestFile(path, entry.namespace)
 
     def _file(self, text: str, *loc: str | int) -> Path | None:
         """Return the absolute path of a file that the cluster file names, or None after an error."""

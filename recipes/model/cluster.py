@@ -201,6 +201,14 @@ class BaseImage:
 
 
 @dataclass(frozen=True, slots=True)
+class ManifestFile:
+    """A file with the operator's Kubernetes objects."""
+
+    path: Path  # absolute, on the build host
+    namespace: str | None = None  # for the objects that need a namespace and name none
+
+
+@dataclass(frozen=True, slots=True)
 class Endpoint:
     host: str  # IPv4 address or DNS name
     port: int = 6443
@@ -251,7 +259,7 @@ class Cluster:
     local_storage: str | None  # folder on each node for provisioned volumes
     service_addresses: tuple[AddressRange, ...]  # for Services of the type LoadBalancer
     ingress: bool
-    extra_objects: tuple[Path, ...]  # the operator's manifests, as absolute paths on the build host
+    extra_objects: tuple[ManifestFile, ...]  # in the order in which they are applied; folders are resolved
     warnings: tuple[str, ...] = field(compare=False)  # printed by each build, which continues
     kube_proxy: bool = True  # False: the nodes have no kube-proxy
     settings: Settings = field(default_factory=Settings)

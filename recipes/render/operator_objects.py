@@ -9,12 +9,14 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable
+from dataclasses import replace
 from functools import lru_cache
-from pathlib import Path
 from typing import Any
 
 from recipes.formats import kubeyaml
 from recipes.formats.kubeyaml import Manifest
+from recipes.model.cluster import ManifestFile
+from recipes.render import kinds
 from recipes.render.resources import ADDON_LABEL
 from recipes.util.compact_json import Object
 from recipes.util.errors import BakeError, BakeErrors
@@ -74,7 +76,7 @@ def _schema_error(text: str) -> str | None:
     return None
 
 
-def load(files: Iterable[Path]) -> list[Object]:
+def load(files: Iterable[ManifestFile]) -> list[Object]:
     """Return the operator's objects.
 
     Raises:
@@ -92,27 +94,27 @@ def _without_addon_label(item: Object) -> Object:
     return {**item, "metadata": {**item["metadata"], "labels": labels}}
 
 
-def read(files: Iterable[Path]) -> tuple[list[Manifest], list[str]]:
-    """Return the objects in the operator's manifests, and warnings.
+def read(files: Iterable[ManifestFile]) -> tuple[list[Manifest], list[str]]:
+    """Return the objects in the operator's manifests, with their files' default namespaces, and warnings.
 
     Raises:
         BakeErrors: One error for each mistake, with its location.
     """
-    valid_manifests: list[Manifest] = []
+    valid_manifests: list[tuple[Manifest, str | None]] = []  # each with its default namespace
     warnings: list[str] = []
     mistakes: list[BakeError] = []
     for file in files:
         try:
-            manifests, reported = kubeyaml.read(file)
+            manifests, reported = kubeyaml.read(file.path)
         except BakeError as error:
             mistakes.append(error)
             continue
         warnings += reported
         for manifest in manifests:
             candidate = manifest.content
-            reason = _shape_error(candidate) or schema_error(candidate)
+            reason = _shape_error(candidate) or schema_error(candidate) or kinds.definition_error(candidate)
             if reason is None:
-                valid_manifests.append(manifest)
+                valid_manifests.append((manifest, file.namespace))
             else:
                 mistakes.append(
                     BakeError(
@@ -123,7 +125,16 @@ def read(files: Iterable[Path]) -> tuple[list[Manifest], list[str]]:
                 )
     if mistakes:
         raise BakeErrors(mistakes)
-    return valid_manifests, warnings
+    cluster_scoped = kinds.cluster_scoped(manifest.content for manifest, _ in valid_manifests)
+    return [_in_namespace(manifest, namespace, cluster_scoped) for manifest, namespace in valid_manifests], warnings
+
+
+def _in_namespace(manifest: Manifest, namespace: str | None, cluster_scoped: set[tuple[str, str]]) -> Manifest:
+    """Give an object the default namespace, unless it names a namespace, or its kind is known to have none."""
+    item = manifest.content
+    if namespace is None or item["metadata"].get("namespace") or kinds.group_kind(item) in cluster_scoped:
+        return manifest
+    return replace(manifest, content={**item, "metadata": {**item["metadata"], "namespace": namespace}})
 
 
 def _shape_error(candidate: Any) -> str | None:
@@ -138,6 +149,8 @@ def _shape_error(candidate: Any) -> str | None:
     metadata = candidate.get("metadata")
     if not isinstance(metadata, dict) or not isinstance(metadata.get("name"), str):
         return "metadata.name is missing"
+    if not isinstance(metadata.get("namespace"), str | None):
+        return "metadata.namespace must be text"
     return None
 
 

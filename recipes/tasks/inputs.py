@@ -71,8 +71,10 @@ def admins(build: Build) -> Sequence[object]:
     return [(secrets.admin_user(name), secrets.life(admin_owner(name))) for name in build.cluster.admins]
 
 
-def extra_objects(build: Build) -> Sequence[str]:
-    return [hashlib.sha256(path.read_bytes()).hexdigest() for path in build.cluster.extra_objects]
+def extra_objects(build: Build) -> Sequence[object]:
+    """Return the digest and the default namespace of each of the operator's manifests."""
+    files = build.cluster.extra_objects
+    return [(hashlib.sha256(file.path.read_bytes()).hexdigest(), file.namespace) for file in files]
 
 
 def registry_passwords(build: Build) -> Sequence[object]:

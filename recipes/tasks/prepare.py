@@ -7,7 +7,7 @@ import shutil
 from datetime import datetime
 from pathlib import Path
 
-from recipes.checks import effect
+from recipes.checks import effect, prerequisites
 from recipes.tasks import history
 from recipes.tasks.context import Build
 from recipes.tasks.steps.admin import admin_files
@@ -47,6 +47,7 @@ def _remove_temporary_files(build: Build) -> None:
 def _warnings(build: Build) -> list[str]:
     warnings: list[str] = []
     if history.check_changes(build) is not None and build.cluster.extra_objects:
+        warnings += prerequisites.check(build.cluster)
         warnings += effect.warnings(build.cluster)
     if build.ownership.is_restored():
         warnings.append(

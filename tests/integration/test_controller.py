@@ -46,7 +46,7 @@ from recipes.agent.kube.resources import CONFIG_MAPS, NODES
 from recipes.agent.protocol.types import Json
 from recipes.checks import pod_security
 from recipes.credentials import store
-from recipes.model.cluster import Cluster, LocalVolume
+from recipes.model.cluster import Cluster, LocalVolume, ManifestFile
 from tests.support import samples
 from tests.support.layout import on_loopback
 from tests.support.plane import (
@@ -1153,7 +1153,7 @@ def with_objects(plane: Stand, text: str, cluster: Cluster | None = None) -> Clu
     """Return the cluster with the operator's manifests in `text`."""
     file = plane.folder / f"extra-{time.monotonic_ns()}.yaml"
     file.write_text(text)
-    return replace(cluster or plane.cluster, extra_objects=(file,))
+    return replace(cluster or plane.cluster, extra_objects=(ManifestFile(file),))
 
 
 def scale(plane: Stand, replicas: int) -> None:

@@ -31,7 +31,8 @@ from recipes.agent.protocol.types import Json
 from recipes.checks import changes
 from recipes.credentials import certificates, store
 from recipes.credentials.profiles import CONTENT_CA, admin_owner
-from recipes.model.cluster import Cluster
+from recipes.model.cluster import Cluster, ManifestFile
+from recipes.render import kinds
 from recipes.render.resources import ADDON_LABEL, resource
 from tests.lab.workload import write_image
 from tests.support import samples
@@ -180,6 +181,20 @@ def apply_policy_addon(plane: Stand, generation: int, cluster: Cluster) -> None:
     prune(plane.admin, desired)
 
 
+def test_the_build_host_knows_which_kinds_have_a_namespace(plane: Stand) -> None:
+    paths = [
+        f"/apis/{group['preferredVersion']['groupVersion']}" for group in plane.admin.call("GET", "/apis")["groups"]
+    ]
+    is_namespaced = {
+        (listing["groupVersion"].rpartition("/")[0], entry["kind"]): entry["namespaced"]
+        for listing in (plane.admin.call("GET", path) for path in ("/api/v1", *paths))
+        for entry in listing["resources"]
+        if "/" not in entry["name"] and "patch" in entry["verbs"]
+    }
+    assert is_namespaced["apps", "Deployment"] and not is_namespaced["", "Namespace"]
+    assert is_namespaced == {kind: kind not in kinds.cluster_scoped([]) for kind in is_namespaced}
+
+
 def test_removing_an_addon_deletes_no_copies_of_its_objects(plane: Stand, tmp_path: Path) -> None:
     """A copy has another name, is in extraObjects, or was created again after the original was deleted."""
     namespaces = "/api/v1/namespaces"
@@ -200,7 +215,7 @@ def test_removing_an_addon_deletes_no_copies_of_its_objects(plane: Stand, tmp_pa
     manifest = exported(original, "baked-policies")
     manifest["metadata"] = {field: manifest["metadata"][field] for field in ("name", "labels", "annotations")}
     (tmp_path / "copy.json").write_text(json.dumps(manifest))
-    apply_policy_addon(plane, 2, replace(enabled, extra_objects=(tmp_path / "copy.json",)))
+    apply_policy_addon(plane, 2, replace(enabled, extra_objects=(ManifestFile(tmp_path / "copy.json"),)))
     saved_role = exported(role, "nodebake:network-policies")
 
     apply_policy_addon(plane, 3, plane.cluster)

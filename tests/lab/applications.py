@@ -17,7 +17,6 @@ from recipes.render.resources import resource
 from recipes.sources.oci.reference import containerd_name
 from tests.lab.workload import write_image
 from tests.support import upstream
-from tests.support.needs import unavailable
 
 PODINFO_CHART = "charts/podinfo-6.9.2.tgz"
 CERT_MANAGER_CHART = "charts/cert-manager-v1.11.5.tgz"
@@ -40,7 +39,9 @@ exec $as_postgres postgres -h '*'
 
 def podinfo(folder: Path) -> None:
     """Write podinfo with an autoscaler whose minimum is two pods."""
-    manifest = _render("podinfo", PODINFO_CHART, "--skip-tests", "--set=hpa.enabled=true,hpa.cpu=99,replicaCount=2")
+    manifest = upstream.rendered(
+        "podinfo", PODINFO_CHART, "--skip-tests", "--set=hpa.enabled=true,hpa.cpu=99,replicaCount=2"
+    )
     (folder / "podinfo.yaml").write_text(manifest)
     files = {f"bin/{name}": upstream.program("podinfo", name) for name in ("podinfo", "podcli")}
     write_image(folder / "podinfo.tar", "ghcr.io/stefanprodan/podinfo:6.9.2", files, WorkingDir="/bin", User="100")
@@ -58,7 +59,7 @@ def postgresql(folder: Path) -> None:
 def cert_manager_manifests(folder: Path) -> None:
     """Render the chart with the options of upstream's static manifest (make/manifests.mk)."""
     options = ["--namespace=cert-manager", "--set=installCRDs=true,creator=static,startupapicheck.enabled=false"]
-    (folder / "cert-manager.yaml").write_text(_render("cert-manager", CERT_MANAGER_CHART, *options))
+    (folder / "cert-manager.yaml").write_text(upstream.rendered("cert-manager", CERT_MANAGER_CHART, *options))
     (folder / "cert-manager-namespace.yaml").write_text(json.dumps(resource("v1", "Namespace", "cert-manager")))
 
 
@@ -74,9 +75,3 @@ def empty_images(folder: Path) -> None:
     text = "".join(manifest.read_text() for manifest in folder.glob("*.yaml"))
     for number, name in enumerate(sorted(set(re.findall(r'(?:image: "?|image=|reloader=)([\w./-]+:[\w.]+)', text)))):
         write_image(folder / f"{number}.tar", containerd_name(name), {})
-
-
-def _render(release: str, chart: str, *options: str) -> str:
-    if (helm := shutil.which("helm")) is None:
-        unavailable("helm not found: install it, for example as conda-forge's package kubernetes-helm")
-    return host.run([helm, "template", release, upstream.file(chart), *options]).stdout

@@ -117,3 +117,18 @@ def with_new_machines(cluster: Cluster) -> Cluster:
 def two_machines() -> Cluster:
     worker = node("worker-1", "worker", 21, serial="CZ1900AA01")
     return ha(name="two", nodes=(node("control-1", "control-plane", 11, runs_etcd=True), worker))
+
+
+def definition(group: str, kind: str, scope: str = "Namespaced") -> dict[str, Any]:
+    """Return a CustomResourceDefinition that serves the version v1, and no longer serves v1alpha1."""
+    plural = f"{kind.lower()}s"
+    versions = [
+        {"name": "v1", "served": True, "storage": True},
+        {"name": "v1alpha1", "served": False, "storage": False},
+    ]
+    return {
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {"name": f"{plural}.{group}"},
+        "spec": {"group": group, "scope": scope, "names": {"kind": kind, "plural": plural}, "versions": versions},
+    }

@@ -15,6 +15,7 @@ import pytest
 from recipes.sources.components import load_components
 from recipes.sources.golang import find_go
 from recipes.util.locks import locked
+from tests.support.needs import unavailable
 
 _ROOT = Path(__file__).parents[2]
 _PROGRAMS = _ROOT / "build" / "tests" / "programs"
@@ -29,6 +30,10 @@ _MODULES = {
 _FILES = {
     "charts/podinfo-6.9.2.tgz": "the chart of stefanprodan/podinfo, release 6.9.2",
     "charts/cert-manager-v1.11.5.tgz": "the chart of cert-manager/cert-manager, release v1.11.5",
+    "charts/longhorn-1.6.0.tgz": "the chart of longhorn/charts, release 1.6.0",
+    "charts/tigera-operator-v3.31.7.tgz": "the chart tigera-operator of projectcalico/calico, release v3.31.7",
+    "manifests/calico-v3.31.7.yaml": "manifests/calico.yaml of projectcalico/calico, v3.31.7",
+    "manifests/multus-v4.3.0.yaml": "deployments/multus-daemonset.yml of k8snetworkplumbingwg/multus-cni, v4.3.0",
     "manifests/kube-prometheus-v0.18.0.tar.gz": "the folder manifests of prometheus-operator/kube-prometheus, v0.18.0",
 }
 
@@ -41,6 +46,14 @@ def file(name: str) -> Path:
         origins = "; ".join(f"{path} ({origin})" for path, origin in _FILES.items())
         pytest.skip(f"cannot find {name}: set NODEBAKE_UPSTREAM to a folder with these files from GitHub: {origins}")
     return Path(folder, name)
+
+
+def rendered(release: str, chart: str, *options: str) -> str:
+    """Return the output of `helm template` for a chart of the folder $NODEBAKE_UPSTREAM."""
+    path = file(chart)
+    if (helm := shutil.which("helm")) is None:
+        unavailable("helm not found: install it, for example as conda-forge's package kubernetes-helm")
+    return subprocess.check_output([helm, "template", release, path, *options], text=True)
 
 
 def _sources(name: str) -> Path:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from recipes.agent.protocol.rotation import KINDS
+from recipes.checks import prerequisites
 from recipes.clusterfile import validation
 from recipes.credentials import encryption, store
 from recipes.credentials.profiles import admin_owner
@@ -37,6 +38,7 @@ def diff(build: Build, files: Sequence[str]) -> None:
     build = replace(build, generates=False)
     old_cluster = validation.load(Path(files[0]), now=build.now) if files else None
     print(*describe(build, old_cluster), sep="\n")
+    prerequisites.check(build.cluster)
     history.check_changes(build)
 
 

@@ -11,6 +11,7 @@ import pytest
 from recipes.checks import changes
 from recipes.tasks.prepare import prepare_build
 from recipes.util.errors import BakeErrors, Location
+from tests.support import samples
 from tests.support.build_host import Host
 
 CLUSTER = """\
@@ -149,9 +150,9 @@ def test_immutable_fields_of_objects_cannot_change(host: Host, old: str, new: st
 
 def test_custom_resources_with_a_known_kind_can_change(host: Host) -> None:
     """A custom resource may be called Job. A Pod without a spec is rejected only by the API server."""
-    custom = (
-        MANIFEST.replace("batch/v1", "batch.example.com/v1") + "---\n{apiVersion: v1, kind: Pod, metadata: {name: x}}\n"
-    )
+    custom = MANIFEST.replace("batch/v1", "batch.example.com/v1")
+    custom += "---\n{apiVersion: v1, kind: Pod, metadata: {name: x}}\n"
+    custom += f"---\n{json.dumps(samples.definition('batch.example.com', 'Job'))}\n"
     bake(host, manifest=custom)
     bake(host, manifest=custom.replace("[one]", "[two]"))
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from recipes.checks import effect
-from recipes.render import operator_objects
+from recipes.model.cluster import ManifestFile
 from tests.support import samples
 from tests.support.build_host import FILE, Host
 
@@ -72,8 +72,7 @@ def warned(folder: Path, *listed: dict[str, Any], pod_network: str = "flannel") 
     """Return the warnings about objects, each in a line of its own, without the file's path."""
     file = folder / "extra.yaml"
     file.write_text("\n---\n".join(map(json.dumps, listed)))
-    operator_objects.read([file])  # raises an error if the test's own objects are invalid
-    cluster = samples.ha(pod_network=pod_network, storage_classes=("local",), extra_objects=(file,))
+    cluster = samples.ha(pod_network=pod_network, storage_classes=("local",), extra_objects=(ManifestFile(file),))
     return [line.replace(f"{file}:", "") for line in effect.warnings(cluster)]
 
 
@@ -183,7 +182,7 @@ def test_many_warnings_of_one_kind_are_abbreviated(tmp_path: Path) -> None:
 
 def test_a_build_warns_only_after_a_change(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     host = Host(tmp_path)
-    host.file("policy.yaml", json.dumps(POLICY))
+    host.file("policy.yaml", json.dumps(POLICY) + json.dumps(labelled()))
     file = host.file("ha.yaml", f"{FILE}extraObjects: [policy.yaml]\nnetworkPolicy: false\n")
     host.build(file)
     assert f"warning: {tmp_path}/policy.yaml:1: NetworkPolicy shop/x has no effect" in capsys.readouterr().err

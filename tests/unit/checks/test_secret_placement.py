@@ -22,7 +22,7 @@ from recipes.artifacts.payload import BuiltPayload
 from recipes.checks import secret_placement
 from recipes.credentials import certificates, pki, store, tokens
 from recipes.credentials.profiles import AUTHORITIES, PROFILES, admin_owner
-from recipes.model.cluster import Cluster, Node, Registry
+from recipes.model.cluster import Cluster, ManifestFile, Node, Registry
 from recipes.model.files import File
 from recipes.util.errors import BakeErrors
 from tests.support import artifacts, samples, tables
@@ -75,7 +75,7 @@ def build_host(cluster: Cluster, parts: artifacts.Parts, folder: Path) -> BuildH
         cluster,
         bake_ssh_host_keys=True,
         registries=(Registry("registry.example", username="robot", password_file=password),),
-        extra_objects=(objects,),
+        extra_objects=(ManifestFile(objects),),
     )
     return BuildHost(cluster, artifacts.secrets(folder, cluster), parts, folder)
 

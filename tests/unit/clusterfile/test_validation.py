@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from recipes.clusterfile import schema as clusterfile
 from recipes.clusterfile import validation
-from recipes.model.cluster import BaseImage, Cluster, Endpoint, Link
+from recipes.model.cluster import BaseImage, Cluster, Endpoint, Link, ManifestFile
 from recipes.util.errors import BakeError
 from tests.support import samples
 from tests.support.cluster_files import NOW, cluster, errors, load, node
@@ -312,7 +312,7 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
     ),
     "CA that is none": ("registries: [{host: r.x, ca: c.yaml}]", 8, 30, "not a PEM certificate", "PEM"),
     "missing objects": ("extraObjects: [a.yaml]", 8, 16, "cannot read a.yaml", "relative"),
-    "a directory": ('extraObjects: ["."]', 8, 16, "not a regular file", "path of a readable file"),
+    "a device": ("extraObjects: [/dev/null]", 8, 16, "not a regular file", "path of a readable file"),
     "missing archive": ("images: [./app.tar]", 8, 10, "cannot read ./app.tar", "relative"),
     "image by tag": ("images: [nginx:1.29]", 8, 10, "neither an existing archive nor a reference", "sha256"),
     "image without a registry": (f"images: [nginx@{DIGEST}]", 8, 10, "has no registry", "docker.io/library/nginx"),
@@ -775,7 +775,7 @@ def test_files_beside_the_cluster_file(tmp_path: Path) -> None:
         "registries: [{host: r.x, mirrors: ['https://R.x/v2/p'], ca: ca.pem, username: u, passwordFile: password}]",
     ))  # fmt: skip
     assert loaded.images == (str(tmp_path / "app.tar"), reference)
-    assert loaded.extra_objects == (tmp_path / "pods.yaml",)
+    assert loaded.extra_objects == (ManifestFile(tmp_path / "pods.yaml"),)
     assert loaded.base_images == (BaseImage("amd64", str(tmp_path / "app.tar")),)
     assert (
         loaded.payload_view.base_images == loaded.control_plane_view.base_images == ()

@@ -16,7 +16,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from recipes.model.cluster import Cluster, LocalVolume
+from recipes.model.cluster import Cluster, LocalVolume, ManifestFile
 from recipes.render import objects, operator_objects
 from recipes.render.operator_objects import SCHEMAS
 from recipes.util import compact_json
@@ -216,7 +216,7 @@ def test_encryption_at_rest() -> None:
 def extra(tmp_path: Path, text: str) -> list[dict[str, Any]]:
     file = tmp_path / "extra.yaml"
     file.write_text(text)
-    cluster = samples.ha(extra_objects=(file,))
+    cluster = samples.ha(extra_objects=(ManifestFile(file),))
     return objects.other_objects(cluster, IMAGES)[
         len(objects.other_objects(replace(cluster, extra_objects=()), IMAGES)) :
     ]
@@ -298,7 +298,7 @@ def test_all_errors_in_extra_objects_are_reported_together(tmp_path: Path) -> No
     wrong = tmp_path / "wrong.yaml"
     wrong.write_text("kind: X\n---\n- 1\n")
     with pytest.raises(BakeErrors) as caught:
-        operator_objects.load([bad, missing, wrong])
+        operator_objects.load(map(ManifestFile, [bad, missing, wrong]))
     assert [Path(str(error.where).split(":")[0]).name for error in caught.value.errors] == [
         "bad.yaml",
         "missing.yaml",

@@ -1,0 +1,159 @@
+"""Reject the operator's objects that lack their Namespace or their CustomResourceDefinition, and Helm's hooks.
+
+The cluster would refuse the first two only behind the air gap. It would apply a hook like any other object, so a Job
+that uninstalls an application would run at the installation.
+"""
+
+from __future__ import annotations
+
+import difflib
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from recipes.checks import effect
+from recipes.formats.kubeyaml import Manifest
+from recipes.model.cluster import Cluster
+from recipes.render import addons, kinds, operator_objects
+from recipes.util.compact_json import Object
+from recipes.util.errors import BakeError, BakeErrors
+
+_SYSTEM_NAMESPACES: Final = ("default", "kube-node-lease", "kube-public", "kube-system")
+_HOOK: Final = "helm.sh/hook"
+_OBSOLETE_HOOK: Final = "crd-install"  # only Helm 2 knew it, and installed such a definition like any other object
+
+
+def check(cluster: Cluster) -> list[str]:
+    """Check that the cluster can apply the objects of extraObjects.
+
+    Returns:
+        A warning, with place and remedy, for each kind whose definition a controller may create later.
+
+    Raises:
+        BakeErrors: One error for each invalid object, hook, missing Namespace and missing kind, with file and line.
+    """
+    manifests, _ = operator_objects.read(cluster.extra_objects)
+    supply = _Supply(cluster, [manifest.content for manifest in manifests])
+    errors = [*_hooks(manifests), *_missing_namespaces(manifests, supply)]
+    warnings = []
+    for (api_version, kind), users in _undefined_kinds(manifests, supply).items():
+        if creator := supply.possible_creator(api_version):
+            warnings.append(
+                f"{users[0].where}: no CustomResourceDefinition defines {kind} in {api_version}. The cluster applies"
+                f" {_describe(users)} only after a controller creates the definition, which the service account"
+                f" {creator} may do. If no controller does, add the definition to extraObjects"
+            )
+        else:
+            errors.append(
+                BakeError(
+                    f"cannot apply {_describe(users)}: no CustomResourceDefinition defines {kind} in {api_version}",
+                    where=users[0].where,
+                    remedy=_remedy_for_kind(api_version, kind, supply),
+                )
+            )
+    if errors:
+        raise BakeErrors(errors)
+    return warnings
+
+
+class _Supply:
+    """The namespaces and the custom kinds that a cluster will have.
+
+    Args:
+        cluster: The cluster, whose add-ons bring namespaces and kinds too.
+        objects: All valid objects that the operator installs. Their order does not matter.
+
+    Attributes:
+        namespaces: Names of the namespaces.
+        cluster_scoped: API group and kind of the kinds without a namespace.
+        kinds: API version and kind of the custom resources.
+        aggregated: API versions that an APIService serves. Their kinds are unknown on the build host.
+    """
+
+    def __init__(self, cluster: Cluster, objects: Sequence[Object]) -> None:
+        self.namespaces = {*_SYSTEM_NAMESPACES, *_names(objects, "", "Namespace")}
+        self.cluster_scoped = kinds.cluster_scoped(objects)
+        self.kinds = kinds.defined_by(objects)
+        for addon in addons.installed(cluster, objects):
+            self.namespaces.add(addon.namespace)
+            for api_version, names in kinds.OF_ADDONS.get(addon, {}).items():
+                self.kinds |= {(api_version, kind) for kind in names.split()}
+        services = [name.partition(".") for name in _names(objects, "apiregistration.k8s.io", "APIService")]
+        self.aggregated = {f"{group}/{version}" for version, _, group in services}
+        rights = [item for item in objects if kinds.group_kind(item)[0] == "rbac.authorization.k8s.io"]
+        cluster_wide = [item for item in rights if item["kind"].startswith("Cluster")]
+        self._creators = effect.accounts_that_may(
+            cluster_wide, "customresourcedefinitions", "create", group="apiextensions.k8s.io"
+        )
+
+    def possible_creator(self, api_version: str) -> str | None:
+        """Return a service account, as NAMESPACE/NAME, that may define the kinds of an API group when it runs.
+
+        The operators of Calico and Cilium do that. If the cluster has other definitions of the group, a missing kind
+        is more likely a typing mistake, and the result is None.
+        """
+        groups = {version.rpartition("/")[0] for version, _ in self.kinds}
+        if not self._creators or api_version.rpartition("/")[0] in groups:
+            return None
+        return "/".join(min(self._creators))
+
+
+def _names(objects: Sequence[Object], group: str, kind: str) -> list[str]:
+    return [item["metadata"]["name"] for item in objects if kinds.group_kind(item) == (group, kind)]
+
+
+def _hooks(manifests: Sequence[Manifest]) -> Iterator[BakeError]:
+    for manifest in manifests:
+        annotations = manifest.content["metadata"].get("annotations")
+        hook = annotations.get(_HOOK) if isinstance(annotations, dict) else None
+        if hook and hook != _OBSOLETE_HOOK:
+            yield BakeError(
+                f"cannot apply {_describe([manifest])}: it is a Helm hook ({hook}), but would be applied at once",
+                where=manifest.where,
+                remedy="render the chart with helm template --no-hooks. If the application needs this object from the"
+                f" beginning, remove its annotation {_HOOK}",
+            )
+
+
+def _missing_namespaces(manifests: Sequence[Manifest], supply: _Supply) -> Iterator[BakeError]:
+    users_by_namespace = defaultdict(list)
+    for manifest in manifests:
+        namespace = manifest.content["metadata"].get("namespace") or "default"
+        if namespace not in supply.namespaces and kinds.group_kind(manifest.content) not in supply.cluster_scoped:
+            users_by_namespace[namespace].append(manifest)
+    for namespace, users in users_by_namespace.items():
+        remedy = f"add this to extraObjects: {{apiVersion: v1, kind: Namespace, metadata: {{name: {namespace}}}}}"
+        if similar := difflib.get_close_matches(namespace, sorted(supply.namespaces), n=1, cutoff=0.8):
+            remedy = f"Did you mean {similar[0]}? Otherwise {remedy}"
+        problem = f"cannot apply {_describe(users)}: nothing creates the Namespace {namespace}"
+        yield BakeError(problem, where=users[0].where, remedy=remedy)
+
+
+def _undefined_kinds(manifests: Sequence[Manifest], supply: _Supply) -> dict[tuple[str, str], list[Manifest]]:
+    """Return API version and kind -> the objects of this kind, for the custom kinds that nothing defines."""
+    users_by_kind = defaultdict(list)
+    for manifest in manifests:
+        api_version = manifest.content["apiVersion"]
+        group, kind = kinds.group_kind(manifest.content)
+        is_served = (api_version, kind) in supply.kinds or api_version in supply.aggregated
+        if group not in operator_objects.OWN_GROUPS and not is_served:
+            users_by_kind[api_version, kind].append(manifest)
+    return users_by_kind
+
+
+def _remedy_for_kind(api_version: str, kind: str, supply: _Supply) -> str:
+    remedy = "add the CustomResourceDefinition to extraObjects (helm template needs --include-crds)"
+    for addon, names in kinds.OF_ADDONS.items():
+        if kind in names.get(api_version, "").split():
+            return f"switch on the add-on {addon.key} in the cluster file, or {remedy}"
+    same_group = sorted(pair for pair in supply.kinds if pair[0].partition("/")[0] == api_version.partition("/")[0])
+    for similar in difflib.get_close_matches(kind, [name for _, name in same_group], n=1, cutoff=0.8):
+        versions = " or ".join(version for version, name in same_group if name == similar)
+        return f"Did you mean {similar} in {versions}? Otherwise {remedy}"
+    return remedy
+
+
+def _describe(manifests: Sequence[Manifest]) -> str:
+    """Name the first object, and count the others."""
+    first = kinds.title(manifests[0].content)[:300]
+    return first if len(manifests) == 1 else f"{first} and {len(manifests) - 1} more"

@@ -1,0 +1,71 @@
+"""The entries of extraObjects: files and folders, with or without a default namespace."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import jsonschema  # type: ignore[import-untyped]
+import pytest
+
+from recipes.clusterfile import schema, validation
+from recipes.util.errors import BakeErrors
+from tests.support.build_host import FILE, NOW
+
+
+def load(folder: Path, entries: str, *files: str) -> list[tuple[str, str | None]]:
+    """Create empty files. Return path and default namespace of the manifests that the entries stand for."""
+    for name in files:
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).touch()
+    (folder / "c.yaml").write_text(f"{FILE}extraObjects: {entries}\n")
+    cluster = validation.load(folder / "c.yaml", now=NOW)
+    return [(str(file.path.relative_to(folder)), file.namespace) for file in cluster.extra_objects]
+
+
+def test_a_folder_stands_for_its_manifests_in_the_order_of_their_names(tmp_path: Path) -> None:
+    manifests = ["shop/10.json", "shop/9.yml", "shop/setup/crds.yaml", "shop/web.yaml"]
+    ignored = ["shop/README.md", "shop/web.yaml~", "shop/.web.yaml", "shop/.git/x.yaml"]
+    files = load(tmp_path, "[z.yaml, {path: shop, namespace: shop}]", "z.yaml", *reversed(manifests), *ignored)
+    assert files == [("z.yaml", None), *((name, "shop") for name in manifests)]
+
+
+def test_one_file_can_serve_several_namespaces(tmp_path: Path) -> None:
+    entries = "[{path: quota.yaml, namespace: a}, {path: quota.yaml, namespace: b}]"
+    assert load(tmp_path, entries, "quota.yaml") == [("quota.yaml", "a"), ("quota.yaml", "b")]
+
+
+@pytest.mark.parametrize(
+    ("entries", "file", "column", "message"),
+    [
+        ("[shop]", "shop/README.md", 16, "cannot use the folder shop: it contains no manifest"),
+        ("[{path: shop}]", "shop/base/kustomization.yaml", 23, "kubectl kustomize"),
+        ("[shop]", "shop/Chart.yaml", 16, "helm template"),
+        ('["."]', "a.yaml", 16, "it contains the cluster file"),
+        ("[a.yaml, {path: a.yaml}]", "a.yaml", 24, "contains a.yaml twice"),
+        ("[{path: b.yaml}]", "a.yaml", 23, "cannot read b.yaml: there is no such file"),
+        ("[{path: a.yaml, namespace: Shop}]", "a.yaml", 42, "RFC 1123"),
+        ("[{path: a.yaml, namespaces: shop}]", "a.yaml", 31, "Did you mean namespace?"),
+        ("[{namespace: shop}]", "a.yaml", 16, "this entry of extraObjects has no path"),
+        ("[12]", "a.yaml", 16, "path must be text"),
+    ],
+)
+def test_mistakes_have_their_place(entries: str, file: str, column: int, message: str, tmp_path: Path) -> None:
+    with pytest.raises(BakeErrors) as caught:
+        load(tmp_path, entries, file)
+    [error] = caught.value.errors
+    assert str(error.where) == f"{tmp_path}/c.yaml:6:{column}"
+    assert message in str(error)
+
+
+@pytest.mark.parametrize(("target", "message"), [(".", "is a link to a folder"), ("gone", "cannot read shop/b.yaml")])
+def test_no_link_is_left_out_silently(target: str, message: str, tmp_path: Path) -> None:
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop/b.yaml").symlink_to(target)
+    with pytest.raises(BakeErrors, match=message):
+        load(tmp_path, "[shop]", "shop/a.yaml")
+
+
+def test_editors_accept_both_forms() -> None:
+    validator = jsonschema.Draft202012Validator(schema.json_schema())
+    assert validator.is_valid({"name": "a", "extraObjects": ["a.yaml", {"path": "b", "namespace": "b"}]})
+    assert not validator.is_valid({"name": "a", "extraObjects": [{"namespace": "b"}]})
