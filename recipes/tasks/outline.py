@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import sys
 from collections.abc import Collection, Iterable
 from pathlib import Path
@@ -12,12 +13,14 @@ from recipes.artifacts import payload
 from recipes.model import addons
 from recipes.model.cluster import Cluster, Role
 from recipes.model.files import File
-from recipes.render import overlays
+from recipes.render import kinds, overlays
 from recipes.sources.components import Component, load_components
 from recipes.tasks.fingerprint import digest
 from recipes.util.hashing import sha256_of
 
-Listing = dict[str, str]  # path -> text or digest, or name of an ingredient -> its version
+Listing = dict[str, str]  # path or object -> text or digest, or name of an ingredient -> its version
+OBJECT = "object "  # in a Listing, precedes the title of a Kubernetes object
+_OBJECT_FILES = ("/etc/nodebake/objects/00-rights.yaml", "/etc/nodebake/objects/10-cluster.yaml")
 
 
 def outline(cluster: Cluster, role: Role) -> Listing:
@@ -38,11 +41,16 @@ def outline(cluster: Cluster, role: Role) -> Listing:
 
 
 def listing_of(files: Iterable[File]) -> Listing:
-    """Return path -> text. The files in /opt/nodebake are large and configure no unit, so they have digests."""
+    """Return path -> text. The files in /opt/nodebake are large and configure no unit, so they have digests.
+
+    Kubernetes objects are listed one by one, with digests, in place of their files.
+    """
     listing = {}
     for file in files:
         if file.path.startswith(payload.INSTALL_FOLDER):
             listing[file.path] = hashlib.sha256(file.data or b"").hexdigest()
+        elif file.path in _OBJECT_FILES:
+            listing |= {OBJECT + kinds.title(item): digest(item) for item in json.loads(file.data or b"")["items"]}
         else:
             text = file.link or (file.data or b"").decode("latin-1")
             listing[file.path] = sys.intern(text)  # most texts are on all machines
@@ -60,7 +68,8 @@ def installed_files(payload_outline: Listing, node_files: Listing) -> restarts.F
             texts |= {
                 f"{overlays.CURRENT}/{component.install}/{file}": payload_outline[name] for file in component.files
             }
-    return {path: restarts.Content(text) for path, text in (texts | node_files).items()}
+    texts |= {path: text for path, text in node_files.items() if not path.startswith(OBJECT)}  # they restart nothing
+    return {path: restarts.Content(text) for path, text in texts.items()}
 
 
 def _is_in_payload(name: str, component: Component, role: Role, programs: Collection[str]) -> bool:

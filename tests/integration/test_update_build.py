@@ -46,6 +46,7 @@ def test_a_small_change_is_a_small_update(rebaking: Project) -> None:
         file.write_text(file.read_text().replace(old, new))
         output = rebaking.doit("diff").stdout
         assert set(re.findall("restarts .*", output)) == expected and "payload: new" not in output, output
+        assert ("+ object ConfigMap default/shop\n" in output) == ("extraObjects" in new)
         assert bundle_payloads(rebaking) == []
         assert (rebaking.root / "build/ha/update.iso").stat().st_size < 2e6
     assert [image.stat().st_mtime_ns for image in images] == built, "no payload was packed again"

@@ -21,7 +21,7 @@ from recipes.model.cluster import Cluster
 from recipes.model.files import File
 from recipes.sources import definitions, records
 from recipes.tasks.context import Build
-from recipes.tasks.outline import Listing, installed_files, listing_of, outline
+from recipes.tasks.outline import OBJECT, Listing, installed_files, listing_of, outline
 from recipes.util.errors import BakeError
 from recipes.util.progress import abbreviate
 
@@ -67,7 +67,9 @@ def _changes(old: Machine | None, new: Machine | None) -> Iterator[str]:
         if name not in before or name not in after:
             yield f"{'+' if name in after else '-'} {name}"
         else:
-            yield f"~ {name}" if name.startswith("/") else f"~ {name}: {before[name]} -> {after[name]}"
+            yield f"~ {name}" if name.startswith(("/", OBJECT)) else f"~ {name}: {before[name]} -> {after[name]}"
+    if any(name.startswith(OBJECT) for name in before.keys() - after.keys()):
+        yield "removed objects stay in the cluster until you delete them, except those of add-ons"
     old_versions, new_versions = (json.loads(files[agent_paths.VERSIONS]) for files in (before, after))
     impact = restarts.impact(
         installed_files(old.payload, old.node_files),

@@ -1,0 +1,51 @@
+"""`doit diff` names Kubernetes objects, not the files that contain them."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+from recipes.agent.controller import inventory
+from recipes.model.cluster import ManifestFile
+from recipes.render import kinds
+from recipes.render.resources import resource
+from recipes.tasks.commands import diff
+from recipes.util.compact_json import Object
+from tests.support.build_host import Host
+
+SECRET = resource("v1", "Secret", "login", stringData={"password": "first-password"})
+SETTINGS = resource("v1", "ConfigMap", "settings")
+POLICY = resource("networking.k8s.io/v1", "NetworkPolicy", "web")
+CUSTOM_POLICY = resource("example.com/v1", "NetworkPolicy", "web")
+
+
+def test_added_changed_and_removed_objects_are_named(tmp_path: Path) -> None:
+    host = Host(tmp_path)
+    host.build(host.file("ha.yaml"))
+    build = host.create_build(tmp_path / "ha.yaml")
+    build.paths.nodes.mkdir()
+    (build.paths.nodes / "control-1.tar").touch()  # not read, because two cluster files are compared
+
+    def manifests(name: str, *objects: Object) -> tuple[ManifestFile]:
+        return (ManifestFile(host.file(name, "\n".join(map(json.dumps, objects))), "shop"),)
+
+    changed = {**SECRET, "stringData": {"password": "second-password"}}
+    old = replace(build.cluster, extra_objects=manifests("old.json", SETTINGS, SECRET, POLICY))
+    new = replace(build.cluster, extra_objects=manifests("new.json", changed, CUSTOM_POLICY, SETTINGS))
+    assert list(diff.describe(replace(build, cluster=new), old)) == [
+        "control-1:",
+        "  ~ /etc/nodebake/inventory.json",
+        "  + object NetworkPolicy.example.com shop/web",
+        "  - object NetworkPolicy.networking.k8s.io shop/web",
+        "  ~ object Secret shop/login",
+        "  removed objects stay in the cluster until you delete them, except those of add-ons",
+        "  payload: the same",
+        "  restarts nothing",
+        "  drain: no",
+    ]
+
+
+def test_build_host_and_machines_use_the_same_titles() -> None:
+    for item in (SECRET, resource("apps/v1", "Deployment", "web", namespace="shop")):
+        assert kinds.title(item) == inventory.title(item)
