@@ -17,6 +17,7 @@ from recipes.render import kinds, operator_objects
 
 _SHOWN: Final = 5  # warnings for one kind of problem, and fields in one warning
 _ENFORCE: Final = "pod-security.kubernetes.io/enforce"
+_CNI_PLUGINS: Final = "/opt/cni/bin"
 _WORKLOADS: Final = ("DaemonSet", "Deployment", "Job", "ReplicaSet", "ReplicationController", "StatefulSet")
 
 
@@ -80,6 +81,12 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
                 "may enforce network policies, which the nodes do themselves",
                 "If it does, write networkPolicy: false in the cluster file",
             )
+        if cluster.pod_network == "flannel" and _installs_cni_plugins(item):
+            yield (
+                manifest,
+                f"mounts {_CNI_PLUGINS}, but with flannel containerd does not look for plug-ins there",
+                "If it installs a plug-in, new pods get no network: see recipes/docs/reference/host-paths.md",
+            )
         if kind == "NetworkPolicy" and not enforces_policies:
             yield (
                 manifest,
@@ -140,6 +147,11 @@ def _pod(item: Mapping[str, Any]) -> tuple[Mapping[str, Any], Mapping[str, Any]]
     elif item["kind"] == "CronJob":
         template = next(pod_security.values_at(item, ("spec", "jobTemplate", "spec", "template")), {})
     return template.get("metadata") or {}, template.get("spec") or {}
+
+
+def _installs_cni_plugins(item: Mapping[str, Any]) -> bool:
+    paths = pod_security.values_at(_pod(item)[1], ("volumes", "hostPath", "path"))
+    return any(path.rstrip("/") == _CNI_PLUGINS for path in paths)
 
 
 def _claims(item: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:

@@ -169,6 +169,13 @@ def test_objects_with_effect_give_no_warning(listed: list[dict[str, Any]], tmp_p
     assert warned(tmp_path, *listed) == []
 
 
+def test_cni_plugins_are_found_only_without_flannel(tmp_path: Path) -> None:
+    installer = workload("DaemonSet", "kube-system", volumes=[{"name": "cni", "hostPath": {"path": "/opt/cni/bin/"}}])
+    [warning] = warned(tmp_path, installer)
+    assert warning.startswith("1: DaemonSet kube-system/x mounts /opt/cni/bin")
+    assert warned(tmp_path, installer, pod_network="none") == []
+
+
 def test_another_pod_network_may_enforce_policies(tmp_path: Path) -> None:
     assert warned(tmp_path, POLICY, pod_network="none") == []
 
