@@ -1,0 +1,56 @@
+"""Test how often the content service lets the workers of a large cluster report."""
+
+from __future__ import annotations
+
+import json
+import time
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from recipes.agent.content import relay
+from recipes.agent.content.node_users import NodeUsers
+from recipes.agent.protocol import manifest
+from recipes.agent.protocol.manifest import Target
+from recipes.agent.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
+
+NAMES = [f"w{number}" for number in range(5000)]
+WORKER = Target("worker", "amd64", "10.0.0.2", "files", "tarball", "payload", "new", 0, 9, "")
+BATCH = dict.fromkeys(NAMES[:500], Assignment.DRAIN)
+ROLLOUT = Rollout("digest", 7, 1.0, 10, 600, state=RolloutState.UPDATING, assignments=BATCH, upcoming=NAMES[500:1000])
+
+
+@pytest.fixture
+def service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> relay.Relay:
+    monkeypatch.setattr(manifest, "parse", lambda _: Mock(machines=dict.fromkeys(NAMES, WORKER)))
+    (tmp_path / "users").write_text(json.dumps({"nodes": [f"system:node:{name}" for name in NAMES]}))
+    service = relay.Relay(Mock(read=lambda _: []), tmp_path / "key", NodeUsers(tmp_path / "users"))
+    service._put_rollout(Mock(content=lambda: json.dumps(asdict(ROLLOUT))))
+    return service
+
+
+def report(service: relay.Relay, name: str, phase: Phase) -> Any:
+    body = json.dumps(asdict(MachineReport(ROLLOUT.attempt_id, phase)))
+    request = Mock(content=lambda _: body, peer=Mock(user=f"system:node:{name}"))
+    service._post_report(request, name)
+    return request.answer_json.call_args.args[0]
+
+
+def test_the_sooner_a_rollout_needs_a_worker_the_more_often_the_worker_reports(service: relay.Relay) -> None:
+    workers = {"w0": Phase.READY, "w500": Phase.READY, "w1000": Phase.READY, "w1": Phase.DONE}
+    assert [report(service, name, phase)["interval"] for name, phase in workers.items()] == [5, 10, 50, 100]
+
+
+def test_a_finished_worker_may_miss_as_many_reports_as_any_other(
+    service: relay.Relay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    report(service, "w1000", Phase.READY)
+    report(service, "w1001", Phase.DONE)
+    monkeypatch.setattr("recipes.agent.content.relay.time", Mock(monotonic=Mock(return_value=time.monotonic() + 250)))
+    request = Mock()
+    service._get_reports(request)
+    reports = request.answer_json.call_args.args[0]
+    assert (reports["w1000"]["phase"], reports["w1001"]["phase"]) == (Phase.OFFLINE, Phase.DONE)
