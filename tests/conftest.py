@@ -1,12 +1,11 @@
 """Shared fixtures: copies of this project in temporary folders, in which whole clusters are baked from real components.
 
 All copies use this project's cache of components (build/downloads), because filling it takes half an hour.
-build/tests/choices.json records which versions are in the cache, as a cluster's secret store does.
+build/tests/components.lock is a lock file with the versions that are in the cache.
 """
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import shutil
@@ -28,6 +27,7 @@ from recipes.sources.build_host import BuildHost
 from recipes.sources.debian import packages
 from recipes.sources.golang import native_arch
 from recipes.sources.records import read_fetched
+from recipes.tasks import lock_file
 from recipes.util.locks import locked
 from recipes.util.progress import Lines
 from recipes.util.statefile import StateFile
@@ -36,7 +36,7 @@ from tests.support.needs import programs_required, require
 
 ROOT = Path(__file__).parent.parent
 os.environ["PATH"] = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"  # missing in an ordinary user's PATH
-REMEMBERED = ROOT / "build" / "tests" / "choices.json"
+REMEMBERED = ROOT / "build" / "tests" / "components.lock"
 LARGE_FILE = 10 << 20  # bytes; a copy of a baked project links to files above this size
 # Files with tests of real components that take longest. They start in this order, so that none is left for the end.
 # Files that mostly wait alternate with files that keep a core busy.
@@ -169,23 +169,19 @@ class Project:
     def command(self, *words: str) -> list[str]:
         return [sys.executable, "-m", "doit", *words]
 
+    def lock(self, cluster: str) -> StateFile:
+        return lock_file.beside(self.clusters / f"{cluster}.yaml")
+
     def remember(self, cluster: str) -> None:
-        """Copy choices.json to a cluster's secret store, so that doit uses the cached components."""
-        store = self.clusters / f"{cluster}.yaml.secrets"
-        store.mkdir(mode=0o700, exist_ok=True)
-        if REMEMBERED.exists():
-            shutil.copyfile(REMEMBERED, store / "choices.json")
-            (store / "choices.json").chmod(0o600)
+        """Add the versions of the cached components to a cluster's lock file, so that doit uses them."""
+        lock_file.copy_pins(StateFile(REMEMBERED), self.lock(cluster))
 
     def share_choices(self, cluster: str, sections: Iterable[str] = ("packages", "runtime")) -> None:
-        """Add sections of a built cluster's choices.json to those that remember() copies.
+        """Add sections of a built cluster's lock file to those that remember() copies.
 
         Otherwise each cluster resolves and unpacks the Debian packages of roles that the sample cluster lacks.
         """
-        choices = json.loads((self.clusters / f"{cluster}.yaml.secrets" / "choices.json").read_text())
-        for section in sections:
-            for key, value in choices.get(section, {}).items():
-                StateFile(REMEMBERED).remember(section, key, value)
+        StateFile(REMEMBERED).update({section: self.lock(cluster).section(section) for section in sections})
 
     def clone(self, root: Path) -> Project:
         """Copy this project with its secret stores and artifacts to a new folder. The copy is up to date if this is.

@@ -3,6 +3,9 @@
 The encrypted file, `secrets.tar.age`, is a tar archive in the age format (https://age-encryption.org/v1), encrypted
 with a passphrase or for recipients. Nodebake decrypts it only in memory. Files that are not secret stay unencrypted. To
 unpack the encrypted file without Nodebake: `age --decrypt secrets.tar.age | tar -x`.
+
+An encrypted store can be committed. The .gitignore in the directory admits the encrypted file and the files that are
+not secret, and admits nothing while the store is not encrypted.
 """
 
 from __future__ import annotations
@@ -24,8 +27,9 @@ from recipes.util.errors import BakeError
 from recipes.util.locks import locked
 
 ENCRYPTED = "secrets.tar.age"
-# These files are never encrypted. Neither are files whose names begin with a dot. members.json is in older stores only.
-_PLAIN = frozenset((ENCRYPTED, "choices.json", "generation.json", "last-bake.json", "members.json"))
+_COMMITTED = (ENCRYPTED, "generation.json", "last-bake.json", "last-update.json")
+# These files are never encrypted. Neither are files whose names begin with a dot. The last two are in older stores.
+_PLAIN = frozenset((*_COMMITTED, "choices.json", "members.json"))
 _RECIPIENTS = "age-recipients"  # one of the encrypted files; has the recipients of the next encryption, one per line
 TEMPORARY_SUFFIX = ".new"  # suffix of a file's name while the file is being written
 _RECIPIENT_REMEDY = "give age1..., or a file with one recipient per line: age1... or an SSH public key (Ed25519, RSA)"
@@ -249,7 +253,7 @@ class EncryptedFiles(PlainFiles):
         self._key = key
         self._path = directory / ENCRYPTED
         self._changed = files is not None
-        self.files = _unpack(key.decrypt(super().read(ENCRYPTED), self._path)) if files is None else files
+        self.files = _unpack(key.decrypt(self._path.read_bytes(), self._path)) if files is None else files
 
     def read(self, name: str) -> bytes:
         if name not in self.files:
@@ -288,8 +292,12 @@ class EncryptedFiles(PlainFiles):
 def prepare(directory: Path) -> None:
     """Create the store's directory if it does not exist.
 
+    git does not keep permissions. So the directory of an encrypted store is not refused, but closed to other users:
+    they could read no secret in it.
+
     Raises:
-        BakeError: The path is not a directory, or another user owns the directory or has any permission for it.
+        BakeError: The path is not a directory, or another user owns the directory, or another user has any permission
+            for the directory of a store that is not encrypted.
     """
     if not directory.exists():
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -297,7 +305,24 @@ def prepare(directory: Path) -> None:
     status = directory.stat()
     if not stat.S_ISDIR(status.st_mode):
         raise BakeError("the secret store must be a folder", where=directory, remedy="give a folder with secrets=DIR")
-    _check_private(status, directory, directory)
+    _check_owner(status, directory, directory)
+    if status.st_mode & 0o077 and (directory / ENCRYPTED).exists():
+        directory.chmod(0o700)
+    _check_private(directory.stat(), directory, directory)
+
+
+def write_git_files(directory: Path) -> None:
+    """Write .gitignore and .gitattributes for the present form of the store. The store must be locked."""
+    files = PlainFiles(directory)
+    texts = {".gitignore": "*\n"}
+    if files.exists(ENCRYPTED):
+        texts[".gitignore"] += "".join(f"!/{name}\n" for name in (".gitattributes", ".gitignore", *_COMMITTED))
+        texts[".gitattributes"] = f"{ENCRYPTED} binary\n"  # a conversion of line endings would destroy the keys
+    else:
+        files.remove(".gitattributes")
+    for name, text in texts.items():
+        if not files.exists(name) or (directory / name).read_bytes() != text.encode():
+            files.write(name, text.encode())
 
 
 def open_files(directory: Path, key: Key) -> PlainFiles:
@@ -352,6 +377,7 @@ def encrypt(directory: Path, key: Key, recipients: Sequence[str]) -> None:
         EncryptedFiles(directory, key, contents).commit()
         plain = PlainFiles(directory)
         _remove(plain, plain.names())
+        write_git_files(directory)
 
 
 def decrypt(directory: Path, key: Key) -> None:
@@ -371,13 +397,11 @@ def decrypt(directory: Path, key: Key) -> None:
         plain.sync([*files.names(), ENCRYPTED])
         plain.remove(ENCRYPTED)
         plain.sync([ENCRYPTED])
+        write_git_files(directory)
 
 
-def _check_private(status: os.stat_result, path: Path, directory: Path) -> None:
-    """Raise BakeError if another user owns the file or has any permission for it.
-
-    Under sudo, files of the user who called sudo are accepted too.
-    """
+def _check_owner(status: os.stat_result, path: Path, directory: Path) -> None:
+    """Raise BakeError if another user owns the file. Under sudo, files of the user who called sudo are accepted too."""
     caller = os.environ.get("SUDO_UID") if os.geteuid() == 0 else None
     if str(status.st_uid) not in (str(os.geteuid()), caller):
         raise BakeError(
@@ -385,6 +409,11 @@ def _check_private(status: os.stat_result, path: Path, directory: Path) -> None:
             where=path,
             remedy=f"run doit as its owner, or change the owner: chown -R {os.geteuid()} {shlex.quote(str(directory))}",
         )
+
+
+def _check_private(status: os.stat_result, path: Path, directory: Path) -> None:
+    """Raise BakeError if another user owns the file or has any permission for it."""
+    _check_owner(status, path, directory)
     if status.st_mode & 0o077:
         raise BakeError(
             "other users of this computer can read the secret store",

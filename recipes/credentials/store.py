@@ -1,6 +1,6 @@
 """The secret store: the keys, CA certificates and tokens of a cluster, in a directory beside its cluster file.
 
-    <cluster file>.secrets/            0700, files 0600, ignored by git
+    <cluster file>.secrets/            0700, files 0600, ignored by git unless it is encrypted
       cluster.json                     id, time of generation, key type, owners whose secrets were generated later, and
                                        the SHA-256 of every key and certificate below
       ca/<name>.crt, .key              the CAs; ca/cross-signed.crt: the main CA, signed by the one before it
@@ -14,6 +14,7 @@
       serial.seed                      derives the certificates' serial numbers (32 bytes, base64)
       tokens.json                      node -> bootstrap token
       ssh-host-keys.json               node -> SSH host key, only with sshHostKeys: baked in the cluster file
+      last-build.json                  the node files of the last build, for `doit diff` (tasks/last_build.py)
 
 Every change is first written to the file `journal`, completely. From then on the change is certain: the next process
 that finds a journal applies it and removes it.
@@ -50,7 +51,15 @@ import pyrage
 from recipes.agent.protocol.administrators import ADMIN_USER
 from recipes.agent.protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys
 from recipes.credentials import pki, shared
-from recipes.credentials.encryption import ENCRYPTED, TEMPORARY_SUFFIX, Key, PlainFiles, open_files, prepare
+from recipes.credentials.encryption import (
+    ENCRYPTED,
+    TEMPORARY_SUFFIX,
+    Key,
+    PlainFiles,
+    open_files,
+    prepare,
+    write_git_files,
+)
 from recipes.credentials.profiles import (
     AUTHORITIES,
     WORKERS,
@@ -70,6 +79,7 @@ _JOURNAL = "journal"
 _BACKUP = "backup.key"
 _TOKENS = "tokens.json"
 _SSH = "ssh-host-keys.json"
+_LAST_BUILD = "last-build.json"
 _LETTERS = "abcdefghijklmnopqrstuvwxyz0123456789"
 
 
@@ -203,6 +213,7 @@ def open(
     generate: bool = True,
     key: Key | None = None,
     creating: Callable[[], None] = lambda: None,
+    opening: Callable[[str], None] = lambda _: None,
 ) -> Secrets:
     """Return the cluster's secrets. Generate missing ones.
 
@@ -215,6 +226,7 @@ def open(
         generate: Whether to generate missing secrets. If False, they are missing in the mappings.
         key: Decrypts an encrypted store. If None, the user is asked for the passphrase of an encrypted store.
         creating: Called before the secrets of a new cluster are stored. It may raise BakeError to prevent that.
+        opening: Called with the id of an existing cluster, before anything is generated. It may raise BakeError.
 
     Raises:
         BakeError: The store is damaged, readable by other users, or belongs to another cluster. With generate=True also
@@ -222,9 +234,12 @@ def open(
             store is empty.
     """
     with _locked_files(directory, key, create=generate) as files:
-        if generate and not (directory / ".gitignore").exists():
-            PlainFiles(directory).write(".gitignore", b"*\n")
-        return _open(files, cluster, _whole_seconds(now), generate, creating)
+        if generate:
+            write_git_files(directory)
+        stored = _read_all(files, cluster)
+        if stored is not None:
+            opening(stored.record.id)
+        return _open(files, stored, cluster, _whole_seconds(now), generate, creating)
 
 
 def preview(directory: Path, cluster: Cluster, *, now: datetime, key: Key | None = None) -> Secrets:
@@ -265,6 +280,38 @@ def rekey(
     """
     with _locked_files(directory, key, create=False) as files:
         return _rekey(files, cluster, owners, kinds, _whole_seconds(now))
+
+
+def read_last_build(directory: Path, key: Key) -> bytes:
+    """Return the store's copy of the last build, or no bytes if it has none.
+
+    Raises:
+        BakeError: The store is missing, or cannot be opened.
+    """
+    with _locked_files(directory, key, create=False) as files:
+        return _read_last_build(files)
+
+
+def change_last_build(directory: Path, key: Key, change: Callable[[bytes], bytes]) -> None:
+    """Replace the store's copy of the last build with change(copy). An equal result leaves the store untouched.
+
+    Raises:
+        BakeError: The store is missing, or cannot be opened or written.
+    """
+    with _locked_files(directory, key, create=False) as files:
+        old = _read_last_build(files)
+        if (new := change(old)) != old:
+            files.write(_LAST_BUILD, new)
+            files.commit()
+
+
+def file_with_last_build(directory: Path) -> Path:
+    """Return the file that has the copy of the last build: the encrypted file, or a plain one. It need not exist."""
+    return directory / (ENCRYPTED if (directory / ENCRYPTED).exists() else _LAST_BUILD)
+
+
+def _read_last_build(files: PlainFiles) -> bytes:
+    return files.read(_LAST_BUILD) if files.exists(_LAST_BUILD) else b""
 
 
 @contextmanager
@@ -333,8 +380,14 @@ class _Contents:
     ssh: Mapping[str, SshHostKey]
 
 
-def _open(files: PlainFiles, cluster: Cluster, now: datetime, generate: bool, creating: Callable[[], None]) -> Secrets:
-    stored = _read_all(files, cluster)
+def _open(
+    files: PlainFiles,
+    stored: _Contents | None,
+    cluster: Cluster,
+    now: datetime,
+    generate: bool,
+    creating: Callable[[], None],
+) -> Secrets:
     if not generate:
         if stored is None:
             raise _no_secrets(files.directory)
@@ -670,7 +723,7 @@ def _digest(content: object) -> str:
 def _create_new_cluster(directory: Path) -> str:
     """Return the remedy that always works, and what it costs."""
     return (
-        f"To create a new cluster, move the folder {shlex.quote(str(directory))} away. "
+        f"To create a new cluster, move the folder {shlex.quote(str(directory))} away, and the lock file too. "
         "Machines of the old cluster must then be installed again"
     )
 

@@ -7,13 +7,13 @@ import json
 import re
 import shutil
 import subprocess
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, replace
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import yaml
 
@@ -21,7 +21,7 @@ from recipes.model.cluster import Arch, Source
 from recipes.model.files import Fetched, Origin
 from recipes.sources.build_host import BuildHost
 from recipes.sources.cache import Cache
-from recipes.sources.components import COMPONENTS, Component
+from recipes.sources.components import COMPONENTS, Component, load_components
 from recipes.sources.debian.packages import seccomp_headers
 from recipes.sources.download import fetch
 from recipes.sources.golang import (
@@ -102,6 +102,20 @@ def obtain_all(
     return {target.component.name: files[target.component.name] for target in targets}
 
 
+def cached_programs(names: Collection[str], arch: Arch, build_host: BuildHost) -> dict[str, Path]:
+    """Return those of the named programs that the cache has: name -> file. Nothing is downloaded, compiled or locked.
+
+    A file counts if it has the digest that the lock file, components.yaml or pins.yaml gives for the present version.
+    """
+    programs = {}
+    for component in load_components().values():
+        for name in set(names) & set(component.files):
+            digests = _Target(component, arch, build_host).trusted_digests(name)
+            if path := next(filter(None, map(build_host.cache.find, digests)), None):
+                programs[name] = path
+    return programs
+
+
 def _build_all(builds: Sequence[_ModuleBuild], build_host: BuildHost) -> Iterator[tuple[str, list[Fetched]]]:
     """Yield each component's name and files. Report the expected duration, and show one progress bar for all builds."""
     missing = []
@@ -178,6 +192,16 @@ class _Target:
         same = self.remembered.get("source") == source and self.remembered.get("inputs") == self.inputs
         files: Mapping[str, str] | None = self.remembered.get("files")
         return files if same else None
+
+    def trusted_digests(self, name: str) -> list[str]:
+        """Return each SHA-256 (hex) that a file of the component may have. That of the lock file is the first."""
+        release = self.component.release.sha256
+        candidates = [
+            *map(self.remembered_digests, get_args(Source)),
+            None if isinstance(release, str) else release.get(self.arch),
+            *map(self.pins, load_pins()),
+        ]
+        return [digests[name] for digests in candidates if digests and name in digests]
 
     def remembered_files(self) -> list[Fetched] | None:
         """Return the files of an earlier run for this cluster, or None if the cache does not have all of them."""

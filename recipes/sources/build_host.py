@@ -19,7 +19,7 @@ class BuildHost:
 
     build: Path
     progress: Progress
-    choices: StateFile  # stored beside the cluster's secrets
+    choices: StateFile  # the cluster's lock file
     mirror: str | None = None  # URL or directory that replaces upstream: https://HOST/PATH -> MIRROR/HOST/PATH
     source: Source | None = None  # set by `doit source=`
     silent_hosts: set[str] = field(default_factory=set)  # did not answer in this run; they are not contacted again

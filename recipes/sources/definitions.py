@@ -19,7 +19,7 @@ from recipes.util.hashing import hash_file
 from recipes.util.portable_yaml import LOADER
 
 NAME = "definitions.json"
-_SECTION = "definitions"  # of choices.json
+_SECTION = "definitions"  # of the lock file
 
 
 def obtain(component: Component, build_host: BuildHost) -> Fetched:

@@ -21,7 +21,7 @@ from recipes.util.errors import BakeError
 from recipes.util.hashing import hash_file, sha256_of
 
 OURS = "nodebake.local"  # registry name of the images that are built on the build host; no such registry exists
-SECTION = "images"  # section of choices.json that holds the source of the pause image
+SECTION = "images"  # section of the lock file that holds the source of the pause image
 
 
 def obtain(cluster: Cluster, arch: Arch, build_host: BuildHost, programs: Sequence[Fetched]) -> list[Image]:

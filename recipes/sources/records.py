@@ -1,7 +1,7 @@
 """Read and write records: JSON lists of the cached files and images that one task obtained for later tasks.
 
 A record contains the digests that later tasks verify files with. Records are in build/, where other programs could
-change them. The digest of each record is therefore stored beside the cluster's secrets.
+change them. The digest of each record is therefore stored in the secret store's folder.
 """
 
 from __future__ import annotations
@@ -18,32 +18,32 @@ from recipes.util.errors import BakeError
 from recipes.util.hashing import hash_file
 from recipes.util.statefile import StateFile
 
-SECTION = "records"  # section of choices.json that holds the digests of the records
+SECTION = "records"  # of the file with the digests of the records
 
 
-def write(path: Path, entries: Sequence[Fetched | Image], choices: StateFile) -> None:
+def write(path: Path, entries: Sequence[Fetched | Image], digests: StateFile) -> None:
     text = json.dumps([asdict(entry) for entry in entries], indent=1, default=str, sort_keys=True)
     atomic.write(path, text.encode() + b"\n")
-    remember(path, choices)
+    remember(path, digests)
 
 
-def remember(path: Path, choices: StateFile) -> None:
+def remember(path: Path, digests: StateFile) -> None:
     """Store the digest of a record, or of another file for later tasks. Call this right after writing the file."""
-    choices.remember(SECTION, _key(path), hash_file(path))
+    digests.remember(SECTION, _key(path), hash_file(path))
 
 
-def is_intact(path: Path, choices: StateFile) -> bool:
+def is_intact(path: Path, digests: StateFile) -> bool:
     """Return True if the file exists and has not changed since a build of this cluster wrote it."""
-    return path.exists() and choices.get(SECTION, _key(path)) == hash_file(path)
+    return path.exists() and digests.get(SECTION, _key(path)) == hash_file(path)
 
 
-def verified(path: Path, choices: StateFile) -> Path:
+def verified(path: Path, digests: StateFile) -> Path:
     """Return the path if the file is intact.
 
     Raises:
         BakeError: The file is missing or has changed.
     """
-    if not is_intact(path, choices):
+    if not is_intact(path, digests):
         remedy = "find out which program changed it. Then remove the file, and run doit again"
         raise BakeError(
             "cannot use this file: it is missing or has changed since the last build", where=path, remedy=remedy
@@ -51,9 +51,9 @@ def verified(path: Path, choices: StateFile) -> Path:
     return path
 
 
-def is_complete(path: Path, choices: StateFile) -> bool:
+def is_complete(path: Path, digests: StateFile) -> bool:
     """Return True if a record is intact and all files that it lists exist. Their content is not checked."""
-    if not is_intact(path, choices):
+    if not is_intact(path, digests):
         return False
     return all(Path(entry.get("archive", entry)["path"]).exists() for entry in json.loads(path.read_text()))
 

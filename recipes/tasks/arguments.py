@@ -14,13 +14,13 @@ from recipes.credentials import store
 from recipes.credentials.encryption import Key
 from recipes.model.cluster import Node, Source
 from recipes.sources.build_host import BuildHost
+from recipes.tasks import lock_file
 from recipes.tasks.context import Build
 from recipes.tasks.doit_plugin.loader import argument, check_argument_names, requested_names
 from recipes.tasks.paths import BUILD
 from recipes.tasks.shared_cache import DOWNLOADS
 from recipes.util.errors import BakeError
 from recipes.util.progress import for_this_terminal
-from recipes.util.statefile import StateFile
 
 # NAME=VALUE -> description, for `doit help` and the reference
 ARGUMENTS = {
@@ -54,15 +54,15 @@ def read_build(*, default: Path) -> Build:
     after = argument("after") or "0"
     if not after.isdecimal():
         raise BakeError(f"cannot use after={after}: it is not a number", remedy="use the number of a generation")
+    cluster = validation.load(file, now=now)
     host = BuildHost(
         build=BUILD.absolute(),
         mirror=argument("mirror"),
         source=cast(Source | None, argument("source", one_of=get_args(Source))),
         progress=for_this_terminal(),
-        choices=StateFile(store_dir / "choices.json"),
+        choices=lock_file.beside(file),
     )
-    cluster = validation.load(file, now=now)
-    atexit.register(_return_to_user, store_dir)
+    atexit.register(_return_to_user, store_dir, host.choices.path)
     return Build(
         cluster,
         host,
@@ -84,7 +84,7 @@ def requested_machines(build: Build, *kinds: str, needed_by: Collection[str] = (
     return None if names is None else [build.cluster.node(name) for name in names]
 
 
-def _return_to_user(store_dir: Path) -> None:
+def _return_to_user(store_dir: Path, lock: Path) -> None:
     """Under sudo, give the files that root created in the user's folders to the user.
 
     build/lab stays as it is: it holds machines' disks.
@@ -102,3 +102,5 @@ def _return_to_user(store_dir: Path) -> None:
             for path in (Path(folder), *(Path(folder, file) for file in files)):
                 if path.lstat().st_uid == 0:
                     os.chown(path, user, group, follow_symlinks=False)
+    if lock.exists() and lock.lstat().st_uid == 0 and lock.absolute().parent.stat().st_uid == user:
+        os.chown(lock, user, group, follow_symlinks=False)

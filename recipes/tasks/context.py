@@ -18,6 +18,8 @@ from recipes.tasks.fingerprint import source_code
 from recipes.tasks.ownership import Ownership
 from recipes.tasks.paths import Paths
 from recipes.util.errors import BakeError
+from recipes.util.hashing import hash_file
+from recipes.util.statefile import StateFile
 
 
 @dataclass(eq=False)  # functions cache results for a Build
@@ -60,10 +62,17 @@ class Build:
         """The content of the secret store. Missing secrets are generated, unless `generates` is false.
 
         Raises:
-            BakeError: If the store is damaged or belongs to another cluster.
+            BakeError: If the store is damaged, belongs to another cluster, or is missing although the cluster exists.
         """
+        self.ownership.require_store()
         return store.open(
-            self.store_dir, self.cluster, now=self.now, generate=self.generates, key=self.key, creating=self._create
+            self.store_dir,
+            self.cluster,
+            now=self.now,
+            generate=self.generates,
+            key=self.key,
+            creating=self._create,
+            opening=self.ownership.compare_with_lock,
         )
 
     def with_secrets(self, secrets: store.Secrets) -> Build:
@@ -82,7 +91,22 @@ class Build:
 
     @cached_property
     def ownership(self) -> Ownership:
-        return Ownership(self.cluster, self.store_dir, self.paths.folder)
+        return Ownership(self.cluster, self.store_dir, self.paths.folder, self.host.choices)
+
+    @property
+    def record_digests(self) -> StateFile:
+        """The digests of the records in the build folder. They depend on this host's paths, so git ignores them."""
+        return StateFile(self.store_dir / ".records.json")
+
+    def remember_lock(self) -> None:
+        """Record that the records in the build folder agree with the lock file as it is now."""
+        self.record_digests.remember("lock", "sha256", hash_file(self.host.choices.path))
+
+    def follow_lock(self) -> None:
+        """Make the steps that read the lock file run again if something else has changed it, such as `git pull`."""
+        if self.record_digests.get("lock", "sha256") != hash_file(self.host.choices.path):
+            self.record_digests.path.unlink(missing_ok=True)
+            self.remember_lock()
 
     @cached_property
     def audit(self) -> Audit:
@@ -110,4 +134,4 @@ class Build:
         Raises:
             BakeError: If the record was changed since.
         """
-        return records.verified(self.paths.record(kind, name), self.host.choices)
+        return records.verified(self.paths.record(kind, name), self.record_digests)

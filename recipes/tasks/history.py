@@ -55,6 +55,17 @@ def check_changes(build: Build) -> RestrictedValues | None:
     return current
 
 
+def check_changes_without_secrets(build: Build) -> None:
+    """Check as check_changes() does, except for objects: the digests of their immutable fields need a secret key.
+
+    Raises:
+        BakeErrors: For changes that a running cluster cannot take.
+    """
+    if last := _last_build(build).get("last", "bake"):
+        current = changes.restricted_values(build.cluster, changes.versions(), b"", None)
+        changes.check(build.cluster, last, current._replace(objects={}), _last_build(build).path)
+
+
 def remember(build: Build) -> None:
     """Record what was built, for the next build to compare with."""
     if (current := check_changes(build)) is not None:

@@ -59,8 +59,8 @@ def built_payload(build: Build, role: Role, arch: Arch) -> BuiltPayload:
     Raises:
         BakeError: If the image or its record has changed since.
     """
-    records.verified(build.paths.payload_record(role, arch), build.host.choices)
-    path = records.verified(build.paths.payload(role, arch), build.host.choices)
+    records.verified(build.paths.payload_record(role, arch), build.record_digests)
+    path = records.verified(build.paths.payload(role, arch), build.record_digests)
     sha256, release = payload_recipe.read_record(path, "sha256", "release")
     return BuiltPayload(path, path.stat().st_size, sha256, release)
 

@@ -1,7 +1,8 @@
-"""Check which cluster a secret store and a build folder belong to, and store the generation of its data.
+"""Check which cluster a lock file, a secret store and a build folder belong to, and store the generation of its data.
 
-Each folder holds a small public record. The records are compared before anything is generated or overwritten:
+Each holds a small public record. The records are compared before anything is generated or overwritten:
 
+    the lock file                     id of the cluster
     <secret store>/generation.json    id of the cluster, and the generation of its data
     build/<cluster>/cluster.json      id of the cluster, path of its secret store, and the generation of the artifacts
 
@@ -19,6 +20,7 @@ from recipes.agent.protocol.generation import Generation
 from recipes.clusterfile import locations
 from recipes.credentials import store
 from recipes.model.cluster import Cluster
+from recipes.tasks import lock_file
 from recipes.util.errors import BakeError
 from recipes.util.statefile import StateFile
 
@@ -28,19 +30,49 @@ GENERATION_FILE = "generation.json"  # in the secret store
 
 @dataclass(frozen=True)
 class Ownership:
-    """A cluster, its secret store and its build folder."""
+    """A cluster, its secret store, its build folder and its lock file."""
 
     cluster: Cluster
     store: Path
     folder: Path
+    lock: StateFile
+
+    def require_store(self) -> None:
+        """Raise BakeError if the lock file says that the cluster exists, and the secret store has no keys."""
+        if not store.has_secrets(self.store):
+            self._refuse_if_locked()
+
+    def compare_with_lock(self, cluster_id: str) -> None:
+        """Raise BakeError if the lock file belongs to another cluster than the secret store, which has this id."""
+        locked_id = self.lock.get("cluster", "id")
+        if locked_id not in (None, cluster_id):
+            raise BakeError(
+                f"cannot use this secret store: it belongs to another cluster than {self.lock.path}. The store has "
+                f"the id {cluster_id}, and the lock file has {locked_id}",
+                where=self.store,
+                remedy="name the right store with secrets=DIR, or restore the right lock file. If the store is right "
+                f"and its lock file is lost, run {lock_file.removal(self.lock)}",
+            )
+
+    def _refuse_if_locked(self) -> None:
+        if self.lock.get("cluster", "id"):
+            raise BakeError(
+                f"cannot open the secret store: {self.lock.path} says that the cluster exists, and its keys are "
+                "missing",
+                where=self.store,
+                remedy="restore the folder from a backup, or name it with secrets=DIR. git ignores the keys until you "
+                "run doit encrypt on the host that has them.\n  -> To create a new cluster, which the installed "
+                f"machines cannot join: {lock_file.removal(self.lock)}",
+            )
 
     def create(self) -> None:
         """Prepare the secret store for a new cluster.
 
         Raises:
-            BakeError: If the store belonged to a cluster and its keys are missing, or if the build folder belongs to
-                another cluster.
+            BakeError: If the lock file or the store belong to a cluster whose keys are missing, or if the build folder
+                belongs to another cluster.
         """
+        self._refuse_if_locked()
         if self._store_record.get("cluster", "id") or self._last_in_store().number:
             raise BakeError(
                 "cannot open the secret store: it belongs to a cluster, and its keys are missing",
@@ -57,7 +89,7 @@ class Ownership:
             self._compare(cluster_id)
 
     def claim(self, cluster_id: str) -> None:
-        """Record that the secret store and the build folder belong to this cluster.
+        """Record that the lock file, the secret store and the build folder belong to this cluster.
 
         Raises:
             BakeError: If one of them belongs to another cluster, or if the store has no generation.
@@ -72,6 +104,7 @@ class Ownership:
         self._compare(cluster_id)
         self.last()
         self._store_record.remember("cluster", "id", cluster_id)
+        self.lock.remember("cluster", "id", cluster_id)
         self._build_record.remember("cluster", "id", cluster_id)
         self._build_record.remember("cluster", "store", str(self.store.absolute()))
 
@@ -87,7 +120,7 @@ class Ownership:
                 f"cannot determine the generation of this build: {GENERATION_FILE} does not contain the last one. "
                 "Control planes ignore changes whose generation is not higher",
                 where=self.store / GENERATION_FILE,
-                remedy="restore generation.json and choices.json from the same backup as the keys. "
+                remedy="restore generation.json from the same backup as the keys. "
                 "Without a backup, replace N by the cluster's generation (0 if it was never installed) and run: "
                 f"""echo '{{"generation": {{"objects": {{"number": N}}}}}}' >{quoted_path}\n"""
                 "  -> To get the cluster's generation: kubectl -n kube-system get configmap nodebake-inventory "

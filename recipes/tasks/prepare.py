@@ -8,7 +8,7 @@ from datetime import datetime
 from pathlib import Path
 
 from recipes.checks import effect, prerequisites
-from recipes.tasks import history
+from recipes.tasks import history, lock_file
 from recipes.tasks.context import Build
 from recipes.tasks.steps.admin import admin_files
 from recipes.util.progress import abbreviate
@@ -20,11 +20,15 @@ def prepare_build(build: Build) -> None:
     No other build may run in this folder.
 
     Raises:
-        BakeError: If the store or the build folder belong to another cluster.
+        BakeError: If the lock file, the store or the build folder belong to another cluster.
     """
-    build.ownership.claim(build.secrets.cluster_id)
+    cluster_id = build.secrets.cluster_id
+    lock_file.take_over_choices(build.store_dir, build.host.choices)
+    had_lock = build.host.choices.path.exists()
+    build.ownership.claim(cluster_id)
+    build.follow_lock()
     _remove_temporary_files(build)
-    for warning in _warnings(build):
+    for warning in _warnings(build, had_lock):
         build.host.progress.warn(warning)
     _ = build.mtime  # report an invalid SOURCE_DATE_EPOCH here, once
 
@@ -35,7 +39,7 @@ def _remove_temporary_files(build: Build) -> None:
     in_folders = [Path(entry) for folder in folders for entry in os.scandir(folder) if entry.name.startswith(".")]
     others = [
         path
-        for file in (*admin_files(build), *build.paths.updates, build.paths.schema)
+        for file in (*admin_files(build), *build.paths.updates, build.paths.schema, build.host.choices.path)
         for path in file.parent.glob(f".{file.name}.*")
     ]
     for path in [*in_folders, *others]:
@@ -44,7 +48,7 @@ def _remove_temporary_files(build: Build) -> None:
         shutil.rmtree(folder)
 
 
-def _warnings(build: Build) -> list[str]:
+def _warnings(build: Build, had_lock: bool) -> list[str]:
     warnings: list[str] = []
     if history.check_changes(build) is not None and build.cluster.extra_objects:
         warnings += prerequisites.check(build.cluster)
@@ -55,11 +59,11 @@ def _warnings(build: Build) -> list[str]:
             "administrators that were rekeyed after the backup have their old keys again, which may be stolen. Run "
             "doit rekey for them again"
         )
-    if build.ownership.last().number and not (build.store_dir / "choices.json").exists():
+    if build.ownership.last().number and not had_lock:
         warnings.append(
-            f"choices.json is missing in {build.store_dir}. This build selects the sources of components and the "
+            f"the lock file {build.host.choices.path} is missing. This build selects the sources of components and the "
             "versions of Debian packages again, so payloads may differ from those of installed machines "
-            "(recipes/docs/runbook/restore-the-secret-store.md)"
+            "(recipes/docs/reference/pipeline.md)"
         )
     warnings += build.cluster.warnings
     expired = [node.name for node in build.cluster.nodes if build.secrets.life(node.name).install_by <= build.now]

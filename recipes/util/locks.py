@@ -19,15 +19,16 @@ def locked(path: Path, waiting: Callable[[], None] | None = None) -> Iterator[No
     The lock file is never removed. Otherwise a third process could create and lock a new file of the same name.
 
     Args:
-        path: The lock file. It is created if it is missing.
+        path: The lock file, which is created if it is missing. Or an existing folder.
         waiting: Called once if another process or thread holds the lock.
 
     Raises:
         BakeError: The lock file belongs to another user.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
+    flags = os.O_RDONLY if path.is_dir() else os.O_RDWR | os.O_CREAT
     try:
-        handle = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        handle = os.open(path, flags | os.O_CLOEXEC, 0o600)
     except PermissionError as error:
         raise BakeError(
             "cannot lock this file: it belongs to another user",

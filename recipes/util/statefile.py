@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -12,48 +13,64 @@ from recipes.util.locks import locked
 
 
 class StateFile:
-    """A small JSON file: section -> key -> value.
-
-    Sources are chosen once for each cluster and then remembered here. Later builds therefore produce the same bytes,
-    even if another source is reachable by then.
+    """A small JSON file: section -> key -> value. Keys are sorted, so the same values give the same bytes.
 
     Two builds can use the file at the same time. It is read again for each access, and written atomically under a lock.
-    Its mode is 0600.
+
+    Args:
+        path: The file. It is created when the first value is stored.
+        mode: Permissions of the file.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, mode: int = 0o600) -> None:
         self.path = path
+        self._mode = mode
 
     def get(self, section: str, key: str) -> Any | None:
         """Return a stored JSON value, or None.
 
         Raises:
-            BakeError: The file is damaged.
+            BakeError: The file is damaged or cannot be read.
         """
-        return self._read().get(section, {}).get(key)
+        return self.section(section).get(key)
+
+    def section(self, name: str) -> dict[str, Any]:
+        """Return all values of a section by key. The errors are those of get()."""
+        return self._read().get(name, {})
 
     def remember(self, section: str, key: str, value: Any) -> None:
-        if self.get(section, key) == value:
-            return
+        if self.get(section, key) != value:
+            self.update({section: {key: value}})
+
+    def update(self, values: Mapping[str, Mapping[str, Any]]) -> None:
+        """Store several values at once: section -> key -> value. Other values stay."""
         self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with locked(self.path.with_name(f".{self.path.name}.lock")):
+        with locked(self.path.parent):  # a file for this lock would appear in the operator's repository
             sections = self._read()
-            sections.setdefault(section, {})[key] = value
+            for section, entries in values.items():
+                if entries:
+                    sections.setdefault(section, {}).update(entries)
             text = json.dumps(sections, indent=1, sort_keys=True)
-            atomic.write(self.path, text.encode() + b"\n", mode=0o600)
+            atomic.write(self.path, text.encode() + b"\n", mode=self._mode)
 
     def _read(self) -> dict[str, dict[str, Any]]:
         try:
             sections = json.loads(self.path.read_bytes())
             if isinstance(sections, dict) and all(isinstance(section, dict) for section in sections.values()):
                 return sections
-        except FileNotFoundError:
+        except (FileNotFoundError, NotADirectoryError):
             return {}
+        except OSError as error:
+            raise BakeError(
+                f"cannot read the choices of earlier builds: {error.strerror}",
+                where=self.path,
+                remedy="correct the owner or the permissions of the file",
+            ) from error
         except ValueError:
             pass
         raise BakeError(
-            "cannot read the choices of earlier builds: the file is damaged",
+            "cannot read the choices of earlier builds: the file is damaged, or has a merge conflict",
             where=self.path,
-            remedy="restore the file from a backup. If you remove it instead, the next build chooses again, "
-            "and payloads may differ from those of installed machines",
+            remedy="restore the file from version control or from a backup. If you remove it instead, the next build "
+            "chooses again, and payloads may differ from those of installed machines",
         )

@@ -77,7 +77,7 @@ def bench(project: Project, rounds: int) -> Result:
     project.doit()
     if not REMEMBERED.exists():
         REMEMBERED.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(project.clusters / f"{CLUSTER}.yaml.secrets" / "choices.json", REMEMBERED)
+        shutil.copyfile(project.lock(CLUSTER).path, REMEMBERED)
     bakes, floors = rebakes(project, rounds)
     seconds = median(run.seconds for run in bakes)
     goals = [

@@ -13,7 +13,6 @@ from recipes.sources.build_host import BuildHost
 from recipes.sources.debian import packages
 from recipes.sources.golang import native_arch
 from recipes.util.progress import Lines
-from recipes.util.statefile import StateFile
 from tests.conftest import Project
 from tests.support import samples
 
@@ -42,7 +41,6 @@ class Tools:
 @contextmanager
 def tools(project: Project, cluster: str) -> Iterator[Tools]:
     """Unpack squashfs-tools until the `with` block ends. cluster: name of a cluster that was built in this project."""
-    choices = StateFile(project.clusters / f"{cluster}.yaml.secrets" / "choices.json")
-    host = BuildHost(build=project.root / "build", progress=Lines(), choices=choices)
+    host = BuildHost(build=project.root / "build", progress=Lines(), choices=project.lock(cluster))
     with packages.unpacked([squashfs.PACKAGE], "whole", native_arch() or "amd64", samples.ha(), host) as folder:
         yield Tools(folder)

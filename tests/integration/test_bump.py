@@ -129,7 +129,7 @@ def test_every_file_gets_the_new_version(project: Project, upstream: Server) -> 
         ("amd64", "tool v1.1.0", "tool"),
         ("arm64", "tool v1.1.0", "tool"),
     }
-    choices = project.root / "recipes/clusters/ha.yaml.secrets/choices.json"
+    choices = project.lock("ha").path
     assert not choices.exists() or "tool" not in choices.read_text(), "the cluster's own source must not change"
 
 

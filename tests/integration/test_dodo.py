@@ -356,10 +356,10 @@ def test_a_copied_cluster_file_touches_nothing_of_the_first_cluster(small: Build
 
 def test_the_source_of_each_component_is_remembered(small: BuildHost) -> None:
     """A later build uses the same source, even if others are available then."""
-    remembered = small.store / "choices.json"
+    remembered = small.project.lock("small").path
     components = json.loads(remembered.read_text())["components"]
     assert components["kubernetes/amd64"]["source"] in ("release", "modules")
-    assert remembered.stat().st_mode & 0o777 == 0o600
+    assert remembered.stat().st_mode & 0o777 == 0o644
     record = small.build / "binaries/amd64.json"
     before = record.read_bytes()
     record.unlink()
@@ -376,7 +376,7 @@ def test_cluster_file_and_store_can_be_outside_of_the_project(project: Project, 
     output = project.doit("admin", f"cluster={file}", f"secrets={store}").stdout
     assert tasks_in(output) == {"admin"}
     assert (store / "cluster.json").exists() and store.stat().st_mode & 0o777 == 0o700
-    assert [path.name for path in file.parent.iterdir()] == ["other.yaml"]
+    assert {path.name for path in file.parent.iterdir()} == {"other.yaml", "other.lock"}
     assert (project.root / "build/other/admin.conf").exists()
 
 

@@ -61,10 +61,8 @@ class Installation:
         site = self.home / name
         with (site / f"{name}.yaml").open("a") as file:
             file.write("media: thin\n")  # saves gigabytes
-        store = site / f"{name}.yaml.secrets"
-        store.mkdir(mode=0o700)
-        (store / "choices.json").touch(mode=0o600)
-        (store / "choices.json").write_text(json.dumps(json.loads(REMEMBERED.read_text()) | {"runtime": {}}))
+        pins = json.loads(REMEMBERED.read_text()) | {"cluster": {}, "runtime": {}}
+        (site / f"{name}.lock").write_text(json.dumps(pins))
         return site
 
 
@@ -159,7 +157,7 @@ def test_git_sees_neither_artifacts_nor_plain_secrets(sites: Sites, tmp_path: Pa
     listed = subprocess.check_output(
         [*git, "ls-files", "--others", "--exclude-standard"], cwd=sites.complete, text=True
     )
-    assert {".gitignore", "dodo.py", "doit.cfg", "fra1.yaml"} <= set(listed.split())
+    assert {".gitignore", "dodo.py", "doit.cfg", "fra1.yaml", "fra1.lock"} <= set(listed.split())
     assert re.findall(r"^build/.*|.*\.(?:key|pyc)$", listed, re.MULTILINE) == []
 
 

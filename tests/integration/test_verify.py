@@ -302,7 +302,7 @@ def test_a_changed_disk_image_is_refused(built: BuiltCluster, tmp_path: Path) ->
 
     base = partitioned(tmp_path / "base.raw")
     fetched = Fetched("base-amd64", base, hash_file(base), base.stat().st_size, Origin("base", "", "operator"))
-    records.write(built.build.paths.record("bases", "amd64"), [fetched], built.build.host.choices)
+    records.write(built.build.paths.record("bases", "amd64"), [fetched], built.build.record_digests)
     image = tmp_path / "worker.raw.gz"
     for node in (built.thin, built.full):
         disk.write(layout(built.build, node), image)

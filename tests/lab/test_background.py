@@ -135,6 +135,7 @@ def test_files_written_under_sudo_belong_to_the_user(operator: Trial) -> None:
     """
     root = operator.project.root
     store = operator.project.clusters / "trial.yaml.secrets"
+    lock = operator.project.lock("trial").path
     lab = root / "build" / "lab"
     under_sudo = partial(operator.doit, "admin", SUDO_UID="4711", SUDO_GID="4712")
     under_sudo()
@@ -143,11 +144,11 @@ def test_files_written_under_sudo_belong_to_the_user(operator: Trial) -> None:
         os.chown(path, 4711, 4712)
     for _ in range(2):
         under_sudo()
-        for path in (operator.folder.parent / ".state.db", root / "build", store, *store.iterdir()):
+        for path in (operator.folder.parent / ".state.db", root / "build", lock, store, *store.iterdir()):
             assert (path.stat().st_uid, path.stat().st_gid) == (4711, 4712), path
     assert lab.stat().st_uid == 0, "the machines' disks must belong to root"
     assert "belongs to user 4711" in operator.doit("admin", fails=True)
-    for path in (root, operator.project.clusters, root / "build", store, *store.rglob("*")):
+    for path in (root, operator.project.clusters, root / "build", lock, store, *store.rglob("*")):
         os.chown(path, 0, 0)
 
 

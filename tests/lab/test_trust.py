@@ -48,10 +48,11 @@ def project(bake: Baker) -> Project:
     """A project with a baked cluster, and `other.iso`: the same cluster file baked with another cluster's keys."""
     copy = bake.project
     bake.write(NAME)
-    shutil.copytree(copy.clusters / f"{NAME}.yaml.secrets", copy.root / "other-store")
     bake.run(NAME, "secrets=other-store")
     shutil.copy(copy.root / f"build/{NAME}/seeds/only.iso", copy.root / "other.iso")
     shutil.rmtree(copy.root / "build" / NAME)  # it was baked with the other keys
+    copy.lock(NAME).path.unlink()  # it names the other cluster
+    copy.remember(NAME)
     bake.run(NAME)
     return copy
 

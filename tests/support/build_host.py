@@ -9,11 +9,10 @@ from pathlib import Path
 from recipes.clusterfile import validation
 from recipes.credentials import store
 from recipes.sources.build_host import BuildHost
-from recipes.tasks import history
+from recipes.tasks import history, lock_file
 from recipes.tasks.context import Build
 from recipes.tasks.prepare import prepare_build
 from recipes.util.progress import Lines
-from recipes.util.statefile import StateFile
 
 NOW = datetime(2026, 12, 1, tzinfo=UTC)
 FILE = """\
@@ -38,9 +37,7 @@ class Host:
 
     def create_build(self, file: Path, secrets: Path | None = None) -> Build:
         store_dir = secrets or store.default_directory(file)
-        build_host = BuildHost(
-            build=self.root / "build", progress=Lines(), choices=StateFile(store_dir / "choices.json")
-        )
+        build_host = BuildHost(build=self.root / "build", progress=Lines(), choices=lock_file.beside(file))
         return Build(validation.load(file, now=NOW), build_host, store_dir, NOW)
 
     def build(self, file: Path, secrets: Path | None = None) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import re
 import signal
@@ -11,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -54,6 +56,13 @@ class BuildHost:
         output = self.project.doit(*words, f"cluster={self.file}", fails=fails, **environment).stdout
         assert "Traceback" not in output
         return output
+
+    def json(self, *words: str) -> tuple[int, Any]:
+        """Run a command with --json. Return its exit code, and its standard output, which must be JSON."""
+        command = self.project.command(*words, "--json", f"cluster={self.file}")
+        done = subprocess.run(command, cwd=self.project.root, capture_output=True, text=True)
+        assert "Traceback" not in done.stderr, done.stderr
+        return done.returncode, json.loads(done.stdout)
 
     def start(self, *words: str) -> subprocess.Popen[str]:
         """Start doit in its own process group, as a shell does. It reacts to SIGINT, even if pytest ignores SIGINT."""

@@ -1,7 +1,7 @@
 """Provide Debian packages with their dependencies, locked and verified, as files or unpacked.
 
-The lock holds the name, version and SHA-256 (from the signed index) of each package. It is stored beside the cluster's
-secrets. If the lock exists and the cache has all its packages, apt does not run.
+The lock holds the name, version and SHA-256 (from the signed index) of each package. It is stored in the cluster's
+lock file. If the lock exists and the cache has all its packages, apt does not run.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from recipes.sources.http_client import NotServed
 from recipes.util.errors import BakeError
 from recipes.util.hashing import hash_file
 
-SECTION = "packages"  # section of choices.json that holds the locks
+SECTION = "packages"  # section of the lock file that holds the locks
 
 
 def obtain(names: Sequence[str], arch: Arch, cluster: Cluster, build_host: BuildHost) -> list[Fetched]:

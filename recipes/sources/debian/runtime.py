@@ -31,7 +31,7 @@ from recipes.util.workers import CORES
 
 Selection = Mapping[str, Sequence[str]]  # package -> paths in it, with * and ?; a folder stands for all files in it
 PYTHON = "python3.13"
-SECTION = "runtime"  # section of choices.json that holds the digests of the archives
+SECTION = "runtime"  # section of the lock file that holds the digests of the archives
 _VERSION = 1  # of the archives' layout: another number makes new archives
 _FOLDERS = {"usr/bin": "bin", "usr/sbin": "bin", "usr/lib": "lib"}  # in a package -> in the runtime
 # Libraries that programs load without naming them in their headers. glibc needs libgcc_s to end a thread.

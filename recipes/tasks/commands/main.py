@@ -11,35 +11,50 @@ from recipes.checks import prerequisites
 from recipes.clusterfile import validation
 from recipes.credentials import encryption, store
 from recipes.credentials.profiles import admin_owner
-from recipes.model.cluster import Cluster
-from recipes.tasks import history
+from recipes.model.cluster import Cluster, Node
+from recipes.tasks import history, last_build
 from recipes.tasks.commands import report
 from recipes.tasks.commands.bump import change_version
 from recipes.tasks.commands.diff import describe
+from recipes.tasks.commands.result import Result, single_errors
+from recipes.tasks.commands.validate import run_checks
 from recipes.tasks.commands.verify import Verifier
 from recipes.tasks.context import Build
 from recipes.util.errors import BakeError, BakeErrors
 from recipes.util.installation import runs_in_checkout
 
 
-def info(build: Build, names: Sequence[str]) -> None:
-    """Print a description of the cluster, or of the named machines."""
+def info(build: Build, names: Sequence[str]) -> Result:
+    """Describe the cluster, or the named machines."""
     build = replace(build, generates=False)
-    if not names:
-        print(report.cluster(build))
-    for node in [build.cluster.node(name.removeprefix("node:")) for name in names]:
-        print(report.machine(build, node))
+    build.ownership.require_store()
+    nodes = [build.cluster.node(name.removeprefix("node:")) for name in names]
+    text = "\n".join(report.machine(build, node) for node in nodes) or report.cluster(build)
+    return Result(text, report.document(build, nodes or build.cluster.nodes))
 
 
-def diff(build: Build, files: Sequence[str]) -> None:
-    """Print what would change on the machines, since the last build or since another cluster file."""
+def diff(build: Build, files: Sequence[str]) -> Result:
+    """Describe what would change on the machines, since the last build or since another cluster file."""
     if len(files) > 1:
         raise BakeError("cannot compare with several files", remedy="run doit diff OLD-FILE cluster=NEW-FILE")
     build = replace(build, generates=False)
     old_cluster = validation.load(Path(files[0]), now=build.now) if files else None
-    print(*describe(build, old_cluster), sep="\n")
-    prerequisites.check(build.cluster)
-    history.check_changes(build)
+    result = describe(build, old_cluster)
+    try:
+        prerequisites.check(build.cluster)
+        history.check_changes(build)
+    except BakeError as error:
+        return replace(result, errors=single_errors(error))
+    return result
+
+
+def validate(build: Build, words: Sequence[str]) -> Result:
+    """Check the cluster file and the files that it names, without secrets and without the network."""
+    if words:
+        raise BakeError(
+            f"cannot validate {words[0]}: this command takes no name", remedy="run doit validate cluster=FILE"
+        )
+    return run_checks(replace(build, generates=False))
 
 
 def rekey(build: Build, names: Sequence[str]) -> None:
@@ -103,9 +118,11 @@ def bump(build: Build, words: Sequence[str]) -> None:
 
 def encrypt(build: Build, recipients: Sequence[str]) -> None:
     """Encrypt the secret store with a passphrase, or for age recipients."""
+    build.ownership.require_store()
     encryption.encrypt(build.store_dir, build.key, recipients)
     print(f"Encrypted the secret store as {build.store_dir / encryption.ENCRYPTED}, and removed its plain files.")
     print("Artifacts (kubeconfigs, seeds, tarballs) still contain secrets, and backups may contain the plain files.")
+    print("git no longer ignores the store. Commit it together with the cluster file and the lock file.")
 
 
 def decrypt(build: Build, words: Sequence[str]) -> None:
@@ -125,9 +142,18 @@ def finish(build: Build, selected: Sequence[str]) -> None:
     kinds = {task.partition(":")[0] for task in selected}
     if "lab" in selected or kinds & {"node", "disk", "update"}:
         history.remember(build)
+        last_build.remember(build, _built_machines(build.cluster, selected))
     for kind, summarize in (("node", report.summary), ("disk", report.disks)):
         if kind in kinds:
             nodes = [node for node in build.cluster.nodes if kind in selected or f"{kind}:{node.name}" in selected]
             print(summarize(build, nodes))
     if "update" in selected:
         print(report.update(build))
+
+
+def _built_machines(cluster: Cluster, selected: Sequence[str]) -> Sequence[Node]:
+    """Return the machines whose tarballs are up to date after these tasks."""
+    tasks = set(selected)
+    if tasks & {"node", "disk", "lab", "update"}:
+        return cluster.nodes
+    return [node for node in cluster.nodes if {f"node:{node.name}", f"disk:{node.name}"} & tasks]

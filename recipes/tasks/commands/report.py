@@ -1,4 +1,4 @@
-"""Describe builds as text: the summaries at the end of a build, and the output of `doit info`."""
+"""Describe builds: the summaries at the end of a build, and the output of `doit info` as text and as JSON."""
 
 from __future__ import annotations
 
@@ -161,6 +161,7 @@ def cluster(build: Build) -> str:
         ("networks", f"pods {cluster.pod_subnet} ({cluster.pod_network}), Services {cluster.service_subnet}"),
         ("add-ons", _addons(cluster)),
         ("secret store", _short(build.store_dir)),
+        ("lock file", _short(build.host.choices.path)),
         *_size_of(cluster),
         *_distribution(build),
     ]
@@ -173,6 +174,40 @@ def cluster(build: Build) -> str:
     lines += ["", table(("COMPONENT", "VERSION", "SOURCE"), _components(build))]
     lines += ["", table(("CREDENTIAL", "OWNER", "EXPIRES"), _credentials(build))]
     return "\n".join(lines)
+
+
+def document(build: Build, nodes: Sequence[Node]) -> dict[str, object]:
+    """Describe the cluster and these machines for `doit info --json`. Values that need keys are null without keys."""
+    cluster = build.cluster
+    exists = store.has_secrets(build.store_dir)
+    components = [{"name": name, "version": version, "source": source} for name, version, source in _programs(build)]
+    admins = {name: dict(_expiries(build, admin_owner(name))) if exists else None for name in cluster.admins}
+    return {
+        "name": cluster.name,
+        "id": build.secrets.cluster_id if exists else None,
+        "cluster_file": _short(cluster.file),
+        "lock_file": _short(build.host.choices.path),
+        "secret_store": _short(build.store_dir),
+        "generation": build.ownership.last()._asdict() if exists else None,
+        "signing_key": store.fingerprint(build.secrets) if exists else None,
+        "components": components,
+        "admins": [{"name": name, "certificates": certificates} for name, certificates in admins.items()],
+        "machines": [_machine_document(build, node, has_secrets=exists) for node in nodes],
+    }
+
+
+def _machine_document(build: Build, node: Node, *, has_secrets: bool) -> dict[str, object]:
+    paths = {"tarball": build.paths.tarball(node), "seed": build.paths.seed(node), "disk_image": build.paths.disk(node)}
+    return {
+        "name": node.name,
+        "role": node.role,
+        "arch": node.arch,
+        "media": node.media,
+        "addresses": [str(address) for address in node.addresses],
+        "install_by": _day(build.secrets.life(node.name).install_by) if has_secrets else None,
+        "certificates": dict(_expiries(build, node)) if has_secrets else None,
+        **{kind: _short(path) if path.exists() else None for kind, path in paths.items()},
+    }
 
 
 def _addons(cluster: Cluster) -> str:
@@ -258,8 +293,8 @@ def _contents(build: Build, node: Node) -> list[tuple[str, ...]]:
     return [(*key, str(len(sizes)), amount(sum(sizes), "bytes")) for key, sizes in sorted(components.items())]
 
 
-def _components(build: Build) -> list[tuple[str, str, str]]:
-    """Return (name, version, source) of each component and image. One row counts all Debian packages."""
+def _programs(build: Build) -> list[tuple[str, str, str]]:
+    """Return (name, version, source) of each component and image that was obtained for the build folder."""
     components: set[tuple[str, str, str]] = set()
     for record in sorted((build.paths.folder / "binaries").glob("*.json")):
         files = [file for file in read_fetched(record) if not file.name.endswith(".json")]  # only programs
@@ -267,9 +302,14 @@ def _components(build: Build) -> list[tuple[str, str, str]]:
     for record in sorted((build.paths.folder / "images").glob("*.json")):
         images = read_images(record)
         components |= {(f"image {image.reference}", "", image.archive.origin.source) for image in images}
+    return sorted(components)
+
+
+def _components(build: Build) -> list[tuple[str, str, str]]:
+    """Return the rows of _programs(), and one row that counts all Debian packages."""
     records = (build.paths.folder / "packages").glob("*.json")
     debs = {file.name for record in records for file in read_fetched(record)[1:]}  # the first one is their contents
-    rows = sorted(components)
+    rows = _programs(build)
     if debs:
         rows.append((f"{len(debs)} packages", "", "debian"))
     return rows
@@ -315,6 +355,7 @@ def _next_steps(build: Build) -> list[str]:
         "Next:",
         *(f"  {number}. {step}" for number, step in enumerate(steps, 1)),
         f"Back up {_short(build.store_dir)} and keep it secret: it contains the cluster's keys.",
+        f"Keep {_short(build.host.choices.path)} with the cluster file: it pins the versions, and has no secret.",
     ]
 
 

@@ -2,21 +2,42 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import signal
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from enum import IntEnum
 from typing import Any
 
 from doit.cmd_base import DoitCmdBase
 from doit.cmd_clean import Clean as DoitClean
+from doit.exceptions import InvalidCommand
 
 from recipes.tasks.commands import main
+from recipes.tasks.commands.result import Result, error_document, single_errors
 from recipes.tasks.context import Build
 from recipes.tasks.doit_plugin.errors import without_traceback
 from recipes.tasks.paths import BUILD
+from recipes.util.errors import BakeError, BakeErrors
 from recipes.util.locks import locked
+
+_JSON = {"name": "as_json", "long": "json", "type": bool, "default": False, "help": "print one JSON object"}
+_EXIT_CODE = {
+    "name": "exit_code",
+    "long": "exit-code",
+    "type": bool,
+    "default": False,
+    "help": "exit with 1 if a machine changes",
+}
+
+
+class _ExitCode(IntEnum):
+    """The exit codes of commands that end without an error. For an error, doit exits with 3."""
+
+    SUCCESS = 0
+    DIFFERENCES = 1
 
 
 def build_lock() -> AbstractContextManager[object]:
@@ -67,20 +88,65 @@ class Command(DoitCmdBase):  # type: ignore[misc]
 
     doc_description = None
     execute_tasks = False
-    implementation: Callable[[Build, Sequence[str]], None]
+    implementation: Callable[[Build, Sequence[str]], Result | None]
 
     def _execute(self, pos_args: list[str]) -> int:
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # `doit info | head` must not end with a traceback
         with without_traceback():
-            self.implementation(self.loader.namespace["build"], pos_args)
-        return 0
+            return self._report(self.implementation(self.loader.namespace["build"], pos_args))
+
+    def _report(self, result: Any) -> int:
+        """Print what the implementation has returned, and return the exit code. Most commands return nothing."""
+        return _ExitCode.SUCCESS
 
 
-class Info(Command):
+class _JsonCommand(Command):
+    """A command with the option --json. It then prints one JSON object, also if it fails."""
+
+    cmd_options: tuple[dict[str, Any], ...] = (_JSON,)
+
+    def parse_execute(self, in_args: list[str]) -> Any:
+        flags = {f"--{option['long']}" for option in self.cmd_options}
+        # doit takes every word after the first name for a name, as in `doit info worker-1 --json`.
+        return super().parse_execute(sorted(in_args, key=lambda word: word not in flags))
+
+    def execute(self, params: Any, args: list[str]) -> Any:
+        self._params = params
+        self._document: dict[str, object] = {}
+        errors: Sequence[BakeError] = ()
+        try:
+            return super().execute(params, args)
+        except InvalidCommand as error:  # also from loading the cluster file
+            cause = error.__cause__
+            errors = single_errors(cause if isinstance(cause, BakeError) else BakeError(str(error)))
+            raise
+        finally:
+            if params["as_json"] and (self._document or errors):
+                print(json.dumps({**self._document, "errors": list(map(error_document, errors))}, indent=1))
+
+    def _report(self, result: Result) -> int:
+        self._document = dict(result.document)
+        if not self._params["as_json"]:
+            print(result.text, flush=True)
+        if result.errors:
+            raise BakeErrors(list(result.errors))
+        is_different = self._params.get("exit_code") and result.document["changed"]
+        return _ExitCode.DIFFERENCES if is_different else _ExitCode.SUCCESS
+
+
+class Validate(_JsonCommand):
+    """`doit validate`: find the mistakes that a build would find in the operator's files, as far as it can offline."""
+
+    doc_purpose = "check the cluster file and the files that it names, without secrets and without the network"
+    doc_usage = "[--json]"
+    implementation = staticmethod(main.validate)
+
+
+class Info(_JsonCommand):
     """`doit info [NODE]`: show the contents, sources and expiry dates of the cluster or of one machine's artifact."""
 
     doc_purpose = "show the cluster or one machine: contents, sources and expiry dates"
-    doc_usage = "[NODE]"
+    doc_usage = "[--json] [NODE]"
     implementation = staticmethod(main.info)
 
 
@@ -124,11 +190,12 @@ class Bump(_ExclusiveCommand):
     implementation = staticmethod(main.bump)
 
 
-class Diff(_ExclusiveCommand):
+class Diff(_JsonCommand, _ExclusiveCommand):
     """`doit diff [FILE]`: show what an update would change."""
 
     doc_purpose = "show what would change on the machines since the last build, or since another cluster file"
-    doc_usage = "[FILE]"
+    doc_usage = "[--json] [--exit-code] [FILE]"
+    cmd_options = (_JSON, _EXIT_CODE)
     implementation = staticmethod(main.diff)
 
 

@@ -34,6 +34,7 @@ class Main(DoitMain):  # type: ignore[misc]
         New,
         Run,
         List,
+        commands.Validate,
         commands.Info,
         commands.Diff,
         commands.Verify,

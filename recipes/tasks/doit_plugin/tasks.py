@@ -40,8 +40,11 @@ def task(step: Step[None], *, after: Sequence[str] = ()) -> Task:
 
 
 def _task(step: Step[Any], key: Any, needs: Sequence[Step[Any]], after: Sequence[str]) -> Task:
+    actions = [action(step.run, key)]
+    if step.uses_lock:
+        actions.append(action(step.build.remember_lock))
     return {
-        "actions": [action(step.run, key)],
+        "actions": actions,
         "task_dep": list(after),
         "file_dep": [_first_output(earlier, earlier_key) for earlier in needs for earlier_key in earlier.keys_for(key)],
         "targets": list(step.outputs(key)),

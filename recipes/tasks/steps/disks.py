@@ -32,7 +32,7 @@ class Bases(ArchitectureStep):
         return [paths.record("bases", key), *built]
 
     def is_intact(self, key: Arch) -> bool:
-        return records.is_complete(self.build.paths.record("bases", key), self.build.host.choices)
+        return records.is_complete(self.build.paths.record("bases", key), self.build.record_digests)
 
     def check(self, nodes: Sequence[Node]) -> None:
         """Raise BakeError if the build host lacks a program that the disks of these machines need."""
@@ -50,7 +50,7 @@ class Bases(ArchitectureStep):
             packages = base_image.packages_in(build.cluster, key, build.host)
             components = sbom.system(f"debian-{key}", disk.sha256[:16], key, packages, mtime=build.mtime)
             atomic.write(paths.base_sbom(key), components)
-        records.write(paths.record("bases", key), [disk], build.host.choices)
+        records.write(paths.record("bases", key), [disk], build.record_digests)
 
 
 class Disks(MachineStep):

@@ -43,7 +43,7 @@ class Payloads(PayloadStep):
         return [paths.payload_record(*key), paths.payload(*key), paths.payload_sbom(*key)]
 
     def is_intact(self, key: PayloadKey) -> bool:
-        return records.is_intact(self.build.paths.payload_record(*key), self.build.host.choices)
+        return records.is_intact(self.build.paths.payload_record(*key), self.build.record_digests)
 
     @cached_property
     def _tools(self) -> Path:
@@ -95,7 +95,7 @@ class Payloads(PayloadStep):
                 record_extras={"closure": checked_payload.as_record(), "outline": outline(cluster, role)},
             )
         for path in (paths.payload(*key), paths.payload_record(*key)):
-            records.remember(path, build.host.choices)
+            records.remember(path, build.record_digests)
         atomic.write(paths.payload_sbom(*key), sbom_file.data or b"")
 
 

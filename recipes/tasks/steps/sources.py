@@ -29,7 +29,7 @@ class Binaries(ArchitectureStep):
         return [self.build.paths.record("binaries", key)]
 
     def is_intact(self, key: Arch) -> bool:
-        return records.is_complete(self.build.paths.record("binaries", key), self.build.host.choices)
+        return records.is_complete(self.build.paths.record("binaries", key), self.build.record_digests)
 
     def run(self, key: Arch) -> None:
         host = self.build.host
@@ -45,7 +45,7 @@ class Binaries(ArchitectureStep):
             )
         files = [file for component_files in binaries_by_component.values() for file in component_files]
         files += [definitions.obtain(component, host) for component in components if component.definitions]
-        records.write(self.build.paths.record("binaries", key), files, host.choices)
+        records.write(self.build.paths.record("binaries", key), files, self.build.record_digests)
 
 
 class Packages(PayloadStep):
@@ -60,13 +60,13 @@ class Packages(PayloadStep):
         return [self.build.paths.record("packages", self.name(key))]
 
     def is_intact(self, key: PayloadKey) -> bool:
-        return records.is_complete(self.build.paths.record("packages", self.name(key)), self.build.host.choices)
+        return records.is_complete(self.build.paths.record("packages", self.name(key)), self.build.record_digests)
 
     def run(self, key: PayloadKey) -> None:
         cluster = self.build.cluster
         host = self.build.host
         files = runtime.obtain(overlays.packages(cluster, key.role), key.arch, cluster, host)
-        records.write(self.build.paths.record("packages", self.name(key)), files, host.choices)
+        records.write(self.build.paths.record("packages", self.name(key)), files, self.build.record_digests)
 
 
 class Images(ArchitectureStep):
@@ -81,11 +81,11 @@ class Images(ArchitectureStep):
         return [self.build.paths.record("images", key)]
 
     def is_intact(self, key: Arch) -> bool:
-        return records.is_complete(self.build.paths.record("images", key), self.build.host.choices)
+        return records.is_complete(self.build.paths.record("images", key), self.build.record_digests)
 
     def run(self, key: Arch) -> None:
         host = self.build.host
         binaries = records.read_fetched(self.build.record("binaries", key))
         names = {name for entry in load_components().values() if entry.install == "image" for name in entry.files}
         obtained = images.obtain(self.build.cluster, key, host, [file for file in binaries if file.name in names])
-        records.write(self.build.paths.record("images", key), obtained, host.choices)
+        records.write(self.build.paths.record("images", key), obtained, self.build.record_digests)

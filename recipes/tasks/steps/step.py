@@ -23,9 +23,11 @@ class Step(ABC, Generic[Key]):
 
     Attributes:
         parallel: Whether processes may run it for several keys at a time.
+        uses_lock: Whether it reads and extends the lock file.
     """
 
     parallel: ClassVar[bool] = False
+    uses_lock: ClassVar[bool] = False
 
     def __init__(self, build: Build) -> None:
         self.build = build
@@ -71,6 +73,8 @@ class Step(ABC, Generic[Key]):
 
 
 class ArchitectureStep(Step[Arch]):
+    uses_lock = True
+
     def keys(self) -> Sequence[Arch]:
         return sorted({node.arch for node in self.build.cluster.nodes})
 
@@ -84,6 +88,8 @@ class ArchitectureStep(Step[Arch]):
 
 
 class PayloadStep(Step[PayloadKey]):
+    uses_lock = True
+
     def keys(self) -> Sequence[PayloadKey]:
         return [PayloadKey(role, arch) for role, arch in self.build.cluster.payloads]
 

@@ -31,7 +31,7 @@ NOW = datetime(2026, 11, 23, 12, 0, tzinfo=UTC)
 CLUSTER = samples.single()
 LARGER = with_new_machines(CLUSTER)
 ROOT = Path(__file__).parents[3]
-PLAIN = {".gitignore", "choices.json", "generation.json", "last-bake.json", "members.json"}  # never encrypted
+PLAIN = {".gitignore", "generation.json", "last-bake.json", "last-update.json"}  # never encrypted
 
 
 @pytest.fixture(scope="module")
@@ -85,7 +85,7 @@ def test_only_the_key_opens_the_encrypted_store(directory: Path, identity: Path)
     before = files(directory)
     secrets = store.open(directory, CLUSTER, now=NOW)
     encryption.encrypt(directory, Key(identity), [])
-    assert set(files(directory)) == {*PLAIN, ENCRYPTED}
+    assert set(files(directory)) == {*PLAIN, ".gitattributes", ENCRYPTED}
     assert (directory / ENCRYPTED).stat().st_mode & 0o777 == 0o600
     assert store.open(directory, CLUSTER, now=NOW, key=Key(identity)) == secrets
     assert store.has_secrets(directory)
@@ -125,7 +125,34 @@ def test_a_new_machine_gets_secrets_in_the_encrypted_store(directory: Path, iden
     assert second.update_keys.items() > first.update_keys.items()
     assert replace(second, tokens=first.tokens, update_keys=first.update_keys, leaf_keys=first.leaf_keys) == first
     assert store.open(directory, LARGER, now=NOW, key=Key(identity)) == second
-    assert set(files(directory)) == {*PLAIN, ENCRYPTED}
+    assert set(files(directory)) == {*PLAIN, ".gitattributes", ENCRYPTED}
+
+
+def git(folder: Path, *words: str) -> str:
+    """Run git with the most open umask, as some runners of pipelines do. Return its output."""
+    command = ["git", "-C", str(folder), "-c", "user.name=a", "-c", "user.email=a@example.invalid", *words]
+    return subprocess.run(command, check=True, capture_output=True, text=True, umask=0).stdout
+
+
+def test_git_takes_only_the_encrypted_store_and_a_clone_opens_it(
+    original: Path, tmp_path: Path, identity: Path
+) -> None:
+    site = tmp_path / "site"
+    directory = shutil.copytree(original, site / "store")
+    secrets = store.open(directory, CLUSTER, now=NOW)
+    git(site, "init")
+    assert git(site, "status", "--porcelain") == ""
+    encryption.encrypt(directory, Key(identity), [])
+    (site / ".gitattributes").write_text("* text eol=crlf\n")
+    git(site, "add", "--all")
+    git(site, "commit", "--message=store")
+    assert set(git(directory, "ls-files").split()) == {*PLAIN, ".gitattributes", ENCRYPTED}
+    git(tmp_path, "clone", "site", "clone")
+    cloned = tmp_path / "clone/store"
+    assert store.open(cloned, CLUSTER, now=NOW, key=Key(identity)) == secrets
+    assert cloned.stat().st_mode & 0o777 == 0o700
+    encryption.decrypt(cloned, Key(identity))
+    assert git(cloned, "ls-files", "--others", "--exclude-standard") == "", "git must not offer a plain key"
 
 
 def test_an_empty_store_can_be_encrypted(tmp_path: Path, identity: Path) -> None:
@@ -133,7 +160,7 @@ def test_an_empty_store_can_be_encrypted(tmp_path: Path, identity: Path) -> None
     encryption.encrypt(directory, Key(identity), [])
     secrets = store.open(directory, CLUSTER, now=NOW, key=Key(identity))
     assert store.open(directory, CLUSTER, now=NOW, key=Key(identity)) == secrets
-    assert set(files(directory)) == {".gitignore", ENCRYPTED}
+    assert set(files(directory)) == {".gitignore", ".gitattributes", ENCRYPTED}
 
 
 @pytest.fixture
@@ -236,12 +263,9 @@ def test_an_unusable_key_is_an_error(directory: Path, identity: Path, tmp_path: 
     )
 
 
-def test_a_readable_or_damaged_encrypted_file_is_refused(directory: Path, identity: Path) -> None:
+def test_a_damaged_encrypted_file_is_refused(directory: Path, identity: Path) -> None:
     encryption.encrypt(directory, Key(identity), [])
     path = directory / ENCRYPTED
-    path.chmod(0o644)
-    refused(lambda: store.open(directory, CLUSTER, now=NOW, key=Key(identity)), "other users of this computer can read")
-    path.chmod(0o600)
     whole = path.read_bytes()
     for place in (30, 100, len(whole) // 2, len(whole) - 1):
         path.write_bytes(whole[:place] + bytes([whole[place] ^ 1]) + whole[place + 1 :])

@@ -480,9 +480,9 @@ def test_an_interrupted_first_build_is_completed_before_use(directory: Path) -> 
 
 def test_the_store_may_already_have_other_files(directory: Path) -> None:
     directory.mkdir(mode=0o700)
-    (directory / "choices.json").write_text("{}")
+    (directory / "generation.json").write_text("{}")
     store.open(directory, samples.ha(), now=NOW)
-    assert (directory / "choices.json").read_text() == "{}"
+    assert (directory / "generation.json").read_text() == "{}"
 
 
 def test_processes_that_open_the_store_at_once_agree(directory: Path) -> None:

@@ -24,8 +24,6 @@ def test_added_changed_and_removed_objects_are_named(tmp_path: Path) -> None:
     host = Host(tmp_path)
     host.build(host.file("ha.yaml"))
     build = host.create_build(tmp_path / "ha.yaml")
-    build.paths.nodes.mkdir()
-    (build.paths.nodes / "control-1.tar").touch()  # not read, because two cluster files are compared
 
     def manifests(name: str, *objects: Object) -> tuple[ManifestFile]:
         return (ManifestFile(host.file(name, "\n".join(map(json.dumps, objects))), "shop"),)
@@ -33,7 +31,7 @@ def test_added_changed_and_removed_objects_are_named(tmp_path: Path) -> None:
     changed = {**SECRET, "stringData": {"password": "second-password"}}
     old = replace(build.cluster, extra_objects=manifests("old.json", SETTINGS, SECRET, POLICY))
     new = replace(build.cluster, extra_objects=manifests("new.json", changed, CUSTOM_POLICY, SETTINGS))
-    assert list(diff.describe(replace(build, cluster=new), old)) == [
+    assert diff.describe(replace(build, cluster=new), old).text.splitlines() == [
         "control-1:",
         "  ~ /etc/nodebake/inventory.json",
         "  + object NetworkPolicy.example.com shop/web",

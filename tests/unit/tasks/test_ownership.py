@@ -174,18 +174,6 @@ def test_the_number_of_another_store_is_refused(host: Host) -> None:
     assert "another cluster's secret store" in error(host, first)
 
 
-def test_missing_choices_are_reported(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
-    file = host.file("ha.yaml")
-    build = host.create_build(file)
-    build.host.choices.remember("components", "etcd", "release")
-    for _ in range(2):
-        host.build(file)
-        assert "choices.json is missing" not in capsys.readouterr().err
-    (build.store_dir / "choices.json").unlink()
-    host.build(file)
-    assert "choices.json is missing" in capsys.readouterr().err
-
-
 def test_the_record_in_the_build_folder_has_no_secret(host: Host) -> None:
     host.build(host.file("ha.yaml"))
     record = json.loads((host.root / "build/ha/cluster.json").read_text())

@@ -1,0 +1,41 @@
+"""The result of a command that people read as text, and that pipelines read as JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from recipes.util.errors import BakeError, BakeErrors, Location, printable
+
+
+@dataclass(frozen=True)
+class Result:
+    """The output of `doit info`, `doit diff` or `doit validate`. recipes/docs/reference/pipeline.md has the formats.
+
+    Attributes:
+        text: For people. It does not contain the errors.
+        document: The same for programs, as JSON values. The key "errors" is added when it is printed.
+        errors: Mistakes that make the command fail after it has printed its result.
+    """
+
+    text: str
+    document: Mapping[str, object]
+    errors: Sequence[BakeError] = ()
+
+
+def single_errors(error: BakeError) -> Sequence[BakeError]:
+    """Return the errors that a BakeErrors holds, or the error itself."""
+    return error.errors if isinstance(error, BakeErrors) else [error]
+
+
+def error_document(error: BakeError) -> dict[str, object]:
+    """Return an error as JSON values. Its texts have no passwords of URLs, as on the terminal."""
+    where = error.where
+    place = where.file if isinstance(where, Location) else where
+    return {
+        "where": None if place is None else printable(str(place)),
+        "line": getattr(where, "line", None),
+        "column": getattr(where, "column", None),
+        "problem": printable(error.problem),
+        "remedy": printable(error.remedy) if error.remedy else None,
+    }

@@ -1,0 +1,120 @@
+"""Implement `doit validate`: the checks of a build that need no secret and no network.
+
+To add a check, add a line to CHECKS. A check that runs programs names them, and gets those that the cache has.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from recipes.artifacts import node as node_recipe
+from recipes.checks import effect, prerequisites, settings
+from recipes.render import objects
+from recipes.sources import binaries
+from recipes.sources.golang import native_arch
+from recipes.tasks import history
+from recipes.tasks.commands.result import Result, single_errors
+from recipes.tasks.context import Build
+from recipes.util.errors import BakeError, printable
+
+Programs = Mapping[str, Path]  # name -> file in the cache, for the build host's architecture; it is not executable
+
+
+class Check(NamedTuple):
+    """One check of `doit validate`.
+
+    Attributes:
+        name: For the output. Pipelines may depend on it.
+        run: Returns warnings, and raises BakeError for mistakes. It gets those of its programs that the cache has, and
+            checks as much as it can with them.
+        programs: Returns the names of the programs that `run` needs for this cluster, as in components.yaml.
+    """
+
+    name: str
+    run: Callable[[Build, Programs], Sequence[str]]
+    programs: Callable[[Build], Sequence[str]] = lambda _: ()
+
+
+def _cluster_file(build: Build, _: Programs) -> Sequence[str]:
+    """Return the warnings about the cluster file. Its errors have ended the command before."""
+    return build.cluster.warnings
+
+
+def _lock_file(build: Build, _: Programs) -> Sequence[str]:
+    """Read the lock file. A job that only validates need not have the secret store."""
+    build.host.choices.section("cluster")
+    return ()
+
+
+def _templates(build: Build, _: Programs) -> Sequence[str]:
+    for role, arch in build.cluster.payloads:
+        node_recipe.settings(build.cluster, role, arch, _any_images())
+    return ()
+
+
+def _objects(build: Build, _: Programs) -> Sequence[str]:
+    objects.other_objects(build.cluster, _any_images())
+    return [*prerequisites.check(build.cluster), *effect.warnings(build.cluster)]
+
+
+def _settings(build: Build, programs: Programs) -> Sequence[str]:
+    if programs:
+        with build.host.cache.temporary_folder() as folder:
+            settings.check(build.cluster, programs, folder)
+    return ()
+
+
+def _changes(build: Build, _: Programs) -> Sequence[str]:
+    history.check_changes_without_secrets(build)
+    return ()
+
+
+def _any_images() -> Mapping[str, str]:
+    return defaultdict(lambda: "example.invalid/not-built:0")
+
+
+CHECKS = (
+    Check("cluster file", _cluster_file),
+    Check("lock file", _lock_file),
+    Check("templates", _templates),
+    Check("objects", _objects),
+    Check("settings", _settings, lambda build: settings.needed_programs(build.cluster)),
+    Check("changes of a running cluster", _changes),
+)
+
+
+def run_checks(build: Build, checks: Sequence[Check] = CHECKS) -> Result:
+    """Run all checks, also after one has failed. Each check ends as "passed", "failed" or "skipped".
+
+    A check is "skipped" if it has found no mistake, but has lacked a program.
+    """
+    outcomes = []
+    lines = []
+    warnings: list[str] = []
+    errors: dict[str, BakeError] = {}  # several checks read the same files, and find the same mistakes in them
+    for check in checks:
+        missing: list[str] = []
+        try:
+            names = check.programs(build)
+            programs = _cached(build, names)
+            missing = [name for name in names if name not in programs]
+            warnings += map(printable, check.run(build, programs))
+            status = "skipped" if missing else "passed"
+        except BakeError as error:
+            errors |= {str(single): single for single in single_errors(error)}
+            status = "failed"
+        outcomes.append({"name": check.name, "status": status, "missing_programs": missing})
+        reason = f" (not in the cache: {', '.join(missing)})" if missing else ""
+        lines.append(f"{status:8} {check.name}{reason}")
+    lines += [f"warning: {warning}" for warning in warnings]
+    if any(outcome["missing_programs"] for outcome in outcomes):
+        lines.append("A build obtains the missing programs, and runs these checks.")
+    return Result("\n".join(lines), {"checks": outcomes, "warnings": warnings}, list(errors.values()))
+
+
+def _cached(build: Build, names: Sequence[str]) -> Programs:
+    arch = native_arch()
+    return binaries.cached_programs(names, arch, build.host) if names and arch else {}

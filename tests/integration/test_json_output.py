@@ -1,0 +1,40 @@
+"""The JSON output and the exit codes of `doit validate` and `doit info`, for a cluster that is not built."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.conftest import copy_project
+from tests.support.build_host import FILE
+from tests.support.doit_runs import BuildHost
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> BuildHost:
+    host = BuildHost(copy_project(tmp_path), "site")
+    host.file.write_text(FILE)
+    return host
+
+
+def test_a_valid_cluster_file_passes_and_gets_no_store_and_no_lock_file(host: BuildHost) -> None:
+    code, document = host.json("validate")
+    assert (code, document["errors"]) == (0, [])
+    assert {check["status"] for check in document["checks"]} == {"passed"}
+    assert [path.name for path in host.file.parent.glob("*site*")] == ["site.yaml"]
+
+
+def test_an_invalid_cluster_file_is_reported_as_json(host: BuildHost) -> None:
+    host.file.write_text(f"{FILE}maxPod: 90\n")
+    code, document = host.json("validate")
+    [error] = document["errors"]
+    assert (code, error["where"], error["line"], error["column"]) == (3, str(host.file), 6, 1)
+    assert "maxPod" in error["problem"] and "Did you mean maxPods?" in error["remedy"]
+
+
+def test_info_describes_a_machine_without_keys(host: BuildHost) -> None:
+    code, document = host.json("info", "control-1")
+    [machine] = document["machines"]
+    assert (code, document["name"], document["id"], document["generation"]) == (0, "ha", None, None)
+    assert (machine["addresses"], machine["seed"], machine["certificates"]) == (["192.168.10.11"], None, None)

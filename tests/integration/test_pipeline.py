@@ -1,0 +1,154 @@
+"""A pipeline's runner has only a clone of the operator's repository, the key, and a download cache."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+
+import pyrage
+import pytest
+
+from tests.conftest import copy_project
+from tests.support.doit_runs import BuildHost, add_cluster, edited, tasks_in
+
+pytestmark = pytest.mark.built
+SITE = """\
+name: site
+media: thin
+machineNetwork: {subnet: 192.168.10.0/24, interface: eno1}
+nodes:
+  - {name: control-1, role: control-plane, address: 192.168.10.11}
+  - {name: worker-1, role: worker, address: 192.168.10.21}
+"""
+
+
+def git(folder: Path, *words: str) -> str:
+    command = ["git", "-C", str(folder), "-c", "user.name=a", "-c", "user.email=a@example.invalid", *words]
+    return subprocess.run(command, check=True, capture_output=True, text=True, umask=0o002).stdout
+
+
+@dataclass(frozen=True)
+class Operator:
+    """A build host whose folder of cluster files is a git repository, and the argument that opens its store."""
+
+    host: BuildHost
+    key: str
+
+
+@pytest.fixture(scope="module")
+def operator(warm_cache: None, tmp_path_factory: pytest.TempPathFactory) -> Operator:
+    """The operator has built the cluster and an update with an encrypted store, and has committed everything."""
+    folder = tmp_path_factory.mktemp("operator")
+    identity = folder / "identity"
+    identity.touch(0o600)
+    identity.write_text(f"{pyrage.x25519.Identity.generate()}\n")
+    host = add_cluster(copy_project(folder / "project"), "site", SITE)
+    key = f"key={identity}"
+    host.doit("encrypt", key)
+    host.doit(key)
+    host.doit("update", key)
+    for words in (["init"], ["add", "--all"], ["commit", "--message=site"]):
+        git(host.project.clusters, *words)
+    return Operator(host, key)
+
+
+@pytest.fixture
+def runner(operator: Operator, tmp_path: Path) -> BuildHost:
+    """A build host with a new clone of the operator's repository, and an empty build folder."""
+    project = copy_project(tmp_path / "runner")
+    shutil.rmtree(project.clusters)
+    git(tmp_path, "clone", str(operator.host.project.clusters), str(project.clusters))
+    return BuildHost(project, "site")
+
+
+def test_a_clone_builds_the_same_bytes_and_follows_its_lock_file(operator: Operator, runner: BuildHost) -> None:
+    runner.doit(operator.key)
+    runner.doit("update", operator.key)
+    assert runner.digests() == operator.host.digests()
+    for name in ("admin.conf", "trust.tar.gz"):
+        assert (runner.build / name).read_bytes() == (operator.host.build / name).read_bytes()
+    assert git(runner.project.clusters, "status", "--porcelain") == ""
+    assert tasks_in(runner.doit("binaries", operator.key)) == set()
+    runner.project.lock("site").remember("images", "pause arm64", "modules")
+    assert tasks_in(runner.doit("binaries", operator.key)) == {"binaries:amd64"}
+
+
+def test_diff_works_in_a_clone_without_a_cache(operator: Operator, runner: BuildHost) -> None:
+    (runner.project.root / "build/downloads").unlink()
+    assert runner.doit("diff", operator.key) == "No machine changes.\n"
+    runner.file.write_text(f"{SITE}maxPods: 90\n")
+    output = runner.doit("diff", operator.key)
+    assert "  ~ /etc/kubernetes/kubelet.yaml\n" in output and "restarts kubelet" in output
+    with edited(operator.host.file, lambda text: f"{text}maxPods: 90\n"):
+        assert operator.host.doit("diff", operator.key) == output
+    assert git(runner.project.clusters, "status", "--porcelain") == " M site.yaml\n"
+
+
+def test_diff_has_json_and_exit_codes(operator: Operator, runner: BuildHost) -> None:
+    code, document = runner.json("diff", "--exit-code", operator.key)
+    assert (code, document["changed"]) == (0, False)
+    runner.file.write_text(f"{SITE.replace('worker-1', 'worker-2')}maxPods: 90\n")
+    code, document = runner.json("diff", "--exit-code", operator.key)
+    groups = {group["status"]: group for group in document["groups"]}
+    assert (code, document["changed"], document["errors"]) == (1, True, [])
+    assert (groups["new"]["machines"], groups["removed"]["machines"]) == (["worker-2"], ["worker-1"])
+    assert "/etc/kubernetes/kubelet.yaml" in groups["changed"]["modified"]
+    assert "kubelet.service" in groups["changed"]["restarts"] and groups["changed"]["versions"] == {}
+    runner.file.write_text(f"{SITE}networking: {{dnsDomain: other.local}}\n")
+    code, document = runner.json("diff", "--exit-code", operator.key)
+    assert (code, document["changed"]) == (3, True) and "dnsDomain" in document["errors"][0]["problem"]
+
+
+def test_info_has_json(operator: Operator) -> None:
+    code, document = operator.host.json("info", operator.key)
+    control_plane, _ = document["machines"]
+    assert (code, document["generation"]["number"]) == (0, 1)
+    assert document["id"] == operator.host.project.lock("site").get("cluster", "id")
+    assert control_plane["seed"] == "build/site/seeds/control-1.iso"
+    assert control_plane["certificates"]["kube-apiserver"] > control_plane["install_by"]
+    assert "kubernetes" in {component["name"] for component in document["components"]}
+
+
+def test_validate_works_in_a_clone_without_key_cache_and_network(runner: BuildHost) -> None:
+    (runner.project.root / "build/downloads").unlink()
+    runner.file.write_text(f"{SITE}networking: {{dnsDomain: other.local}}\n")
+    command = ["unshare", "-rn", *runner.project.command("validate", f"cluster={runner.file}")]
+    if subprocess.run(["unshare", "-rn", "true"], capture_output=True).returncode:
+        pytest.skip("this build host does not allow network namespaces")
+    done = subprocess.run(command, cwd=runner.project.root, capture_output=True, text=True)
+    assert done.returncode == 3 and "cannot change dnsDomain" in done.stderr
+    assert {"passed   objects", "failed   changes of a running cluster"} <= set(done.stdout.splitlines())
+
+
+def test_diff_remembers_the_machines_that_a_build_has_left_out(operator: Operator, tmp_path: Path) -> None:
+    host = BuildHost(operator.host.project.clone(tmp_path / "copy"), "site")
+    host.file.write_text(f"{SITE}maxPods: 90\n")
+    host.doit("node:worker-1", operator.key)
+    output = host.doit("diff", operator.key)
+    assert output.startswith("control-1:\n") and output.endswith("Unchanged: worker-1\n")
+
+
+def test_a_clone_without_the_store_creates_no_cluster(runner: BuildHost) -> None:
+    shutil.rmtree(runner.store)
+    for words in ([], ["info"], ["diff"]):
+        assert "site.lock says that the cluster exists" in runner.doit(*words, fails=True)
+    assert not runner.store.exists()
+
+
+def test_the_lock_file_has_the_pins_and_no_path_of_the_build_host(operator: Operator) -> None:
+    project = operator.host.project
+    text = project.lock("site").path.read_text()
+    assert json.loads(text).keys() >= {"cluster", "components", "images", "packages", "runtime"}
+    assert str(project.root) not in text and "downloads" not in text
+
+
+def test_validate_checks_settings_with_the_cached_programs_or_names_them(runner: BuildHost) -> None:
+    runner.file.write_text(f"{SITE}apiServer: {{extraArgs: {{service-node-port-rnage: 30000-32000}}}}\n")
+    code, document = runner.json("validate")
+    [error] = document["errors"]
+    assert (code, error["line"]) == (3, 7) and "Did you mean service-node-port-range?" in error["remedy"]
+    (runner.project.root / "build/downloads").unlink()
+    assert "skipped  settings (not in the cache: kube-apiserver)\n" in runner.doit("validate")

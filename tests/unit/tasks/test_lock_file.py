@@ -1,0 +1,121 @@
+"""The lock file says that a cluster exists, and which secret store is its own."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pyrage
+import pytest
+
+from recipes.credentials import encryption
+from recipes.sources import records
+from recipes.tasks import lock_file
+from recipes.tasks.commands import main
+from recipes.tasks.prepare import prepare_build
+from recipes.util.errors import BakeError
+from tests.support.build_host import FILE, Host
+
+WORKER = "  - {name: worker-1, role: worker, address: 192.168.10.21}\n"
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> Host:
+    """A build host with the cluster ha.yaml, which was built once."""
+    host = Host(tmp_path)
+    host.build(host.file("ha.yaml"))
+    return host
+
+
+def lose_store_and_build_folder(host: Host) -> None:
+    for name in ("ha.yaml.secrets", "build"):
+        shutil.rmtree(host.root / name)
+
+
+@pytest.mark.parametrize(("name", "lock"), [("a.yaml", "a.lock"), ("a.yml", "a.yml.lock"), ("a.lock", "a.lock.lock")])
+def test_the_lock_file_is_named_after_the_cluster_file(name: str, lock: str) -> None:
+    assert lock_file.beside(Path("site", name)).path == Path("site", lock)
+
+
+def test_a_build_leaves_only_the_lock_file_and_the_store_beside_the_cluster_file(host: Host) -> None:
+    host.file(".ha.lock.killed", "{")
+    host.build(host.root / "ha.yaml")
+    assert {path.name for path in host.root.iterdir()} == {"ha.yaml", "ha.lock", "ha.yaml.secrets", "build"}
+    cluster_id = host.create_build(host.root / "ha.yaml").secrets.cluster_id
+    assert json.loads((host.root / "ha.lock").read_text()) == {"cluster": {"id": cluster_id}}
+
+
+def test_a_missing_store_is_an_error_until_the_lock_file_is_removed(host: Host) -> None:
+    file = host.root / "ha.yaml"
+    lose_store_and_build_folder(host)
+    build = host.create_build(file)
+    for command in (prepare_build, lambda build: main.info(build, []), lambda build: main.encrypt(build, [])):
+        with pytest.raises(BakeError, match=r"ha\.lock says that the cluster exists") as caught:
+            command(build)
+        assert str(caught.value).endswith(f"rm {host.root}/ha.lock")
+    assert not build.store_dir.exists()
+    (host.root / "ha.lock").unlink()
+    assert host.build(file) == 1
+
+
+def test_an_empty_encrypted_store_does_not_become_a_new_cluster(host: Host) -> None:
+    lose_store_and_build_folder(host)
+    identity = host.file("identity", f"{pyrage.x25519.Identity.generate()}\n")
+    identity.chmod(0o600)
+    build = replace(host.create_build(host.root / "ha.yaml"), key=encryption.Key(identity))
+    encryption.encrypt(build.store_dir, build.key, [])
+    with pytest.raises(BakeError, match="says that the cluster exists"):
+        prepare_build(build)
+
+
+def test_the_store_of_another_lock_file_is_refused_and_stays_as_it_is(host: Host) -> None:
+    shutil.rmtree(host.root / "build")
+    host.build(host.file("other.yaml"))
+    shutil.rmtree(host.root / "build")
+    other_store = host.root / "other.yaml.secrets"
+    before = (other_store / "tokens.json").read_bytes(), (host.root / "ha.lock").read_bytes()
+    with pytest.raises(BakeError, match=r"belongs to another cluster than \S+ha\.lock"):
+        host.build(host.file("ha.yaml", FILE + WORKER), other_store)
+    assert ((other_store / "tokens.json").read_bytes(), (host.root / "ha.lock").read_bytes()) == before
+
+
+def test_a_missing_lock_file_is_reported_and_written_again(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
+    lock = host.root / "ha.lock"
+    before = lock.read_bytes()
+    host.build(host.root / "ha.yaml")
+    assert "is missing" not in capsys.readouterr().err
+    lock.unlink()
+    host.build(host.root / "ha.yaml")
+    assert f"the lock file {lock} is missing" in capsys.readouterr().err
+    assert lock.read_bytes() == before
+
+
+def test_only_another_programs_change_of_the_lock_file_makes_steps_run_again(host: Host) -> None:
+    build = host.create_build(host.root / "ha.yaml")
+    record = build.paths.record("images", "amd64")
+    build.host.choices.remember("images", "pause amd64", "modules")
+    records.write(record, [], build.record_digests)
+    build.remember_lock()
+    prepare_build(build)
+    assert records.is_intact(record, build.record_digests)
+    host.file("ha.lock", (host.root / "ha.lock").read_text().replace("modules", "release"))
+    prepare_build(build)
+    assert not records.is_intact(record, build.record_digests)
+
+
+def test_a_merge_conflict_in_the_lock_file_is_an_error(host: Host) -> None:
+    host.file("ha.lock", "<<<<<<< HEAD\n")
+    with pytest.raises(BakeError, match=r"ha\.lock: .* merge conflict"):
+        host.build(host.root / "ha.yaml")
+
+
+def test_the_choices_of_an_older_store_move_to_the_lock_file(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
+    (host.root / "ha.lock").unlink()
+    pins = {"images": {"pause amd64": "modules"}}
+    choices = host.file("ha.yaml.secrets/choices.json", json.dumps({**pins, "records": {"images/amd64.json": "00"}}))
+    host.build(host.root / "ha.yaml")
+    lock = json.loads((host.root / "ha.lock").read_text())
+    assert lock == {**pins, "cluster": lock["cluster"]}
+    assert not choices.exists() and "is missing" not in capsys.readouterr().err
