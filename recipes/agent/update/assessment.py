@@ -75,12 +75,22 @@ def assess(rollout: Rollout, manifest: Manifest, local: LocalState) -> MachineRe
         return MachineReport(phase=Phase.READY, needs_drain=needs_drain)
     if is_updated:
         return MachineReport(phase=_phase_after_update(manifest, local), is_irreversible=is_irreversible)
-    is_reverted = has_failed and last.initial_node_files_digest == local.digest
-    is_older = local.highest_generation is not None and local.highest_generation < manifest.generation.number
-    is_changed_by_hand = local.installed_at > rollout.started and not (is_reverted or is_from_update or is_older)
-    if is_changed_by_hand or rollout.state == RolloutState.ABORTED:
+    if _is_changed_by_hand(rollout, manifest, local) or rollout.state == RolloutState.ABORTED:
         return MachineReport(phase=Phase.SKIPPED)
     return MachineReport(phase=Phase.PREPARING)
+
+
+def _is_changed_by_hand(rollout: Rollout, manifest: Manifest, local: LocalState) -> bool:
+    """Return whether an operator has installed something since the rollout began, which the update must not undo."""
+    last = local.last
+    highest = local.highest_generation
+    is_from_update = local.digest == last.target_node_files_digest
+    is_reverted = last.phase == ActivationPhase.FAILED and last.initial_node_files_digest == local.digest
+    is_older = highest is not None and highest < manifest.generation.number
+    is_newer = highest is not None and highest > manifest.generation.number
+    # The rollback of an aborted rollout may end after the next rollout has begun.
+    is_rolled_back = last.action == Action.ROLLBACK and local.version == last.previous_version and not is_newer
+    return local.installed_at > rollout.started and not (is_from_update or is_reverted or is_older or is_rolled_back)
 
 
 def next_action(rollout: Rollout, name: str, phase: Phase, highest_sequence: int) -> Action | None:

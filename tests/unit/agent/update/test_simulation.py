@@ -34,6 +34,10 @@ def test_the_invariants_hold_in_200_histories() -> None:
     assert simulate(QUICK) == set(RolloutState)
 
 
+def test_a_rollback_that_ends_after_the_next_rollout_began_is_not_taken_for_a_change_by_hand() -> None:
+    assert {RolloutState.ROLLING_BACK, RolloutState.FINISHED} <= simulate(range(229, 230))
+
+
 @pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("first", range(0, 100_000, 20_000))
