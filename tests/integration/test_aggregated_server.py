@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.kube.client import Api
+from recipes.agent.kube.client import Api, ApiError
 from recipes.agent.kube.client_certificates import Identity
 from recipes.credentials.kubeconfig import Credential, kubeconfig
 from recipes.render.addons.parts import READ
@@ -34,12 +34,22 @@ def test_an_aggregated_api_server_works_with_the_usual_permissions(binaries: Pat
         identity = Identity(stand.authority, tmp_path / "client.pem", "tester", "system:masters")
         api = Api(f"https://{stand.machine.localhost}:{PORT}", stand.authority.certificate, identity)
         with aggregated_server(stand, program, service_account(stand)) as sample:
-            sample.until_true(lambda: is_ready(api), "ready")
+            sample.until_true(lambda: is_ready(api) and is_authenticated(api), "ready")
             # Admission handles this request only after the server has loaded all policies.
             flunder = resource("wardle.example.com/v1alpha1", "Flunder", "first")
             api.call("POST", "/apis/wardle.example.com/v1alpha1/namespaces/default/flunders", flunder)
             assert "cannot list resource" not in sample.said
             assert is_ready(api)
+
+
+def is_authenticated(api: Api) -> bool:
+    """Return whether the server has loaded the CA of clients. The server is ready before that."""
+    try:
+        api.call("GET", "/apis/wardle.example.com/v1alpha1/flunders")
+    except ApiError:
+        api.close()
+        return False
+    return True
 
 
 def service_account(stand: Stand) -> str:
