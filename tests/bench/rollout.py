@@ -15,7 +15,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
@@ -136,7 +136,7 @@ def measure(stand: plane.Stand, activation_s: float) -> tuple[list[Goal], dict[s
         with _program(stand, "coordinate", "control-1") as first, _program(stand, "coordinate", "control-2") as second:
             started = time.monotonic()
             processor_before = time.process_time()
-            waits = Counter[str]()
+            waits = defaultdict[str, float](float)
             with _program(stand, "start", json.dumps(fields)) as command:
                 sizes = _follow(stand, followers, len(followers) // 2, [service, first, second], command, waits)
                 command_memory = int(command.said.split()[-1])
@@ -245,7 +245,7 @@ def _follow(
     enough: int | None,
     daemons: Sequence[Running],
     command: Running,
-    waits: Counter[str],
+    waits: defaultdict[str, float],
 ) -> list[int]:
     """Let the machines poll until the rollout has finished, or `enough` are done. Return its sizes in bytes.
 
