@@ -161,11 +161,16 @@ class Simulation:
         for _ in range(_MAX_TICKS):
             is_long_wait = self._rollout.deadline > 1000 and self._rollout.waited > TIMEOUT_S
             self._tick(1000 if is_long_wait else TICK_S)
-            quiet_ticks = 0 if self._rollout.is_active else quiet_ticks + 1
+            quiet_ticks = 0 if self._rollout.is_active or self._is_late_machine_preparing() else quiet_ticks + 1
             if quiet_ticks > 3:
                 assert not any(machine.is_cordoned for machine in self._machines.values()), "a Node stays cordoned"
                 return
         raise AssertionError(f"the rollout does not end: {self._rollout}")
+
+    def _is_late_machine_preparing(self) -> bool:
+        """Return whether a finished rollout is about to continue. A preparation takes a random time."""
+        is_preparing = any(report.phase == Phase.PREPARING for report in self._reports().values())
+        return self._rollout.state == RolloutState.FINISHED and is_preparing
 
     # ---- the operator, faults, and an attacker
 
