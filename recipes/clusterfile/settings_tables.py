@@ -12,7 +12,10 @@ _HEADER: Final = "Remove it: Nodebake writes apiVersion and kind."
 _NO_DAEMON: Final = "Remove it: the program would end at once."
 _UPDATES: Final = "Remove it: updates set the emulated version."
 _EMULATION: Final = "emulated-version emulation-forward-compatible min-compatibility-version"
-_DELEGATION: Final = "authentication-kubeconfig authentication-skip-lookup authorization-kubeconfig requestheader-*"
+_DELEGATION: Final = (
+    "authentication-kubeconfig authentication-skip-lookup authorization-always-allow-paths authorization-kubeconfig"
+    " requestheader-*"
+)
 
 # Component -> remedy -> names
 OWNED: Final[Mapping[str, Mapping[str, str]]] = {
@@ -116,12 +119,13 @@ _QUANTITY: Final = r"[0-9]+(\.[0-9]+)?([KMGTPE]i|[mkMGTPE]|[eE][0-9]+)?"
 _DURATION: Final = r"([0-9]+(\.[0-9]+)?(ms|s|m|h))+"
 _LOCAL_OR_ALL: Final = r"(127\.0\.0\.1|0\.0\.0\.0)"
 _GATES: Final = "ManifestBasedAdmissionControlConfig|MutatingAdmissionPolicy|RotateKubeletServerCertificate"
+_STABLE_APIS: Final = r"api/(all|ga|legacy)|([^,=/]*/)?v[0-9]+(/[^,=]*)?"  # keys of --runtime-config
 _CONTROLLERS: Final = "csr(signing|cleaner)|certificatesigningrequest-(signing|cleaner)|daemonset|node-?ipam|token-?cl"
 
 
 def _with_item(item: str) -> str:
     """Return a regular expression for a list with commas that has such an item."""
-    return f"(.*,)? *({item}) *(,.*)?"
+    return rf"(.*,)?\s*({item})\s*(,.*)?"
 
 
 def _without_item(item: str) -> str:
@@ -130,6 +134,19 @@ def _without_item(item: str) -> str:
 
 # Values that the cluster needs, and formats that a program checks only after it has begun to change the machine.
 REQUIRED: Final = (
+    # The programs read lists as CSV, and remove the quotes. So quotes would hide an item from the other rules.
+    Rule(
+        "apiServer controllerManager scheduler",
+        "*-admission-plugins controllers feature-gates runtime-config tls-cipher-suites",
+        '[^"]*',
+        "Remove the double quotes from the items of the list.",
+    ),
+    Rule(
+        "apiServer",
+        "runtime-config",
+        _without_item(rf"({_STABLE_APIS})\s*=\s*{_FALSE}"),
+        "Switch off only alpha and beta versions: the cluster and its admission policies need the stable APIs.",
+    ),
     Rule(
         "apiServer",
         "disable-admission-plugins",
@@ -139,7 +156,7 @@ REQUIRED: Final = (
     Rule(
         "apiServer controllerManager",
         "feature-gates",
-        _without_item(f"(kube:)?({_GATES}) *= *{_FALSE}"),
+        _without_item(rf"((kube)?\s*:\s*)?({_GATES})\s*=\s*{_FALSE}"),
         f"Keep these features, which the cluster needs: {_GATES.replace('|', ', ')}.",
     ),
     Rule(

@@ -39,6 +39,13 @@ MISTAKES = [
     (flag("apiServer", "audit-webhook-config-file: a"), "audit", "cannot put a file", "Remove"),
     (flag("apiServer", "disable-admission-plugins: 'A,ValidatingAdmissionPolicy'"), "'A", "cannot set", "Keep"),
     (flag("apiServer", "feature-gates: ManifestBasedAdmissionControlConfig=0"), "Mani", "cannot set", "Keep"),
+    (flag("apiServer", "disable-admission-plugins: '\"MutatingAdmissionPolicy\"'"), "'", "cannot set", "quotes"),
+    (flag("controllerManager", "controllers: '\"-csrsigning\"'"), "'", "cannot set", "quotes"),
+    (flag("apiServer", "feature-gates: 'kube : MutatingAdmissionPolicy=f'"), "'", "cannot set", "Keep"),
+    (flag("apiServer", "runtime-config: admissionregistration.k8s.io/v1=false"), "admission", "cannot set", "stable"),
+    (flag("apiServer", "runtime-config: 'api/beta=true, apps/v1/daemonsets = 0'"), "'", "cannot set", "stable"),
+    (flag("apiServer", "runtime-config: api/all=false"), "api/", "cannot set", "stable"),
+    (flag("scheduler", "authorization-always-allow-paths: /metrics"), "auth", "Nodebake manages", "who is trusted"),
     (flag("controllerManager", "cluster-cidr: x"), "cluster-", "Nodebake manages", "networking.podSubnet"),
     (flag("controllerManager", "controllers: -csrsigning"), "-csr", "cannot set controllers", "certificate requests"),
     (flag("controllerManager", "bind-address: 10.0.0.1"), "10.", '"10.0.0.1"', "Write 0.0.0.0"),
@@ -169,3 +176,9 @@ def test_editors_know_the_short_forms() -> None:
     keys = schema.json_schema()["properties"]
     assert {"enum": ["stacked", "external"], "type": "string"} in keys["etcd"]["anyOf"]
     assert {"type": "boolean"} in keys["kubeProxy"]["anyOf"]
+
+
+def test_alpha_and_beta_apis_can_be_switched_off(tmp_path: Path) -> None:
+    value = "api/alpha=false,resource.k8s.io/v1beta1=false,apps/v1=true"
+    loaded = load(tmp_path, cluster(flag("apiServer", f"runtime-config: '{value}'")))
+    assert value in texts(loaded, loaded.node("p1"))[API_SERVER]
