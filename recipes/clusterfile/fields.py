@@ -116,7 +116,7 @@ _RESERVED: Final = tuple(
     )
 )
 LONGEST: Final = timedelta(days=36_500)
-_LONGEST_DOTTED_NAME: Final = 64 - len("system:node:")  # of a common name (RFC 5280, ub-common-name)
+LONGEST_CERTIFIED_NAME: Final = 64 - len("system:node:")  # of a common name (RFC 5280, ub-common-name)
 _LABEL: Final = "[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?"
 _LABEL_VALUE: Final = "[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?"
 _COMPONENT: Final = r"[a-z0-9]+([._-]+[a-z0-9]+)*"
@@ -207,8 +207,8 @@ def node_name(text: str) -> str:
     """Parse the name of a node: an RFC 1123 label, or several with dots between them."""
     if "." not in text:
         return name(text)
-    if len(text) > _LONGEST_DOTTED_NAME:
-        remedy = f"Use at most {_LONGEST_DOTTED_NAME} characters, or only the part before the first dot."
+    if len(text) > LONGEST_CERTIFIED_NAME:
+        remedy = f"Use at most {LONGEST_CERTIFIED_NAME} characters, or only the part before the first dot."
         raise Malformed(f"{_quote(text)} is too long for the node's certificate", remedy)
     name(text.partition(".")[0])  # the machine's host name
     return dns_name(text)

@@ -266,6 +266,10 @@ class _Rules:
             runs_etcd=entry.role == ("control-plane" if spec.etcd.topology == "stacked" else "etcd"),
             kubelet_config=settings_rules.kubelet_config(spec, entry),
         )
+        # A control plane issues its kubelet's first certificate itself, with a library that enforces RFC 5280.
+        if entry.role == "control-plane" and any(len(name) > fields.LONGEST_CERTIFIED_NAME for name in names):
+            problem = f"{names[-1]} is too long for the certificate of a control plane"
+            self.error(problem, f"Use at most {fields.LONGEST_CERTIFIED_NAME} characters.", *loc, "name")
         start = int(first)
         for at, name in enumerate(names):
             cards = (Link(links[0].name, macs[at]),) if macs else links

@@ -7,8 +7,12 @@ from pathlib import Path
 import pytest
 
 from recipes.agent.controller import csr_rules
+from recipes.agent.kube.client_certificates import Authority, issue
+from recipes.credentials import certificates
+from recipes.util.errors import BakeError
 from tests.conftest import copy_project
 from tests.support import plane
+from tests.support.build_host import FILE, Host
 from tests.support.cluster_files import cluster, errors, load, node
 from tests.support.layout import on_loopback
 from tests.support.rendered import texts
@@ -64,3 +68,16 @@ def test_names_with_dots_are_built_compared_and_verified(tmp_path: Path) -> None
     project.doit(f"cluster={file}", "update")
     file.write_text(TEXT)
     assert "cannot change kubeProxy of a running cluster" in project.doit(f"cluster={file}", fails=True).stdout
+
+
+def test_a_control_plane_has_only_names_for_which_it_can_issue_a_certificate(tmp_path: Path) -> None:
+    host = Host(tmp_path)
+    build = host.create_build(host.file("ha.yaml", FILE.replace("control-1", "a" * 52)))
+    for file in certificates.for_node(build.cluster, build.cluster.nodes[0], build.secrets):
+        (tmp_path / Path(file.path).name).write_bytes(file.data or b"")
+    authority = Authority(tmp_path / "kubernetes-ca.crt", tmp_path / "kubernetes-ca.key")
+    assert issue(authority, f"system:node:{'a' * 52}", "system:nodes", build.now, build.now)
+    with pytest.raises(ValueError, match="64"):
+        issue(authority, f"system:node:{'a' * 53}", "system:nodes", build.now, build.now)
+    with pytest.raises(BakeError, match=r"ha.yaml:5:\d+: .* too long for the certificate of a control plane"):
+        host.create_build(host.file("ha.yaml", FILE.replace("control-1", "a" * 53)))
