@@ -30,6 +30,11 @@ ENCRYPTED = "secrets.tar.age"
 _COMMITTED = (ENCRYPTED, "generation.json", "last-bake.json", "last-update.json")
 # These files are never encrypted. Neither are files whose names begin with a dot. The last two are in older stores.
 _PLAIN = frozenset((*_COMMITTED, "choices.json", "members.json"))
+# The lines that Nodebake writes into the store's files for git. An unencrypted store has only the line "*".
+_GIT_LINES = {
+    ".gitignore": ("*", *(f"!/{name}" for name in (".gitattributes", ".gitignore", *_COMMITTED))),
+    ".gitattributes": (f"{ENCRYPTED} binary",),  # a conversion of line endings would destroy the keys
+}
 _RECIPIENTS = "age-recipients"  # one of the encrypted files; has the recipients of the next encryption, one per line
 TEMPORARY_SUFFIX = ".new"  # suffix of a file's name while the file is being written
 _RECIPIENT_REMEDY = "give age1..., or a file with one recipient per line: age1... or an SSH public key (Ed25519, RSA)"
@@ -44,14 +49,14 @@ class Key:
     """
 
     def __init__(self, file: Path | None = None) -> None:
-        self._file = file
+        self.file = file
         self._passphrase: str | None = None
         self._read: bytes | None = None
 
     @property
     def is_typed(self) -> bool:
         """Return True if the user types the passphrase on the terminal."""
-        return self._file is None
+        return self.file is None
 
     def decrypt(self, data: bytes, where: Path) -> bytes:
         """Decrypt data in the age format.
@@ -87,13 +92,13 @@ class Key:
             BakeError: The passphrase is empty, or cannot be read.
         """
         if self._passphrase is None:
-            if self._file is None:
+            if self.file is None:
                 self._passphrase = _ask_passphrase(where, new)
             else:
                 self._passphrase = self._content(where).split(b"\n")[0].rstrip(b"\r").decode(errors="backslashreplace")
             if not self._passphrase:
-                remedy = "write the passphrase in the first line of this file" if self._file else "type a passphrase"
-                raise BakeError("the passphrase is empty", where=self._file or where, remedy=remedy)
+                remedy = "write the passphrase in the first line of this file" if self.file else "type a passphrase"
+                raise BakeError("the passphrase is empty", where=self.file or where, remedy=remedy)
         return self._passphrase
 
     def recipients(self) -> list[str]:
@@ -102,14 +107,14 @@ class Key:
         Raises:
             BakeError: The file is an SSH private key, whose recipient is in its .pub file.
         """
-        if self._file is None or not _is_identity(self._content(self._file)):
+        if self.file is None or not _is_identity(self._content(self.file)):
             return []
-        identities = self._identities(self._file)
+        identities = self._identities(self.file)
         if not all(hasattr(identity, "to_public") for identity in identities):
             raise BakeError(
                 "cannot encrypt for an SSH private key",
-                where=self._file,
-                remedy=f"give the public key: doit encrypt {shlex.quote(str(self._file))}.pub",
+                where=self.file,
+                remedy=f"give the public key: doit encrypt {shlex.quote(str(self.file))}.pub",
             )
         return [str(identity.to_public()) for identity in identities]
 
@@ -128,28 +133,28 @@ class Key:
         if not identities:
             raise BakeError(
                 "cannot find a usable key in this file",
-                where=self._file,
+                where=self.file,
                 remedy="give a file from age-keygen, or an SSH private key (Ed25519, RSA) without a passphrase",
             )
         return identities
 
     def _content(self, where: Path) -> bytes:
-        if self._file is None:
+        if self.file is None:
             raise BakeError("cannot decrypt the secret store without its key", where=where, remedy="add key=FILE")
         if self._read is None:
             try:
-                with self._file.open("rb") as stream:
+                with self.file.open("rb") as stream:
                     status = os.fstat(stream.fileno())
                     self._read = stream.read()
             except OSError as error:
                 raise BakeError(
-                    f"cannot read the key: {error.strerror}", where=self._file, remedy="give another file with key=FILE"
+                    f"cannot read the key: {error.strerror}", where=self.file, remedy="give another file with key=FILE"
                 ) from error
             if stat.S_ISREG(status.st_mode) and status.st_mode & 0o077:
                 raise BakeError(
                     "other users of this computer can read the key",
-                    where=self._file,
-                    remedy=f"run chmod go= {shlex.quote(str(self._file))}. If somebody copied the key, replace it",
+                    where=self.file,
+                    remedy=f"run chmod go= {shlex.quote(str(self.file))}. If somebody copied the key, replace it",
                 )
         return self._read
 
@@ -297,7 +302,7 @@ def prepare(directory: Path) -> None:
 
     Raises:
         BakeError: The path is not a directory, or another user owns the directory, or another user has any permission
-            for the directory of a store that is not encrypted.
+            for the directory of a store that is not encrypted, or the directory has the operator's own files for git.
     """
     if not directory.exists():
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -306,9 +311,22 @@ def prepare(directory: Path) -> None:
     if not stat.S_ISDIR(status.st_mode):
         raise BakeError("the secret store must be a folder", where=directory, remedy="give a folder with secrets=DIR")
     _check_owner(status, directory, directory)
+    _check_git_files(directory)
     if status.st_mode & 0o077 and (directory / ENCRYPTED).exists():
         directory.chmod(0o700)
     _check_private(directory.stat(), directory, directory)
+
+
+def _check_git_files(directory: Path) -> None:
+    """Raise BakeError if write_git_files() would destroy lines that Nodebake has not written."""
+    for name, lines in _GIT_LINES.items():
+        path = directory / name
+        if path.exists() and not set(path.read_text(encoding="utf-8", errors="replace").splitlines()) <= set(lines):
+            raise BakeError(
+                f"cannot use this folder as the secret store: its {name} has lines that Nodebake did not write",
+                where=path,
+                remedy=f"give a folder of its own with secrets=DIR. If this folder is the store, remove its {name}",
+            )
 
 
 def write_git_files(directory: Path) -> None:
@@ -316,8 +334,7 @@ def write_git_files(directory: Path) -> None:
     files = PlainFiles(directory)
     texts = {".gitignore": "*\n"}
     if files.exists(ENCRYPTED):
-        texts[".gitignore"] += "".join(f"!/{name}\n" for name in (".gitattributes", ".gitignore", *_COMMITTED))
-        texts[".gitattributes"] = f"{ENCRYPTED} binary\n"  # a conversion of line endings would destroy the keys
+        texts = {name: "\n".join(lines) + "\n" for name, lines in _GIT_LINES.items()}
     else:
         files.remove(".gitattributes")
     for name, text in texts.items():

@@ -192,7 +192,7 @@ def _tagged(tag: str, text: str) -> str | int | float | bool | None:
         return text
     value = scalar(text)
     if type(value) not in _TYPES[tag]:
-        raise ValueError(f"{text!r} does not fit its tag !!{tag.removeprefix(_TAG)}")
+        raise ValueError(f"the value does not fit its tag !!{tag.removeprefix(_TAG)}")
     return value
 
 

@@ -72,8 +72,23 @@ def _schema_error(text: str) -> str | None:
         return f"there is no kind {candidate['kind']} in {candidate['apiVersion']}"
     except kubernetes_validate.ValidationError as error:
         path = ".".join(str(part) for part in error.path)
-        return f"{path}: {error.message}" if path else str(error.message)
+        reason = _without_value(error)
+        return f"{path}: {reason}" if path else reason
     return None
+
+
+def _without_value(error: Any) -> str:
+    """Describe an error of jsonschema. Most of its own messages quote the value, which may be secret."""
+    if error.validator in ("additionalProperties", "required"):  # these messages have only names of fields
+        return str(error.message)
+    if error.validator == "enum":
+        return f"must be one of {', '.join(map(str, error.validator_value))}"
+    types: list[str] = []
+    for schema in error.validator_value if error.validator == "oneOf" else [error.schema]:
+        expected = schema.get("type", [])
+        types += [expected] if isinstance(expected, str) else expected
+    names = " or ".join(name for name in types if name != "null")
+    return f"must be of type {names}" if names else "has an invalid value"
 
 
 def load(files: Iterable[ManifestFile]) -> list[Object]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import hmac
 from collections.abc import Iterable
 from functools import cache
 
@@ -98,6 +99,10 @@ def _last_build(build: Build) -> StateFile:
 
 
 def _digest_of_inputs(build: Build) -> str:
-    """Return a digest of everything that the operator writes, and of the code that reads it."""
+    """Return a digest of everything that the operator writes, and of the code that reads it.
+
+    The digest is keyed, because it is committed and depends on Secrets. Otherwise a weak password could be guessed.
+    """
     file = hashlib.sha256(build.cluster.file.read_bytes()).hexdigest()
-    return digest({"code": build.code, "file": file, "objects": inputs.extra_objects(build)})
+    unkeyed = digest({"code": build.code, "file": file, "objects": inputs.extra_objects(build)})
+    return hmac.new(build.secrets.serial_seed, unkeyed.encode(), "sha256").hexdigest()

@@ -8,7 +8,7 @@ from datetime import datetime
 from pathlib import Path
 
 from recipes.checks import effect, prerequisites
-from recipes.tasks import history, lock_file
+from recipes.tasks import history, lock_file, secret_files
 from recipes.tasks.context import Build
 from recipes.tasks.steps.admin import admin_files
 from recipes.util.progress import abbreviate
@@ -66,6 +66,7 @@ def _warnings(build: Build, had_lock: bool) -> list[str]:
             "(recipes/docs/reference/pipeline.md)"
         )
     warnings += build.cluster.warnings
+    warnings += secret_files.warnings(build)
     expired = [node.name for node in build.cluster.nodes if build.secrets.life(node.name).install_by <= build.now]
     if expired:
         has_date = isinstance(build.cluster.install_by, datetime)

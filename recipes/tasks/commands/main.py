@@ -12,7 +12,7 @@ from recipes.clusterfile import validation
 from recipes.credentials import encryption, store
 from recipes.credentials.profiles import admin_owner
 from recipes.model.cluster import Cluster, Node
-from recipes.tasks import history, last_build
+from recipes.tasks import history, last_build, secret_files
 from recipes.tasks.commands import report
 from recipes.tasks.commands.bump import change_version
 from recipes.tasks.commands.diff import describe
@@ -123,6 +123,8 @@ def encrypt(build: Build, recipients: Sequence[str]) -> None:
     print(f"Encrypted the secret store as {build.store_dir / encryption.ENCRYPTED}, and removed its plain files.")
     print("Artifacts (kubeconfigs, seeds, tarballs) still contain secrets, and backups may contain the plain files.")
     print("git no longer ignores the store. Commit it together with the cluster file and the lock file.")
+    for warning in secret_files.warnings(build):
+        build.host.progress.warn(warning)
 
 
 def decrypt(build: Build, words: Sequence[str]) -> None:
@@ -131,6 +133,7 @@ def decrypt(build: Build, words: Sequence[str]) -> None:
         raise BakeError(f"cannot decrypt {words[0]}: this command takes no name", remedy="run doit decrypt")
     encryption.decrypt(build.store_dir, build.key)
     print(f"Decrypted the secret store in {build.store_dir}.")
+    print("Do not commit until you have run doit encrypt: the commit would delete the store from the repository.")
 
 
 def finish(build: Build, selected: Sequence[str]) -> None:

@@ -15,7 +15,7 @@ from recipes.checks import effect, prerequisites, settings
 from recipes.render import objects
 from recipes.sources import binaries
 from recipes.sources.golang import native_arch
-from recipes.tasks import history
+from recipes.tasks import history, secret_files
 from recipes.tasks.commands.result import Result, single_errors
 from recipes.tasks.context import Build
 from recipes.util.errors import BakeError, printable
@@ -40,7 +40,7 @@ class Check(NamedTuple):
 
 def _cluster_file(build: Build, _: Programs) -> Sequence[str]:
     """Return the warnings about the cluster file. Its errors have ended the command before."""
-    return build.cluster.warnings
+    return [*build.cluster.warnings, *secret_files.warnings(build)]
 
 
 def _lock_file(build: Build, _: Programs) -> Sequence[str]:
