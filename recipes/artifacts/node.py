@@ -27,7 +27,7 @@ from recipes.formats import signed_tarball, targz
 from recipes.model.cluster import Arch, Cluster, Node, Role
 from recipes.model.distribution import Fetch
 from recipes.model.files import File
-from recipes.render import addons, objects, overlays, registries
+from recipes.render import addons, objects, operator_objects, overlays, registries
 from recipes.util import compact_json
 from recipes.util.compact_json import Object
 
@@ -253,7 +253,9 @@ def _control_plane(
             objects.rbac_objects(cluster, map(secrets.admin_user, cluster.admins))
         ),
         "10-cluster.yaml": compact_json.json_list(
-            [*objects.kubelet_serving_ca(kubelet_ca), *addons.objects(inputs, others), *others]
+            [*objects.kubelet_serving_ca(kubelet_ca), *addons.objects(inputs, others), *others],
+            # The keyed digests also keep readers of the inventory from guessing a Secret by this file's SHA-256.
+            digests=operator_objects.digests(cluster.extra_objects, secrets.serial_seed),
         ),
     }
     # Only nodebake-controller may read them, because the operator's objects may be secret.

@@ -117,7 +117,7 @@ def restricted_values(
 ) -> RestrictedValues:
     """Return the values of this build that a running cluster restricts.
 
-    The result includes objects of earlier builds, because nothing removes them from the cluster.
+    The result includes objects of earlier builds, because the cluster may not have had the update that deletes them.
 
     Args:
         cluster: The cluster of this build.

@@ -253,7 +253,7 @@ def _updates() -> list[Object]:
     namespace_rules = [
         rule("", "configmaps", "create"),
         rule("", "configmaps", "get update", resourceNames=[rollout.CONFIG_MAP]),
-        rule("", "configmaps", "get", resourceNames=["nodebake-inventory"]),
+        rule("", "configmaps", "get", resourceNames=["nodebake-inventory", "nodebake-objects"]),
         rule("", "events", "create patch"),
     ]
     return [

@@ -6,6 +6,7 @@ the offline cluster runs.
 
 from __future__ import annotations
 
+import hmac
 import json
 import re
 from collections.abc import Iterable
@@ -18,11 +19,14 @@ from recipes.formats.kubeyaml import Manifest
 from recipes.model.cluster import ManifestFile
 from recipes.render import kinds
 from recipes.render.resources import ADDON_LABEL
-from recipes.util.compact_json import Object
+from recipes.util.compact_json import Object, canonical_json
 from recipes.util.errors import BakeError, BakeErrors
 
 _API_VERSION = re.compile(r"([a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?/)?v[a-z0-9]{1,30}")
 _KIND = re.compile(r"[A-Za-z][A-Za-z0-9]{0,62}")
+# The cluster's record of applied objects has at most 1 MiB. During an update it lists the objects of two builds.
+_MAX_RECORD_BYTES = 500_000
+_ENTRY_BYTES = 64  # of a compressed entry in the record, without its title
 SCHEMAS = "1.37"  # version of the schemas that objects are validated against
 # API groups of Kubernetes itself. An unknown kind in one of them is a mistake. In other groups it may come from a CRD.
 _OF_K8S_IO = (
@@ -100,8 +104,21 @@ def load(files: Iterable[ManifestFile]) -> list[Object]:
     return [_without_addon_label(manifest.content) for manifest in read(files)[0]]
 
 
+def digests(files: Iterable[ManifestFile], key: bytes) -> dict[str, str]:
+    """Return title -> keyed digest of each of the operator's objects. The cluster applies an object when it changes.
+
+    Args:
+        files: The operator's manifests.
+        key: 32 secret bytes. Readers of the cluster see the digests, and could otherwise guess a Secret.
+
+    Raises:
+        BakeErrors: One error for each mistake, with its location.
+    """
+    return {kinds.title(item): hmac.digest(key, canonical_json(item), "sha256").hex()[:32] for item in load(files)}
+
+
 def _without_addon_label(item: Object) -> Object:
-    """Remove the label from a copy of an add-on's object. With the label, an update could delete the copy."""
+    """Remove the label from a copy of an add-on's object. The copy is not a part of the add-on."""
     labels = item["metadata"].get("labels")
     if not isinstance(labels, dict):
         return item
@@ -141,7 +158,18 @@ def read(files: Iterable[ManifestFile]) -> tuple[list[Manifest], list[str]]:
     if mistakes:
         raise BakeErrors(mistakes)
     cluster_scoped = kinds.cluster_scoped(manifest.content for manifest, _ in valid_manifests)
-    return [_in_namespace(manifest, namespace, cluster_scoped) for manifest, namespace in valid_manifests], warnings
+    placed = [_in_namespace(manifest, namespace, cluster_scoped) for manifest, namespace in valid_manifests]
+    _check_size_of_record(placed)
+    return placed, warnings
+
+
+def _check_size_of_record(manifests: Iterable[Manifest]) -> None:
+    size = 0
+    for count, manifest in enumerate(manifests):
+        size += len(kinds.title(manifest.content)) + _ENTRY_BYTES
+        if size > _MAX_RECORD_BYTES:
+            problem = f"cannot add this object: the cluster's record of applied objects is full after {count} objects"
+            raise BakeErrors([BakeError(problem, where=manifest.where, remedy="apply some objects with kubectl")])
 
 
 def _in_namespace(manifest: Manifest, namespace: str | None, cluster_scoped: set[tuple[str, str]]) -> Manifest:

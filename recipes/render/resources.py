@@ -9,7 +9,7 @@ from recipes.util.compact_json import Object
 
 RBAC = "rbac.authorization.k8s.io"
 LABELS = {"app.kubernetes.io/managed-by": "nodebake"}
-ADDON_LABEL = "nodebake.local/addon"  # nodebake-controller deletes such an object once the artifact lacks the object
+ADDON_LABEL = "nodebake.local/addon"  # nodebake-controller records such an object, to delete it with its add-on
 LOW_PORTS = {"name": "net.ipv4.ip_unprivileged_port_start", "value": "0"}  # a pod's sysctl that replaces a capability
 
 

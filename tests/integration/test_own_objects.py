@@ -41,7 +41,7 @@ def config_map(name: str) -> Json:
     return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"rollout": "current"}}
 
 
-@pytest.mark.parametrize("name", ["nodebake-inventory", "nodebake-update", "kubelet-serving-ca"])
+@pytest.mark.parametrize("name", ["nodebake-inventory", "nodebake-objects", "nodebake-update", "kubelet-serving-ca"])
 def test_no_request_of_another_user_changes_a_config_map_of_nodebake(stand: Stand, name: str) -> None:
     identity = Identity(stand.authority, stand.folder / "other.pem", "nodebake:admin:alice:0", "system:masters")
     other = Api(stand.server, stand.authority.certificate, identity)

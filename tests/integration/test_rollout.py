@@ -16,7 +16,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.controller.inventory import read_artifact
 from recipes.agent.controller.prune import prune_unless_provisional
 from recipes.agent.host.identity import Machine
 from recipes.agent.host.system import System
@@ -213,7 +212,7 @@ def test_the_controller_deletes_no_object_before_the_rollout_has_finished(
     prune = Mock()
     monkeypatch.setattr("recipes.agent.controller.prune.prune", prune)
     cluster.store(replace(STARTED, provisional_generation=provisional_generation))
-    prune_unless_provisional(cluster.admin, read_artifact(cluster.stand.artifact(1)))
+    prune_unless_provisional(cluster.admin, 1)
     assert prune.called == is_pruned
 
 

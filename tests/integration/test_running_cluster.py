@@ -21,6 +21,7 @@ from recipes.agent.content import images
 from recipes.agent.content.client import Client, ContentError, client_context
 from recipes.agent.controller.inventory import read_artifact
 from recipes.agent.controller.prune import prune
+from recipes.agent.controller.recorded_apply import RecordedApply
 from recipes.agent.controller.server_side_apply import ServerSideApply
 from recipes.agent.host.files import write_atomic
 from recipes.agent.kube import client_certificates
@@ -172,13 +173,14 @@ def test_a_stale_control_plane_takes_no_image_from_a_revoked_kubeconfig(binaries
 
 
 def apply_policy_addon(plane: Stand, generation: int, cluster: Cluster) -> None:
-    """Apply and prune as the controller does, but only objects with "polic" in their names, and without a record."""
+    """Apply and prune as the controller does, but only objects with "polic" in their names."""
     desired = read_artifact(plane.artifact(generation, cluster))
-    client = ServerSideApply(plane.admin, desired.inventory)
-    for item in desired.objects.values():
+    client = RecordedApply(plane.control_plane, desired)
+    for title, item in desired.objects.items():
         if "polic" in item["metadata"]["name"]:
-            client.apply_once(item)
-    prune(plane.admin, desired)
+            client.apply(title)
+    client.save()
+    prune(plane.control_plane, generation)
 
 
 def test_the_build_host_knows_which_kinds_have_a_namespace(plane: Stand) -> None:
@@ -208,6 +210,7 @@ def test_removing_an_addon_deletes_no_copies_of_its_objects(plane: Stand, tmp_pa
         item = plane.found(path)
         return item is None or "deletionTimestamp" in item["metadata"]
 
+    plane.clean()
     enabled = replace(plane.cluster, network_policy=True)
     apply_policy_addon(plane, 1, enabled)
     original = f"{namespaces}/nodebake-policies"
@@ -229,14 +232,14 @@ def test_an_addon_that_returns_waits_until_its_old_namespace_is_gone(plane: Stan
     """Otherwise the namespace would count as applied, and nothing would create it again after its deletion."""
     path = "/api/v1/namespaces/returning"
     item = resource("v1", "Namespace", "returning", labels={ADDON_LABEL: "metrics"})
-    ServerSideApply(plane.admin, read_artifact(plane.artifact(1)).inventory).apply_once(item)
+    client = ServerSideApply(plane.admin)
+    client.apply_once(item, "1", must_stay=True)
     terminating = plane.admin.call("DELETE", path)
-    client = ServerSideApply(plane.admin, read_artifact(plane.artifact(3)).inventory)
     with pytest.raises(AgentError, match="is still being deleted"):
-        client.apply_once(item)
+        client.apply_once(item, "3", must_stay=True)
     plane.admin.call("PUT", f"{path}/finalize", {**terminating, "spec": {"finalizers": []}})
     plane.remove(path)
-    client.apply_once(item)
+    client.apply_once(item, "3", must_stay=True)
     assert plane.admin.call("GET", path)["status"]["phase"] == "Active"
 
 

@@ -32,7 +32,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from recipes.agent.controller import bootstrap_tokens, csr_approver, csr_rules
+from recipes.agent.controller import bootstrap_tokens, csr_approver, csr_rules, object_record
 from recipes.agent.controller import inventory_configmap as record
 from recipes.agent.host.files import write_atomic
 from recipes.agent.kube import client_certificates
@@ -50,6 +50,7 @@ from tests.support.layout import IMAGES, Layout, Running
 CLIENT = csr_rules.CLIENT_SIGNER
 SERVING = csr_rules.SERVING_SIGNER
 RECORD = f"{CONFIG_MAPS}/{record.NAME}"
+OBJECT_RECORD = f"{CONFIG_MAPS}/{object_record.NAME}"
 PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 
@@ -403,16 +404,17 @@ class Stand:
 
     def remove(self, path: str) -> None:
         try:
-            (self.control_plane if path == RECORD else self.admin).call("DELETE", path)
+            (self.control_plane if path in (RECORD, OBJECT_RECORD) else self.admin).call("DELETE", path)
         except ApiError as refused:
             assert refused.status == 404
 
     def clean(self) -> None:
-        """Delete the controller's record, all Nodes, certificate requests and bootstrap tokens.
+        """Delete the controller's records, all Nodes, certificate requests and bootstrap tokens.
 
         Other objects that a controller has applied remain.
         """
         self.remove(RECORD)
+        self.remove(OBJECT_RECORD)
         for collection, query in (
             (NODES, {}),
             (csr_approver.CSRS, {}),

@@ -1,11 +1,11 @@
-"""Apply the cluster's objects, each object once for each generation.
+"""Apply the cluster's objects, each object once for each of its revisions.
 
 The control plane with the newest artifact first writes its inventory into the record (inventory_configmap.py), so that
 the denial of a machine takes effect immediately. Then it applies the objects one by one, with server-side apply. Roles
 and bindings come first, so that machines can join while the other objects are still being applied.
 
-An annotation on each object says which artifact the object came from. So neither a restart nor another control plane
-applies the object again, and an administrator's changes persist until the next generation.
+An annotation on each object has the revision that was applied (DesiredState.revision). So neither a restart nor another
+control plane applies the object again, and an administrator's changes persist until the next revision.
 
 If the API server refuses an object, the record lists the object with the reason. The controller then retries only the
 refused objects, after pauses that grow up to ten minutes.
@@ -41,12 +41,13 @@ from .apply_report import ApplyReport, compare, describe_refusal
 from .inventory import DesiredState, Inventory, file_stamps, read_artifact
 from .inventory_configmap import InventoryRecord
 from .prune import prune_unless_provisional
+from .recorded_apply import RecordedApply
 from .server_side_apply import ServerSideApply
 
 log = logging.getLogger(__name__)
 
 CONTROLLER_USER = "nodebake:controller"  # also the name of the roles and bindings that the controller needs
-_PRUNING = "the removal of old add-ons"  # is retried and reported like an object
+_PRUNING = "the removal of old objects"  # is retried and reported like an object
 _POLL_S = 1.0  # between two checks of the artifact's files
 _RESYNC_S = 300.0  # between two checks of the record, even if nothing has changed
 _TIMEOUT_S = 60.0  # for an answer; admission webhooks may take half of this time
@@ -232,10 +233,10 @@ class Applier:
 
     def _grant_permissions(self, api: Api, desired: DesiredState) -> None:
         """Apply the controller's roles and bindings, even if somebody changed them. Wait until they take effect."""
-        client = ServerSideApply(api, desired.inventory)
-        for item in desired.objects.values():
+        client = ServerSideApply(api)
+        for title, item in desired.objects.items():
             if item["metadata"]["name"] == CONTROLLER_USER:
-                client.apply(item)
+                client.apply(item, desired.revision(title))
         for _ in range(_PERMISSION_CHECKS):
             is_authorized, _ = self._read_record()
             if is_authorized:
@@ -304,10 +305,11 @@ def _new_backoff() -> KeyedBackoff:
 
 def _steps(api: Api, desired: DesiredState) -> Iterator[tuple[str, Callable[[], None]]]:
     """Yield the title and the function of each step: one step for each object, and then the pruning."""
-    client = ServerSideApply(api, desired.inventory)
-    for title, item in desired.objects.items():
-        yield title, partial(client.apply_once, item)
-    yield _PRUNING, partial(prune_unless_provisional, api, desired)
+    client = RecordedApply(api, desired)
+    for title in desired.objects:
+        yield title, partial(client.apply, title)
+    client.save()  # not a step: if it fails, the whole round has to be repeated
+    yield _PRUNING, partial(prune_unless_provisional, api, desired.inventory.generation)
 
 
 def _object_reference(item: Json) -> Json:

@@ -79,11 +79,21 @@ class DesiredState:
         inventory: The machines.
         objects: Title -> object, in the order of application. The roles that machines need to join come first.
         tokens: Token ID -> Secret.
+        digests: Title -> keyed digest of the content, for the operator's objects.
     """
 
     inventory: Inventory
     objects: Mapping[str, Json] = field(repr=False)  # the cluster operator's own objects may contain secrets
     tokens: Mapping[str, Json] = field(repr=False)
+    digests: Mapping[str, str]
+
+    def revision(self, name: str) -> str:
+        """Return a text that changes when the object with this title has to be applied again.
+
+        An operator's object changes with its content. Nodebake's own objects change with each generation, so that an
+        update also repairs them.
+        """
+        return self.digests.get(name) or f"{self.inventory.generation}-{self.inventory.digest[:12]}"
 
 
 def parse(document: bytes) -> Inventory:
@@ -142,17 +152,19 @@ def read_artifact(folder: Path) -> DesiredState:
         TypeError: A field has the wrong type.
     """
     document = (folder / "inventory.json").read_bytes()
-    items: dict[str, list[Json]] = {}
+    lists: dict[str, Json] = {}
     for name, digest in json.loads(document)["objects"].items():
         data = (folder / "objects" / name).read_bytes()
         if hashlib.sha256(data).hexdigest() != digest:
             raise ValueError(f"objects/{name} and inventory.json come from different builds")
-        items[name] = json.loads(data)["items"]
+        lists[name] = json.loads(data)
+    items = {name: content["items"] for name, content in lists.items()}
     cluster = sorted(items[_OBJECTS_FILE], key=lambda item: item["kind"] not in _FIRST_KINDS)
     return DesiredState(
         inventory=parse(document),
         objects={title(item): item for item in (*items[_RBAC_FILE], *cluster)},  # the last duplicate wins
         tokens={secret["stringData"]["token-id"]: secret for secret in items[_TOKENS_FILE]},
+        digests=lists[_OBJECTS_FILE].get("digests", {}),
     )
 
 

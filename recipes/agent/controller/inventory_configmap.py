@@ -65,8 +65,8 @@ def read(config_map: Json) -> InventoryRecord:
     try:
         applied = config_map["data"]["applied"]
         binary = dict(config_map["binaryData"])
-        inventory = parse(_unpack(binary[_INVENTORY]))
-        refused = {str(title): str(reason) for title, reason in json.loads(_unpack(binary[_REFUSED])).items()}
+        inventory = parse(unpack(binary[_INVENTORY]))
+        refused = {str(title): str(reason) for title, reason in json.loads(unpack(binary[_REFUSED])).items()}
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError, zlib.error):
         return InventoryRecord(None, version=version)
     return InventoryRecord(inventory, applied == str(inventory.generation), refused, version)
@@ -83,7 +83,7 @@ def config_map(record: InventoryRecord) -> Json:
         title: reason if index < _MAX_REASONS else "" for index, (title, reason) in enumerate(record.refused.items())
     }
     data = {"generation": str(record.generation), "applied": str(record.generation if record.applied else 0)}
-    binary = {_INVENTORY: _pack(record.inventory.document), _REFUSED: _pack(json.dumps(reasons).encode())}
+    binary = {_INVENTORY: pack(record.inventory.document), _REFUSED: pack(json.dumps(reasons).encode())}
     return {
         "apiVersion": "v1",
         "kind": "ConfigMap",
@@ -117,13 +117,15 @@ def put(api: Api, record: InventoryRecord) -> bool:
     return True
 
 
-def _pack(document: bytes) -> str:
+def pack(document: bytes) -> str:
+    """Compress a document for the binaryData of a ConfigMap."""
     return base64.b64encode(gzip.compress(document, mtime=0)).decode()
 
 
-def _unpack(packed: str) -> bytes:
+def unpack(packed: str) -> bytes:
+    """Return the document that pack() has compressed. Raise ValueError or zlib.error if it is damaged."""
     decompressor = zlib.decompressobj(wbits=31)
     document = decompressor.decompress(base64.b64decode(packed), _MAX_SIZE)
     if not decompressor.eof:
-        raise ValueError(f"a compressed field of the ConfigMap {NAME} is incomplete or too large")
+        raise ValueError("a compressed field of a ConfigMap is incomplete or too large")
     return document

@@ -1,26 +1,21 @@
-"""Write Kubernetes objects with server-side apply, and annotate them with the artifact that they came from."""
+"""Write Kubernetes objects with server-side apply, and annotate them with their revisions."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
 from urllib.parse import quote
 
 from ..kube.client import APPLY, METADATA, Api, ApiError
 from ..protocol.errors import AgentError
 from ..protocol.types import Json
-from .inventory import Inventory
 
 log = logging.getLogger(__name__)
 
-ORIGIN = "nodebake.local/applied"  # annotation: GENERATION-DIGEST of the artifact that an object came from
-ADDON_LABEL = "nodebake.local/addon"  # marks the objects of add-ons
-# Annotation: the UID of the add-on's object itself. A copy of the object gets the annotation, but another UID.
-ADDON_UID = "nodebake.local/addon-uid"
+_REVISION = "nodebake.local/applied"  # annotation
 _OPTIONS = {"fieldManager": "nodebake", "force": "true", "fieldValidation": "Strict"}
 
 
-def group_path(api_version: str) -> str:
+def _group_path(api_version: str) -> str:
     """Return the URL path of an API group and version, such as /apis/apps/v1 or /api/v1."""
     return f"/apis/{api_version}" if "/" in api_version else f"/api/{api_version}"
 
@@ -30,50 +25,42 @@ class ServerSideApply:
 
     Args:
         api: A client with the permission to write the objects.
-        inventory: The inventory of the artifact that the objects come from.
     """
 
-    def __init__(self, api: Api, inventory: Inventory) -> None:
+    def __init__(self, api: Api) -> None:
         self._api = api
-        self._origin = f"{inventory.generation}-{inventory.digest[:12]}"
         self._resources: dict[str, dict[str, Json]] = {}  # API version -> kind -> APIResource
 
-    def apply_once(self, item: Json) -> None:
-        """Apply an object, unless its annotation says that this artifact's version was applied already."""
+    def apply_once(self, item: Json, revision: str, *, must_stay: bool = False) -> Json:
+        """Apply an object, unless its annotation has this revision already. Return the stored object's metadata.
+
+        Args:
+            item: The object.
+            revision: From DesiredState.revision().
+            must_stay: Raise AgentError while an earlier object with this name is being deleted.
+        """
         metadata: Json = {}
         try:
-            metadata = self._api.call("GET", self._path(item), accept=METADATA)["metadata"]
+            metadata = self._api.call("GET", self.path(item), accept=METADATA)["metadata"]
         except ApiError as error:
             if error.status != 404:
                 raise
-        if metadata.get("annotations", {}).get(ORIGIN) == self._origin:
-            return
-        annotations = {ORIGIN: self._origin}
-        if ADDON_LABEL in (item["metadata"].get("labels") or {}):
-            if "deletionTimestamp" in metadata:  # once it counts as applied, nothing would create the object again
-                raise AgentError("the object of the add-on's earlier installation is still being deleted")
-            metadata = metadata or self._patch(item, {})  # an object has no UID before its creation
-            annotations[ADDON_UID] = metadata["uid"]
-        self._patch(item, annotations)
+        if must_stay and "deletionTimestamp" in metadata:  # once it counts as applied, nothing would create it again
+            raise AgentError("an earlier object with this name is still being deleted")
+        if metadata.get("annotations", {}).get(_REVISION) == revision:
+            return metadata
+        return self.apply(item, revision)
 
-    def apply(self, item: Json) -> None:
-        """Apply an object that belongs to no add-on, whatever its annotation says."""
-        self._patch(item, {ORIGIN: self._origin})
-
-    def _patch(self, item: Json, annotations: Mapping[str, str]) -> Json:
-        """Apply an object with additional annotations, and take over fields that others have changed.
-
-        Returns:
-            The metadata of the stored object.
-        """
-        path = self._path(item)
-        annotations = {**(item["metadata"].get("annotations") or {}), **annotations}
+    def apply(self, item: Json, revision: str) -> Json:
+        """Apply an object, and take over fields that others have changed. Return the stored object's metadata."""
+        path = self.path(item)
+        annotations = {**(item["metadata"].get("annotations") or {}), _REVISION: revision}
         annotated = {**item, "metadata": {**item["metadata"], "annotations": annotations}}
         log.debug("applying the Kubernetes object %s", path)
         metadata: Json = self._api.call("PATCH", path, annotated, query=_OPTIONS, kind=APPLY)["metadata"]
         return metadata
 
-    def _path(self, item: Json) -> str:
+    def path(self, item: Json) -> str:
         """Return the URL path of an object."""
         api_version = item["apiVersion"]
         metadata = item["metadata"]
@@ -84,13 +71,13 @@ class ServerSideApply:
                 "Check that the kind's CustomResourceDefinition is installed: kubectl get crd",
             )
         namespace = f"/namespaces/{metadata.get('namespace') or 'default'}" if resource["namespaced"] else ""
-        return quote(f"{group_path(api_version)}{namespace}/{resource['name']}/{metadata['name']}")
+        return quote(f"{_group_path(api_version)}{namespace}/{resource['name']}/{metadata['name']}")
 
     def _discover(self, api_version: str) -> dict[str, Json]:
         """Return kind -> APIResource for an API group and version, without subresources."""
         if api_version not in self._resources:
             try:
-                resources = self._api.call("GET", group_path(api_version))["resources"]
+                resources = self._api.call("GET", _group_path(api_version))["resources"]
             except ApiError as error:
                 if error.status != 404:
                     raise

@@ -27,7 +27,7 @@ from ..protocol.generation import rebuild_remedy
 from ..protocol.manifest import Manifest, title
 from ..protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 from ..protocol.rotation import RotationStep
-from . import coordinator, drain, plan, preflight, progress, transitions
+from . import coordinator, drain, plan, preflight, progress, removed_objects, transitions
 from .bundle import Bundle
 from .rollout_configmap import RolloutConfigMap
 from .scheduler import abbreviate
@@ -74,10 +74,12 @@ def start(bundle_path: Path, content: Client, options: Options) -> bool:
             rounds = _remaining_rounds(bundle, previous)
             warnings = preflight.check_cluster(config_map.api, bundle.manifest, has_new_keys=len(rounds) > 1)
             _distribute(bundle, content)
+            node = identity.identity(System()).node
+            removals = removed_objects.describe(config_map.api, bundle, next(iter(rounds.values())), node)
         with _offer(config_map, rounds, options) as offer:
             reports = _wait_until_prepared(config_map, content, offer)
             preflight.check_machines(rounds[offer.manifest], reports)
-            print(*plan.describe(list(rounds.values()), reports, options.batch_percent, warnings), sep="\n")
+            print(*plan.describe(list(rounds.values()), reports, options.batch_percent, warnings), *removals, sep="\n")
             if options.dry_run:
                 print("The checks have passed. This was a dry run, so no machine was updated.")
                 return True

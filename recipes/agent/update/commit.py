@@ -8,7 +8,6 @@ from pathlib import Path
 
 from ..controller import inventory_configmap
 from ..controller.apply_report import describe_refusal
-from ..controller.inventory import read_artifact
 from ..controller.prune import prune
 from ..etcd.member import removal
 from ..host.system import System
@@ -54,8 +53,8 @@ def run(rollout: Rollout, manifest: Manifest) -> Iterator[str]:
         with closing(Api(f"https://127.0.0.1:{API_PORT}", AUTHORITY.certificate, identity, timeout=15)) as api:
             yield from key_rotation.update_objects(api, manifest.keys)
             if rollout.round >= len(rollout.rounds):
-                yield "deleting the Kubernetes objects of removed add-ons"
-                prune(api, read_artifact(Path(paths.INVENTORY).parent))
+                yield "deleting the Kubernetes objects that the cluster file does not have any more"
+                prune(api, manifest.generation.number)
     finally:
         identity.remove()
     if rollout.round >= len(rollout.rounds):  # last, because this control plane may be among the retired machines

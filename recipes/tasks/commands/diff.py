@@ -109,7 +109,7 @@ def _lines(change: _Change) -> Iterator[str]:
     lines |= {name: f"~ {name}: {old} -> {new}" for name, old, new in change.versions}
     yield from (lines[name] for name in sorted(lines))
     if any(name.startswith(OBJECT) for name in change.removed):
-        yield "removed objects stay in the cluster until you delete them, except those of add-ons"
+        yield "the update deletes your removed objects and those of add-ons, except those that hold data"
     yield f"payload: {'new' if change.new_payload else 'the same'}"
     yield restarts.Impact(change.restarts, change.reloads, change.stops).describe()
     yield "drain: yes, its pods move" if change.drain else "drain: no"

@@ -6,8 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.controller import prune
-from recipes.agent.controller.server_side_apply import ADDON_LABEL
+from recipes.agent.controller.recorded_apply import ADDON_LABEL
 from recipes.checks import closure, pod_security
 from recipes.model.addons import ALL, needs_image
 from recipes.model.cluster import Cluster
@@ -64,9 +63,7 @@ def test_the_controller_can_delete_everything_but_definitions() -> None:
     for item in objects():
         metadata = item["metadata"]
         is_kept = item["kind"] == DEFINITION["kind"]
-        is_inside = metadata.get("namespace") in [addon.namespace for addon in ALL]
         assert (ADDON_LABEL not in metadata["labels"]) == is_kept
-        assert is_kept or is_inside or item["kind"] in prune.KINDS[item["apiVersion"]]
 
 
 @pytest.mark.parametrize(

@@ -37,7 +37,7 @@ def test_added_changed_and_removed_objects_are_named(tmp_path: Path) -> None:
         "  + object NetworkPolicy.example.com shop/web",
         "  - object NetworkPolicy.networking.k8s.io shop/web",
         "  ~ object Secret shop/login",
-        "  removed objects stay in the cluster until you delete them, except those of add-ons",
+        "  the update deletes your removed objects and those of add-ons, except those that hold data",
         "  payload: the same",
         "  restarts nothing",
         "  drain: no",

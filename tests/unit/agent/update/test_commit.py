@@ -25,7 +25,7 @@ def test_no_object_changes_before_the_generation_is_recorded_as_finished(monkeyp
 
 
 def test_only_the_last_round_retires_etcd_members(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("catch_up", "Identity", "Api", "key_rotation", "prune", "read_artifact"):
+    for name in ("catch_up", "Identity", "Api", "key_rotation", "prune"):
         monkeypatch.setattr(commit, name, MagicMock())
     retire_others = Mock()
     monkeypatch.setattr("recipes.agent.etcd.member.removal.retire_others", retire_others)
@@ -35,6 +35,8 @@ def test_only_the_last_round_retires_etcd_members(monkeypatch: pytest.MonkeyPatc
 
     list(commit.run(Mock(round=1, rounds=["first", "second"]), manifest))
     retire_others.assert_not_called()
+    vars(commit)["prune"].assert_not_called()
 
     list(commit.run(Mock(round=2, rounds=["first", "second"]), manifest))
     retire_others.assert_called_once_with("client", 7, {"address of etcd", "address of control-plane"})
+    assert vars(commit)["prune"].call_args.args[1] == 7

@@ -239,6 +239,7 @@ def bundle(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(command, "_distribute", Mock())
     cluster.content.send.return_value = b"{}"  # the store has no entries
     monkeypatch.setattr(command, "_lost_blobs", lambda content: set())
+    monkeypatch.setattr(f"{package}.removed_objects.describe", Mock(return_value=["deleted: Secret shop/login"]))
     monkeypatch.setattr(command, "backups", Mock())
     monkeypatch.setattr(f"{package}.identity.identity", lambda system: Machine(node="control-1"))
     monkeypatch.setattr(f"{package}.rotation.read", Keys)
@@ -274,6 +275,7 @@ def test_a_dry_run_prints_the_plan_and_restores_the_previous_rollout(
         "workers, updated as one canary and then in batches of 25%: worker-1",
         "drained before their update: worker-1",
         "unchanged: control-1",
+        "deleted: Secret shop/login",
     ]
 
 

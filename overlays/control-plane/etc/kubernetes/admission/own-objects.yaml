@@ -1,4 +1,4 @@
-# Only control planes write Nodebake's ConfigMaps: the inventory, the state of a rollout, and the kubelets' CA.
+# Only control planes write Nodebake's ConfigMaps: the inventory, the applied objects, the rollout, and the kubelets' CA.
 # Otherwise whoever may write ConfigMaps in kube-system could replay an old rollback, or block all later generations with
 # `immutable`, a finalizer or an owner reference. The API server reads this file itself, so nobody can delete the policy.
 apiVersion: admissionregistration.k8s.io/v1

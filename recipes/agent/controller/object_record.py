@@ -1,0 +1,138 @@
+"""The record of applied objects: the ConfigMap kube-system/nodebake-objects.
+
+It lists the objects of the operator and of add-ons. It decides which objects are applied again, and which are deleted.
+The admission policy own-objects.yaml lets only control planes write the ConfigMap. The record is in etcd with the
+objects, so a restored backup has the record that fits its objects.
+
+    binaryData["objects.json.gz"]       the attributes of ObjectRecord, as JSON
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import zlib
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from http import HTTPStatus
+from typing import NamedTuple
+
+from ..kube.client import Api, ApiError
+from ..kube.resources import CONFIG_MAPS
+from ..protocol.types import Json
+from .inventory import title
+from .inventory_configmap import pack, unpack
+
+log = logging.getLogger(__name__)
+
+NAME = "nodebake-objects"
+_PATH = f"{CONFIG_MAPS}/{NAME}"
+_KEY = "objects.json.gz"
+
+
+class AppliedObject(NamedTuple):
+    """An object that a control plane has applied.
+
+    Attributes:
+        path: The object's URL path.
+        uid: The object's UID. A copy of the object has another UID.
+        revision: The DesiredState.revision() that was applied, or "" if the object has to be checked again.
+        is_kept: Whether the object holds data, and is never deleted.
+    """
+
+    path: str
+    uid: str
+    revision: str
+    is_kept: bool
+
+
+@dataclass(frozen=True, slots=True)
+class ObjectRecord:
+    """The content of the record.
+
+    Attributes:
+        generation: The newest generation whose objects were compared with the entries.
+        entries: Title of the stored object -> entry, in the order of the first application.
+        removed: Titles of the entries that this generation does not have.
+    """
+
+    generation: int = 0
+    entries: Mapping[str, AppliedObject] = field(default_factory=dict)
+    removed: Sequence[str] = ()
+
+
+def possible_titles(item: Json) -> tuple[str, str]:
+    """Return the title of a manifest's object if its kind has namespaces, and the title if its kind has none.
+
+    A manifest may leave out the namespace "default". It may also name a namespace that the API server ignores.
+    """
+    name = item["metadata"]["name"]
+    namespace = item["metadata"].get("namespace") or "default"
+    namespaced = title({**item, "metadata": {"name": name, "namespace": namespace}})
+    return namespaced, title({**item, "metadata": {"name": name}})
+
+
+def missing_from(objects: Iterable[Json], titles: Iterable[str]) -> list[str]:
+    """Return the titles of entries that belong to none of these objects."""
+    wanted = {name for item in objects for name in possible_titles(item)}
+    return [name for name in titles if name not in wanted]
+
+
+def get(api: Api) -> ObjectRecord:
+    """Return the record. It is empty if the ConfigMap is missing or damaged, so that nothing is deleted then.
+
+    Raises:
+        ApiError: The API server refuses the request.
+        OSError: The API server does not answer.
+    """
+    return _parse(_get_config_map(api))
+
+
+def modify(api: Api, change: Callable[[ObjectRecord], ObjectRecord]) -> None:
+    """Apply a change to the stored record. Repeat if another control plane was faster.
+
+    Raises:
+        ApiError: The API server refuses a request.
+        OSError: The API server does not answer.
+    """
+    while True:
+        stored = _get_config_map(api)
+        before = _parse(stored)
+        record = change(before)
+        if record == before:
+            return
+        document = json.dumps({"generation": record.generation, "entries": record.entries, "removed": record.removed})
+        config_map = {"metadata": stored.get("metadata", {"name": NAME}), "binaryData": {_KEY: pack(document.encode())}}
+        try:
+            if stored:
+                api.call("PUT", _PATH, config_map)
+            else:
+                api.call("POST", CONFIG_MAPS, config_map)
+        except ApiError as error:
+            if error.status != HTTPStatus.CONFLICT:
+                raise
+        else:
+            return
+
+
+def _get_config_map(api: Api) -> Json:
+    try:
+        return dict(api.call("GET", _PATH))
+    except ApiError as error:
+        if error.status != HTTPStatus.NOT_FOUND:
+            raise
+        return {}
+
+
+def _parse(config_map: Json) -> ObjectRecord:
+    if not config_map:
+        return ObjectRecord()
+    try:
+        fields = json.loads(unpack(config_map["binaryData"][_KEY]))
+        # A control plane with a later version of the agent may have added values.
+        size = len(AppliedObject._fields)
+        entries = {name: AppliedObject(*values[:size]) for name, values in fields["entries"].items()}
+        return ObjectRecord(int(fields["generation"]), entries, [name for name in fields["removed"] if name in entries])
+    except (ValueError, LookupError, TypeError, AttributeError, zlib.error):
+        log.warning("ignoring the ConfigMap %s, because its content is damaged", NAME)
+        return ObjectRecord()

@@ -1,0 +1,249 @@
+"""The operator's objects are applied when they change, and deleted when they are removed, on a real API server."""
+
+from __future__ import annotations
+
+import json
+import random
+import shutil
+import string
+import uuid
+from collections.abc import Iterator
+from dataclasses import asdict, replace
+from pathlib import Path
+
+import pytest
+
+from recipes.agent.controller import object_record
+from recipes.agent.controller.inventory import read_artifact
+from recipes.agent.controller.object_record import AppliedObject, ObjectRecord
+from recipes.agent.controller.prune import prune, prune_unless_provisional
+from recipes.agent.controller.recorded_apply import RecordedApply
+from recipes.agent.kube.client import MERGE, Api, ApiError
+from recipes.agent.kube.client_certificates import Identity
+from recipes.agent.kube.resources import CONFIG_MAPS
+from recipes.agent.protocol import paths
+from recipes.agent.protocol.errors import AgentError
+from recipes.agent.protocol.generation import Generation
+from recipes.agent.protocol.rollout import CONFIG_MAP, Rollout, RolloutState
+from recipes.agent.protocol.types import Json
+from recipes.agent.update import removed_objects
+from recipes.agent.update.bundle import Bundle
+from recipes.artifacts import node as nodes
+from recipes.artifacts.payload import BuiltPayload
+from recipes.artifacts.update import Update
+from recipes.credentials.profiles import update_owner
+from recipes.formats.kubeyaml import Manifest
+from recipes.model.cluster import Cluster, ManifestFile
+from recipes.render import operator_objects
+from recipes.render.resources import resource
+from recipes.util.errors import BakeError, Location
+from tests.support import samples
+from tests.support.layout import IMAGES, on_loopback
+from tests.support.plane import OBJECT_RECORD, Stand, begun, is_ready
+
+pytestmark = pytest.mark.built
+CORE = "/api/v1/namespaces/default"
+JOBS = "/apis/batch/v1/namespaces/default/jobs"
+
+
+@pytest.fixture(scope="module")
+def started(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stand]:
+    with begun(tmp_path_factory.mktemp("record"), binaries, on_loopback(samples.single())) as (stand, server):
+        server.until_true(lambda: is_ready(stand.admin) and stand.found(CORE) is not None, "ready")
+        yield stand
+
+
+@pytest.fixture
+def plane(started: Stand) -> Stand:
+    started.clean()
+    started.control_plane.call("DELETE", CONFIG_MAPS, query={"fieldSelector": f"metadata.name={CONFIG_MAP}"})
+    return started
+
+
+def with_objects(plane: Stand, *objects: Json) -> Cluster:
+    file = plane.folder / f"{uuid.uuid4()}.json"
+    file.write_text("\n".join(map(json.dumps, objects)))
+    return replace(plane.cluster, extra_objects=(ManifestFile(file),))
+
+
+def run_controller(plane: Stand, generation: int, *objects: Json) -> str:
+    """Run the whole controller until it has applied a generation. Return its output."""
+    with plane.daemon(plane.artifact(generation, with_objects(plane, *objects))) as running:
+        plane.applied(generation)
+        return running.said
+
+
+def apply(plane: Stand, generation: int, *objects: Json) -> None:
+    """Apply only the operator's objects, and delete none."""
+    desired = read_artifact(plane.artifact(generation, with_objects(plane, *objects)))
+    client = RecordedApply(plane.control_plane, desired)
+    for title in desired.digests:
+        client.apply(title)
+    client.save()
+
+
+def secret(name: str, value: str = "first", namespace: str | None = None) -> Json:
+    return resource("v1", "Secret", name, namespace=namespace, stringData={"password": value})
+
+
+def job(name: str, image: str = "app:1") -> Json:
+    pod = {"restartPolicy": "Never", "containers": [{"name": "app", "image": image}]}
+    return resource("batch/v1", "Job", name, spec={"ttlSecondsAfterFinished": 0, "template": {"spec": pod}})
+
+
+def exists(plane: Stand, path: str) -> bool:
+    item = plane.found(path)
+    return item is not None and "deletionTimestamp" not in item["metadata"]
+
+
+def test_only_changed_objects_are_applied_and_removed_ones_are_deleted(plane: Stand) -> None:
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    with_data = [resource("v1", "Namespace", "shop"), resource("v1", "PersistentVolumeClaim", "data", spec=spec)]
+    run_controller(plane, 1, job("once"), job("old"), secret("rotated"), secret("edited"), secret("taken"), *with_data)
+    plane.admin.call("DELETE", f"{JOBS}/once", {"propagationPolicy": "Background"})
+    plane.admin.call("PATCH", f"{CORE}/secrets/rotated", {"data": {"password": "bmV3"}}, kind=MERGE)
+    original = plane.admin.call("GET", f"{CORE}/secrets/taken")
+    plane.remove(f"{CORE}/secrets/taken")
+    for name in ("taken", "copy"):
+        metadata = {**original["metadata"], "name": name, "resourceVersion": ""}
+        plane.admin.call("POST", f"{CORE}/secrets", {**original, "metadata": metadata})
+
+    output = run_controller(plane, 2, job("once"), secret("rotated"), secret("edited", "two"))
+    assert plane.found(f"{JOBS}/once") is None, "the Job does not run again"
+    assert plane.admin.call("GET", f"{CORE}/secrets/rotated")["data"] == {"password": "bmV3"}
+    assert plane.admin.call("GET", f"{CORE}/secrets/edited")["data"] == {"password": "dHdv"}
+    assert plane.found(f"{JOBS}/old") is None
+    for path in ("secrets/taken", "secrets/copy", "persistentvolumeclaims/data"):
+        assert exists(plane, f"{CORE}/{path}")
+    assert exists(plane, "/api/v1/namespaces/shop")
+    assert "keeping Namespace shop" in output and "keeping PersistentVolumeClaim default/data" in output
+    assert "deleted Job.batch default/old" in output
+
+
+def test_another_spelling_of_the_namespace_deletes_nothing(plane: Stand) -> None:
+    role = resource("rbac.authorization.k8s.io/v1", "ClusterRole", "spelled", namespace="ignored")
+    apply(plane, 1, secret("spelled"), role)
+    apply(plane, 2, secret("spelled", namespace="default"), {**role, "metadata": {"name": "spelled"}})
+    record = object_record.get(plane.admin)
+    assert len(record.entries) == 2 and not record.removed
+
+
+def test_a_changed_job_is_refused_until_the_old_one_is_gone(plane: Stand) -> None:
+    apply(plane, 1, job("migrate"))
+    with pytest.raises(ApiError, match="field is immutable"):
+        apply(plane, 2, job("migrate", "app:2"))
+    plane.admin.call("DELETE", f"{JOBS}/migrate", {"propagationPolicy": "Background"})
+    apply(plane, 2, job("migrate", "app:2"))
+    assert "app:2" in str(plane.found(f"{JOBS}/migrate"))
+
+
+@pytest.mark.parametrize(
+    ("state", "provisional"),
+    [(RolloutState.VERIFYING, 2), (RolloutState.ROLLED_BACK, 2), (RolloutState.OFFERED, 0), (RolloutState.ABORTED, 0)],
+)
+def test_only_the_commit_of_a_rollout_deletes(plane: Stand, state: RolloutState, provisional: int) -> None:
+    """The last two states are those of a restored backup from before the update."""
+    apply(plane, 1, secret("waiting"))
+    rollout = Rollout("digest", 2, 1.0, 10, 600, state=state, provisional_generation=provisional)
+    stored = {"metadata": {"name": CONFIG_MAP}, "data": {"rollout": json.dumps(asdict(rollout))}}
+    plane.control_plane.call("POST", CONFIG_MAPS, stored)
+    apply(plane, 2)
+    prune_unless_provisional(plane.control_plane, 2)
+    assert exists(plane, f"{CORE}/secrets/waiting")
+    prune(plane.control_plane, 2)
+    assert not exists(plane, f"{CORE}/secrets/waiting")
+
+
+def test_objects_that_return_after_a_rollback_exist_but_no_job_runs_again(plane: Stand) -> None:
+    objects = [job("finished"), secret("staying"), secret("returning")]
+    apply(plane, 1, *objects)
+    plane.admin.call("DELETE", f"{JOBS}/finished", {"propagationPolicy": "Background"})
+    apply(plane, 2)
+    plane.remove(f"{CORE}/secrets/returning")
+    apply(plane, 3, *objects)
+    prune(plane.control_plane, 3)
+    assert exists(plane, f"{CORE}/secrets/staying") and exists(plane, f"{CORE}/secrets/returning")
+    assert not exists(plane, f"{JOBS}/finished")
+
+
+def test_a_control_plane_with_an_older_generation_deletes_nothing(plane: Stand) -> None:
+    apply(plane, 1, secret("older"))
+    apply(plane, 2, secret("newer"))
+    apply(plane, 1, secret("older"))
+    prune(plane.control_plane, 1)
+    assert exists(plane, f"{CORE}/secrets/older")
+    prune(plane.control_plane, 2)
+    assert exists(plane, f"{CORE}/secrets/newer") and not exists(plane, f"{CORE}/secrets/older")
+
+
+def test_a_damaged_record_deletes_and_resets_nothing(plane: Stand) -> None:
+    apply(plane, 1, secret("changed"), secret("forgotten"))
+    plane.admin.call("PATCH", f"{CORE}/secrets/changed", {"data": {"password": "bmV3"}}, kind=MERGE)
+    plane.control_plane.call("PATCH", OBJECT_RECORD, {"binaryData": {"objects.json.gz": "eA=="}}, kind=MERGE)
+    apply(plane, 2, secret("changed"))
+    prune(plane.control_plane, 2)
+    assert plane.admin.call("GET", f"{CORE}/secrets/changed")["data"] == {"password": "bmV3"}
+    assert exists(plane, f"{CORE}/secrets/forgotten")
+
+
+def test_a_refused_deletion_stays_in_the_record_and_delays_no_other(plane: Stand) -> None:
+    apply(plane, 1, secret("deletable"))
+    protected = {
+        "Namespace protected": AppliedObject(CORE, plane.admin.call("GET", CORE)["metadata"]["uid"], "1", False)
+    }
+    object_record.modify(plane.control_plane, lambda record: replace(record, entries={**record.entries, **protected}))
+    apply(plane, 2)
+    with pytest.raises(AgentError, match="cannot delete Namespace protected"):
+        prune(plane.control_plane, 2)
+    assert object_record.get(plane.admin).removed == ["Namespace protected"]
+
+
+@pytest.mark.needs("age")
+def test_the_plan_names_what_a_bundle_removes(plane: Stand, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    run_controller(plane, 1, secret("planned"), secret("unchanged"), resource("v1", "Namespace", "planned"))
+    cluster = with_objects(plane, secret("unchanged"))
+    node = cluster.nodes[0]
+    payload = BuiltPayload(Path("payload.img"), 1, "5" * 64, "0123456789abcdef")
+    beginning = nodes.pack_beginning(nodes.settings(cluster, node.role, node.arch, IMAGES), mtime=0)
+    packed = nodes.pack(
+        nodes.own_files(cluster, node, plane.secrets, payload, image=IMAGES), mtime=0, beginning=beginning
+    )
+    nodes.write(packed, tmp_path / "node.tar", plane.secrets, mtime=0, payload=payload, full=False)
+    update = Update(cluster, plane.secrets, Generation(2))
+    update.add(node, tmp_path / "node.tar", payload)
+    update.write(tmp_path / "update.tar", mtime=0, omitted_payloads=[payload.sha256])
+    (tmp_path / "public.pem").write_bytes(plane.secrets.signing.public_pem)
+    (tmp_path / "key").write_bytes(plane.secrets.update_keys[update_owner(node)])
+    monkeypatch.setattr(paths, "UPDATE_KEY", str(tmp_path / "key"))
+    monkeypatch.setattr(paths, "PROGRAMS", Path(str(shutil.which("age"))).parent)
+    identity = Identity(plane.authority, tmp_path / "update.pem", "nodebake:update")
+    with (tmp_path / "update.tar").open("rb") as file:
+        bundle = Bundle(file, tmp_path / "public.pem")
+        api = Api(plane.server, plane.authority.certificate, identity)
+        assert removed_objects.describe(api, bundle, bundle.manifest, node.name) == [
+            "deleted at the end of the update: Secret default/planned",
+            "removed, but kept because it may hold data: Namespace planned",
+        ]
+
+
+@pytest.mark.parametrize("length", [8, 253])
+def test_the_record_has_room_for_two_of_the_largest_builds(plane: Stand, length: int) -> None:
+    """Random names are the hardest to compress."""
+    letters = string.ascii_lowercase + string.digits
+    names = ["".join(random.choices(letters, k=length)) for _ in range(15_000)]  # noqa: S311
+    manifests = [
+        Manifest(secret(name, namespace="a"), Location(Path("a.yaml"), line)) for line, name in enumerate(names)
+    ]
+    with pytest.raises(BakeError, match="is full after") as caught:
+        operator_objects._check_size_of_record(manifests)
+    count = 2 * int(str(caught.value).partition("full after ")[2].split()[0])
+    assert count < len(names)
+    entries = {
+        f"Secret a/{name}": AppliedObject(
+            f"/api/v1/namespaces/a/secrets/{name}", str(uuid.uuid4()), uuid.uuid4().hex, False
+        )
+        for name in names[:count]
+    }
+    record = ObjectRecord(1, entries, list(entries)[: count // 2])
+    object_record.modify(plane.control_plane, lambda _: record)
+    assert object_record.get(plane.admin) == record
