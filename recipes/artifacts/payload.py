@@ -24,7 +24,7 @@ from recipes.model.cluster import Arch, Cluster, Role
 from recipes.model.files import Fetched, File, Image, Origin
 from recipes.render import overlays
 from recipes.render.overlays import CURRENT
-from recipes.sources.components import load_components
+from recipes.sources.components import components_of, load_components
 from recipes.sources.oci.reference import containerd_names
 from recipes.util import atomic
 from recipes.util.errors import BakeError
@@ -77,7 +77,7 @@ def programs(cluster: Cluster, role: Role) -> tuple[str, ...]:
 
 def versions(cluster: Cluster) -> dict[str, str]:
     """Return the versions and fixed settings that machines compare before an update."""
-    components = load_components()
+    components = components_of(cluster)
     return {name: components[name].version for name in agent_versions.COMPONENTS} | {
         "podSubnet": str(cluster.pod_subnet),
         "serviceSubnet": str(cluster.service_subnet),

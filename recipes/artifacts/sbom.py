@@ -160,8 +160,9 @@ class _Document:
         module = build_info.module_of(build_info.package) if build_info is not None else None
         url = purl("generic", f"{origin.component}/{name}", origin.version)
         fields = Entry()
-        if origin.source == "release" and origin.component in self._catalog:
-            url, fields = self._from_release(self._catalog[origin.component], name) or (url, fields)
+        pinned = self._catalog.get(origin.component)
+        if origin.source == "release" and pinned is not None and pinned.version == origin.version:
+            url, fields = self._from_release(pinned, name) or (url, fields)
         elif build_info is not None and module is not None:
             subpath = build_info.package.removeprefix(module.path).lstrip("/")
             url = purl("golang", module.path, module.version, subpath)

@@ -16,12 +16,13 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from recipes.agent.protocol.versions import distance, minor
 from recipes.clusterfile import schema
 from recipes.clusterfile.locations import Document
 from recipes.clusterfile.schema import ClusterFile
 from recipes.model.cluster import Cluster
 from recipes.render import objects, operator_objects
-from recipes.sources.components import COMPONENTS, load_components
+from recipes.sources.components import COMPONENTS, components_of
 from recipes.util.errors import BakeError, BakeErrors, Location
 
 PROCEDURES: Final = '"Changing a running cluster" in recipes/docs/reference/cluster-file.md'
@@ -94,7 +95,7 @@ class RestrictedValues(NamedTuple):
     """The values that cannot change, or only in some ways, once a cluster is installed from a build.
 
     Attributes:
-        versions: Component -> version.
+        versions: Component -> version, for the components that store and interpret the cluster's data.
         settings: Key of the cluster file, with dots -> value.
         machines: Machine name -> "ROLE ADDRESS", followed by " etcd" for an etcd member.
         objects: Title of an object -> immutable field -> keyed digest of its value.
@@ -106,30 +107,22 @@ class RestrictedValues(NamedTuple):
     objects: dict[str, dict[str, str]]
 
 
-def versions() -> dict[str, str]:
-    """Return the versions of the components that store and interpret the cluster's data."""
-    components = load_components()
-    return {name: components[name].version for name in ("kubernetes", "etcd")}
-
-
-def restricted_values(
-    cluster: Cluster, versions: dict[str, str], key: bytes, before: Mapping[str, Any] | None
-) -> RestrictedValues:
+def restricted_values(cluster: Cluster, key: bytes, before: Mapping[str, Any] | None) -> RestrictedValues:
     """Return the values of this build that a running cluster restricts.
 
     The result includes objects of earlier builds, because the cluster may not have had the update that deletes them.
 
     Args:
         cluster: The cluster of this build.
-        versions: Component -> version, from versions().
         key: 32 secret bytes for the keyed digests.
         before: The restricted values of the last build as parsed JSON, or None for the first build.
     """
     images = dict.fromkeys(("coredns", "pause"), "any")  # no immutable field contains one of these images
     current = {title(item): dict(_digests(item, key)) for item in objects.other_objects(cluster, images)}
     earlier = before["objects"] if before else {}
+    components = components_of(cluster)
     return RestrictedValues(
-        versions,
+        {name: components[name].version for name in ("kubernetes", "etcd")},
         {
             "networking.podSubnet": str(cluster.pod_subnet),
             "networking.serviceSubnet": str(cluster.service_subnet),
@@ -159,7 +152,7 @@ def check(cluster: Cluster, before: Mapping[str, Any], now: RestrictedValues, re
     """
     comparison = _Comparison(cluster)
     errors = [
-        *_versions(before["versions"], now.versions),
+        *comparison.versions(before["versions"], now.versions),
         *comparison.settings(before["settings"], now.settings),
         *comparison.machines(before["machines"], now.machines),
     ]
@@ -168,20 +161,6 @@ def check(cluster: Cluster, before: Mapping[str, Any], now: RestrictedValues, re
         last = errors[-1]
         remedy = f"{last.remedy}\n  -> If the cluster was never installed: rm {shlex.quote(str(record))}"
         raise BakeErrors([*errors[:-1], BakeError(last.problem, where=last.where, remedy=remedy)])
-
-
-def _versions(before: Mapping[str, str], now: Mapping[str, str]) -> Iterator[BakeError]:
-    """Yield an error for each component whose new minor version is neither the same nor the next one."""
-    for name, version in now.items():
-        old_major, old_minor = before[name].lstrip("v").split(".")[:2]
-        major, minor = version.lstrip("v").split(".")[:2]
-        if major != old_major or int(minor) - int(old_minor) not in (0, 1):
-            yield BakeError(
-                f"cannot change {name} of a running cluster from {before[name]} to {version}",
-                where=COMPONENTS,
-                remedy="build and apply each minor version in turn, never an earlier one: "
-                "recipes/docs/runbook/update-the-cluster.md",
-            )
 
 
 class _Comparison:
@@ -193,6 +172,27 @@ class _Comparison:
     @cached_property
     def _file(self) -> tuple[ClusterFile, Document]:
         return schema.read(self._cluster.file)
+
+    def versions(self, before: Mapping[str, str], now: Mapping[str, str]) -> Iterator[BakeError]:
+        """Yield an error if a new minor version is neither the same nor the next one.
+
+        The version of etcd follows from that of Kubernetes, so only the first error is reported.
+        """
+        runbook = "recipes/docs/runbook/update-the-cluster.md"
+        for name, version in now.items():
+            old = before[name]
+            steps = distance(old, version)
+            if steps in (0, 1):
+                continue
+            problem = f"cannot change {name} of a running cluster from {old} to {version}"
+            problem += ": that is a downgrade" if steps < 0 else ": that skips a minor version"
+            if name == "kubernetes":
+                remedy = f"write kubernetesVersion: {old}, or a release of the minor version after {minor(old)}"
+                yield BakeError(problem, where=self._file[1].place("kubernetesVersion"), remedy=f"{remedy}: {runbook}")
+            else:
+                remedy = f"build and apply each minor version in turn, never an earlier one: {runbook}"
+                yield BakeError(problem, where=COMPONENTS, remedy=remedy)
+            return
 
     def settings(self, before: Mapping[str, Any], now: Mapping[str, Any]) -> Iterator[BakeError]:
         for name, value in now.items():

@@ -29,7 +29,7 @@ def warnings(cluster: Cluster) -> list[str]:
     Raises:
         BakeErrors: The manifests are not valid.
     """
-    contained, lines = operator_objects.read(cluster.extra_objects)
+    contained, lines = operator_objects.read(cluster.extra_objects, cluster.kubernetes)
     manifests = [item for item in contained if kinds.group_kind(item.content)[0] in operator_objects.OWN_GROUPS]
     warnings_by_remedy: dict[str, list[str]] = defaultdict(list)
     for manifest, problem, remedy in _problems(cluster, manifests):

@@ -32,7 +32,7 @@ def check(cluster: Cluster) -> list[str]:
     Raises:
         BakeErrors: One error for each invalid object, hook, missing Namespace and missing kind, with file and line.
     """
-    manifests, _ = operator_objects.read(cluster.extra_objects)
+    manifests, _ = operator_objects.read(cluster.extra_objects, cluster.kubernetes)
     supply = _Supply(cluster, [manifest.content for manifest in manifests])
     errors = [*_hooks(manifests), *_missing_namespaces(manifests, supply)]
     warnings = []

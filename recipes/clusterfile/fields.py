@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_ssh_public_key
 
+from recipes.model import kubernetes
 from recipes.model.cluster import ROLE_LABEL, AddressRange, Endpoint
 from recipes.model.files import USERS
 from recipes.util.portable_yaml import AmbiguousScalar
@@ -188,6 +189,19 @@ def flag_value(value: object) -> str:
             raise Malformed("the flag has no value", 'Write true, or "" for an empty text.')
         return value.raw
     return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def kubernetes_version(text: str) -> str:
+    """Parse a release of a supported minor version, such as v1.36.8."""
+    match = re.fullmatch(r"v([0-9]+\.[0-9]+)\.(0|[1-9][0-9]{0,3})", text)
+    if match is None:
+        remedy = "Write v and three numbers, like v1.36.8."
+        raise Malformed(f"{_quote(text)} is not a release of Kubernetes", remedy)
+    supported = [minor.name for minor in kubernetes.SUPPORTED]
+    if match[1] not in supported:
+        remedy = f"Write a release of {', '.join(supported[:-1])} or {supported[-1]}."
+        raise Malformed(f"this version of Nodebake does not support Kubernetes {match[1]}", remedy)
+    return text
 
 
 def not_empty(text: str) -> str:

@@ -90,6 +90,7 @@ PayloadServer = Annotated[str, *_text(fields.url, examples=["http://192.168.10.2
 RegistryHost = Annotated[str, *_text(fields.registry_host, examples=["registry.example.internal:5000"])]
 RegistryUser = Annotated[str, *_text(fields.registry_user)]
 Sha256 = Annotated[str, *_text(fields.sha256, pattern="^[0-9a-f]{64}$")]
+KubernetesVersion = Annotated[str, *_text(fields.kubernetes_version, examples=["v1.36.8"])]
 Text = Annotated[str, *_text(fields.not_empty)]
 FlagName = Annotated[str, *_text(fields.flag_name)]
 FlagValue = Annotated[str, PlainValidator(fields.flag_value), WithJsonSchema({"type": ["string", "number", "boolean"]})]
@@ -275,6 +276,9 @@ class ClusterFile(Section):
     model_config = ConfigDict(title="Nodebake cluster file", json_schema_extra={"examples": [_EXAMPLE]})
 
     name: ClusterName = Field(description="Name of the cluster (RFC 1123 label)")
+    kubernetes_version: Annotated[KubernetesVersion | None, _AS_WRITTEN] = Field(
+        None, description="Version of Kubernetes, if it differs from the version that Nodebake pins"
+    )
     install_by: InstallBy = Field(
         timedelta(days=90), description="Until when machines can join: a date, or days or weeks"
     )

@@ -14,6 +14,7 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
 from typing import Literal, NamedTuple
 
+from recipes.model.kubernetes import MinorVersion, minor_version
 from recipes.model.lifetimes import Lifetimes
 from recipes.model.settings import Settings
 from recipes.util.errors import BakeError
@@ -263,6 +264,11 @@ class Cluster:
     warnings: tuple[str, ...] = field(compare=False)  # printed by each build, which continues
     kube_proxy: bool = True  # False: the nodes have no kube-proxy
     settings: Settings = field(default_factory=Settings)
+    kubernetes_version: str | None = None  # such as "v1.36.8"; None: the version in components.yaml
+
+    @property
+    def kubernetes(self) -> MinorVersion:
+        return minor_version(self.kubernetes_version)
 
     def base_image(self, arch: Arch) -> BaseImage | None:
         return next((image for image in self.base_images if image.arch == arch), None)

@@ -1,10 +1,11 @@
 """Generate the admission policies that are stored in the API, because their content depends on the machines.
 
 All other policies are files in overlays/control-plane/etc/kubernetes/admission, which only kube-apiserver reads.
+Kubernetes 1.35 cannot read such files, so these policies are stored in the API too.
 
 Every aggregated API server loads all policies that are stored in the API. With `paramKind`, such a server lists all
 objects of that kind, and never becomes ready without the permission. So a policy here has no parameters, and matches
-only API groups that kube-apiserver serves itself.
+only API groups that kube-apiserver serves itself. One of the files matches all groups, but only requests of machines.
 """
 
 from __future__ import annotations
@@ -12,10 +13,15 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import yaml
+
 from recipes.agent.protocol.rollout import PROBE_LABEL
 from recipes.model.cluster import Cluster
+from recipes.model.kubernetes import MinorVersion
+from recipes.render.overlays import OVERLAYS
 from recipes.render.resources import resource
 from recipes.util.compact_json import Object
+from recipes.util.portable_yaml import LOADER
 
 GROUP = "admissionregistration.k8s.io"
 TOO_MANY_REQUESTS = "nodebake-too-many-csrs"
@@ -26,6 +32,16 @@ _REMEDY = f"Only namespaces with the label {_LEVEL}=privileged may use such a ma
 # A scheduler may bind pods in all namespaces, and so may an administrator. The user of a namespace may not.
 _IS_SCHEDULER = "authorizer.group('').resource('pods').subresource('binding').check('create').allowed()"
 _SELECTED_NODE = ("volume.kubernetes.io/selected-node", "volume.alpha.kubernetes.io/selected-node")
+_FILES = OVERLAYS / "control-plane/etc/kubernetes/admission"
+_STATIC_SUFFIX = ".static.k8s.io"  # from Kubernetes 1.36 on, only files may have such names
+
+
+def from_files(kubernetes: MinorVersion) -> list[Object]:
+    """Return the policies in the API server's files as objects, if this version cannot read the files."""
+    if kubernetes.reads_policy_files:
+        return []
+    texts = [path.read_text(encoding="utf-8").replace(_STATIC_SUFFIX, "") for path in sorted(_FILES.glob("*.yaml"))]
+    return [item for text in texts for item in yaml.load_all(text, Loader=LOADER)]
 
 
 def request_quota() -> list[Object]:
@@ -39,7 +55,7 @@ def request_quota() -> list[Object]:
     )
 
 
-def event_quota() -> list[Object]:
+def event_quota(kubernetes: MinorVersion) -> list[Object]:
     """Return the policies that limit the number of Events that a machine writes through events.k8s.io.
 
     The admission plugin EventRateLimit ignores that API group. A label tells nodebake-controller which Events to count.
@@ -50,6 +66,7 @@ def event_quota() -> list[Object]:
     labels = f"{{'{_WRITER_LABEL}': request.userInfo.username.substring({len(prefix)})}}"
     patch = {"expression": f"Object{{metadata: Object.metadata{{labels: {labels}}}}}"}
     label_writer = _mutating(
+        kubernetes,
         "nodebake-event-writer",
         # By default the rule would match Events of the core group too. The API server cannot convert and refuses them.
         matchConstraints={"resourceRules": [events], "matchPolicy": "Exact"},
@@ -75,7 +92,7 @@ def _quota(name: str, rule: Object, refusal: str) -> list[Object]:
     )
 
 
-def probe_binding() -> list[Object]:
+def probe_binding(kubernetes: MinorVersion) -> list[Object]:
     """Return the policy that puts each probe pod of an update on its node, without the scheduler.
 
     The scheduler also obeys the anti-affinity of other pods. So a tenant could keep probe pods off all nodes.
@@ -85,6 +102,7 @@ def probe_binding() -> list[Object]:
     node = f"{required}.nodeSelectorTerms[0].matchFields[0].values[0]"
     patch = {"expression": f"[JSONPatch{{op: 'add', path: '/spec/nodeName', value: {node}}}]"}
     return _mutating(
+        kubernetes,
         "nodebake-probe-binding",
         failurePolicy="Ignore",  # the scheduler then binds the pod
         matchConstraints={
@@ -114,10 +132,10 @@ def placement(cluster: Cluster) -> list[Object]:
             keys |= {"", *(taint.partition("=")[0] for taint in taints)}  # an empty key tolerates every taint
     nodes = json.dumps(sorted(names))
     tolerates = f"spec.?tolerations.orValue([]).exists(item, item.?key.orValue('') in {json.dumps(sorted(keys))})"
-    return [*_add_affinity(nodes, tolerates), *_refuse_bypasses(nodes, tolerates)]
+    return [*_add_affinity(cluster.kubernetes, nodes, tolerates), *_refuse_bypasses(nodes, tolerates)]
 
 
-def _add_affinity(nodes: str, tolerates: str) -> list[Object]:
+def _add_affinity(kubernetes: MinorVersion, nodes: str, tolerates: str) -> list[Object]:
     """Return the policy that makes the scheduler choose other nodes for a new pod that tolerates the taint.
 
     Many charts tolerate all taints without needing a control plane. A refusal would break these charts.
@@ -146,6 +164,7 @@ def _add_affinity(nodes: str, tolerates: str) -> list[Object]:
                 ? JSONPatch{{op: 'add', path: {term_path} + '/matchExpressions/-', value: {other_nodes}}}
                 : JSONPatch{{op: 'add', path: {term_path} + '/matchExpressions', value: [{other_nodes}]}})"""
     return _mutating(
+        kubernetes,
         "nodebake-placement-affinity",
         matchConstraints=_unprivileged("pods", "CREATE"),
         matchConditions=[{"name": "tolerates-control-planes", "expression": f"object.{tolerates}"}],
@@ -212,11 +231,12 @@ def _rule(group: str, resources: str, operations: str) -> Object:
     }
 
 
-def _mutating(name: str, **spec: Any) -> list[Object]:
+def _mutating(kubernetes: MinorVersion, name: str, **spec: Any) -> list[Object]:
     """Return a MutatingAdmissionPolicy, and the binding that applies the policy."""
+    api_version = f"{GROUP}/{kubernetes.mutating_policies}"
     return [
-        resource(f"{GROUP}/v1", "MutatingAdmissionPolicy", name, spec=spec),
-        resource(f"{GROUP}/v1", "MutatingAdmissionPolicyBinding", name, spec={"policyName": name}),
+        resource(api_version, "MutatingAdmissionPolicy", name, spec=spec),
+        resource(api_version, "MutatingAdmissionPolicyBinding", name, spec={"policyName": name}),
     ]
 
 

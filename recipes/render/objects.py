@@ -49,14 +49,15 @@ def other_objects(cluster: Cluster, image: Mapping[str, str]) -> list[Object]:
     return [
         *_namespaces(),
         *_priority_classes(),
+        *admission.from_files(cluster.kubernetes),
         *admission.request_quota(),
-        *admission.event_quota(),
-        *admission.probe_binding(),
+        *admission.event_quota(cluster.kubernetes),
+        *admission.probe_binding(cluster.kubernetes),
         *admission.placement(cluster),
         *_coredns(cluster, image["coredns"]),
         _probe(image["pause"]),
         *_storage(cluster),
-        *operator_objects.load(cluster.extra_objects),
+        *operator_objects.load(cluster.extra_objects, cluster.kubernetes),
     ]
 
 

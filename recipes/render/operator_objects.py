@@ -17,6 +17,7 @@ from typing import Any
 from recipes.formats import kubeyaml
 from recipes.formats.kubeyaml import Manifest
 from recipes.model.cluster import ManifestFile
+from recipes.model.kubernetes import MinorVersion
 from recipes.render import kinds
 from recipes.render.resources import ADDON_LABEL
 from recipes.util.compact_json import Object, canonical_json
@@ -27,7 +28,6 @@ _KIND = re.compile(r"[A-Za-z][A-Za-z0-9]{0,62}")
 # The cluster's record of applied objects has at most 1 MiB. During an update it lists the objects of two builds.
 _MAX_RECORD_BYTES = 500_000
 _ENTRY_BYTES = 64  # of a compressed entry in the record, without its title
-SCHEMAS = "1.37"  # version of the schemas that objects are validated against
 # API groups of Kubernetes itself. An unknown kind in one of them is a mistake. In other groups it may come from a CRD.
 _OF_K8S_IO = (
     "admissionregistration",
@@ -54,24 +54,25 @@ OWN_GROUPS = frozenset(
 )
 
 
-def schema_error(candidate: Object) -> str | None:
+def schema_error(candidate: Object, kubernetes: MinorVersion) -> str | None:
     """Return why Kubernetes would reject this object, or None. Objects of other API groups (CRDs) are not checked.
 
     Args:
         candidate: An object with a valid apiVersion and kind.
+        kubernetes: The version whose schemas are used.
     """
     group = candidate["apiVersion"].rpartition("/")[0]
-    return _schema_error(json.dumps(candidate)) if group in OWN_GROUPS else None
+    return _schema_error(json.dumps(candidate), kubernetes.name) if group in OWN_GROUPS else None
 
 
 @lru_cache(maxsize=1024)
-def _schema_error(text: str) -> str | None:
+def _schema_error(text: str, schemas: str) -> str | None:
     """Validate an object in JSON. The result is kept, because each control plane's node files contain the object."""
     import kubernetes_validate  # slow to import, and only builds need it
 
     candidate = json.loads(text)
     try:
-        kubernetes_validate.validate(candidate, SCHEMAS, strict=True)
+        kubernetes_validate.validate(candidate, schemas, strict=True)
     except kubernetes_validate.SchemaNotFoundError:
         return f"there is no kind {candidate['kind']} in {candidate['apiVersion']}"
     except kubernetes_validate.ValidationError as error:
@@ -95,26 +96,28 @@ def _without_value(error: Any) -> str:
     return f"must be of type {names}" if names else "has an invalid value"
 
 
-def load(files: Iterable[ManifestFile]) -> list[Object]:
+def load(files: Iterable[ManifestFile], kubernetes: MinorVersion) -> list[Object]:
     """Return the operator's objects.
 
     Raises:
         BakeErrors: One error for each mistake, with its location.
     """
-    return [_without_addon_label(manifest.content) for manifest in read(files)[0]]
+    return [_without_addon_label(manifest.content) for manifest in read(files, kubernetes)[0]]
 
 
-def digests(files: Iterable[ManifestFile], key: bytes) -> dict[str, str]:
+def digests(files: Iterable[ManifestFile], kubernetes: MinorVersion, key: bytes) -> dict[str, str]:
     """Return title -> keyed digest of each of the operator's objects. The cluster applies an object when it changes.
 
     Args:
         files: The operator's manifests.
+        kubernetes: The version whose schemas the objects must follow.
         key: 32 secret bytes. Readers of the cluster see the digests, and could otherwise guess a Secret.
 
     Raises:
         BakeErrors: One error for each mistake, with its location.
     """
-    return {kinds.title(item): hmac.digest(key, canonical_json(item), "sha256").hex()[:32] for item in load(files)}
+    objects = load(files, kubernetes)
+    return {kinds.title(item): hmac.digest(key, canonical_json(item), "sha256").hex()[:32] for item in objects}
 
 
 def _without_addon_label(item: Object) -> Object:
@@ -126,7 +129,7 @@ def _without_addon_label(item: Object) -> Object:
     return {**item, "metadata": {**item["metadata"], "labels": labels}}
 
 
-def read(files: Iterable[ManifestFile]) -> tuple[list[Manifest], list[str]]:
+def read(files: Iterable[ManifestFile], kubernetes: MinorVersion) -> tuple[list[Manifest], list[str]]:
     """Return the objects in the operator's manifests, with their files' default namespaces, and warnings.
 
     Raises:
@@ -144,13 +147,13 @@ def read(files: Iterable[ManifestFile]) -> tuple[list[Manifest], list[str]]:
         warnings += reported
         for manifest in manifests:
             candidate = manifest.content
-            reason = _shape_error(candidate) or schema_error(candidate) or kinds.definition_error(candidate)
+            reason = _shape_error(candidate) or schema_error(candidate, kubernetes) or kinds.definition_error(candidate)
             if reason is None:
                 valid_manifests.append((manifest, file.namespace))
             else:
                 mistakes.append(
                     BakeError(
-                        f"{_title(candidate)[:300]} is not valid in Kubernetes {SCHEMAS}: {reason[:1000]}",
+                        f"{_title(candidate)[:300]} is not valid in Kubernetes {kubernetes.name}: {reason[:1000]}",
                         where=manifest.where,
                         remedy="correct the manifest",
                     )

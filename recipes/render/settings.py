@@ -15,7 +15,7 @@ from recipes.util.quoting import unit_argument
 
 _FLAG = re.compile(r"^ +--([\w-]+)(?:=(\S*))?", re.MULTILINE)
 # The cluster needs Nodebake's items in these lists, so the operator's items are added to them.
-_ADDITIVE = ("controllers", "enable-admission-plugins", "feature-gates")
+_ADDITIVE = ("controllers", "enable-admission-plugins", "feature-gates", "runtime-config")
 
 
 def flags_of(unit: str) -> dict[str, str]:

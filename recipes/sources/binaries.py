@@ -19,9 +19,10 @@ import yaml
 
 from recipes.model.cluster import Arch, Source
 from recipes.model.files import Fetched, Origin
+from recipes.sources import checksums
 from recipes.sources.build_host import BuildHost
 from recipes.sources.cache import Cache
-from recipes.sources.components import COMPONENTS, Component, load_components
+from recipes.sources.components import COMPONENTS, Component
 from recipes.sources.debian.packages import seccomp_headers
 from recipes.sources.download import fetch
 from recipes.sources.golang import (
@@ -32,6 +33,7 @@ from recipes.sources.golang import (
     find_packages,
     go_build,
     library_identity,
+    module_at,
     native_arch,
 )
 from recipes.sources.http_client import NotServed, Unreachable
@@ -102,13 +104,15 @@ def obtain_all(
     return {target.component.name: files[target.component.name] for target in targets}
 
 
-def cached_programs(names: Collection[str], arch: Arch, build_host: BuildHost) -> dict[str, Path]:
+def cached_programs(
+    components: Iterable[Component], names: Collection[str], arch: Arch, build_host: BuildHost
+) -> dict[str, Path]:
     """Return those of the named programs that the cache has: name -> file. Nothing is downloaded, compiled or locked.
 
     A file counts if it has the digest that the lock file, components.yaml or pins.yaml gives for the present version.
     """
     programs = {}
-    for component in load_components().values():
+    for component in components:
         for name in set(names) & set(component.files):
             digests = _Target(component, arch, build_host).trusted_digests(name)
             if path := next(filter(None, map(build_host.cache.find, digests)), None):
@@ -201,7 +205,7 @@ class _Target:
             None if isinstance(release, str) else release.get(self.arch),
             *map(self.pins, load_pins()),
         ]
-        return [digests[name] for digests in candidates if digests and name in digests]
+        return [digests[name] for digests in candidates if digests and digests.get(name)]
 
     def remembered_files(self) -> list[Fetched] | None:
         """Return the files of an earlier run for this cluster, or None if the cache does not have all of them."""
@@ -312,6 +316,7 @@ class _ModuleBuild:
         self._toolchain = Toolchain(go, target.arch, compiler, directory)
         self._identity = " ".join(identity)
         self._pins = target.pins(self._identity)
+        self._generated: dict[str, str] = {}  # go.mod and go.sum of a version that is not pinned: name -> content
 
     def from_cache(self) -> list[Fetched] | None:
         """Return the pinned files if the cache has them from an earlier build. Otherwise return None."""
@@ -322,10 +327,24 @@ class _ModuleBuild:
     def find_packages(self, downloaded: Callable[[], None]) -> set[str]:
         """Download and check the modules. Return the packages to compile."""
         packages: set[str] = set()
-        for build, _ in _go_builds(self.component):
-            with self._build_host.cache.temporary_folder() as scratch:
-                packages |= find_packages(build, self._toolchain, scratch, downloaded, title=self.component.name)
+        if not self.component.is_pinned:
+            self._generated = generate_module(self.component, self._build_host, downloaded)
+        with self._module() as module:
+            for build, _ in _go_builds(self.component, module):
+                with self._build_host.cache.temporary_folder() as scratch:
+                    packages |= find_packages(build, self._toolchain, scratch, downloaded, title=self.component.name)
         return packages
+
+    @contextmanager
+    def _module(self) -> Iterator[Path]:
+        """Yield the directory with go.mod and go.sum."""
+        if self.component.is_pinned:
+            yield MODULES / self.component.name
+            return
+        with self._build_host.cache.temporary_folder() as folder:
+            for name, text in self._generated.items():
+                (folder / name).write_text(text, encoding="utf-8")
+            yield folder
 
     def run(self, compiled: Callable[[], None]) -> list[Fetched]:
         """Build the files. Compare them with the pins and with earlier builds for this cluster.
@@ -340,7 +359,8 @@ class _ModuleBuild:
         with locked(lock, lambda: progress.note(f"{title}: waiting for another build that compiles it")):
             if files := self.from_cache():
                 return files
-            digests = _compile(self.component, self._toolchain, self._build_host, compiled)
+            with self._module() as module:
+                digests = _compile(self.component, module, self._toolchain, self._build_host, compiled)
         if self._pins is None:
             progress.warn(f'{title}: there are no pinned digests for {identity}; manifests say "not pinned"')
         elif changed := _changed_files(digests, self._pins):
@@ -387,10 +407,11 @@ def _inputs(component: Component, arch: Arch) -> str:
     Besides the toolchain, only these decide the bytes of the files.
     """
     definition = asdict(component)
-    del definition["release"]["checksums"]  # only `doit bump` reads it
+    del definition["release"]["checksums"]  # it only says where the digests are
+    del definition["is_pinned"]  # the digests show it
     del definition["definitions"]  # not part of any program
     digest = hashlib.sha256(json.dumps([definition, arch], sort_keys=True).encode())
-    for name in ("go.mod", "go.sum"):
+    for name in ("go.mod", "go.sum") if component.is_pinned else ():  # other versions generate both files
         path = MODULES / component.name / name
         digest.update(path.read_bytes() if path.exists() else b"-")
     return digest.hexdigest()[:32]
@@ -416,19 +437,28 @@ def _download_release(component: Component, arch: Arch, build_host: BuildHost) -
     else:
         expected = release.sha256[arch]
         if "" not in expected:
-            for name in component.files:
-                url = component.fill(release.url, arch=arch, file=name)
-                fetch(url, f"sha256:{expected[name]}", build_host, title=f"{name} {component.version} {arch}")
-            return {name: expected[name] for name in component.files}
+            urls = {name: component.fill(release.url, arch=arch, file=name) for name in component.files}
+            return {
+                name: _fetch_file(component, url, expected[name], build_host, f"{name} {component.version} {arch}")
+                for name, url in urls.items()
+            }
         location = component.fill(release.url, arch=arch, file=component.files[0])
         title = f"{component.name} {component.version} {arch}"
-        path = fetch(location, f"sha256:{expected['']}", build_host, title=title)
+        digest = _fetch_file(component, location, expected[""], build_host, title)
         if release.member is None:
-            return {component.files[0]: expected[""]}
-        digests = unpack(path, members, build_host.cache)
+            return {component.files[0]: digest}
+        digests = unpack(build_host.cache.path(digest), members, build_host.cache)
     if missing := [name for name in component.files if name not in digests]:
         raise BakeError(f"cannot find {', '.join(missing)} in the release of {component.name}", where=location)
     return digests
+
+
+def _fetch_file(component: Component, url: str, pinned: str, build_host: BuildHost, title: str) -> str:
+    """Download one URL of a release into the cache. Return the file's SHA-256 (hex), which is `pinned` if known."""
+    if not component.is_pinned:
+        return checksums.fetch_and_lock(component, url, build_host, title=title)
+    fetch(url, f"sha256:{pinned}", build_host, title=title)
+    return pinned
 
 
 def _unpack_layers(layers: Sequence[Blob], members: Mapping[str, str], cache: Cache) -> dict[str, str]:
@@ -465,13 +495,43 @@ def _parse_pins(text: str) -> Pins:
     return pins
 
 
+def generate_module(component: Component, build_host: BuildHost, downloaded: Callable[[], None]) -> dict[str, str]:
+    """Generate go.mod and go.sum for a component's version, from the go.mod of the pinned version.
+
+    go verifies the modules with its checksum database, unless the build host's settings turn that off.
+
+    Args:
+        component: The component in the wanted version.
+        build_host: Provides a temporary folder.
+        downloaded: Called for each module that go downloads.
+
+    Returns:
+        File name -> content.
+
+    Raises:
+        BakeError: Go is missing, or a module cannot be downloaded.
+    """
+    current = (MODULES / component.name / "go.mod").read_text(encoding="utf-8")
+    packages = sorted(component.modules.packages.values() if component.modules else ())
+    title = f"{component.name} {component.version}"
+    find_go()  # if Go is missing, raise that error here, outside of the try block
+    try:
+        with build_host.cache.temporary_folder() as scratch:
+            return module_at(current, component.version, packages, scratch, downloaded, title=title)
+    except BakeError as error:  # drop its `where`, a temporary folder that no longer exists
+        raise BakeError(
+            f"cannot find the Go modules of {title}: {error.problem}",
+            remedy="check the version and GOPROXY, or wait until the proxy serves this version",
+        ) from error
+
+
 def _compile(
-    component: Component, toolchain: Toolchain, build_host: BuildHost, compiled: Callable[[], None]
+    component: Component, module: Path, toolchain: Toolchain, build_host: BuildHost, compiled: Callable[[], None]
 ) -> dict[str, str]:
     """Build the component's files, and add them to the cache. Return their digests: file -> SHA-256."""
     digests: dict[str, str] = {}
     with _scratch(build_host.cache.root / "builds" / f"{component.name}-{toolchain.arch}") as scratch:
-        for number, (build, names) in enumerate(_go_builds(component)):
+        for number, (build, names) in enumerate(_go_builds(component, module)):
             folder = scratch / str(number)
             folder.mkdir()
             programs = go_build(build, toolchain, folder, compiled, title=component.name)
@@ -484,7 +544,7 @@ def _compile(
     return digests
 
 
-def _go_builds(component: Component) -> Iterator[tuple[Build, list[str]]]:
+def _go_builds(component: Component, module: Path) -> Iterator[tuple[Build, list[str]]]:
     """Yield each `go build` of the component, with the names of the resulting files.
 
     Files with the same build tags are built together.
@@ -498,7 +558,7 @@ def _go_builds(component: Component) -> Iterator[tuple[Build, list[str]]]:
         by_tags.setdefault(recipe.tags + recipe.more_tags.get(name, ()), []).append(name)
     for tags, names in by_tags.items():
         packages = [recipe.packages[name] for name in names]
-        yield Build(MODULES / component.name, packages, tags, stamps), names
+        yield Build(module, packages, tags, stamps), names
 
 
 def _program_name(package: str) -> str:

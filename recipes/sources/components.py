@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal, get_args
 
 import yaml
 
-from recipes.model.cluster import Arch
+from recipes.model.cluster import Arch, Cluster
 from recipes.util.errors import BakeError
 from recipes.util.portable_yaml import LOADER
 
@@ -28,7 +28,7 @@ class Release:
         url: Where to download a file or an archive.
         image: Reference of an image that contains the files.
         member: Path in the archive or image, usually with {file}.
-        checksums: URL of upstream's list of digests, for `doit bump`.
+        checksums: URL of upstream's list of digests, for `doit bump` and for versions that are not pinned.
     """
 
     sha256: Mapping[Arch, Mapping[str, str]] | str = ""
@@ -62,6 +62,16 @@ class Component:
     release: Release
     modules: GoModules | None = None
     definitions: tuple[str, ...] = ()  # Go module, and its folder with CustomResourceDefinitions
+    is_pinned: bool = True  # False: Nodebake has neither digests nor a go.sum for this version
+
+    def at(self, version: str | None) -> Component:
+        """Return the component in another version, whose digests are all "". None stands for the same version."""
+        if version is None or version == self.version:
+            return self
+        if isinstance(self.release.sha256, str):
+            raise ValueError(f"{self.name} has no release with a URL")
+        unknown = {arch: dict.fromkeys(digests, "") for arch, digests in self.release.sha256.items()}
+        return replace(self, version=version, release=replace(self.release, sha256=unknown), is_pinned=False)
 
     @property
     def files(self) -> tuple[str, ...]:
@@ -92,6 +102,14 @@ def load_components(path: Path = COMPONENTS) -> dict[str, Component]:
         return {name: _component(name, entry) for name, entry in entries.items()}
     except (yaml.YAMLError, KeyError, TypeError, AttributeError) as error:
         raise BakeError(f"cannot read the list of components: {type(error).__name__}: {error}", where=path) from error
+
+
+def components_of(cluster: Cluster) -> dict[str, Component]:
+    """Return all components as load_components() does, with the cluster's versions of Kubernetes and etcd."""
+    components = load_components()
+    components["kubernetes"] = components["kubernetes"].at(cluster.kubernetes_version)
+    components["etcd"] = components["etcd"].at(cluster.kubernetes.etcd)
+    return components
 
 
 def _component(name: str, entry: Mapping[str, Any]) -> Component:

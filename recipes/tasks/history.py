@@ -50,7 +50,7 @@ def check_changes(build: Build) -> RestrictedValues | None:
     last = _last_build(build).get("last", "bake")
     if last and last["of"] == _digest_of_inputs(build):
         return None
-    current = changes.restricted_values(build.cluster, changes.versions(), build.secrets.serial_seed, last)
+    current = changes.restricted_values(build.cluster, build.secrets.serial_seed, last)
     if last:
         changes.check(build.cluster, last, current, _last_build(build).path)
     return current
@@ -63,7 +63,7 @@ def check_changes_without_secrets(build: Build) -> None:
         BakeErrors: For changes that a running cluster cannot take.
     """
     if last := _last_build(build).get("last", "bake"):
-        current = changes.restricted_values(build.cluster, changes.versions(), b"", None)
+        current = changes.restricted_values(build.cluster, b"", None)
         changes.check(build.cluster, last, current._replace(objects={}), _last_build(build).path)
 
 

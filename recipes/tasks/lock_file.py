@@ -12,7 +12,15 @@ from pathlib import Path
 
 from recipes.util.statefile import StateFile
 
-PINS = ("components", "definitions", "images", "packages", "runtime")  # the sections that any cluster can use
+# The sections that any cluster can use.
+PINS = (
+    "checksums",
+    "components",
+    "definitions",
+    "images",
+    "packages",
+    "runtime",
+)
 
 
 def beside(cluster_file: Path) -> StateFile:

@@ -14,7 +14,7 @@ from recipes.model import addons
 from recipes.model.cluster import Cluster, Role
 from recipes.model.files import File
 from recipes.render import kinds, overlays
-from recipes.sources.components import Component, load_components
+from recipes.sources.components import Component, components_of, load_components
 from recipes.tasks.fingerprint import digest
 from recipes.util.hashing import sha256_of
 
@@ -29,7 +29,7 @@ def outline(cluster: Cluster, role: Role) -> Listing:
     files += [*payload.wanted_links(files), *payload.runbook()]
     listing = {f"package {name}": "" for name in overlays.packages(cluster, role)}
     programs = payload.programs(cluster, role)
-    for name, component in load_components().items():
+    for name, component in components_of(cluster).items():
         if name not in addons.unused_components(cluster) and _is_in_payload(name, component, role, programs):
             listing[name] = component.version
     for image in cluster.images if role in ("control-plane", "worker") else ():

@@ -43,7 +43,7 @@ def build(baked: Path, folder: Path) -> Path:
     baked: build/<cluster> of any cluster
     folder: a new folder
     """
-    kubernetes, _ = next(binaries._go_builds(load_components()["kubernetes"]))
+    kubernetes, _ = next(binaries._go_builds(load_components()["kubernetes"], binaries.MODULES / "kubernetes"))
     module = shutil.copytree(kubernetes.module, folder / "module")
     go = golang.find_go()
     host.run([go.program, "list", "-C", module, "-mod=mod", "-deps", _PACKAGE], timeout=900)  # adds missing modules

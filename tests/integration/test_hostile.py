@@ -30,6 +30,7 @@ from recipes.formats import gpt, iso, signed_tarball, untrusted
 from recipes.formats.untrusted import InvalidArchive
 from recipes.model.cluster import ManifestFile
 from recipes.model.files import Fetched, Origin
+from recipes.model.kubernetes import minor_version
 from recipes.render import objects, operator_objects
 from recipes.sources import images
 from recipes.sources.build_host import BuildHost
@@ -660,7 +661,7 @@ def test_any_manifest(at: int, cut: int, piece: str, work_dir: Path) -> None:
     path.write_text(MANIFEST[:at] + piece + MANIFEST[at + cut :], encoding="utf-8", errors="replace")
 
     def read() -> None:
-        objects.document(operator_objects.load([ManifestFile(path)]))
+        objects.document(operator_objects.load([ManifestFile(path)], minor_version(None)))
 
     accepts(read)
 
@@ -669,7 +670,7 @@ def test_a_kind_cannot_name_other_files(tmp_path: Path) -> None:
     """The kind of an object decides which schema file is read."""
     for kind in ("../../../../etc/x", "/etc/x", "C" * 5000, "a.b"):
         (tmp_path / "m.yaml").write_text(f"apiVersion: v1\nkind: {kind}\nmetadata: {{name: x}}\n")
-        assert not accepts(lambda: operator_objects.load([ManifestFile(tmp_path / "m.yaml")]))
+        assert not accepts(lambda: operator_objects.load([ManifestFile(tmp_path / "m.yaml")], minor_version(None)))
 
 
 def test_a_manifest_with_exponential_aliases_is_rejected(tmp_path: Path) -> None:
@@ -677,7 +678,7 @@ def test_a_manifest_with_exponential_aliases_is_rejected(tmp_path: Path) -> None
     lines += [f"  a{n}: &a{n} [{','.join([f'*a{n - 1}'] * 10)}]" for n in range(1, 10)]
     (tmp_path / "m.yaml").write_text("\n".join(lines))
     with fail_if_endless(), pytest.raises(BakeError, match="aliases"):
-        operator_objects.load([ManifestFile(tmp_path / "m.yaml")])
+        operator_objects.load([ManifestFile(tmp_path / "m.yaml")], minor_version(None))
 
 
 # ---- error messages -------------------------------------------------------------------------------------------------

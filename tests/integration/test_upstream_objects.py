@@ -72,7 +72,8 @@ def test_a_rendered_chart_is_accepted_after_the_remedies(chart: str, hook: str, 
     assert namespace in output
     manifest.write_text(f"{upstream.rendered(*arguments, '--no-hooks', '--include-crds')}\n---\n{namespace}\n")
     check(tmp_path, entries)
-    loaded = operator_objects.load(validation.load(tmp_path / "c.yaml", now=NOW).extra_objects)
+    cluster = validation.load(tmp_path / "c.yaml", now=NOW)
+    loaded = operator_objects.load(cluster.extra_objects, cluster.kubernetes)
     assert {item["metadata"]["namespace"] for item in loaded if item["kind"] == "Deployment"} == {"app"}
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from recipes.lab import rootfs
 from recipes.lab.container import Container
 from tests.lab import applications, benchmark
-from tests.lab.older_kubernetes import bake_older
+from tests.lab.older_kubernetes import OLD, OLDEST, bake_at
 from tests.lab.scenario import Baker, Debian12, Debian14
 from tests.support import upstream
 
@@ -29,13 +29,19 @@ def _applications(folder: Path) -> None:
     applications.postgresql(folder)
 
 
+def _older_kubernetes(folder: Path) -> None:
+    baker = Baker(folder)
+    for version in (OLDEST, OLD):
+        bake_at(baker, version)
+
+
 # Each function gets a temporary folder.
 _CACHES: dict[str, Callable[[Path], object]] = {
     "systems": _systems,
     "kube-bench": lambda _: benchmark.obtain(),
     "applications": _applications,
     "addons": lambda folder: Baker(folder)("addons"),
-    "older-kubernetes": lambda folder: bake_older(Baker(folder), "worker"),
+    "older-kubernetes": _older_kubernetes,
 }
 
 

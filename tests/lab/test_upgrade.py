@@ -1,4 +1,4 @@
-"""Update a cluster to the next minor version of Kubernetes."""
+"""Boot the older minor versions of Kubernetes, and update a cluster to the next minor version."""
 
 from __future__ import annotations
 
@@ -6,17 +6,36 @@ import json
 
 from recipes.lab.lab import Lab
 from recipes.render.resources import resource
+from recipes.sources.components import load_components
 from tests.lab import checks, updates, workload
 from tests.lab.checks import items
-from tests.lab.older_kubernetes import KUBERNETES, OLD, bake_older
+from tests.lab.older_kubernetes import OLD, OLDEST, bake_at
 from tests.lab.scenario import BOOT, Baker, install, switched_on
 
+KUBERNETES = load_components()["kubernetes"]
 OLD_MINOR = OLD.split(".")[1]
 NEW_MINOR = KUBERNETES.version.split(".")[1]
 
 
+def test_the_oldest_minor_version_runs_and_is_updated_without_emulation(bake: Baker) -> None:
+    bake_at(bake, OLDEST)
+    with switched_on(bake, "worker") as lab:
+        install(lab)
+        assert kubelet_versions(lab) == {OLDEST}
+        checks.check_cluster(lab)
+        assert "small-objects.nodebake" in lab.kubectl("get", "validatingadmissionpolicies").stdout
+        plane = lab.machine("control-1")
+        bundle = updates.build(lab, bake.project, f"kubernetesVersion: {OLD}")
+
+        plane.start("nodebake", "update", updates.carry(plane, bundle), "--yes", "--canary=10")
+
+        lab.wait(lambda: api_versions(lab) == (OLD_MINOR, OLD_MINOR), BOOT, "the API server has the next version")
+        updates.wait_message(plane, "finished")
+        lab.wait(lambda: kubelet_versions(lab) == {OLD}, 60, "all kubelets report the new version")
+
+
 def test_a_minor_update_emulates_the_old_version_and_drains_within_a_budget(bake: Baker) -> None:
-    bake_older(bake, "worker")
+    bake_at(bake, OLD)
     with switched_on(bake, "worker") as lab:
         install(lab)
         assert kubelet_versions(lab) == {OLD}
@@ -26,6 +45,7 @@ def test_a_minor_update_emulates_the_old_version_and_drains_within_a_budget(bake
         lab.kubectl("create", "pdb", "kept", "--selector=app=kept", "--min-available=1")
         checks.wait_pods(lab, "app=kept", 1)
         lab.kubectl("cordon", "control-1")
+        bake.write("worker")  # without kubernetesVersion
         differences = bake.project.doit("diff", f"cluster={lab.cluster.file}").stdout
         assert f"kubernetes: {OLD} -> {KUBERNETES.version}" in differences and "drain: yes" in differences
 

@@ -452,8 +452,10 @@ def is_ready(api: Api) -> bool:
 
 
 @contextmanager
-def begun(folder: Path, binaries: Path, cluster: Cluster) -> Iterator[tuple[Stand, Running]]:
+def begun(folder: Path, binaries: Path, cluster: Cluster, *flags: str) -> Iterator[tuple[Stand, Running]]:
     """Start etcd and kube-apiserver for a new cluster, on its first control plane.
+
+    flags: additional flags of kube-apiserver
 
     Yields the control plane and the process of kube-apiserver. It accepts connections, but need not be ready yet.
     """
@@ -466,6 +468,6 @@ def begun(folder: Path, binaries: Path, cluster: Cluster) -> Iterator[tuple[Stan
     admin = Api(f"https://{machine.localhost}:6443", authority.certificate, identity)
     with machine.running("etcd.service") as etcd:
         etcd.until("ready to serve client requests")
-        with machine.running("kube-apiserver.service") as server:
+        with machine.running("kube-apiserver.service", *flags) as server:
             server.until("Serving securely")
             yield Stand(machine, cluster, secrets, admin, folder), server

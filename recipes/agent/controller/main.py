@@ -123,6 +123,7 @@ class Controller:
             quotas.cache_pod_request,
             lambda name, before, after: self._request_quota.schedule(),
             self._request_quota.schedule,
+            is_optional=True,  # the API v1 exists since Kubernetes 1.37
         )
         self._events: Informer[quotas.Owner] = Informer(
             "Events of machines",

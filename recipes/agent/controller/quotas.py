@@ -98,7 +98,7 @@ class Quota:
         path = f"{_POLICIES}/{self._kind.policy}"
         [variable] = self._api.call("GET", path)["spec"]["variables"]
         blocked = set(json.loads(variable["expression"]))
-        if not is_complete:  # this can last: an API server that emulates an older version does not serve all kinds
+        if not is_complete:
             over_limit |= blocked
         if over_limit == blocked:
             return

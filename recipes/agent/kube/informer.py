@@ -17,6 +17,7 @@ from .client import Api, ApiError
 log = logging.getLogger(__name__)
 
 Cached = TypeVar("Cached")
+_UNSERVED_RETRY_S = 60
 
 
 class Informer(Generic[Cached]):
@@ -37,6 +38,7 @@ class Informer(Generic[Cached]):
         query: Selectors for lists and watches.
         accept: Media types of lists and of watches.
         page: Number of objects in one response. Each object may have 1.5 MB.
+        is_optional: Whether an API server may lack the kind. The collection then counts as empty.
 
     Attributes:
         synced: Set as soon as the first list is complete.
@@ -54,6 +56,7 @@ class Informer(Generic[Cached]):
         query: Mapping[str, str] | None = None,
         accept: tuple[str, str] = ("application/json", "application/json"),
         page: int = 500,
+        is_optional: bool = False,
     ) -> None:
         self.synced = threading.Event()
         self._title = title
@@ -65,6 +68,7 @@ class Informer(Generic[Cached]):
         self._on_sync = on_sync
         self._list_type, self._watch_type = accept
         self._page = str(page)
+        self._is_optional = is_optional
         self._items: dict[str, Cached] = {}
         self._parse_errors: dict[str, str] = {}  # name -> the error that was logged last
         self._resource_version: str | None = None  # from which the next watch continues; None requires a list
@@ -91,6 +95,11 @@ class Informer(Generic[Cached]):
                     log.debug("listing %s again: the API server no longer has the cached version", self._title)
                     self._resource_version = None
                     time.sleep(random.uniform(0, 1))  # noqa: S311 - not a secret
+                elif isinstance(error, ApiError) and error.status == HTTPStatus.NOT_FOUND and self._is_optional:
+                    log.debug("this version of Kubernetes has no %s", self._title)
+                    self._resource_version = None
+                    self._finish_list(set())
+                    time.sleep(_UNSERVED_RETRY_S)
                 else:
                     time.sleep(self._retry.failed(error))
 
@@ -107,12 +116,16 @@ class Informer(Generic[Cached]):
             if not continue_token:
                 break
             query["continue"] = continue_token
+        self._finish_list(names)
+        return str(page["metadata"]["resourceVersion"])
+
+    def _finish_list(self, names: set[str]) -> None:
+        """Forget all objects that do not have one of these names, and report that the cache is complete."""
         for name in self._items.keys() - names:
             self._store(name, None)
         log.debug("listed %d %s", len(names), self._title)
         self.synced.set()
         self._on_sync()
-        return str(page["metadata"]["resourceVersion"])
 
     def _watch(self, resource_version: str) -> None:
         """Apply events to the cache until the API server ends the watch."""

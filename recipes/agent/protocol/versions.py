@@ -14,6 +14,8 @@ from .errors import UpdateError
 
 COMPONENTS = ("kubernetes", "etcd", "runc")
 KUBELET_SKEW = 3  # minor versions by which a kubelet may be older than the API server
+# The API server does not start if it emulates an older version, which lacks admission policies in files (KEP-5793).
+_OLDEST_EMULATED = "1.36"
 Versions = Mapping[str, str]  # name of a component or of a fixed setting -> value
 
 
@@ -32,6 +34,12 @@ def distance(old: str, new: str) -> int:
     old_major, old_minor = map(int, minor(old).split("."))
     new_major, new_minor = map(int, minor(new).split("."))
     return (new_major - old_major) * 1000 + new_minor - old_minor
+
+
+def version_to_emulate(old: str, new: str) -> str:
+    """Return the minor version that a control plane emulates during an update of Kubernetes, or "" for none."""
+    is_possible = distance(_OLDEST_EMULATED, old) >= 0
+    return minor(old) if is_possible and distance(old, new) > 0 else ""
 
 
 def check_change(role: str, old: Versions, new: Versions) -> None:

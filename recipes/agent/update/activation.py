@@ -256,9 +256,9 @@ def _boot_link() -> Path:
 def _apply(system: System, activation: Activation) -> None:
     if activation.action == Action.UPDATE:
         previous_version = activation.previous_versions["kubernetes"]
-        minor_versions = versions.distance(previous_version, activation.target_versions["kubernetes"])
-        if minor_versions and identity.identity(system).role == "control-plane":
-            _set_emulated_version(versions.minor(previous_version) if minor_versions > 0 else "")
+        target_version = activation.target_versions["kubernetes"]
+        if versions.distance(previous_version, target_version) and identity.identity(system).role == "control-plane":
+            _set_emulated_version(versions.version_to_emulate(previous_version, target_version))
         _install(system, [paths.FIRST_BOOT, "install", "--media", create_media()], activation.timeout)
     elif activation.action == Action.FINALIZE:
         _set_emulated_version("")

@@ -8,23 +8,19 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import get_args
-from urllib.parse import urljoin
 
 import yaml
 
 from recipes.model.cluster import Arch
-from recipes.sources import binaries, golang
+from recipes.sources import binaries, checksums
 from recipes.sources.build_host import BuildHost
 from recipes.sources.components import COMPONENTS, Component, load_components
-from recipes.sources.download import fetch_unpinned
 from recipes.sources.http_client import NotServed, Unreachable
 from recipes.sources.oci.pull import find_index
 from recipes.util import atomic
 from recipes.util.errors import BakeError
 from recipes.util.installation import PROJECT
 from recipes.util.progress import counter
-
-MAX_CHECKSUM_FILE = 1 << 20  # bytes
 
 
 def change_version(name: str, version: str, host: BuildHost) -> Sequence[str]:
@@ -93,13 +89,7 @@ def _published_digests(component: Component, host: BuildHost) -> Iterator[tuple[
     for arch, digests in release.sha256.items():
         for file, old in digests.items():
             url = component.fill(release.url, arch=arch, file=file)
-            checksums_url = urljoin(url, component.fill(release.checksums, url=url))
-            checksums = fetch_unpinned(checksums_url, host, limit=MAX_CHECKSUM_FILE).decode("utf-8", "replace")
-            name = re.escape(url.rpartition("/")[2])
-            match = re.search(rf"^([0-9a-f]{{64}})(?:\s*\Z| [ *](?:\S*/)?{name}$)", checksums, re.MULTILINE)
-            if match is None:
-                raise BakeError(f"cannot find the SHA-256 of {url} in upstream's checksums", where=checksums_url)
-            yield old, match[1]
+            yield old, checksums.published(component, url, host)
 
 
 def _with_digests(text: str, old: Component, version: str, digests: Mapping[str, str]) -> str:
@@ -116,24 +106,12 @@ def _with_digests(text: str, old: Component, version: str, digests: Mapping[str,
 
 def _go_modules(component: Component, host: BuildHost) -> dict[Path, str]:
     folder = binaries.MODULES / component.name
-    current = (folder / "go.mod").read_text(encoding="utf-8")
-    packages = component.modules.packages.values() if component.modules else ()
-    title = f"{component.name} {component.version}"
-    golang.find_go()  # if Go is missing, raise that error here, outside of the try block
     try:
-        with (
-            host.cache.temporary_folder() as scratch,
-            host.progress.step(f"{title}: modules", None, "files") as advance,
-        ):
-            files = golang.module_at(
-                current, component.version, sorted(packages), scratch, counter(advance), title=title
-            )
-    except BakeError as error:  # replace its `where`, a temporary folder that no longer exists
-        raise BakeError(
-            f"cannot find the Go modules of {title}: {error.problem}",
-            where=folder / "go.mod",
-            remedy="check GOPROXY, or wait until the proxy serves this version. No file was changed",
-        ) from error
+        with host.progress.step(f"{component.name} {component.version}: modules", None, "files") as advance:
+            files = binaries.generate_module(component, host, counter(advance))
+    except BakeError as error:
+        remedy = f"{error.remedy}. No file was changed"
+        raise BakeError(error.problem, where=folder / "go.mod", remedy=remedy) from error
     return {folder / name: text for name, text in files.items()}
 
 

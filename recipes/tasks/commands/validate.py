@@ -14,6 +14,7 @@ from recipes.artifacts import node as node_recipe
 from recipes.checks import effect, prerequisites, settings
 from recipes.render import objects
 from recipes.sources import binaries
+from recipes.sources.components import components_of
 from recipes.sources.golang import native_arch
 from recipes.tasks import history, secret_files
 from recipes.tasks.commands.result import Result, single_errors
@@ -117,4 +118,6 @@ def run_checks(build: Build, checks: Sequence[Check] = CHECKS) -> Result:
 
 def _cached(build: Build, names: Sequence[str]) -> Programs:
     arch = native_arch()
-    return binaries.cached_programs(names, arch, build.host) if names and arch else {}
+    if not names or arch is None:
+        return {}
+    return binaries.cached_programs(components_of(build.cluster).values(), names, arch, build.host)

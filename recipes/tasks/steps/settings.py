@@ -8,7 +8,7 @@ from pathlib import Path
 from recipes.checks import settings
 from recipes.render import overlays
 from recipes.sources import binaries
-from recipes.sources.components import load_components
+from recipes.sources.components import components_of
 from recipes.sources.golang import native_arch
 from recipes.tasks import inputs
 from recipes.tasks.steps.step import ClusterStep
@@ -38,7 +38,8 @@ class SettingsCheck(ClusterStep):
         if arch is None:
             host.progress.warn(f"cannot check the settings of {', '.join(names)}: this host cannot run the programs")
             return
-        components = [component for component in load_components().values() if set(names) & set(component.files)]
+        available = components_of(self.build.cluster).values()
+        components = [component for component in available if set(names) & set(component.files)]
         obtained = binaries.obtain_all(components, arch, host)
         programs = {file.name: file.path for files in obtained.values() for file in files}
         with host.cache.temporary_folder() as folder:

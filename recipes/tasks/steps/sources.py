@@ -10,7 +10,7 @@ from recipes.model import addons
 from recipes.model.cluster import Arch
 from recipes.render import overlays
 from recipes.sources import binaries, definitions, images, records
-from recipes.sources.components import load_components
+from recipes.sources.components import components_of, load_components
 from recipes.sources.debian import packages, runtime
 from recipes.tasks.fingerprint import digest_of_files, stamp
 from recipes.tasks.steps.step import ArchitectureStep, PayloadKey, PayloadStep
@@ -23,7 +23,12 @@ class Binaries(ArchitectureStep):
     def inputs(self, key: Arch) -> Mapping[str, object]:
         modules = [path for path in (PACKAGE / "sources" / "modules").rglob("*") if path.is_file()]
         unused = addons.unused_components(self.build.cluster)
-        return {"modules": digest_of_files(modules, PACKAGE), "unused": unused, "source": self.build.host.source}
+        return {
+            "modules": digest_of_files(modules, PACKAGE),
+            "kubernetes": self.build.cluster.kubernetes_version,
+            "unused": unused,
+            "source": self.build.host.source,
+        }
 
     def outputs(self, key: Arch) -> Sequence[Path]:
         return [self.build.paths.record("binaries", key)]
@@ -35,7 +40,7 @@ class Binaries(ArchitectureStep):
         host = self.build.host
         mirror = self.build.cluster.debian_mirror
         unused = addons.unused_components(self.build.cluster)
-        components = [component for name, component in load_components().items() if name not in unused]
+        components = [component for name, component in components_of(self.build.cluster).items() if name not in unused]
         with ExitStack() as stack:
             binaries_by_component = binaries.obtain_all(
                 components,

@@ -19,8 +19,8 @@ from tests.support import artifacts, samples
 
 # Keys that choose programs or images, or say where they come from
 CHOICES = (
-    "arch baseImages debianMirror etcd images ingress loadBalancer metrics networkPolicy packages podNetwork"
-    " nodes.arch nodes.role pools.arch pools.role"
+    "arch baseImages debianMirror etcd images ingress kubernetesVersion loadBalancer metrics networkPolicy packages"
+    " podNetwork nodes.arch nodes.role pools.arch pools.role"
 )
 BASE: dict[str, Any] = {
     "name": "keys",

@@ -197,6 +197,20 @@ def test_minor_versions_cannot_be_skipped(host: Host, name: str, last: str, acce
     assert f"cannot change {name} of a running cluster from {last} to v" in str(caught.value)
 
 
+def test_kubernetes_version_advances_by_one_minor_version(host: Host) -> None:
+    def at(version: str) -> str:
+        return f"kubernetesVersion: {version}\n{CLUSTER}"
+
+    bake(host, at("v1.35.12"))
+    [(place, message, remedy)] = refused(host, at("v1.37.3"))
+    assert place == "c.yaml:1:20" and message.endswith("from v1.35.12 to v1.37.3: that skips a minor version")
+    assert remedy.startswith("write kubernetesVersion: v1.35.12, or")
+    bake(host, at("v1.36.8"))
+    bake(host, at("v1.37.3"))
+    [(place, message, _)] = refused(host, at("v1.36.8"))  # no second error for etcd
+    assert place == "c.yaml:1:20" and message.endswith("from v1.37.3 to v1.36.8: that is a downgrade")
+
+
 def test_digests_of_objects_need_the_secret_key() -> None:
     """Readers of the record cannot use it to guess passwords."""
     secret = {

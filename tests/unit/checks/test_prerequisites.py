@@ -57,7 +57,7 @@ def test_only_objects_that_need_a_namespace_and_name_none_get_the_default(tmp_pa
         (samples.definition("example.com", "Fleet", "Cluster"), None),
     ]
     cluster = cluster_with(tmp_path, [item for item, _ in expected], "shop")
-    loaded = operator_objects.load(cluster.extra_objects)
+    loaded = operator_objects.load(cluster.extra_objects, cluster.kubernetes)
     assert [item["metadata"].get("namespace") for item in loaded] == [namespace for _, namespace in expected]
 
 

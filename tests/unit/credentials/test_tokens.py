@@ -17,7 +17,7 @@ from kubernetes_validate import validate
 
 from recipes.credentials import store, tokens
 from recipes.model.cluster import Cluster, Endpoint
-from recipes.render.operator_objects import SCHEMAS
+from recipes.model.kubernetes import minor_version
 from tests.support import samples
 
 NOW = datetime(2026, 11, 23, 12, 0, tzinfo=UTC)
@@ -59,7 +59,7 @@ def test_a_token_is_a_valid_kubernetes_secret() -> None:
             "description": "Lets the kubelet of worker-1 join.",
         },
     }
-    validate(secret, SCHEMAS, strict=True)
+    validate(secret, minor_version(None).name, strict=True)
 
 
 def test_only_machines_with_a_kubelet_have_a_token(tmp_path: Path) -> None:

@@ -34,7 +34,7 @@ def test_a_cluster_without_addons_has_none_of_their_objects() -> None:
 def test_workloads_are_valid_and_allowed_in_their_namespaces() -> None:
     labels = {item["metadata"]["name"]: item["metadata"]["labels"] for item in objects(kinds="Namespace")}
     for item in objects(kinds="DaemonSet Deployment"):
-        assert operator_objects.schema_error(item) is None
+        assert operator_objects.schema_error(item, samples.ha().kubernetes) is None
         level = labels[item["metadata"]["namespace"]]["pod-security.kubernetes.io/enforce"]
         assert level == "privileged" or not pod_security.forbidden({}, item["spec"]["template"]["spec"], level)
 

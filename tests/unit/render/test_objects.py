@@ -17,8 +17,8 @@ import pytest
 import yaml
 
 from recipes.model.cluster import Cluster, LocalVolume, ManifestFile
+from recipes.model.kubernetes import minor_version
 from recipes.render import objects, operator_objects
-from recipes.render.operator_objects import SCHEMAS
 from recipes.util import compact_json
 from recipes.util.errors import BakeErrors
 from tests.support import samples
@@ -55,7 +55,7 @@ def named(cluster: Cluster) -> dict[tuple[str, str], dict[str, Any]]:
 def test_every_object_is_valid() -> None:
     distinct = {compact_json.canonical_json(item): item for cluster in CLUSTERS for item in everything(cluster)}
     for item in distinct.values():
-        kubernetes_validate.validate(item, SCHEMAS, strict=True)
+        kubernetes_validate.validate(item, minor_version(None).name, strict=True)
         assert item["metadata"]["labels"]["app.kubernetes.io/managed-by"] == "nodebake"
 
 
@@ -298,7 +298,7 @@ def test_all_errors_in_extra_objects_are_reported_together(tmp_path: Path) -> No
     wrong = tmp_path / "wrong.yaml"
     wrong.write_text("kind: X\n---\n- 1\n")
     with pytest.raises(BakeErrors) as caught:
-        operator_objects.load(map(ManifestFile, [bad, missing, wrong]))
+        operator_objects.load(map(ManifestFile, [bad, missing, wrong]), minor_version(None))
     assert [Path(str(error.where).split(":")[0]).name for error in caught.value.errors] == [
         "bad.yaml",
         "missing.yaml",

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import gzip
-import hashlib
-import io
 import json
 import os
 import re
 import shutil
 import subprocess
 import sys
-import tarfile
 import zipfile
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -32,36 +28,14 @@ from recipes.sources.components import Component, GoModules, Release, load_compo
 from recipes.sources.download import WrongBytes
 from recipes.sources.golang import find_c_compiler, find_go
 from recipes.sources.http_client import Unreachable
-from recipes.sources.retries import RetryPolicy
 from recipes.sources.unpack import unpack
 from recipes.util.errors import BakeError
-from recipes.util.progress import Advance, Unit
 from recipes.util.statefile import StateFile
 from recipes.util.workers import CORES
+from tests.support.sources import RecordedProgress, messages, new_run, sha256, tar_gz
 
 RELEASES = "https://releases.invalid/v1.2.3"
 needs_arm64_compiler = pytest.mark.needs("aarch64-linux-gnu-gcc")
-
-
-class RecordedProgress:
-    """Progress that keeps its messages, and the last count of each step."""
-
-    def __init__(self) -> None:
-        self.messages: list[str] = []
-        self.counts: dict[str, tuple[int, int | None, Unit]] = {}
-
-    def note(self, text: str) -> None:
-        self.messages.append(text)
-
-    def warn(self, text: str) -> None:
-        self.messages.append(f"warning: {text}")
-
-    @contextmanager
-    def step(self, title: str, total: int | None, unit: Unit) -> Iterator[Advance]:
-        def advance(done: int) -> None:
-            self.counts[title] = (done, total, unit)
-
-        yield advance
 
 
 @pytest.fixture(autouse=True)
@@ -82,42 +56,6 @@ def go() -> golang.Go:
         return find_go()
     except BakeError as missing:
         pytest.skip(f"no Go here: {missing}")
-
-
-def new_run(folder: Path, **changes: Any) -> BuildHost:
-    """Return the build host as a new run sees it. Runs in the same folder share the cache and the stored choices."""
-    build_host = BuildHost(
-        build=folder / "build",
-        progress=RecordedProgress(),
-        choices=StateFile(folder / "secrets/choices.json"),
-        retries=RetryPolicy(connect=5, read=5, attempts=2, pause=0.01),
-    )
-    return replace(build_host, **changes)
-
-
-def messages(build_host: BuildHost) -> str:
-    assert isinstance(build_host.progress, RecordedProgress)
-    return "\n".join(build_host.progress.messages)
-
-
-def sha256(data: bytes) -> str:
-    return hashlib.sha256(data).hexdigest()
-
-
-def tar_gz(entries: Mapping[str, bytes | str]) -> bytes:
-    """Return a tar.gz archive. entries: path -> content, or the target of a symbolic link as text."""
-    archive = io.BytesIO()
-    with tarfile.open(fileobj=archive, mode="w:gz") as tar:
-        for name, content in entries.items():
-            entry = tarfile.TarInfo(name)
-            if isinstance(content, str):
-                entry.type = tarfile.SYMTYPE
-                entry.linkname = content
-                tar.addfile(entry)
-            else:
-                entry.size = len(content)
-                tar.addfile(entry, io.BytesIO(content))
-    return archive.getvalue()
 
 
 def publish(folder: Path, name: str, data: bytes) -> str:

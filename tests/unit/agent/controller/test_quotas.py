@@ -23,7 +23,6 @@ def cache(objects: int, *, is_synced: bool) -> Mock:
 
 @pytest.mark.parametrize(("is_synced", "expected"), [(True, [FLOODING]), (False, [FLOODING, BLOCKED_EARLIER])])
 def test_an_incomplete_count_blocks_machines_but_unblocks_none(is_synced: bool, expected: list[str]) -> None:
-    """An API server that emulates an older version may not serve one of the kinds, so its cache is never synced."""
     api = Mock()
     api.call.return_value = {"spec": {"variables": [{"expression": json.dumps([BLOCKED_EARLIER])}]}}
     caches = [cache(quotas.LIMIT, is_synced=True), cache(0, is_synced=is_synced)]

@@ -33,6 +33,14 @@ def test_rules(role: str, change: dict[str, str], refusal: str, drains: bool) ->
     assert versions.needs_drain(role, OLD, OLD | change) == drains
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "emulated"),
+    [("v1.36.8", "v1.37.1", "1.36"), ("v1.35.12", "v1.36.8", ""), ("v1.37.1", "v1.36.8", "")],
+)
+def test_only_versions_with_policy_files_are_emulated(old: str, new: str, emulated: str) -> None:
+    assert versions.version_to_emulate(old, new) == emulated
+
+
 def test_there_is_a_way_back_while_the_old_version_is_emulated() -> None:
     newer = OLD | {"kubernetes": "v1.37.1"}
     assert not versions.is_irreversible("control-plane", OLD, newer, is_emulating=True)

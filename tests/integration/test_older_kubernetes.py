@@ -1,0 +1,120 @@
+"""Run the configuration of Kubernetes 1.35 and 1.36 with real programs, without compiling these versions.
+
+The programs of 1.34 stand for 1.35: they too lack policy files, and have mutating policies as a beta API. The pinned
+API server stands for 1.36, which it emulates.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from recipes.agent.controller import quotas
+from recipes.agent.kube.client import MERGE, ApiError
+from recipes.agent.kube.resources import CONFIG_MAPS
+from recipes.agent.protocol.rollout import PROBE_LABEL
+from recipes.agent.protocol.types import Json
+from recipes.checks import dry_runs
+from recipes.model.cluster import Cluster
+from recipes.render.resources import resource
+from recipes.util.installation import PROJECT
+from tests.support import samples
+from tests.support.layout import on_loopback
+from tests.support.needs import unavailable
+from tests.support.plane import Stand, begun, eventually, is_ready
+
+KUBERNETES_1_34 = PROJECT / "build/tests/kubernetes-1.34/bin"
+SYSTEM = "/api/v1/namespaces/kube-system"
+
+
+def cluster_at(version: str) -> Cluster:
+    return on_loopback(replace(samples.single(), kubernetes_version=version))
+
+
+@pytest.fixture
+def older(binaries: Path, tmp_path: Path) -> Path:
+    """A folder with the programs of Kubernetes 1.34, and with the pinned programs of all other components."""
+    if not KUBERNETES_1_34.is_dir():
+        unavailable(f"{KUBERNETES_1_34} not found: install conda-forge's package kubernetes-server=1.34 there")
+    folder = tmp_path / "programs"
+    folder.mkdir()
+    programs = {path.name: path for path in (*binaries.iterdir(), *KUBERNETES_1_34.iterdir())}
+    for name, path in programs.items():
+        (folder / name).symlink_to(path)
+    return folder
+
+
+def refusal(stand: Stand, collection: str, item: Json) -> str:
+    try:
+        stand.admin.call("POST", collection, item, query={"dryRun": "All"})
+    except ApiError as error:
+        return str(error)
+    return ""
+
+
+def check_objects_and_policies(stand: Stand) -> None:
+    own = resource("v1", "ConfigMap", "nodebake-forged")
+    large = resource("coordination.k8s.io/v1", "Lease", "large")
+    large["metadata"]["annotations"] = {"filler": "x" * 20000}
+    leases = "/apis/coordination.k8s.io/v1/namespaces/default/leases"
+    with stand.daemon(stand.artifact(1)):
+        stand.applied(1)
+    eventually(lambda: "only control planes may write" in refusal(stand, CONFIG_MAPS, own), "ConfigMaps are protected")
+    eventually(lambda: "the limit for its kind" in refusal(stand, leases, large), "sizes are limited")
+    eventually(lambda: node_of_probe(stand) == "control-1", "a mutating policy binds the probe pod")
+    check_unblocking(stand)
+
+
+def node_of_probe(stand: Stand) -> str | None:
+    field = {"key": "metadata.name", "operator": "In", "values": ["control-1"]}
+    required = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [{"matchFields": [field]}]}}
+    spec = {
+        "serviceAccountName": "coredns",
+        "affinity": {"nodeAffinity": required},
+        "containers": [{"name": "probe", "image": "any"}],
+    }
+    pod = resource("v1", "Pod", "probe", labels={PROBE_LABEL: "true"}, spec=spec)
+    node: str | None = stand.admin.call("POST", f"{SYSTEM}/pods", pod, query={"dryRun": "All"})["spec"].get("nodeName")
+    return node
+
+
+def check_unblocking(stand: Stand) -> None:
+    """Check that a machine below its quota is unblocked, although the API server has no PodCertificateRequests."""
+    assert stand.found(quotas.POD_REQUESTS) is None
+    path = f"/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies/{quotas.REQUEST_QUOTA.policy}"
+    blocked = {"name": "blocked", "expression": '["system:node:earlier"]'}
+    stand.admin.call("PATCH", path, {"spec": {"variables": [blocked]}}, kind=MERGE)
+    with stand.daemon(stand.artifact(1)) as controller:
+        controller.until("system:node:earlier is below the limit again", 30)
+
+
+def test_the_objects_and_policies_of_1_35_work_without_policy_files(older: Path, tmp_path: Path) -> None:
+    with begun(tmp_path, older, cluster_at("v1.35.12")) as (stand, server):
+        server.until_true(lambda: is_ready(stand.admin), "ready")
+        assert stand.admin.call("GET", "/version")["minor"].startswith("34")
+        check_objects_and_policies(stand)
+
+
+def test_the_objects_and_policies_of_1_36_work(binaries: Path, tmp_path: Path) -> None:
+    with begun(tmp_path, binaries, cluster_at("v1.36.8"), "--emulated-version=1.36") as (stand, server):
+        server.until_true(lambda: is_ready(stand.admin), "ready")
+        check_objects_and_policies(stand)
+
+
+def test_an_api_server_with_policy_files_cannot_emulate_1_35(binaries: Path, tmp_path: Path) -> None:
+    """This is why versions.version_to_emulate() returns nothing for an update from 1.35."""
+    server = dry_runs.ApiServer(cluster_at("v1.36.8"), binaries / "kube-apiserver", tmp_path)
+    assert "ManifestBasedAdmissionControlConfig" in ", ".join(server.objections({"emulated-version": "1.35"}))
+
+
+@pytest.mark.parametrize(
+    "kind", [dry_runs.ApiServer, dry_runs.ControllerManager, dry_runs.Scheduler, dry_runs.Kubelet, dry_runs.KubeProxy]
+)
+def test_older_programs_accept_the_configuration_and_find_mistakes(
+    older: Path, tmp_path: Path, kind: type[dry_runs.DryRun]
+) -> None:
+    run = kind(cluster_at("v1.35.12"), older / kind.name, tmp_path)
+    assert run.objections({}) == []
+    assert "misspelled" in ", ".join(run.objections({"misspelled": "1"}))

@@ -1,0 +1,63 @@
+"""Test the key kubernetesVersion, and what follows from its minor version."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from recipes.agent.protocol import versions
+from recipes.artifacts import payload
+from recipes.model.cluster import ManifestFile
+from recipes.model.kubernetes import minor_version
+from recipes.render import objects, operator_objects
+from recipes.sources.components import load_components
+from recipes.tasks.outline import outline
+from recipes.util.errors import BakeErrors
+from tests.support import samples
+from tests.support.cluster_files import cluster, errors, load
+from tests.support.layout import IMAGES
+
+
+def test_the_default_is_the_pinned_minor_version() -> None:
+    assert minor_version(None).name == versions.minor(load_components()["kubernetes"].version)
+
+
+@pytest.mark.parametrize(
+    ("text", "problem", "remedy"),
+    [
+        ("v1.34.3", "does not support Kubernetes 1.34", "1.35, 1.36 or 1.37"),
+        ("v1.38.0", "does not support Kubernetes 1.38", "1.35, 1.36 or 1.37"),
+        ("1.36", '"1.36" is not a release', "like v1.36.8"),
+        ("v1.36.08", "is not a release", "like v1.36.8"),
+        ("v1.37.0-rc.1", "is not a release", "like v1.36.8"),
+    ],
+)
+def test_other_versions_are_refused(tmp_path: Path, text: str, problem: str, remedy: str) -> None:
+    [(_, column, message, advice)] = errors(tmp_path, cluster(f"kubernetesVersion: {text}"))
+    assert column == 20 and problem in message and remedy in advice
+
+
+def test_the_machines_and_the_diff_get_the_versions(tmp_path: Path) -> None:
+    older = load(tmp_path, cluster("kubernetesVersion: v1.36.0"))
+    for listing in (payload.versions(older.payload_view), outline(older, "control-plane")):
+        assert (listing["kubernetes"], versions.minor(listing["etcd"])) == ("v1.36.0", "3.6")
+
+
+def test_manifests_are_checked_with_the_schemas_of_their_version(tmp_path: Path) -> None:
+    manifest = tmp_path / "policy.yaml"
+    manifest.write_text(
+        "{apiVersion: admissionregistration.k8s.io/v1, kind: MutatingAdmissionPolicyBinding, metadata: {name: a}}"
+    )
+    assert operator_objects.load([ManifestFile(manifest)], minor_version("v1.36.0"))
+    with pytest.raises(BakeErrors, match=r"is not valid in Kubernetes 1\.35: there is no kind"):
+        operator_objects.load([ManifestFile(manifest)], minor_version("v1.35.0"))
+
+
+@pytest.mark.built
+@pytest.mark.parametrize("version", ["v1.35.0", "v1.36.0"])
+def test_the_clusters_own_objects_fit_the_schemas(version: str) -> None:
+    older = replace(samples.ha(), kubernetes_version=version)
+    for item in (*objects.rbac_objects(older, ["admin"]), *objects.other_objects(older, IMAGES)):
+        assert operator_objects.schema_error(item, older.kubernetes) is None
