@@ -27,7 +27,7 @@ from recipes.formats import signed_tarball, targz
 from recipes.model.cluster import Arch, Cluster, Node, Role
 from recipes.model.distribution import Fetch
 from recipes.model.files import File
-from recipes.render import addons, objects, operator_objects, overlays, registries
+from recipes.render import addons, machine, network, objects, operator_objects, overlays, registries
 from recipes.util import compact_json
 from recipes.util.compact_json import Object
 
@@ -56,7 +56,7 @@ class Packed:
 
 
 def settings(cluster: Cluster, role: Role, arch: Arch, image: Mapping[str, str]) -> list[File]:
-    """Return the node files that all machines of a role and architecture share, sorted by path. None is secret.
+    """Return the node files that all machines of a role and architecture share, sorted by path.
 
     Args:
         image: Name -> reference of the images in the payload.
@@ -69,6 +69,7 @@ def settings(cluster: Cluster, role: Role, arch: Arch, image: Mapping[str, str])
         files += registries.registry_files(view)
     lines = [f"{hashlib.sha256(file.data or b'').hexdigest()} {file.path}\n" for file in files]
     files.append(File(agent_paths.SETTINGS, data="".join(lines).encode()))
+    files.append(machine.accounts_file(cluster.users))  # not listed, so that a rollback restores no removed key
     return sorted(files, key=lambda file: file.path)
 
 
@@ -125,8 +126,12 @@ def own_files(
         ),
         File(agent_paths.SIGNING_PUBLIC_KEY, data=secrets.signing.public_pem),
         sbom.node_files(f"{cluster.name}/{node.name}", f"{node.role}-{node.arch}", payload.sha256, life.generated),
+        network.node_file(cluster, node),
         File(ABOUT, data=_about(cluster, node, secrets, payload)),
     ]
+    if node.system is not None:
+        is_plane = node.role == "control-plane"
+        files += machine.settings_files(node.system, runs_kubelet=node.runs_kubelet, runs_api_server=is_plane)
     if fetch is not None:
         files.append(File(FETCH, data=FETCH_SOURCE.read_bytes(), mode=0o755))
     if node.runs_kubelet:
@@ -216,6 +221,7 @@ def inventory_document(cluster: Cluster, secrets: store.Secrets, generation: int
             "addresses": [str(address) for address in node.addresses],
             "tokenId": secrets.tokens[node.name].id,
             "labels": dict(node.labels),
+            "taints": list(node.taints),
             "storage": node.storage,
             "denied": node.denied,
         }

@@ -14,7 +14,6 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import cache
 from io import BytesIO, FileIO
-from itertools import chain
 from pathlib import Path
 from types import SimpleNamespace
 from typing import IO, Any, BinaryIO, cast
@@ -27,8 +26,9 @@ import pycdlib.utils
 
 from recipes.agent.protocol import payload_list
 from recipes.credentials.store import Life
-from recipes.model.cluster import BOND, Cluster, Link, Network, Node, User, vlan_device
+from recipes.model.cluster import Cluster, Node, User
 from recipes.render import overlays
+from recipes.render.network import configuration
 from recipes.util import filecopy, portable_yaml, quoting
 from recipes.util.atomic import atomic_write
 from recipes.util.hashing import hash_file
@@ -145,32 +145,8 @@ def meta_data(node: Node, digest: str) -> bytes:
 
 
 def network_config(cluster: Cluster, node: Node) -> bytes:
-    """Return cloud-init's network configuration (version 2).
-
-    It has the network cards, matched by MAC address or name, an optional bond and VLAN, and static addresses.
-    """
-    network = node.network
-    ethernets = {_identifier(link): _ethernet(link, network.mtu) for link in network.links}
-    config: dict[str, Any] = {"version": 2, "ethernets": ethernets}
-    device: dict[str, Any] = ethernets[_identifier(network.links[0])]
-    device_name = _identifier(network.links[0])
-    if network.bond is not None:
-        parameters = {"mode": network.bond, "mii-monitor-interval": "100"}
-        if network.bond == "802.3ad":
-            parameters |= {"lacp-rate": "fast", "transmit-hash-policy": "layer3+4"}
-        device_name = BOND
-        device = {"interfaces": [*ethernets], "parameters": parameters, **_without_autoconfiguration(network.mtu)}
-        config["bonds"] = {device_name: device}
-    if network.vlan is not None:
-        device = {"id": network.vlan, "link": device_name, **_without_autoconfiguration(network.mtu)}
-        config["vlans"] = {vlan_device(network.vlan): device}
-    device["addresses"] = [str(address) for address in network.addresses]
-    device["optional"] = False
-    if routes := _routes(cluster, node):
-        device["routes"] = routes
-    if names := _nameservers(network):
-        device["nameservers"] = names
-    return portable_yaml.document(config)
+    """Return cloud-init's network configuration (version 2)."""
+    return portable_yaml.document(configuration(cluster, node))
 
 
 def documents(
@@ -317,46 +293,3 @@ def _pinned_clock(mtime: int) -> Iterator[None]:
         finally:
             for module in modules:
                 vars(module)["time"] = time
-
-
-def _ethernet(link: Link, mtu: int | None) -> dict[str, Any]:
-    if link.mac is None:
-        pattern = {"match": {"name": link.name}} if _is_pattern(link) else {}
-        return {**pattern, **_without_autoconfiguration(mtu)}
-    # Set the name, so that every renderer (netplan, networkd, ifupdown) and every service uses the same name.
-    return {"match": {"macaddress": link.mac}, "set-name": link.name, **_without_autoconfiguration(mtu)}
-
-
-def _is_pattern(link: Link) -> bool:
-    return link.mac is None and not set("*?[").isdisjoint(link.name)
-
-
-def _identifier(link: Link) -> str:
-    """Return the key of a network card in the document. A name pattern can only be matched, so it gets another key."""
-    return "nic0" if _is_pattern(link) else link.name
-
-
-def _without_autoconfiguration(mtu: int | None) -> dict[str, Any]:
-    """Return the settings of a device without automatic addresses (DHCP, router advertisements, link-local)."""
-    quiet: dict[str, Any] = {"dhcp4": False, "dhcp6": False, "accept-ra": False, "link-local": []}
-    return quiet | ({"mtu": mtu} if mtu is not None else {})
-
-
-def _routes(cluster: Cluster, node: Node) -> list[dict[str, str]]:
-    if node.network.gateway is not None:
-        # Not "default": older renderers reject this word.
-        return [{"to": "0.0.0.0/0", "via": str(node.network.gateway)}]
-    if node.runs_kubelet:
-        # A packet to a ClusterIP needs a route. Without one, the kernel reports "unreachable" before kube-proxy's rules
-        # see the packet. These rules replace the destination, so the next hop can be any address of the subnet. A route
-        # without a next hop (scope: link) is not in cloud-init's schema.
-        network = node.network.addresses[0].network
-        planes = [plane.address for plane in cluster.control_planes if plane.address in network]
-        neighbour = next(address for address in chain(planes, network.hosts()) if address not in node.addresses)
-        return [{"to": str(cluster.service_subnet), "via": str(neighbour)}]
-    return []
-
-
-def _nameservers(network: Network) -> dict[str, list[str]]:
-    settings = {"addresses": [str(address) for address in network.nameservers], "search": list(network.search)}
-    return {key: values for key, values in settings.items() if values}

@@ -20,7 +20,7 @@ from recipes.agent.protocol.versions import distance, minor
 from recipes.clusterfile import schema
 from recipes.clusterfile.locations import Document
 from recipes.clusterfile.schema import ClusterFile
-from recipes.model.cluster import Cluster
+from recipes.model.cluster import Cluster, Node, bond_device, join_ranges
 from recipes.render import objects, operator_objects
 from recipes.sources.components import COMPONENTS, components_of
 from recipes.util.errors import BakeError, BakeErrors, Location
@@ -99,12 +99,14 @@ class RestrictedValues(NamedTuple):
         settings: Key of the cluster file, with dots -> value.
         machines: Machine name -> "ROLE ADDRESS", followed by " etcd" for an etcd member.
         objects: Title of an object -> immutable field -> keyed digest of its value.
+        networks: Machine name -> key of the cluster file -> value, for the keys that only an installation applies.
     """
 
     versions: dict[str, str]
     settings: dict[str, Any]
     machines: dict[str, str]
     objects: dict[str, dict[str, str]]
+    networks: dict[str, dict[str, str]]
 
 
 def restricted_values(cluster: Cluster, key: bytes, before: Mapping[str, Any] | None) -> RestrictedValues:
@@ -135,7 +137,23 @@ def restricted_values(cluster: Cluster, key: bytes, before: Mapping[str, Any] | 
         },
         {node.name: f"{node.role} {node.address}{' etcd' if node.runs_etcd else ''}" for node in cluster.nodes},
         earlier | {name: fields for name, fields in current.items() if fields},
+        {node.name: _cards(node) for node in cluster.nodes},
     )
+
+
+def _cards(node: Node) -> dict[str, str]:
+    """Return the cards of the first network, and the bonds of the others. netplan cannot rearrange them safely."""
+    extra_bonds = [
+        f"{bond_device(number)} ({network.bond}) of {' '.join(link.name for link in network.links)}"
+        for number, network in enumerate(node.extra_networks, 1)
+        if network.bond
+    ]
+    values = {
+        "links": " ".join(link.name for link in node.network.links),
+        "bond": node.network.bond,
+        "extraNetworks": ", ".join(extra_bonds),
+    }
+    return {key: value for key, value in values.items() if value}
 
 
 def check(cluster: Cluster, before: Mapping[str, Any], now: RestrictedValues, record: Path) -> None:
@@ -156,6 +174,7 @@ def check(cluster: Cluster, before: Mapping[str, Any], now: RestrictedValues, re
         *comparison.settings(before["settings"], now.settings),
         *comparison.machines(before["machines"], now.machines),
     ]
+    errors = errors or list(comparison.networks(before.get("networks", {}), now.networks))
     errors = errors or list(comparison.objects(before["objects"], now.objects))
     if errors:
         last = errors[-1]
@@ -227,6 +246,29 @@ class _Comparison:
                 where=self._place(members[0], "name"),
                 remedy=f"keep at least one until the others have joined: {PROCEDURES}",
             )
+
+    def networks(
+        self, before: Mapping[str, Mapping[str, str]], now: Mapping[str, Mapping[str, str]]
+    ) -> Iterator[BakeError]:
+        machines: dict[tuple[str, str, str], list[str]] = {}  # by key, old value and new value
+        for name, network in now.items():
+            for key in sorted({key for key, _ in network.items() ^ before.get(name, network).items()}):
+                machines.setdefault((key, before[name].get(key, "none"), network.get(key, "none")), []).append(name)
+        for (key, old, new), names in machines.items():
+            yield BakeError(
+                f"cannot change {key} of {join_ranges(names)} from {old} to {new}: updates keep cards and bonds",
+                where=self._place_of_network(names[0], key),
+                remedy=f"restore the old value, or follow {PROCEDURES}",
+            )
+
+    def _place_of_network(self, name: str, key: str) -> Location:
+        """Return the place of a key in the machine's entry, or else in machineNetwork."""
+        spec, document = self._file
+        entries = [("nodes", at) for at, node in enumerate(spec.nodes) if node.name == name]
+        entries += [("pools", at) for at, pool in enumerate(spec.pools) if pool.name == name.rpartition("-")[0]]
+        keys = (key, "interface") if key == "links" else (key,)
+        places = [(*owner, name) for owner in (entries[0], ("machineNetwork",)) for name in keys]
+        return document.place(*next((place for place in places if document.contains(*place)), entries[0]))
 
     def objects(
         self, before: Mapping[str, Mapping[str, str]], now: Mapping[str, Mapping[str, str]]

@@ -18,7 +18,7 @@ import yaml
 
 from recipes.checks import shell
 from recipes.model.cluster import Cluster
-from recipes.model.files import USERS, File
+from recipes.model.files import FROM_CLUSTER_FILE, USERS, File
 from recipes.render.overlays import CURRENT
 from recipes.sources.oci.reference import containerd_name, parse
 from recipes.util.portable_yaml import LOADER
@@ -105,7 +105,9 @@ def system_list(key: str) -> frozenset[str]:
 
 
 def requirements_of(file: File, cluster: Cluster) -> Iterator[Requirement]:
-    """Yield a requirement for everything that a file refers to."""
+    """Yield a requirement for everything that a file refers to. The operator's own files are not searched."""
+    if file.origin == FROM_CLUSTER_FILE:
+        return
     yield from _cached_requirements(file, tuple(f"{registry.host}/" for registry in cluster.registries))
 
 

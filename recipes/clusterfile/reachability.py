@@ -205,4 +205,7 @@ def _reaches(node: Node, host: Host) -> bool:
     """Return whether a machine can reach an address, or resolve a name."""
     if isinstance(host, str):
         return host == LOCALHOST or bool(node.network.nameservers)
-    return node.network.gateway is not None or any(host in address.network for address in node.network.addresses)
+    networks = (node.network, *node.extra_networks)
+    destinations = [address.network for network in networks for address in network.addresses]
+    destinations += [route.to for network in networks for route in network.routes]
+    return node.network.gateway is not None or any(host in destination for destination in destinations)

@@ -19,7 +19,7 @@ from pydantic.config import JsonDict
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue, NoDefault
 from pydantic_core import ErrorDetails, PydanticCustomError
 
-from recipes.clusterfile import fields, locations
+from recipes.clusterfile import fields, locations, machine_fields
 from recipes.clusterfile.locations import Document, YamlValue
 from recipes.model.cluster import AddressRange, Approval, Arch, Endpoint, KeyType, Media, Role
 from recipes.model.lifetimes import Lifetimes
@@ -94,6 +94,16 @@ KubernetesVersion = Annotated[str, *_text(fields.kubernetes_version, examples=["
 Text = Annotated[str, *_text(fields.not_empty)]
 FlagName = Annotated[str, *_text(fields.flag_name)]
 FlagValue = Annotated[str, PlainValidator(fields.flag_value), WithJsonSchema({"type": ["string", "number", "boolean"]})]
+FilePath = Annotated[str, *_text(machine_fields.file_path, examples=["/etc/containerd/conf.d/gpu.toml"])]
+Permissions = Annotated[int, *_text(machine_fields.permissions, examples=["0644"])]
+Service = Annotated[str, *_text(machine_fields.service, examples=["containerd"])]
+SysctlName = Annotated[str, *_text(machine_fields.sysctl_name)]
+SysctlValue = Annotated[
+    str, PlainValidator(machine_fields.sysctl_value), WithJsonSchema({"type": ["string", "integer"]})
+]
+KernelModule = Annotated[str, *_text(machine_fields.kernel_module, examples=["nvme_tcp"])]
+Device = Annotated[str, *_text(machine_fields.device, examples=["/dev/nvme1n1"])]
+PasswordHash = Annotated[str, *_text(machine_fields.password_hash)]
 Topology = Literal["stacked", "external"]
 BondMode = Literal["802.3ad", "active-backup", "balance-alb", "balance-rr", "balance-tlb", "balance-xor", "broadcast"]
 
@@ -131,6 +141,23 @@ class LinkEntry(Section):
     mac: Mac | None = Field(None, description="MAC address of the card, in quotes")
 
 
+class RouteEntry(Section):
+    to: Subnet = Field(description="The network that the route leads to")
+    via: Address = Field(description="Address of the router")
+
+
+class ExtraNetwork(Section):
+    subnet: Subnet = Field(description="Network of the addresses")
+    address: Address | None = Field(None, description="In a node: its address in this network")
+    first_address: Address | None = Field(None, description="In a pool: the address of its first machine")
+    interface: LinkName | None = Field(None, description="Name of the network card")
+    links: list[LinkEntry] = Field([], max_length=MAX_ITEMS, description="Network cards, two or more for a bond")
+    bond: BondMode | None = Field(None, description="Bonding mode of the links")
+    vlan: int | None = Field(None, ge=1, le=4094, description="ID of the tagged VLAN for the addresses")
+    mtu: int | None = Field(None, ge=1280, le=9216, description="Maximum size of packets (MTU) in bytes")
+    routes: list[RouteEntry] = Field([], max_length=MAX_ITEMS, description="Static routes through this network")
+
+
 class NetworkSettings(Section):
     """The network of machines. Keys of a node or pool take precedence over those of machineNetwork."""
 
@@ -145,6 +172,7 @@ class NetworkSettings(Section):
         None, min_length=1, max_length=MAX_ITEMS, description="Network cards, two or more for a bond"
     )
     bond: BondMode | None = Field(None, description="Bonding mode of the links")
+    routes: list[RouteEntry] = Field([], max_length=MAX_ITEMS, description="Static routes")
 
 
 class MachineNetwork(NetworkSettings):
@@ -198,7 +226,32 @@ class Volume(Section):
     )
 
 
-class MachineEntry(NetworkSettings):
+class FileEntry(Section):
+    path: FilePath = Field(description="Absolute path of the file on the machine")
+    source: Text = Field(description="File on the build host with the content")
+    permissions: Permissions | None = Field(None, description='Octal mode in quotes, if it differs from "0644"')
+    restart: list[Service] = Field([], max_length=MAX_ITEMS, description="Services to restart when the file changes")
+
+
+class DiskEntry(Section):
+    device: Device = Field(description="The whole disk. It is formatted only if it is empty")
+    filesystem: Literal["ext4", "xfs"] = Field("ext4", description="Type of the file system")
+    mount_point: MountPath = Field(description="Where the disk is mounted")
+
+
+class SystemSettings(Section):
+    """The operating system of machines. The keys of a node or pool are added to those of the cluster."""
+
+    files: list[FileEntry] = Field([], max_length=MAX_ITEMS, description="Your own files on the machines")
+    sysctls: dict[SysctlName, SysctlValue] = Field({}, description="Kernel parameters")
+    kernel_modules: list[KernelModule] = Field([], max_length=MAX_ITEMS, description="Kernel modules to load")
+    trusted_cas: list[Text] = Field(
+        [], alias="trustedCAs", max_length=MAX_ITEMS, description="PEM files with CAs that the machines trust"
+    )
+    disks: list[DiskEntry] = Field([], max_length=MAX_ITEMS, description="Disks for data, on machines with a kubelet")
+
+
+class MachineEntry(NetworkSettings, SystemSettings):
     """Keys that nodes and pools have in common."""
 
     name: Name = Field(description="Name of the node (RFC 1123 label); the nodes of a pool are <name>-1 and so on")
@@ -211,6 +264,7 @@ class MachineEntry(NetworkSettings):
         None, description="Taints as key=value:Effect. They replace the taint of a control plane"
     )
     volumes: list[Volume] = Field([], description="Local PersistentVolumes")
+    extra_networks: list[ExtraNetwork] = Field([], max_length=MAX_ITEMS, description="Networks on other cards or VLANs")
     kubelet: Kubelet = Field(
         default_factory=Kubelet.defaults, description="Settings of the kubelet, merged into the cluster's"
     )
@@ -235,6 +289,7 @@ class Pool(MachineEntry):
 class UserEntry(Section):
     name: UserName = Field(description="Login name, the same on every machine")
     ssh_authorized_keys: list[SshKey] = Field(min_length=1, description="Public keys, one line each")
+    password_hash: PasswordHash | None = Field(None, description="Hash of the password for the console")
 
 
 class RegistryEntry(Section):
@@ -270,7 +325,7 @@ class ValidityEntry(Section):
     kubelet: Duration = Field(_LIFETIMES.kubelet, description="Certificates of the kubelets, which renew them")
 
 
-class ClusterFile(Section):
+class ClusterFile(SystemSettings):
     """A cluster as the operator describes it."""
 
     model_config = ConfigDict(title="Nodebake cluster file", json_schema_extra={"examples": [_EXAMPLE]})

@@ -92,7 +92,7 @@ def _section(component: str, fields: Mapping[str, Any], loc: Loc) -> Iterator[Fi
         if remedy := _remedy_if_owned(component, name):
             yield Finding(f"cannot set {name}: Nodebake manages this setting", remedy, (*loc, name), key=True)
         elif loc[-1] == "extraArgs" and _FILE_FLAG.fullmatch(name):
-            problem = f"cannot set {name}: the cluster file cannot put a file or folder on the machines"
+            problem = f"cannot set {name}: Nodebake cannot check flags that name a file or folder"
             yield Finding(problem, "Remove it.", (*loc, name), key=True)
         else:
             for path, leaf in _leaves(value, (name,)):

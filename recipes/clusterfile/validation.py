@@ -19,14 +19,14 @@ from pathlib import Path, PurePosixPath
 from typing import Any, Final, TypeVar
 from urllib.parse import urlsplit
 
-from recipes.clusterfile import addon_rules, fields, reachability, schema, settings_rules
+from recipes.clusterfile import addon_rules, fields, network_rules, reachability, schema, settings_rules
 from recipes.clusterfile.locations import Document
+from recipes.clusterfile.machine_rules import MachineRules
 from recipes.clusterfile.manifest_folders import manifests_in
 from recipes.clusterfile.reachability import Finding, Loc, Machine, first_of_each_entry
 from recipes.clusterfile.schema import MAX_WORKERS, ClusterFile, NetworkSettings, NodeEntry, Pool, RegistryEntry
 from recipes.model import sizing
 from recipes.model.cluster import (
-    BOND,
     ROLE_LABEL,
     Address,
     BaseImage,
@@ -38,6 +38,7 @@ from recipes.model.cluster import (
     Node,
     Registry,
     User,
+    bond_device,
     join_ranges,
     scale_of,
     vlan_device,
@@ -87,6 +88,7 @@ class _Rules:
         self.denied = frozenset(spec.denied)
         self.errors: dict[Hashable, BakeError] = {}
         self.warnings: list[str] = []
+        self.machine_rules = MachineRules(spec, self._file)
 
     def error(self, problem: str, remedy: str, *loc: str | int, key: bool = False) -> None:
         """Report an error. The same remedy is given once at each place: thousands of machines may share a mistake."""
@@ -110,9 +112,12 @@ class _Rules:
         self._check_lifetimes()
         machines = list(self._machines())
         self._check_networks(machines)
+        for machine in first_of_each_entry(machines):
+            self._report(network_rules.findings(spec, machine))
         self._check_unique_values(machines)
         self._check_unique_items()
         self._report(settings_rules.findings(spec))
+        self._report(self.machine_rules.findings)
         if len(machines) == self.machine_count:  # otherwise the missing machines would cause more errors
             self._check_roles(machines)
             self._check_names(machines)
@@ -146,7 +151,7 @@ class _Rules:
             "cert_sans": tuple(dict.fromkeys(spec.api_server.cert_sans)),
             "validity": Lifetimes(spec.validity.ca, spec.validity.leaf, spec.validity.kubelet),
             "bake_ssh_host_keys": spec.ssh_host_keys == "baked",
-            "users": tuple(User(user.name, tuple(user.ssh_authorized_keys)) for user in spec.users),
+            "users": tuple(User(user.name, tuple(user.ssh_authorized_keys), user.password_hash) for user in spec.users),
             "base_images": base_images,
             "images": images,
             "registries": registries,
@@ -253,6 +258,7 @@ class _Rules:
             gateway=entry.gateway or (shared.gateway if subnet == shared.subnet else None),
             nameservers=tuple((shared.nameservers if entry.nameservers is None else entry.nameservers) or ()),
             search=tuple((shared.search if entry.search is None else entry.search) or ()),
+            routes=network_rules.routes(spec, entry),
         )
         make_node = partial(
             Node,
@@ -265,6 +271,7 @@ class _Rules:
             volumes=tuple(self._volumes(entry, loc)),
             runs_etcd=entry.role == ("control-plane" if spec.etcd.topology == "stacked" else "etcd"),
             kubelet_config=settings_rules.kubelet_config(spec, entry),
+            system=self.machine_rules.settings(entry, loc, len(names)),
         )
         # A control plane issues its kubelet's first certificate itself, with a library that enforces RFC 5280.
         if entry.role == "control-plane" and any(len(name) > fields.LONGEST_CERTIFIED_NAME for name in names):
@@ -275,6 +282,8 @@ class _Rules:
             cards = (Link(links[0].name, macs[at]),) if macs else links
             network = make_network(links=cards, addresses=(Address(IPv4Address(start + at), subnet), *extra))
             node = make_node(name, network=network, serial=serials[at] if serials else None)
+            if entry.extra_networks:
+                node = node._replace(extra_networks=network_rules.extra_networks(entry, at))
             yield Machine(node._replace(denied=True) if denied or name in self.denied else node, loc, entry)
 
     def _check_pool(self, pool: Pool, loc: Loc, subnet: IPv4Network) -> bool:
@@ -360,7 +369,7 @@ class _Rules:
             # The MAC address identifies the card, so a pattern is not needed as its name.
             links = (Link("nic0" if not card or (is_pattern and has_mac) else card),)
         vlan = entry.vlan or shared.vlan
-        for device in (bond and BOND, vlan and vlan_device(vlan)):
+        for device in (bond and bond_device(0), vlan and vlan_device(vlan)):
             if device and any(fnmatchcase(device, link.name) for link in links):
                 problem = f"the network card of {entry.name} cannot be called {device}, like its bond or VLAN"
                 self.error(problem, "Write the name of a network card, like eno1.", *where, key)
@@ -401,6 +410,8 @@ class _Rules:
         taken[virtual_ip] = "virtualIP"
         addresses = ((address.ip, machine) for machine in machines for address in machine.node.network.addresses)
         self._check_unique("address", "address", addresses, taken)
+        extra = ((net.addresses[0].ip, machine) for machine in machines for net in machine.node.extra_networks)
+        self._check_unique("address", "extraNetworks", extra, taken)
         self._check_unique("name", "name", ((machine.node.name, machine) for machine in machines))
         macs = ((link.mac, machine) for machine in machines for link in machine.node.network.links if link.mac)
         self._check_unique("MAC address", "mac", macs)
@@ -456,7 +467,7 @@ class _Rules:
             if not is_set:
                 problem = f"{machine.entry.name} has the role {machine.node.role}, which needs {setting}"
                 self.error(problem, f"Add {setting}, or change the role.", *machine.loc, "role")
-            for key in ("labels", "taints", "volumes", "storage", "denied"):
+            for key in ("labels", "taints", "volumes", "storage", "denied", "disks"):
                 if getattr(machine.entry, key, None):
                     role = machine.node.role
                     problem = f"{machine.entry.name} cannot have {key}: machines with the role {role} have no kubelet"

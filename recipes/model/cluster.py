@@ -16,6 +16,7 @@ from typing import Literal, NamedTuple
 
 from recipes.model.kubernetes import MinorVersion, minor_version
 from recipes.model.lifetimes import Lifetimes
+from recipes.model.machine import MachineSettings
 from recipes.model.settings import Settings
 from recipes.util.errors import BakeError
 
@@ -53,7 +54,11 @@ def join_ranges(names: Sequence[str]) -> str:
 
 
 ROLE_LABEL = "node-role.kubernetes.io/"  # prefix of labels that no kubelet may set. nodebake-controller sets them
-BOND = "bond0"  # name of the bond device on every machine
+
+
+def bond_device(network: int) -> str:
+    """Return the name of the bond of a machine's first network (0), or of an extra network (from 1)."""
+    return f"bond{network}"
 
 
 def vlan_device(vlan: int) -> str:
@@ -106,6 +111,13 @@ class AddressRange(NamedTuple):
         return f"{self.first}-{self.last}"
 
 
+class Route(NamedTuple):
+    """A static route to a network through a router."""
+
+    to: IPv4Network
+    via: IPv4Address
+
+
 class Network(NamedTuple):
     """A machine's network configuration: links, an optional bond of them, an optional VLAN on top, and addresses."""
 
@@ -117,6 +129,7 @@ class Network(NamedTuple):
     gateway: IPv4Address | None = None  # None: no default route
     nameservers: tuple[IPv4Address, ...] = ()
     search: tuple[str, ...] = ()
+    routes: tuple[Route, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,6 +162,8 @@ class Node(NamedTuple):
     runs_etcd: bool = False
     denied: bool = False  # API servers reject the node, and it gets no new certificates
     kubelet_config: str = ""  # fields of a KubeletConfiguration as JSON, from the cluster and from the node or pool
+    system: MachineSettings | None = None
+    extra_networks: tuple[Network, ...] = ()  # one without links is a VLAN on the cards of `network`
 
     @property
     def address(self) -> IPv4Address:
@@ -175,10 +190,11 @@ class Node(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """An administrator's account on every machine. It has only SSH keys, and uses sudo without a password."""
+    """An administrator's account on every machine. It uses sudo without a password."""
 
     name: str
     ssh_authorized_keys: tuple[str, ...]
+    password_hash: str | None = field(default=None, repr=False)  # crypt(5); for the console
 
 
 @dataclass(frozen=True, slots=True)

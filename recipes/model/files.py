@@ -30,6 +30,10 @@ class Origin:
     source: str  # "release", "modules (go1.26.8)", "debian", "operator", "baked"
 
 
+# The origin of node files whose content the operator has chosen. They may refer to anything on the machine.
+FROM_CLUSTER_FILE = Origin("cluster file", "", "operator")
+
+
 @dataclass(frozen=True, slots=True)
 class File:
     """A file or symbolic link on the machine. Exactly one of data, source and link is set.

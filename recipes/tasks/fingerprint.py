@@ -21,7 +21,7 @@ def digest(inputs: Mapping[str, object]) -> str:
     """Return the SHA-256 (hex) of the inputs as JSON.
 
     Args:
-        inputs: Name -> value. Values may be data classes, named tuples, paths, times, addresses and all JSON types.
+        inputs: Name -> value. Values may be data classes, named tuples, paths, times, addresses, bytes and JSON types.
             Names of classes are not part of the JSON, so renaming one rebuilds nothing.
     """
     return hashlib.sha256(_encode(inputs).encode()).hexdigest()
@@ -32,6 +32,8 @@ def _as_json(value: object) -> Any:
         return str(value)
     if dataclasses.is_dataclass(value):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    if isinstance(value, bytes):
+        return hashlib.sha256(value).hexdigest()
     if isinstance(value, date):
         return value.isoformat()
     if isinstance(value, timedelta):

@@ -1580,7 +1580,7 @@ def test_role_and_storage_labels_are_set_and_removed(plane: Stand) -> None:
         running.process.kill()
     with plane.daemon(plane.artifact(2)):
         eventually(lambda: inventory.STORAGE_LABEL not in plane.labels("worker-1"), "storage is taken back")
-        assert plane.labels("worker-1") == {"plain": "x", **role, "rack": "a"}
+        assert plane.labels("worker-1") == {"plain": "x", **role}
         assert plane.labels("stranger") == {"plain": "x"}
 
 

@@ -25,6 +25,7 @@ from recipes.agent.protocol.generation import Generation
 from recipes.artifacts import node, seed
 from recipes.artifacts.payload import BuiltPayload
 from recipes.clusterfile import validation
+from recipes.clusterfile.fields import taint
 from recipes.credentials import certificates, store
 from recipes.formats import targz
 from recipes.model import distribution
@@ -485,7 +486,7 @@ def expected(loc: Loc, new: str, before: Harmless, after: Cluster) -> dict[str, 
         case "payloadServer":
             swapped = {str(old): new.rstrip("/")}
         case "taints":
-            swapped = {}
+            swapped = {taint(str(old)): taint(new)}  # in the inventory
     result: dict[str, Any] = reading.replaced(before.machines, swapped)
     if key == "taints":
         subject, _, effect = new.rpartition(":")
@@ -496,6 +497,7 @@ def expected(loc: Loc, new: str, before: Harmless, after: Cluster) -> dict[str, 
         kubelet["registerWithTaints"] = [{"key": word, **({"value": value} if value else {}), "effect": effect}]
     if key == "interface" and set(new) & set("*?") and "mac" not in at(before.tree, loc[:-1]):
         result[f"{loc[-2]} network-config"][0]["ethernets"]["nic0"]["match"] = {"name": new}
+        result[f"{loc[-2]} /etc/nodebake/network.json"]["network"]["ethernets"]["nic0"]["match"] = {"name": new}
     if key == "mirrors" and re.search("/v2(/|$)", new):
         for path in result:
             if path.endswith("/hosts.toml"):

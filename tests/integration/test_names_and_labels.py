@@ -7,7 +7,9 @@ from pathlib import Path
 import pytest
 
 from recipes.agent.controller import csr_rules
+from recipes.agent.kube.client import MERGE
 from recipes.agent.kube.client_certificates import Authority, issue
+from recipes.agent.kube.resources import NODES
 from recipes.credentials import certificates
 from recipes.util.errors import BakeError
 from tests.conftest import copy_project
@@ -51,6 +53,29 @@ def test_a_node_with_dots_gets_its_certificate_and_its_role(binaries: Path, tmp_
             assert stand.outcome("first")[0] == "Approved"
             stand.register(WORKER)
             plane.eventually(lambda: "node-role.kubernetes.io/gpu" in stand.labels(WORKER), "the Node has its role")
+
+
+def test_labels_and_taints_follow_the_inventory(binaries: Path, tmp_path: Path) -> None:
+    text = TEXT.replace("rack: a}", 'rack: a}, taints: ["old=1:NoSchedule", "changed=1:NoSchedule"]')
+    with plane.begun(tmp_path, binaries, on_loopback(load(tmp_path, text))) as (stand, _):
+        plane.eventually(lambda: plane.is_ready(stand.admin), "the API server is ready")
+        path = f"{NODES}/{WORKER}"
+
+        def taints() -> dict[str, str]:
+            items = stand.admin.call("GET", path)["spec"].get("taints", [])
+            return {item["key"]: item.get("value", "") for item in items if "/" not in item["key"]}
+
+        with stand.daemon(stand.artifact(1), node=PLANE):
+            stand.applied(1)
+            stand.register(WORKER)
+            plane.eventually(lambda: taints() == {"old": "1", "changed": "1"}, "the Node has its taints")
+        mine = [*stand.admin.call("GET", path)["spec"]["taints"], {"key": "mine", "effect": "NoSchedule"}]
+        stand.admin.call("PATCH", path, {"metadata": {"labels": {"mine": ""}}, "spec": {"taints": mine}}, kind=MERGE)
+        later = TEXT.replace(", rack: a}", '}, taints: ["changed=2:NoSchedule", "new:NoSchedule"]')
+        with stand.daemon(stand.artifact(2, cluster=on_loopback(load(tmp_path, later))), node=PLANE):
+            plane.eventually(lambda: taints() == {"changed": "2", "new": "", "mine": ""}, "the taints are changed")
+            assert "rack" not in stand.labels(WORKER)
+            assert {"mine", "node-role.kubernetes.io/gpu"} <= stand.labels(WORKER).keys()
 
 
 @pytest.mark.usefixtures("binaries")

@@ -46,6 +46,10 @@ PACKAGES = {  # program -> Debian package
     "dpkg-deb": "dpkg",
     "sha256sum": "coreutils",
     "xorriso": "xorriso",
+    "blkid": "util-linux",
+    "update-ca-certificates": "ca-certificates",
+    "useradd": "passwd",
+    "/usr/libexec/netplan/generate": "netplan.io",
 }
 
 

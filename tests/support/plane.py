@@ -34,6 +34,7 @@ from cryptography.x509.oid import NameOID
 
 from recipes.agent.controller import bootstrap_tokens, csr_approver, csr_rules, object_record
 from recipes.agent.controller import inventory_configmap as record
+from recipes.agent.controller.node_labels import MARKER
 from recipes.agent.host.files import write_atomic
 from recipes.agent.kube import client_certificates
 from recipes.agent.kube.client import MERGE, Api, ApiError
@@ -400,7 +401,7 @@ class Stand:
 
     def labels(self, name: str) -> Mapping[str, str]:
         labels: dict[str, str] = self.admin.call("GET", f"{NODES}/{name}")["metadata"]["labels"]
-        return {key: value for key, value in labels.items() if not key.startswith(("beta.", "kubernetes.io/"))}
+        return {key: value for key, value in labels.items() if not key.startswith(("beta.", "kubernetes.io/", MARKER))}
 
     def remove(self, path: str) -> None:
         try:

@@ -36,6 +36,7 @@ class Kubelet:
         install_by: When the bootstrap token expires.
         labels: All labels that the controller sets on the Node.
         denied: True if the machine must get no certificate.
+        taints: Its taints as "key=value:Effect", or None in the inventory of an earlier version of Nodebake.
     """
 
     name: str
@@ -45,6 +46,7 @@ class Kubelet:
     install_by: datetime
     labels: Mapping[str, str]
     denied: bool
+    taints: tuple[str, ...] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,6 +138,7 @@ def _parse_kubelet(entry: Json) -> Kubelet:
         install_by=install_by,
         labels=labels,
         denied=bool(entry["denied"]),
+        taints=tuple(entry["taints"]) if "taints" in entry else None,
     )
 
 

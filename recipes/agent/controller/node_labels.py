@@ -1,25 +1,31 @@
-"""Label Nodes.
+"""Label and taint Nodes.
 
 Kubelets must not set their own role and storage labels (admission plugin NodeRestriction). They set the other labels of
-the cluster file only when they first register. So the controller keeps all labels up to date.
+the cluster file only when they first register. So the controller keeps all labels and taints up to date.
+
+Each label and taint from the cluster file has a marker, so that the controller removes only what it has set. Markers
+are labels that no kubelet can set. With an annotation, a kubelet could have an administrator's taint removed.
 """
 
 from __future__ import annotations
 
+import hashlib
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import NoReturn
 
 from ..kube.client import MERGE, Api, ApiError
 from ..kube.informer import Informer
-from ..kube.resources import NODES
+from ..kube.resources import NODES, ROLE
 from ..kube.workqueue import WorkQueue
 from ..protocol.types import Json
-from .inventory import STORAGE_LABEL, Inventory
+from .inventory import STORAGE_LABEL, Inventory, Kubelet
 
 log = logging.getLogger(__name__)
+
+MARKER = "nodebake.node-restriction.kubernetes.io/"  # prefix of the markers
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,31 +37,82 @@ class CachedNode:
         created: Creation time, RFC 3339 in UTC.
         ready: True if the condition Ready is true.
         labels: Label -> value.
+        taints: The field spec.taints.
     """
 
     uid: str
     created: str
     ready: bool
     labels: Mapping[str, str]
+    taints: Sequence[Json] = ()
 
 
 def cache_node(item: Json) -> CachedNode:
     metadata = item["metadata"]
     conditions = item.get("status", {}).get("conditions") or ()
     ready = any(condition["type"] == "Ready" and condition["status"] == "True" for condition in conditions)
-    return CachedNode(metadata["uid"], metadata["creationTimestamp"], ready, metadata.get("labels", {}))
+    taints = item.get("spec", {}).get("taints") or ()
+    return CachedNode(metadata["uid"], metadata["creationTimestamp"], ready, metadata.get("labels", {}), taints)
 
 
 def label_patch(current: Mapping[str, str], wanted: Mapping[str, str]) -> dict[str, str | None]:
     """Return the changes to make: label -> value, or None to remove the label."""
     patch: dict[str, str | None] = {key: value for key, value in wanted.items() if current.get(key) != value}
-    if STORAGE_LABEL in current and STORAGE_LABEL not in wanted:
-        patch[STORAGE_LABEL] = None
+    for key in current.keys() - wanted.keys():
+        if key == STORAGE_LABEL or key.startswith(MARKER) or _marker(key) in current:
+            patch[key] = None
     return patch
 
 
+def node_patch(node: CachedNode, kubelet: Kubelet) -> Json:
+    """Return the JSON merge patch that gives a Node the labels and taints of the inventory. It may be empty."""
+    labels = dict(kubelet.labels)
+    labels |= {_marker(key): "" for key in kubelet.labels if key not in (STORAGE_LABEL, f"{ROLE}{kubelet.role}")}
+    patch: Json = {}
+    if kubelet.taints is None:  # leave the taints and all markers as they are
+        labels |= {key: value for key, value in node.labels.items() if key.startswith(MARKER)}
+    else:
+        wanted = {_taint_marker(taint): taint for taint in map(_parse_taint, kubelet.taints)}
+        labels |= dict.fromkeys(wanted, "")
+        taints = _merged_taints(node, wanted)
+        if taints != list(node.taints):
+            patch["spec"] = {"taints": taints}
+    if changes := label_patch(node.labels, labels):
+        patch["metadata"] = {"labels": changes}
+    return patch
+
+
+def _merged_taints(node: CachedNode, wanted: Mapping[str, Json]) -> list[Json]:
+    """Return the taints that a Node must have. Unchanged taints keep their order and their field timeAdded."""
+    missing = dict(wanted)
+    taints = []
+    for taint in node.taints:
+        marker = _taint_marker(taint)
+        if marker in wanted:
+            if taint.get("value", "") == wanted[marker]["value"]:
+                taints.append(taint)
+                missing.pop(marker, None)
+        elif marker not in node.labels:
+            taints.append(taint)
+    return [*taints, *missing.values()]
+
+
+def _parse_taint(text: str) -> Json:
+    subject, _, effect = text.rpartition(":")
+    key, _, value = subject.partition("=")
+    return {"key": key, "value": value, "effect": effect}
+
+
+def _taint_marker(taint: Json) -> str:
+    return _marker(f"{taint['key']}:{taint['effect']}")  # the key of a label has no colon
+
+
+def _marker(key: str) -> str:
+    return MARKER + hashlib.sha256(key.encode()).hexdigest()[:16]
+
+
 class NodeLabeller:
-    """Sets the labels of the inventory on Nodes.
+    """Sets the labels and taints of the inventory on Nodes.
 
     Args:
         api: A client for this object alone.
@@ -70,7 +127,7 @@ class NodeLabeller:
         self._api = api
         self._inventory = inventory
         # name of a Node -> (the Node before the last patch, the patch)
-        self._last_patches: dict[str, tuple[CachedNode, dict[str, str | None]]] = {}
+        self._last_patches: dict[str, tuple[CachedNode, Json]] = {}
 
     def node_changed(self, name: str, before: CachedNode | None, after: CachedNode | None) -> None:
         if after is not None:
@@ -82,13 +139,13 @@ class NodeLabeller:
         self.queue.run(partial(self.reconcile, nodes))
 
     def reconcile(self, nodes: Informer[CachedNode], name: str) -> None:
-        """Patch the labels of one Node if they differ from the inventory."""
+        """Patch the labels and taints of one Node if they differ from the inventory."""
         inventory = self._inventory()
         node = nodes.get(name)
         kubelet = inventory.kubelets.get(name) if inventory is not None else None
         if kubelet is None or node is None:
             return
-        patch = label_patch(node.labels, kubelet.labels)
+        patch = node_patch(node, kubelet)
         if not patch:
             return
         patched_node, last_patch = self._last_patches.get(name, (None, None))
@@ -96,11 +153,24 @@ class NodeLabeller:
             return  # this patch was sent, and the informer has not received its result yet
         self.queue.pause(name)  # limits the number of writes if somebody keeps reverting the labels
         try:
-            self._api.call("PATCH", f"{NODES}/{name}", {"metadata": {"labels": patch}}, kind=MERGE)
+            self._send(kubelet, patch)
         except ApiError as error:
             if error.status != 404:
                 raise
         else:
             self._last_patches[name] = (node, patch)
-            changes = [f"{key}={value}" if value is not None else f"{key} removed" for key, value in patch.items()]
-            log.info("changed the labels of the Node %s: %s", name, ", ".join(changes))
+            labels = patch.get("metadata", {}).get("labels", {})
+            labels = {key: value for key, value in labels.items() if not key.startswith(MARKER)}
+            changes = [f"{key}={value}" if value is not None else f"{key} removed" for key, value in labels.items()]
+            if changes:
+                log.info("changed the labels of the Node %s: %s", name, ", ".join(changes))
+            if "spec" in patch:
+                log.info("changed the taints of the Node %s to those of the cluster file", name)
+
+    def _send(self, kubelet: Kubelet, patch: Json) -> None:
+        path = f"{NODES}/{kubelet.name}"
+        if "spec" in patch:  # a patch replaces the whole list, and must not undo what Kubernetes has just changed
+            current = self._api.call("GET", path)
+            patch = node_patch(cache_node(current), kubelet)
+            patch.setdefault("metadata", {})["resourceVersion"] = current["metadata"]["resourceVersion"]
+        self._api.call("PATCH", path, patch, kind=MERGE)

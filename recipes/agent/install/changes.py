@@ -40,6 +40,8 @@ def _pending(system: System, artifact: Artifact) -> Impact:
     if text is None:
         return Impact()
     units = {*artifact.units(), *restarts.HOST_UNITS}
+    for machine in (system, artifact.node_files):
+        units.update(*restarts.listed_files(machine.text(paths.MACHINE_SETTINGS) or "").values())
     try:
         restarted, reloaded = json.loads(text)
         return Impact(sorted(units.intersection(restarted)), sorted(units.intersection(reloaded)))

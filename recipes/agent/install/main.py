@@ -22,7 +22,21 @@ from ..protocol.restarts import HOST_UNITS, Impact
 from ..status import etcd_disk
 from ..status.first_boot import StepEvent
 from ..status.network import checks as network_checks
-from . import changes, cleanup, payloads, preflight, rollback, services, share_payloads, version_check, write_files
+from . import (
+    accounts,
+    changes,
+    cleanup,
+    disks,
+    machine_settings,
+    network,
+    payloads,
+    preflight,
+    rollback,
+    services,
+    share_payloads,
+    version_check,
+    write_files,
+)
 from .artifact import Artifact
 from .progress_log import ProgressLog
 
@@ -80,12 +94,15 @@ def _check(system: System, artifact: Artifact) -> None:
 
 def _install_new(system: System, artifact: Artifact, progress: ProgressLog) -> None:
     if _is_installed_and_intact(system, artifact):
+        network.apply(system, artifact)  # an interrupted installation may have changed only the network
         _discard(system, artifact)
         return
     if artifact.media != Path(paths.UPDATE_FOLDER):  # an update has compared the versions with those of the cluster
         version_check.check(system, artifact)
     log.info("checking programs, users, kernel and ports")
     _run_preflight_checks(system, artifact)
+    write_files.check_disk_space(system, artifact)  # before the network changes
+    network.apply(system, artifact)  # before the commit, so that a failure leaves the machine as it was
     _run_steps(system, _commit(system, artifact), progress)
 
 
@@ -109,6 +126,7 @@ def _roll_back(system: System, progress: ProgressLog, *, force: bool) -> None:
 def _restore_snapshot(system: System, snapshot: Path, progress: ProgressLog) -> None:
     with _first_boot_lock(system):
         artifact = rollback.stage_snapshot(system, snapshot)
+        network.apply(system, artifact)
         if _is_installed_and_intact(system, artifact):
             _discard(system, artifact)
             return
@@ -156,13 +174,15 @@ def _plan_restarts(system: System, artifact: Artifact) -> Impact:
     if system.exists(paths.ETCD_DATA_OWNER):
         log.info("this installation %s", impact.describe())
     else:  # on a new machine, only the operating system's units are running
-        impact = impact._replace(restarted=[unit for unit in impact.restarted if unit in HOST_UNITS])
+        units = artifact.units()
+        impact = impact._replace(restarted=[unit for unit in impact.restarted if unit not in units])
     changes.remember(system, impact)
     return impact
 
 
 def _write_files(system: System, artifact: Artifact, impact: Impact) -> None:
     rollback.commit_previous(system, artifact)
+    machine_settings.save_originals(system, artifact)
     system.path(paths.INSTALLED).unlink(missing_ok=True)
     files.sync(system)  # / and /var may be separate file systems
     files.write_atomic(system.path(paths.ETCD_DATA_OWNER), preflight.etcd_data_owner(identity(artifact.node_files)))
@@ -172,12 +192,19 @@ def _write_files(system: System, artifact: Artifact, impact: Impact) -> None:
     # before that server stops stays unusable for minutes.
     controller = [CONTROLLER] if CONTROLLER in impact.restarted else []
     write_files.write_all(system, artifact, lambda removed: services.stop([*removed, *controller]))
+    machine_settings.restore_originals(system)
     if generation := generations.running(system):
         generations.remember(system, generation)
 
 
 def _prepare_system(system: System, units: list[str], impact: Impact) -> None:
+    accounts.apply(system)
+    disks.format_empty(system)
+    services.mount(disks.write_mount_units(system))  # before systemd-tmpfiles creates the folders of volumes
+    machine_settings.update_trusted_cas(system)
     services.prepare_system(impact, turn_swap_off=environment(system)["SWAP"] == "off")
+    machine_settings.warn_about_unknown_sysctls(system)
+    services.restart_if_running([unit for unit in impact.restarted if unit not in units and unit not in HOST_UNITS])
     if "etcd.service" in units and not system.exists(paths.ETCD_MEMBER_DATA):
         etcd_disk.measure_latency(system)
         for warning in etcd_disk.warnings(etcd_disk.read_latency(system)):
@@ -199,6 +226,8 @@ def _clean_up(system: System, artifact: Artifact) -> None:
 
 def _run_preflight_checks(system: System, artifact: Artifact) -> None:
     preflight.check(system, artifact, is_new=system.exists(paths.ETCD_DATA_OWNER) is False)
+    network.check(system, artifact)
+    disks.check(system, artifact.node_files)
 
 
 def _pending_artifact(system: System) -> Artifact:

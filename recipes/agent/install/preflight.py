@@ -66,8 +66,8 @@ def check(system: System, artifact: Artifact, *, is_new: bool) -> None:
         _check_swap(system)
     _check_users(sources[paths.SYSTEM_USERS])
     if not system.exists("/run/systemd/container"):  # a container uses the kernel of its host
-        if paths.KERNEL_MODULES in sources:
-            _check_kernel_modules(system, sources[paths.KERNEL_MODULES])
+        for modules in sorted(sources.keys() & {paths.KERNEL_MODULES, paths.EXTRA_KERNEL_MODULES}):
+            _check_kernel_modules(system, sources[modules])
         if _KUBELET in units:
             _check_cgroup_controllers(system)
             _check_apparmor(system)
@@ -184,11 +184,13 @@ def _check_kernel_modules(system: System, modules_file: Path) -> None:
     available = ""
     for name in ("modules.dep", "modules.builtin"):
         available += system.text(f"/lib/modules/{kernel}/{name}", 16 << 20) or ""
+    available = available.replace("-", "_")
     for line in modules_file.read_text().splitlines():
         module = line.strip()
         if not module or module.startswith("#"):
             continue
-        if not system.exists(f"/sys/module/{module}") and f"/{module}.ko" not in available:
+        name = module.replace("-", "_")  # the module nvme_tcp is in the file nvme-tcp.ko
+        if not system.exists(f"/sys/module/{name}") and f"/{name}.ko" not in available:
             raise _unmet(
                 ExitCode.MISSING_KERNEL_MODULE,
                 f"the kernel {kernel} has no module {module}",

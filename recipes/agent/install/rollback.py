@@ -3,7 +3,7 @@
 There are two kinds of rollback:
 
 - `nodebake rollback` returns to the payload and the configuration from before the last change of payload or settings.
-  Certificates, keys, tokens and denials stay the newest.
+  Certificates, keys, tokens, accounts and denials stay the newest.
 - An update that fails restores a snapshot of all node files, which was saved before the update.
 """
 
@@ -19,7 +19,7 @@ from pathlib import Path
 
 from ..host import files
 from ..host.system import System
-from ..protocol import paths
+from ..protocol import paths, restarts
 from ..protocol.errors import InstallError
 from ..protocol.exit_codes import ExitCode
 from . import payloads
@@ -33,9 +33,10 @@ _PRESERVED_LINES = {
     paths.NODE_ENV: ("APISERVER_AUTHORIZATION=",),  # denies machines
     paths.BOOTSTRAP_KUBECONFIG: ("    token:", "    certificate-authority-data:"),
 }
-# Patterns of the node files that are rolled back, besides those that paths.SETTINGS lists.
+_LISTINGS = (paths.SETTINGS, paths.MACHINE_SETTINGS)
+# Patterns of the node files that are rolled back, besides those that the listings name.
 CONFIGURATION = (
-    paths.SETTINGS,
+    *_LISTINGS,
     *_PRESERVED_LINES,
     paths.NODE_JSON,
     paths.GENERATION,
@@ -66,7 +67,7 @@ def record_previous(system: System, artifact: Artifact) -> None:
         return
     if installed_version(system) == _version(artifact.release, artifact.node_files):
         return
-    settings = _listed_settings(system.path(paths.SETTINGS))
+    settings = _listed_settings(map(system.path, _LISTINGS))
     configuration = [path for path in _installed_node_files(system, release) if _is_configuration(path, settings)]
     has_identity = paths.NODE_ENV in configuration and paths.NODE_JSON in configuration
     if not has_identity or not all(os.path.lexists(system.path(path)) for path in configuration):
@@ -141,8 +142,8 @@ def stage_snapshot(system: System, snapshot: Path) -> Artifact:
 
 def _add_credentials(folder: Path, newest_node_files: dict[str, Path]) -> None:
     """Add to an artifact's folder all parts of the newest node files that are not rolled back."""
-    settings = _listed_settings(newest_node_files.get(paths.SETTINGS))
-    settings |= _listed_settings(_node_file(folder, paths.SETTINGS))
+    settings = _listed_settings(map(newest_node_files.get, _LISTINGS))
+    settings |= _listed_settings(_node_file(folder, listing) for listing in _LISTINGS)
     for path, source in newest_node_files.items():
         target = _node_file(folder, path)
         if not _is_configuration(path, settings) and os.path.lexists(source):
@@ -181,13 +182,14 @@ def _installed_node_files(system: System, release: str) -> list[str]:
 
 
 def _version(release: str | None, node_files: System) -> str:
-    return f"{release} {hashlib.sha256(node_files.read(paths.SETTINGS) or b'').hexdigest()[:16]}"
+    listings = b"".join(node_files.read(listing) or b"" for listing in _LISTINGS)
+    return f"{release} {hashlib.sha256(listings).hexdigest()[:16]}"
 
 
-def _listed_settings(listing: Path | None) -> set[str]:
-    """Return the paths in a copy of paths.SETTINGS, which may be missing."""
-    text = listing.read_text(errors="replace") if listing is not None and listing.is_file() else ""
-    return {line.partition(" ")[2] for line in text.splitlines()}
+def _listed_settings(listings: Iterable[Path | None]) -> set[str]:
+    """Return the paths in copies of _LISTINGS, which may be missing."""
+    texts = [listing.read_text(errors="replace") for listing in listings if listing is not None and listing.is_file()]
+    return set(restarts.listed_files("\n".join(texts)))
 
 
 def _is_configuration(path: str, settings: Collection[str]) -> bool:

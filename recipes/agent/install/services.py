@@ -37,6 +37,13 @@ def create_users(sysusers_file: Path) -> None:
         )
 
 
+def mount(units: Sequence[str]) -> None:
+    """Start mount units and wait for them, or raise InstallError."""
+    if units:
+        _systemctl("daemon-reload")
+        _systemctl("start", *units)
+
+
 def prepare_system(impact: Impact, *, turn_swap_off: bool) -> None:
     """Create folders, and restart the operating system's units that the impact names, or raise InstallError."""
     run(["systemd-tmpfiles", "--create"], seconds=120)  # unchecked, because it also fails for files of other packages
@@ -81,6 +88,14 @@ def start(units: Sequence[str], *, restarted: Collection[str]) -> None:
             _systemctl("--no-block", "start", unit)
     if to_start:
         _systemctl("--no-block", "start", *to_start)
+
+
+def restart_if_running(units: Sequence[str]) -> None:
+    """Restart the operator's own services. Log a failure: the machine's health does not depend on these services."""
+    for unit in units:
+        result = run(["systemctl", "--no-block", "try-restart", unit], errors=True)
+        if result.code != 0:
+            log.warning("WARNING: cannot restart %s: %s", unit, result.error or result.text.strip())
 
 
 def reload(unit: str) -> bool:

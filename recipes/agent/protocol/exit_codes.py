@@ -37,6 +37,8 @@ class ExitCode(IntEnum):
     WRONG_NODE_NAME = 96
     APPARMOR_OFF = 97
     UNSAFE_VERSION = 98
+    NETWORK_CHANGE = 99
+    UNUSABLE_DISK = 100
 
 
 FIRST_BOOT_REASONS = {
@@ -66,4 +68,6 @@ FIRST_BOOT_REASONS = {
     ExitCode.WRONG_NODE_NAME: "the machine is a node with another name",
     ExitCode.APPARMOR_OFF: "AppArmor is off in the kernel",
     ExitCode.UNSAFE_VERSION: "an older or a skipped minor version of Kubernetes or etcd",
+    ExitCode.NETWORK_CHANGE: "the new network settings cut the machine off, or it has no netplan",
+    ExitCode.UNUSABLE_DISK: "a disk of `disks` is missing or not empty",
 }

@@ -20,6 +20,14 @@ GENERATION = "/etc/nodebake/generation.json"  # only on control planes and etcd 
 INVENTORY = "/etc/nodebake/inventory.json"  # only on control planes
 API_SERVERS = "/etc/nodebake/api-servers"  # one line "NAME ADDRESS" for each control plane
 SETTINGS = "/etc/nodebake/settings"  # one line "SHA-256 PATH" for each node file that all machines of the role share
+# One line "SHA-256 PATH [UNIT ...]" for each file of the machine's own settings, with the units that it restarts
+MACHINE_SETTINGS = "/etc/nodebake/machine-settings"
+SYSCTLS = "/etc/sysctl.d/99-zz-nodebake.conf"  # the last name wins, and Debian has 99-sysctl.conf
+EXTRA_KERNEL_MODULES = "/etc/modules-load.d/nodebake-extra.conf"
+TRUSTED_CAS = "/usr/local/share/ca-certificates/nodebake"
+NETWORK = "/etc/nodebake/network.json"  # in netplan's format
+DISKS = "/etc/nodebake/disks.json"
+ACCOUNTS = "/etc/nodebake/accounts.json"  # name -> "keys" and "passwordHash"
 INSTALLED_FILES = "/etc/nodebake/files"  # lists all files that the artifact has put on the machine's disk
 
 # Kubernetes
@@ -72,6 +80,10 @@ PAYLOADS_ISO_MOUNT = f"{FIRST_BOOT_RUNTIME}/media/nodebake"
 FIRST_BOOT_COPY = "/var/lib/nodebake/first-boot"  # the copy of FIRST_BOOT that nodebake-first-boot.service runs
 # Exists while services of an earlier artifact may be running, and lists those to restart or reload. Empty means all.
 RESTART_MARKER = "/var/lib/nodebake/restart"
+ORIGINAL_FILES = "/var/lib/nodebake/original-files"  # the operating system's files that the operator's have replaced
+ORIGINAL_SYSCTLS = "/var/lib/nodebake/original-sysctls.json"  # name -> value before the cluster file has set it
+APPLIED_NETWORK = "/var/lib/nodebake/network.json"  # the copy of NETWORK that is in effect
+MANAGED_ACCOUNTS = "/var/lib/nodebake/accounts.json"
 APPLY_LOCK = "/run/nodebake-apply.lock"
 SYSTEM_USERS = "/etc/sysusers.d/nodebake.conf"
 KERNEL_MODULES = "/etc/modules-load.d/nodebake.conf"

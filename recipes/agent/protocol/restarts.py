@@ -6,6 +6,7 @@ The inputs of a unit are:
 - its unit file and drop-ins, and the files that _UNNAMED_INPUTS lists for it
 - every file, folder and program that one of its inputs names
 - the variables of node.env that it gets
+- the operator's files that name the unit under `restart`
 
 A missed restart is worse than a needless one. So a changed file that nothing here accounts for restarts all units.
 """
@@ -36,6 +37,9 @@ READ_AT_EACH_USE = (
     paths.KEY_STATE,
     paths.VERSIONS,
     paths.SETTINGS,
+    paths.MACHINE_SETTINGS,
+    paths.ACCOUNTS,
+    paths.NETWORK,  # impact() has a rule for this file
     paths.PROGRAM_DIGESTS,
     paths.ADDON_LIST,
     paths.ETCD_BACKUP_KEY,
@@ -177,7 +181,14 @@ def impact(before: Files, after: Files, *, needs_drain: bool = False) -> Impact:
     restarted = set(units) - set(old_units)
     if changed_files & (unaccounted(before, old_inputs) | unaccounted(after, new_inputs)):
         restarted.update(units)
+    for files in (before, after):
+        for path, named_units in _listed(files).items():
+            restarted.update(named_units if path in changed_files else ())
+    restarted -= set(old_units) - set(units)
     reloaded = set()
+    if paths.NETWORK in changed_files and paths.NETWORK in before and paths.NETWORK in after:
+        reloaded.add("systemd-networkd.service")  # by `netplan apply`
+        restarted.update(set(units) & {"flanneld.service", "api-vip.service"})  # they choose a device when they start
     for unit in (*units, *HOST_UNITS):
         changed = _differences(old_inputs.get(unit, {}), new_inputs.get(unit, {}))
         if unit in _RELOADABLE and not any(path.startswith((_UNITS, paths.CURRENT_PAYLOAD)) for path in changed):
@@ -209,7 +220,16 @@ def unaccounted(files: Files, by_unit: Mapping[str, Files]) -> set[str]:
         by_unit: The result of inputs() for these files.
     """
     patterns = (*READ_AT_EACH_USE, paths.NODE_ENV, f"{paths.CURRENT_PAYLOAD}*")
-    return {path for path in set(files).difference(*by_unit.values()) if not _matches(path, patterns)}
+    return {path for path in set(files).difference(_listed(files), *by_unit.values()) if not _matches(path, patterns)}
+
+
+def listed_files(listing: str) -> dict[str, list[str]]:
+    """Return path -> units to restart, for the text of paths.SETTINGS or paths.MACHINE_SETTINGS."""
+    return {words[1]: words[2:] for words in map(str.split, listing.splitlines()) if len(words) > 1}
+
+
+def _listed(files: Files) -> dict[str, list[str]]:
+    return listed_files(files.get(paths.MACHINE_SETTINGS, Content("")).text)
 
 
 def _own_inputs(unit: str, files: Files) -> Files:

@@ -16,6 +16,7 @@ from recipes.model import addons
 from recipes.model.cluster import Cluster
 from recipes.render import overlays
 from tests.support import artifacts, samples
+from tests.support.certificates import private_ca
 
 # Keys that choose programs or images, or say where they come from
 CHOICES = (
@@ -49,16 +50,20 @@ VALUES: dict[str, Any] = {
     "controlPlaneEndpoint": "api.example.internal:6443",
     "count": 150,
     "denied": True,
+    "disks": [{"device": "/dev/vdb", "mountPoint": "/srv/data"}],
     "dnsDomain": "other.local",
     "dnsUpstream": ["192.168.10.2"],
     "extraAddresses": ["192.168.11.11/24"],
     "extraArgs": {"v": 2},
+    "extraNetworks": [{"subnet": "10.30.0.0/24", "address": "10.30.0.1", "vlan": 30}],
     "extraObjects": ["objects.yaml"],
+    "files": [{"path": "/etc/a", "source": "objects.yaml"}],
     "firstAddress": "192.168.10.40",
     "flannelBackend": "host-gw",
     "gateway": "192.168.10.1",
     "installBy": "30d",
     "interface": "eno1",
+    "kernelModules": ["nvme_tcp"],
     "keyType": "ecdsa-p384",
     "kubelet": {"config": {"eventBurst": 9}},
     "kubeProxy": {"config": {"oomScoreAdj": 0}},  # false leaves the program out
@@ -77,7 +82,9 @@ VALUES: dict[str, Any] = {
     "ntp": ["192.168.10.2"],
     "payloadServer": "http://192.168.10.2:8080",
     "podSubnet": "10.200.0.0/16",
+    "pools.extraNetworks": [{"subnet": "10.30.0.0/24", "firstAddress": "10.30.0.1", "vlan": 30}],
     "registries": [{"host": "registry.example.internal", "mirrors": ["https://mirror.example.internal"]}],
+    "routes": [{"to": "10.50.0.0/16", "via": "192.168.10.1"}],
     "search": ["example.internal"],
     "serial": "CZ1",
     "serials": ["CZ2"],
@@ -88,7 +95,9 @@ VALUES: dict[str, Any] = {
     "storageClasses": ["other"],
     "subnet": "192.168.10.0/23",
     "swap": "off",
+    "sysctls": {"vm.swappiness": 1},
     "taints": ["dedicated=storage:NoSchedule"],
+    "trustedCAs": ["ca.pem"],
     "users": [{"name": "alice", "sshAuthorizedKeys": [samples.SSH_KEY]}],
     "validity.kubelet": "100d",
     "virtualIP": "192.168.10.8",
@@ -146,6 +155,7 @@ def test_no_setting_changes_a_payload(tmp_path: Path, monkeypatch: pytest.Monkey
     monkeypatch.setattr(overlays, "agent_modules", list)  # saves time
     monkeypatch.setattr(payload, "runbook", list)
     parts = artifacts.Parts(tmp_path / "cache", addons=True)
+    private_ca(tmp_path, "corp.example.internal")[0].rename(tmp_path / "ca.pem")
     base = load(BASE, tmp_path)
     before = ingredients(base, parts)
     settings = [key for key in keys() if key not in CHOICES.split()]

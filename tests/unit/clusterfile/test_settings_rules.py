@@ -36,7 +36,7 @@ MISTAKES = [
     (flag("apiServer", "--v: 2"), "--v", "not the name of a flag", "without dashes"),
     (flag("apiServer", "v: [1]"), "[1]", "cannot be a list", '"a,b"'),
     (flag("apiServer", "v: null"), "null", "has no value", "true"),
-    (flag("apiServer", "audit-webhook-config-file: a"), "audit", "cannot put a file", "Remove"),
+    (flag("apiServer", "audit-webhook-config-file: a"), "audit", "name a file", "Remove"),
     (flag("apiServer", "disable-admission-plugins: 'A,ValidatingAdmissionPolicy'"), "'A", "cannot set", "Keep"),
     (flag("apiServer", "feature-gates: ManifestBasedAdmissionControlConfig=0"), "Mani", "cannot set", "Keep"),
     (flag("apiServer", "disable-admission-plugins: '\"MutatingAdmissionPolicy\"'"), "'", "cannot set", "quotes"),

@@ -1,0 +1,119 @@
+"""Make the administrators' accounts follow the cluster file.
+
+cloud-init creates the same accounts before first boot, so that somebody can log in if first boot fails.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+from pathlib import Path
+
+from ..host import files
+from ..host.system import System, run
+from ..protocol import paths
+from ..protocol.errors import InstallError
+from ..protocol.exit_codes import ExitCode
+
+log = logging.getLogger(__name__)
+
+_COMMENT = "administrator"  # user-data has the same comment and rule
+_RULE = "ALL=(ALL) NOPASSWD:ALL"
+_SUDOERS = "/etc/sudoers.d/nodebake"
+_CLOUD_INIT_SUDOERS = "/etc/sudoers.d/90-cloud-init-users"
+_EXPIRED = "1"  # days since 1970. sshd and login refuse an expired account, whatever key or password it has.
+# Indexes of the fields in passwd(5) and shadow(5)
+_UID = 2
+_GID = 3
+_GECOS = 4
+_HOME = 5
+_EXPIRY = 7
+
+
+def apply(system: System) -> None:
+    """Create and change the accounts of paths.ACCOUNTS, and lock those that it no longer has. Home folders stay.
+
+    Raises:
+        InstallError: A program of the package passwd has failed.
+    """
+    text = system.text(paths.ACCOUNTS)
+    if text is None:  # an artifact of an earlier version of Nodebake
+        return
+    wanted = json.loads(text)
+    # Name -> whether the password is from the cluster file. A password that was set by hand stays.
+    managed = dict.fromkeys(_from_cloud_init(system), False) | json.loads(system.text(paths.MANAGED_ACCOUNTS) or "{}")
+    has_password = {name: account["passwordHash"] is not None for name, account in wanted.items()}
+    both = {name: managed.get(name) or has_password.get(name, False) for name in (*managed, *wanted)}
+    files.write_atomic(system.path(paths.MANAGED_ACCOUNTS), json.dumps(both))  # for the run after an interruption
+    for name, account in wanted.items():
+        _enable(system, name, account["keys"])
+        if both[name]:
+            _set_password(system, name, account["passwordHash"] or "!")
+    files.write_atomic(system.path(_SUDOERS), "".join(f"{name} {_RULE}\n" for name in wanted), mode=0o440)
+    for name in sorted(managed.keys() - wanted.keys()):
+        _lock(system, name)
+    files.write_atomic(system.path(paths.MANAGED_ACCOUNTS), json.dumps(has_password))
+
+
+def _from_cloud_init(system: System) -> list[str]:
+    """Return the accounts that cloud-init has created from any ISO of Nodebake."""
+    rules = (system.text(_CLOUD_INIT_SUDOERS) or "").splitlines()
+    entries = _table(system, "/etc/passwd")
+    return [name for name, entry in entries.items() if entry[_GECOS] == _COMMENT and f"{name} {_RULE}" in rules]
+
+
+def _enable(system: System, name: str, keys: list[str]) -> None:
+    if name not in _table(system, "/etc/passwd"):
+        log.info("creating the account %s", name)
+        _run(system, "useradd", "--create-home", "--shell=/bin/bash", f"--comment={_COMMENT}", name)
+    if _is_expired(system, name):
+        _run(system, "usermod", "--expiredate", "", name)
+    entry = _table(system, "/etc/passwd")[name]
+    file = _authorized_keys(system, entry)
+    file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    files.write_atomic(file, "".join(f"{key}\n" for key in keys), mode=0o600)
+    for path in (file.parent, file):
+        os.chown(path, int(entry[_UID]), int(entry[_GID]), follow_symlinks=False)
+
+
+def _lock(system: System, name: str) -> None:
+    log.info("locking the account %s, which the cluster file no longer has", name)
+    if entry := _table(system, "/etc/passwd").get(name):
+        _run(system, "usermod", "--expiredate", _EXPIRED, name)
+        _set_password(system, name, "!")
+        files.remove(_authorized_keys(system, entry))
+    rules = (system.text(_CLOUD_INIT_SUDOERS) or "").splitlines()
+    if f"{name} {_RULE}" in rules:  # last, because _from_cloud_init() looks for this rule
+        remaining = "".join(f"{rule}\n" for rule in rules if rule != f"{name} {_RULE}")
+        files.write_atomic(system.path(_CLOUD_INIT_SUDOERS), remaining, mode=0o440)
+
+
+def _set_password(system: System, name: str, password_hash: str) -> None:
+    _run(system, "chpasswd", "--encrypted", data=f"{name}:{password_hash}\n".encode())
+
+
+def _is_expired(system: System, name: str) -> bool:
+    entry = _table(system, "/etc/shadow").get(name, [])
+    return entry[_EXPIRY : _EXPIRY + 1] == [_EXPIRED]
+
+
+def _authorized_keys(system: System, entry: list[str]) -> Path:
+    return system.path(f"{entry[_HOME]}/.ssh/authorized_keys")
+
+
+def _table(system: System, path: str) -> dict[str, list[str]]:
+    """Return name -> fields, for each complete line of /etc/passwd or /etc/shadow."""
+    entries = (line.split(":") for line in (system.text(path) or "").splitlines())
+    return {entry[0]: entry for entry in entries if len(entry) > _HOME}
+
+
+def _run(system: System, program: str, *arguments: str, data: bytes | None = None) -> None:
+    root = [] if system.root == Path("/") else ["--root", str(system.root)]
+    result = run([program, *root, *arguments], data=data, seconds=120, errors=True)
+    if result.code != 0:
+        raise InstallError(
+            ExitCode.USER_IN_USE,
+            f"cannot change the accounts: {program} has failed: {result.error or result.text.strip()}",
+            f"fix the problem that {program} reports on this machine, or change users in the cluster file",
+        )

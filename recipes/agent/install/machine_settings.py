@@ -1,0 +1,103 @@
+"""Apply the machine's settings from the cluster file, and restore what a removed setting had replaced.
+
+Each function can be repeated after an interruption.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from ..host import files
+from ..host.system import System, run
+from ..protocol import paths, restarts
+from ..protocol.errors import InstallError
+from ..protocol.exit_codes import ExitCode
+from .artifact import Artifact, files_below
+from .write_files import installed_files
+
+log = logging.getLogger(__name__)
+
+
+def save_originals(system: System, artifact: Artifact) -> None:
+    """Keep the operating system's files and kernel parameters that the artifact is about to replace."""
+    listed = restarts.listed_files(artifact.node_files.text(paths.MACHINE_SETTINGS) or "")
+    for path in listed.keys() - installed_files(system):
+        if system.path(path).is_file() or system.path(path).is_symlink():
+            _copy_atomically(system.path(path), system.path(f"{paths.ORIGINAL_FILES}{path}"))
+    originals = _original_sysctls(system)
+    for name in _sysctl_names(artifact.node_files) - _sysctl_names(system) - originals.keys():
+        with suppress(OSError):  # the parameter's module is not loaded yet
+            originals[name] = _parameter(system, name).read_text()
+    if originals:
+        files.write_atomic(system.path(paths.ORIGINAL_SYSCTLS), json.dumps(originals))
+
+
+def restore_originals(system: System) -> None:
+    """Restore the files and kernel parameters that the installed artifact no longer sets."""
+    installed = set(installed_files(system))
+    for path, original in files_below(system.path(paths.ORIGINAL_FILES)).items():
+        if path not in installed and not original.name.startswith("."):  # a dot begins the name of a partial copy
+            _copy_atomically(original, system.path(path))
+            original.unlink()
+    originals = _original_sysctls(system)
+    for name in originals.keys() - _sysctl_names(system):
+        try:
+            _parameter(system, name).write_text(originals.pop(name))
+        except OSError as error:
+            log.warning("WARNING: %s keeps its value until the next reboot: %s", name, error.strerror)
+        files.write_atomic(system.path(paths.ORIGINAL_SYSCTLS), json.dumps(originals))
+
+
+def warn_about_unknown_sysctls(system: System) -> None:
+    """Log the parameters that this kernel lacks, because systemd-sysctl ignores them."""
+    for name in sorted(_sysctl_names(system)):
+        if not os.path.lexists(_parameter(system, name)):
+            log.warning("WARNING: the kernel has no parameter %s. Check sysctls in the cluster file", name)
+
+
+def update_trusted_cas(system: System) -> None:
+    """Build the system's bundle of CAs again, if the cluster file has ever had trustedCAs for this machine.
+
+    Raises:
+        InstallError: update-ca-certificates is missing or has failed.
+    """
+    folder = system.path(paths.TRUSTED_CAS)
+    if not folder.is_dir():
+        return
+    folders = {
+        "--localcertsdir": folder.parent,
+        "--etccertsdir": system.path("/etc/ssl/certs"),
+        "--hooksdir": system.path("/etc/ca-certificates/update.d"),
+    }
+    options = [word for option, path in folders.items() for word in (option, str(path))]
+    result = run(["update-ca-certificates", *options], seconds=300, errors=True)
+    is_needless = result.code is None and not any(folder.iterdir())  # the rollback after this error must succeed
+    if result.code != 0 and not is_needless:
+        raise InstallError(
+            ExitCode.MISSING_PROGRAM,
+            f"cannot install trustedCAs: {result.error or result.text.strip()}",
+            "install or repair the package ca-certificates on this machine",
+        )
+
+
+def _copy_atomically(source: Path, target: Path) -> None:
+    files.copy(source, files.temporary(target))
+    if not source.is_symlink():
+        files.fsync(files.temporary(target))
+    files.temporary(target).replace(target)
+
+
+def _sysctl_names(system: System) -> set[str]:
+    return {line.partition(" ")[0] for line in (system.text(paths.SYSCTLS) or "").splitlines()}
+
+
+def _original_sysctls(system: System) -> dict[str, str]:
+    return dict(json.loads(system.text(paths.ORIGINAL_SYSCTLS) or "{}"))
+
+
+def _parameter(system: System, name: str) -> Path:
+    return system.path(f"/proc/sys/{name.replace('.', '/')}")

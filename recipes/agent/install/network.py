@@ -1,0 +1,149 @@
+"""Change the network of a running machine, and return to the old one if the change cuts the machine off.
+
+netplan prefers a file in /run to the file with the same name in /etc. The new configuration is tried in /run, so
+that a power failure also ends the trial.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import socket
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from ..host import files, identity
+from ..host.system import System, run
+from ..kube import api_servers
+from ..protocol import paths
+from ..protocol.errors import InstallError
+from ..protocol.exit_codes import ExitCode
+from .artifact import Artifact
+
+log = logging.getLogger(__name__)
+
+PERMANENT = "/etc/netplan/50-cloud-init.yaml"
+TRIAL = "/run/netplan/50-cloud-init.yaml"
+_SETTLE_S = 10  # systemd-networkd continues its work after `netplan apply` has returned
+_TIMEOUT_S = 60  # a switch with the spanning tree protocol blocks a port for up to 50 s
+_ARP_COMPLETE = 0x2  # ATF_COM in /proc/net/arp
+_DISCARD_PORT = 9
+
+
+def check(system: System, artifact: Artifact) -> None:
+    """Raise InstallError if the artifact changes the network, and this machine cannot do that."""
+    if _is_change(system, artifact) and not system.exists(PERMANENT):
+        raise InstallError(
+            ExitCode.NETWORK_CHANGE,
+            f"cannot change the network: this machine has no {PERMANENT}, and updates need netplan",
+            f"restore the network settings in the cluster file. Or configure the machine's network by hand, and run"
+            f" there: sudo rm {paths.APPLIED_NETWORK}",
+        )
+
+
+def apply(system: System, artifact: Artifact, *, sleep: Callable[[float], object] = time.sleep) -> None:
+    """Give the machine the artifact's network. cloud-init has already applied the network of an ISO.
+
+    Raises:
+        InstallError: netplan has failed, or the machine has lost a connection. The machine has its old network again.
+    """
+    wanted = artifact.node_files.text(paths.NETWORK)
+    applied = system.text(paths.APPLIED_NETWORK) or ""
+    if interrupted := system.text(TRIAL):
+        _end_trial(system, interrupted, applied)
+        sleep(_SETTLE_S)
+    if wanted is None or wanted == applied:
+        return
+    if _is_change(system, artifact):
+        _try(system, applied, wanted, sleep)
+        files.write_atomic(system.path(PERMANENT), wanted, mode=0o600)
+    files.write_atomic(system.path(paths.APPLIED_NETWORK), wanted)
+    system.path(TRIAL).unlink(missing_ok=True)
+
+
+def _is_change(system: System, artifact: Artifact) -> bool:
+    texts = (system.text(paths.APPLIED_NETWORK), artifact.node_files.text(paths.NETWORK))
+    return artifact.media is not None and None not in texts and texts[0] != texts[1]
+
+
+def _try(system: System, applied: str, wanted: str, sleep: Callable[[float], object]) -> None:
+    own_name = identity.identity(system).node
+    servers = api_servers.listed(system.text(paths.API_SERVERS) or "")
+    peers = [server for server in servers if server.name != own_name and _answers(server)]
+    old_gateway = _gateway(applied)
+    gateway = _gateway(wanted)
+    if gateway and gateway == old_gateway and not _is_neighbour(system, gateway):
+        gateway = None  # the change is not the reason
+
+    def find_problem() -> str | None:
+        if gateway and not _is_neighbour(system, gateway):
+            return f"the gateway {gateway} does not answer"
+        return next((f"{peer} no longer answers" for peer in peers if not _answers(peer)), None)
+
+    log.info("trying the new network settings")
+    files.write_atomic(system.path(TRIAL), wanted, mode=0o600)
+    problem = _netplan_apply(applied, wanted) or _wait_until_connected(find_problem, sleep)
+    if problem:
+        _end_trial(system, wanted, applied)
+        raise InstallError(
+            ExitCode.NETWORK_CHANGE,
+            f"cannot change the network: {problem}. The machine has returned to its previous network settings",
+            "correct the network settings in the cluster file, or prepare the switches and routers first",
+        )
+
+
+def _wait_until_connected(find_problem: Callable[[], str | None], sleep: Callable[[float], object]) -> str | None:
+    """Return None as soon as the machine is connected, or else the last problem."""
+    problem = None
+    for _ in range(_TIMEOUT_S // _SETTLE_S):
+        sleep(_SETTLE_S)
+        problem = find_problem()
+        if problem is None:
+            break
+    return problem
+
+
+def _end_trial(system: System, tried: str, applied: str) -> None:
+    system.path(TRIAL).unlink()
+    if problem := _netplan_apply(tried, applied):
+        log.warning("WARNING: cannot restore the network, reboot this machine: %s", problem)
+
+
+def _netplan_apply(old: str, new: str) -> str | None:
+    """Apply netplan's files, and return the problem if that fails. netplan itself removes no VLAN."""
+    result = run(["netplan", "apply"], seconds=120, errors=True)
+    if result.code != 0:
+        return f"netplan apply has failed: {result.error or result.text.strip()}"
+    for name in sorted(_devices(old, "vlans").keys() - _devices(new, "vlans").keys()):
+        run(["networkctl", "delete", name])
+    return None
+
+
+def _devices(configuration: str, kind: str) -> dict[str, Any]:
+    return dict(json.loads(configuration)["network"].get(kind, {})) if configuration else {}
+
+
+def _gateway(configuration: str) -> str | None:
+    devices = [device for kind in ("ethernets", "bonds", "vlans") for device in _devices(configuration, kind).values()]
+    routes = [route for device in devices for route in device.get("routes", ())]
+    return next((str(route["via"]) for route in routes if route["to"] == "0.0.0.0/0"), None)
+
+
+def _answers(server: api_servers.ApiServer) -> bool:
+    """Return whether packets travel both ways. The API server itself may be down."""
+    try:
+        socket.create_connection((server.host, server.port), timeout=3).close()
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)
+    return True
+
+
+def _is_neighbour(system: System, address: str) -> bool:
+    """Return whether an address has answered ARP. Routers need not answer anything else."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe, suppress(OSError):
+        probe.sendto(b"", (address, _DISCARD_PORT))
+    time.sleep(0.2)
+    entries = [line.split() for line in (system.text("/proc/net/arp") or "").splitlines()[1:]]
+    return any(entry[0] == address and int(entry[2], 16) & _ARP_COMPLETE for entry in entries)

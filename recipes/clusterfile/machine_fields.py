@@ -1,0 +1,106 @@
+"""Parse the texts of a machine's settings. Each function returns a value, or raises Malformed with a remedy."""
+
+from __future__ import annotations
+
+import re
+from fnmatch import fnmatchcase
+from pathlib import PurePosixPath
+from typing import Final
+
+from recipes.clusterfile.fields import Malformed
+
+# The rest of the file system belongs to the operating system, which may be read-only.
+_FOLDERS: Final = ("/etc/", "/opt/", "/usr/local/", "/var/lib/kubelet/seccomp/")
+# Remedy -> patterns of the paths that Nodebake or cloud-init writes
+_OWNED: Final = {
+    "Use the key sysctls.": "/etc/sysctl.conf /etc/sysctl.d/*",
+    "Use the key kernelModules.": "/etc/modules /etc/modules-load.d/*",
+    "Use the key trustedCAs.": "/etc/ssl/certs/* /usr/local/share/ca-certificates/*",
+    "Use the key users.": "/etc/passwd /etc/shadow /etc/group /etc/gshadow /etc/sudoers /etc/sudoers.d/90-cloud-init-*",
+    "Use the key registries.": "/etc/containerd/certs.d/*",
+    "Use the key sshHostKeys.": "/etc/ssh/ssh_host_*",
+    "Use the key machineNetwork.": (
+        "/etc/hostname /etc/resolv.conf /etc/netplan/* /etc/network/interfaces* /etc/systemd/network/*cloud-init*"
+        " /etc/systemd/timesyncd.conf.d/*"
+    ),
+    "Put your settings into a file /etc/containerd/conf.d/NAME.toml.": "/etc/containerd/config.toml",
+    "Use the keys kubelet, kubeProxy, apiServer, controllerManager, scheduler or etcd.": (
+        "/etc/kubernetes/* /etc/etcd/* /etc/systemd/system/kube-* /etc/systemd/system/kubelet.*"
+        " /etc/systemd/system/etcd.*"
+    ),
+    "Choose another path.": (
+        "*nodebake* /etc/cloud/* /etc/crictl.yaml /etc/fstab /etc/keepalived/* /etc/machine-id"
+        " /etc/cni/net.d/*flannel* /etc/systemd/logind.conf.d/99-kubelet.conf /etc/systemd/system/*.wants/*"
+        " /etc/systemd/system/api-balancer.* /etc/systemd/system/api-vip.* /etc/systemd/system/containerd.service"
+        " /etc/systemd/system/flanneld.* /etc/systemd/system/network-policies.* /etc/systemd/system/policy-token.*"
+    ),
+}
+
+
+def file_path(text: str) -> str:
+    """Parse the path of one of the operator's files on a machine."""
+    # The agent's temporary copy of a file has a name that begins with a dot, and is five characters longer.
+    if len(text) > 1024 or not re.fullmatch(r"(/[A-Za-z0-9_][A-Za-z0-9._@:+-]{0,199})+", text):
+        remedy = "Write an absolute path like /etc/motd, with letters, digits and ._@:+- only, and no hidden names."
+        raise Malformed("this is not a path for a file", remedy)
+    if not text.startswith(_FOLDERS):
+        raise Malformed(f"cannot write {text}: it is outside of {', '.join(_FOLDERS)}", "Choose a path in one of them.")
+    names = [text, f"{text}/", *map(str, PurePosixPath(text).parents)]
+    for remedy, patterns in _OWNED.items():
+        for pattern in patterns.split():
+            if pattern.startswith(f"{text}/") or any(fnmatchcase(name, pattern) for name in names):
+                raise Malformed(f"cannot write {text}: Nodebake manages this path", remedy)
+    return text
+
+
+def permissions(text: str) -> int:
+    if not re.fullmatch("0?[4-7][0145][0145]", text):
+        remedy = 'Write an octal mode like "0644" or "0755", with which root can read and only root can write.'
+        raise Malformed("these are not permissions for a file", remedy)
+    return int(text, 8)
+
+
+def service(text: str) -> str:
+    """Parse the name of a systemd service, and return it with its suffix."""
+    if not re.fullmatch("[A-Za-z0-9][A-Za-z0-9._@-]{0,199}", text):
+        raise Malformed("this is not the name of a service", "Write it like containerd or rsyslog.service.")
+    if re.search(r"\.(target|mount|socket|timer|path|slice)$", text) or text.startswith("nodebake-"):
+        raise Malformed(f"an update cannot restart {text}", "Name the service that reads the file.")
+    return f"{text.removesuffix('.service')}.service"
+
+
+def sysctl_name(text: str) -> str:
+    if not re.fullmatch(r"(abi|debug|dev|fs|kernel|net|sunrpc|user|vm)(\.[A-Za-z0-9_-]{1,64}){1,8}", text):
+        raise Malformed("this is not the name of a kernel parameter", "Write it like net.core.rmem_max, with dots.")
+    return text
+
+
+def sysctl_value(value: object) -> str:
+    if isinstance(value, bool) or not isinstance(value, str | int) or not re.fullmatch("[!-~][ -~]*", str(value)):
+        raise Malformed("this is not the value of a kernel parameter", "Write a number, or one line in quotes.")
+    return str(value)
+
+
+def kernel_module(text: str) -> str:
+    if not re.fullmatch("[A-Za-z0-9][A-Za-z0-9_-]{0,54}", text):
+        remedy = "Write it like nvme_tcp. Put its options into a file in /etc/modprobe.d, with the key files."
+        raise Malformed("this is not the name of a kernel module", remedy)
+    return text
+
+
+def device(text: str) -> str:
+    if len(text) > 255 or not re.fullmatch(r"/dev(/[A-Za-z0-9][A-Za-z0-9._:@+-]*)+", text):
+        raise Malformed("this is not the path of a disk", "Write it like /dev/disk/by-path/pci-0000:3b:00.0-nvme-1.")
+    return text
+
+
+def password_hash(text: str) -> str:
+    """Parse a hash of yescrypt or sha512crypt, as crypt(5) describes them. The error never quotes the text."""
+    digit = "[./A-Za-z0-9]"
+    yescrypt = rf"\$y\${digit}+\${digit}{{1,86}}\${digit}{{43}}"
+    sha512crypt = rf"\$6\$(rounds=[1-9][0-9]+\$)?{digit}{{1,16}}\${digit}{{86}}"
+    if not re.fullmatch(f"{yescrypt}|{sha512crypt}", text):
+        raise Malformed(
+            "this is not a password hash", "Write the output of: mkpasswd -m yescrypt, or openssl passwd -6"
+        )
+    return text

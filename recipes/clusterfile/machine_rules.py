@@ -1,0 +1,127 @@
+"""Read and check the machines' settings of the cluster, and merge those of a node or pool into them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path, PurePosixPath
+from typing import Final
+
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from recipes.clusterfile.reachability import Finding, Loc
+from recipes.clusterfile.schema import ClusterFile, FileEntry, SystemSettings
+from recipes.model.machine import DataDisk, MachineSettings, OperatorFile
+
+MAX_BYTES: Final = 1 << 20  # of all files of a machine. Each machine has its own copy in an update bundle.
+MAX_TOTAL_BYTES: Final = 64 << 20  # of all these copies. A control plane that catches up reads at most 256 MiB.
+# The kubelet (protectKernelDefaults) and the pod network need these values.
+REQUIRED_SYSCTLS: Final = {
+    "kernel.keys.root_maxbytes": "25000000",
+    "kernel.keys.root_maxkeys": "1000000",
+    "kernel.panic": "10",
+    "kernel.panic_on_oops": "1",
+    "net.bridge.bridge-nf-call-iptables": "1",
+    "net.ipv4.ip_forward": "1",
+    "vm.overcommit_memory": "1",
+    "vm.panic_on_oom": "0",
+}
+
+
+def _are_nested(first: str, second: str) -> bool:
+    return PurePosixPath(first).is_relative_to(second) or PurePosixPath(second).is_relative_to(first)
+
+
+class MachineRules:
+    """Builds the settings of each node and pool.
+
+    Args:
+        spec: The cluster file.
+        find_file: Called with a name from the cluster file and the steps to its place. It returns the path of the
+            readable file, or reports an error and returns None.
+
+    Attributes:
+        findings: The errors so far.
+    """
+
+    def __init__(self, spec: ClusterFile, find_file: Callable[..., Path | None]) -> None:
+        self.findings: list[Finding] = []
+        self._find_file = find_file
+        self._total_bytes = 0
+        self._shared = self._merged(MachineSettings(), spec, ())
+
+    def settings(self, entry: SystemSettings, loc: Loc, count: int) -> MachineSettings | None:
+        """Return the settings of a node or pool with `count` machines, or None if it has none."""
+        settings = self._merged(self._shared, entry, loc)
+        size = count * sum(map(len, [*(file.data for file in settings.files), *settings.trusted_cas]))
+        if self._total_bytes <= MAX_TOTAL_BYTES < self._total_bytes + size:
+            problem = f"the files and trustedCAs of all machines together are larger than {MAX_TOTAL_BYTES >> 20} MiB"
+            self.findings.append(Finding(problem, "Put large files into a container image.", loc))
+        self._total_bytes += size
+        return None if settings == MachineSettings() else settings
+
+    def _merged(self, base: MachineSettings, entry: SystemSettings, loc: Loc) -> MachineSettings:
+        if not (entry.files or entry.sysctls or entry.kernel_modules or entry.trusted_cas or entry.disks):
+            return base
+        for name, value in entry.sysctls.items():
+            if REQUIRED_SYSCTLS.get(name, value) != value:
+                problem = f"cannot set {name} to {value}: Kubernetes needs {REQUIRED_SYSCTLS[name]}"
+                self.findings.append(Finding(problem, "Remove it.", (*loc, "sysctls", name)))
+        files = list(base.files)
+        for at, item in enumerate(entry.files):
+            files += self._file(item, files, (*loc, "files", at))
+        if entry.files and (size := sum(len(file.data) for file in files)) > MAX_BYTES:
+            problem = f"the files of one machine may have {MAX_BYTES} bytes together, got {size}"
+            self.findings.append(Finding(problem, "Put large files into a container image.", (*loc, "files")))
+        authorities = list(base.trusted_cas)
+        for at, name in enumerate(entry.trusted_cas):
+            authorities += self._certificates(name, (*loc, "trustedCAs", at))
+        disks = list(base.disks)
+        for at, disk in enumerate(entry.disks):
+            if any(other.device == disk.device or _are_nested(other.mount_point, disk.mount_point) for other in disks):
+                problem = f"another disk has the device {disk.device}, or a mount point in or above {disk.mount_point}"
+                self.findings.append(Finding(problem, "Give each disk its own.", (*loc, "disks", at)))
+            disks.append(DataDisk(disk.device, disk.filesystem, disk.mount_point))
+        return MachineSettings(
+            files=tuple(files),
+            sysctls=tuple(sorted((dict(base.sysctls) | entry.sysctls).items())),
+            kernel_modules=tuple(dict.fromkeys([*base.kernel_modules, *entry.kernel_modules])),
+            trusted_cas=tuple(dict.fromkeys(authorities)),
+            disks=tuple(disks),
+        )
+
+    def _file(self, entry: FileEntry, earlier: list[OperatorFile], loc: Loc) -> Iterator[OperatorFile]:
+        for other in earlier:
+            if _are_nested(entry.path, other.path):
+                problem = f"cannot write {entry.path}: the machine already gets the file {other.path}"
+                remedy = "Remove one of them. The files of a node or pool are added to those of the cluster."
+                self.findings.append(Finding(problem, remedy, (*loc, "path")))
+        data = self._read(entry.source, (*loc, "source"))
+        if data is not None:
+            yield OperatorFile(entry.path, data, entry.permissions or 0o644, tuple(entry.restart))
+
+    def _certificates(self, name: str, loc: Loc) -> list[bytes]:
+        data = self._read(name, loc)
+        try:
+            certificates = x509.load_pem_x509_certificates(data) if data is not None else []
+        except (ValueError, x509.InvalidVersion):
+            remedy = "Give the certificate of the CA in PEM format."
+            self.findings.append(Finding(f"{name} is not a PEM certificate", remedy, loc))
+            return []
+        return [certificate.public_bytes(Encoding.PEM) for certificate in certificates]
+
+    def _read(self, name: str, loc: Loc) -> bytes | None:
+        """Return the content of a file, or None after an error."""
+        path = self._find_file(name, *loc)
+        if path is None:
+            return None
+        if path.stat().st_size > MAX_BYTES:
+            problem = f"{name} is larger than {MAX_BYTES} bytes"
+            self.findings.append(Finding(problem, "Put large files into a container image.", loc))
+            return None
+        data = path.read_bytes()
+        if b"PRIVATE KEY-----" in data:
+            problem = f"cannot put {name} on the machines: it contains a private key"
+            self.findings.append(Finding(problem, "Remove the key. Give keys to pods as Secrets.", loc))
+            return None
+        return data

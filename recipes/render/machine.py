@@ -1,0 +1,65 @@
+"""Write the node files for the settings of a machine's operating system, and for its accounts."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+from functools import lru_cache
+
+from recipes.agent.protocol import paths
+from recipes.model.cluster import User
+from recipes.model.files import FROM_CLUSTER_FILE, File
+from recipes.model.machine import DataDisk, MachineSettings, OperatorFile
+
+
+@lru_cache(maxsize=64)  # all machines of a pool have the same settings
+def settings_files(settings: MachineSettings, *, runs_kubelet: bool, runs_api_server: bool) -> tuple[File, ...]:
+    """Return the files of the settings, and the list paths.MACHINE_SETTINGS, which names these files."""
+    # Go programs read the system's CAs only once.
+    readers = {"containerd.service": runs_kubelet, "kube-apiserver.service": runs_api_server}
+    items = [*settings.files, *_generated(settings, tuple(unit for unit, runs in readers.items() if runs))]
+    if settings.disks and runs_kubelet:
+        items += _disk_files(settings.disks)
+    lines = []
+    for item in items:
+        digest = hashlib.sha256(f"{item.mode:o} ".encode() + item.data).hexdigest()
+        lines.append(f"{' '.join([digest, item.path, *item.restart])}\n")
+    items.append(OperatorFile(paths.MACHINE_SETTINGS, "".join(lines).encode(), 0o600))
+    return tuple(File(item.path, data=item.data, mode=item.mode, origin=FROM_CLUSTER_FILE) for item in items)
+
+
+def _generated(settings: MachineSettings, readers_of_cas: tuple[str, ...]) -> Iterator[OperatorFile]:
+    if settings.sysctls:
+        yield OperatorFile(paths.SYSCTLS, "".join(f"{name} = {value}\n" for name, value in settings.sysctls).encode())
+    if settings.kernel_modules:
+        yield OperatorFile(
+            paths.EXTRA_KERNEL_MODULES, "".join(f"{name}\n" for name in settings.kernel_modules).encode()
+        )
+    for pem in settings.trusted_cas:
+        name = f"nodebake-{hashlib.sha256(pem).hexdigest()[:16]}.crt"
+        yield OperatorFile(f"{paths.TRUSTED_CAS}/{name}", pem, restart=readers_of_cas)
+
+
+def _disk_files(disks: Sequence[DataDisk]) -> Iterator[OperatorFile]:
+    """Yield the list for the agent, and a drop-in with which the kubelet starts only if all disks are mounted."""
+    entries = []
+    for disk in disks:
+        label = f"nb-{hashlib.sha256(disk.mount_point.encode()).hexdigest()[:9]}"  # XFS allows 12 characters
+        # As systemd-escape --path does, for the characters that a mount point may have
+        name = re.sub(r"^\.|-", lambda match: f"\\x{ord(match[0]):02x}", disk.mount_point[1:]).replace("/", "-")
+        entries.append({**asdict(disk), "label": label, "unit": f"{name}.mount"})
+    units = " ".join(entry["unit"] for entry in entries)
+    text = f"[Unit]\nRequires={units}\nAfter={units}\n"
+    yield OperatorFile("/etc/systemd/system/kubelet.service.d/nodebake-disks.conf", text.encode())
+    yield OperatorFile(paths.DISKS, json.dumps(entries, indent=1).encode())
+
+
+def accounts_file(users: Sequence[User]) -> File:
+    """Return the file from which the agent creates, changes and locks accounts."""
+    accounts = {user.name: {"keys": user.ssh_authorized_keys, "passwordHash": user.password_hash} for user in users}
+    return File(
+        paths.ACCOUNTS, data=json.dumps(accounts, indent=1).encode() + b"\n", mode=0o600, origin=FROM_CLUSTER_FILE
+    )

@@ -1,0 +1,255 @@
+"""Change each key of the cluster file in turn. The change reaches a machine, or is refused with a procedure."""
+
+from __future__ import annotations
+
+import copy
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from recipes.checks import changes
+from recipes.clusterfile import schema, validation
+from recipes.model.cluster import Cluster
+from recipes.tasks.commands import diff
+from recipes.tasks.last_build import LastBuild
+from recipes.util.errors import BakeErrors
+from tests.support import samples
+from tests.support.build_host import NOW, Host
+from tests.support.certificates import private_ca
+
+ROUTE = {"to": "10.50.0.0/16", "via": "192.168.10.254"}
+SYSTEM = {"files": [{"path": "/etc/a", "source": "a"}], "disks": [{"device": "/dev/a", "mountPoint": "/srv/a"}]}
+
+
+def entry(name: str, address_key: str, number: int) -> dict[str, Any]:
+    route = {"to": "10.60.0.0/16", "via": "10.30.0.1"}
+    extra = {"subnet": "10.30.0.0/24", address_key: f"10.30.0.{number}", "links": [{"name": "ens2"}], "routes": [route]}
+    return {
+        "name": name,
+        "role": "worker",
+        address_key: f"192.168.10.{number}",
+        "routes": [{**ROUTE, "to": "10.51.0.0/16"}],
+        "files": [{"path": "/etc/b", "source": "a"}],
+        "disks": [{"device": "/dev/b", "mountPoint": "/srv/b"}],
+        "volumes": [{"name": "v", "path": "/srv/v", "size": "1Gi", "storageClass": "a"}],
+        "extraNetworks": [extra],
+    }
+
+
+BASE = {
+    "name": "c",
+    "machineNetwork": {"subnet": "192.168.10.0/24", "interface": "eno1", "routes": [ROUTE]},
+    "nodes": [entry("w", "address", 21), {"name": "p", "role": "control-plane", "address": "192.168.10.11"}],
+    "pools": [{**entry("pool", "firstAddress", 31), "count": 1, "media": "thin"}],
+    "users": [{"name": "ops", "sshAuthorizedKeys": [samples.SSH_KEY]}],
+    "registries": [{"host": "192.168.10.5", "username": "u", "passwordFile": "a"}],
+    "storageClasses": ["a", "b"],
+    "extraObjects": [{"path": "a.yaml"}],
+    **SYSTEM,
+}
+JWT = {"issuer": {"url": "https://a.example", "audiences": ["a"]}, "claimMappings": {"username": {"claim": "sub"}}}
+# The end of a key's path -> its new value. The longest end counts.
+VALUES: dict[str, Any] = {
+    "address": "192.168.10.22",
+    "admins": ["other"],
+    "approval": "group",
+    "arch": "arm64",
+    "authentication": {"jwt": [JWT]},
+    "bond": "active-backup",
+    "ca": "ca.pem",
+    "certSANs": ["api.example.internal"],
+    "controlPlaneEndpoint": "192.168.10.9",
+    "count": 2,
+    "denied": ["w"],
+    "device": "/dev/c",
+    "dnsDomain": "other.local",
+    "dnsUpstream": ["192.168.10.2"],
+    "etcd.topology": "external",
+    "extraAddresses": ["10.70.0.1/24"],
+    "extraArgs": {"some-flag": "2"},
+    "extraNetworks.address": "10.30.0.22",
+    "extraNetworks.firstAddress": "10.30.0.32",
+    "extraNetworks.routes.via": "10.30.0.2",
+    "extraNetworks.subnet": "10.30.0.0/23",
+    "extraObjects.path": "b.yaml",
+    "filesystem": "xfs",
+    "files.path": "/etc/c",
+    "firstAddress": "192.168.10.32",
+    "flannelBackend": "host-gw",
+    "gateway": "192.168.10.1",
+    "host": "192.168.10.6",
+    "images": [f"registry.example.internal/a@sha256:{'0' * 64}"],
+    "ingress": True,
+    "interface": "eno2",
+    "kernelModules": ["nvme_tcp"],
+    "kubelet.config": {"eventBurst": 9},
+    "kubeProxy.config": {"nftables": {"syncPeriod": "29s"}},
+    "labels": {"rack": "a"},
+    "loadBalancer": "external",
+    "localStorage": False,
+    "mac": "52:54:00:00:10:ab",
+    "macs": ["52:54:00:00:10:ab"],
+    "maxPods": 50,
+    "media": "thin",
+    "metrics": False,
+    "mirrors": ["https://192.168.10.5"],
+    "mountPoint": "/srv/c",
+    "mtu": 9000,
+    "name": "other",
+    "nameservers": ["192.168.10.2"],
+    "namespace": "kube-system",
+    "networkPolicy": False,
+    "nodeCIDRMaskSize": 25,
+    "nodes.denied": True,
+    "ntp": ["192.168.10.2"],
+    "passwordFile": "b",
+    "passwordHash": f"$6$salt${'a' * 86}",
+    "payloadServer": "http://192.168.10.2",
+    "permissions": "0600",
+    "podNetwork": "none",
+    "podSubnet": "10.245.0.0/16",
+    "pools.media": "full",
+    "restart": ["cron"],
+    "role": "control-plane",
+    "search": ["example.internal"],
+    "serial": "S1",
+    "serials": ["S1"],
+    "serviceAddresses": ["192.168.10.200"],
+    "serviceSubnet": "10.97.0.0/16",
+    "size": "2Gi",
+    "source": "b",
+    "sshAuthorizedKeys": [f"{samples.SSH_KEY}2"],
+    "sshHostKeys": "baked",
+    "storage": "fast",
+    "storageClass": "b",
+    "storageClasses": ["a", "b", "c"],
+    "subnet": "192.168.10.0/23",
+    "swap": "off",
+    "sysctls": {"vm.swappiness": 1},
+    "taints": ["a:NoSchedule"],
+    "to": "10.52.0.0/16",
+    "trustedCAs": ["ca.pem"],
+    "username": "other",
+    "validity.kubelet": "100d",
+    "validity.leaf": "1000d",
+    "via": "192.168.10.253",
+    "virtualIP": "192.168.10.9",
+    "vlan": 30,
+    "volumes.path": "/srv/w",
+}
+# Key -> other changes, which are made before and after the change
+CONDITIONS: dict[str, dict[str, Any]] = {
+    "machineNetwork.bond": {"machineNetwork.links": [{"name": "eno1"}]},
+    "loadBalancer": {"controlPlaneEndpoint": "192.168.10.9"},
+    **{
+        f"{owner}.links.{key}": {f"{owner}.links": [{"name": "eno1"}]}
+        for owner in ("machineNetwork", "nodes", "pools")
+        for key in ("name", "mac")
+    },
+    **{
+        f"{owner}.extraNetworks.interface": {
+            f"{owner}.extraNetworks.links": [],
+            f"{owner}.extraNetworks.interface": "ens2",
+        }
+        for owner in ("nodes", "pools")
+    },
+}
+# Keys that are not changed here, with the reason
+EXEMPT = {
+    "name": "another name is another cluster: see tests/unit/tasks/test_ownership.py",
+    "etcd.topology": "needs other machines too: see tests/unit/checks/test_changes.py",
+    "machineNetwork.links.mac": "is never valid",
+    "pools.links.mac": "is never valid",
+    "nodes.extraNetworks.firstAddress": "is never valid",
+    "pools.extraNetworks.address": "is never valid",
+    "packages": "only concerns the build host",
+    "debianMirror": "only concerns the build host",
+    "baseImages.image": "only concerns new disk images",
+    "baseImages.arch": "only concerns new disk images",
+    "baseImages.sha256": "only concerns new disk images",
+    "installBy": "only concerns new keys",
+    "keyType": "only concerns new keys",
+    "validity.ca": "only concerns new keys",
+}
+
+
+def keys(shape: dict[str, Any], definitions: dict[str, Any], path: str = "") -> Iterator[str]:
+    """Yield the path of each key that has no keys of its own. The items of a list add nothing to the path."""
+    shapes = [shape.get("items", shape)]
+    shapes += shapes[0].get("anyOf", [])
+    sections = [definitions[item["$ref"].rpartition("/")[2]] if "$ref" in item else item for item in shapes]
+    properties = {name: value for section in sections for name, value in section.get("properties", {}).items()}
+    if not properties:
+        yield path
+    for name, value in properties.items():
+        yield from keys(value, definitions, f"{path}.{name}".lstrip("."))
+
+
+def all_keys() -> list[str]:
+    document = schema.json_schema()
+    return list(keys(document, document["$defs"]))
+
+
+def new_value(key: str) -> Any:
+    """Return the value from VALUES, or None."""
+    words = key.split(".")
+    endings = (".".join(words[start:]) for start in range(len(words)))
+    return next((VALUES[ending] for ending in endings if ending in VALUES), None)
+
+
+def load(host: Host, values: dict[str, Any]) -> Cluster:
+    """Return the cluster of BASE with other values. In a list, the first item is changed."""
+    document: dict[str, Any] = json.loads(json.dumps(BASE))
+    for key, value in values.items():
+        *parents, last = key.split(".")
+        section: Any = document
+        for parent in parents:
+            section = section.setdefault(parent, {})
+            section = section[0] if isinstance(section, list) else section
+        section[last] = copy.deepcopy(value)
+    return validation.load(host.file("c.yaml", json.dumps(document)), now=NOW)
+
+
+def test_every_key_has_a_case() -> None:
+    assert [key for key in all_keys() if key not in EXEMPT and new_value(key) is None] == []
+    assert set(EXEMPT) <= set(all_keys())
+
+
+@pytest.mark.long
+def test_each_change_reaches_a_machine_or_is_refused(tmp_path: Path) -> None:
+    host = Host(tmp_path)
+    for name in "ab":
+        host.file(name, f"content-{name}")
+        host.file(f"{name}.yaml", json.dumps({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}}))
+    host.file("ca.pem", private_ca(tmp_path, "corp.example.internal")[0].read_text())
+    base = load(host, {})
+    host.build(base.file)
+    build = host.create_build(base.file)
+    versions = changes.versions()
+
+    def machines(cluster: Cluster) -> dict[str, diff.Machine]:
+        return diff._planned(build, cluster, LastBuild())
+
+    unchanged = machines(base)
+    assert machines(base) == unchanged, "otherwise every change would seem to reach the machines"
+    lost = []
+    for key in sorted(set(all_keys()) - set(EXEMPT)):
+        conditions = CONDITIONS.get(key, {})
+        before = load(host, conditions) if conditions else base
+        try:
+            after = load(host, {**conditions, key: new_value(key)})
+        except BakeErrors as invalid:
+            lost.append(f"{key} has no valid case: {invalid}")
+            continue
+        old, new = (changes.restricted_values(cluster, versions, b"", None) for cluster in (before, after))
+        try:
+            changes.check(after, old._asdict(), new, tmp_path)
+        except BakeErrors as refusal:
+            assert all(changes.PROCEDURES in (error.remedy or "") for error in refusal.errors), key
+            continue
+        if machines(after) == (machines(before) if conditions else unchanged):
+            lost.append(key)
+    assert not lost, "\n".join(lost)

@@ -1,0 +1,51 @@
+"""Build a cluster with all settings of the machines."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.conftest import copy_project
+from tests.support import samples
+from tests.support.certificates import private_ca
+
+TEXT = f"""\
+name: c
+machineNetwork: {{subnet: 192.168.10.0/24, interface: eno1, routes: [{{to: 10.50.0.0/16, via: 192.168.10.254}}]}}
+metrics: false
+localStorage: false
+users: [{{name: ops, sshAuthorizedKeys: ["{samples.SSH_KEY}"], passwordHash: "$6$salt${"a" * 86}"}}]
+sysctls: {{net.core.rmem_max: 67108864}}
+kernelModules: [nvme_tcp]
+trustedCAs: [ca.pem]
+nodes:
+  - name: only
+    role: control-plane
+    address: 192.168.10.11
+    files: [{{path: /etc/containerd/conf.d/gpu.toml, source: gpu.toml, restart: [containerd]}}]
+    extraNetworks: [{{subnet: 10.30.0.0/24, address: 10.30.0.21, interface: ens2, mtu: 9000}}]
+    disks: [{{device: /dev/nvme1n1, mountPoint: /srv/my-data}}]
+"""
+
+
+@pytest.mark.usefixtures("binaries")
+def test_the_settings_are_built_compared_and_updated(tmp_path: Path) -> None:
+    project = copy_project(tmp_path)
+    file = project.clusters / "c.yaml"
+    file.write_text(TEXT)
+    private_ca(tmp_path, "corp.example.internal")[0].rename(project.clusters / "ca.pem")
+    (project.clusters / "gpu.toml").write_text("BinaryName = '/usr/bin/not-in-the-artifact'\n")
+    project.remember("c")
+    project.doit(f"cluster={file}")
+    tarball = project.root / "build/c/nodes/only.tar"
+    project.doit(f"cluster={file}", "verify", str(tarball))
+    built = tarball.stat().st_mtime_ns
+    (project.clusters / "gpu.toml").write_text("# changed\n")
+    output = project.doit(f"cluster={file}", "diff").stdout
+    assert "~ /etc/containerd/conf.d/gpu.toml" in output and "restarts containerd\n" in output, output
+    project.doit(f"cluster={file}", "update")
+    assert tarball.stat().st_mtime_ns != built
+    assert (project.root / "build/c/update.iso").stat().st_size < 2e6
+    file.write_text(TEXT.replace("eno1", "eno2"))
+    assert "c.yaml:2:54: cannot change links of only" in project.doit(f"cluster={file}", fails=True).stdout

@@ -1,0 +1,95 @@
+"""The settings of the operating system, on a running machine."""
+
+from __future__ import annotations
+
+import base64
+import os
+from pathlib import Path
+
+import pytest
+
+from tests.lab.checks import get
+from tests.lab.scenario import BOOT, Baker, install, switched_on, wait_healthy
+from tests.lab.updates import WHOLE, build, carry
+from tests.lab.virtual import VirtualMachine, access, virtual
+from tests.support.certificates import private_ca
+
+
+def test_updates_add_and_remove_settings_and_accounts(bake: Baker) -> None:
+    """The container has no netplan, so it refuses a change of the network."""
+    file = bake.write("single")
+    plain = file.read_text()
+    bake.run("single")
+    (file.parent / "issue").write_text("from the cluster file\n")
+    authority, _ = private_ca(file.parent, "corp.example.internal")
+    with switched_on(bake, "single") as lab:
+        install(lab)
+        machine = lab.machine("only")
+        machine.run("ssh-keygen -q -t ed25519 -N '' -f /root/leaver")
+        key = machine.read("/root/leaver.pub").strip()
+
+        def update(text: str, *lines: str) -> None:
+            file.write_text(text)
+            machine.run(f"nodebake update {carry(machine, build(lab, bake.project, *lines))} --yes", timeout=WHOLE)
+            wait_healthy(machine)
+
+        def state() -> dict[str, object]:
+            node = get(lab, "node", "only")
+            login = "ssh -i /root/leaver -oBatchMode=yes -oStrictHostKeyChecking=no leaver@127.0.0.1 sudo -n id -u"
+            return {
+                "file": machine.read("/etc/issue"),
+                "sysctl": machine.run("cat /proc/sys/net/ipv4/tcp_fin_timeout").stdout,
+                "ca": authority.read_text() in machine.read("/etc/ssl/certs/ca-certificates.crt"),
+                "login": machine.run(login, check=False).stdout,
+                "label": node["metadata"]["labels"].get("rack"),
+                "taints": [taint["key"] for taint in node["spec"].get("taints", []) if "/" not in taint["key"]],
+            }
+
+        before = state()
+        text = plain.replace(access(), f'{access()}  - {{name: leaver, sshAuthorizedKeys: ["{key}"]}}\n')
+        update(
+            text.replace("    storage:", '    labels: {rack: a}\n    taints: ["own:PreferNoSchedule"]\n    storage:'),
+            "files: [{path: /etc/issue, source: issue}]",
+            "sysctls: {net.ipv4.tcp_fin_timeout: 47}",
+            f"trustedCAs: [{authority.name}]",
+        )
+        changed = {"file": "from the cluster file\n", "sysctl": "47\n", "ca": True, "login": "0\n"}
+        lab.wait(lambda: state() == {**changed, "label": "a", "taints": ["own"]}, 60, "the settings are in effect")
+        update(plain)
+        lab.wait(lambda: state() == before, 60, "the settings and the account are removed")
+
+        iso = build(lab, bake.project, "machineNetwork: {subnet: 192.168.10.0/24, search: [example.internal]}")
+        refused = machine.run(f"nodebake update {carry(machine, iso)} --yes", check=False, timeout=WHOLE)
+        assert refused.returncode != 0 and "cannot change the network" in refused.stdout + refused.stderr
+
+
+@pytest.mark.vm
+def test_a_bond_with_vlans_boots_and_an_update_changes_the_network(bake: Baker, tmp_path: Path) -> None:
+    with switched_on(bake, "bonded", VirtualMachine) as lab:
+        machine = virtual(lab, "only")
+        disk = tmp_path / "data.raw"
+        disk.touch()
+        os.truncate(disk, 64 << 20)
+        machine.disks.append(disk)
+        install(lab)
+        assert machine.read("/sys/class/net/bond0/bonding/slaves").split() in (["nic0", "nic1"], ["nic1", "nic0"])
+        assert "192.168.10.11/24" in machine.run("ip address show vlan20").stdout
+        machine.run("bash", "-c", "</dev/tcp/10.30.0.254/9 2>&1; ip neighbour show dev vlan30 | grep lladdr")
+        assert machine.run("findmnt -n -o SOURCE /srv/data").stdout == "/dev/vdb\n"
+
+        def apply(setting: str) -> int:
+            iso = build(lab, bake.project, f"machineNetwork: {{subnet: 192.168.10.0/24, vlan: 20, {setting}}}")
+            encoded = base64.b64encode(iso.read_bytes()).decode()
+            machine.run("base64 -d >/root/update.iso", stdin=encoded)
+            # Not in the foreground, because netplan may interrupt the connection.
+            script = "nodebake update /root/update.iso --yes; echo $? >/root/code"
+            machine.run(f"rm -f /root/code; systemd-run sh -c '{script}'")
+            machine.wait(lambda: machine.run("test -s /root/code"), WHOLE, "the update has ended")
+            return int(machine.read("/root/code"))
+
+        assert apply("nameservers: [192.168.10.2]") == 0
+        assert "192.168.10.2" in machine.run("resolvectl dns vlan20").stdout
+        assert apply("gateway: 192.168.10.1") != 0, "nothing has this address"
+        machine.wait(lambda: not machine.run("ip route show default").stdout, BOOT, "the old routes are back")
+        assert "192.168.10.2" in machine.run("resolvectl dns vlan20").stdout
+        wait_healthy(machine)

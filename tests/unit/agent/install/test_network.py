@@ -1,0 +1,93 @@
+"""Change the network with a replacement of netplan, in which the VLAN 99 leads nowhere."""
+
+from __future__ import annotations
+
+import json
+from functools import partial
+from typing import Any
+
+import pytest
+
+from recipes.agent.host.system import CommandResult
+from recipes.agent.install import network, rollback
+from recipes.agent.install.artifact import Artifact
+from recipes.agent.install.main import main
+from recipes.agent.protocol import paths
+from recipes.agent.protocol.exit_codes import ExitCode
+from recipes.render.network import node_file
+from tests.support import samples
+from tests.support.machine import Killed, Machine
+
+
+class Host:
+    """The network of a machine that was installed with the VLAN 20."""
+
+    def __init__(self, machine: Machine) -> None:
+        self.machine = machine
+        self.vlans = {"vlan20"}
+        self.in_use = "vlan20"
+
+    def artifact(self, vlan: int, **changes: Any) -> Artifact:
+        node = samples.ha().workers[0]
+        file = node_file(samples.ha(), node._replace(network=node.network._replace(vlan=vlan, **changes)))
+        files = {file.path: (file.data or b"").decode(), paths.API_SERVERS: "control-1 192.168.10.11\n"}
+        artifact = self.machine.artifact("a", files)
+        (artifact.folder / "digest").write_text(f"{vlan} {changes}\n")
+        (artifact.folder / "media").write_text(paths.UPDATE_FOLDER)
+        return artifact
+
+    def run(self, command: list[str], **options: object) -> CommandResult:
+        if command == ["netplan", "apply"]:
+            text = self.machine.system.text(network.TRIAL) or self.machine.system.text(network.PERMANENT) or ""
+            [self.in_use] = json.loads(text)["network"]["vlans"]
+            self.vlans.add(self.in_use)
+        else:
+            self.vlans.remove(command[-1])
+        return CommandResult("", 0)
+
+
+@pytest.fixture
+def host(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> Host:
+    host = Host(machine)
+    monkeypatch.setattr(network, "run", host.run)
+    monkeypatch.setattr(network, "_answers", lambda server: host.in_use != "vlan99")
+    monkeypatch.setattr(network, "_is_neighbour", lambda system, address: False)
+    monkeypatch.setattr(network, "apply", partial(network.apply, sleep=lambda seconds: None))
+    assert machine.install(host.artifact(20)) == 0
+    machine.write(network.PERMANENT, machine.path(paths.NETWORK).read_text())
+    return host
+
+
+def test_a_change_is_kept_until_a_failed_update_restores_its_snapshot(host: Host, machine: Machine) -> None:
+    rollback.save_snapshot(machine.system, machine.path("/saved"))
+    assert machine.install(host.artifact(30)) == 0
+    assert host.vlans == {"vlan30"} and "vlan30" in machine.path(network.PERMANENT).read_text()
+    assert not machine.path(network.TRIAL).exists()
+    main(saved=machine.path("/saved"))
+    assert host.vlans == {"vlan20"} and "vlan20" in machine.path(network.PERMANENT).read_text()
+
+
+@pytest.mark.parametrize("changes", [{"vlan": 99}, {"vlan": 20, "gateway": "192.168.10.1"}])
+def test_a_change_that_cuts_the_machine_off_is_undone(host: Host, machine: Machine, changes: dict[str, Any]) -> None:
+    before = machine.state()
+    assert machine.install(host.artifact(**changes)) == ExitCode.NETWORK_CHANGE
+    assert host.vlans == {"vlan20"} and machine.state() == before
+    assert not machine.path(network.TRIAL).exists()
+
+
+def test_the_rollback_ends_an_interrupted_trial(host: Host, machine: Machine) -> None:
+    def kill(seconds: float) -> None:
+        raise Killed
+
+    rollback.save_snapshot(machine.system, machine.path("/saved"))
+    with pytest.raises(Killed):
+        network.apply(machine.system, host.artifact(99), sleep=kill)
+    assert host.in_use == "vlan99" and "vlan20" in machine.path(network.PERMANENT).read_text()
+    main(saved=machine.path("/saved"))
+    assert host.vlans == {"vlan20"}
+
+
+def test_a_machine_without_netplan_refuses_only_a_change(host: Host, machine: Machine) -> None:
+    machine.path(network.PERMANENT).unlink()
+    assert machine.install(host.artifact(30)) == ExitCode.NETWORK_CHANGE
+    assert machine.install(host.artifact(20, mtu=None)) == 0

@@ -1,0 +1,78 @@
+"""The settings of a machine's operating system in the cluster file."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from recipes.clusterfile import machine_fields
+from recipes.clusterfile.fields import Malformed
+from recipes.clusterfile.machine_rules import REQUIRED_SYSCTLS
+from recipes.model.machine import MachineSettings, OperatorFile
+from recipes.render import overlays
+from tests.support import samples
+from tests.support.cluster_files import cluster, errors, load, node
+
+
+def test_mappings_merge_and_lists_add_up(tmp_path: Path) -> None:
+    (tmp_path / "a").write_text("text")
+    entry = 'sysctls: {vm.b: 3}, kernelModules: [nbd, m], files: [{path: /etc/b, source: a, permissions: "0755"}]'
+    shared = "sysctls: {vm.a: 1, vm.b: 2}\nkernelModules: [m]\nfiles: [{path: /etc/a, source: a, restart: [cron]}]"
+    loaded = load(tmp_path, cluster(node(entry), shared))
+    first = OperatorFile("/etc/a", b"text", 0o644, ("cron.service",))
+    second = OperatorFile("/etc/b", b"text", 0o755)
+    assert loaded.node("w1").system == MachineSettings((first,), (("vm.a", "1"), ("vm.b", "2")), ("m",))
+    assert loaded.node("x").system == MachineSettings((first, second), (("vm.a", "1"), ("vm.b", "3")), ("m", "nbd"))
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("files: [{path: /etc/sysctl.d/a.conf, source: a}]", "Use the key sysctls"),
+        ("files: [{path: /etc/systemd, source: a}]", "manages this path"),
+        ("files: [{path: /etc/passwd/a, source: a}]", "Use the key users"),
+        ("files: [{path: /etc/a/../shadow, source: a}]", "not a path"),
+        ("files: [{path: /usr/bin/a, source: a}]", "outside of /etc/"),
+        ("files: [{path: /etc/a, source: missing}]", "no such file"),
+        ("files: [{path: /etc/a, source: key}]", "private key"),
+        ("files: [{path: /etc/a, source: a}, {path: /etc/a/b, source: a}]", "already gets the file /etc/a"),
+        ('files: [{path: /etc/a, source: a, permissions: "4755"}]', "only root can write"),
+        ("files: [{path: /etc/a, source: a, restart: [reboot.target]}]", "cannot restart"),
+        ("sysctls: {net.ipv4.ip_forward: 0}", "Kubernetes needs 1"),
+        ('sysctls: {vm.a: ""}', "one line"),
+        ("kernelModules: [a b]", "modprobe.d"),
+        ("trustedCAs: [a]", "not a PEM certificate"),
+        (f'users: [{{name: a, sshAuthorizedKeys: ["{samples.SSH_KEY}"], passwordHash: hunter2}}]', "mkpasswd"),
+    ],
+)
+def test_an_error_has_its_place_and_a_remedy(line: str, message: str, tmp_path: Path) -> None:
+    (tmp_path / "a").write_text("text")
+    (tmp_path / "key").write_text("-----BEGIN PRIVATE" + " KEY-----")
+    [(number, _, problem, remedy)] = errors(tmp_path, cluster(line))
+    assert number == 8 and message in f"{problem} {remedy}" and "hunter2" not in problem
+
+
+def test_the_copies_of_all_machines_must_fit_into_an_update(tmp_path: Path) -> None:
+    (tmp_path / "a").write_bytes(bytes(1 << 20))
+    pool = "pools: [{name: v, role: worker, count: 61, firstAddress: 192.168.10.100}]"
+    [(number, _, problem, _)] = errors(tmp_path, cluster(pool, "files: [{path: /etc/a, source: a}]"))
+    assert number == 8 and "larger than 64 MiB" in problem
+
+
+def test_no_file_of_an_overlay_can_be_replaced() -> None:
+    accepted = []
+    for tree in overlays.OVERLAYS.iterdir():
+        for file in tree.rglob("*"):
+            try:
+                accepted.append(machine_fields.file_path(f"/{file.relative_to(tree)}".removesuffix(".j2")))
+            except Malformed:
+                continue
+            if file.is_dir():
+                accepted.pop()
+    assert accepted == []
+
+
+def test_the_required_sysctls_are_those_of_the_overlays() -> None:
+    lines = "".join(file.read_text() for file in overlays.OVERLAYS.glob("*/etc/sysctl.d/*")).splitlines()
+    assert {f"{name} = {value}" for name, value in REQUIRED_SYSCTLS.items()} <= set(lines)
