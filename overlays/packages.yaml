@@ -20,6 +20,9 @@ control-plane:
     - usr/lib/python3/dist-packages/cheroot/workers/*.py
     - usr/lib/python3/dist-packages/jaraco/functools/*.py
     - usr/lib/python3/dist-packages/more_itertools/*.py
+  python3-zstandard: # `nodebake images add` reads .tar.zst
+    - usr/lib/python3/dist-packages/zstandard/__init__.py
+    - usr/lib/python3/dist-packages/zstandard/backend_c.*
 load-balancer:
   haproxy: [usr/sbin/haproxy]
 virtual-address:

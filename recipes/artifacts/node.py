@@ -239,9 +239,11 @@ def inventory_document(cluster: Cluster, secrets: store.Secrets, generation: int
 
 
 def content_users(cluster: Cluster) -> File:
-    """Return the list of the nodes whose certificates the content service accepts."""
+    """Return the list of the nodes whose certificates the content service accepts, and the pools that images need."""
     nodes = [f"system:node:{node.name}" for node in cluster.kubelets if not node.denied]
-    return File("/etc/nodebake/content-users.json", data=json.dumps({"nodes": nodes}).encode() + b"\n")
+    limiting = {pool for _, pools in cluster.image_pools for pool in pools}
+    pools = {f"system:node:{node.name}": node.pool for node in cluster.kubelets if node.pool in limiting}
+    return File("/etc/nodebake/content-users.json", data=json.dumps({"nodes": nodes, "pools": pools}).encode() + b"\n")
 
 
 def _control_plane(

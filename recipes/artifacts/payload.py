@@ -18,6 +18,7 @@ from typing import Any
 from recipes.agent.protocol import paths as agent_paths
 from recipes.agent.protocol import restarts
 from recipes.agent.protocol import versions as agent_versions
+from recipes.agent.protocol.image_names import containerd_names
 from recipes.formats import squashfs
 from recipes.formats.targz import Entry
 from recipes.model.cluster import Arch, Cluster, Role
@@ -25,7 +26,6 @@ from recipes.model.files import Fetched, File, Image, Origin
 from recipes.render import overlays
 from recipes.render.overlays import CURRENT
 from recipes.sources.components import components_of, load_components
-from recipes.sources.oci.reference import containerd_names
 from recipes.util import atomic
 from recipes.util.errors import BakeError
 from recipes.util.hashing import sha256_of

@@ -17,14 +17,14 @@ from typing import Any
 from urllib.parse import quote
 from uuid import UUID, uuid5
 
+from recipes.agent.protocol.image_names import containerd_name, parse
 from recipes.formats import gobuildinfo
 from recipes.formats.gobuildinfo import BuildInfo, Module
 from recipes.model.cluster import Arch
 from recipes.model.files import Fetched, File, Image, Origin
 from recipes.render.overlays import CURRENT
 from recipes.sources.components import Component, load_components
-from recipes.sources.oci.archive import read_archive
-from recipes.sources.oci.reference import parse
+from recipes.sources.oci.archive import images_in
 
 PATH = f"{CURRENT}/payload.cdx.json"
 IDENTITY = "/etc/nodebake/node.cdx.json"
@@ -175,12 +175,14 @@ class _Document:
         """Add an image. If Nodebake built the image, also add what it contains."""
         origin = image.archive.origin
         reference = parse(image.reference)
+        archived = {entry.name: entry for entry in images_in(image.archive.path, image.archive.sha256)}
+        architectures = archived[containerd_name(image.reference)].platforms
         url = purl(
             "oci",
             reference.repository.rpartition("/")[2].lower(),
-            reference.digest or read_archive(image.archive.path)[0].digest,
+            reference.digest or f"sha256:{archived[containerd_name(image.reference)].digest}",
             qualifiers={
-                "arch": self._arch,
+                "arch": self._arch if self._arch in architectures else min(architectures),
                 "repository_url": f"{reference.registry}/{reference.repository}".lower(),
                 "tag": reference.tag,
             },

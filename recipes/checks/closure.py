@@ -12,18 +12,20 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
-from functools import cache, lru_cache
+from functools import cache
 from itertools import chain
-from pathlib import Path, PurePosixPath
+from pathlib import PurePosixPath
 from typing import Any
 
+from recipes.agent.protocol import image_catalog
+from recipes.agent.protocol.image_archive import check_architectures
+from recipes.agent.protocol.image_names import containerd_names
+from recipes.agent.protocol.untrusted import InvalidArchive
 from recipes.checks.references import Requirement, requirements_of, system_list
-from recipes.formats.untrusted import InvalidArchive
 from recipes.model.cluster import Arch, Cluster, Node, Role
 from recipes.model.files import File, Image
 from recipes.render.overlays import CURRENT
-from recipes.sources.oci.archive import ArchivedImage, read_archive
-from recipes.sources.oci.reference import NAME, containerd_names
+from recipes.sources.oci.archive import images_in
 from recipes.util.errors import BakeError, BakeErrors
 
 MACHINES: dict[Arch, int] = {"amd64": 62, "arm64": 183}  # ELF's e_machine
@@ -161,7 +163,9 @@ def _contents_of(files: Sequence[File]) -> CheckedPayload:
             names.update(path.decode() for path in _CREATED_PATH.findall(file.data or b""))
         elif file.source is not None and file.path.startswith(_ARCHIVES):
             with suppress(InvalidArchive):  # _invalid_parts() reports it
-                names.update(name for image in _archived_images(file.source, file.sha256) for name in image.names)
+                names.update(image.name for image in images_in(file.source, file.sha256))
+        elif file.path == f"{CURRENT}/{image_catalog.FILE}":
+            names.update(image_catalog.parse(file.data or b"").names)
     links = {file.path: file.link for file in files if file.link is not None}
     owners = {file.path: file.owner for file in files if not file.mode & 0o004}
     return CheckedPayload(frozenset(names), links, (), owners)
@@ -242,18 +246,11 @@ def _invalid_parts(file: File, arch: Arch) -> Iterator[Requirement]:
         yield from _invalid_program(file, arch)
     elif file.path.startswith(_ARCHIVES) and file.source is not None:
         try:
-            images = _archived_images(file.source, file.sha256)
+            for image in images_in(file.source, file.sha256):
+                check_architectures(image.name, image.platforms, [arch])
         except InvalidArchive as error:
-            problem = f"cannot read this image archive: {error}"
+            problem = f"cannot use this image archive: {error}"
             yield Requirement(problem, file.path, remedy="create or download the archive again")
-            return
-        if not any(image.names for image in images):
-            problem = f"no image in this archive has a name ({NAME})"
-            yield Requirement(problem, file.path, remedy="save the image by its name: docker save NAME:TAG")
-        architectures = {architecture for image in images for architecture in image.architectures}
-        if arch not in architectures:
-            problem = f"this image is for {', '.join(sorted(architectures))}, but the machines are {arch}"
-            yield Requirement(problem, file.path, remedy=f"use an image for {arch}")
 
 
 def _invalid_program(file: File, arch: Arch) -> Iterator[Requirement]:
@@ -281,9 +278,3 @@ def _required_names(image: Image) -> Iterator[Requirement]:
     for name in containerd_names(image.reference):
         problem = f"no image archive in the artifact contains {name}"
         yield Requirement(problem, f"image {image.name}", (name,), remedy="correct the image's name in its archive")
-
-
-@lru_cache(maxsize=1024)
-def _archived_images(archive: Path, _digest: str | None) -> list[ArchivedImage]:
-    """Return the images in an archive. _digest is only a part of the cache's key. Raises InvalidArchive."""
-    return read_archive(archive)

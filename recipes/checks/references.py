@@ -16,11 +16,11 @@ from typing import Any
 
 import yaml
 
+from recipes.agent.protocol.image_names import containerd_name, parse
 from recipes.checks import shell
 from recipes.model.cluster import Cluster
 from recipes.model.files import FROM_CLUSTER_FILE, USERS, File
 from recipes.render.overlays import CURRENT
-from recipes.sources.oci.reference import containerd_name, parse
 from recipes.util.portable_yaml import LOADER
 
 SYSTEM = Path(__file__).with_name("system.yaml")
@@ -128,18 +128,13 @@ def _requirements(file: File, pullable: tuple[str, ...]) -> Iterator[Requirement
             yield from _commands(file, (file.data or b"").decode())
         if str(PurePosixPath(file.path).parent) == _UNITS or re.search(r"\.(service|timer|path)\.d/", file.path):
             yield from _unit(file, text)
-    for kind, reference, always_pulled in _images(file):
+    for kind, reference in _images(file):
         name = containerd_name(reference)
         if name.startswith(pullable):
             continue
         problem = f"this file refers to {kind} {reference}, which is not in the artifact"
         remedy = "add the image or its registry to the cluster file (images, registries), or correct or remove the name"
         yield Requirement(problem, file.path, (name,), remedy=remedy)
-        if always_pulled:
-            problem = (
-                f"the kubelet would pull {kind} {reference} at each start, which is the default for the tag latest"
-            )
-            yield Requirement(problem, file.path, remedy="set imagePullPolicy: IfNotPresent, or use another tag")
 
 
 def _searchable_text(file: File) -> str | None:
@@ -243,25 +238,24 @@ def _unit_paths(name: str) -> tuple[str, ...]:
 # -- images -----------------------------------------------------------------------------------------------------------
 
 
-def _images(file: File) -> Iterator[tuple[str, str, bool]]:
+def _images(file: File) -> Iterator[tuple[str, str]]:
     """Find the images in containerd's configuration or in cluster objects.
 
     Yields:
-        A noun for error messages (such as "the sandbox image"), the image's reference, and whether the kubelet asks a
-            registry for the image at each start.
+        A noun for error messages (such as "the sandbox image"), and the image's reference.
     """
     if file.data is None:
         return
     if file.path.startswith("/etc/containerd/") and file.path.endswith(".toml"):
         for reference in _SANDBOX.findall(file.data.decode()):
-            yield "the sandbox image", reference, False
+            yield "the sandbox image", reference
     elif file.path.startswith(f"{_OBJECTS}/") and not file.path.endswith("-tokens.yaml"):
-        for reference, always_pulled in sorted(set(_references(json.loads(file.data)))):
-            yield "the image", reference, always_pulled
+        for reference in sorted(set(_references(json.loads(file.data)))):
+            yield "the image", reference
 
 
-def _references(value: Any, field: str = "") -> Iterator[tuple[str, bool]]:
-    """Yield the images that a cluster object refers to, each with whether the kubelet asks a registry each time.
+def _references(value: Any, field: str = "") -> Iterator[str]:
+    """Yield the images that a cluster object refers to.
 
     Containers and volumes have their images in known fields. A controller may start more images, whose references can
     be in any other field, argument or variable. Such a reference is either one text (see _in_text) or split into
@@ -272,7 +266,7 @@ def _references(value: Any, field: str = "") -> Iterator[tuple[str, bool]]:
         field: Name of the field, argument or variable that has this value.
     """
     if isinstance(value, str):
-        yield from ((reference, False) for reference in _in_text(value, field))
+        yield from _in_text(value, field)
     elif isinstance(value, list):
         for previous, item in zip(["", *value], value, strict=False):
             option = isinstance(previous, str) and previous.startswith("-")  # ["--image", "app:1"]
@@ -280,9 +274,9 @@ def _references(value: Any, field: str = "") -> Iterator[tuple[str, bool]]:
     elif isinstance(value, Mapping) and value.get("kind") != "CustomResourceDefinition":
         rest = dict(value)
         if field in ("containers", "initContainers", "ephemeralContainers") and "image" in value:
-            yield _with_policy(rest.pop("image"), value.get("imagePullPolicy"))
+            yield str(rest.pop("image"))
         elif field == "volumes" and isinstance(image := value.get("image"), Mapping) and "reference" in image:
-            yield _with_policy(rest.pop("image")["reference"], image.get("pullPolicy"))
+            yield str(rest.pop("image")["reference"])
         elif isinstance(tag := value.get("tag"), str):
             for key in {"baseImage", "image", "repository"} & value.keys():
                 name = f"{value['registry']}/{value[key]}" if value.get("registry") else value[key]
@@ -302,12 +296,3 @@ def _in_text(text: str, field: str) -> Iterator[str]:
         is_specific = "/" in image.repository or ":" in image.registry or image.digest or _VERSION.match(image.tag)
         if (name or field).lower().endswith("image") or (is_specific and reference.startswith(f"{image.registry}/")):
             yield reference
-
-
-def _with_policy(reference: object, policy: object) -> tuple[str, bool]:
-    """Return an image reference, and whether its pull policy is Always.
-
-    If there is no policy, the API server sets Always for the tag latest and for a reference without a tag.
-    """
-    latest = parse(str(reference)).tag == "latest"
-    return str(reference), policy == "Always" or (policy is None and latest)

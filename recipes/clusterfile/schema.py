@@ -300,6 +300,15 @@ class RegistryEntry(Section):
     password_file: Text | None = Field(None, description="File whose first line is the password")
 
 
+class ImageEntry(Section):
+    image: Text = Field(description="An archive, or a reference")
+    pools: list[Name] = Field([], description="Only the nodes of these pools get the image, from the control planes")
+
+
+def _expand_image(value: object) -> object:
+    return value if isinstance(value, dict) else {"image": value}
+
+
 class BaseImageEntry(Section):
     image: Text = Field(description="Raw disk image with a GPT: a file, or a URL")
     arch: Arch | None = Field(None, description="Processor architecture of the image, if it differs from the cluster's")
@@ -408,7 +417,9 @@ class ClusterFile(SystemSettings):
     base_images: list[BaseImageEntry] = Field(
         [], description="Disk images that doit disk extends, one per architecture"
     )
-    images: list[Text] = Field([], description="Images for your workloads: archives, or references with a digest")
+    images: list[Annotated[ImageEntry, BeforeValidator(_expand_image, json_schema_input_type=Text | ImageEntry)]] = (
+        Field([], description="Images for your workloads: archives, or references with a digest")
+    )
     registries: list[RegistryEntry] = Field(
         [], max_length=MAX_ITEMS, description="Registries that your workloads pull from"
     )

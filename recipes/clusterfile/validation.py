@@ -125,7 +125,8 @@ class _Rules:
             self._check_sizes(nodes)
             self._add_warnings(nodes)
         registries = tuple(self._registry(entry, ("registries", at)) for at, entry in enumerate(spec.registries))
-        images = tuple(self._image(text, at) for at, text in enumerate(spec.images))
+        images = tuple(self._image(entry.image, at) for at, entry in enumerate(spec.images))
+        image_pools = tuple(self._image_pools(images))
         base_images = tuple(self._base_images())
         manifests = tuple(self._manifests())
         if not self.errors:  # an error may be the reason why something is out of reach
@@ -154,6 +155,7 @@ class _Rules:
             "users": tuple(User(user.name, tuple(user.ssh_authorized_keys), user.password_hash) for user in spec.users),
             "base_images": base_images,
             "images": images,
+            "image_pools": image_pools,
             "registries": registries,
             "extra_objects": manifests,
             "warnings": tuple(self.warnings),
@@ -181,7 +183,7 @@ class _Rules:
             "users": [user.name for user in spec.users],
             "admins": spec.admins,
             "registries": [registry.host for registry in spec.registries],
-            "images": spec.images,
+            "images": [entry.image for entry in spec.images],
             "extraObjects": [
                 f"{entry.path} for the namespace {entry.namespace}" if entry.namespace else entry.path
                 for entry in spec.extra_objects
@@ -266,6 +268,7 @@ class _Rules:
             arch=entry.arch or spec.arch,
             media=entry.media or spec.media,
             storage=entry.storage,
+            pool=entry.name if isinstance(entry, Pool) else "",
             labels=tuple(sorted(entry.labels.items())),
             taints=tuple(taints),
             volumes=tuple(self._volumes(entry, loc)),
@@ -616,10 +619,21 @@ class _Rules:
         """Return an archive's path, or a reference."""
         if not re.search("[^@]@[a-z0-9]+:", text):
             path = self._resolve(text)
-            if re.search(r"^[./]|\.(tar|tar\.gz|tgz|oci)$", text) or os.path.exists(path):  # noqa: PTH110 - takes any text
+            if re.search(r"^[./]|\.(tar|tar\.gz|tar\.zst|tgz|oci)$", text) or os.path.exists(path):  # noqa: PTH110 - takes any text
                 self._file(text, "images", at)
                 return str(path)
         return self._parse(fields.image_reference, text, "images", at)
+
+    def _image_pools(self, images: Sequence[str]) -> Iterator[tuple[str, tuple[str, ...]]]:
+        """Yield each image that is limited to pools, with these pools."""
+        names = [pool.name for pool in self.spec.pools if pool.role != "etcd"]
+        remedy = f"Choose from: {', '.join(names)}." if names else "Remove the key pools."
+        for at, (image, entry) in enumerate(zip(images, self.spec.images, strict=True)):
+            for position, pool in enumerate(entry.pools):
+                if pool not in names:
+                    self.error(f"no pool with the name {pool} runs pods", remedy, "images", at, "pools", position)
+            if entry.pools:
+                yield image, tuple(sorted(set(entry.pools)))
 
     def _base_images(self) -> Iterator[BaseImage]:
         spec = self.spec

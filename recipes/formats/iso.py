@@ -11,7 +11,7 @@ from pathlib import Path
 import pycdlib
 from pycdlib.pycdlibexception import PyCdlibException
 
-from recipes.formats.untrusted import InvalidArchive
+from recipes.agent.protocol.untrusted import InvalidArchive
 
 _LARGEST_INDEX = 1 << 17  # bytes
 

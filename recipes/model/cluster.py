@@ -160,6 +160,7 @@ class Node(NamedTuple):
     taints: tuple[str, ...] = ()  # "key=value:Effect", including those of the role
     volumes: tuple[LocalVolume, ...] = ()
     runs_etcd: bool = False
+    pool: str = ""  # name of its pool; empty for an entry of `nodes`
     denied: bool = False  # API servers reject the node, and it gets no new certificates
     kubelet_config: str = ""  # fields of a KubeletConfiguration as JSON, from the cluster and from the node or pool
     system: MachineSettings | None = None
@@ -278,6 +279,7 @@ class Cluster:
     ingress: bool
     extra_objects: tuple[ManifestFile, ...]  # in the order in which they are applied; folders are resolved
     warnings: tuple[str, ...] = field(compare=False)  # printed by each build, which continues
+    image_pools: tuple[tuple[str, tuple[str, ...]], ...] = ()  # an entry of `images`, and the pools it is limited to
     kube_proxy: bool = True  # False: the nodes have no kube-proxy
     settings: Settings = field(default_factory=Settings)
     kubernetes_version: str | None = None  # such as "v1.36.8"; None: the version in components.yaml
@@ -285,6 +287,11 @@ class Cluster:
     @property
     def kubernetes(self) -> MinorVersion:
         return minor_version(self.kubernetes_version)
+
+    @cached_property
+    def node_architectures(self) -> tuple[Arch, ...]:
+        """The architectures of the machines that run pods, sorted."""
+        return tuple(sorted({node.arch for node in self.kubelets}))
 
     def base_image(self, arch: Arch) -> BaseImage | None:
         return next((image for image in self.base_images if image.arch == arch), None)
@@ -357,6 +364,7 @@ class Cluster:
             users=(),
             admins=(),
             images=(),
+            image_pools=(),
             base_images=(),
             extra_objects=(),
             storage_classes=(),

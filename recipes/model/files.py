@@ -78,8 +78,10 @@ class Image:
         name: "pause", "coredns", or the operator's reference.
         reference: The name that pods use, such as "nodebake.local/coredns:v1.14.6".
         archive: The image archive in the cache.
+        pools: If not empty, no node has the image in advance, and only the nodes of these pools may pull it.
     """
 
     name: str
     reference: str
     archive: Fetched
+    pools: tuple[str, ...] = ()

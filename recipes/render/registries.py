@@ -9,11 +9,11 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from recipes.agent.protocol.daemons import CONTENT_PORT
+from recipes.agent.protocol.image_names import server_of
 from recipes.credentials.profiles import CONTENT_CA
 from recipes.credentials.registry_login import credentials
 from recipes.model.cluster import Cluster, Node
 from recipes.model.files import File
-from recipes.sources.oci.reference import server_of
 from recipes.util.compact_json import canonical_json
 from recipes.util.errors import BakeError
 from recipes.util.quoting import quoted

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 import requests
 import urllib3.exceptions
 
-from recipes.formats import untrusted
+from recipes.agent.protocol import untrusted
 from recipes.sources.build_host import BuildHost
 from recipes.util.errors import BakeError
 

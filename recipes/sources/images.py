@@ -2,23 +2,27 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
+from recipes.agent.protocol import untrusted
+from recipes.agent.protocol.image_archive import SAVE_AGAIN, check_architectures, read_archive
+from recipes.agent.protocol.image_names import containerd_names, parse
+from recipes.agent.protocol.untrusted import InvalidArchive
 from recipes.credentials.registry_login import credentials
-from recipes.formats.untrusted import InvalidArchive
 from recipes.model.cluster import Arch, Cluster, Source
 from recipes.model.files import Fetched, Image, Origin
 from recipes.sources.build_host import BuildHost
 from recipes.sources.components import Component, load_components
 from recipes.sources.debian import packages
 from recipes.sources.http_client import NotServed, Unreachable
-from recipes.sources.oci.archive import Member, build_image, inspect_archive, pack_image
+from recipes.sources.oci.archive import Member, build_image, pack_image
 from recipes.sources.oci.pull import pull_image
-from recipes.sources.oci.reference import containerd_names, parse
 from recipes.util.errors import BakeError
-from recipes.util.hashing import hash_file, sha256_of
+from recipes.util.hashing import hash_file
 
 OURS = "nodebake.local"  # registry name of the images that are built on the build host; no such registry exists
 SECTION = "images"  # section of the lock file that holds the source of the pause image
@@ -45,9 +49,10 @@ def obtain(cluster: Cluster, arch: Arch, build_host: BuildHost, programs: Sequen
         images.append(_volume_helper(arch, build_host, cluster.debian_mirror))
     for source in cluster.images:
         if Path(source).is_absolute():
-            images += _operators_archive(Path(source), arch, cluster, build_host)
+            listed = _operators_archive(Path(source), arch, cluster, build_host)
         else:
-            images.append(_operators_reference(source, arch, cluster, build_host))
+            listed = [_operators_reference(source, arch, cluster, build_host)]
+        images += [replace(image, pools=dict(cluster.image_pools).get(source, ())) for image in listed]
     by_name: dict[str, Image] = {}
     for image in images:
         for name in containerd_names(image.reference):
@@ -137,7 +142,7 @@ def _operators_reference(reference: str, arch: Arch, cluster: Cluster, build_hos
 
 
 def _operators_archive(path: Path, arch: Arch, cluster: Cluster, build_host: BuildHost) -> list[Image]:
-    """Check an image archive of docker save, skopeo or buildah, and copy it unchanged into the cache.
+    """Check an image archive of docker save, skopeo or buildah, and copy it uncompressed into the cache.
 
     Return an empty list if the archive is for another architecture of the cluster. Raises BakeError if the archive is
     not usable.
@@ -145,22 +150,25 @@ def _operators_archive(path: Path, arch: Arch, cluster: Cluster, build_host: Bui
     cache = build_host.cache
     try:
         with cache.temporary() as copy:
-            sha256 = sha256_of(path)
-            archive = cache.find(sha256)
-            if archive is None:
-                shutil.copyfile(path, copy)
-                sha256 = hash_file(copy)  # the file may have changed since it was hashed
-            name, architecture = inspect_archive(archive or copy, arch)
-            if architecture != arch:
-                if any(node.arch == architecture for node in cluster.nodes):
-                    return []
-                raise InvalidArchive(f"its image is for {architecture}, but the machines are {arch}")
-            archive = archive or cache.add(copy, sha256)
+            with untrusted.inflated(path) as plain, copy.open("wb") as out:
+                shutil.copyfileobj(plain, out)
+            sha256 = hash_file(copy)
+            images = read_archive(copy)
+            for image in images:
+                check_architectures(image.name, image.platforms, cluster.node_architectures)
+            foreign = [image.name for image in images if arch not in image.platforms]
+            if len(foreign) == len(images):
+                return []
+            if foreign:  # containerd imports an archive as a whole
+                raise InvalidArchive(f"it has images for {arch}, but {foreign[0]} is for another architecture")
+            archive = cache.find(sha256) or cache.add(copy, sha256)
     except (InvalidArchive, OSError) as error:
         raise BakeError(
-            f"cannot use this image archive: {error}",
-            where=path,
-            remedy="save one image with its full name and tag: docker save, or skopeo copy ... oci-archive:FILE:NAME",
+            f"cannot use this image archive: {error}", where=path, remedy=f"save the image again: {SAVE_AGAIN}"
         ) from error
-    origin = Origin(name, "", "operator")
-    return [Image(name, name, Fetched(path.name, archive, sha256, archive.stat().st_size, origin))]
+    size = archive.stat().st_size
+    file_name = re.sub(r"\.(gz|tgz|zst)$", "", path.name)
+    return [
+        Image(image.name, image.name, Fetched(file_name, archive, sha256, size, Origin(image.name, "", "operator")))
+        for image in images
+    ]

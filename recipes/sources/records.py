@@ -64,7 +64,10 @@ def read_fetched(path: Path) -> list[Fetched]:
 
 def read_images(path: Path) -> list[Image]:
     entries = json.loads(path.read_text())
-    return [Image(entry["name"], entry["reference"], _fetched(entry["archive"])) for entry in entries]
+    return [
+        Image(entry["name"], entry["reference"], _fetched(entry["archive"]), tuple(entry.get("pools", ())))
+        for entry in entries
+    ]
 
 
 def _key(path: Path) -> str:

@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Mapping
 from pathlib import Path
 
-from recipes.formats.untrusted import InvalidArchive, members, opened
+from recipes.agent.protocol.untrusted import InvalidArchive, members, opened
 from recipes.sources.cache import Cache
 from recipes.sources.download import CHUNK
 from recipes.util.errors import BakeError

@@ -35,7 +35,14 @@ def desired_state(build: Build) -> str:
     state = {
         "code": build.code,
         "cluster": replace(
-            cluster, file=Path(), images=(), extra_objects=(), registries=registries, base_images=(), warnings=()
+            cluster,
+            file=Path(),
+            images=(),
+            image_pools=(),
+            extra_objects=(),
+            registries=registries,
+            base_images=(),
+            warnings=(),
         ),
         "objects": extra_objects(build),
         "registry files": [path.read_bytes().hex() for path in registry_files],

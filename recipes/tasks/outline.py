@@ -32,11 +32,15 @@ def outline(cluster: Cluster, role: Role) -> Listing:
     for name, component in components_of(cluster).items():
         if name not in addons.unused_components(cluster) and _is_in_payload(name, component, role, programs):
             listing[name] = component.version
+    limited = dict(cluster.image_pools)
     for image in cluster.images if role in ("control-plane", "worker") else ():
+        if role == "worker" and image in limited:
+            continue
+        pools = "".join(f" for {pool}" for pool in limited.get(image, ()))
         if image.startswith("/"):  # an archive
-            listing[f"image {Path(image).name}"] = sha256_of(Path(image))[:12]
+            listing[f"image {Path(image).name}{pools}"] = sha256_of(Path(image))[:12]
         else:
-            listing[f"image {image}"] = ""
+            listing[f"image {image}{pools}"] = ""
     return listing | listing_of(files)
 
 

@@ -25,9 +25,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from recipes.agent.protocol import untrusted
+from recipes.agent.protocol.untrusted import InvalidArchive
 from recipes.artifacts import disk, tarball
-from recipes.formats import gpt, iso, signed_tarball, untrusted
-from recipes.formats.untrusted import InvalidArchive
+from recipes.formats import gpt, iso, signed_tarball
 from recipes.model.cluster import ManifestFile
 from recipes.model.files import Fetched, Origin
 from recipes.model.kubernetes import minor_version
@@ -315,11 +316,11 @@ def test_image_archives_beyond_the_limits_are_rejected(tmp_path: Path, monkeypat
         return caught.value.problem
 
     assert "nested" in rejection({**valid, "index.json": b"[" * 100_000})
-    assert "larger than the archive can be" in rejection({**valid, "zeros": bytes(400 << 20)}, compressed=True)
+    assert "archive bomb" in rejection({**valid, "zeros": bytes(400 << 20)}, compressed=True)
     assert "more than 1000 members" in rejection({**valid, **{f"f{number}": b"" for number in range(1000)}})
     index = json.loads(valid["index.json"])
-    assert "more than 200 JSON documents" in rejection(
-        {**valid, "index.json": json.dumps({"manifests": index["manifests"] * 300}).encode()}
+    assert "more than 2000 JSON documents" in rejection(
+        {**valid, "index.json": json.dumps({"manifests": index["manifests"] * 3000}).encode()}
     )
     assert "larger than 4194304 bytes" in rejection({**valid, "index.json": b" " * (untrusted.LARGEST_DOCUMENT + 1)})
 

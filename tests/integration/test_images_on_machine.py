@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import gzip
 import hashlib
 import io
 import json
@@ -19,10 +18,14 @@ from pathlib import Path
 
 import pytest
 
+from recipes.agent.host.files import write_atomic
+from recipes.agent.protocol import paths
+from recipes.agent.protocol.image_names import NAME, REF_NAME, containerd_name
+from recipes.artifacts import served_images
 from recipes.model.cluster import Registry
 from recipes.model.files import Fetched, Image, Origin
 from recipes.render import overlays, registries
-from recipes.sources.oci.reference import NAME, REF_NAME, containerd_name
+from tests.support import content as service
 from tests.support import samples
 from tests.support.artifacts import Parts
 from tests.support.certificates import private_ca
@@ -41,7 +44,6 @@ def image(
     names: list[str],
     *,
     docker: bool = False,
-    zipped: bool = False,
     content: str = "",
     annotation: str = NAME,
 ) -> Image:
@@ -49,7 +51,6 @@ def image(
 
     names: all names of the image in containerd; the first one becomes its reference
     docker: write the format of `docker save`
-    zipped: compress the archive
     content: content of its only file; default: name
     annotation: the annotation that contains the names
     """
@@ -78,7 +79,6 @@ def image(
         named = [{**top, "annotations": {annotation: reference}} for reference in names]
         index = json.dumps({"schemaVersion": 2, "manifests": named})
         data = packed({**blobs, "index.json": index, "oci-layout": '{"imageLayoutVersion":"1.0.0"}'})
-    data = gzip.compress(data) if zipped else data
     sha256 = hashlib.sha256(data).hexdigest()
     (folder / sha256).write_bytes(data)
     fetched = Fetched(f"{name}.tar", folder / sha256, sha256, len(data), Origin(name, "1", "operator"))
@@ -495,6 +495,29 @@ def test_containerd_unpins_images_of_an_earlier_payload(real: Machine, parts: Pa
     assert real.run(**environment(real)) == (0, "")
 
 
+def test_containerd_pulls_baked_images_from_a_control_plane(real: Machine, containerd: Layout, parts: Parts) -> None:
+    """The kubelet asks for such a pull at each start of a pod with imagePullPolicy: Always."""
+    saved = image(parts.folder, "saved", ["docker.io/library/app:1.0"], docker=True)
+    layout = image(parts.folder, "layout", ["registry.example/layout:1"])
+    cluster = containerd.cluster
+    plane = Layout(containerd.root.with_name("plane"), cluster, cluster.control_planes[0])
+    for file in served_images.files({"amd64": [saved, layout]}, []):
+        plane.path(file.path).write_bytes(file.source.read_bytes() if file.source else file.data or b"")
+    hosts = registries.default_hosts(cluster, containerd.node)
+    write_atomic(containerd.path(hosts.path), containerd.moved((hosts.data or b"").decode()))
+    client_file = service.certificate(plane, f"system:node:{containerd.node.name}")
+    write_atomic(containerd.path(paths.KUBELET_CERTIFICATE), client_file.read_bytes())
+    parts.images.append(saved)  # the node has one image already, and lacks the other
+    real.bring(parts)
+    assert real.run(**environment(real))[0] == 0
+    with service.serving(plane):
+        for baked in (saved, layout):
+            ask(real, "crictl", "pull", baked.reference)
+    assert real.run(**environment(real))[0] == 0
+    with soon() as wait:
+        wait(lambda: cri(real).get(saved.reference) is True and layout.reference in cri(real))
+
+
 def test_containerd_has_the_names_in_the_list_of_images(real: Machine, parts: Parts) -> None:
     digest = f"sha256:{'0' * 64}"
     reference = f"registry.example/by/digest:1.0@{digest}"
@@ -502,10 +525,10 @@ def test_containerd_has_the_names_in_the_list_of_images(real: Machine, parts: Pa
         parts.folder, "digest", [f"registry.example/by/digest@{digest}", "registry.example/by/digest:1.0"]
     )
     saved = image(parts.folder, "saved", ["app:1.0"], docker=True)
-    zipped = image(parts.folder, "zipped", ["registry.example/zipped:1"], zipped=True)
+    plain = image(parts.folder, "plain", ["registry.example/plain:1"])
     skopeo = image(parts.folder, "skopeo", ["registry.example/skopeo:1"], annotation=REF_NAME)
     parts.images += [replace(by_digest, reference=reference), replace(saved, reference="docker.io/library/app:1.0")]
-    parts.images += [zipped, skopeo]
+    parts.images += [plain, skopeo]
     real.bring(parts)
     code, output = real.run(**environment(real))
     assert code == 0, output

@@ -16,9 +16,10 @@ from pathlib import Path
 import pycdlib
 import pytest
 
+from recipes.agent.protocol import untrusted
 from recipes.artifacts import payload, seed
 from recipes.credentials import store
-from recipes.formats import signed_tarball, targz, untrusted
+from recipes.formats import signed_tarball, targz
 from recipes.model.cluster import Cluster, Node
 from recipes.model.files import Fetched, Origin
 from recipes.sources import records

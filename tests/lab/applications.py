@@ -12,9 +12,9 @@ import shutil
 import tarfile
 from pathlib import Path
 
+from recipes.agent.protocol.image_names import containerd_name
 from recipes.lab import host, rootfs
 from recipes.render.resources import resource
-from recipes.sources.oci.reference import containerd_name
 from tests.lab.workload import write_image
 from tests.support import upstream
 

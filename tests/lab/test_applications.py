@@ -30,6 +30,7 @@ def test_real_applications_are_baked_and_run(bake: Baker, tmp_path: Path) -> Non
     with switched_on(bake, CLUSTER) as lab:
         install(lab)
         run_steps(lab, wait_applied, ask_podinfo, replace_the_pod_of_postgresql, checks.check_no_image_was_pulled)
+        pull_a_baked_image(lab)
         apply_kube_prometheus_and_cert_manager(lab, bake, applied)
 
 
@@ -52,6 +53,22 @@ def ask_podinfo(lab: Lab) -> None:
     url = f"http://{get(lab, 'service', 'podinfo')['spec']['clusterIP']}:9898/version"
     answer = lab.wait(lambda: checks.fetch_from_machine(lab, "control-1", url), 60, "podinfo answers")
     assert json.loads(answer)["version"] == "6.9.2"
+
+
+def pull_a_baked_image(lab: Lab) -> None:
+    """The lab has no other registry, so the control plane must answer."""
+    spec = checks.wait_pods(lab, "app.kubernetes.io/name=podinfo", 2)[0]["spec"]
+    lab.kubectl(
+        "run",
+        "always",
+        f"--image={spec['containers'][0]['image']}",
+        "--image-pull-policy=Always",
+        "--command",
+        "--",
+        *spec["containers"][0]["command"],
+    )
+    checks.wait_phase(lab, "always", "Running")
+    lab.kubectl("delete", "pod", "always", "--now")
 
 
 def replace_the_pod_of_postgresql(lab: Lab) -> None:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import hashlib
 import io
-import json
 import struct
 import tarfile
 from datetime import UTC, datetime
@@ -21,6 +20,7 @@ from recipes.credentials import store
 from recipes.model import distribution
 from recipes.model.cluster import Arch, Cluster, Node
 from recipes.model.files import Fetched, File, Image, Origin
+from tests.support.image_archives import oci
 
 NOW = datetime(2026, 11, 1, 12, 0, tzinfo=UTC)
 MTIME = 1_790_000_000
@@ -65,11 +65,7 @@ class Parts:
         return self.fetched(name, head + name.encode() * 100, component)
 
     def image(self, name: str, reference: str | None, arch: str | None = None) -> Image:
-        config = json.dumps({"architecture": arch or self.arch}).encode()
-        manifest = json.dumps({"config": {"digest": "sha256:c"}, "layers": []}).encode()
-        annotations = {"io.containerd.image.name": reference} if reference else {}
-        index = json.dumps({"manifests": [{"digest": "sha256:m", "annotations": annotations}]}).encode()
-        members = {"blobs/sha256/c": config, "blobs/sha256/m": manifest, "index.json": index, "oci-layout": b"{}"}
+        members = oci(reference or "", arch or self.arch)
         out = io.BytesIO()
         with tarfile.open(fileobj=out, mode="w") as tar:
             for path, data in members.items():

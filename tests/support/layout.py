@@ -22,6 +22,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from secrets import randbelow
 
+from recipes.artifacts import served_images
 from recipes.artifacts.node import content_users
 from recipes.credentials import certificates, store, tokens
 from recipes.model.cluster import Cluster, Node, Role
@@ -103,6 +104,7 @@ class Layout:
             encryption = objects.document([objects.encryption_configuration(secrets.encryption_keys)])
             files.append(File("/etc/kubernetes/encryption.yaml", data=encryption, mode=0o600))
             files.append(content_users(cluster))
+            files += served_images.files(dict.fromkeys(cluster.node_architectures, ()), [])
         for file in files:
             if file.data is not None:
                 self._put(file)

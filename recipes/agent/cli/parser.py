@@ -200,7 +200,9 @@ def _add_images_commands(commands: _Commands) -> None:
     )
     actions = _Commands(images, "ACTION", required=False)
     add = actions.add("add", "cli.images:add", "add the images", help="add the images of archives")
-    add.add_argument("archives", nargs="+", metavar="FILE", type=Path, help="an archive of `docker save`")
+    add.add_argument(
+        "archives", nargs="+", metavar="FILE", type=Path, help="an image archive: .tar, .tar.gz or .tar.zst"
+    )
     remove = actions.add("remove", "cli.images:remove", "remove the image", help="remove images")
     remove.add_argument("names", nargs="+", metavar="NAME:TAG", help="an image that `nodebake images` lists")
 

@@ -2,31 +2,25 @@
 
 from __future__ import annotations
 
-import hashlib
-import json
 import logging
-import posixpath
-import tarfile
-import zlib
-from collections.abc import Iterator
+from collections.abc import Mapping
 from pathlib import Path
-from typing import IO
 from urllib.parse import quote
 
-from ..protocol import paths
+from ..protocol import image_names, paths
 from ..protocol.errors import AgentError
+from ..protocol.image_archive import SAVE_AGAIN, Span, check_architectures, parts_at, read_archive
 from ..protocol.types import Json
-from .client import Client, parts_of
+from ..protocol.untrusted import InvalidArchive, inflated
+from .client import Client
 from .index import LOSS_MARKER, parse_entries
-from .store import IMAGE, OCI
+from .store import IMAGE
 
 log = logging.getLogger(__name__)
 
-_SAVE_AGAIN = "On the machine that has the image, write a new archive: docker save NAME:TAG -o FILE"
 _NEARLY_FULL = 0.8  # share of the store's limit
 _MAX_COPY_WARNINGS = 3
 _LARGE_LAYER_BYTES = 10_000_000
-_COMPRESSION_SUFFIXES = {b"\x1f\x8b": "+gzip", b"\x28\xb5": "+zstd"}  # first bytes of a layer -> end of its media type
 
 
 def usage(client: Client) -> tuple[str, list[str]]:
@@ -86,104 +80,42 @@ def remove(client: Client, name: str) -> None:
 
 
 def add(client: Client, file: Path) -> list[str]:
-    """Add all named images of an archive from Docker, Podman, skopeo or ctr, and return their names.
+    """Add all images with a tag from an archive of Docker, Podman, skopeo or ctr, and return their names.
+
+    The whole archive is checked before anything is uploaded.
 
     Raises:
-        AgentError: The archive is damaged or has no named image, or the content service rejects an image.
+        AgentError: The archive is damaged, has no image with a tag, or has an image that no node can run. Or the
+            content service rejects an image.
         OSError: The archive cannot be read.
     """
+    machines = client.call("GET", "/architectures")
     try:
-        with tarfile.open(file) as tar:
-            archive = _ImageArchive(tar, client)
-            manifests = dict(archive.upload_oci_images()) or dict(archive.upload_docker_images())
-    except (tarfile.TarError, EOFError, zlib.error, ValueError, LookupError, TypeError, AttributeError):
+        images = [image for image in read_archive(file) if "@" not in image.name]
+        if not images:
+            raise InvalidArchive("it has no image with a tag")
+        for image in images:
+            check_architectures(image.name, image.platforms, machines)
+        _upload(client, file, {digest: span for image in images for digest, span in image.blobs.items()})
+    except InvalidArchive as error:
         raise AgentError(
-            f"cannot add container images from {file}: the file is damaged, or not an image archive", _SAVE_AGAIN
+            f"cannot add container images from {file}: {error}",
+            f"On the machine that has the image, write a new archive: {SAVE_AGAIN}",
         ) from None
-    if not manifests:
-        raise AgentError(
-            f"cannot add container images from {file}: the archive has no image with a name and a tag", _SAVE_AGAIN
-        )
-    for name, manifest in manifests.items():
-        client.send("PUT", _manifest_path(name), manifest)
-    return list(manifests)
+    for image in images:
+        client.send("PUT", _manifest_path(image.name), image.manifest)
+    return [image.name for image in images]
 
 
-def _manifest_path(name: str) -> str:
-    has_tag = ":" in name.rpartition("/")[2]  # a colon before the last slash belongs to the registry's port
-    repository, _, tag = (name if has_tag else f"{name}:latest").rpartition(":")
-    return quote(f"/v2/{repository}/manifests/{tag}", safe="/:")
+def _upload(client: Client, file: Path, blobs: Mapping[str, Span]) -> None:
+    with inflated(file) as plain:
+        for digest in sorted(blobs, key=blobs.__getitem__):  # a step back would uncompress the file again
+            span = blobs[digest]
+            if span.size > _LARGE_LAYER_BYTES:
+                log.info("uploading a container image layer of %.0f MB to the cluster's registry", span.size / 1e6)
+            client.send("POST", f"/v2/any/blobs/uploads/?digest=sha256:{digest}", parts_at(plain, span))
 
 
-class _ImageArchive:
-    """An archive of images. The public methods upload the blobs of each image, and yield its name and manifest."""
-
-    def __init__(self, tar: tarfile.TarFile, client: Client) -> None:
-        self._tar = tar
-        self._client = client
-        self._members = {posixpath.normpath(member.name): member for member in tar}
-
-    def upload_oci_images(self) -> Iterator[tuple[str, bytes]]:
-        if "index.json" not in self._members:
-            return
-        for descriptor in json.load(self._open("index.json"))["manifests"]:
-            names = descriptor.get("annotations", {})
-            name = names.get("io.containerd.image.name") or names.get("org.opencontainers.image.ref.name", "")
-            if ":" in name and "@" not in name:
-                yield name, self._upload_manifest(_blob_path(descriptor))
-
-    def upload_docker_images(self) -> Iterator[tuple[str, bytes]]:
-        if "manifest.json" not in self._members:
-            return
-        for image in json.load(self._open("manifest.json")):
-            config = {"mediaType": f"{OCI}.config.v1+json", **self._upload(image["Config"])}
-            layers = [{"mediaType": self._layer_type(path), **self._upload(path)} for path in image["Layers"]]
-            manifest = {"schemaVersion": 2, "mediaType": f"{OCI}.manifest.v1+json", "config": config, "layers": layers}
-            for name in image["RepoTags"] or ():
-                yield name, json.dumps(manifest).encode()
-
-    def _layer_type(self, path: str) -> str:
-        suffix = _COMPRESSION_SUFFIXES.get(self._open(path).read(2), "")
-        return f"{OCI}.layer.v1.tar{suffix}"
-
-    def _upload_manifest(self, path: str) -> bytes:
-        """Upload a manifest or an index with all that it refers to, and return its content."""
-        content = self._open(path).read()
-        document = json.loads(content)
-        if "manifests" in document:
-            for platform in document["manifests"]:
-                if _blob_path(platform) in self._members:  # `docker save` omits other platforms
-                    self._upload_manifest(_blob_path(platform))
-        else:
-            for descriptor in (document["config"], *document["layers"]):
-                self._upload_verified(_blob_path(descriptor))
-        self._upload_verified(path)
-        return content
-
-    def _upload_verified(self, path: str) -> None:
-        if _blob_path(self._upload(path)) != path:
-            raise ValueError(f"{path} has another digest")
-
-    def _upload(self, path: str) -> Json:
-        """Upload a file of the archive, and return its digest and size."""
-        sha256 = hashlib.sha256()
-        file = self._open(path)
-        for part in parts_of(file):
-            sha256.update(part)
-        digest = f"sha256:{sha256.hexdigest()}"
-        size = file.tell()
-        if size > _LARGE_LAYER_BYTES:
-            log.info("uploading a container image layer of %.0f MB to the cluster's registry", size / 1e6)
-        self._client.send("POST", f"/v2/any/blobs/uploads/?digest={digest}", parts_of(self._open(path)))
-        return {"digest": digest, "size": size}
-
-    def _open(self, path: str) -> IO[bytes]:
-        file = self._tar.extractfile(self._members[path])
-        if file is None:
-            raise ValueError(f"{path} is not a regular file")
-        return file
-
-
-def _blob_path(descriptor: Json) -> str:
-    """Return the path of a blob in an OCI archive."""
-    return f"blobs/{descriptor['digest'].replace(':', '/')}"
+def _manifest_path(reference: str) -> str:
+    name = image_names.parse(reference)
+    return quote(f"/v2/{name.registry}/{name.repository}/manifests/{name.tag}", safe="/:")

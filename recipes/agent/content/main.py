@@ -15,6 +15,7 @@ from ..kube import api_servers
 from ..protocol import paths
 from ..protocol.daemons import CONTENT_PORT
 from . import administrators
+from .baked_images import BakedImages
 from .bundles import BundleList
 from .client import Client, client_context
 from .node_users import NodeUsers
@@ -57,7 +58,7 @@ def main(
         *BundleList(store).routes,
         *PayloadDownloads(store).routes,
         *StoreApi(store, replication).routes,
-        *Registry(store, replication).routes,
+        *Registry(store, replication, BakedImages(paths.OWN_PAYLOAD, nodes)).routes,
     ]
     context = tls_context(certificate, key, [paths.CONTENT_CA, paths.KUBERNETES_CA])
     api_context = client_context(api_certificate, api_key, authority=paths.KUBERNETES_CA)

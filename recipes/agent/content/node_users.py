@@ -17,7 +17,7 @@ class NodeUsers:
 
     def __init__(self, file: Path) -> None:
         self._file = file
-        self._cached: tuple[object, frozenset[str]] = (None, frozenset())
+        self._cached: tuple[object, dict[str, str]] = (None, {})
 
     def __contains__(self, user: object) -> bool:
         return user in self._current()
@@ -25,15 +25,20 @@ class NodeUsers:
     def __len__(self) -> int:
         return len(self._current())
 
-    def _current(self) -> frozenset[str]:
+    def pool_of(self, user: str) -> str:
+        """Return the pool of a node if images are limited to that pool, otherwise an empty string."""
+        return self._current().get(user, "")
+
+    def _current(self) -> dict[str, str]:
         cached_stamp, users = self._cached
         try:
             status = self._file.stat()
             stamp = (status.st_ino, status.st_ctime_ns, status.st_size)
             if stamp != cached_stamp:
-                users = frozenset(json.loads(self._file.read_bytes())["nodes"])
+                document = json.loads(self._file.read_bytes())
+                users = {user: document.get("pools", {}).get(user, "") for user in document["nodes"]}
                 self._cached = (stamp, users)
-        except (OSError, ValueError, LookupError, TypeError) as error:
+        except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
             log.debug("cannot read the list of nodes in %s: %s", self._file, error)
-            return frozenset()
+            return {}
         return users

@@ -2,6 +2,9 @@
 
 An image keeps its full name. containerd names the original registry in the parameter `ns`. Other clients put it
 before the repository: CONTROL-PLANE:6444/ghcr.io/team/app is ghcr.io/team/app, and CONTROL-PLANE:6444/app is app.
+
+The registry serves the baked images from the payload, and the added images from the store. If both have a tag, the
+baked image wins, because the nodes keep that one.
 """
 
 from __future__ import annotations
@@ -13,12 +16,17 @@ import os
 from collections.abc import Iterator
 from http import HTTPStatus
 from itertools import islice
+from urllib.parse import urlencode
 
+from ..protocol import image_names
 from ..protocol.daemons import CONTENT_PORT
+from ..protocol.image_archive import OCI, architecture_of, check_architectures
 from ..protocol.types import Json
+from ..protocol.untrusted import InvalidArchive
+from .baked_images import BakedImages
 from .replication import Replication
 from .request import AccessLevel, Request, Route
-from .store import IMAGE, OCI, RequestError, Store
+from .store import IMAGE, RequestError, Store
 
 log = logging.getLogger(__name__)
 
@@ -28,19 +36,11 @@ _HEX = "[0-9a-f]{64}"
 _MAX_DOCUMENT_PARTS = 4  # of 1 MiB; a client may ask for any blob as a manifest
 
 
-def full_name(repository: str) -> str:
-    """Return a repository's name as containerd completes it: app is docker.io/library/app."""
-    host, slash, rest = repository.partition("/")
-    if not slash or not ("." in host or ":" in host or host == "localhost"):
-        host = "docker.io"
-        rest = repository
-    return f"{host}/library/{rest}" if host == "docker.io" and "/" not in rest else f"{host}/{rest}"
-
-
 class Registry:
     """The routes of the container registry."""
 
-    def __init__(self, store: Store, replication: Replication) -> None:
+    def __init__(self, store: Store, replication: Replication, baked: BakedImages) -> None:
+        self._baked = baked
         self._store = store
         self._replication = replication
         manifest = f"{_NAME}/manifests/({_TAG}|sha256:{_HEX})"
@@ -48,6 +48,8 @@ class Registry:
             Route("(?:GET|HEAD) /v2/?", AccessLevel.ANYBODY, self._version),
             Route(f"(?:GET|HEAD) {manifest}", AccessLevel.NODE, self._get_manifest),
             Route(f"(?:GET|HEAD) {_NAME}/blobs/sha256:({_HEX})", AccessLevel.NODE, self._get_blob),
+            Route(f"GET {_NAME}/tags/list", AccessLevel.NODE, self._list_tags),
+            Route("GET /architectures", AccessLevel.ADMINISTRATOR, self._get_architectures),
             Route(f"POST {_NAME}/blobs/uploads/()", AccessLevel.ADMINISTRATOR, self._upload),
             Route(f"(?:PATCH|PUT) {_NAME}/blobs/uploads/({_HEX})", AccessLevel.ADMINISTRATOR, self._upload),
             Route(f"PUT {manifest}", AccessLevel.ADMINISTRATOR, self._put_manifest),
@@ -57,21 +59,58 @@ class Registry:
     def _version(self, request: Request) -> None:
         request.answer(HTTPStatus.OK, b"{}", {"Docker-Distribution-API-Version": "registry/2.0"})
 
+    def _get_architectures(self, request: Request) -> None:
+        request.answer_json(self._baked.architectures)
+
+    def _list_tags(self, request: Request, repository: str) -> None:
+        prefix = _full_name(request, repository, "")
+        names = {name for name, digest in self._baked.names.items() if self._baked.offers(digest, request.peer)}
+        names |= {name.removeprefix(IMAGE) for name, entry in self._store.entries.items() if entry.top}
+        tags = sorted(name.removeprefix(prefix) for name in names if name.startswith(prefix))
+        if not tags:
+            raise _not_found(prefix.removesuffix(":"))
+        tags = [tag for tag in tags if tag > request.query.get("last", "")]
+        page = tags[: int(request.query["n"])] if request.query.get("n", "").isdecimal() else tags
+        headers = {"Content-Type": "application/json"}
+        if page and page != tags:
+            query = urlencode({**request.query, "last": page[-1]})
+            headers["Link"] = f'</v2/{repository}/tags/list?{query}>; rel="next"'
+        request.answer(HTTPStatus.OK, json.dumps({"name": repository, "tags": page}).encode(), headers)
+
     def _get_manifest(self, request: Request, repository: str, reference: str) -> None:
-        by_digest = reference.partition(":")[2]
-        digest = by_digest or self._resolve(_entry_name(request, repository, reference))
-        document = self._document(digest)
+        digest = reference.partition(":")[2]
+        if digest:
+            is_baked = self._is_baked(request, digest)
+        else:
+            name = _full_name(request, repository, reference)
+            is_baked = name in self._baked.names
+            digest = self._resolve_baked(request, name) if is_baked else self._resolve_added(name)
+        document = (
+            json.loads(self._baked.read(digest, _MAX_DOCUMENT_PARTS << 20)) if is_baked else self._document(digest)
+        )
         kind = "index" if "manifests" in document else "manifest"
         media_type = document.get("mediaType") or f"{OCI}.{kind}.v1+json"
-        self._send_blob(request, digest, str(media_type))
+        self._send_blob(request, digest, str(media_type), is_baked=is_baked)
 
     def _get_blob(self, request: Request, repository: str, digest: str) -> None:
-        self._send_blob(request, digest, "application/octet-stream")
+        self._send_blob(request, digest, "application/octet-stream", is_baked=self._is_baked(request, digest))
 
-    def _send_blob(self, request: Request, digest: str, media_type: str) -> None:
+    def _is_baked(self, request: Request, digest: str) -> bool:
+        """Return whether to answer from the payload.
+
+        A push skips the blobs that HEAD finds. The store needs its own copies, because the next payload may lack them.
+        """
+        may_be_push = request.method == "HEAD" and request.peer.access >= AccessLevel.ADMINISTRATOR
+        return not may_be_push and self._baked.offers(digest, request.peer)
+
+    def _send_blob(self, request: Request, digest: str, media_type: str, *, is_baked: bool) -> None:
+        headers = {"Content-Type": media_type, **_digest_header(digest)}
+        if is_baked:
+            self._baked.send(request, digest, headers)
+            return
         if request.peer.access >= AccessLevel.ADMINISTRATOR:
             os.utime(self._store.path(digest))  # a push skips this blob now, so it must not be collected
-        request.answer_blob(self._store, digest, {"Content-Type": media_type, **_digest_header(digest)})
+        request.answer_blob(self._store, digest, headers)
 
     def _upload(self, request: Request, repository: str, name: str) -> None:
         upload = self._store.upload(name)
@@ -94,33 +133,77 @@ class Registry:
         digest = by_digest or hashlib.sha256(content).hexdigest()
         self._store.add(digest, [content], is_image=True)
         if not by_digest:
-            name = _entry_name(request, repository, reference)
-            self._store.put(name, digest, self._blobs(digest))
-            log.info(
-                "the user %s has added the container image %s (sha256:%s)",
-                request.peer.user,
-                name.removeprefix(IMAGE),
-                digest,
-            )
-            self._replication.replicate(name)
+            name = _full_name(request, repository, reference)
+            self._check_new_image(name, digest)
+            self._store.put(IMAGE + name, digest, self._blobs(digest))
+            log.info("the user %s has added the container image %s (sha256:%s)", request.peer.user, name, digest)
+            self._replication.replicate(IMAGE + name)
         _answer_created(request, f"/v2/{repository}/manifests", digest)
 
+    def _check_new_image(self, name: str, digest: str) -> None:
+        """Raise RequestError if the image would take the place of a baked image, or of one that more nodes can run."""
+        if self._baked.names.get(name, digest) != digest:
+            raise RequestError(
+                HTTPStatus.CONFLICT,
+                f"cannot add the container image {name}: another image with this name is baked into the cluster",
+                "Use another tag, or change `images` in the cluster file and update the cluster",
+            )
+        architectures = self._architectures(digest)
+        if not architectures:  # a chart or a signature
+            return
+        try:
+            check_architectures(name, architectures, self._baked.architectures)
+        except InvalidArchive as error:
+            raise RequestError(HTTPStatus.BAD_REQUEST, f"cannot add the container image: {error}") from None
+        previous = self._store.entries.get(IMAGE + name)
+        if previous and previous.top:
+            lost = self._architectures(previous.top).intersection(self._baked.architectures) - architectures
+            if lost:
+                raise RequestError(
+                    HTTPStatus.CONFLICT,
+                    f"cannot replace the container image {name}: the new image is not for {', '.join(sorted(lost))}",
+                    f"Add an image for all architectures, or first run: sudo nodebake images remove {name}",
+                )
+
+    def _architectures(self, digest: str) -> set[str]:
+        """Return the architectures that the store has of a manifest or an index."""
+        try:
+            document = self._document(digest)
+            if "manifests" in document:
+                return {arch for part in document["manifests"] for arch in self._architectures(_hex(part))}
+            return {architecture_of(self._document(_hex(document["config"])))} - {""}
+        except (FileNotFoundError, RequestError, ValueError):  # an omitted platform, a lost blob, or not an image
+            return set()
+
     def _delete(self, request: Request, repository: str, tag: str) -> None:
-        name = _entry_name(request, repository, tag)
-        self._resolve(name)
-        self._store.put(name, "", ())
-        log.info("the user %s has removed the container image %s", request.peer.user, name.removeprefix(IMAGE))
-        self._replication.replicate(name)
+        name = _full_name(request, repository, tag)
+        entry = self._store.entries.get(IMAGE + name)
+        if name in self._baked.names and not (entry and entry.top):
+            raise RequestError(
+                HTTPStatus.CONFLICT,
+                f"cannot remove the container image {name}: it is baked into the cluster",
+                "Remove it from `images` in the cluster file, and update the cluster",
+            )
+        self._resolve_added(name)
+        self._store.put(IMAGE + name, "", ())
+        log.info("the user %s has removed the container image %s", request.peer.user, name)
+        self._replication.replicate(IMAGE + name)
         request.answer(HTTPStatus.ACCEPTED)
 
-    def _resolve(self, name: str) -> str:
-        entry = self._store.entries.get(name)
-        if entry is None or not entry.top:
+    def _resolve_baked(self, request: Request, name: str) -> str:
+        digest = self._baked.names[name]
+        if not self._baked.offers(digest, request.peer):
             raise RequestError(
-                HTTPStatus.NOT_FOUND,
-                f"the cluster's registry does not have the container image {name.removeprefix(IMAGE)}",
-                "To list its images, run on a control plane: sudo nodebake images",
+                HTTPStatus.FORBIDDEN,
+                f"cannot send the container image {name}: it is limited to the pools {self._baked.pools(digest)}",
+                "Run the pod there, or change the image's `pools` in the cluster file",
             )
+        return digest
+
+    def _resolve_added(self, name: str) -> str:
+        entry = self._store.entries.get(IMAGE + name)
+        if entry is None or not entry.top:
+            raise _not_found(name)
         return entry.top
 
     def _document(self, digest: str) -> Json:
@@ -132,19 +215,32 @@ class Registry:
         document = self._document(digest)
         yield digest
         if "manifests" not in document:
-            yield from (part["digest"].partition(":")[2] for part in (document["config"], *document["layers"]))
+            yield from map(_hex, (document["config"], *document["layers"]))
             return
-        listed = [part["digest"].partition(":")[2] for part in document["manifests"]]
+        listed = [_hex(part) for part in document["manifests"]]
         stored = [manifest for manifest in listed if self._store.path(manifest).exists()]
         for manifest in stored or listed:
             yield from self._blobs(manifest)
 
 
-def _entry_name(request: Request, repository: str, tag: str) -> str:
+def _full_name(request: Request, repository: str, tag: str) -> str:
     origin = request.query.get("ns", "")
     if origin and not origin.endswith(f":{CONTENT_PORT}"):
         repository = f"{origin}/{repository}"
-    return f"{IMAGE}{full_name(repository)}:{tag}"
+    name = image_names.parse(repository)
+    return f"{name.registry}/{name.repository}:{tag}"
+
+
+def _hex(descriptor: Json) -> str:
+    return str(descriptor["digest"]).partition(":")[2]
+
+
+def _not_found(name: str) -> RequestError:
+    return RequestError(
+        HTTPStatus.NOT_FOUND,
+        f"the cluster's registry does not have the container image {name}",
+        "To list the added images, run on a control plane: sudo nodebake images",
+    )
 
 
 def _answer_created(request: Request, folder: str, digest: str) -> None:

@@ -9,12 +9,12 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import IntEnum
 from http import HTTPStatus
-from typing import NamedTuple
+from typing import IO, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
 from cheroot.server import HTTPRequest
 
-from .client import parts_of
+from ..protocol.image_archive import Span, parts_at
 from .store import RequestError, Store
 
 log = logging.getLogger(__name__)
@@ -136,23 +136,33 @@ class Request:
             headers: Further headers of the answer.
             verify: Check the digest while the whole blob is sent. A damaged blob is deleted, and not sent to its end.
         """
-        byte_range = re.fullmatch(r"bytes=(\d{1,15})-", self.header("Range"))
-        start = int(byte_range[1]) if byte_range else 0
         with store.path(digest).open("rb") as file:
             size = os.fstat(file.fileno()).st_size
-            if not start:
-                parts = store.read(digest) if verify else parts_of(file)
+            if verify and not self._first_byte():
+                parts = store.read(digest)
                 # A small blob is read before the headers are sent, so that the client learns what is wrong.
                 self._send(HTTPStatus.OK, headers, size, list(parts) if size <= _SMALL_BLOB_BYTES else parts)
-                return
-            if start >= size:
+            else:
+                self.answer_span(file, Span(0, size), headers)
+
+    def answer_span(self, file: IO[bytes], span: Span, headers: Mapping[str, str]) -> None:
+        """Send a blob that is a part of a file, or its end if the client resumes a download."""
+        start = self._first_byte()
+        status = HTTPStatus.OK
+        if start:
+            if start >= span.size:
                 raise RequestError(
                     HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE,
-                    f"cannot resume the download at byte {start}: the file has only {size} bytes",
+                    f"cannot resume the download at byte {start}: the file has only {span.size} bytes",
                 )
-            file.seek(start)
-            headers = {**headers, "Content-Range": f"bytes {start}-{size - 1}/{size}"}
-            self._send(HTTPStatus.PARTIAL_CONTENT, headers, size - start, parts_of(file))
+            status = HTTPStatus.PARTIAL_CONTENT
+            headers = {**headers, "Content-Range": f"bytes {start}-{span.size - 1}/{span.size}"}
+        rest = Span(span.offset + start, span.size - start)
+        self._send(status, headers, rest.size, parts_at(file, rest))
+
+    def _first_byte(self) -> int:
+        byte_range = re.fullmatch(r"bytes=(\d{1,15})-", self.header("Range"))
+        return int(byte_range[1]) if byte_range else 0
 
     def _send(self, status: int, headers: Mapping[str, str], length: int, parts: Iterable[bytes]) -> None:
         http = self._http

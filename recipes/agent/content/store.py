@@ -31,7 +31,6 @@ from .index import Entry, Index
 
 log = logging.getLogger(__name__)
 
-OCI = "application/vnd.oci.image"  # prefix of the media types of container images
 IMAGE = "image/"  # prefix of the entries of container images
 VOLUME = "volume/"  # prefix of the entries of payloads from payloads.iso
 _SCRUB_PAUSE_S = 0.05  # after each MiB, because etcd may use the same disk

@@ -181,8 +181,8 @@ def _import_images(payload: Path) -> None:
 def _import_archive(archive: Path) -> None:
     _check_free_space(Path("/var/lib/containerd"), _UNPACK_FACTOR * archive.stat().st_size)
     log.info("importing the update's image archive %s into containerd", archive.name)
-    command = [*_CTR_IMAGES, "import", "--local", "--sync-fs", f"--label={_PINNED_LABEL}=pinned", "-"]
-    result = run(["sh", "-c", 'gzip -cdf "$0" | "$@"', str(archive), *command], seconds=3600, errors=True)
+    command = [*_CTR_IMAGES, "import", "--local", "--sync-fs", f"--label={_PINNED_LABEL}=pinned", str(archive)]
+    result = run(command, seconds=3600, errors=True)
     if result.code != 0:
         raise UpdateError(
             f"cannot import the image archive {archive.name} into containerd: {result.text[-200:]}",

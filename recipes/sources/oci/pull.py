@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, get_args
 
-from recipes.formats import untrusted
+from recipes.agent.protocol import untrusted
+from recipes.agent.protocol.image_names import parse, server_of
 from recipes.model.cluster import Arch
 from recipes.sources.build_host import BuildHost
 from recipes.sources.download import LARGEST
-from recipes.sources.oci.reference import parse, server_of
 from recipes.sources.oci.registry import MANIFEST, Registry, Repository
 from recipes.util.errors import BakeError
 
@@ -33,11 +33,16 @@ class Blob:
 
 @dataclass(frozen=True, slots=True)
 class ImageParts:
-    """All parts of one image for one architecture."""
+    """All parts of one image for one architecture.
+
+    Attributes:
+        indices: The index that led to the manifest, if any. A node that pulls by the index's digest asks for it.
+    """
 
     manifest: Blob
     config: Blob
     layers: tuple[Blob, ...]
+    indices: tuple[Blob, ...] = ()
 
 
 def pull_image(
@@ -59,7 +64,8 @@ def pull_image(
     registry = Registry(_repository(reference), build_host, credentials)
     try:
         top, document = _document(registry, digest)
-        if "manifests" in document:
+        indices = (top,) if "manifests" in document else ()
+        if indices:
             top, document = _document(registry, _for_arch(document, arch, reference))
         config = _blob(registry, document["config"], untrusted.LARGEST_DOCUMENT)
         layers = tuple(_blob(registry, layer, int(layer["size"])) for layer in document["layers"])
@@ -74,7 +80,7 @@ def pull_image(
         raise BakeError(
             f"cannot use this image: it is for {architecture}, not for {arch}", where=f"{reference}@{digest}"
         )
-    return ImageParts(top, config, layers)
+    return ImageParts(top, config, layers, indices)
 
 
 def find_index(reference: str, build_host: BuildHost) -> str:

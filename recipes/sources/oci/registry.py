@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Literal, TypeVar
 from urllib.parse import urlsplit
 
-from recipes.formats import untrusted
+from recipes.agent.protocol import untrusted
 from recipes.sources.build_host import BuildHost
 from recipes.sources.download import fetch, fetch_unpinned, mirror_url
 from recipes.sources.http_client import HttpClient, NotServed

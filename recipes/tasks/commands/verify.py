@@ -17,13 +17,14 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 
+from recipes.agent.protocol import untrusted
+from recipes.agent.protocol.untrusted import InvalidArchive
 from recipes.artifacts import disk, payload, seed, tarball
 from recipes.artifacts.tarball import Contents
 from recipes.credentials import store
 from recipes.credentials.store import Life
-from recipes.formats import gpt, iso, untrusted
+from recipes.formats import gpt, iso
 from recipes.formats.gpt import SECTOR
-from recipes.formats.untrusted import InvalidArchive
 from recipes.tasks.context import Build
 from recipes.tasks.steps.disks import layout
 from recipes.util import filecopy

@@ -6,15 +6,17 @@ import atexit
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from functools import cached_property, partial
+from itertools import chain
 from pathlib import Path
 
 from recipes.agent.protocol.generation import Generation
-from recipes.artifacts import payload, sbom, seed
+from recipes.artifacts import payload, sbom, seed, served_images
 from recipes.checks import closure
 from recipes.credentials import store
 from recipes.formats import squashfs
 from recipes.model import addons
-from recipes.model.files import Fetched
+from recipes.model.cluster import Arch
+from recipes.model.files import Fetched, Image
 from recipes.render import overlays
 from recipes.sources import records
 from recipes.sources.debian import packages, runtime
@@ -54,6 +56,17 @@ class Payloads(PayloadStep):
         arch = native_arch() or self.keys()[0].arch
         return stack.enter_context(packages.unpacked(names, "whole", arch, self.build.cluster, self.build.host))
 
+    def _served_images(self, own_arch: Arch) -> dict[Arch, list[Image]]:
+        """Return the images that a control plane serves: all of its own architecture, and the operator's of others."""
+        return {
+            arch: [
+                image
+                for image in records.read_images(self.build.record("images", arch))
+                if arch == own_arch or image.archive.origin.source == "operator"
+            ]
+            for arch in self.build.cluster.node_architectures
+        }
+
     def run(self, key: PayloadKey) -> None:
         build = self.build
         role, arch = key
@@ -64,15 +77,19 @@ class Payloads(PayloadStep):
             components.setdefault(file.origin.component, []).append(file)
         archive, *debs = records.read_fetched(build.record("packages", self.name(key)))
         images = records.read_images(build.record("images", arch))
-        images = [image for image in images if addons.needs_image(role, image.name)]
+        images = [image for image in images if addons.needs_image(role, image.name) and not image.pools]
+        served = self._served_images(arch) if role == "control-plane" else {}
         title = payload.title(cluster, role, arch)
         with build.host.cache.temporary_folder() as folder:
             programs = runtime.extract(archive.path, folder / "programs")
             agent = {f"agent/{path.relative_to(overlays.AGENT)}": path for path in overlays.agent_modules()}
             programs |= runtime.compile_modules(agent, folder / "agent", self._tools)
             files = payload.files(cluster.payload_view, role, arch, components, images, programs)
+            if served:
+                files += served_images.files(served, files)
             release = payload.release_of(files)
-            sbom_file = sbom.payload(self.name(key), release, arch, files, components, images, debs, mtime=build.mtime)
+            carried = list(dict.fromkeys(chain(images, *served.values())))
+            sbom_file = sbom.payload(self.name(key), release, arch, files, components, carried, debs, mtime=build.mtime)
             files.append(sbom_file)
             checked_payload = closure.check_payload(files, cluster, role, arch, images)
             build.audit.payload(files, f"payload {role} {arch}")

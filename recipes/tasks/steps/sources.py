@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 
 from recipes.model import addons
 from recipes.model.cluster import Arch
@@ -80,7 +81,18 @@ class Images(ArchitectureStep):
     def inputs(self, key: Arch) -> Mapping[str, object]:
         images = self.build.cluster.images
         archives = [stamp(Path(image)) for image in images if image.startswith("/")]
-        return {"images": images, "archives": archives, "source": self.build.host.source}
+        return {
+            "images": images,
+            "pools": self.build.cluster.image_pools,
+            "architectures": self.build.cluster.node_architectures,
+            "archives": archives,
+            "source": self.build.host.source,
+        }
+
+    def keys_for(self, consumer: Any) -> Sequence[Arch]:
+        if isinstance(consumer, PayloadKey) and consumer.role == "control-plane":  # it serves images to all nodes
+            return self.build.cluster.node_architectures
+        return super().keys_for(consumer)
 
     def outputs(self, key: Arch) -> Sequence[Path]:
         return [self.build.paths.record("images", key)]

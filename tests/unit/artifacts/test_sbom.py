@@ -23,6 +23,7 @@ from recipes.sources.components import load_components
 from recipes.sources.golang import find_go
 from tests.conftest import Project
 from tests.support import artifacts, samples
+from tests.support.image_archives import oci
 
 BUILT = "modules (go1.26.8)"
 RELEASED = "release"
@@ -164,7 +165,8 @@ def test_contents_are_listed_for_built_images_and_unknown_for_others(tmp_path: P
     assert isinstance(url.qualifiers, dict)
     assert url.qualifiers["repository_url"] == "q.invalid:5000/team/app"
     assert (url.name, url.qualifiers["tag"], built["version"]) == ("app", "2", "v1")
-    assert url.version == "sha256:m"  # the digest of the manifest identifies the image in registries
+    [manifest] = json.loads(oci("nodebake.local/coredns:v1")["index.json"])["manifests"]
+    assert url.version == manifest["digest"]  # the digest of the manifest identifies the image in registries
 
 
 # ---- build information in Go programs -------------------------------------------------------------------------------

@@ -301,8 +301,10 @@ def test_an_image_for_another_architecture_or_without_a_name_is_an_error(
     plane: list[File], parts: artifacts.Parts, errors_of: Errors
 ) -> None:
     reference = "nodebake.local/pause:3.10.2"
-    assert "this image is for arm64" in errors_of(with_archive(plane, parts, "pause", reference, "arm64"))
-    assert "no image in this archive has a name" in errors_of(with_archive(plane, parts, "pause", None, "amd64"))
+    assert "is for arm64, but the machines are amd64" in errors_of(
+        with_archive(plane, parts, "pause", reference, "arm64")
+    )
+    assert "it has no image with a name" in errors_of(with_archive(plane, parts, "pause", None, "amd64"))
 
 
 def objects(item: str) -> File:
@@ -325,23 +327,17 @@ def test_an_image_in_a_registry_may_be_missing(plane: list[File], errors_of: Err
 @pytest.mark.parametrize(
     ("spec", "error"),
     [
-        ("containers: [{image: app}]", "would pull the image app at each start"),
-        ("containers: [{image: 'app:latest'}]", "would pull the image app:latest"),
-        ("containers: [{image: 'app:1', imagePullPolicy: Always}]", "would pull the image app:1"),
-        (f"containers: [{{image: 'app:latest@sha256:{'0' * 64}'}}]", "would pull the image app:latest"),
-        ("volumes: [{name: v, image: {reference: data}}]", "would pull the image data"),
+        ("containers: [{image: app}]", ""),
+        ("containers: [{image: 'app:1', imagePullPolicy: Always}]", ""),
+        ("containers: [{image: 'app:2', imagePullPolicy: Always}]", "refers to the image app:2,"),
+        ("volumes: [{name: v, image: {reference: data}}]", ""),
         ("volumes: [{name: v, image: {reference: 'gone:1'}}]", "refers to the image gone:1,"),
-        ("containers: [{image: 'app:latest', imagePullPolicy: IfNotPresent}]", ""),
-        ("initContainers: [{image: 'app:latest', imagePullPolicy: Never}]", ""),
-        ("containers: [{image: 'app:1'}]", ""),
-        ("volumes: [{name: v, image: {reference: data, pullPolicy: IfNotPresent}}]", ""),
         ("volumes: [{name: v, configMap: {name: image}}]", ""),
     ],
 )
-def test_an_image_that_is_always_pulled_is_an_error(
+def test_a_baked_image_may_have_any_pull_policy(
     plane: list[File], parts: artifacts.Parts, errors_of: Errors, spec: str, error: str
 ) -> None:
-    """The API server's default: Always for the tag latest. No registry would answer."""
     pause = next(file for file in plane if file.path.endswith("/images/pause.tar"))
     files = [*plane, pod(f"{{{spec}}}")]
     for number, name in enumerate(("app:1", "app:latest", "data:latest")):

@@ -334,6 +334,7 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
         "arch",
     ),
     "two base images": ("baseImages: [{image: c.yaml}, {image: c.yaml}]", 8, 31, "two base images for amd64", "one"),
+    "image for an unknown pool": (f"images: [{{pools: [gpu], image: r.x/a@{DIGEST}}}]", 8, 19, "no pool with", "pools"),
     "image with a short digest": ('images: ["r.x/a@sha256:12"]', 8, 10, "nor a reference with a digest", "sha256"),
     "pool beyond its subnet": (
         "pools:\n- {name: v, role: worker, count: 100, firstAddress: 192.168.10.200}",

@@ -19,6 +19,7 @@ from typing import Any
 
 import pytest
 
+from recipes.agent.protocol.image_archive import read_archive
 from recipes.checks import closure
 from recipes.credentials import registry_login
 from recipes.model.cluster import Registry, Source
@@ -29,7 +30,6 @@ from recipes.sources.build_host import BuildHost
 from recipes.sources.components import load_components
 from recipes.sources.debian import packages
 from recipes.sources.http_client import NotServed, Unreachable
-from recipes.sources.oci.archive import inspect_archive, read_archive
 from recipes.sources.oci.pull import Blob, ImageParts
 from recipes.util.errors import BakeError
 from recipes.util.hashing import hash_file
@@ -247,17 +247,16 @@ def test_images_are_pulled_with_the_registrys_password(sources: Sources) -> None
         (oci("quay.test.invalid/app:3", nested=True), "quay.test.invalid/app:3"),
     ],
 )
-def test_an_operators_archive_is_copied_unchanged(sources: Sources, members: dict[str, bytes], name: str) -> None:
+def test_an_operators_archive_is_copied_uncompressed(sources: Sources, members: dict[str, bytes], name: str) -> None:
     path = tar_of(sources.tmp / "app.tar", members)
     image = sources.obtain(images=(str(path),))[name]
     assert image.reference == name
     assert image.archive.path.read_bytes() == path.read_bytes()
     [archived] = read_archive(path)
-    assert (archived.names, archived.architectures) == ((name,), ("amd64",))
-    assert archived.digest.startswith("sha256:") == ("index.json" in members)
+    assert (archived.name, list(archived.platforms)) == (name, ["amd64"])
     packed = sources.tmp / "app.tar.gz"
     packed.write_bytes(gzip.compress(path.read_bytes()))
-    assert sources.obtain(images=(str(packed),))[name].archive.sha256 == hash_file(packed)
+    assert sources.obtain(images=(str(packed),))[name].archive.sha256 == hash_file(path)
 
 
 def test_an_archive_that_changes_during_its_inspection_is_used_as_inspected(
@@ -266,12 +265,12 @@ def test_an_archive_that_changes_during_its_inspection_is_used_as_inspected(
     path = tar_of(sources.tmp / "app.tar", docker(["a:1"]))
     original = path.read_bytes()
 
-    def change_and_inspect(archive: Path, *arguments: Any) -> Any:
-        result = inspect_archive(archive, *arguments)
+    def change_and_inspect(archive: Path) -> Any:
+        result = read_archive(archive)
         path.write_bytes(b"changed")
         return result
 
-    monkeypatch.setattr(images, "inspect_archive", change_and_inspect)
+    monkeypatch.setattr(images, "read_archive", change_and_inspect)
     image = sources.obtain(images=(str(path),))["docker.io/library/a:1"]
     assert image.archive.path.read_bytes() == original
     assert image.archive.sha256 == hash_file(image.archive.path)
@@ -297,13 +296,13 @@ def damaged(members: dict[str, bytes]) -> dict[str, bytes]:
     [
         (docker(["a:1"], "arm64"), [], "for arm64"),
         (oci("q.test.invalid/a:1", "arm64"), [], "for arm64"),
-        (docker([]), [], "no name"),
-        (oci(""), [], "no name"),
+        (docker([]), [], "no image with a name"),
+        (oci(""), [], "no image with a name"),
         (oci("latest"), [], "has the name 'latest', but containerd looks for 'docker.io/library/latest:latest'"),
         (oci("team/app:2"), [], "containerd looks for 'docker.io/team/app:2'"),
         (oci("q.test.invalid/app"), [], "containerd looks for 'q.test.invalid/app:latest'"),
         (oci(f"q.test.invalid/a:1@{DIGEST}"), [], f"containerd looks for 'q.test.invalid/a@{DIGEST}'"),
-        (without(docker(["a:1"]), "l/"), [], "layer l/layer.tar is missing"),
+        (without(docker(["a:1"]), "l/"), [], "l/layer.tar is missing"),
         (without(oci("q.test.invalid/a:1"), "index"), [], "neither index.json nor manifest.json"),
         (damaged(oci("q.test.invalid/a:1")), [], "does not match its digest"),
         ({**docker(["a:1"]), "manifest.json": b"{"}, [], "its structure is invalid"),
@@ -311,7 +310,7 @@ def damaged(members: dict[str, bytes]) -> dict[str, bytes]:
         (oci("q.test.invalid/a b:1"), [], "is not the name of an image"),
         (oci("q.test.invalid/$(reboot):1"), [], "is not the name of an image"),
         ({**docker(["a:1"]), "./c.json": b"{}"}, [], "contains c.json twice"),
-        ({**docker(["a:1"]), "manifest.json": b"{}"}, [], "0 images"),
+        ({**docker(["a:1"]), "manifest.json": b"{}"}, [], "no image with a name"),
         ({**docker(["a:1"]), "manifest.json": b"[{}]"}, [], "its structure is invalid"),
         ({**docker(["a:1"]), "../out": b""}, [], "leads out"),
         ({**docker(["a:1"]), "/out": b""}, [], "leads out"),
@@ -354,6 +353,12 @@ def test_an_archive_is_used_only_for_its_architecture(sources: Sources) -> None:
     nodes = (*samples.ha().nodes, samples.node("worker-9", "worker", 29)._replace(arch="arm64"))
     obtained = sources.obtain(images=(str(amd64), str(arm64)), nodes=nodes)
     assert obtained["docker.io/library/a:1"].archive.sha256 == hash_file(amd64)
+
+
+def test_an_image_keeps_its_pools(sources: Sources) -> None:
+    path = str(tar_of(sources.tmp / "a.tar", docker(["a:1"])))
+    obtained = sources.obtain(images=(path,), image_pools=((path, ("gpu",)),))
+    assert [image.pools for image in obtained.values()] == [(), (), ("gpu",)]
 
 
 def test_two_images_with_the_same_name_are_refused(sources: Sources) -> None:

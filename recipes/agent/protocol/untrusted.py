@@ -18,8 +18,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any, NoReturn, cast
 
-from isal import igzip, isal_zlib
-
 # An archive may unpack to LEAST bytes plus RATIO times its own size. Tarballs of programs have a ratio of 2 to 4, an
 # archive bomb one of 1000.
 LEAST = 1 << 30
@@ -28,6 +26,7 @@ MOST = 100_000  # members in an archive
 LARGEST_HEADER = 1 << 16  # bytes of a long name or an extended header
 LARGEST_DOCUMENT = 4 << 20  # bytes; the manifest size that the OCI distribution specification expects to be supported
 
+_ZSTD = (b"\x28\xb5\x2f\xfd", b"\x50\x2a\x4d\x18")  # RFC 8878: a frame, or the skippable frame that pzstd begins with
 _IN_MEMORY = (tarfile.GNUTYPE_LONGNAME, tarfile.GNUTYPE_LONGLINK, tarfile.XHDTYPE, tarfile.XGLTYPE, b"X")
 
 
@@ -37,19 +36,17 @@ class InvalidArchive(Exception):
 
 @contextmanager
 def inflated(path: Path) -> Iterator[IO[bytes]]:
-    """Open a file for reading, and uncompress it if it is gzip with one or several members.
+    """Open a file for reading, and uncompress it if it is gzip or zstd. Seek only forwards in the file.
 
     Raises:
         InvalidArchive: The `with` block has found a defect of the file.
     """
     try:
         with path.open("rb") as file:
-            gzipped = file.read(2) == b"\x1f\x8b"
-            file.seek(0)
             limit = LEAST + RATIO * os.fstat(file.fileno()).st_size
-            plain = cast(IO[bytes], igzip.open(file)) if gzipped else file  # type: ignore[no-untyped-call]
-            yield cast(IO[bytes], _Bounded(plain, limit))
-    except (tarfile.TarError, EOFError, zlib.error, isal_zlib.IsalError, gzip.BadGzipFile) as error:  # type: ignore[misc]
+            with _uncompressed(file) as plain:
+                yield cast(IO[bytes], _Bounded(plain, limit))
+    except (tarfile.TarError, EOFError, zlib.error, gzip.BadGzipFile) as error:
         raise InvalidArchive(f"it is damaged or not an archive ({error})") from error
     except (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError) as error:
         raise InvalidArchive(f"its structure is invalid ({error})") from error
@@ -57,7 +54,7 @@ def inflated(path: Path) -> Iterator[IO[bytes]]:
 
 @contextmanager
 def opened(archive: Path) -> Iterator[tarfile.TarFile]:
-    """Open a tar or tar.gz file.
+    """Open a tar, tar.gz or tar.zst file.
 
     Raises:
         InvalidArchive: The file is not an archive, or the `with` block has found a defect of the file.
@@ -88,6 +85,24 @@ def document(data: bytes) -> Any:
         return json.loads(data)
     except RecursionError:
         raise ValueError("nested too deeply") from None
+
+
+@contextmanager
+def _uncompressed(file: IO[bytes]) -> Iterator[IO[bytes]]:
+    magic = file.read(4)
+    file.seek(0)
+    if magic.startswith(b"\x1f\x8b"):
+        with gzip.open(file) as plain:
+            yield cast(IO[bytes], plain)
+    elif magic in _ZSTD:
+        import zstandard  # of all machines, only control planes have it
+
+        try:
+            yield zstandard.ZstdDecompressor().stream_reader(file, read_across_frames=True)
+        except zstandard.ZstdError as error:
+            raise tarfile.ReadError(error) from error
+    else:
+        yield file
 
 
 class _Bounded(io.RawIOBase):

@@ -8,12 +8,17 @@ docker-image-py (0.2.0) could replace only parse(). It lacks ParseDockerRef, whi
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
 DOCKER_HUB = "docker.io"  # default registry of a reference
 NAME = "io.containerd.image.name"  # annotations in the index of an OCI archive
 REF_NAME = "org.opencontainers.image.ref.name"
+_COMPONENT = r"[a-z0-9]+(?:(?:[._]|__|-+)[a-z0-9]+)*"
+_FULL_NAME = (
+    rf"[a-z0-9][a-z0-9.-]*(?::[0-9]+)?(?:/{_COMPONENT})+(?::[A-Za-z0-9_][A-Za-z0-9_.-]{{0,127}}|@sha256:[0-9a-f]{{64}})"
+)
 
 
 class ImageName(NamedTuple):
@@ -44,6 +49,11 @@ def parse(reference: str) -> ImageName:
     if registry == DOCKER_HUB and "/" not in repository:
         repository = f"library/{repository}"
     return ImageName(registry, repository, tag or ("" if digest else "latest"), digest)
+
+
+def is_valid(name: str) -> bool:
+    """Return whether a result of containerd_name() follows the grammar of references."""
+    return re.fullmatch(_FULL_NAME, name) is not None
 
 
 def server_of(registry: str) -> str:
