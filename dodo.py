@@ -17,6 +17,7 @@ from recipes.tasks.doit_plugin.main import ensure_main
 from recipes.tasks.doit_plugin.tasks import Task, Tasks, action, task, tasks
 from recipes.tasks.prepare import prepare_build
 from recipes.tasks.steps.admin import AdminFiles, Schema
+from recipes.tasks.steps.charts import Charts
 from recipes.tasks.steps.disks import Bases, Disks
 from recipes.tasks.steps.machines import Seeds
 from recipes.tasks.steps.payloads import Payloads, Volume
@@ -29,6 +30,7 @@ build = read_build(default=Path(__file__).parent / "recipes/clusters/ha.yaml")
 machines = partial(requested_machines, build)
 binaries = Binaries(build)
 packages = Packages(build)
+charts = Charts(build)
 images = Images(build)
 payloads = Payloads(build)
 seeds = Seeds(build)
@@ -69,9 +71,14 @@ def task_packages() -> Tasks:
     return tasks(packages, after=["_store"])
 
 
+def task_charts() -> Tasks:
+    """download the Helm charts, and check them with the real Helm"""
+    return tasks(charts, after=["_store"])
+
+
 def task_images() -> Tasks:
     """build or download the container images"""
-    return tasks(images, needs=[binaries])
+    return tasks(images, needs=[charts, binaries])
 
 
 def task_payload() -> Tasks:

@@ -20,11 +20,11 @@ from typing import Any
 
 from recipes.agent.protocol import paths as agent_paths
 from recipes.agent.protocol.generation import Generation
-from recipes.artifacts import sbom
+from recipes.artifacts import charts, sbom
 from recipes.artifacts.payload import BuiltPayload, versions, wanted_links
 from recipes.credentials import certificates, store, tokens
 from recipes.formats import signed_tarball, targz
-from recipes.model.cluster import Arch, Cluster, Node, Role
+from recipes.model.cluster import Arch, Cluster, HelmChart, Node, Role
 from recipes.model.distribution import Fetch
 from recipes.model.files import File
 from recipes.render import addons, machine, network, objects, operator_objects, overlays, registries
@@ -102,6 +102,7 @@ def own_files(
     image: Mapping[str, str] = MappingProxyType({}),
     definitions: Mapping[str, Sequence[Object]] = MappingProxyType({}),
     generation: Generation = _NO_GENERATION,
+    packages: Mapping[HelmChart, charts.Package] = MappingProxyType({}),
 ) -> list[File]:
     """Return the node files that only this machine has, sorted by path.
 
@@ -112,6 +113,7 @@ def own_files(
         image: Name -> reference of the images in the payload. Only control planes need it, for the cluster's objects.
         definitions: Component -> its CustomResourceDefinitions. Only control planes need them.
         generation: The generation of the desired state. Only control planes and etcd machines need it.
+        packages: The archives of helmCharts. Only control planes need them.
     """
     life = secrets.life(node.name)
     files = [
@@ -140,7 +142,7 @@ def own_files(
     if node.has_generation:
         files.append(File(agent_paths.GENERATION, data=json.dumps(generation).encode() + b"\n"))
     if node.role == "control-plane":
-        files += _control_plane(cluster, secrets, image, definitions, generation)
+        files += _control_plane(cluster, secrets, image, definitions, generation, packages)
     if cluster.bake_ssh_host_keys:
         pair = secrets.ssh_host_keys[node.name]
         files += [
@@ -252,6 +254,7 @@ def _control_plane(
     image: Mapping[str, str],
     definitions: Mapping[str, Sequence[Object]],
     generation: Generation,
+    packages: Mapping[HelmChart, charts.Package],
 ) -> list[File]:
     kubelet_ca = secrets.trusted["kubelet-serving"]
     others = objects.other_objects(cluster, image)
@@ -277,6 +280,9 @@ def _control_plane(
     digests = {PurePosixPath(file.path).name: targz.entry_of(file).sha256 for file in applied}
     document = inventory_document(cluster, secrets, generation.number)
     document |= {"objects": digests, "digest": generation.digest}
+    if cluster.has_helm:
+        chart_files, document["charts"] = charts.node_files(cluster, packages, secrets.serial_seed)
+        applied += chart_files
     inventory = json.dumps(document, sort_keys=True, separators=(",", ":"))
     return [
         File(

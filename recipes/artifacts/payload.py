@@ -68,6 +68,8 @@ def programs(cluster: Cluster, role: Role) -> tuple[str, ...]:
             needed.add("netpol")
     if role == "control-plane":
         needed.update(_CONTROL_PLANE)
+        if cluster.has_helm:
+            needed.add("helm")
     if role == "etcd" or (role == "control-plane" and cluster.etcd == "stacked"):
         needed.add("etcd")
     if role in ("control-plane", "etcd"):

@@ -11,7 +11,7 @@ import hmac
 import json
 import re
 import shlex
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -100,6 +100,7 @@ class RestrictedValues(NamedTuple):
         machines: Machine name -> "ROLE ADDRESS", followed by " etcd" for an etcd member.
         objects: Title of an object -> immutable field -> keyed digest of its value.
         networks: Machine name -> key of the cluster file -> value, for the keys that only an installation applies.
+        releases: NAMESPACE/NAME of each entry of helmCharts.
     """
 
     versions: dict[str, str]
@@ -107,6 +108,7 @@ class RestrictedValues(NamedTuple):
     machines: dict[str, str]
     objects: dict[str, dict[str, str]]
     networks: dict[str, dict[str, str]]
+    releases: Sequence[str] = ()
 
 
 def restricted_values(cluster: Cluster, key: bytes, before: Mapping[str, Any] | None) -> RestrictedValues:
@@ -138,6 +140,7 @@ def restricted_values(cluster: Cluster, key: bytes, before: Mapping[str, Any] | 
         {node.name: f"{node.role} {node.address}{' etcd' if node.runs_etcd else ''}" for node in cluster.nodes},
         earlier | {name: fields for name, fields in current.items() if fields},
         {node.name: _cards(node) for node in cluster.nodes},
+        [chart.title for chart in cluster.helm_charts],
     )
 
 
@@ -175,6 +178,14 @@ def check(cluster: Cluster, before: Mapping[str, Any], now: RestrictedValues, re
         *comparison.machines(before["machines"], now.machines),
     ]
     errors = errors or list(comparison.networks(before.get("networks", {}), now.networks))
+    if before.get("releases") and not cluster.has_helm:
+        errors.append(
+            BakeError(
+                f"cannot remove the key helmCharts: Helm must first uninstall {', '.join(before['releases'])}",
+                where=cluster.file,
+                remedy="write helmCharts: [], and update the cluster. Then remove the key",
+            )
+        )
     errors = errors or list(comparison.objects(before["objects"], now.objects))
     if errors:
         last = errors[-1]

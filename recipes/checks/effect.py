@@ -21,15 +21,20 @@ _CNI_PLUGINS: Final = "/opt/cni/bin"
 _WORKLOADS: Final = ("DaemonSet", "Deployment", "Job", "ReplicaSet", "ReplicationController", "StatefulSet")
 
 
-def warnings(cluster: Cluster) -> list[str]:
+def warnings(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[str]:
     """Return a warning, with place and remedy, for each repeated key and each object without effect in extraObjects.
 
     If many objects have the same problem, the last warning only counts the rest.
+
+    Args:
+        cluster: The cluster with its extraObjects.
+        rendered: The objects of helmCharts, which are checked too.
 
     Raises:
         BakeErrors: The manifests are not valid.
     """
     contained, lines = operator_objects.read(cluster.extra_objects, cluster.kubernetes)
+    contained += rendered
     manifests = [item for item in contained if kinds.group_kind(item.content)[0] in operator_objects.OWN_GROUPS]
     warnings_by_remedy: dict[str, list[str]] = defaultdict(list)
     for manifest, problem, remedy in _problems(cluster, manifests):

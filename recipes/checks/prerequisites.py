@@ -23,8 +23,12 @@ _HOOK: Final = "helm.sh/hook"
 _OBSOLETE_HOOK: Final = "crd-install"  # only Helm 2 knew it, and installed such a definition like any other object
 
 
-def check(cluster: Cluster) -> list[str]:
-    """Check that the cluster can apply the objects of extraObjects.
+def check(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[str]:
+    """Check that the cluster can apply the objects of extraObjects and helmCharts.
+
+    Args:
+        cluster: The cluster with its extraObjects.
+        rendered: The objects of helmCharts. They may be hooks, because Helm installs them.
 
     Returns:
         A warning, with place and remedy, for each kind whose definition a controller may create later.
@@ -32,9 +36,10 @@ def check(cluster: Cluster) -> list[str]:
     Raises:
         BakeErrors: One error for each invalid object, hook, missing Namespace and missing kind, with file and line.
     """
-    manifests, _ = operator_objects.read(cluster.extra_objects, cluster.kubernetes)
+    applied, _ = operator_objects.read(cluster.extra_objects, cluster.kubernetes)
+    manifests = [*applied, *rendered]
     supply = _Supply(cluster, [manifest.content for manifest in manifests])
-    errors = [*_hooks(manifests), *_missing_namespaces(manifests, supply)]
+    errors = [*_hooks(applied), *_missing_namespaces(manifests, supply)]
     warnings = []
     for (api_version, kind), users in _undefined_kinds(manifests, supply).items():
         if creator := supply.possible_creator(api_version):
@@ -56,6 +61,11 @@ def check(cluster: Cluster) -> list[str]:
     return warnings
 
 
+def custom_kinds(cluster: Cluster, objects: Sequence[Object]) -> set[tuple[str, str]]:
+    """Return API version and kind of the custom resources that the add-ons and these valid objects define."""
+    return _Supply(cluster, objects).kinds
+
+
 class _Supply:
     """The namespaces and the custom kinds that a cluster will have.
 
@@ -72,6 +82,7 @@ class _Supply:
 
     def __init__(self, cluster: Cluster, objects: Sequence[Object]) -> None:
         self.namespaces = {*_SYSTEM_NAMESPACES, *_names(objects, "", "Namespace")}
+        self.namespaces |= {chart.namespace for chart in cluster.helm_charts}
         self.cluster_scoped = kinds.cluster_scoped(objects)
         self.kinds = kinds.defined_by(objects)
         for addon in addons.installed(cluster, objects):
@@ -110,8 +121,8 @@ def _hooks(manifests: Sequence[Manifest]) -> Iterator[BakeError]:
             yield BakeError(
                 f"cannot apply {_describe([manifest])}: it is a Helm hook ({hook}), but would be applied at once",
                 where=manifest.where,
-                remedy="render the chart with helm template --no-hooks. If the application needs this object from the"
-                f" beginning, remove its annotation {_HOOK}",
+                remedy="list the chart in helmCharts instead, or render it with helm template --no-hooks. If the"
+                f" application needs this object from the beginning, remove its annotation {_HOOK}",
             )
 
 

@@ -60,6 +60,7 @@ _VERSION = re.compile(r"v?\d+\.\d|latest$")
 _COMMENT = re.compile(r"^\s*#.*", re.MULTILINE)
 _NOT_SEARCHED = (
     "/etc/nodebake/objects",
+    "/etc/nodebake/charts",
     "/etc/nodebake/inventory.json",
     "/etc/ssh",
     "/etc/nodebake/node.json",
@@ -109,6 +110,11 @@ def requirements_of(file: File, cluster: Cluster) -> Iterator[Requirement]:
     if file.origin == FROM_CLUSTER_FILE:
         return
     yield from _cached_requirements(file, tuple(f"{registry.host}/" for registry in cluster.registries))
+
+
+def requirements_of_object(item: Mapping[str, Any], cluster: Cluster) -> Iterator[Requirement]:
+    """Yield a requirement for each image of a Kubernetes object that is in no file of the artifact."""
+    return requirements_of(File(f"{_OBJECTS}/object.yaml", data=json.dumps(item).encode()), cluster)
 
 
 @lru_cache(maxsize=128)  # most node files are the same on thousands of machines

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from recipes.agent.protocol.administrators import ADMIN_USER
-from recipes.artifacts import node
+from recipes.artifacts import charts, node
 from recipes.checks.secretscan import SecretIndex
 from recipes.credentials import pki, registry_login, tokens
 from recipes.credentials.profiles import (
@@ -127,12 +127,13 @@ _TOKEN = Kind(
     per_machine=True,
 )
 _OPERATOR_OBJECTS = SecretLocation("control-plane", "/etc/nodebake/objects/10-cluster.yaml", "nodebake")
+_VALUES = SecretLocation("control-plane", charts.RELEASES, "nodebake")
 _REGISTRY = Kind(
     "registry password",
-    (*(SecretLocation(holder, "/var/lib/kubelet/config.json") for holder in _KUBELETS), _OPERATOR_OBJECTS),
+    (*(SecretLocation(holder, "/var/lib/kubelet/config.json") for holder in _KUBELETS), _OPERATOR_OBJECTS, _VALUES),
 )
 _SSH = Kind("baked SSH host key", tuple(SecretLocation(role, node.HOST_KEY) for role in ROLES), per_machine=True)
-_OPERATOR_SECRETS = Kind("secrets in the operator's objects", (_OPERATOR_OBJECTS,))
+_OPERATOR_SECRETS = Kind("secrets in the operator's objects", (_OPERATOR_OBJECTS, _VALUES))
 _MANIFESTS = Kind("signing key of manifests")
 _SERIALS = Kind("seed of serial numbers")
 _MASTERS = Kind("system:masters credential")

@@ -30,7 +30,8 @@ def findings(spec: ClusterFile, machines: Sequence[Machine]) -> Iterator[Finding
     if spec.ingress and not spec.service_addresses:
         remedy = "Add serviceAddresses: [FIRST-LAST], with unused addresses of the nodes' network."
         # The operator's objects may contain another controller for LoadBalancer Services.
-        yield Finding("the ingress controller gets no address", remedy, ("ingress",), fatal=not spec.extra_objects)
+        has_objects = bool(spec.extra_objects or spec.helm_charts)
+        yield Finding("the ingress controller gets no address", remedy, ("ingress",), fatal=not has_objects)
     if spec.local_storage:
         yield from _storage(spec, PurePosixPath(spec.local_storage), machines)
     if spec.service_addresses:

@@ -479,10 +479,10 @@ def registry_user(text: str) -> str:
 
 
 def image_reference(text: str) -> str:
-    """Parse registry/repository[:tag]@sha256:..., the only form that always means the same image."""
-    if not re.fullmatch(f"[^@]*{_DIGEST}", text):
-        remedy = "Write the path of an archive, or a reference with a digest: registry/name@sha256:..."
-        raise Malformed(f"{_quote(text)} is neither an existing archive nor a reference with a digest", remedy)
+    """Parse registry/repository with a tag, a digest or both. The lock file pins the digest of a tag."""
+    if not re.fullmatch(f"[^@]*({_DIGEST}|:[^/@]+)", text):
+        remedy = "Write the path of an archive, or a reference: registry/name:tag or registry/name@sha256:..."
+        raise Malformed(f"{_quote(text)} is neither an existing archive nor a reference with a tag or digest", remedy)
     if not re.match("[^/@]*[.:][^/@]*/", text):
         raise Malformed(f"{_quote(text)} has no registry", f"Write docker.io/library/{text}, for example.")
     return image_name(text)

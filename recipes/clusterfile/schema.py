@@ -328,6 +328,17 @@ ManifestEntryOrPath = Annotated[
 ]
 
 
+class ChartEntry(Section):
+    name: Name = Field(description="Name of the Helm release")
+    namespace: Name = Field("default", description="Namespace of the release. Helm creates it if necessary")
+    chart: Text = Field(description="A packaged chart (.tgz), the name of a chart in repo, or oci://REGISTRY/PATH/NAME")
+    repo: Url | None = Field(None, description="URL of a chart repository")
+    version: Annotated[Text, _AS_WRITTEN] | None = Field(
+        None, description="Exact version of a chart that is downloaded"
+    )
+    values_file: Text | None = Field(None, description="YAML file with the values of the release")
+
+
 class ValidityEntry(Section):
     ca: Duration = Field(_LIFETIMES.ca, description="CA certificates")
     leaf: Duration = Field(_LIFETIMES.leaf, description="Certificates from the build host, which machines do not renew")
@@ -418,7 +429,7 @@ class ClusterFile(SystemSettings):
         [], description="Disk images that doit disk extends, one per architecture"
     )
     images: list[Annotated[ImageEntry, BeforeValidator(_expand_image, json_schema_input_type=Text | ImageEntry)]] = (
-        Field([], description="Images for your workloads: archives, or references with a digest")
+        Field([], description="Images for your workloads: archives, or references with a tag or digest")
     )
     registries: list[RegistryEntry] = Field(
         [], max_length=MAX_ITEMS, description="Registries that your workloads pull from"
@@ -436,6 +447,7 @@ class ClusterFile(SystemSettings):
     extra_objects: list[ManifestEntryOrPath] = Field(
         [], description="Your own manifests, which the cluster applies: files or folders"
     )
+    helm_charts: list[ChartEntry] = Field([], description="Helm charts, which the cluster installs with Helm")
 
 
 class _ForEditors(GenerateJsonSchema):

@@ -19,7 +19,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any, Final, TypeVar
 from urllib.parse import urlsplit
 
-from recipes.clusterfile import addon_rules, fields, network_rules, reachability, schema, settings_rules
+from recipes.clusterfile import addon_rules, chart_rules, fields, network_rules, reachability, schema, settings_rules
 from recipes.clusterfile.locations import Document
 from recipes.clusterfile.machine_rules import MachineRules
 from recipes.clusterfile.manifest_folders import manifests_in
@@ -31,6 +31,7 @@ from recipes.model.cluster import (
     Address,
     BaseImage,
     Cluster,
+    HelmChart,
     Link,
     LocalVolume,
     ManifestFile,
@@ -129,6 +130,7 @@ class _Rules:
         image_pools = tuple(self._image_pools(images))
         base_images = tuple(self._base_images())
         manifests = tuple(self._manifests())
+        charts = tuple(self._charts())
         if not self.errors:  # an error may be the reason why something is out of reach
             self._report(chain(reachability.findings(spec, machines), addon_rules.findings(spec, machines)))
         if self.errors:
@@ -158,6 +160,8 @@ class _Rules:
             "image_pools": image_pools,
             "registries": registries,
             "extra_objects": manifests,
+            "helm_charts": charts,
+            "has_helm": self.document.contains("helmCharts"),
             "warnings": tuple(self.warnings),
         }
         return Cluster(**{field.name: settings[field.name] for field in dataclasses.fields(Cluster)})
@@ -561,7 +565,7 @@ class _Rules:
             self.warn(problem, "Add ntp: [ADDRESS] to machineNetwork.", "machineNetwork")
         if not spec.users:
             self.warnings.append("no users: nobody can log in to the machines, not even on the console")
-        if spec.pod_network == "none" and not spec.extra_objects:
+        if spec.pod_network == "none" and not spec.extra_objects and not spec.helm_charts:
             self.warnings.append("no pod network: nodes stay NotReady until you install one, with extraObjects")
         if spec.max_pods > TESTED_PODS_PER_NODE:
             self.warnings.append(f"maxPods is {spec.max_pods}: Kubernetes is tested with {TESTED_PODS_PER_NODE}")
@@ -676,6 +680,21 @@ class _Rules:
             for name in names:
                 if path := self._file(name, *loc):
                     yield ManifestFile(path, entry.namespace)
+
+    def _charts(self) -> Iterator[HelmChart]:
+        findings = list(chart_rules.findings(self.spec))
+        self._report(findings)
+        for at, entry in enumerate(() if findings else self.spec.helm_charts):
+            loc = ("helmCharts", at)
+            file = self._file(entry.chart, *loc, "chart") if chart_rules.is_file(entry) else None
+            values = self._file(entry.values_file, *loc, "valuesFile") if entry.values_file else None
+            try:
+                if values:
+                    values.read_text(encoding="utf-8")
+            except UnicodeDecodeError:
+                self.error(f"cannot read {entry.values_file} as text", "Save the file as UTF-8.", *loc, "valuesFile")
+            where = self.document.place(*loc)
+            yield HelmChart(entry.name, entry.namespace, entry.chart, where, file, entry.repo, entry.version, values)
 
     def _file(self, text: str, *loc: str | int) -> Path | None:
         """Return the absolute path of a file that the cluster file names, or None after an error."""

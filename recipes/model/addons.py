@@ -28,6 +28,7 @@ ADDRESSES = Addon("serviceAddresses", "metallb", "nodebake-addresses")
 INGRESS = Addon("ingress", "traefik", "nodebake-ingress")
 ALL = (POLICIES, METRICS, STORAGE, ADDRESSES, INGRESS)
 
+HELM = "helm"  # not an add-on, but also a component that only some clusters need
 STORAGE_CLASS = "local-path"
 # These programs run only on control planes, so that a stolen worker does not get their permissions.
 _CONTROL_PLANE_IMAGES = ("local-path-provisioner", "metallb-controller", "metrics-server")
@@ -47,7 +48,8 @@ def enabled(cluster: Cluster) -> list[Addon]:
 
 def unused_components(cluster: Cluster) -> list[str]:
     """Return the names of the components that this cluster does not need."""
-    return [addon.component for addon in ALL if addon not in enabled(cluster)]
+    unused = [addon.component for addon in ALL if addon not in enabled(cluster)]
+    return unused if cluster.has_helm else [*unused, HELM]
 
 
 def needs_image(role: Role, name: str) -> bool:

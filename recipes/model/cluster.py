@@ -18,7 +18,7 @@ from recipes.model.kubernetes import MinorVersion, minor_version
 from recipes.model.lifetimes import Lifetimes
 from recipes.model.machine import MachineSettings
 from recipes.model.settings import Settings
-from recipes.util.errors import BakeError
+from recipes.util.errors import BakeError, Location
 
 Arch = Literal["amd64", "arm64"]
 Role = Literal["control-plane", "worker", "etcd", "load-balancer"]
@@ -54,6 +54,7 @@ def join_ranges(names: Sequence[str]) -> str:
 
 
 ROLE_LABEL = "node-role.kubernetes.io/"  # prefix of labels that no kubelet may set. nodebake-controller sets them
+OCI_SCHEME = "oci://"  # marks a chart in an OCI registry
 
 
 def bond_device(network: int) -> str:
@@ -227,6 +228,39 @@ class ManifestFile:
 
 
 @dataclass(frozen=True, slots=True)
+class HelmChart:
+    """A Helm release that the cluster installs.
+
+    Attributes:
+        chart: As in the cluster file: a path, a name in `repo`, or oci://REGISTRY/PATH/NAME.
+        where: The entry in the cluster file.
+        file: The packaged chart on the build host, or None if the chart is downloaded.
+        repo: URL of a chart repository.
+        version: Of a chart that is downloaded.
+        values_file: On the build host. It may be secret, so only the node files of control planes contain it.
+    """
+
+    name: str
+    namespace: str
+    chart: str
+    where: Location
+    file: Path | None = None
+    repo: str | None = None
+    version: str | None = None
+    values_file: Path | None = None
+
+    @property
+    def title(self) -> str:
+        return f"{self.namespace}/{self.name}"
+
+    @property
+    def source(self) -> str:
+        """Address and version of a chart that is downloaded, such as "https://charts.example.org/shop 1.4.0"."""
+        address = f"{self.repo.rstrip('/')}/{self.chart}" if self.repo else self.chart
+        return f"{address} {self.version}"
+
+
+@dataclass(frozen=True, slots=True)
 class Endpoint:
     host: str  # IPv4 address or DNS name
     port: int = 6443
@@ -269,7 +303,7 @@ class Cluster:
     packages: Literal["current", "locked"]
     debian_mirror: str | None  # None: the mirror that the build host uses
     base_images: tuple[BaseImage, ...]  # at most one per architecture; without one, Debian packages form the base
-    images: tuple[str, ...]  # the operator's images: absolute paths of archives, or references with a digest
+    images: tuple[str, ...]  # the operator's images: absolute paths of archives, or references with a tag or digest
     registries: tuple[Registry, ...]
     storage_classes: tuple[str, ...]  # names; for local volumes, with WaitForFirstConsumer
     network_policy: bool
@@ -280,6 +314,8 @@ class Cluster:
     extra_objects: tuple[ManifestFile, ...]  # in the order in which they are applied; folders are resolved
     warnings: tuple[str, ...] = field(compare=False)  # printed by each build, which continues
     image_pools: tuple[tuple[str, tuple[str, ...]], ...] = ()  # an entry of `images`, and the pools it is limited to
+    helm_charts: tuple[HelmChart, ...] = ()  # in the order in which they are installed
+    has_helm: bool = False  # the cluster file has helmCharts. An empty list keeps Helm, to uninstall the last release
     kube_proxy: bool = True  # False: the nodes have no kube-proxy
     settings: Settings = field(default_factory=Settings)
     kubernetes_version: str | None = None  # such as "v1.36.8"; None: the version in components.yaml
@@ -367,6 +403,7 @@ class Cluster:
             image_pools=(),
             base_images=(),
             extra_objects=(),
+            helm_charts=(),
             storage_classes=(),
             warnings=(),
         )

@@ -33,6 +33,8 @@ def rbac_objects(cluster: Cluster, admins: Iterable[str]) -> list[Object]:
     objects = [*_bindings(cluster, admins), *_joining(), *_controller(), *_updates(), *_content_service()]
     if cluster.pod_network == "flannel":
         objects += _flannel()
+    if cluster.has_helm:
+        objects += _charts()
     return objects
 
 
@@ -263,6 +265,15 @@ def _updates() -> list[Object]:
         resource(f"{RBAC}/v1", "Role", name, namespace=namespace, rules=namespace_rules),
         _role_binding(name, namespace, "User", name),
     ]
+
+
+def _charts() -> list[Object]:
+    """Return the permissions with which control planes see what Helm has installed, and whether an update runs."""
+    name = "nodebake:charts"
+    rules = [rule("", "configmaps", "get", resourceNames=["nodebake-charts", rollout.CONFIG_MAP])]
+    binding = _role_binding(name, "kube-system", "User", "nodebake:controller")
+    binding["subjects"].append({"apiGroup": RBAC, "kind": "User", "name": "nodebake:update"})
+    return [resource(f"{RBAC}/v1", "Role", name, namespace="kube-system", rules=rules), binding]
 
 
 def _content_service() -> list[Object]:

@@ -4,31 +4,39 @@ from __future__ import annotations
 
 import re
 import shutil
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from types import MappingProxyType
 
 from recipes.agent.protocol import untrusted
 from recipes.agent.protocol.image_archive import SAVE_AGAIN, check_architectures, read_archive
 from recipes.agent.protocol.image_names import containerd_names, parse
 from recipes.agent.protocol.untrusted import InvalidArchive
 from recipes.credentials.registry_login import credentials
-from recipes.model.cluster import Arch, Cluster, Source
+from recipes.model.cluster import Arch, Cluster, HelmChart, Source
 from recipes.model.files import Fetched, Image, Origin
 from recipes.sources.build_host import BuildHost
 from recipes.sources.components import Component, load_components
 from recipes.sources.debian import packages
 from recipes.sources.http_client import NotServed, Unreachable
 from recipes.sources.oci.archive import Member, build_image, pack_image
-from recipes.sources.oci.pull import pull_image
-from recipes.util.errors import BakeError
+from recipes.sources.oci.pull import pull_image, resolve_tag
+from recipes.util.errors import BakeError, BakeErrors
 from recipes.util.hashing import hash_file
 
 OURS = "nodebake.local"  # registry name of the images that are built on the build host; no such registry exists
 SECTION = "images"  # section of the lock file that holds the source of the pause image
+_TAGS = "tags"  # section of the lock file: image with its tag -> digest
 
 
-def obtain(cluster: Cluster, arch: Arch, build_host: BuildHost, programs: Sequence[Fetched]) -> list[Image]:
+def obtain(
+    cluster: Cluster,
+    arch: Arch,
+    build_host: BuildHost,
+    programs: Sequence[Fetched],
+    of_charts: Mapping[str, HelmChart] = MappingProxyType({}),
+) -> list[Image]:
     """Return all images for one architecture: Nodebake's own, then the images of the cluster file in their order.
 
     Args:
@@ -36,6 +44,7 @@ def obtain(cluster: Cluster, arch: Arch, build_host: BuildHost, programs: Sequen
         arch: The architecture of the machines.
         build_host: Provides the cache and the download settings.
         programs: Files of components, each of which becomes an image.
+        of_charts: Full name of an image -> a chart that needs it. These images are pulled unless `images` has them.
 
     Raises:
         BakeError: A download fails, or two different images have the same name. Also if an image archive is damaged,
@@ -63,6 +72,8 @@ def obtain(cluster: Cluster, arch: Arch, build_host: BuildHost, programs: Sequen
                     where=cluster.file,
                     remedy="remove one of them from `images:`, or rename it",
                 )
+    missing = {name: chart for name, chart in of_charts.items() if name not in by_name}
+    images += _images_of_charts(missing, arch, cluster, build_host)
     return list({image.reference: image for image in images}.values())
 
 
@@ -130,14 +141,39 @@ def _volume_helper(arch: Arch, build_host: BuildHost, debian_mirror: str | None)
 # -- images from the cluster file --------------------------------------------------------------------------------------
 
 
+def _images_of_charts(
+    charts: Mapping[str, HelmChart], arch: Arch, cluster: Cluster, build_host: BuildHost
+) -> list[Image]:
+    """Pull images. Try all of them before failing, so that the operator learns at once what is missing."""
+    images = []
+    errors = []
+    for name, chart in charts.items():
+        try:
+            images.append(_operators_reference(name, arch, cluster, build_host))
+        except BakeError as error:
+            errors.append(
+                BakeError(
+                    f"cannot pull {name} for the release {chart.title}: {error.problem}",
+                    where=chart.where,
+                    remedy="make its registry reachable, add an archive of the image to images, or change the values",
+                )
+            )
+    if errors:
+        raise BakeErrors(errors)
+    return images
+
+
 def _operators_reference(reference: str, arch: Arch, cluster: Cluster, build_host: BuildHost) -> Image:
-    """Pull an image that the cluster file names by reference and digest."""
+    """Pull an image by its digest. The lock file pins the digest that a tag has at its first use."""
     name = parse(reference)
     registry = next((registry for registry in cluster.registries if registry.host == name.registry), None)
-    parts = pull_image(
-        reference, name.digest, arch, build_host, credentials=credentials(registry) if registry else None
-    )
-    origin = Origin(str(name._replace(digest="")), name.digest, "operator")
+    login = credentials(registry) if registry else None
+    digest = name.digest or build_host.choices.get(_TAGS, str(name))
+    digest = digest or resolve_tag(reference, build_host, credentials=login)
+    parts = pull_image(reference, digest, arch, build_host, credentials=login)
+    if not name.digest:
+        build_host.choices.remember(_TAGS, str(name), digest)
+    origin = Origin(str(name._replace(digest="")), digest, "operator")
     return pack_image(reference, str(name), parts, build_host, origin)
 
 

@@ -14,8 +14,9 @@ from pathlib import Path
 
 from recipes.artifacts import payload
 from recipes.credentials.profiles import admin_owner
-from recipes.model.cluster import Role
+from recipes.model.cluster import HelmChart, Role
 from recipes.render import overlays
+from recipes.sources.charts import pinned_digest
 from recipes.tasks.context import Build
 from recipes.tasks.fingerprint import digest, digest_of_files, stamp
 from recipes.util.hashing import sha256_of
@@ -40,11 +41,13 @@ def desired_state(build: Build) -> str:
             images=(),
             image_pools=(),
             extra_objects=(),
+            helm_charts=(),
             registries=registries,
             base_images=(),
             warnings=(),
         ),
         "objects": extra_objects(build),
+        "charts": [(chart.title, pinned_digest(chart, build.host), _values(chart)) for chart in cluster.helm_charts],
         "registry files": [path.read_bytes().hex() for path in registry_files],
         "overlays": digest_of_overlays(*(path.name for path in overlays.OVERLAYS.iterdir() if path.is_dir())),
         "payloads": [payload.read_record(path, "sha256") for path in images],
@@ -82,6 +85,23 @@ def extra_objects(build: Build) -> Sequence[object]:
     """Return the digest and the default namespace of each of the operator's manifests."""
     files = build.cluster.extra_objects
     return [(hashlib.sha256(file.path.read_bytes()).hexdigest(), file.namespace) for file in files]
+
+
+def charts(build: Build) -> Sequence[object]:
+    """Return a value for each entry of helmCharts that changes with the entry and with its files."""
+    return [
+        (
+            chart.title,
+            chart.source,
+            chart.file and sha256_of(chart.file),
+            chart.values_file and stamp(chart.values_file),
+        )
+        for chart in build.cluster.helm_charts
+    ]
+
+
+def _values(chart: HelmChart) -> str:
+    return chart.values_file.read_text(encoding="utf-8") if chart.values_file else ""
 
 
 def registry_passwords(build: Build) -> Sequence[object]:

@@ -13,14 +13,7 @@ from pathlib import Path
 from recipes.util.statefile import StateFile
 
 # The sections that any cluster can use.
-PINS = (
-    "checksums",
-    "components",
-    "definitions",
-    "images",
-    "packages",
-    "runtime",
-)
+PINS = ("charts", "checksums", "components", "definitions", "images", "packages", "runtime", "tags")
 
 
 def beside(cluster_file: Path) -> StateFile:

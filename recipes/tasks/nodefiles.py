@@ -7,15 +7,16 @@ from typing import NamedTuple
 from recipes.agent.protocol.generation import Generation
 from recipes.artifacts import node as node_recipe
 from recipes.artifacts import payload as payload_recipe
+from recipes.artifacts.charts import Package
 from recipes.artifacts.node import Packed
 from recipes.artifacts.payload import BuiltPayload
 from recipes.checks import closure
 from recipes.checks.closure import CheckedPayload
 from recipes.model import distribution
-from recipes.model.cluster import Arch, Node, Role
+from recipes.model.cluster import Arch, Cluster, HelmChart, Node, Role
 from recipes.model.distribution import Fetch
 from recipes.model.files import File
-from recipes.sources import definitions, records
+from recipes.sources import charts, definitions, records
 from recipes.tasks import history
 from recipes.tasks.context import Build
 
@@ -41,7 +42,17 @@ def render(
         image=_image_references(build, node.arch),
         definitions=definitions.read(binaries),
         generation=generation or history.generation(build),
+        packages=chart_packages(build, build.cluster),
     )
+
+
+def chart_packages(build: Build, cluster: Cluster) -> dict[HelmChart, Package]:
+    """Return the archives of a cluster's charts. Their files are sure to exist only after the step Charts."""
+    packages = {}
+    for chart in cluster.helm_charts:
+        sha256 = charts.pinned_digest(chart, build.host) or "0" * 64
+        packages[chart] = Package(sha256, chart.file or build.host.cache.path(sha256))
+    return packages
 
 
 def settings(build: Build, role: Role, arch: Arch) -> list[File]:

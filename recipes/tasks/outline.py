@@ -8,8 +8,8 @@ import sys
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
-from recipes.agent.protocol import restarts
-from recipes.artifacts import payload
+from recipes.agent.protocol import paths, restarts
+from recipes.artifacts import charts, payload
 from recipes.model import addons
 from recipes.model.cluster import Cluster, Role
 from recipes.model.files import File
@@ -55,7 +55,10 @@ def listing_of(files: Iterable[File]) -> Listing:
             listing[file.path] = hashlib.sha256(file.data or b"").hexdigest()
         elif file.path in _OBJECT_FILES:
             listing |= {OBJECT + kinds.title(item): digest(item) for item in json.loads(file.data or b"")["items"]}
-        else:
+        elif file.path == charts.RELEASES:
+            releases = json.loads(file.data or b"")
+            listing |= {f"{OBJECT}Helm release {title}": entry["digest"] for title, entry in releases.items()}
+        elif not file.path.startswith(f"{paths.CHARTS}/"):  # the digest of a release covers its archive
             text = file.link or (file.data or b"").decode("latin-1")
             listing[file.path] = sys.intern(text)  # most texts are on all machines
     return listing

@@ -50,7 +50,8 @@ def _remove_temporary_files(build: Build) -> None:
 
 def _warnings(build: Build, had_lock: bool) -> list[str]:
     warnings: list[str] = []
-    if history.check_changes(build) is not None and build.cluster.extra_objects:
+    is_changed = history.check_changes(build) is not None
+    if is_changed and build.cluster.extra_objects and not build.cluster.helm_charts:  # else the step Charts checks them
         warnings += prerequisites.check(build.cluster)
         warnings += effect.warnings(build.cluster)
     if build.ownership.is_restored():

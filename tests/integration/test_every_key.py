@@ -228,7 +228,6 @@ def test_each_change_reaches_a_machine_or_is_refused(tmp_path: Path) -> None:
     base = load(host, {})
     host.build(base.file)
     build = host.create_build(base.file)
-    versions = changes.versions()
 
     def machines(cluster: Cluster) -> dict[str, diff.Machine]:
         return diff._planned(build, cluster, LastBuild())
@@ -244,7 +243,7 @@ def test_each_change_reaches_a_machine_or_is_refused(tmp_path: Path) -> None:
         except BakeErrors as invalid:
             lost.append(f"{key} has no valid case: {invalid}")
             continue
-        old, new = (changes.restricted_values(cluster, versions, b"", None) for cluster in (before, after))
+        old, new = (changes.restricted_values(cluster, b"", None) for cluster in (before, after))
         try:
             changes.check(after, old._asdict(), new, tmp_path)
         except BakeErrors as refusal:

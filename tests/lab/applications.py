@@ -43,8 +43,13 @@ def podinfo(folder: Path) -> None:
         "podinfo", PODINFO_CHART, "--skip-tests", "--set=hpa.enabled=true,hpa.cpu=99,replicaCount=2"
     )
     (folder / "podinfo.yaml").write_text(manifest)
+    podinfo_image(folder / "podinfo.tar", "6.9.2")
+
+
+def podinfo_image(target: Path, tag: str) -> None:
+    """Write the image of podinfo with this tag. Its programs are always those of 6.9.2."""
     files = {f"bin/{name}": upstream.program("podinfo", name) for name in ("podinfo", "podcli")}
-    write_image(folder / "podinfo.tar", "ghcr.io/stefanprodan/podinfo:6.9.2", files, WorkingDir="/bin", User="100")
+    write_image(target, f"ghcr.io/stefanprodan/podinfo:{tag}", files, WorkingDir="/bin", User="100")
 
 
 def postgresql(folder: Path) -> None:

@@ -29,6 +29,12 @@ def _applications(folder: Path) -> None:
     applications.postgresql(folder)
 
 
+def _helm(folder: Path) -> None:
+    baker = Baker(folder)
+    baker.write("single", "helmCharts: []")
+    baker.run("single", "binaries")
+
+
 def _older_kubernetes(folder: Path) -> None:
     baker = Baker(folder)
     for version in (OLDEST, OLD):
@@ -41,6 +47,7 @@ _CACHES: dict[str, Callable[[Path], object]] = {
     "kube-bench": lambda _: benchmark.obtain(),
     "applications": _applications,
     "addons": lambda folder: Baker(folder)("addons"),
+    "helm": _helm,
     "older-kubernetes": _older_kubernetes,
 }
 

@@ -42,10 +42,12 @@ from recipes.agent.kube.resources import CONFIG_MAPS, NODES
 from recipes.agent.protocol.generation import Generation
 from recipes.agent.protocol.types import Json
 from recipes.artifacts import node as nodes
+from recipes.artifacts.charts import Package
 from recipes.artifacts.payload import BuiltPayload
 from recipes.credentials import store
 from recipes.model.cluster import Cluster, Node
 from recipes.render import overlays
+from recipes.util.hashing import sha256_of
 from tests.support.layout import IMAGES, Layout, Running
 
 CLIENT = csr_rules.CLIENT_SIGNER
@@ -93,13 +95,16 @@ def address(text: str) -> x509.IPAddress:
 def bake(folder: Path, cluster: Cluster, node: Node, secrets: store.Secrets, generation: int) -> Path:
     """Write the controller's files from a control plane's artifact to a folder, which replaces /etc/nodebake."""
     payload = BuiltPayload(Path("payload.img"), 1, "5" * 64, "0123456789abcdef")
-    files = nodes.own_files(cluster, node, secrets, payload, image=IMAGES, generation=Generation(generation))
+    packages = {chart: Package(sha256_of(chart.file), chart.file) for chart in cluster.helm_charts if chart.file}
+    files = nodes.own_files(
+        cluster, node, secrets, payload, image=IMAGES, generation=Generation(generation), packages=packages
+    )
     for file in files:
-        if file.path.startswith(("/etc/nodebake/objects/", "/etc/nodebake/inventory.json")):
+        if file.path.startswith(("/etc/nodebake/objects/", "/etc/nodebake/charts/", "/etc/nodebake/inventory.json")):
             assert (file.mode, file.owner) == (0o600, "nodebake")
             path = folder / file.path.removeprefix("/etc/nodebake/")
             path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(file.data or b"")
+            path.write_bytes(file.source.read_bytes() if file.source else file.data or b"")
     return folder
 
 

@@ -28,6 +28,8 @@ _MODULES = {
 }
 # Path below $NODEBAKE_UPSTREAM -> origin on GitHub. The files have their projects' licences, so they are not in Git.
 _FILES = {
+    "charts/podinfo-6.9.1.tgz": "the chart of stefanprodan/podinfo, release 6.9.1",
+    "charts/kube-prometheus-stack-88.5.3.tgz": "that chart of prometheus-community/helm-charts, without Grafana",
     "charts/podinfo-6.9.2.tgz": "the chart of stefanprodan/podinfo, release 6.9.2",
     "charts/cert-manager-v1.11.5.tgz": "the chart of cert-manager/cert-manager, release v1.11.5",
     "charts/longhorn-1.6.0.tgz": "the chart of longhorn/charts, release 1.6.0",
@@ -48,12 +50,17 @@ def file(name: str) -> Path:
     return Path(folder, name)
 
 
+def helm() -> Path:
+    """Return a Helm 4 from PATH. Nodebake's own would have to be compiled first."""
+    if (program := shutil.which("helm")) is None:
+        unavailable("helm not found: install it, for example as conda-forge's package kubernetes-helm")
+    return Path(program)
+
+
 def rendered(release: str, chart: str, *options: str) -> str:
     """Return the output of `helm template` for a chart of the folder $NODEBAKE_UPSTREAM."""
     path = file(chart)
-    if (helm := shutil.which("helm")) is None:
-        unavailable("helm not found: install it, for example as conda-forge's package kubernetes-helm")
-    return subprocess.check_output([helm, "template", release, path, *options], text=True)
+    return subprocess.check_output([helm(), "template", release, path, *options], text=True)
 
 
 def _sources(name: str) -> Path:

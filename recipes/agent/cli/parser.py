@@ -265,6 +265,7 @@ def _add_controller_program(commands: _Commands) -> None:
     add("--artifact", type=Path, required=True, help="folder with inventory.json and objects/")
     add("--runtime", type=Path, default=_unit_folder("RUNTIME_DIRECTORY"), help="folder in memory, for certificates")
     add("--node", default=os.environ.get("NODE_NAME", socket.gethostname()), help="this machine's name")
+    add("--helm", type=Path, default=paths.PROGRAMS / "helm", help="the program that installs helmCharts")
     add("--forfeit-after", type=float, default=60, help="seconds until another key may use a token if no Node joined")
     add("--retire-after", type=float, default=60, help="seconds until the token of a Ready Node is deleted")
 

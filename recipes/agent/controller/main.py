@@ -23,6 +23,7 @@ from ..protocol.exit_codes import ExitCode
 from . import inventory_configmap, quotas
 from .applier import CONTROLLER_USER, Applier, ControllerConfig
 from .bootstrap_tokens import SECRETS, TOKEN_SELECTOR, CachedToken, TokenManager, cache_token
+from .charts.installer import ChartInstaller
 from .csr_approver import CSRS, CachedCsr, CsrApprover, cache_csr
 from .inventory import Inventory
 from .inventory_configmap import InventoryRecord
@@ -39,6 +40,7 @@ def main(
     artifact: Path,
     runtime: Path,
     node: str,
+    helm: Path,
     forfeit_after: float,
     retire_after: float,
 ) -> NoReturn:
@@ -53,7 +55,7 @@ def main(
         runtime=runtime,
         node=node,
     )
-    controller = Controller(config, retire_after, forfeit_after)
+    controller = Controller(config, helm, retire_after, forfeit_after)
 
     def shut_down(number: int, frame: FrameType | None) -> None:
         controller.stop()
@@ -69,15 +71,18 @@ class Controller:
 
     Args:
         config: Addresses and files on this machine.
+        helm: Path of Helm, which only clusters with helmCharts have.
         retire_after: Seconds after which the bootstrap token of a Ready Node is deleted.
         forfeit_after: Seconds after which another key may use a bootstrap token if no Node has joined.
     """
 
-    def __init__(self, config: ControllerConfig, retire_after: float, forfeit_after: float) -> None:
+    def __init__(self, config: ControllerConfig, helm: Path, retire_after: float, forfeit_after: float) -> None:
         self._config = config
         self._identity = Identity(config.authority, config.runtime / "controller.pem", CONTROLLER_USER)
         self._cluster_inventory: Inventory | None = None
+        self._latest_record: InventoryRecord | None = None
         self._applier = Applier(config, self._identity, self._queue_all)
+        self._charts = ChartInstaller(config, helm, self._new_api(), self._applied_inventory)
         self._tokens = TokenManager(self._new_api(), self._inventory, self._applier, retire_after=retire_after)
         self._approver = CsrApprover(
             self._new_api(), self._inventory, self._tokens.binding_age, forfeit_after=forfeit_after
@@ -152,6 +157,7 @@ class Controller:
         _start_thread("Node labeller", partial(self._labeller.run, self._nodes))
         _start_thread("CSR quota", partial(self._request_quota.run, [self._csrs, self._pod_requests]))
         _start_thread("Event quota", partial(self._event_quota.run, [self._events]))
+        _start_thread("chart installer", self._charts.run)
         while True:
             signal.pause()
 
@@ -172,7 +178,17 @@ class Controller:
             return desired.inventory
         return cluster
 
+    def _applied_inventory(self) -> Inventory | None:
+        """Return this machine's inventory if it is the cluster's, and its objects were applied."""
+        record = self._latest_record
+        desired = self._applier.desired_state()
+        if record is None or desired is None or not record.applied or not record.holds(desired.inventory):
+            return None
+        return desired.inventory
+
     def _record_changed(self, name: str, before: InventoryRecord | None, after: InventoryRecord | None) -> None:
+        self._latest_record = after
+        self._charts.wake()
         if after is not None and after.inventory is not None and after.inventory != self._cluster_inventory:
             self._cluster_inventory = after.inventory
             log.info(
@@ -191,6 +207,7 @@ class Controller:
 
     def _queue_all(self) -> None:
         """Queue all objects again. Called after a complete list, and for a new inventory or artifact."""
+        self._charts.wake()
         inventory = self._inventory()
         if inventory is not None:
             self._tokens.queue.add_all(inventory.kubelets)

@@ -21,8 +21,8 @@ log = logging.getLogger(__name__)
 _FIRST_KINDS = ("APIService.", "MutatingWebhookConfiguration.", "ValidatingWebhookConfiguration.")
 
 
-def prune_unless_provisional(api: Api, generation: int) -> None:
-    """Run prune(), unless a rollout of this generation has not finished. Its coordinator prunes when it finishes.
+def is_provisional(api: Api, generation: int) -> bool:
+    """Return whether a rollout of this generation has not finished. Until then, nothing may be deleted.
 
     Raises:
         AgentError: The API server refuses a request.
@@ -33,13 +33,20 @@ def prune_unless_provisional(api: Api, generation: int) -> None:
     except ApiError as error:
         if error.status != HTTPStatus.NOT_FOUND:
             raise
-        stored = {}
+        return False
     # The backup from before an update has only the offer. After a restore, that offer is aborted.
     is_offer = stored.get("state") in (RolloutState.OFFERED, RolloutState.ABORTED)
-    if generation <= stored.get("provisional_generation", 0) or (is_offer and generation == stored["generation"]):
+    return bool(
+        generation <= stored.get("provisional_generation", 0) or (is_offer and generation == stored["generation"])
+    )
+
+
+def prune_unless_provisional(api: Api, generation: int) -> None:
+    """Run prune(), unless the generation is provisional. The coordinator of its rollout prunes when it finishes."""
+    if is_provisional(api, generation):
         log.debug("not deleting old objects: the rollout of this generation has not finished")
-        return
-    prune(api, generation)
+    else:
+        prune(api, generation)
 
 
 def prune(api: Api, generation: int) -> None:

@@ -97,6 +97,8 @@ CONTENT_KEY = "/etc/kubernetes/pki/content.key"
 CONTENT_STORE = "/var/lib/nodebake-content"
 CONTENT_USERS = "/etc/nodebake/content-users.json"  # the nodes whose certificates give access
 CONTROLLER_STATUS = "/run/nodebake-controller/status.json"  # whether the cluster's objects are applied
+CHARTS_STATUS = "/run/nodebake-controller/charts.json"  # the Helm releases that do not follow the artifact yet
+CHARTS = "/etc/nodebake/charts"  # the archives and values of helmCharts; only on control planes
 
 # Updates
 

@@ -30,6 +30,7 @@ _API_SERVER = "kube-apiserver.service"
 READ_AT_EACH_USE = (
     paths.INVENTORY,
     "/etc/nodebake/objects/*",
+    f"{paths.CHARTS}/*",
     paths.CONTENT_USERS,
     paths.ETCD_ROSTER,
     paths.GENERATION,

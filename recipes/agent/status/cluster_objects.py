@@ -39,6 +39,9 @@ def read_report(system: System) -> ObjectsReport:
             return ObjectsReport()
         problems = [str(line) for line in report["problems"]]
         warnings = [str(line) for line in report["warnings"]]
+        charts = json.loads(system.text(paths.CHARTS_STATUS) or "{}")
+        if charts.get("artifact") == report["artifact"]:
+            warnings += map(str, charts["warnings"])
         return ObjectsReport(str(report["state"]), problems, warnings)
     except (ValueError, LookupError, TypeError, RecursionError):
         return ObjectsReport()

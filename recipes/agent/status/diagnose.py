@@ -101,6 +101,7 @@ LISTED = (
     "etc/etcd/pki/*",
     "etc/nodebake/*",
     "etc/nodebake/objects/*",
+    "etc/nodebake/charts/*",
     "etc/kubernetes/metrics-server/*",
     "etc/containerd/*",
     "etc/containerd/certs.d/*/*",

@@ -41,6 +41,7 @@ _SECRET_FILES = (
     "etc/kubernetes/encryption.yaml",
     "etc/nodebake/*.key",
     "etc/nodebake/objects/*",
+    "etc/nodebake/charts/releases.json",
     "var/lib/kubelet/pki/*.pem",
     "var/lib/kubelet/config.json",
     "var/lib/kubelet/*.conf",

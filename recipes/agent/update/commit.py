@@ -8,6 +8,7 @@ from pathlib import Path
 
 from ..controller import inventory_configmap
 from ..controller.apply_report import describe_refusal
+from ..controller.charts import ledger, releases
 from ..controller.prune import prune
 from ..etcd.member import removal
 from ..host.system import System
@@ -21,7 +22,7 @@ from . import behind, catch_up, key_rotation
 
 
 def unapplied_objects(api: Api, manifest: Manifest) -> str:
-    """Return why the objects of a round's generation are not all applied, or "".
+    """Return why the objects and Helm charts of a round's generation are not all applied, or "".
 
     Raises:
         ApiError: The API server has refused a request.
@@ -33,6 +34,10 @@ def unapplied_objects(api: Api, manifest: Manifest) -> str:
     for title, reason in record.refused.items():
         others = f" (and {len(record.refused) - 1} more)" if len(record.refused) > 1 else ""
         return f"waiting for Kubernetes objects: {describe_refusal(title, reason)}{others}"
+    if record.inventory is not None and (digests := releases.digests(record.inventory.document)):
+        installed = ledger.get(api)
+        for title in installed.differing(digests):
+            return f"waiting for Helm: {installed.describe_unfinished(title)}"
     return ""
 
 

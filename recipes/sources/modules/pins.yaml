@@ -41,6 +41,8 @@ go1.26.8:
       etcd: d09a0ccdc720ec5ccadadc8246e3711090f4749d2dfebb8b1627bf31845932ca
       etcdctl: aaa1bbe308c3ddbedeb4670e41aedd36a34939ad8cf86454c52a4c36e2b87d2f
       etcdutl: cb278c8949a9aa5a6b6e3e2568ff6a3f002835c2860ca9efd88440ed3022ac00
+    helm v4.3.0:
+      helm: b2059eb61b0416de3214d462a256a6df84880fef264a7253ece4fa2b2d80841b
     kube-network-policies v0.8.0:
       netpol: d0aca5586a02b48b243bb5b9bb6a435fe21d244a0148707bf1c9801974b45af4
     kubernetes v1.37.1:
@@ -93,6 +95,8 @@ go1.26.8:
       etcdutl: 8a9607c9e3231d5587d150706093eba18875fd3a1c41c2eac68b2ef53dacb7f3
     flannel v0.28.7:
       flanneld: 56f829eff10eb0275f4ade4edcebbd9288faffa1a32c0d999265df1f96e168df
+    helm v4.3.0:
+      helm: 5ccb9a518a539a540b68ef8d0391f6a5e56f2980652dc2c6e71263b09857eb09
     kube-network-policies v0.8.0:
       netpol: e765e9eaa44b63b2805e8f1dcd39b7b860ba6ba9f09b796864bc0025a7df40ca
     kubernetes v1.37.1:

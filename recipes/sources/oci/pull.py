@@ -83,6 +83,17 @@ def pull_image(
     return ImageParts(top, config, layers, indices)
 
 
+def resolve_tag(reference: str, build_host: BuildHost, *, credentials: tuple[str, str] | None = None) -> str:
+    """Return "sha256:<hex>" of the index or manifest that a tag names now.
+
+    Raises:
+        Unreachable: If the registry does not answer.
+        NotServed: If the registry refuses a request.
+    """
+    content = Registry(_repository(reference), build_host, credentials).fetch_tag(parse(reference).tag)
+    return f"sha256:{hashlib.sha256(content).hexdigest()}"
+
+
 def find_index(reference: str, build_host: BuildHost) -> str:
     """Return the SHA-256 (hex) of the index that a tag names now.
 

@@ -18,6 +18,7 @@ from recipes.tasks import last_build
 from recipes.tasks.commands.result import Result
 from recipes.tasks.context import Build
 from recipes.tasks.last_build import LastBuild
+from recipes.tasks.nodefiles import chart_packages
 from recipes.tasks.outline import OBJECT, Listing, installed_files, listing_of, outline
 from recipes.util.errors import BakeError
 from recipes.util.progress import abbreviate
@@ -163,13 +164,22 @@ def _planned(build: Build, cluster: Cluster, last: LastBuild) -> dict[str, Machi
     outlines = {role: outline(cluster, role) for role, _ in cluster.payloads}
     payloads = {kind: last.built_payload(build, *kind) for kind in cluster.payloads}
     settings = {kind: listing_of(node_recipe.settings(cluster, *kind, images)) for kind in cluster.payloads}
+    packages = chart_packages(build, cluster)
     machines = {}
     for node in cluster.nodes:
         image = payloads[node.role, node.arch]
         view = cluster.control_plane_view if node.has_generation else cluster.payload_view
         fetch = distribution.fetch(cluster, node, sha256=image.sha256, size=image.size)
         files = node_recipe.own_files(
-            view, node, secrets, image, fetch=fetch, image=images, definitions=last.definitions, generation=generation
+            view,
+            node,
+            secrets,
+            image,
+            fetch=fetch,
+            image=images,
+            definitions=last.definitions,
+            generation=generation,
+            packages=packages,
         )
         machines[node.name] = Machine(
             node.role, outlines[node.role], settings[node.role, node.arch] | listing_of(files)

@@ -41,7 +41,8 @@ def diff(build: Build, files: Sequence[str]) -> Result:
     old_cluster = validation.load(Path(files[0]), now=build.now) if files else None
     result = describe(build, old_cluster)
     try:
-        prerequisites.check(build.cluster)
+        if not build.cluster.helm_charts:  # objects may depend on charts, which only a build and validate render
+            prerequisites.check(build.cluster)
         history.check_changes(build)
     except BakeError as error:
         return replace(result, errors=single_errors(error))

@@ -11,9 +11,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from recipes.artifacts import node as node_recipe
-from recipes.checks import effect, prerequisites, settings
+from recipes.checks import charts, effect, prerequisites, settings
+from recipes.model.addons import HELM
 from recipes.render import objects
 from recipes.sources import binaries
+from recipes.sources.charts import find
 from recipes.sources.components import components_of
 from recipes.sources.golang import native_arch
 from recipes.tasks import history, secret_files
@@ -32,6 +34,7 @@ class Check(NamedTuple):
         run: Returns warnings, and raises BakeError for mistakes. It gets those of its programs that the cache has, and
             checks as much as it can with them.
         programs: Returns the names of the programs that `run` needs for this cluster, as in components.yaml.
+            Any other name counts as missing.
     """
 
     name: str
@@ -56,9 +59,21 @@ def _templates(build: Build, _: Programs) -> Sequence[str]:
     return ()
 
 
-def _objects(build: Build, _: Programs) -> Sequence[str]:
-    objects.other_objects(build.cluster, _any_images())
-    return [*prerequisites.check(build.cluster), *effect.warnings(build.cluster)]
+def _objects(build: Build, programs: Programs) -> Sequence[str]:
+    cluster = build.cluster
+    objects.other_objects(cluster, _any_images())
+    if not cluster.helm_charts:
+        return [*prerequisites.check(cluster), *effect.warnings(cluster)]
+    archives = {chart: archive for chart in cluster.helm_charts if (archive := find(chart, build.host))}
+    if HELM not in programs or len(archives) < len(cluster.helm_charts):
+        return ()
+    with build.host.cache.temporary_folder() as folder:
+        return charts.check(cluster, archives, programs[HELM], folder).warnings
+
+
+def _helm_and_missing_charts(build: Build) -> Sequence[str]:
+    missing = [f"chart {chart.source}" for chart in build.cluster.helm_charts if not find(chart, build.host)]
+    return [HELM, *missing] if build.cluster.helm_charts else []
 
 
 def _settings(build: Build, programs: Programs) -> Sequence[str]:
@@ -81,7 +96,7 @@ CHECKS = (
     Check("cluster file", _cluster_file),
     Check("lock file", _lock_file),
     Check("templates", _templates),
-    Check("objects", _objects),
+    Check("objects", _objects, _helm_and_missing_charts),
     Check("settings", _settings, lambda build: settings.needed_programs(build.cluster)),
     Check("changes of a running cluster", _changes),
 )

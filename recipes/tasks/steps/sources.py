@@ -14,6 +14,7 @@ from recipes.sources import binaries, definitions, images, records
 from recipes.sources.components import components_of, load_components
 from recipes.sources.debian import packages, runtime
 from recipes.tasks.fingerprint import digest_of_files, stamp
+from recipes.tasks.steps.charts import images_of_charts
 from recipes.tasks.steps.step import ArchitectureStep, PayloadKey, PayloadStep
 from recipes.util.installation import PACKAGE
 
@@ -87,6 +88,7 @@ class Images(ArchitectureStep):
             "architectures": self.build.cluster.node_architectures,
             "archives": archives,
             "source": self.build.host.source,
+            "charts": bool(self.build.cluster.helm_charts),  # doit does not notice that a task has lost a dependency
         }
 
     def keys_for(self, consumer: Any) -> Sequence[Arch]:
@@ -104,5 +106,6 @@ class Images(ArchitectureStep):
         host = self.build.host
         binaries = records.read_fetched(self.build.record("binaries", key))
         names = {name for entry in load_components().values() if entry.install == "image" for name in entry.files}
-        obtained = images.obtain(self.build.cluster, key, host, [file for file in binaries if file.name in names])
+        programs = [file for file in binaries if file.name in names]
+        obtained = images.obtain(self.build.cluster, key, host, programs, images_of_charts(self.build))
         records.write(self.build.paths.record("images", key), obtained, self.build.record_digests)

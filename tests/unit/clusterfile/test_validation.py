@@ -314,7 +314,7 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
     "missing objects": ("extraObjects: [a.yaml]", 8, 16, "cannot read a.yaml", "relative"),
     "a device": ("extraObjects: [/dev/null]", 8, 16, "not a regular file", "path of a readable file"),
     "missing archive": ("images: [./app.tar]", 8, 10, "cannot read ./app.tar", "relative"),
-    "image by tag": ("images: [nginx:1.29]", 8, 10, "neither an existing archive nor a reference", "sha256"),
+    "image without tag": ("images: [nginx]", 8, 10, "neither an existing archive nor a reference", "sha256"),
     "image without a registry": (f"images: [nginx@{DIGEST}]", 8, 10, "has no registry", "docker.io/library/nginx"),
     "missing base image": ("baseImages: [{image: d.raw}]", 8, 22, "cannot read d.raw", "relative"),
     "base image by URL": ('baseImages: [{image: "http://m.x/d.raw"}]', 8, 22, "needs a SHA-256", "sha256sum"),
@@ -335,7 +335,7 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
     ),
     "two base images": ("baseImages: [{image: c.yaml}, {image: c.yaml}]", 8, 31, "two base images for amd64", "one"),
     "image for an unknown pool": (f"images: [{{pools: [gpu], image: r.x/a@{DIGEST}}}]", 8, 19, "no pool with", "pools"),
-    "image with a short digest": ('images: ["r.x/a@sha256:12"]', 8, 10, "nor a reference with a digest", "sha256"),
+    "image with a short digest": ('images: ["r.x/a@sha256:12"]', 8, 10, "nor a reference with a tag", "sha256"),
     "pool beyond its subnet": (
         "pools:\n- {name: v, role: worker, count: 100, firstAddress: 192.168.10.200}",
         9,

@@ -95,6 +95,7 @@ def test_components_are_complete() -> None:
         "cri-tools",
         "pause",
         *(addon.component for addon in addons.ALL),
+        addons.HELM,
     ]
     assert len(components["cni-plugins"].files) == 18
     for component in components.values():

@@ -1,0 +1,1 @@
+"""Install, upgrade and uninstall the releases of helmCharts with Helm."""

@@ -1,0 +1,173 @@
+"""Run Helm 4 against this machine's API server.
+
+Helm stores each revision of a release in a Secret with the labels owner, name, version and status (Helm v4.3,
+pkg/storage/driver/secrets.go). This module reads only these labels.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from ...host.log import printable
+from ...kube.client import METADATA_LIST, Api
+from ...kube.client_certificates import Authority, issue
+from ...protocol.errors import AgentError
+from .releases import HelmRelease
+
+log = logging.getLogger(__name__)
+
+USER = "nodebake:helm"  # unlike nodebake:apply, this user cannot write Nodebake's own ConfigMaps
+HEARTBEAT_S = 5.0
+_LONGEST_RUN = timedelta(minutes=30)  # Helm itself waits five minutes for each hook
+# The revision that a run of Nodebake creates. An administrator's later revision inherits the label, not the number.
+_OWN_REVISION = "nodebake.local/revision"
+_SCALAR = re.compile(r"""(?:^|: |- )\s*["']?([^\s"']{6,}?)["']?,?\s*(?:$|[,}#])""", re.MULTILINE)
+
+
+class HelmError(AgentError):
+    """Helm has reported an error."""
+
+
+@dataclass(frozen=True, slots=True)
+class Helm:
+    """The program, and its access to the cluster.
+
+    Attributes:
+        program: Path of helm.
+        server: URL of the API server.
+        authority: The CA, which signs a certificate for each run.
+        runtime: Folder in memory, for the certificate and the values.
+        api: A client that may list and delete Secrets in all namespaces.
+        heartbeat: Called every HEARTBEAT_S while Helm runs. If the function raises an exception, Helm is killed.
+    """
+
+    program: Path
+    server: str
+    authority: Authority
+    runtime: Path
+    api: Api
+    heartbeat: Callable[[], None]
+
+    def install(self, release: HelmRelease) -> None:
+        """Install or upgrade a release. Helm waits for the chart's hooks, but not for its pods.
+
+        Raises:
+            HelmError: Helm has failed.
+        """
+        namespace, name = release.title.split("/")
+        revision = self._discard_unfinished(namespace, name) + 1
+        arguments = [
+            "upgrade",
+            name,
+            str(release.archive),
+            f"--namespace={namespace}",
+            "--install",
+            "--create-namespace",
+            "--values=values.yaml",
+            "--reset-values",  # otherwise empty values mean the values of the last revision
+            "--server-side=true",
+            "--force-conflicts",
+            f"--labels={_OWN_REVISION}={revision}",
+        ]
+        self._run(arguments, release.values)
+
+    def uninstall(self, title: str) -> None:
+        """Uninstall the release NAMESPACE/NAME, if it exists.
+
+        Raises:
+            HelmError: Helm has failed.
+        """
+        namespace, name = title.split("/")
+        self._run(["uninstall", name, f"--namespace={namespace}", "--ignore-not-found"], "")
+
+    def _discard_unfinished(self, namespace: str, name: str) -> int:
+        """Delete the Secrets of Nodebake's revisions that block the next run. Return the last remaining revision, or 0.
+
+        Helm refuses a release whose last revision is pending, even if the Helm of that revision was killed long ago.
+        After a failed installation, Helm would run the hooks of an upgrade, and never those of an installation.
+        The objects of a discarded revision stay, and Helm adopts them by their annotations.
+        """
+        path = f"/api/v1/namespaces/{namespace}/secrets"
+        query = {"labelSelector": f"owner=helm,name={name}"}
+        secrets = self.api.call("GET", path, query=query, accept=METADATA_LIST)["items"] or ()
+        revisions = sorted((secret["metadata"] for secret in secrets), key=lambda item: int(item["labels"]["version"]))
+        while revisions:
+            labels = revisions[-1]["labels"]
+            is_unfinished = labels["status"].startswith("pending-") or (labels["status"], len(revisions)) == (
+                "failed",
+                1,
+            )
+            if not is_unfinished or labels.get(_OWN_REVISION) != labels["version"]:
+                return int(labels["version"])
+            log.info("discarding the %s revision %s of %s/%s", labels["status"], labels["version"], namespace, name)
+            self.api.call("DELETE", f"{path}/{revisions.pop()['name']}")
+        return 0
+
+    def _run(self, arguments: list[str], values: str) -> None:
+        with tempfile.TemporaryDirectory(dir=self.runtime) as name:
+            folder = Path(name)
+            (folder / "values.yaml").write_text(values, encoding="utf-8")
+            environment = {"HOME": name, "TMPDIR": name, "KUBECONFIG": str(self._write_kubeconfig(folder))}
+            with (folder / "errors").open("wb") as errors:
+                process = subprocess.Popen(
+                    [self.program, *arguments],
+                    cwd=folder,
+                    env=environment,
+                    stdin=subprocess.DEVNULL,
+                    stdout=subprocess.DEVNULL,  # a chart's notes may contain passwords
+                    stderr=errors,
+                )
+            if exit_code := self._wait(process):
+                output = (folder / "errors").read_text(encoding="utf-8", errors="replace")
+                raise HelmError(_reason(output, values) or f"Helm has ended with the exit code {exit_code}")
+
+    def _wait(self, process: subprocess.Popen[bytes]) -> int:
+        deadline = time.monotonic() + _LONGEST_RUN.total_seconds()
+        try:
+            while time.monotonic() < deadline:
+                try:
+                    return process.wait(HEARTBEAT_S)
+                except subprocess.TimeoutExpired:
+                    self.heartbeat()
+            raise HelmError(f"Helm has not finished within {_LONGEST_RUN.seconds // 60} minutes")
+        finally:
+            process.kill()
+            process.wait()
+
+    def _write_kubeconfig(self, folder: Path) -> Path:
+        now = datetime.now(UTC)
+        certificate = folder / "client.pem"
+        start = now - timedelta(seconds=30)
+        certificate.write_bytes(issue(self.authority, USER, "system:masters", start, now + _LONGEST_RUN))
+        cluster = {"server": self.server, "certificate-authority": str(self.authority.certificate)}
+        user = {"client-certificate": str(certificate), "client-key": str(certificate)}
+        document = {
+            "apiVersion": "v1",
+            "kind": "Config",
+            "clusters": [{"name": "local", "cluster": cluster}],
+            "users": [{"name": "local", "user": user}],
+            "contexts": [{"name": "local", "context": {"cluster": "local", "user": "local"}}],
+            "current-context": "local",
+        }
+        kubeconfig = folder / "kubeconfig"
+        kubeconfig.touch(mode=0o600)
+        kubeconfig.write_text(json.dumps(document), encoding="utf-8")
+        return kubeconfig
+
+
+def _reason(output: str, values: str) -> str:
+    """Return Helm's error in one line, without the values that it quotes. The API server may quote a whole pod."""
+    error = re.search(r"^Error: (.*)", output, re.MULTILINE | re.DOTALL)
+    reason = " ".join(error[1].split()) if error else ""
+    for scalar in sorted(set(_SCALAR.findall(values)), key=len, reverse=True):
+        reason = reason.replace(scalar, "...")
+    return printable(re.sub(r"(Invalid value: ).{80,}(: )", r"\1...\2", reason), 400)

@@ -1,0 +1,181 @@
+"""Decide which release Helm works on next, and on which control plane.
+
+A control plane acts only while the cluster has the generation of its artifact, and after that generation's objects were
+applied. So a machine that rolls back never downgrades a release.
+
+Helm has no lock, so the ledger has one. The holder rewrites the ledger while Helm runs, and kills Helm as soon as a
+write fails. Another control plane takes over after it has seen no write for a minute. No clocks are compared.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import NoReturn
+
+from ...host.files import write_atomic
+from ...kube.backoff import Backoff, RetryLoop
+from ...kube.client import Api, ApiError
+from ...kube.client_certificates import Identity
+from ...protocol.errors import AgentError
+from ..applier import ControllerConfig
+from ..inventory import Inventory
+from ..prune import is_provisional
+from . import ledger, releases
+from .helm import Helm, HelmError
+from .ledger import Ledger, Outcome
+from .releases import HelmRelease
+
+log = logging.getLogger(__name__)
+
+_TAKE_OVER_S = 60.0
+_WRITE_TIMEOUT_S = 10.0  # a holder must notice a failed write long before another control plane takes over
+_POLL_S = 2.0  # while something remains to be done
+_RESYNC_S = 60.0
+
+
+class ChartInstaller:
+    """Makes the cluster's Helm releases follow this machine's artifact.
+
+    Args:
+        config: Addresses and files on this machine.
+        program: Path of helm.
+        api: A client with the controller's regular certificate.
+        applied_inventory: Returns this machine's inventory if the cluster has applied its objects, otherwise None.
+    """
+
+    def __init__(
+        self, config: ControllerConfig, program: Path, api: Api, applied_inventory: Callable[[], Inventory | None]
+    ) -> None:
+        self._config = config
+        self._program = program
+        self._api = api
+        self._applied_inventory = applied_inventory
+        self._wake = threading.Event()
+        self._ledger = Ledger()
+        self._unchanged_since = time.monotonic()
+        self._retries: dict[tuple[str, int], tuple[Backoff, float]] = {}  # title, generation -> pauses, end of the last
+
+    def wake(self) -> None:
+        """Check the releases now, because the cluster's inventory or this machine's artifact has changed."""
+        self._wake.set()
+
+    def run(self) -> NoReturn:
+        retry = RetryLoop("install the cluster's Helm charts", maximum=60)
+        while True:
+            self._wake.clear()
+            try:
+                delay = self._reconcile()
+                retry.succeeded()
+            except Exception as error:
+                delay = retry.failed(error)
+            self._wake.wait(delay)
+
+    def _reconcile(self) -> float:
+        """Run Helm at most once. Return the seconds until the next check."""
+        inventory = self._applied_inventory()
+        if inventory is None or not releases.has_helm(inventory.document):
+            return _RESYNC_S
+        wanted = releases.read(self._config.artifact, inventory.document)
+        self._read_ledger()
+        if self._ledger.generation > inventory.generation:
+            return _RESYNC_S
+        outcomes = self._ledger.releases
+        changed = self._ledger.differing(releases.digests(inventory.document))
+        removed = [title for title in reversed(list(outcomes)) if title not in wanted]
+        self._report(inventory, changed, removed)
+        if not changed and not removed:
+            return _RESYNC_S
+        if not self._program.exists():
+            raise AgentError("this machine's payload has no Helm", "Update the machine with the newest build")
+        if self._is_held_by_another():
+            return _POLL_S
+        if removed and is_provisional(self._api, inventory.generation):  # uninstalling deletes data
+            removed = []
+        for title in (*removed, *changed):
+            _, pause_end = self._retries.get((title, inventory.generation), (None, 0.0))
+            if pause_end <= time.monotonic():
+                self._operate(title, wanted.get(title), inventory.generation)
+                return 0.0
+        return _POLL_S
+
+    def _read_ledger(self) -> None:
+        stored = ledger.get(self._api)
+        if stored.version != self._ledger.version:
+            self._unchanged_since = time.monotonic()
+        self._ledger = stored
+
+    def _is_held_by_another(self) -> bool:
+        """Return whether Helm may be running elsewhere. On this machine, systemd ends Helm with the controller."""
+        is_alive = time.monotonic() - self._unchanged_since < _TAKE_OVER_S
+        return self._ledger.holder not in ("", self._config.node) and is_alive
+
+    def _operate(self, title: str, release: HelmRelease | None, generation: int) -> None:
+        """Take the lock, run Helm, and record the outcome. Uninstall the release if `release` is None."""
+        config = self._config
+        identity = Identity(config.authority, config.runtime / "charts.pem", "nodebake:apply", "system:masters")
+        try:
+            with closing(Api(config.server, config.authority.certificate, identity, _WRITE_TIMEOUT_S)) as api:
+                # List the release before Helm creates anything, so that a crash leaves nothing unknown behind.
+                outcomes = {**self._ledger.releases}
+                outcomes[title] = outcomes.get(title, Outcome())._replace(digest="")
+                if not self._take_lock(api, generation, outcomes):
+                    return
+                if outcome := self._run_helm(api, title, release):
+                    outcomes[title] = outcome
+                else:
+                    del outcomes[title]
+                if outcome and outcome.error:
+                    backoff, _ = self._retries.get((title, generation), (Backoff(initial=10, maximum=600), 0.0))
+                    self._retries[title, generation] = (backoff, time.monotonic() + backoff.next_delay())
+                self._ledger = ledger.put(api, replace(self._ledger, holder="", releases=outcomes))
+        finally:
+            identity.remove()
+
+    def _take_lock(self, api: Api, generation: int, outcomes: Mapping[str, Outcome]) -> bool:
+        """Return False if another control plane was faster."""
+        taken = replace(self._ledger, generation=generation, holder=self._config.node, releases=dict(outcomes))
+        try:
+            self._ledger = ledger.put(api, taken)
+        except ApiError as error:
+            if error.status != 409:
+                raise
+            return False
+        return True
+
+    def _run_helm(self, api: Api, title: str, release: HelmRelease | None) -> Outcome | None:
+        """Return the release's new entry of the ledger, or None if the release was uninstalled."""
+
+        def renew_lock() -> None:
+            self._ledger = ledger.put(api, self._ledger)
+
+        config = self._config
+        helm = Helm(self._program, config.server, config.authority, config.runtime, api, renew_lock)
+        verb = "install" if release else "uninstall"
+        log.info("%sing the Helm release %s", verb, title)
+        try:
+            if release:
+                helm.install(release)
+            else:
+                helm.uninstall(title)
+        except HelmError as error:
+            message = f"cannot {verb} the Helm release {title}: {error}"
+            log.warning("%s; trying again", message)
+            return Outcome(error=message)
+        log.info("%sed the Helm release %s", verb, title)
+        return Outcome(release.digest) if release else None
+
+    def _report(self, inventory: Inventory, changed: Sequence[str], removed: Sequence[str]) -> None:
+        """Write what remains to be done, for `nodebake status`."""
+        warnings = [self._ledger.describe_unfinished(title) for title in changed]
+        for title in removed:
+            waiting = f"the Helm release {title} will be uninstalled when the update has finished"
+            warnings.append(self._ledger.releases[title].error or waiting)
+        report = {"artifact": inventory.digest, "warnings": warnings}
+        write_atomic(self._config.runtime / "charts.json", json.dumps(report), mode=0o600)

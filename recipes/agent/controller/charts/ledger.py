@@ -1,0 +1,94 @@
+"""The ledger: a ConfigMap that all control planes share, kube-system/nodebake-charts.
+
+    data.generation   the highest generation for which Helm has run
+    data.holder       the control plane on which Helm runs now, or ""
+    data.renewals     counts the writes, so that other control planes see that the holder is alive
+    data.releases     JSON: NAMESPACE/NAME -> digest of what is installed, and the last error
+
+Only releases in the ledger are ever uninstalled. The admission policy own-objects.yaml lets only control planes write
+the ConfigMap.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+from ...kube.client import Api, ApiError
+from ...kube.resources import CONFIG_MAPS, NAMESPACE
+
+NAME = "nodebake-charts"
+
+
+class Outcome(NamedTuple):
+    """The result of the last operation on a release.
+
+    Attributes:
+        digest: HelmRelease.digest after a successful installation or upgrade, otherwise "".
+        error: Why the operation has failed, or "".
+    """
+
+    digest: str = ""
+    error: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Ledger:
+    """The content of the ConfigMap.
+
+    Attributes:
+        version: The ConfigMap's resourceVersion, or None if the ConfigMap does not exist yet.
+    """
+
+    generation: int = 0
+    holder: str = ""
+    renewals: int = 0
+    releases: Mapping[str, Outcome] = field(default_factory=dict)
+    version: str | None = None
+
+    def differing(self, digests: Mapping[str, str]) -> list[str]:
+        """Return the releases that are not installed with these digests: NAMESPACE/NAME -> HelmRelease.digest."""
+        return [title for title, digest in digests.items() if self.releases.get(title, Outcome()).digest != digest]
+
+    def describe_unfinished(self, title: str) -> str:
+        """Return why a release of differing() is not installed."""
+        return self.releases.get(title, Outcome()).error or f"the Helm release {title} is being installed or upgraded"
+
+
+def get(api: Api) -> Ledger:
+    """Return the cluster's ledger. It is empty if Helm has never run."""
+    try:
+        config_map = api.call("GET", f"{CONFIG_MAPS}/{NAME}")
+    except ApiError as error:
+        if error.status == 404:
+            return Ledger()
+        raise
+    data = config_map["data"]
+    releases = {title: Outcome(**entry) for title, entry in json.loads(data["releases"]).items()}
+    version = config_map["metadata"]["resourceVersion"]
+    return Ledger(int(data["generation"]), data["holder"], int(data["renewals"]), releases, version)
+
+
+def put(api: Api, ledger: Ledger) -> Ledger:
+    """Replace ledger.version, and return what is stored now.
+
+    Raises:
+        ApiError: With the status 409 if another control plane has written the ledger since.
+    """
+    ledger = replace(ledger, renewals=ledger.renewals + 1)
+    metadata = {"name": NAME, "namespace": NAMESPACE}
+    data = {
+        "generation": str(ledger.generation),
+        "holder": ledger.holder,
+        "renewals": str(ledger.renewals),
+        "releases": json.dumps({title: outcome._asdict() for title, outcome in ledger.releases.items()}),
+    }
+    config_map = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data}
+    if ledger.version is None:
+        stored = api.call("POST", CONFIG_MAPS, config_map)
+    else:
+        metadata["resourceVersion"] = ledger.version
+        stored = api.call("PUT", f"{CONFIG_MAPS}/{NAME}", config_map)
+    return replace(ledger, version=stored["metadata"]["resourceVersion"])

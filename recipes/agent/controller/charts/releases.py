@@ -1,0 +1,61 @@
+"""Read the Helm releases that an artifact asks for.
+
+The artifact's folder charts/ has releases.json, and one file SHA256.tgz for each chart. The inventory lists the
+releases with their digests too, so that the files of two artifacts are never mixed.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from ...protocol.errors import AgentError
+
+
+@dataclass(frozen=True, slots=True)
+class HelmRelease:
+    """One entry of helmCharts.
+
+    Attributes:
+        title: NAMESPACE/NAME.
+        digest: Changes with the chart and with the values. The digest is keyed, so it does not help to guess values.
+        archive: The packaged chart.
+        values: The operator's values, YAML. They may be secret.
+    """
+
+    title: str
+    digest: str
+    archive: Path
+    values: str = field(repr=False)
+
+
+def has_helm(inventory: bytes) -> bool:
+    """Return whether the cluster file of an inventory's build has the key helmCharts."""
+    return "charts" in json.loads(inventory)
+
+
+def digests(inventory: bytes) -> dict[str, str]:
+    """Return NAMESPACE/NAME -> HelmRelease.digest for the releases of an inventory, in the cluster file's order."""
+    return dict(json.loads(inventory).get("charts", ()))
+
+
+def read(artifact: Path, inventory: bytes) -> dict[str, HelmRelease]:
+    """Return NAMESPACE/NAME -> release.
+
+    Args:
+        artifact: Folder of the installed artifact, usually /etc/nodebake.
+        inventory: The content of its inventory.json, for which has_helm() is true.
+
+    Raises:
+        OSError: The list cannot be read.
+        AgentError: The list belongs to another artifact, for example while the files are being replaced.
+    """
+    file = artifact / "charts" / "releases.json"
+    entries = json.loads(file.read_bytes())
+    if {title: entry["digest"] for title, entry in entries.items()} != digests(inventory):
+        raise AgentError(f"{file} and inventory.json come from different builds")
+    return {
+        title: HelmRelease(title, entry["digest"], file.with_name(f"{entry['chart']}.tgz"), entry["values"])
+        for title, entry in entries.items()
+    }

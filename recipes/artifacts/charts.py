@@ -1,0 +1,49 @@
+"""Build the node files with which control planes install helmCharts. The controller reads them."""
+
+from __future__ import annotations
+
+import hmac
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from recipes.agent.protocol.paths import CHARTS
+from recipes.model.cluster import Cluster, HelmChart
+from recipes.model.files import File
+
+RELEASES = f"{CHARTS}/releases.json"
+
+
+class Package(NamedTuple):
+    """A packaged chart.
+
+    Attributes:
+        sha256: Its SHA-256 in hex.
+        path: Its file on the build host.
+    """
+
+    sha256: str
+    path: Path
+
+
+def node_files(
+    cluster: Cluster, packages: Mapping[HelmChart, Package], key: bytes
+) -> tuple[list[File], list[tuple[str, str]]]:
+    """Return the files, and NAMESPACE/NAME and digest of each release for the inventory.
+
+    Args:
+        cluster: A cluster with the key helmCharts.
+        packages: The archive for each entry.
+        key: Secret bytes for the digests, which cover the values and are published in the cluster.
+    """
+    releases = {}
+    archives = {}
+    for chart in cluster.helm_charts:
+        sha256, path = packages[chart]
+        values = chart.values_file.read_text(encoding="utf-8") if chart.values_file else ""
+        digest = hmac.digest(key, json.dumps(["helm", sha256, values]).encode(), "sha256").hex()
+        releases[chart.title] = {"chart": sha256, "values": values, "digest": digest}
+        archives[sha256] = File(f"{CHARTS}/{sha256}.tgz", source=path, sha256=sha256, mode=0o600, owner="nodebake")
+    listing = File(RELEASES, data=json.dumps(releases).encode() + b"\n", mode=0o600, owner="nodebake")
+    return [listing, *archives.values()], [(title, entry["digest"]) for title, entry in releases.items()]

@@ -1,0 +1,133 @@
+"""Render helmCharts with the real Helm, check the objects together with extraObjects, and find their images.
+
+The rendered objects are only examined. They may be secret, and they differ from run to run if a chart generates
+passwords. A control plane renders each chart again when it installs the chart.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from recipes.checks import effect, prerequisites, references
+from recipes.clusterfile import fields
+from recipes.formats.kubeyaml import Manifest
+from recipes.model.cluster import Cluster, HelmChart, ManifestFile
+from recipes.render import addons, kinds, operator_objects
+from recipes.sources.components import components_of
+from recipes.util.errors import BakeError, BakeErrors
+
+_TIMEOUT_S: Final = 300
+
+
+class Examination(NamedTuple):
+    """The result of check().
+
+    Attributes:
+        images: Full name of each image that machines cannot pull -> the first chart that needs the image.
+        warnings: About the charts and about extraObjects, each with place and remedy.
+    """
+
+    images: dict[str, HelmChart]
+    warnings: list[str]
+
+
+def check(cluster: Cluster, archives: Mapping[HelmChart, Path], helm: Path, scratch: Path) -> Examination:
+    """Render and check all charts of a cluster.
+
+    Args:
+        cluster: The cluster, whose extraObjects may need the charts' definitions and namespaces, and the reverse.
+        archives: The packaged chart for each entry of helmCharts.
+        helm: The program for the build host's architecture. It need not be executable.
+        scratch: An empty folder that only this user can read.
+
+    Raises:
+        BakeError: Helm cannot render a chart, or the cluster could not install the objects.
+    """
+    program = Path(shutil.copy(helm, scratch / "helm"))
+    program.chmod(0o700)
+    own_objects = operator_objects.load(cluster.extra_objects, cluster.kubernetes)
+    version = components_of(cluster)["kubernetes"].version
+    rendered: list[Manifest] = []
+    images: dict[str, HelmChart] = {}
+    for chart in cluster.helm_charts:
+        custom_kinds = prerequisites.custom_kinds(cluster, [*own_objects, *(item.content for item in rendered)])
+        output = _render(chart, archives[chart], version, custom_kinds, program, scratch)
+        manifests = _read(chart, output, cluster)
+        for addon in addons.installed(cluster, own_objects):
+            if addon not in addons.installed(cluster, [manifest.content for manifest in manifests]):
+                raise BakeError(
+                    f"cannot install the release {chart.title}: the add-on {addon.key} installs {addon.component} too",
+                    where=chart.where,
+                    remedy=f"switch {addon.key} off in the cluster file, or remove the chart",
+                )
+        images = dict.fromkeys(_images(chart, manifests, cluster), chart) | images
+        rendered += manifests
+    return Examination(images, [*prerequisites.check(cluster, rendered), *effect.warnings(cluster, rendered)])
+
+
+def _render(
+    chart: HelmChart, archive: Path, kubernetes: str, custom_kinds: set[tuple[str, str]], helm: Path, scratch: Path
+) -> Path:
+    """Return a file with the chart's definitions, objects and hooks. Tests are left out, because they are not run."""
+    served = {name for version, kind in custom_kinds for name in (version, f"{version}/{kind}")}
+    command = [
+        str(helm),
+        "template",
+        chart.name,
+        str(shutil.copyfile(archive, scratch / "chart.tgz")),
+        f"--namespace={chart.namespace}",
+        f"--kube-version={kubernetes}",
+        "--include-crds",
+        "--skip-tests",
+        *(f"--api-versions={name}" for name in sorted(served)),
+    ]
+    if chart.values_file:
+        command.append(f"--values={chart.values_file}")
+    try:
+        result = subprocess.run(
+            command, env={"HOME": str(scratch)}, capture_output=True, check=False, timeout=_TIMEOUT_S
+        )
+    except subprocess.TimeoutExpired:
+        problem = f"cannot render the release {chart.title}: Helm has not finished within {_TIMEOUT_S} seconds"
+        raise BakeError(problem, where=chart.where, remedy="look for a loop in the chart's templates") from None
+    if result.returncode != 0:
+        message = re.sub(r"(?ms).*?^Error: |\s*Use --debug flag.*", "", result.stderr.decode(errors="replace")).strip()
+        raise BakeError(
+            f"cannot render the release {chart.title}: {message[:1000]}",
+            where=chart.where,
+            remedy="correct the values or the chart. `helm template --debug` shows more",
+        )
+    output = scratch / "rendered.yaml"
+    output.write_bytes(result.stdout)
+    return output
+
+
+def _read(chart: HelmChart, file: Path, cluster: Cluster) -> list[Manifest]:
+    """Return the valid objects of a rendered chart. Their place is the chart's entry in the cluster file."""
+    try:
+        manifests, _ = operator_objects.read([ManifestFile(file, chart.namespace)], cluster.kubernetes)
+    except BakeErrors as invalid:
+        problems = [f"cannot install the release {chart.title}: {error.problem}" for error in invalid.errors]
+        remedy = "correct the values or the chart. `helm template` shows the objects"
+        raise BakeErrors([BakeError(problem, where=chart.where, remedy=remedy) for problem in problems]) from None
+    return [replace(manifest, where=chart.where) for manifest in manifests]
+
+
+def _images(chart: HelmChart, manifests: Sequence[Manifest], cluster: Cluster) -> Iterator[str]:
+    for manifest in manifests:
+        beginning = f"cannot install {kinds.title(manifest.content)} of the release {chart.title}"
+        for requirement in references.requirements_of_object(manifest.content, cluster):
+            if not requirement.any_of:
+                remedy = f"in the chart's values, {requirement.remedy}"
+                raise BakeError(f"{beginning}: {requirement.problem}", where=chart.where, remedy=remedy)
+            try:
+                yield fields.image_name(requirement.any_of[0])
+            except fields.Malformed as error:
+                remedy = "correct the image in the chart's values"
+                raise BakeError(f"{beginning}: {error.problem}", where=chart.where, remedy=remedy) from None

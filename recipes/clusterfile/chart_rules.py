@@ -1,0 +1,62 @@
+"""Check the entries of helmCharts."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final
+
+from recipes.clusterfile import fields
+from recipes.clusterfile.reachability import Finding, Loc
+from recipes.clusterfile.schema import ChartEntry, ClusterFile
+from recipes.model.cluster import OCI_SCHEME
+
+_LONGEST_NAME: Final = 53  # Helm v4.3, pkg/chart/v2/util/validate_name.go
+_VERSION: Final = re.compile(r"v?\d+\.\d+\.\d+(-[0-9A-Za-z.-]+)?(\+[0-9A-Za-z.-]+)?")  # Semantic Versioning 2.0.0
+
+
+def is_file(entry: ChartEntry) -> bool:
+    """Return whether an entry's chart is a path on the build host."""
+    return entry.repo is None and "://" not in entry.chart
+
+
+def findings(spec: ClusterFile) -> Iterator[Finding]:
+    """Yield the mistakes in helmCharts that need no look at a file."""
+    titles = set()
+    for at, entry in enumerate(spec.helm_charts):
+        loc = ("helmCharts", at)
+        title = f"{entry.namespace}/{entry.name}"
+        if title in titles:
+            yield Finding(f"helmCharts contains the release {title} twice", "Rename or remove one of them.", loc)
+        titles.add(title)
+        if len(entry.name) > _LONGEST_NAME:
+            problem = f"Helm allows at most {_LONGEST_NAME} characters in the name of a release"
+            yield Finding(problem, "Shorten the name.", (*loc, "name"))
+        yield from _source(entry, loc)
+
+
+def _source(entry: ChartEntry, loc: Loc) -> Iterator[Finding]:
+    if is_file(entry):
+        if not entry.chart.endswith((".tgz", ".tar.gz")):
+            remedy = "Name the file that `helm package` writes. For a chart in a repository, add repo: and version:."
+            yield Finding(f"{entry.chart} is not a packaged chart (.tgz)", remedy, (*loc, "chart"))
+        elif entry.version:
+            yield Finding("version has no effect for a chart in a file", "Remove it.", (*loc, "version"), key=True)
+        return
+    if not _VERSION.fullmatch(entry.version or ""):
+        problem = f"the chart {entry.chart} needs one exact version"
+        yield Finding(problem, "Write it like version: 1.4.0, without a range.", (*loc, "version"))
+    if entry.repo and not re.fullmatch(r"[\w.-]+", entry.chart):
+        problem = "with repo, chart must be the name of a chart in that repository"
+        yield Finding(problem, "Write only the name, like podinfo, or remove repo.", (*loc, "chart"))
+    elif not entry.repo and not _is_oci_repository(entry.chart):
+        remedy = "Write oci://REGISTRY/PATH/NAME without a tag, or a name with repo: URL."
+        yield Finding(f"cannot get a chart from {entry.chart}", remedy, (*loc, "chart"))
+
+
+def _is_oci_repository(chart: str) -> bool:
+    try:
+        fields.image_reference(f"{chart.removeprefix(OCI_SCHEME)}:1")
+    except fields.Malformed:
+        return False
+    return True

@@ -1,0 +1,104 @@
+"""Obtain packaged Helm charts from files, chart repositories and OCI registries.
+
+The lock file pins a downloaded chart at its first use. Formats: https://helm.sh/docs/topics/chart_repository/ and
+https://helm.sh/docs/topics/registries/.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import urljoin
+
+import yaml
+
+from recipes.agent.protocol import untrusted
+from recipes.agent.protocol.image_names import parse, server_of
+from recipes.credentials.registry_login import credentials
+from recipes.model.cluster import OCI_SCHEME, Cluster, HelmChart
+from recipes.sources.build_host import BuildHost
+from recipes.sources.download import fetch, fetch_unpinned
+from recipes.sources.oci.registry import Registry, Repository
+from recipes.util.errors import BakeError
+from recipes.util.hashing import sha256_of
+
+_SECTION: Final = "charts"  # of the lock file: source and version -> "sha256", and "url" for a chart repository
+_LAYER: Final = "application/vnd.cncf.helm.chart.content.v1.tar+gzip"
+_LARGEST_CHART: Final = 1 << 24  # bytes; far more than fits into the Secret in which Helm stores a release
+_LARGEST_INDEX: Final = 1 << 28
+_TEXT_LOADER: Final = getattr(yaml, "CBaseLoader", yaml.BaseLoader)  # reads every scalar as text
+
+
+def pinned_digest(chart: HelmChart, build_host: BuildHost) -> str | None:
+    """Return the SHA-256 (hex) of a chart's archive, or None if the chart was never downloaded for this cluster."""
+    if chart.file:
+        return sha256_of(chart.file)
+    pin = build_host.choices.get(_SECTION, chart.source)
+    return str(pin["sha256"]) if pin else None
+
+
+def find(chart: HelmChart, build_host: BuildHost) -> Path | None:
+    """Return a chart's archive if no download is needed, otherwise None."""
+    if chart.file:
+        return chart.file
+    sha256 = pinned_digest(chart, build_host)
+    return build_host.cache.find(sha256) if sha256 else None
+
+
+def obtain(chart: HelmChart, cluster: Cluster, build_host: BuildHost) -> Path:
+    """Return a chart's archive. Download and pin it if necessary.
+
+    Raises:
+        BakeError: The download fails or does not match the lock file, or the source lacks this chart or version.
+    """
+    if archive := find(chart, build_host):
+        return archive
+    pin = build_host.choices.get(_SECTION, chart.source)
+    if chart.repo:
+        pin = pin or _look_up_in_index(chart, chart.repo, build_host)
+        archive = fetch(pin["url"], f"sha256:{pin['sha256']}", build_host, limit=_LARGEST_CHART)
+    else:
+        name = parse(chart.chart.removeprefix(OCI_SCHEME))
+        logins = [credentials(entry) for entry in cluster.registries if entry.host == name.registry]
+        registry = Registry(Repository(f"https://{server_of(name.registry)}", name.repository), build_host, *logins)
+        pin = pin or _look_up_in_registry(chart, registry)
+        archive = registry.fetch("blobs", f"sha256:{pin['sha256']}", _LARGEST_CHART)
+    build_host.choices.remember(_SECTION, chart.source, pin)
+    return archive
+
+
+def _look_up_in_index(chart: HelmChart, repo: str, build_host: BuildHost) -> dict[str, str]:
+    index_url = f"{repo.rstrip('/')}/index.yaml"
+    content = fetch_unpinned(index_url, build_host, title=index_url, limit=_LARGEST_INDEX)
+    try:
+        index: Any = yaml.load(content, Loader=_TEXT_LOADER)  # noqa: S506 - this loader creates no objects
+        entries = {entry["version"].removeprefix("v"): entry for entry in index["entries"].get(chart.chart, ())}
+        entry = entries.get(str(chart.version).removeprefix("v"))
+        if entry is None:
+            raise BakeError(
+                f"cannot download the chart {chart.source}: the repository does not have it",
+                where=chart.where,
+                remedy=f"use one of its versions, such as {', '.join(list(entries)[:5])}"
+                if entries
+                else "correct the name of the chart, or repo",
+            )
+        url = urljoin(index_url, entry["urls"][0])
+    except (yaml.YAMLError, ValueError, LookupError, TypeError, AttributeError):
+        problem = f"cannot read {index_url}: it is not the index of a chart repository"
+        raise BakeError(problem, where=chart.where, remedy="write the URL that `helm repo add` takes") from None
+    if not url.startswith(("https://", "http://")):
+        problem = f"cannot download the chart {chart.source}: the repository refers to {url}"
+        raise BakeError(problem, where=chart.where, remedy="remove repo, and write chart: oci://REGISTRY/PATH/NAME")
+    sha256 = entry.get("digest") or hashlib.sha256(fetch_unpinned(url, build_host, limit=_LARGEST_CHART)).hexdigest()
+    return {"url": url, "sha256": str(sha256).removeprefix("sha256:")}
+
+
+def _look_up_in_registry(chart: HelmChart, registry: Registry) -> dict[str, str]:
+    content = registry.fetch_tag(str(chart.version).replace("+", "_"))  # a tag cannot contain "+"
+    try:
+        [digest] = [layer["digest"] for layer in untrusted.document(content)["layers"] if layer["mediaType"] == _LAYER]
+        return {"sha256": digest.removeprefix("sha256:")}
+    except (ValueError, LookupError, TypeError, AttributeError):
+        problem = f"cannot use {chart.source}: it is not a Helm chart"
+        raise BakeError(problem, where=chart.where, remedy="name what `helm push` has uploaded") from None

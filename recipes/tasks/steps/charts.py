@@ -1,0 +1,74 @@
+"""The step that downloads, renders and checks helmCharts."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from recipes.checks import charts as chart_checks
+from recipes.model.addons import HELM
+from recipes.model.cluster import HelmChart
+from recipes.sources import binaries, charts, records
+from recipes.sources.components import load_components
+from recipes.sources.golang import native_arch
+from recipes.tasks import inputs
+from recipes.tasks.context import Build
+from recipes.tasks.steps.step import ClusterStep
+from recipes.util import atomic
+from recipes.util.errors import BakeError
+
+_RECORD = ("charts", "images")
+
+
+class Charts(ClusterStep):
+    """Writes a record of the images that the charts need."""
+
+    uses_lock = True
+
+    def keys(self) -> Sequence[None]:
+        return [None] if self.build.cluster.helm_charts else []
+
+    def keys_for(self, consumer: Any) -> Sequence[None]:
+        return self.keys()
+
+    def inputs(self, key: None) -> Mapping[str, object]:
+        cluster = self.build.cluster
+        return {
+            "cluster": cluster.payload_view,
+            "storage classes": cluster.storage_classes,
+            "charts": inputs.charts(self.build),
+            "objects": inputs.extra_objects(self.build),
+        }
+
+    def outputs(self, key: None) -> Sequence[Path]:
+        return [self.build.paths.record(*_RECORD)]
+
+    def is_intact(self, key: None) -> bool:
+        build = self.build
+        has_archives = all(charts.find(chart, build.host) for chart in build.cluster.helm_charts)
+        return has_archives and records.is_intact(build.paths.record(*_RECORD), build.record_digests)
+
+    def run(self, key: None) -> None:
+        cluster = self.build.cluster
+        host = self.build.host
+        arch = native_arch()
+        if arch is None:
+            raise BakeError("cannot render helmCharts: this host cannot run Helm", remedy="build on amd64 or arm64")
+        archives = {chart: charts.obtain(chart, cluster, host) for chart in cluster.helm_charts}
+        [helm] = binaries.obtain(load_components()[HELM], arch, host)
+        with host.cache.temporary_folder() as folder:
+            images, warnings = chart_checks.check(cluster, archives, helm.path, folder)
+        for warning in warnings:
+            host.progress.warn(warning)
+        record = self.build.paths.record(*_RECORD)
+        atomic.write(record, json.dumps({name: chart.title for name, chart in images.items()}, sort_keys=True).encode())
+        records.remember(record, self.build.record_digests)
+
+
+def images_of_charts(build: Build) -> dict[str, HelmChart]:
+    """Return the full name of each image that the step has found -> a chart that needs the image."""
+    by_title = {chart.title: chart for chart in build.cluster.helm_charts}
+    titles = json.loads(build.record(*_RECORD).read_bytes()) if by_title else {}
+    return {name: by_title[title] for name, title in titles.items()}

@@ -1,0 +1,146 @@
+"""The build host renders helmCharts with the real Helm, for its checks and to find the images."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import tempfile
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from recipes.checks import charts
+from recipes.clusterfile import validation
+from recipes.sources.components import load_components
+from recipes.util.errors import BakeError
+from recipes.util.hashing import sha256_of
+from tests.conftest import Project, copy_project
+from tests.support import upstream
+from tests.support.build_host import FILE, NOW, Host
+from tests.support.charts import job, package, publish_image
+from tests.support.image_archives import tar_of
+
+pytestmark = pytest.mark.built  # they need helm
+ISSUER = "{apiVersion: cert-manager.io/v1, kind: Issuer, metadata: {name: own, namespace: app}, spec: {selfSigned: {}}}"
+
+
+def check(folder: Path, *archives: Path, more: str = "") -> charts.Examination:
+    entries = [f"{{name: r{at}, namespace: app, chart: {archive}}}" for at, archive in enumerate(archives)]
+    file = Host(folder).file("c.yaml", f"{FILE}helmCharts: [{', '.join(entries)}]\n{more}\n")
+    cluster = validation.load(file, now=NOW)
+    by_chart = dict(zip(cluster.helm_charts, archives, strict=True))
+    return charts.check(cluster, by_chart, upstream.helm(), Path(tempfile.mkdtemp(dir=folder)))
+
+
+@pytest.mark.parametrize(
+    ("chart", "count", "image", "warning"),
+    [
+        ("podinfo-6.9.2", 1, "ghcr.io/stefanprodan/podinfo:6.9.2", ""),  # without the images of its tests
+        ("cert-manager-v1.11.5", 5, "quay.io/jetstack/cert-manager-ctl:v1.11.5", ""),  # of a hook
+        ("longhorn-1.6.0", 13, "docker.io/longhornio/csi-attacher:v4.4.2", "longhorn-manager cannot run"),
+        pytest.param(
+            "tigera-operator-v3.31.7",
+            1,
+            "quay.io/tigera/operator:v1.40.15",
+            "tigera-operator cannot run",
+            marks=pytest.mark.long,
+        ),
+        pytest.param(
+            "kube-prometheus-stack-88.5.3",
+            8,
+            "quay.io/prometheus/alertmanager:v0.34.0",
+            "node-exporter cannot run",
+            marks=pytest.mark.long,
+        ),
+    ],
+)
+def test_upstream_charts_pass(chart: str, count: int, image: str, warning: str, tmp_path: Path) -> None:
+    images, warnings = check(tmp_path, upstream.file(f"charts/{chart}.tgz"))
+    assert image in images and len(images) == count, list(images)
+    assert warning in "".join(warnings) if warning else not warnings
+    assert all(line.startswith(f"{tmp_path}/c.yaml:6:14: ") for line in warnings)
+
+
+def test_objects_and_later_charts_can_use_the_definitions_and_the_namespace_of_a_chart(tmp_path: Path) -> None:
+    group = "{group: cert-manager.io, scope: Namespaced, names: {kind: Issuer, plural: issuers}"
+    spec = f"{group}, versions: [{{name: v1, served: true, storage: true}}]}}"
+    definition = (
+        f"apiVersion: apiextensions.k8s.io/v1\nkind: CustomResourceDefinition\nmetadata: {{name: i}}\nspec: {spec}"
+    )
+    first = package(tmp_path / "first.tgz", definition)
+    condition = '{{ if .Capabilities.APIVersions.Has "cert-manager.io/v1/Issuer" }}'
+    second = package(tmp_path / "second.tgz", f"{condition}\n{job('j', 'app:1')}{{{{ end }}}}")
+    (tmp_path / "issuer.yaml").write_text(ISSUER)
+    more = "extraObjects: [issuer.yaml]"
+    assert list(check(tmp_path, first, second, more=more).images) == ["docker.io/library/app:1"]
+    with pytest.raises(BakeError) as caught:
+        check(tmp_path, second, more=more)
+    assert "no CustomResourceDefinition defines Issuer" in str(caught.value)
+
+
+def test_images_of_the_clusters_registries_are_left_to_the_machines(tmp_path: Path) -> None:
+    archive = package(tmp_path / "a.tgz", job("j", "r.example/app:1"))
+    assert not check(tmp_path, archive, more="registries: [{host: r.example}]").images
+
+
+MISTAKES = {
+    "a password is required": '{{ required "a password is required" .Values.password }}',
+    "Job j is not valid": job("j", "app:1").replace("restartPolicy", "restartPolcy"),
+    "is not the name of an image": job("j", "app name:1"),
+    "nothing creates the Namespace other": job("j, namespace: other", "app:1"),
+    "the add-on metrics installs metrics-server too": (
+        "apiVersion: apiregistration.k8s.io/v1\nkind: APIService\nmetadata: {name: v1beta1.metrics.k8s.io}"
+    ),
+}
+
+
+@pytest.mark.parametrize("problem", MISTAKES)
+def test_a_mistake_is_reported_at_the_charts_entry(problem: str, tmp_path: Path) -> None:
+    with pytest.raises(BakeError) as caught:
+        check(tmp_path, package(tmp_path / "a.tgz", MISTAKES[problem]))
+    message, remedy = str(caught.value).splitlines()
+    assert message.startswith(f"{tmp_path}/c.yaml:6:14: cannot ") and problem in message and remedy.startswith("  -> ")
+
+
+def publish_helm(project: Project, mirror: Path) -> None:
+    """Make the Helm of the tests the project's upstream release, so that nothing has to be compiled."""
+    helm = load_components()["helm"]
+    release = mirror / helm.fill(str(helm.release.url), arch="amd64").removeprefix("https://")
+    release.parent.mkdir(parents=True)
+    tar_of(mirror / "helm.tar", {"linux-amd64/helm": upstream.helm().read_bytes()})
+    release.write_bytes(gzip.compress((mirror / "helm.tar").read_bytes(), 0, mtime=0))
+    components = project.root / "recipes/sources/components.yaml"
+    pinned = cast(Any, helm.release.sha256)["amd64"][""]
+    components.write_text(components.read_text().replace(pinned, sha256_of(release)))
+
+
+@pytest.mark.long  # it packs a payload
+def test_doit_builds_a_cluster_with_a_chart(warm_cache: None, tmp_path: Path) -> None:
+    project = copy_project(tmp_path)
+    file = project.clusters / "charts.yaml"
+    values = project.clusters / "values.yaml"
+    values.write_text("ui: {message: first-secret}")
+    entry = f"{{name: web, chart: {upstream.file('charts/podinfo-6.9.2.tgz')}, valuesFile: values.yaml}}"
+    file.write_text(f"{FILE.replace('name: ha', 'name: charts')}helmCharts: [{entry}]\n")
+    project.remember("charts")
+    mirror = project.root / "mirror"
+    publish_helm(project, mirror)
+    cluster = f"cluster={file}"
+    image = "ghcr.io/stefanprodan/podinfo:6.9.2"
+    project.doit(cluster, "charts", f"mirror={mirror}")
+    output = project.doit(cluster, "images", f"mirror={mirror}", fails=True).stdout
+    assert f"charts.yaml:6:14: cannot pull {image} for the release default/web" in output
+    digest = publish_image(mirror, image)
+    project.doit(cluster, "images", f"mirror={mirror}")
+    project.doit(cluster)
+    assert json.loads(file.with_suffix(".lock").read_text())["tags"] == {image: digest}
+    record = json.loads((project.root / "build/charts/payloads/control-plane-amd64.json").read_text())
+    assert image in record["closure"]["names"] and "/opt/nodebake/current/bin/helm" in record["closure"]["names"]
+    assert "No machine changes" in project.doit(cluster, "diff").stdout
+    assert "passed   objects" in project.doit(cluster, "validate").stdout
+    values.write_text("ui: {message: second-secret}")
+    output = project.doit(cluster, "diff").stdout
+    assert "Helm release default/web" in output and "restarts nothing" in output and "-secret" not in output
+    project.doit(cluster, "update")
+    project.doit(cluster, "verify", "build/charts/nodes/control-1.tar")

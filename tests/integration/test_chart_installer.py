@@ -1,0 +1,231 @@
+"""nodebake-controller installs helmCharts with the real Helm, on a real API server.
+
+No controller-manager runs, so a hook's Job never finishes. The tests use that to hold Helm in the middle of its work.
+"""
+
+from __future__ import annotations
+
+import base64
+import itertools
+import json
+import os
+import shutil
+import signal
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from recipes.agent.controller.charts import ledger
+from recipes.agent.kube.client import MERGE, Api
+from recipes.agent.kube.client_certificates import Identity
+from recipes.agent.kube.resources import CONFIG_MAPS
+from recipes.agent.protocol import rollout
+from recipes.agent.protocol.generation import Generation
+from recipes.agent.update import commit
+from recipes.model.cluster import HelmChart
+from recipes.util.errors import Location
+from recipes.util.hashing import sha256_of
+from tests.support import samples, upstream
+from tests.support.charts import job, package
+from tests.support.layout import Running, on_loopback
+from tests.support.plane import Stand, begun, eventually, is_ready
+
+pytestmark = pytest.mark.built  # they need helm
+GENERATIONS = itertools.count(1)
+SECRET = (
+    "apiVersion: v1\nkind: Secret\nmetadata: {name: app}\nstringData: {word: '{{ .Values.word | default \"none\" }}'}"
+)
+HOOK = job("hook", "app:1", "helm.sh/hook: 'pre-install,pre-upgrade'")
+WAITING_HOOK = f"{{{{ if .Values.wait }}}}\n{HOOK}{{{{ end }}}}"
+SERVICE = (
+    "apiVersion: v1\nkind: Service\nmetadata: {name: app}\nspec: {type: '{{ .Values.type }}', ports: [{port: 80}]}"
+)
+INSTALL_HOOK = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: installed, annotations: {helm.sh/hook: post-install}}"
+
+
+@pytest.fixture(scope="module")
+def started(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stand]:
+    with begun(tmp_path_factory.mktemp("charts"), binaries, on_loopback(samples.single())) as (stand, server):
+        server.until_true(lambda: is_ready(stand.admin), "ready")
+        yield stand
+
+
+@pytest.fixture
+def stand(started: Stand) -> Stand:
+    started.control_plane.call("DELETE", CONFIG_MAPS, query={"fieldSelector": f"metadata.name={ledger.NAME}"})
+    shutil.rmtree(started.folder / "runtime-control-1", ignore_errors=True)  # as systemd does when the unit ends
+    return started
+
+
+def chart(stand: Stand, namespace: str, archive: Path, values: str = "") -> HelmChart:
+    file = stand.folder / f"values-{time.monotonic_ns()}.yaml"
+    file.write_text(values)
+    return HelmChart("app", namespace, archive.name, Location(file), file=archive, values_file=file)
+
+
+def artifact(stand: Stand, *charts: HelmChart) -> Path:
+    """Return the files of the next generation."""
+    return stand.artifact(next(GENERATIONS), replace(stand.cluster, helm_charts=charts, has_helm=True))
+
+
+def controller(stand: Stand, folder: Path, node: str = "control-1") -> AbstractContextManager[Running]:
+    return stand.daemon(folder, f"--helm={upstream.helm()}", node=node)
+
+
+def remaining(stand: Stand, folder: Path, node: str = "control-1") -> list[str] | None:
+    """Return what a controller reports to `nodebake status` about this artifact, or None if it has not looked yet."""
+    file = stand.folder / f"runtime-{node}/charts.json"
+    report = json.loads(file.read_text()) if file.exists() else {}
+    digest = sha256_of(folder / "inventory.json")
+    return list(report["warnings"]) if report.get("artifact") == digest else None
+
+
+def converge(stand: Stand, *charts: HelmChart) -> Path:
+    """Run a controller with the next generation until nothing remains to be done. Return the artifact."""
+    folder = artifact(stand, *charts)
+    with controller(stand, folder) as running:
+        running.until_true(lambda: remaining(stand, folder) == [], "the releases follow the artifact")
+    return folder
+
+
+def statuses(stand: Stand, namespace: str) -> list[str]:
+    """Return the status of each revision of Helm in a namespace."""
+    listing = stand.admin.call("GET", f"/api/v1/namespaces/{namespace}/secrets", query={"labelSelector": "owner=helm"})
+    return [item["metadata"]["labels"]["status"] for item in listing["items"]]
+
+
+def word(stand: Stand, namespace: str) -> str:
+    secret = stand.admin.call("GET", f"/api/v1/namespaces/{namespace}/secrets/app")
+    return base64.b64decode(secret["data"]["word"]).decode()
+
+
+def children(running: Running) -> list[int]:
+    tasks = Path(f"/proc/{running.process.pid}/task").iterdir()
+    return [int(pid) for task in tasks for pid in (task / "children").read_text().split()]
+
+
+def crash_in_hook(stand: Stand, namespace: str, running: Running) -> None:
+    """Kill a controller and its Helm, as a power failure does, while Helm waits for the hook."""
+    hook = f"/apis/batch/v1/namespaces/{namespace}/jobs/hook"
+    running.until_true(lambda: stand.found(hook) is not None, "the hook runs")
+    for pid in (*children(running), running.process.pid)[::-1]:
+        os.kill(pid, signal.SIGKILL)
+    stand.admin.call("DELETE", hook, {"propagationPolicy": "Background"})
+
+
+def update_waits_for(stand: Stand) -> str:
+    """Return what the coordinator of an update waits for, with the coordinator's own permissions."""
+    identity = Identity(stand.authority, stand.folder / "update.pem", "nodebake:update")
+    manifest = cast(Any, SimpleNamespace(generation=Generation(1)))
+    return commit.unapplied_objects(Api(stand.server, stand.authority.certificate, identity), manifest)
+
+
+def test_podinfo_is_installed_upgraded_and_uninstalled_after_the_update(stand: Stand) -> None:
+    deployment = "/apis/apps/v1/namespaces/web/deployments/app-podinfo"
+    old, new = (chart(stand, "web", upstream.file(f"charts/podinfo-{number}.tgz")) for number in ("6.9.1", "6.9.2"))
+    first = converge(stand, old)
+    assert "podinfo:6.9.1" in str(stand.found(deployment))
+    converge(stand, new)
+    assert "podinfo:6.9.2" in str(stand.found(deployment))
+    converge(stand, new)
+    with controller(stand, first) as running:  # a machine that has rolled back
+        running.until("outdated build")
+        time.sleep(1)
+        assert "Helm release" not in running.said
+    assert statuses(stand, "web") == ["superseded", "deployed"] and update_waits_for(stand) == ""
+
+    state = {"rollout": json.dumps({"provisional_generation": 1000})}
+    stand.control_plane.call("POST", CONFIG_MAPS, {"metadata": {"name": rollout.CONFIG_MAP}, "data": state})
+    folder = artifact(stand)
+    with controller(stand, folder) as running:
+        running.until_true(lambda: "when the update has finished" in str(remaining(stand, folder)), "it waits")
+        restored = {"rollout": json.dumps({"state": "aborted", "generation": 1000})}
+        stand.control_plane.call("PATCH", f"{CONFIG_MAPS}/{rollout.CONFIG_MAP}", {"data": restored}, kind=MERGE)
+        time.sleep(3)
+        assert "uninstalling" not in running.said
+        stand.control_plane.call("DELETE", f"{CONFIG_MAPS}/{rollout.CONFIG_MAP}")
+        running.until_true(lambda: remaining(stand, folder) == [], "it has uninstalled")
+    assert stand.found(deployment) is None and statuses(stand, "web") == []
+
+
+def test_pending_revisions_of_a_crash_are_replaced(stand: Stand, tmp_path: Path) -> None:
+    archive = package(tmp_path / "a.tgz", SECRET, WAITING_HOOK)
+    waiting = chart(stand, "crash", archive, "wait: true")
+    with controller(stand, artifact(stand, waiting)) as running:
+        crash_in_hook(stand, "crash", running)
+    assert statuses(stand, "crash") == ["pending-install"]
+    converge(stand, chart(stand, "crash", archive, "word: first"))
+    assert statuses(stand, "crash") == ["deployed"] and word(stand, "crash") == "first"
+    with controller(stand, artifact(stand, waiting)) as running:
+        crash_in_hook(stand, "crash", running)
+    assert statuses(stand, "crash") == ["deployed", "pending-upgrade"]
+    converge(stand, chart(stand, "crash", archive))
+    assert statuses(stand, "crash") == ["superseded", "deployed"] and word(stand, "crash") == "none"
+
+
+def test_a_failure_is_reported_without_values_and_delays_no_other_release(stand: Stand, tmp_path: Path) -> None:
+    archive = package(tmp_path / "a.tgz", SERVICE, INSTALL_HOOK)
+    other = chart(stand, "other", package(tmp_path / "b.tgz", SECRET))
+    folder = artifact(stand, chart(stand, "failing", archive, "type: hunter2-hunter2"), other)
+    with controller(stand, folder) as running:
+        running.until("installed the Helm release other/app")
+        running.until_true(lambda: len(remaining(stand, folder) or ()) == 1, "one release remains")
+    texts = [str(remaining(stand, folder)), running.said, update_waits_for(stand)]
+    for text in texts:
+        assert "cannot install the Helm release failing/app" in text and "spec.type" in text and "hunter2" not in text
+    converge(stand, chart(stand, "failing", archive, "type: ClusterIP"), other)
+    assert stand.found("/api/v1/namespaces/failing/configmaps/installed"), "the hook of the installation has not run"
+    assert {path.name for path in (stand.folder / "runtime-control-1").glob("**/*.yaml")} == set()
+
+
+def test_helm_runs_on_one_control_plane_and_stops_when_it_loses_the_lock(stand: Stand, tmp_path: Path) -> None:
+    folder = artifact(stand, chart(stand, "lock", package(tmp_path / "a.tgz", WAITING_HOOK), "wait: true"))
+    with controller(stand, folder) as first, controller(stand, folder, "control-2") as second:
+        eventually(lambda: ledger.get(stand.admin).renewals >= 3, "the holder has renewed the lock")
+        assert len(children(first)) + len(children(second)) == 1
+        assert (first.said + second.said).count("installing the Helm release") == 1
+        ledger.put(stand.control_plane, replace(ledger.get(stand.admin), holder="control-3"))
+        eventually(lambda: not children(first) and not children(second), "Helm is killed", 20)
+
+
+@pytest.mark.long  # a minute passes before the takeover
+def test_another_control_plane_takes_over_from_one_that_has_crashed(stand: Stand, tmp_path: Path) -> None:
+    archive = package(tmp_path / "a.tgz", SECRET, WAITING_HOOK)
+    with controller(stand, artifact(stand, chart(stand, "takeover", archive, "wait: true"))) as running:
+        crash_in_hook(stand, "takeover", running)
+    crashed = time.monotonic()
+    folder = artifact(stand, chart(stand, "takeover", archive))
+    with controller(stand, folder, "control-2"):
+        eventually(lambda: remaining(stand, folder, "control-2") == [], "the release is installed", 180)
+    assert time.monotonic() - crashed > 60 and statuses(stand, "takeover") == ["deployed"]
+
+
+def test_a_pending_revision_of_an_administrator_is_left_alone(stand: Stand, tmp_path: Path) -> None:
+    archive = package(tmp_path / "a.tgz", SECRET, WAITING_HOOK)
+    converge(stand, chart(stand, "manual", archive))
+    certificate = stand.folder / "admin.pem"
+    user = {"client-certificate": str(certificate), "client-key": str(certificate)}
+    cluster = {"server": stand.server, "certificate-authority": str(stand.authority.certificate)}
+    kubeconfig = {
+        "clusters": [{"name": "a", "cluster": cluster}],
+        "users": [{"name": "a", "user": user}],
+        "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
+        "current-context": "a",
+    }
+    (tmp_path / "kubeconfig").write_text(json.dumps(kubeconfig))
+    options = ["--namespace=manual", "--set=wait=true", f"--kubeconfig={tmp_path}/kubeconfig"]
+    with subprocess.Popen([upstream.helm(), "upgrade", "app", archive, *options]) as administrator:
+        try:
+            eventually(lambda: "pending-upgrade" in statuses(stand, "manual"), "the administrator's upgrade runs")
+            with controller(stand, artifact(stand, chart(stand, "manual", archive, "word: new"))) as running:
+                running.until("another operation")
+        finally:
+            administrator.kill()
+    assert statuses(stand, "manual") == ["deployed", "pending-upgrade"]

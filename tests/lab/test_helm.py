@@ -1,0 +1,74 @@
+"""Install, upgrade and uninstall upstream's Helm charts."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from recipes.lab.lab import Lab
+from tests.lab import applications, checks
+from tests.lab.checks import get, items
+from tests.lab.scenario import BOOT, Baker, install, status, switched_on
+from tests.lab.updates import WHOLE, build, carry
+from tests.support import upstream
+
+CLUSTER = "applications"
+
+
+def test_podinfo_and_cert_manager_are_installed_upgraded_and_uninstalled(bake: Baker, tmp_path: Path) -> None:
+    """podinfo runs. The images of cert-manager are empty, so its hook that waits for the webhook is switched off."""
+    applications.cert_manager_manifests(tmp_path)
+    applications.empty_images(tmp_path)
+    for version in ("6.9.1", "6.9.2"):
+        applications.podinfo_image(tmp_path / f"podinfo-{version}.tar", version)
+    images = sorted(map(str, tmp_path.glob("*.tar")))
+    bake.write(CLUSTER, f"images: {images}", charts(tmp_path, "6.9.1", replicas=1))
+    bake.run(CLUSTER)
+    with switched_on(bake, CLUSTER) as lab:
+        install(lab)
+        plane = lab.machine("control-1")
+        lab.wait(lambda: deployed(lab) == {"cert-manager": "1", "podinfo": "1"}, BOOT, "both releases are installed")
+        wait_podinfo(lab, "6.9.1")
+        assert get(lab, "crd/certificates.cert-manager.io")
+
+        iso = build(lab, bake.project, charts(tmp_path, "6.9.2", replicas=2))
+        plane.run(f"nodebake update {carry(plane, iso)} --yes", timeout=WHOLE)
+        assert deployed(lab) == {"cert-manager": "2", "podinfo": "2"}
+        assert get(lab, "-n=cert-manager", "deploy/cert-manager")["spec"]["replicas"] == 2
+        wait_podinfo(lab, "6.9.2")
+        checks.check_no_image_was_pulled(lab)
+
+        iso = build(lab, bake.project, "helmCharts: []")
+        plane.run(f"nodebake update {carry(plane, iso)} --yes", timeout=WHOLE)
+        lab.wait(lambda: not items(lab, "secrets", "-A", "-l=owner=helm"), BOOT, "both releases are uninstalled")
+        assert not items(lab, "deployments", "-A", "-l=app.kubernetes.io/managed-by=Helm")
+        lab.wait(lambda: "Helm" not in str(status(plane)["warnings"]), 60, "nothing remains to be done")
+
+
+def charts(folder: Path, podinfo_version: str, *, replicas: int) -> str:
+    """Return the line of the cluster file with both charts."""
+    values = folder / "values.json"
+    values.write_text(
+        json.dumps({"installCRDs": True, "startupapicheck": {"enabled": False}, "replicaCount": replicas})
+    )
+    podinfo = upstream.file(f"charts/podinfo-{podinfo_version}.tgz")
+    cert_manager = upstream.file(applications.CERT_MANAGER_CHART)
+    entries = [
+        {"name": "podinfo", "chart": str(podinfo)},
+        {"name": "cert-manager", "namespace": "cert-manager", "chart": str(cert_manager), "valuesFile": str(values)},
+    ]
+    return f"helmCharts: {json.dumps(entries)}"
+
+
+def deployed(lab: Lab) -> dict[str, str]:
+    """Return name -> revision of the deployed releases."""
+    secrets = items(lab, "secrets", "-A", "-l=owner=helm,status=deployed")
+    return {secret["metadata"]["labels"]["name"]: secret["metadata"]["labels"]["version"] for secret in secrets}
+
+
+def wait_podinfo(lab: Lab, version: str) -> None:
+    def has_version() -> bool:
+        [pod] = checks.wait_pods(lab, "app.kubernetes.io/name=podinfo", 1)
+        return bool(pod["spec"]["containers"][0]["image"].endswith(version))
+
+    lab.wait(has_version, BOOT, f"podinfo {version} is Ready")

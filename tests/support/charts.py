@@ -1,0 +1,52 @@
+"""Write small Helm charts, and images in a folder that `doit mirror=` can use."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import tarfile
+from pathlib import Path
+
+from recipes.agent.protocol.image_names import parse, server_of
+from tests.support.image_archives import MANIFEST
+
+
+def package(target: Path, *templates: str, version: str = "1.0.0") -> Path:
+    """Write the packaged chart "app" with these templates, and return its path."""
+    files = {"Chart.yaml": f"{{apiVersion: v2, name: app, version: {version}}}"}
+    files |= {f"templates/{number}.yaml": text for number, text in enumerate(templates)}
+    with tarfile.open(target, "w:gz") as tar:
+        for name, text in files.items():
+            member = tarfile.TarInfo(f"app/{name}")
+            member.size = len(text.encode())
+            tar.addfile(member, io.BytesIO(text.encode()))
+    return target
+
+
+def job(name: str, image: str, annotations: str = "") -> str:
+    """Return the manifest of a Job."""
+    pod = f"{{restartPolicy: Never, containers: [{{name: main, image: '{image}'}}]}}"
+    metadata = f"{{name: {name}, annotations: {{ {annotations} }} }}"
+    return f"apiVersion: batch/v1\nkind: Job\nmetadata: {metadata}\nspec:\n  template:\n    spec: {pod}\n"
+
+
+def upload(folder: Path, content: bytes, media_type: str) -> dict[str, object]:
+    """Store a blob or manifest under its digest, and return its descriptor."""
+    digest = f"sha256:{hashlib.sha256(content).hexdigest()}"
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / digest).write_bytes(content)
+    return {"mediaType": media_type, "digest": digest, "size": len(content)}
+
+
+def publish_image(mirror: Path, reference: str, content: bytes = b"layer") -> str:
+    """Point a tag to an image for amd64 whose layer has this content. Return the image's digest."""
+    name = parse(reference)
+    repository = mirror / server_of(name.registry) / "v2" / name.repository
+    platform = b'{"architecture": "amd64", "os": "linux"}'
+    config = upload(repository / "blobs", platform, "application/vnd.oci.image.config.v1+json")
+    layer = upload(repository / "blobs", content, "application/vnd.oci.image.layer.v1.tar")
+    manifest = json.dumps({"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": [layer]}).encode()
+    digest = upload(repository / "manifests", manifest, MANIFEST)["digest"]
+    (repository / "manifests" / name.tag).write_bytes(manifest)
+    return str(digest)

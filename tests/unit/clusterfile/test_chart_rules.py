@@ -1,0 +1,61 @@
+"""The entries of helmCharts, and what they change in the artifacts."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from recipes.artifacts import payload
+from recipes.model import addons
+from recipes.util.errors import BakeErrors
+from tests.support.build_host import FILE, Host
+from tests.support.cluster_files import cluster, errors, load
+
+REPO = "repo: 'https://charts.example.org'"
+MISTAKES = {
+    "{name: a, chart: missing.tgz}": "there is no such file",
+    "{name: a, chart: folder}": "is not a packaged chart",
+    "{name: a, chart: a.tgz, version: 1.0.0}": "version has no effect",
+    "{name: a, chart: a.tgz, valuesFile: missing.yaml}": "there is no such file",
+    "{name: a, chart: a.tgz, valuesFile: a.tgz}": "cannot read a.tgz as text",
+    "{name: a, chart: a.tgz}, {name: a, namespace: default, chart: a.tgz}": "default/a twice",
+    f"{{name: {'a' * 54}, chart: a.tgz}}": "at most 53 characters",
+    f"{{name: a, chart: a, {REPO}}}": "needs one exact version",
+    f"{{name: a, chart: a, {REPO}, version: ^1.0.0}}": "needs one exact version",
+    f"{{name: a, chart: a, {REPO}, version: 1.10}}": "needs one exact version",
+    f"{{name: a, chart: stable/a, {REPO}, version: 1.0.0}}": "must be the name of a chart",
+    "{name: a, chart: 'oci://r.example/a:1.0.0', version: 1.0.0}": "cannot get a chart from",
+    "{name: a, chart: 'https://r.example/a.tgz', version: 1.0.0}": "cannot get a chart from",
+}
+
+
+@pytest.mark.parametrize("entries", MISTAKES)
+def test_a_mistake_gets_one_error_in_its_line(entries: str, tmp_path: Path) -> None:
+    (tmp_path / "a.tgz").write_bytes(b"\x1f\x8b")
+    [(line, _, problem, remedy)] = errors(tmp_path, cluster(f"helmCharts: [{entries}]"))
+    assert line == 8 and MISTAKES[entries] in problem and remedy
+
+
+@pytest.mark.parametrize(("line", "has_helm"), [("", False), ("helmCharts: []", True)])
+def test_only_control_planes_of_a_cluster_with_the_key_have_helm(line: str, has_helm: bool, tmp_path: Path) -> None:
+    view = load(tmp_path, cluster(line)).payload_view
+    assert ("helm" in payload.programs(view, "control-plane")) == has_helm
+    assert ("helm" not in addons.unused_components(view)) == has_helm
+    assert "helm" not in payload.programs(view, "worker")
+
+
+def test_values_start_a_generation_and_helm_stays_until_the_last_release_is_uninstalled(tmp_path: Path) -> None:
+    host = Host(tmp_path)
+    host.file("a.tgz", "chart")
+    host.file("values.yaml", "a: 1")
+    file = host.file("ha.yaml", f"{FILE}helmCharts: [{{name: a, chart: a.tgz, valuesFile: values.yaml}}]\n")
+    first = host.build(file)
+    assert host.build(file) == first
+    host.file("values.yaml", "a: 2")
+    assert host.build(file) > first
+    with pytest.raises(BakeErrors) as caught:
+        host.build(host.file("ha.yaml"))
+    assert "must first uninstall default/a" in str(caught.value)
+    host.build(host.file("ha.yaml", f"{FILE}helmCharts: []\n"))
+    host.build(host.file("ha.yaml"))

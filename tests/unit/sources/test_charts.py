@@ -1,0 +1,88 @@
+"""Charts and tagged images are downloaded once, and then follow the lock file. A folder mirrors their servers."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from recipes.sources import charts, images
+from recipes.tasks.context import Build
+from recipes.util.errors import BakeError
+from tests.support.build_host import FILE, Host
+from tests.support.charts import publish_image, upload
+
+IN_REPO = "{name: a, chart: app, repo: 'https://charts.example/stable/', version: 1.0.0+b}"
+IN_REGISTRY = "{name: a, chart: 'oci://r.example/team/app', version: 1.0.0+b}"
+
+
+def create_build(folder: Path, entry: str) -> Build:
+    host = Host(folder)
+    (folder / "mirror").mkdir(exist_ok=True)
+    build = host.create_build(host.file("ha.yaml", f"{FILE}helmCharts: [{entry}]\n"))
+    return replace(build, host=replace(build.host, mirror=str(folder / "mirror")))
+
+
+def obtain(folder: Path, entry: str) -> bytes:
+    build = create_build(folder, entry)
+    return charts.obtain(build.cluster.helm_charts[0], build.cluster, build.host).read_bytes()
+
+
+def publish_chart(folder: Path, content: bytes) -> None:
+    digest = hashlib.sha256(content).hexdigest()
+    repo = folder / "mirror/charts.example/stable"
+    repo.mkdir(parents=True, exist_ok=True)
+    (repo / f"{digest}.tgz").write_bytes(content)
+    entries = f"[{{version: 1.10, urls: []}}, {{version: v1.0.0+b, digest: {digest}, urls: [{digest}.tgz]}}]"
+    (repo / "index.yaml").write_text(f"entries: {{app: {entries}}}")
+    repository = folder / "mirror/r.example/v2/team/app"
+    layer = upload(repository / "blobs", content, "application/vnd.cncf.helm.chart.content.v1.tar+gzip")
+    (repository / "manifests").mkdir(exist_ok=True)
+    (repository / "manifests/1.0.0_b").write_text(json.dumps({"layers": [layer]}))
+
+
+@pytest.mark.parametrize("entry", [IN_REPO, IN_REGISTRY])
+def test_a_chart_that_is_published_again_does_not_replace_the_locked_one(entry: str, tmp_path: Path) -> None:
+    publish_chart(tmp_path, b"first")
+    assert obtain(tmp_path, entry) == b"first"
+    publish_chart(tmp_path, b"second")
+    shutil.rmtree(tmp_path / "build")
+    assert obtain(tmp_path, entry) == b"first"
+    (tmp_path / "ha.lock").unlink()
+    assert obtain(tmp_path, entry) == b"second"
+
+
+def test_an_unknown_version_is_reported_at_its_entry_and_locks_nothing(tmp_path: Path) -> None:
+    publish_chart(tmp_path, b"first")
+    with pytest.raises(BakeError, match=r"(?s)ha.yaml:6:14: .* does not have it.*such as 1.10, 1.0.0\+b"):
+        obtain(tmp_path, IN_REPO.replace("1.0.0+b", "2.0.0"))
+    assert not (tmp_path / "ha.lock").exists()
+
+
+def test_an_image_is_not_taken_for_a_chart(tmp_path: Path) -> None:
+    publish_image(tmp_path / "mirror", "r.example/team/app:1.0.0_b")
+    with pytest.raises(BakeError, match="it is not a Helm chart"):
+        obtain(tmp_path, IN_REGISTRY)
+
+
+def test_a_tag_that_moves_does_not_replace_the_locked_image(tmp_path: Path) -> None:
+    build = create_build(tmp_path, "")
+    name = "r.example/team/app:1"
+
+    def pulled_digest() -> str:
+        shutil.rmtree(tmp_path / "build", ignore_errors=True)
+        image = images._operators_reference(name, "amd64", build.cluster, build.host)
+        assert image.reference == name
+        return image.archive.origin.version
+
+    first = publish_image(tmp_path / "mirror", name, b"first")
+    assert pulled_digest() == first
+    second = publish_image(tmp_path / "mirror", name, b"second")
+    assert pulled_digest() == first
+    assert build.host.choices.section("tags") == {name: first}
+    (tmp_path / "ha.lock").unlink()
+    assert pulled_digest() == second
