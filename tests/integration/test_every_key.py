@@ -16,7 +16,7 @@ from recipes.model.cluster import Cluster
 from recipes.tasks.commands import diff
 from recipes.tasks.last_build import LastBuild
 from recipes.util.errors import BakeErrors
-from tests.support import samples
+from tests.support import charts, samples
 from tests.support.build_host import NOW, Host
 from tests.support.certificates import private_ca
 
@@ -48,6 +48,8 @@ BASE = {
     "registries": [{"host": "192.168.10.5", "username": "u", "passwordFile": "a"}],
     "storageClasses": ["a", "b"],
     "extraObjects": [{"path": "a.yaml"}],
+    "helmCharts": [{"name": "a", "chart": "1.0.0.tgz"}],
+    "images": [{"image": "registry.example.internal/a:1"}],
     **SYSTEM,
 }
 JWT = {"issuer": {"url": "https://a.example", "audiences": ["a"]}, "claimMappings": {"username": {"claim": "sub"}}}
@@ -61,6 +63,7 @@ VALUES: dict[str, Any] = {
     "bond": "active-backup",
     "ca": "ca.pem",
     "certSANs": ["api.example.internal"],
+    "chart": "2.0.0.tgz",
     "controlPlaneEndpoint": "192.168.10.9",
     "count": 2,
     "denied": ["w"],
@@ -81,12 +84,14 @@ VALUES: dict[str, Any] = {
     "flannelBackend": "host-gw",
     "gateway": "192.168.10.1",
     "host": "192.168.10.6",
-    "images": [f"registry.example.internal/a@sha256:{'0' * 64}"],
+    "images.image": "registry.example.internal/a:2",
+    "images.pools": ["pool"],
     "ingress": True,
     "interface": "eno2",
     "kernelModules": ["nvme_tcp"],
     "kubelet.config": {"eventBurst": 9},
     "kubeProxy.config": {"nftables": {"syncPeriod": "29s"}},
+    "kubernetesVersion": "v1.37.0",
     "labels": {"rack": "a"},
     "loadBalancer": "external",
     "localStorage": False,
@@ -112,6 +117,7 @@ VALUES: dict[str, Any] = {
     "podNetwork": "none",
     "podSubnet": "10.245.0.0/16",
     "pools.media": "full",
+    "repo": "https://b.example.internal",
     "restart": ["cron"],
     "role": "control-plane",
     "search": ["example.internal"],
@@ -135,6 +141,8 @@ VALUES: dict[str, Any] = {
     "username": "other",
     "validity.kubelet": "100d",
     "validity.leaf": "1000d",
+    "valuesFile": "a.yaml",
+    "version": "2.0.0",
     "via": "192.168.10.253",
     "virtualIP": "192.168.10.9",
     "vlan": 30,
@@ -144,6 +152,12 @@ VALUES: dict[str, Any] = {
 CONDITIONS: dict[str, dict[str, Any]] = {
     "machineNetwork.bond": {"machineNetwork.links": [{"name": "eno1"}]},
     "loadBalancer": {"controlPlaneEndpoint": "192.168.10.9"},
+    **{
+        f"helmCharts.{key}": {
+            "helmCharts": [{"name": "a", "chart": "a", "repo": "https://a.example.internal", "version": "1.0.0"}]
+        }
+        for key in ("repo", "version")
+    },
     **{
         f"{owner}.links.{key}": {f"{owner}.links": [{"name": "eno1"}]}
         for owner in ("machineNetwork", "nodes", "pools")
@@ -224,10 +238,14 @@ def test_each_change_reaches_a_machine_or_is_refused(tmp_path: Path) -> None:
     for name in "ab":
         host.file(name, f"content-{name}")
         host.file(f"{name}.yaml", json.dumps({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}}))
+    for version in ("1.0.0", "2.0.0"):
+        charts.package(tmp_path / f"{version}.tgz", version=version)
     host.file("ca.pem", private_ca(tmp_path, "corp.example.internal")[0].read_text())
     base = load(host, {})
     host.build(base.file)
     build = host.create_build(base.file)
+    [downloaded] = load(host, CONDITIONS["helmCharts.repo"]).helm_charts
+    build.host.choices.remember("charts", downloaded.source, {"sha256": "1" * 64})  # as a full build does
 
     def machines(cluster: Cluster) -> dict[str, diff.Machine]:
         return diff._planned(build, cluster, LastBuild())
