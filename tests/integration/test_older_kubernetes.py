@@ -55,13 +55,15 @@ def refusal(stand: Stand, collection: str, item: Json) -> str:
 
 
 def check_objects_and_policies(stand: Stand) -> None:
-    own = resource("v1", "ConfigMap", "nodebake-forged")
+    forged = resource("v1", "ConfigMap", "nodebake-forged")
     large = resource("coordination.k8s.io/v1", "Lease", "large")
     large["metadata"]["annotations"] = {"filler": "x" * 20000}
     leases = "/apis/coordination.k8s.io/v1/namespaces/default/leases"
     with stand.daemon(stand.artifact(1)):
         stand.applied(1)
-    eventually(lambda: "only control planes may write" in refusal(stand, CONFIG_MAPS, own), "ConfigMaps are protected")
+    eventually(
+        lambda: "only control planes may write" in refusal(stand, CONFIG_MAPS, forged), "ConfigMaps are protected"
+    )
     eventually(lambda: "the limit for its kind" in refusal(stand, leases, large), "sizes are limited")
     eventually(lambda: node_of_probe(stand) == "control-1", "a mutating policy binds the probe pod")
     check_unblocking(stand)

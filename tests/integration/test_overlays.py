@@ -229,7 +229,7 @@ def test_folders_of_local_volumes_are_made() -> None:
 def test_every_file_parses(cluster: Cluster, node: Node) -> None:
     for path, text in texts(cluster, node).items():
         assert text.endswith("\n"), path
-        assert "{{" not in text, path
+        assert "{{" not in text or path.endswith(".py"), path  # the agent is not rendered, and has f-strings
         assert "{%" not in text, path
         if path.endswith((".yaml", "/kube-proxy.conf", "/flanneld.conf", "kubelet.conf.d/10-node.conf")):
             list(yaml.safe_load_all(text))

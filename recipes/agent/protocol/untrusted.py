@@ -18,6 +18,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any, NoReturn, cast
 
+from .errors import AgentError
+
 # An archive may unpack to LEAST bytes plus RATIO times its own size. Tarballs of programs have a ratio of 2 to 4, an
 # archive bomb one of 1000.
 LEAST = 1 << 30
@@ -30,7 +32,7 @@ _ZSTD = (b"\x28\xb5\x2f\xfd", b"\x50\x2a\x4d\x18")  # RFC 8878: a frame, or the 
 _IN_MEMORY = (tarfile.GNUTYPE_LONGNAME, tarfile.GNUTYPE_LONGLINK, tarfile.XHDTYPE, tarfile.XGLTYPE, b"X")
 
 
-class InvalidArchive(Exception):
+class InvalidArchive(AgentError):
     """An archive is damaged or exceeds a limit. The message says why, for users."""
 
 

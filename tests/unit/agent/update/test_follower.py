@@ -99,6 +99,7 @@ def worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Worker:
     monkeypatch.setattr(f"{package}.follower.prepare", Mock(prepare=lambda *arguments: worker.impact))
     monkeypatch.setattr(f"{package}.activation.start_unit", Mock())
     monkeypatch.setattr(f"{package}.activation.rollback.save_snapshot", Mock())
+    monkeypatch.setattr(f"{package}.activation.rollback._LISTINGS", (paths.SETTINGS, paths.MACHINE_SETTINGS))
     monkeypatch.setattr(f"{package}.activation.files.sync", Mock())
     monkeypatch.setattr(f"{package}.activation.transient_unit.run_in_unit", worker.install)
     monkeypatch.setattr(f"{package}.activation.health.find_problems", worker.health_problems)
