@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import shutil
+from functools import cache
 from pathlib import Path
 
 import pytest
 
+from recipes.agent.cli import parser
 from recipes.agent.install import main
 from recipes.agent.protocol.paths import INSTALLED, PENDING_ARTIFACT
 from tests.support.machine import Killed, Machine, power_failure, without_host
@@ -24,6 +26,7 @@ def test_an_installation_can_be_interrupted_at_each_step(
         return copied
 
     without_host(monkeypatch)
+    monkeypatch.setattr(parser, "build", cache(parser.build))  # saves time
     machine = Machine(tmp_path / "machine")
     monkeypatch.setattr(main, "System", lambda: machine.system)
     assert machine.install(machine.artifact("a")) == 0
@@ -48,3 +51,4 @@ def test_an_installation_can_be_interrupted_at_each_step(
         else:
             assert copied.install(copied.artifact(then)) == 0, step
         assert copied.state() == expected, step
+        shutil.rmtree(copied.root)  # cheap, as long as the files have not reached the disk
