@@ -141,16 +141,22 @@ def test_podinfo_is_installed_upgraded_and_uninstalled_after_the_update(stand: S
         assert "Helm release" not in running.said
     assert statuses(stand, "web") == ["superseded", "deployed"] and update_waits_for(stand) == ""
 
-    state = {"rollout": json.dumps({"provisional_generation": 1000})}
-    stand.control_plane.call("POST", CONFIG_MAPS, {"metadata": {"name": rollout.CONFIG_MAP}, "data": state})
     folder = artifact(stand)
+    generation = json.loads((folder / "inventory.json").read_text())["generation"]
+
+    def store_rollout(**fields: object) -> None:
+        data = {"rollout": json.dumps(fields)}
+        stand.control_plane.call("PATCH", f"{CONFIG_MAPS}/{rollout.CONFIG_MAP}", {"data": data}, kind=MERGE)
+
+    stand.control_plane.call("POST", CONFIG_MAPS, {"metadata": {"name": rollout.CONFIG_MAP}})
+    store_rollout(state="finished", generation=generation - 1)  # as after `nodebake apply`
     with controller(stand, folder) as running:
-        running.until_true(lambda: "when the update has finished" in str(remaining(stand, folder)), "it waits")
-        restored = {"rollout": json.dumps({"state": "aborted", "generation": 1000})}
-        stand.control_plane.call("PATCH", f"{CONFIG_MAPS}/{rollout.CONFIG_MAP}", {"data": restored}, kind=MERGE)
+        running.until_true(lambda: "has finished" in str(remaining(stand, folder)), "it waits")
+        time.sleep(3)
+        store_rollout(state="updating", generation=generation, provisional_generation=generation)
         time.sleep(3)
         assert "uninstalling" not in running.said
-        stand.control_plane.call("DELETE", f"{CONFIG_MAPS}/{rollout.CONFIG_MAP}")
+        store_rollout(state="finished", generation=generation)
         running.until_true(lambda: remaining(stand, folder) == [], "it has uninstalled")
     assert stand.found(deployment) is None and statuses(stand, "web") == []
 

@@ -12,6 +12,7 @@ from ..kube.resources import CONFIG_MAPS
 from ..protocol import rollout
 from ..protocol.errors import AgentError
 from ..protocol.rollout import RolloutState
+from ..protocol.types import Json
 from . import object_record
 from .object_record import AppliedObject, ObjectRecord
 
@@ -21,19 +22,30 @@ log = logging.getLogger(__name__)
 _FIRST_KINDS = ("APIService.", "MutatingWebhookConfiguration.", "ValidatingWebhookConfiguration.")
 
 
-def is_provisional(api: Api, generation: int) -> bool:
-    """Return whether a rollout of this generation has not finished. Until then, nothing may be deleted.
+def has_finished_rollout(api: Api, generation: int) -> bool:
+    """Return whether the last rollout has this generation, and has finished. So an operator has confirmed its plan.
 
     Raises:
         AgentError: The API server refuses a request.
         OSError: The API server does not answer.
     """
+    stored = _stored_rollout(api)
+    return stored.get("state") == RolloutState.FINISHED and stored["generation"] == generation
+
+
+def _stored_rollout(api: Api) -> Json:
     try:
-        stored = json.loads(api.call("GET", f"{CONFIG_MAPS}/{rollout.CONFIG_MAP}").get("data", {}).get("rollout", "{}"))
+        config_map = api.call("GET", f"{CONFIG_MAPS}/{rollout.CONFIG_MAP}")
     except ApiError as error:
         if error.status != HTTPStatus.NOT_FOUND:
             raise
-        return False
+        return {}
+    return dict(json.loads(config_map.get("data", {}).get("rollout", "{}")))
+
+
+def _is_provisional(api: Api, generation: int) -> bool:
+    """Return whether a rollout of this generation has not finished. Until then, nothing may be deleted."""
+    stored = _stored_rollout(api)
     # The backup from before an update has only the offer. After a restore, that offer is aborted.
     is_offer = stored.get("state") in (RolloutState.OFFERED, RolloutState.ABORTED)
     return bool(
@@ -43,7 +55,7 @@ def is_provisional(api: Api, generation: int) -> bool:
 
 def prune_unless_provisional(api: Api, generation: int) -> None:
     """Run prune(), unless the generation is provisional. The coordinator of its rollout prunes when it finishes."""
-    if is_provisional(api, generation):
+    if _is_provisional(api, generation):
         log.debug("not deleting old objects: the rollout of this generation has not finished")
     else:
         prune(api, generation)

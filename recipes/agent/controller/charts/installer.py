@@ -26,7 +26,7 @@ from ...kube.client_certificates import Identity
 from ...protocol.errors import AgentError
 from ..applier import ControllerConfig
 from ..inventory import Inventory
-from ..prune import is_provisional
+from ..prune import has_finished_rollout
 from . import ledger, releases
 from .helm import Helm, HelmError
 from .ledger import Ledger, Outcome
@@ -96,7 +96,7 @@ class ChartInstaller:
             raise AgentError("this machine's payload has no Helm", "Update the machine with the newest build")
         if self._is_held_by_another():
             return _POLL_S
-        if removed and is_provisional(self._api, inventory.generation):  # uninstalling deletes data
+        if removed and not has_finished_rollout(self._api, inventory.generation):  # uninstalling deletes data
             removed = []
         for title in (*removed, *changed):
             _, pause_end = self._retries.get((title, inventory.generation), (None, 0.0))
@@ -175,7 +175,7 @@ class ChartInstaller:
         """Write what remains to be done, for `nodebake status`."""
         warnings = [self._ledger.describe_unfinished(title) for title in changed]
         for title in removed:
-            waiting = f"the Helm release {title} will be uninstalled when the update has finished"
+            waiting = f"the Helm release {title} will be uninstalled when `nodebake update` has finished"
             warnings.append(self._ledger.releases[title].error or waiting)
         report = {"artifact": inventory.digest, "warnings": warnings}
         write_atomic(self._config.runtime / "charts.json", json.dumps(report), mode=0o600)
