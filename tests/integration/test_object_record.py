@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from recipes.agent.controller import object_record
+from recipes.agent.controller.charts import ledger
 from recipes.agent.controller.inventory import read_artifact
 from recipes.agent.controller.object_record import AppliedObject, ObjectRecord
 from recipes.agent.controller.prune import prune, prune_unless_provisional
@@ -201,7 +202,7 @@ def test_a_refused_deletion_stays_in_the_record_and_delays_no_other(plane: Stand
 @pytest.mark.needs("age")
 def test_the_plan_names_what_a_bundle_removes(plane: Stand, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run_controller(plane, 1, secret("planned"), secret("unchanged"), resource("v1", "Namespace", "planned"))
-    cluster = with_objects(plane, secret("unchanged"))
+    cluster = replace(with_objects(plane, secret("unchanged")), has_helm=True)
     node = cluster.nodes[0]
     payload = BuiltPayload(Path("payload.img"), 1, "5" * 64, "0123456789abcdef")
     beginning = nodes.pack_beginning(nodes.settings(cluster, node.role, node.arch, IMAGES), mtime=0)
@@ -224,6 +225,9 @@ def test_the_plan_names_what_a_bundle_removes(plane: Stand, tmp_path: Path, monk
             "deleted at the end of the update: Secret default/planned",
             "removed, but kept because it may hold data: Namespace planned",
         ]
+        ledger.put(plane.control_plane, ledger.Ledger(releases={"shop/database": ledger.Outcome("digest")}))
+        lines = removed_objects.describe(plane.admin, bundle, bundle.manifest, node.name)
+        assert lines[-1] == "uninstalled after the update, WITH ITS DATA: the Helm release shop/database"
 
 
 @pytest.mark.parametrize("length", [8, 253])
