@@ -129,6 +129,15 @@ def test_another_spelling_of_the_namespace_deletes_nothing(plane: Stand) -> None
     assert len(record.entries) == 2 and not record.removed
 
 
+def test_an_object_that_was_handed_over_to_helm_is_not_deleted(plane: Stand) -> None:
+    apply(plane, 1, secret("adopted"))
+    metadata = {"annotations": {"meta.helm.sh/release-name": "shop"}}
+    plane.admin.call("PATCH", f"{CORE}/secrets/adopted", {"metadata": metadata}, kind=MERGE)
+    apply(plane, 2)
+    prune(plane.control_plane, 2)
+    assert exists(plane, f"{CORE}/secrets/adopted") and not object_record.get(plane.admin).entries
+
+
 def test_a_changed_job_is_refused_until_the_old_one_is_gone(plane: Stand) -> None:
     apply(plane, 1, job("migrate"))
     with pytest.raises(ApiError, match="field is immutable"):

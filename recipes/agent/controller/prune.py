@@ -7,7 +7,7 @@ import logging
 from functools import partial
 from http import HTTPStatus
 
-from ..kube.client import Api, ApiError
+from ..kube.client import METADATA, Api, ApiError
 from ..kube.resources import CONFIG_MAPS
 from ..protocol import rollout
 from ..protocol.errors import AgentError
@@ -20,6 +20,7 @@ log = logging.getLogger(__name__)
 
 # Without their pods, these objects would block the deletion of other objects.
 _FIRST_KINDS = ("APIService.", "MutatingWebhookConfiguration.", "ValidatingWebhookConfiguration.")
+_HELM_RELEASE = "meta.helm.sh/release-name"  # annotation. Helm would not create a deleted object again.
 
 
 def has_finished_rollout(api: Api, generation: int) -> bool:
@@ -93,6 +94,9 @@ def _delete(api: Api, name: str, entry: AppliedObject) -> None:
         return
     options = {"preconditions": {"uid": entry.uid}, "propagationPolicy": "Background"}  # a Job would leave its pods
     try:
+        if _HELM_RELEASE in api.call("GET", entry.path, accept=METADATA)["metadata"].get("annotations", {}):
+            log.warning("keeping %s, because it belongs to a Helm release now", name)
+            return
         api.call("DELETE", entry.path, options)
     except ApiError as error:
         if error.status == HTTPStatus.CONFLICT:
