@@ -126,7 +126,10 @@ def _roll_back(system: System, progress: ProgressLog, *, force: bool) -> None:
 def _restore_snapshot(system: System, snapshot: Path, progress: ProgressLog) -> None:
     with _first_boot_lock(system):
         artifact = rollback.stage_snapshot(system, snapshot)
-        network.apply(system, artifact)
+        try:
+            network.apply(system, artifact)
+        except InstallError as error:  # the old gateway may be gone, and the files must return nevertheless
+            log.warning("WARNING: this machine keeps the network of the update: %s", error.problem)
         if _is_installed_and_intact(system, artifact):
             _discard(system, artifact)
             return

@@ -87,6 +87,17 @@ def test_the_rollback_ends_an_interrupted_trial(host: Host, machine: Machine) ->
     assert host.vlans == {"vlan20"}
 
 
+def test_the_files_are_restored_even_if_the_old_network_is_gone(
+    host: Host, machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rollback.save_snapshot(machine.system, machine.path("/saved"))
+    installed = machine.path(paths.INSTALLED).read_text()
+    assert machine.install(host.artifact(30)) == 0
+    monkeypatch.setattr(network, "_answers", lambda server: host.in_use == "vlan30")
+    main(saved=machine.path("/saved"))
+    assert host.vlans == {"vlan30"} and machine.path(paths.INSTALLED).read_text() == installed
+
+
 def test_a_machine_without_netplan_refuses_only_a_change(host: Host, machine: Machine) -> None:
     machine.path(network.PERMANENT).unlink()
     assert machine.install(host.artifact(30)) == ExitCode.NETWORK_CHANGE
