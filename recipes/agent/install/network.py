@@ -76,6 +76,13 @@ def _try(system: System, applied: str, wanted: str, sleep: Callable[[float], obj
     gateway = _gateway(wanted)
     if gateway and gateway == old_gateway and not _is_neighbour(system, gateway):
         gateway = None  # the change is not the reason
+    if not peers and not gateway and _first_device(applied) != _first_device(wanted):
+        raise InstallError(
+            ExitCode.NETWORK_CHANGE,
+            "cannot change the VLAN: neither a gateway nor another control plane answers, so a trial proves nothing",
+            f"restore vlan in the cluster file. Or change {PERMANENT} by hand on this machine's console, and run"
+            f" there: sudo netplan apply && sudo rm {paths.APPLIED_NETWORK}",
+        )
 
     def find_problem() -> str | None:
         if gateway and not _is_neighbour(system, gateway):
@@ -125,9 +132,17 @@ def _devices(configuration: str, kind: str) -> dict[str, Any]:
     return dict(json.loads(configuration)["network"].get(kind, {})) if configuration else {}
 
 
+def _all_devices(configuration: str) -> dict[str, Any]:
+    return _devices(configuration, "ethernets") | _devices(configuration, "bonds") | _devices(configuration, "vlans")
+
+
+def _first_device(configuration: str) -> str | None:
+    """Return the name of the device with the machine's own address. Only this device has the key `optional`."""
+    return next((name for name, device in _all_devices(configuration).items() if "optional" in device), None)
+
+
 def _gateway(configuration: str) -> str | None:
-    devices = [device for kind in ("ethernets", "bonds", "vlans") for device in _devices(configuration, kind).values()]
-    routes = [route for device in devices for route in device.get("routes", ())]
+    routes = [route for device in _all_devices(configuration).values() for route in device.get("routes", ())]
     return next((str(route["via"]) for route in routes if route["to"] == "0.0.0.0/0"), None)
 
 

@@ -98,6 +98,15 @@ def test_the_files_are_restored_even_if_the_old_network_is_gone(
     assert host.vlans == {"vlan30"} and machine.path(paths.INSTALLED).read_text() == installed
 
 
+def test_another_vlan_is_refused_if_nobody_can_answer(
+    host: Host, machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(network, "_answers", lambda server: False)
+    assert machine.install(host.artifact(99)) == ExitCode.NETWORK_CHANGE
+    assert host.vlans == {"vlan20"}
+    assert machine.install(host.artifact(20, mtu=1400)) == 0
+
+
 def test_a_machine_without_netplan_refuses_only_a_change(host: Host, machine: Machine) -> None:
     machine.path(network.PERMANENT).unlink()
     assert machine.install(host.artifact(30)) == ExitCode.NETWORK_CHANGE
