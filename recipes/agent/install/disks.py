@@ -52,8 +52,11 @@ def check(system: System, node_files: System) -> None:
             if system.path(disk.device).resolve() in devices:
                 raise _refusal(disk, "another entry of disks names the same disk", "remove one from the cluster file")
             devices.add(system.path(disk.device).resolve())
-            if folder.is_mount() or (folder.is_dir() and any(folder.iterdir())):
-                raise _refusal(disk, f"the disk would hide {disk.mount_point}", "move the data there out of the way")
+            would_hide = folder.is_mount() or (folder.is_dir() and any(folder.iterdir()))
+        else:  # systemd-tmpfiles creates the empty folders of volumes even if the disk is missing at boot
+            would_hide = not folder.is_mount() and any(not path.is_dir() for path in folder.rglob("*"))
+        if would_hide:
+            raise _refusal(disk, f"the disk would hide {disk.mount_point}", "move the data there out of the way")
 
 
 def format_empty(system: System) -> None:

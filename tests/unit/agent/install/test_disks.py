@@ -44,6 +44,15 @@ def test_an_empty_disk_is_formatted_once(machine: Machine, disk: Path, services:
     assert disk.read_bytes() == formatted
 
 
+def test_a_disk_that_returns_hides_no_file(machine: Machine, disk: Path) -> None:
+    assert machine.install(artifact(machine, "a")) == 0
+    assert machine.install(machine.artifact("b")) == 0
+    machine.write("/srv/my-data/volume/file", "written while the disk was not mounted")
+    assert machine.install(artifact(machine, "c")) == ExitCode.UNUSABLE_DISK
+    machine.path("/srv/my-data/volume/file").unlink()
+    assert machine.install(artifact(machine, "c")) == 0
+
+
 @pytest.mark.parametrize(
     ("script", "reason"),
     [
