@@ -101,6 +101,7 @@ class RestrictedValues(NamedTuple):
         objects: Title of an object -> immutable field -> keyed digest of its value.
         networks: Machine name -> key of the cluster file -> value, for the keys that only an installation applies.
         releases: NAMESPACE/NAME of each entry of helmCharts.
+        has_login: Whether an account has a key or a password.
     """
 
     versions: dict[str, str]
@@ -109,6 +110,7 @@ class RestrictedValues(NamedTuple):
     objects: dict[str, dict[str, str]]
     networks: dict[str, dict[str, str]]
     releases: Sequence[str] = ()
+    has_login: bool = False
 
 
 def restricted_values(cluster: Cluster, key: bytes, before: Mapping[str, Any] | None) -> RestrictedValues:
@@ -141,6 +143,7 @@ def restricted_values(cluster: Cluster, key: bytes, before: Mapping[str, Any] | 
         earlier | {name: fields for name, fields in current.items() if fields},
         {node.name: _cards(node) for node in cluster.nodes},
         [chart.title for chart in cluster.helm_charts],
+        any(user.ssh_authorized_keys or user.password_hash for user in cluster.users),
     )
 
 
@@ -184,6 +187,14 @@ def check(cluster: Cluster, before: Mapping[str, Any], now: RestrictedValues, re
                 f"cannot remove the key helmCharts: Helm must first uninstall {', '.join(before['releases'])}",
                 where=cluster.file,
                 remedy="write helmCharts: [], and update the cluster. Then remove the key",
+            )
+        )
+    if before.get("has_login") and not now.has_login:
+        errors.append(
+            BakeError(
+                "cannot remove the last account of users: after the update, nobody could log in to undo that",
+                where=cluster.file,
+                remedy=f"keep one account with a key, or follow {PROCEDURES}",
             )
         )
     errors = errors or list(comparison.objects(before["objects"], now.objects))

@@ -164,6 +164,12 @@ def test_removed_objects_are_still_compared(host: Host) -> None:
     assert "Job default/migrate" in message
 
 
+def test_the_last_account_cannot_be_removed(host: Host) -> None:
+    bake(host, f'{CLUSTER}users: [{{name: ops, sshAuthorizedKeys: ["{samples.SSH_KEY}"]}}]\n')
+    with pytest.raises(BakeErrors, match="cannot remove the last account"):
+        bake(host)
+
+
 def test_a_failed_build_fixes_no_settings(host: Host) -> None:
     file = host.file("c.yaml", CLUSTER)
     host.file("more.yaml", MANIFEST)
