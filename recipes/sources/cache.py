@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shutil
 import tempfile
 import time
@@ -34,6 +35,8 @@ class Cache:
 
         Each file is hashed again once per run. A damaged file is moved to root/rejected, and the result is None.
         """
+        if not re.fullmatch("[0-9a-f]{64}", sha256):  # a path in a lock file would have any file moved as damaged
+            return None
         path = self.path(sha256)
         try:
             if sha256_of(path) == sha256:

@@ -63,6 +63,17 @@ def test_an_unknown_version_is_reported_at_its_entry_and_locks_nothing(tmp_path:
     assert not (tmp_path / "ha.lock").exists()
 
 
+def test_a_path_in_the_lock_file_moves_no_file(tmp_path: Path) -> None:
+    victim = tmp_path / "victim"
+    victim.write_text("the operator's file")
+    build = create_build(tmp_path, IN_REPO)
+    [chart] = build.cluster.helm_charts
+    build.host.choices.remember("charts", chart.source, {"sha256": str(victim), "url": "https://charts.example/a"})
+    with pytest.raises(BakeError):
+        charts.obtain(chart, build.cluster, build.host)
+    assert victim.exists()
+
+
 def test_an_image_is_not_taken_for_a_chart(tmp_path: Path) -> None:
     publish_image(tmp_path / "mirror", "r.example/team/app:1.0.0_b")
     with pytest.raises(BakeError, match="it is not a Helm chart"):
