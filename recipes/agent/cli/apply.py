@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -16,10 +17,13 @@ from ..status import cluster_objects
 log = logging.getLogger(__name__)
 
 
-def apply(folder: Path) -> ExitCode:
-    """Install the artifact node.tar that is in the folder."""
+def apply(folder: Path, *, dry_run: bool) -> ExitCode:
+    """Install the artifact node.tar that is in the folder. With `dry_run`, only print what that would do."""
     if not folder.is_dir():
         raise UsageError(f"cannot read {folder}: no such directory", "Name the directory that contains node.tar")
+    if dry_run:
+        code = subprocess.run([paths.FIRST_BOOT, "check", "--media", str(folder.absolute())]).returncode
+        return _exit_code(code)
     return _change(
         [paths.FIRST_BOOT, "install", "--media", str(folder.absolute())], "Installing node.tar on this machine"
     )
@@ -39,7 +43,7 @@ def _change(program: Sequence[str], title: str) -> ExitCode:
     system = System()
     code = transient_unit.run_in_unit(system, program, title)
     if code != ExitCode.OK:
-        return ExitCode(code) if code in FIRST_BOOT_REASONS else ExitCode.FAILURE
+        return _exit_code(code)
     applied = cluster_objects.wait_for_report(system)
     if applied.state:
         print(f"cluster objects: {applied.state}")
@@ -48,3 +52,7 @@ def _change(program: Sequence[str], title: str) -> ExitCode:
     for warning in applied.warnings:
         log.warning("%s", warning)
     return ExitCode.FAILURE if applied.problems else ExitCode.OK
+
+
+def _exit_code(code: int) -> ExitCode:
+    return ExitCode(code) if code == ExitCode.OK or code in FIRST_BOOT_REASONS else ExitCode.FAILURE

@@ -23,6 +23,24 @@ _KEPT_KINDS = frozenset(
 )
 
 
+def deleted_objects(old: DesiredState, new: DesiredState) -> list[str]:
+    """Return the titles of the objects that are deleted if a cluster changes from one artifact to another, sorted."""
+    deletable = {
+        object_record.possible_titles(item)[0]: name
+        for name, item in old.objects.items()
+        if _is_recorded(old, name) and not _is_kept(old, name)
+    }
+    return sorted(deletable[key] for key in object_record.missing_from(new.objects.values(), deletable))
+
+
+def _is_recorded(desired: DesiredState, name: str) -> bool:
+    return name in desired.digests or ADDON_LABEL in (desired.objects[name]["metadata"].get("labels") or {})
+
+
+def _is_kept(desired: DesiredState, name: str) -> bool:
+    return name in desired.digests and name.partition(" ")[0] in _KEPT_KINDS
+
+
 class RecordedApply:
     """A client for one round of writes. Its methods raise AgentError or OSError.
 
@@ -45,16 +63,14 @@ class RecordedApply:
         item = self._desired.objects[name]
         revision = self._desired.revision(name)
         titles = object_record.possible_titles(item)
-        is_operators = name in self._desired.digests
-        if not is_operators and ADDON_LABEL not in (item["metadata"].get("labels") or {}):
+        if not _is_recorded(self._desired, name):
             self._client.apply_once(item, revision)
             self._changes |= dict.fromkeys(titles)  # the operator may have replaced this object of Nodebake before
             return
         if any(self._is_applied(stored_title, revision) for stored_title in titles):
             return
         metadata = self._client.apply_once(item, revision, must_stay=True)
-        is_kept = is_operators and name.partition(" ")[0] in _KEPT_KINDS
-        entry = AppliedObject(self._client.path(item), metadata["uid"], revision, is_kept)
+        entry = AppliedObject(self._client.path(item), metadata["uid"], revision, _is_kept(self._desired, name))
         self._changes[title({**item, "metadata": metadata})] = entry
 
     def save(self) -> None:
