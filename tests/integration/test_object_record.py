@@ -138,6 +138,30 @@ def test_an_object_that_was_handed_over_to_helm_is_not_deleted(plane: Stand) -> 
     assert exists(plane, f"{CORE}/secrets/adopted") and not object_record.get(plane.admin).entries
 
 
+def test_an_object_that_owns_a_claim_is_not_deleted(plane: Stand) -> None:
+    def create(collection: str, item: Json, owner: Json) -> Json:
+        reference = {key: owner[key] for key in ("apiVersion", "kind")}
+        item["metadata"]["ownerReferences"] = [reference | {key: owner["metadata"][key] for key in ("name", "uid")}]
+        return plane.admin.call("POST", collection, item)
+
+    names = ("direct", "indirect", "without-claim")
+    apply(plane, 1, *map(secret, names))
+    direct, indirect, without_claim = (plane.admin.call("GET", f"{CORE}/secrets/{name}") for name in names)
+    pod = {"metadata": {"labels": {"app": "a"}}, "spec": {"containers": [{"name": "app", "image": "app:1"}]}}
+    spec = {"selector": {"matchLabels": {"app": "a"}}, "template": pod}
+    collection = "/apis/apps/v1/namespaces/default/statefulsets"
+    database = create(collection, resource("apps/v1", "StatefulSet", "database", spec=spec), indirect)
+    create(collection, resource("apps/v1", "StatefulSet", "cache", spec=spec), without_claim)
+    size = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    for name, owner in (("first", direct), ("second", database)):
+        create(f"{CORE}/persistentvolumeclaims", resource("v1", "PersistentVolumeClaim", name, spec=size), owner)
+
+    apply(plane, 2)
+    prune(plane.control_plane, 2)
+
+    assert [name for name in names if exists(plane, f"{CORE}/secrets/{name}")] == ["direct", "indirect"]
+
+
 def test_a_changed_job_is_refused_until_the_old_one_is_gone(plane: Stand) -> None:
     apply(plane, 1, job("migrate"))
     with pytest.raises(ApiError, match="field is immutable"):

@@ -7,7 +7,7 @@ import logging
 from functools import partial
 from http import HTTPStatus
 
-from ..kube.client import METADATA, Api, ApiError
+from ..kube.client import METADATA, METADATA_LIST, Api, ApiError
 from ..kube.resources import CONFIG_MAPS
 from ..protocol import rollout
 from ..protocol.errors import AgentError
@@ -74,12 +74,13 @@ def prune(api: Api, generation: int) -> None:
     record = object_record.get(api)
     if record.generation != generation or not record.removed:
         return
+    owners = _owners_of_claims(api)
     finished: dict[str, AppliedObject] = {}
     refusals = []
     newest_first = reversed(record.removed)
     for name in sorted(newest_first, key=lambda name: not name.startswith(_FIRST_KINDS)):
         try:
-            _delete(api, name, record.entries[name])
+            _delete(api, name, record.entries[name], owners)
             finished[name] = record.entries[name]
         except ApiError as error:
             refusals.append(f"cannot delete {name}: {error}")
@@ -88,8 +89,24 @@ def prune(api: Api, generation: int) -> None:
         raise AgentError(refusals[0])
 
 
-def _delete(api: Api, name: str, entry: AppliedObject) -> None:
-    if entry.is_kept:
+def _owners_of_claims(api: Api) -> set[str]:
+    """Return the UIDs of the objects that own a claim, directly or through a StatefulSet, such as a database.
+
+    The garbage collector deletes a claim with its owner.
+    """
+
+    def owners(item: Json) -> set[str]:
+        return {owner["uid"] for owner in item["metadata"].get("ownerReferences", ())}
+
+    direct = {
+        uid for claim in api.items("/api/v1/persistentvolumeclaims", accept=METADATA_LIST) for uid in owners(claim)
+    }
+    stateful_sets = api.items("/apis/apps/v1/statefulsets", accept=METADATA_LIST)
+    return direct.union(*(owners(item) for item in stateful_sets if item["metadata"]["uid"] in direct))
+
+
+def _delete(api: Api, name: str, entry: AppliedObject, owners_of_claims: set[str]) -> None:
+    if entry.is_kept or entry.uid in owners_of_claims:
         log.warning("keeping %s, which the cluster file does not have any more, because it may hold data", name)
         return
     options = {"preconditions": {"uid": entry.uid}, "propagationPolicy": "Background"}  # a Job would leave its pods
