@@ -88,7 +88,8 @@ def _render(
         *(f"--api-versions={name}" for name in sorted(served)),
     ]
     if chart.values_file:
-        command.append(f"--values={chart.values_file}")
+        copy = shutil.copyfile(chart.values_file, scratch / "values.yaml")  # Helm would split a path at its commas
+        command.append(f"--values={copy}")
     try:
         result = subprocess.run(
             command, env={"HOME": str(scratch)}, capture_output=True, check=False, timeout=_TIMEOUT_S

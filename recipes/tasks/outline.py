@@ -20,6 +20,7 @@ from recipes.util.hashing import sha256_of
 
 Listing = dict[str, str]  # path or object -> text or digest, or name of an ingredient -> its version
 OBJECT = "object "  # in a Listing, precedes the title of a Kubernetes object
+RELEASE = f"{OBJECT}Helm release "  # precedes NAMESPACE/NAME
 _OBJECT_FILES = ("/etc/nodebake/objects/00-rights.yaml", "/etc/nodebake/objects/10-cluster.yaml")
 
 
@@ -57,7 +58,7 @@ def listing_of(files: Iterable[File]) -> Listing:
             listing |= {OBJECT + kinds.title(item): digest(item) for item in json.loads(file.data or b"")["items"]}
         elif file.path == charts.RELEASES:
             releases = json.loads(file.data or b"")
-            listing |= {f"{OBJECT}Helm release {title}": entry["digest"] for title, entry in releases.items()}
+            listing |= {f"{RELEASE}{title}": entry["digest"] for title, entry in releases.items()}
         elif not file.path.startswith(f"{paths.CHARTS}/"):  # the digest of a release covers its archive
             text = file.link or (file.data or b"").decode("latin-1")
             listing[file.path] = sys.intern(text)  # most texts are on all machines

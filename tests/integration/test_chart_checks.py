@@ -119,9 +119,9 @@ def publish_helm(project: Project, mirror: Path) -> None:
 def test_doit_builds_a_cluster_with_a_chart(warm_cache: None, tmp_path: Path) -> None:
     project = copy_project(tmp_path)
     file = project.clusters / "charts.yaml"
-    values = project.clusters / "values.yaml"
+    values = project.clusters / "values,web.yaml"
     values.write_text("ui: {message: first-secret}")
-    entry = f"{{name: web, chart: {upstream.file('charts/podinfo-6.9.2.tgz')}, valuesFile: values.yaml}}"
+    entry = f"{{name: web, chart: {upstream.file('charts/podinfo-6.9.2.tgz')}, valuesFile: '{values.name}'}}"
     file.write_text(f"{FILE.replace('name: ha', 'name: charts')}helmCharts: [{entry}]\n")
     project.remember("charts")
     mirror = project.root / "mirror"
@@ -144,3 +144,5 @@ def test_doit_builds_a_cluster_with_a_chart(warm_cache: None, tmp_path: Path) ->
     assert "Helm release default/web" in output and "restarts nothing" in output and "-secret" not in output
     project.doit(cluster, "update")
     project.doit(cluster, "verify", "build/charts/nodes/control-1.tar")
+    file.write_text(file.read_text().replace(entry, ""))
+    assert "uninstalls the removed Helm releases, WITH THEIR DATA" in project.doit(cluster, "diff").stdout

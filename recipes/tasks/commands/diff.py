@@ -19,7 +19,7 @@ from recipes.tasks.commands.result import Result
 from recipes.tasks.context import Build
 from recipes.tasks.last_build import LastBuild
 from recipes.tasks.nodefiles import chart_packages
-from recipes.tasks.outline import OBJECT, Listing, installed_files, listing_of, outline
+from recipes.tasks.outline import OBJECT, RELEASE, Listing, installed_files, listing_of, outline
 from recipes.util.errors import BakeError
 from recipes.util.progress import abbreviate
 
@@ -109,8 +109,10 @@ def _lines(change: _Change) -> Iterator[str]:
     lines |= {name: f"~ {name}" for name in change.modified}
     lines |= {name: f"~ {name}: {old} -> {new}" for name, old, new in change.versions}
     yield from (lines[name] for name in sorted(lines))
-    if any(name.startswith(OBJECT) for name in change.removed):
+    if any(name.startswith(OBJECT) and not name.startswith(RELEASE) for name in change.removed):
         yield "the update deletes your removed objects and those of add-ons, except those that hold data"
+    if any(name.startswith(RELEASE) for name in change.removed):
+        yield "the update uninstalls the removed Helm releases, WITH THEIR DATA"
     yield f"payload: {'new' if change.new_payload else 'the same'}"
     yield restarts.Impact(change.restarts, change.reloads, change.stops).describe()
     yield "drain: yes, its pods move" if change.drain else "drain: no"
