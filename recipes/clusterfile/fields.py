@@ -280,6 +280,14 @@ def subnet(text: str) -> IPv4Network:
     return parsed
 
 
+def destination(text: str) -> IPv4Network:
+    """Parse the network that a static route leads to."""
+    if text in ("0.0.0.0/0", "default"):  # as Talos and netplan write it
+        remedy = "Remove the route, and write its router as gateway of machineNetwork, the node or the pool."
+        raise Malformed("the default route cannot be one of the routes", remedy)
+    return subnet(text)
+
+
 def _refuse_reserved(parsed: IPv4Address | IPv4Network) -> None:
     for block, purpose in _RESERVED:
         if parsed in block if isinstance(parsed, IPv4Address) else parsed.overlaps(block):
@@ -311,6 +319,8 @@ def subject_name(text: str) -> str:
 
 def _host_and_port(text: str, host: Callable[[str], object] = host) -> tuple[str, int | None]:
     """Parse host or host:port."""
+    if re.match("[a-z]+://", text):  # not quoted, because a URL may contain a password
+        raise Malformed("the value is a URL, not host:port", "Write only the host and the port, without https://.")
     name, colon, port = text.partition(":")
     if colon and (not re.fullmatch("[1-9][0-9]{0,4}", port) or int(port) > 65535):
         raise Malformed(f"{_quote(text)} is not host:port", "Write an IPv4 address or a name, and a port up to 65535.")
@@ -384,7 +394,7 @@ def label_key(text: str) -> str:
             " or /region."
             " The key storage: sets node-restriction.kubernetes.io/storage."
         )
-        raise Malformed(f"Kubernetes does not let a kubelet set {text}", remedy)
+        raise Malformed(f"cannot set {text}: Kubernetes reserves this prefix", remedy)
     return text
 
 

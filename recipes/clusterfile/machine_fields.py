@@ -53,7 +53,9 @@ def file_path(text: str) -> str:
     return text
 
 
-def permissions(text: str) -> int:
+def permissions(text: object) -> int:
+    if not isinstance(text, str):  # Talos writes 0644 as 0o644 or 420, so quotes alone would not correct the value
+        raise Malformed("the mode must be text", 'Write an octal mode in quotes, like "0644" or "0755".')
     if not re.fullmatch("0?[4-7][0145][0145]", text):
         remedy = 'Write an octal mode like "0644" or "0755", with which root can read and only root can write.'
         raise Malformed("these are not permissions for a file", remedy)

@@ -15,6 +15,7 @@ from recipes.model.machine import DataDisk, MachineSettings, OperatorFile
 
 MAX_BYTES: Final = 1 << 20  # of all files of a machine. Each machine has its own copy in an update bundle.
 MAX_TOTAL_BYTES: Final = 64 << 20  # of all these copies. A control plane that catches up reads at most 256 MiB.
+_CONTAINERD_DROP_INS: Final = "/etc/containerd/conf.d/"
 # The kubelet (protectKernelDefaults) and the pod network need these values.
 REQUIRED_SYSCTLS: Final = {
     "kernel.keys.root_maxbytes": "25000000",
@@ -41,7 +42,7 @@ class MachineRules:
             readable file, or reports an error and returns None.
 
     Attributes:
-        findings: The errors so far.
+        findings: The errors and warnings so far.
     """
 
     def __init__(self, spec: ClusterFile, find_file: Callable[..., Path | None]) -> None:
@@ -96,6 +97,9 @@ class MachineRules:
                 problem = f"cannot write {entry.path}: the machine already gets the file {other.path}"
                 remedy = "Remove one of them. The files of a node or pool are added to those of the cluster."
                 self.findings.append(Finding(problem, remedy, (*loc, "path")))
+        if entry.path.startswith(_CONTAINERD_DROP_INS) and not entry.path.endswith(".toml"):
+            problem = f"containerd ignores {entry.path}"
+            self.findings.append(Finding(problem, "Use a name that ends in .toml.", (*loc, "path"), fatal=False))
         data = self._read(entry.source, (*loc, "source"))
         if data is not None:
             yield OperatorFile(entry.path, data, entry.permissions or 0o644, tuple(entry.restart))

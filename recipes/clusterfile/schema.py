@@ -59,6 +59,7 @@ Host = Annotated[str, *_text(fields.host)]
 SubjectName = Annotated[str, *_text(fields.subject_name)]
 Address = Annotated[IPv4Address, *_text(fields.address, format="ipv4")]
 Subnet = Annotated[IPv4Network, *_text(fields.subnet)]
+Destination = Annotated[IPv4Network, *_text(fields.destination)]
 Interface = Annotated[IPv4Interface, *_text(fields.interface, examples=["10.20.0.11/24"])]
 ControlPlaneEndpoint = Annotated[Endpoint, *_text(fields.endpoint, examples=["api.example.internal:6443"])]
 Upstream = Annotated[str, *_text(fields.upstream, examples=["192.168.10.2", "192.168.10.2:5353"])]
@@ -95,7 +96,9 @@ Text = Annotated[str, *_text(fields.not_empty)]
 FlagName = Annotated[str, *_text(fields.flag_name)]
 FlagValue = Annotated[str, PlainValidator(fields.flag_value), WithJsonSchema({"type": ["string", "number", "boolean"]})]
 FilePath = Annotated[str, *_text(machine_fields.file_path, examples=["/etc/containerd/conf.d/gpu.toml"])]
-Permissions = Annotated[int, *_text(machine_fields.permissions, examples=["0644"])]
+Permissions = Annotated[
+    int, PlainValidator(machine_fields.permissions), WithJsonSchema({"type": "string", "examples": ["0644"]})
+]
 Service = Annotated[str, *_text(machine_fields.service, examples=["containerd"])]
 SysctlName = Annotated[str, *_text(machine_fields.sysctl_name)]
 SysctlValue = Annotated[
@@ -142,7 +145,7 @@ class LinkEntry(Section):
 
 
 class RouteEntry(Section):
-    to: Subnet = Field(description="The network that the route leads to")
+    to: Destination = Field(description="The network that the route leads to")
     via: Address = Field(description="Address of the router")
 
 
@@ -498,6 +501,12 @@ _TYPES: Final = {
     "dict_type": ("a mapping", "Write lines of the form key: value, indented."),
     "model_type": ("a mapping", "Write lines of the form key: value, indented."),
 }
+# The end of a key's path -> the remedy, for keys and values that are usual in other installers' files.
+_TRANSLATIONS: Final = {
+    ("kubelet", "extraArgs"): "Write each flag as a field of config: read-only-port is readOnlyPort, for example.",
+    ("kubeProxy", "disabled"): "Remove it. For a cluster without kube-proxy, write kubeProxy: false.",
+    ("podNetwork",): "For another pod network, write none, and add the network to helmCharts or extraObjects.",
+}
 
 
 def _explain(document: Document, detail: ErrorDetails) -> BakeError:
@@ -510,12 +519,13 @@ def _explain(document: Document, detail: ErrorDetails) -> BakeError:
     node = document.root.path(loc)[-1]
     raw = node.raw if 0 < len(node.raw) <= 60 else "VALUE"
     name = names[-1] if loc[-1] == names[-1] else f"each item of {names[-1]}"
+    translation = _TRANSLATIONS.get(tuple(names[-2:]))
     if kind == "missing":
         problem = f"this entry of {names[-2]} has no {name}" if len(names) > 1 else f"the cluster file has no {name}"
         remedy = f"Add {name}:; {REFERENCE} has an example."
     elif kind == "extra_forbidden":
         problem = f"unknown key {name}"
-        remedy = _nearest_key(loc)
+        remedy = translation or _nearest_key(loc)
     elif isinstance(malformed := context.get("error"), fields.Malformed):
         problem = f"{names[-2 if is_key else -1]}: {malformed.problem}"
         remedy = malformed.remedy
@@ -538,7 +548,7 @@ def _explain(document: Document, detail: ErrorDetails) -> BakeError:
         expected = context["expected"].replace("'", "")
         close = difflib.get_close_matches(raw, re.split(", | or ", expected), n=1)
         problem = f"{name} must be {expected}, got {_describe(node, raw)}"
-        remedy = f"Did you mean {close[0]}?" if close else "Write one of these words."
+        remedy = f"Did you mean {close[0]}?" if close else translation or "Write one of these words."
     else:
         expected, remedy = _TYPES.get(kind, ("something else", f"See {REFERENCE}."))
         problem = f"{name} must be {expected}, got {_describe(node, raw)}"

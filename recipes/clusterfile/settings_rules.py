@@ -89,7 +89,7 @@ def _kubelet_of(spec: ClusterFile, entry: MachineEntry, loc: Loc) -> Iterator[Fi
 def _section(component: str, fields: Mapping[str, Any], loc: Loc) -> Iterator[Finding]:
     """Check the flags of one program, or the fields of one configuration file."""
     for name, value in fields.items():
-        if remedy := _remedy_if_owned(component, name):
+        if remedy := remedy_if_owned(component, name):
             yield Finding(f"cannot set {name}: Nodebake manages this setting", remedy, (*loc, name), key=True)
         elif loc[-1] == "extraArgs" and _FILE_FLAG.fullmatch(name):
             problem = f"cannot set {name}: Nodebake cannot check flags that name a file or folder"
@@ -99,7 +99,8 @@ def _section(component: str, fields: Mapping[str, Any], loc: Loc) -> Iterator[Fi
                 yield from _value(component, path, leaf, (*loc, *path))
 
 
-def _remedy_if_owned(component: str, name: str) -> str | None:
+def remedy_if_owned(component: str, name: str) -> str | None:
+    """Return what to do instead of a flag or field that Nodebake owns, or None. The component is a key of OWNED."""
     for remedy, patterns in tables.OWNED[component].items():
         if any(fnmatchcase(name, pattern) for pattern in patterns.split()):
             return remedy

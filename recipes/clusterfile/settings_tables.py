@@ -27,12 +27,21 @@ OWNED: Final[Mapping[str, Mapping[str, str]]] = {
         "Use controlPlaneEndpoint for another address or port outside the cluster.": "bind-address secure-port",
         "Use apiServer.certSANs for more names in the certificate.": "cert-dir tls-*-file tls-sni-cert-key",
         "Use the key etcd, and machines with the role etcd.": "etcd-servers* etcd-prefix",
-        "Use RBAC objects in extraObjects, or denied for machines.": "authorization-mode authorization-config",
+        "Remove it: Node and RBAC are on. Use RBAC objects in extraObjects, or denied for machines.": (
+            "authorization-mode authorization-config"
+        ),
+        "Remove it: only /livez, /readyz and /healthz answer without a credential.": "anonymous-auth",
+        "Remove it: Nodebake has its own audit policy, and logs to /var/log/kubernetes/audit.log.": (
+            "audit-log-format audit-log-path audit-policy-file"
+        ),
+        "Remove it. For Pod Security, give each Namespace the label pod-security.kubernetes.io/enforce.": (
+            "admission-control-config-file"
+        ),
         "Use enable-admission-plugins.": "admission-control",
-        _CREDENTIALS: "anonymous-auth client-ca-file enable-bootstrap-token-auth encryption-provider-config* etcd-*file"
+        _CREDENTIALS: "client-ca-file enable-bootstrap-token-auth encryption-provider-config* etcd-*file"
         " kubelet-certificate-authority kubelet-client-* proxy-client-* requestheader-* service-account-*-file",
-        _NEEDED: "admission-control-config-file allow-privileged audit-log-format audit-log-path audit-policy-file"
-        " enable-aggregator-routing kubelet-port kubelet-preferred-address-types storage-backend storage-media-type",
+        _NEEDED: "allow-privileged enable-aggregator-routing kubelet-port kubelet-preferred-address-types"
+        " storage-backend storage-media-type",
         _UPDATES: _EMULATION,
         _NO_DAEMON: "help version",
     },
@@ -80,7 +89,8 @@ OWNED: Final[Mapping[str, Mapping[str, str]]] = {
         "Use taints of the node or pool.": "registerWithTaints",
         "Use swap: machines run without swap.": "failSwapOn memorySwap",
         "Use a DaemonSet in extraObjects: machines may not create pods.": "staticPod*",
-        _CREDENTIALS: "authentication authorization rotateCertificates serverTLSBootstrap tls*File tlsCipherSuites",
+        "Remove it: the kubelet allows only ECDHE with AES-GCM, or TLS 1.3.": "tlsCipherSuites",
+        _CREDENTIALS: "authentication authorization rotateCertificates serverTLSBootstrap tls*File",
         _NEEDED: "address cgroupDriver containerRuntimeEndpoint enableServer failCgroupV1 healthz* imageServiceEndpoint"
         " podLogsDir port registerNode runOnce volumePluginDir",
     },
@@ -207,10 +217,10 @@ REQUIRED: Final = (
     Rule(
         "kubeProxy",
         "healthzBindAddress",
-        f"{_LOCAL_OR_ALL}:10256",
+        f"{_LOCAL_OR_ALL}(:10256)?",
         "Write 0.0.0.0:10256: health checks connect to 127.0.0.1:10256.",
     ),
-    Rule("kubeProxy", "metricsBindAddress", f"{_LOCAL_OR_ALL}:10249", "Write 0.0.0.0:10249."),
+    Rule("kubeProxy", "metricsBindAddress", f"{_LOCAL_OR_ALL}(:10249)?", "Write 0.0.0.0:10249."),
 )
 
 _SIGNALS: Final = (
@@ -257,7 +267,7 @@ WEAKENING: Final = (
     Rule("kubelet", "makeIPTablesUtilChains", "false", _cis("4.2.6")),
     Rule("kubelet", "podPidsLimit", "0|-1", _cis("4.2.13")),
     Rule("kubelet", "seccompDefault", "false", _cis("4.2.14")),
-    Rule("kubeProxy", "metricsBindAddress", r"0\.0\.0\.0:.*", _cis("4.3.1")),
+    Rule("kubeProxy", "metricsBindAddress", r"0\.0\.0\.0(:.*)?", _cis("4.3.1")),
     Rule("apiServer controllerManager scheduler", "tls-min-version", "VersionTLS1[01]", "allows obsolete TLS"),
     Rule("etcd", "listen-metrics-urls", r".*0\.0\.0\.0.*", "shows etcd's metrics to the network without a credential"),
     Rule(

@@ -26,6 +26,15 @@ def test_mappings_merge_and_lists_add_up(tmp_path: Path) -> None:
     assert loaded.node("x").system == MachineSettings((first, second), (("vm.a", "1"), ("vm.b", "3")), ("m", "nbd"))
 
 
+def test_a_file_that_containerd_ignores_gives_a_warning(tmp_path: Path) -> None:
+    (tmp_path / "a").write_text("text")
+    line = "files: [{path: /etc/containerd/conf.d/20-site.%s, source: a}]"
+    usual = load(tmp_path, cluster(line % "toml")).warnings
+    [warning] = set(load(tmp_path, cluster(line % "part")).warnings) - set(usual)
+    assert "c.yaml:8:16: containerd ignores" in warning
+    assert usual == load(tmp_path, cluster()).warnings
+
+
 @pytest.mark.parametrize(
     ("line", "message"),
     [

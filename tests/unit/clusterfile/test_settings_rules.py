@@ -33,6 +33,12 @@ MISTAKES = [
     (flag("apiServer", "oidc-issuer-url: x"), "oidc", "Nodebake manages", "apiServer.authentication"),
     (flag("apiServer", "service-cluster-ip-range: x"), "service-", "Nodebake manages", "networking.serviceSubnet"),
     (flag("apiServer", "service_cluster_ip_range: x"), "service_", "not the name of a flag", "event-ttl"),
+    (flag("apiServer", "anonymous-auth: false"), "anonymous", "Nodebake manages", "only /livez"),
+    (flag("apiServer", "authorization-mode: 'RBAC,Node'"), "authorization", "Nodebake manages", "RBAC are on"),
+    (flag("apiServer", "audit-policy-file: a"), "audit", "Nodebake manages", "/var/log/kubernetes/audit.log"),
+    (flag("apiServer", "admission-control-config-file: a"), "admission", "Nodebake manages", "pod-security."),
+    (field("kubelet", "tlsCipherSuites: []"), "tls", "Nodebake manages", "AES-GCM"),
+    (field("kubeProxy", "metricsBindAddress: '0.0.0.0:1'"), "'", "cannot set", "0.0.0.0:10249"),
     (flag("apiServer", "--v: 2"), "--v", "not the name of a flag", "without dashes"),
     (flag("apiServer", "v: [1]"), "[1]", "cannot be a list", '"a,b"'),
     (flag("apiServer", "v: null"), "null", "has no value", "true"),
@@ -96,6 +102,7 @@ def test_a_machine_without_a_kubelet_has_no_settings_for_one(tmp_path: Path) -> 
         (flag("scheduler", "bind-address: %s"), "0.0.0.0", "127.0.0.1", "check 1.4.2"),  # noqa: S104
         (field("kubelet", "readOnlyPort: %s"), "10255", "0", "check 4.2.4"),
         (field("kubeProxy", "metricsBindAddress: '%s:10249'"), "0.0.0.0", "127.0.0.1", "check 4.3.1"),  # noqa: S104
+        (field("kubeProxy", "metricsBindAddress: %s"), "0.0.0.0", "127.0.0.1", "check 4.3.1"),  # noqa: S104
         ("apiServer: {authentication: {jwt: [{claimMappings: {groups: {prefix: '%s'}}}]}}", "", "a:", "system:masters"),
     ],
 )
