@@ -20,6 +20,7 @@ from recipes.util.errors import BakeError, BakeErrors
 
 _SYSTEM_NAMESPACES: Final = ("default", "kube-node-lease", "kube-public", "kube-system")
 _HOOK: Final = "helm.sh/hook"
+_CHART_GROUPS: Final = ("helm.cattle.io", "helm.k0sproject.io")  # their controllers are part of K3s, RKE2 and k0s
 _OBSOLETE_HOOK: Final = "crd-install"  # only Helm 2 knew it, and installed such a definition like any other object
 
 
@@ -153,6 +154,8 @@ def _undefined_kinds(manifests: Sequence[Manifest], supply: _Supply) -> dict[tup
 
 
 def _remedy_for_kind(api_version: str, kind: str, supply: _Supply) -> str:
+    if api_version.partition("/")[0] in _CHART_GROUPS:
+        return "remove the object, and list the chart with its values in helmCharts"
     remedy = "add the CustomResourceDefinition to extraObjects (helm template needs --include-crds)"
     for addon, names in kinds.OF_ADDONS.items():
         if kind in names.get(api_version, "").split():

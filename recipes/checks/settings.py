@@ -15,12 +15,13 @@ from typing import Any, NamedTuple
 
 from recipes.checks import dry_runs
 from recipes.checks.dry_runs import UNKNOWN_FIELD, DryRun, Fields, difference
-from recipes.clusterfile import locations, schema
+from recipes.clusterfile import locations, schema, settings_rules
 from recipes.clusterfile.reachability import Loc
 from recipes.model.cluster import Cluster
 from recipes.util.errors import BakeError
 
 _UNKNOWN_FLAG = re.compile("unknown flag|flag provided but not defined")
+_REMOVE_FLAG = "Remove it: this version does not have the flag."
 _JWT_FIELD = r"jwt\[\d+\][\w.\[\]]*"
 _WORD = re.compile(r"[A-Za-z][\w-]*")
 
@@ -114,6 +115,9 @@ def _located(cluster: Cluster, section: _Section, mistake: _Mistake) -> BakeErro
             if entry["name"] == name and document.contains(key, at, *loc):
                 loc = (key, at, *loc)
     where = document.place(*loc, key=mistake.meant is not None)
+    component, part = section.loc
+    if part == "extraArgs" and settings_rules.remedy_if_owned(str(component), mistake.meant or ""):
+        return BakeError(mistake.problem, where=where, remedy=_REMOVE_FLAG)  # the similar flag would be refused too
     return BakeError(mistake.problem, where=where, remedy=mistake.remedy)
 
 
@@ -159,7 +163,7 @@ def _invalid_setting(run: DryRun, fields: Fields, path: Loc, message: str) -> _M
     name = ".".join(map(str, path))
     if _UNKNOWN_FLAG.match(message):
         close = difflib.get_close_matches(name, re.findall(r"(?<![\w-])--([a-z][a-z0-9-]*)", run.help), n=1, cutoff=0.7)
-        remedy = f"Did you mean {close[0]}?" if close else "Remove it: this version does not have the flag."
+        remedy = f"Did you mean {close[0]}?" if close else _REMOVE_FLAG
         return _Mistake(path, f"{run.name} has no flag {name}", remedy, meant=close[0] if close else "")
     remedy = "Correct the value, or remove the key."
     documented = set(_WORD.findall(run.help))

@@ -48,11 +48,12 @@ kubelet:
     evictionHard: {memory.available: 1Gi}
     logging: {format: json}
 kubeProxy:
-  config: {nftables: {minSyncPeriod: 5s}, metricsBindAddress: "0.0.0.0:10249"}
+  config: {nftables: {minSyncPeriod: 5s}, metricsBindAddress: "0.0.0.0:10249", healthzBindAddress: 0.0.0.0}
 """
 # A text in VALID, its replacement, the text at which the error points, and a part of the error
 MISTAKES = [
     ("port-range", "port-rnage", "service-node", "Did you mean service-node-port-range?"),
+    ("goaway-chance", "insecure-port", "insecure", "this version does not have the flag"),
     ("30000-32000", "many", "many", 'invalid argument "many"'),
     ("AlwaysPullImages", "AlwaysPullImage", "AlwaysPullImage", "Did you mean AlwaysPullImages?"),
     ("0.01", "0.5", "0.5", "goaway-chance can not be less than 0 or greater than 0.02"),
