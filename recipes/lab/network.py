@@ -12,7 +12,7 @@ from recipes.lab import packet_filter
 from recipes.lab.host import LabError
 from recipes.lab.namespaces import Namespaces
 from recipes.lab.packet_filter import Stray
-from recipes.model.cluster import Cluster, Link, Node, vlan_device
+from recipes.model.cluster import Cluster, Link, Node
 
 _BRIDGE = "lab"
 
@@ -23,22 +23,17 @@ class Switch:
         self._namespaces = namespaces
         self._numbers = {node.name: number for number, node in enumerate(cluster.nodes)}
         self._mtu = str(max(1500, *(node.network.mtu or 0 for node in cluster.nodes)))
-        networks = [network for node in cluster.nodes for network in (node.network, *node.extra_networks)]
-        vlans = {address.network: network.vlan for network in networks for address in network.addresses}
-        devices = {network: vlan_device(vlan) if vlan else _BRIDGE for network, vlan in vlans.items()}
-        self._networks = sorted(vlans)
+        self._networks = sorted({interface.network for node in cluster.nodes for interface in node.network.addresses})
         is_router = len({node.network.addresses[0].network for node in cluster.nodes}) > 1
         self.addresses = {network: self._address_in(network, is_router) for network in self._networks}
         self._blocked_ports: set[str] = set()
         self._batch(
             f"link add {_BRIDGE} type bridge mcast_snooping 0",
-            *(f"link add link {_BRIDGE} {vlan_device(vlan)} type vlan id {vlan}" for vlan in {*vlans.values()} if vlan),
             *(
-                f"address add {address}/{network.prefixlen} dev {devices[network]}"
+                f"address add {address}/{network.prefixlen} dev {_BRIDGE}"
                 for network, address in self.addresses.items()
             ),
             f"link set {_BRIDGE} mtu {self._mtu} up",
-            *(f"link set {device} up" for device in set(devices.values()) - {_BRIDGE}),
         )
         namespaces.run(["nft", "-f", "-"], stdin=self._rules())
         if is_router:
@@ -88,13 +83,13 @@ class Switch:
         return [f"p{self._numbers[node.name]}n{number}" for number in range(len(node.network.links))]
 
     def _cards(self, node: Node) -> list[tuple[Link, str, str]]:
-        """Return each card with its port on the switch and its MAC address. Raises LabError for most bonds."""
+        """Return each card with its port on the switch and its MAC address. Raises LabError for bonds and VLANs."""
         network = node.network
-        if network.bond not in (None, "active-backup") or any(extra.links for extra in node.extra_networks):
+        if network.bond is not None or network.vlan is not None:
             raise LabError(
-                "cannot connect this machine: the lab supports only active-backup bonds, and extra networks on VLANs",
+                "cannot connect this machine: the lab does not support bonds and VLANs",
                 where=node.name,
-                remedy="use a cluster file without other bonds and extra cards",
+                remedy="use a cluster file without bonds and VLANs",
             )
         cards = []
         for number, (port, link) in enumerate(zip(self._ports(node), network.links, strict=True)):

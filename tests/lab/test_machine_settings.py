@@ -4,10 +4,16 @@ from __future__ import annotations
 
 import base64
 import os
+import sys
+from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
+from recipes.clusterfile import validation
+from recipes.lab.lab import Lab
+from tests.lab import trunk_port
 from tests.lab.checks import get
 from tests.lab.scenario import BOOT, Baker, install, switched_on, wait_healthy
 from tests.lab.updates import WHOLE, build, carry
@@ -63,9 +69,30 @@ def test_updates_add_and_remove_settings_and_accounts(bake: Baker) -> None:
         assert refused.returncode != 0 and "cannot change the network" in refused.stdout + refused.stderr
 
 
+class MachineOnTrunks(VirtualMachine):
+    """The machine of bonded.yaml, whose ports of the switch accept only tagged frames."""
+
+    def _connect(self, number: int, port: str) -> str:
+        udp_port = 4000 + 2 * number
+        vlans = ("20=192.168.10.0/24", "30=10.30.0.0/24")
+        self._namespaces.start([sys.executable, "-I", trunk_port.__file__, port, str(udp_port), *vlans])
+        return f"socket,udp=127.0.0.1:{udp_port},localaddr=127.0.0.1:{udp_port + 1}"
+
+
+def bonded_lab(bake: Baker) -> Lab:
+    """Return a lab whose switch knows the machine's cards and addresses, but neither its bond nor its VLANs."""
+    project = bake("bonded")
+    cluster = validation.load(project.clusters / "bonded.yaml", now=datetime.now(UTC))
+    [node] = cluster.nodes
+    addresses = node.network.addresses + node.extra_networks[0].addresses
+    network = node.network._replace(bond=None, vlan=None, addresses=addresses)
+    untagged = replace(cluster, nodes=(node._replace(network=network, extra_networks=()),))
+    return Lab(project.root / "build/bonded", untagged, MachineOnTrunks)
+
+
 @pytest.mark.vm
 def test_a_bond_with_vlans_boots_and_an_update_changes_the_network(bake: Baker, tmp_path: Path) -> None:
-    with switched_on(bake, "bonded", VirtualMachine) as lab:
+    with bonded_lab(bake) as lab:
         machine = virtual(lab, "only")
         disk = tmp_path / "data.raw"
         disk.touch()

@@ -142,7 +142,7 @@ class VirtualMachine(Machine):
             cards += ["-netdev", f"hubport,id=hub{number},hubid={number}"]
             cards += ["-device", f"virtio-net-pci,netdev=hub{number},mac={mac},romfile="]
         for number, (port, mac) in enumerate(self._switch.create_taps(self.node)):
-            cards += ["-netdev", f"tap,id=net{number},ifname={port},script=no,downscript=no"]
+            cards += ["-netdev", f"{self._connect(number, port)},id=net{number}"]
             cards += ["-device", f"virtio-net-pci,netdev=net{number},mac={mac},romfile="]
         drives: list[Argument] = ["-device", "virtio-scsi-pci"]
         for number, iso in enumerate(self._drives):
@@ -188,6 +188,10 @@ class VirtualMachine(Machine):
             *drives,
             *cards,
         ]
+
+    def _connect(self, number: int, port: str) -> str:
+        """Return QEMU's network backend that connects a card to this port of the switch."""
+        return f"tap,ifname={port},script=no,downscript=no"
 
     @property
     def _monitor(self) -> Path:

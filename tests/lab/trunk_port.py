@@ -1,0 +1,53 @@
+"""Connect a card of QEMU to the lab's switch as a trunk port: trunk_port.py TAP UDP_PORT VLAN=NETWORK...
+
+The build host's kernel need not support VLANs. A frame of the machine passes only with the tag of its sender's network
+(IEEE 802.1Q), and the switch gets it without the tag. QEMU sends to UDP_PORT on loopback, and listens on the next port.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import select
+import socket
+import struct
+import sys
+from ipaddress import IPv4Address, IPv4Network
+
+_TUNSETIFF = 0x400454CA
+_IFF_TAP_NO_PI = 0x1002
+_TYPE = 12  # offset of the EtherType, or of a tag
+_SENDER = {b"\x08\x00": 26, b"\x08\x06": 28}  # EtherType of IPv4 and of ARP -> offset of the sender's address
+_MAX_FRAME = 65536
+
+
+def tag_for(frame: bytes, vlans: dict[int, IPv4Network]) -> bytes | None:
+    """Return the four bytes that an untagged frame needs, or None if the frame belongs to no VLAN."""
+    offset = _SENDER.get(frame[_TYPE : _TYPE + 2])
+    for vlan, network in vlans.items():
+        if offset and IPv4Address(frame[offset : offset + 4]) in network:
+            return struct.pack("!HH", 0x8100, vlan)
+    return None
+
+
+def relay(device: str, port: int, vlans: dict[int, IPv4Network]) -> None:
+    tap = os.open("/dev/net/tun", os.O_RDWR)
+    fcntl.ioctl(tap, _TUNSETIFF, struct.pack("16sH", device.encode(), _IFF_TAP_NO_PI))
+    qemu = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    qemu.bind(("127.0.0.1", port))
+    while True:
+        readable, _, _ = select.select([tap, qemu.fileno()], [], [])
+        if tap in readable:
+            frame = os.read(tap, _MAX_FRAME)
+            if tag := tag_for(frame, vlans):
+                qemu.sendto(frame[:_TYPE] + tag + frame[_TYPE:], ("127.0.0.1", port + 1))
+        if qemu.fileno() in readable:
+            frame = qemu.recv(_MAX_FRAME)
+            untagged = frame[:_TYPE] + frame[_TYPE + 4 :]
+            if tag_for(untagged, vlans) == frame[_TYPE : _TYPE + 4]:
+                os.write(tap, untagged)
+
+
+if __name__ == "__main__":
+    pairs = (argument.split("=") for argument in sys.argv[3:])
+    relay(sys.argv[1], int(sys.argv[2]), {int(vlan): IPv4Network(network) for vlan, network in pairs})
