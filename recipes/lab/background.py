@@ -28,7 +28,6 @@ from recipes.sources.records import read_fetched
 from recipes.util.atomic import write
 from recipes.util.errors import BakeError
 
-ROOT = Path(__file__).parents[2]
 COMMANDS = Path(__file__).parent / "commands"
 MINUTES = 15  # until all nodes are Ready at the latest
 ARCHIVES = (".tar", ".tar.gz", ".tgz")
@@ -103,7 +102,7 @@ def up(build: Path, cluster: Cluster, images: Path | None) -> None:
     command = [sys.executable, "-m", "recipes.lab.background", str(build.absolute()), str(cluster.file.absolute())]
     with (folder / "log").open("wb") as log_file:
         process = subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=log_file, stderr=log_file, start_new_session=True, cwd=ROOT
+            command, stdin=subprocess.DEVNULL, stdout=log_file, stderr=log_file, start_new_session=True
         )
     try:
         _show_log(folder, process, [node.name for node in cluster.nodes])

@@ -51,7 +51,10 @@ class Container(Machine):
             (drop_ins / "90-lab.conf").write_text("[Network]\nLinkLocalAddressing=no\n")
         if node.serial is not None:
             (folder / "serial").write_text(f"{node.serial}\n")
-        shutil.copytree(SHIMS, folder / "upper", symlinks=True, dirs_exist_ok=True)
+        shutil.copytree(SHIMS, folder / "upper", dirs_exist_ok=True)
+        wanted = folder / "upper/etc/systemd/system/sysinit.target.wants"  # not in shims/: a wheel cannot have links
+        wanted.mkdir()
+        (wanted / "lab-stand-ins.service").symlink_to("../lab-stand-ins.service")
         (folder / "upper/etc/tmpfiles.d").mkdir()
         (folder / "upper/etc/tmpfiles.d/90-lab.conf").write_text(_LOOP_DEVICES)
         for path in (folder / "upper").rglob("*"):

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from recipes.util.errors import BakeError
 
-LAB = Path(__file__).parents[2] / "build" / "lab"  # on the same file system as the built files, which allows hard links
+LAB = Path("build/lab").absolute()  # on the same file system as the built files, which allows hard links
 
 # program -> Debian package
 PROGRAMS = {

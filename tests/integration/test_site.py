@@ -132,6 +132,8 @@ def test_the_wheel_has_the_projects_files_and_no_secret_store(installation: Inst
     expected |= {f"nodebake/{name}" for name in listed if name.startswith(("overlays/", "dodo.py"))}
     with zipfile.ZipFile(installation.wheel) as wheel:
         assert {name for name in wheel.namelist() if ".dist-info/" not in name} == expected
+    links = [name for name in expected if (ROOT / name).is_symlink()]
+    assert links == [], "a wheel has a copy in place of each link"
 
 
 def test_two_sites_build_at_the_same_time_with_one_cache(installation: Installation, sites: Sites) -> None:
@@ -200,7 +202,15 @@ def test_messages_do_not_assume_the_checkout(installation: Installation, sites: 
     paths = [Path(text.rstrip(".")) for text in re.findall(r"\S*recipes/\S+", output)]
     assert [path.is_relative_to(installation.venv) and path.exists() for path in paths] == [True, True]
     assert "in a site" in installation.run(sites.complete, "doit", "bump", "runc", "v9.9.9", code=3)
-    assert "installed from a wheel" in installation.run(sites.complete, "doit", "lab", code=1)
+
+
+def test_the_lab_of_a_wheel_has_its_programs_and_keeps_its_disks_in_the_site(
+    installation: Installation, tmp_path: Path
+) -> None:
+    code = "from recipes.lab import container, host; print(host.LAB); print(container.SHIMS)"
+    disks, shims = map(Path, installation.run(tmp_path, "python", "-c", code).splitlines())
+    assert disks == tmp_path / "build/lab"
+    assert shims.is_relative_to(installation.venv) and os.access(shims / "usr/local/sbin/mount", os.X_OK)
 
 
 @pytest.mark.needs("root")

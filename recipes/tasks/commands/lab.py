@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 from recipes.lab import background
 from recipes.tasks.context import Build
-from recipes.util.errors import BakeError
-from recipes.util.installation import IS_WHEEL
 
 
 class LabCommands:
@@ -23,12 +20,7 @@ class LabCommands:
         self._images = Path(images) if images else None
 
     def check(self) -> None:
-        """Raise BakeError if this host or this installation cannot boot the cluster."""
-        if IS_WHEEL:  # the lab keeps its disks beside its source, and its files for the machines include a link
-            raise BakeError(
-                "cannot boot the cluster: the lab does not work if Nodebake is installed from a wheel",
-                remedy=f"install Nodebake from its checkout: {sys.executable} -m pip install -e CHECKOUT",
-            )
+        """Raise BakeError if this host cannot boot the cluster."""
         background.check(self._build.cluster, self._images)
 
     def up(self) -> None:
