@@ -1,4 +1,4 @@
-"""Find the operator's objects that will have no effect in this cluster, or that it will reject.
+"""Find the operator's objects that will have no effect in this cluster, will be rejected, or may lack something.
 
 A controller that would give an object its effect is recognized by the rights of its service account.
 """
@@ -9,7 +9,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from recipes.checks import pod_security
+from recipes.agent.protocol.image_names import containerd_name
+from recipes.checks import pod_security, references
 from recipes.formats.kubeyaml import Manifest
 from recipes.model.addons import STORAGE_CLASS
 from recipes.model.cluster import Cluster
@@ -19,6 +20,10 @@ _SHOWN: Final = 5  # warnings for one kind of problem, and fields in one warning
 _ENFORCE: Final = "pod-security.kubernetes.io/enforce"
 _CNI_PLUGINS: Final = "/opt/cni/bin"
 _WORKLOADS: Final = ("DaemonSet", "Deployment", "Job", "ReplicaSet", "ReplicationController", "StatefulSet")
+# resource -> API group
+_STARTS_PODS: Final = {"daemonsets": "apps", "deployments": "apps", "jobs": "batch", "pods": "", "statefulsets": "apps"}
+# type of volume -> the program that the kubelet runs to mount it, and its Debian package
+_VOLUME_CLIENTS: Final = {"iscsi": ("iscsiadm", "open-iscsi"), "nfs": ("mount.nfs", "nfs-common")}
 
 
 def warnings(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[str]:
@@ -37,7 +42,7 @@ def warnings(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[str]:
     contained += rendered
     manifests = [item for item in contained if kinds.group_kind(item.content)[0] in operator_objects.OWN_GROUPS]
     warnings_by_remedy: dict[str, list[str]] = defaultdict(list)
-    for manifest, problem, remedy in _problems(cluster, manifests):
+    for manifest, problem, remedy in (*_problems(cluster, manifests), *_outside_needs(cluster, manifests)):
         warnings_by_remedy[remedy].append(f"{manifest.where}: {_title(manifest.content)} {problem}. {remedy}")
     for remedy, all_of_kind in warnings_by_remedy.items():
         lines += all_of_kind[:_SHOWN]
@@ -130,7 +135,66 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
             )
 
 
+def _outside_needs(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple[Manifest, str, str]]:
+    """Yield each object that may need an image or a program that the build cannot supply, the reason and the remedy."""
+    contents = [manifest.content for manifest in manifests]
+    pod_creators = {
+        account
+        for resource, group in _STARTS_PODS.items()
+        for account in accounts_that_may(contents, resource, "create", group=group)
+    }
+    for manifest in manifests:
+        item = manifest.content
+        _, pod = _pod(item)
+        is_controller = item["kind"] in ("DaemonSet", "Deployment", "StatefulSet")
+        may_start_pods = (_namespace(item), pod.get("serviceAccountName") or "default") in pod_creators
+        if is_controller and may_start_pods and _names_only_own_images(item, cluster):
+            yield (
+                manifest,
+                "may start other pods, but names no image for them, so the build cannot find their images",
+                "Look them up in the application's documentation, and make sure that they are in images",
+            )
+        if _may_run_storage_programs(pod):
+            yield (
+                manifest,
+                "may be a storage driver that runs programs of the machine, and Nodebake installs no iscsiadm or"
+                " mount.nfs",
+                "Install what the driver needs with the operating system, such as open-iscsi and nfs-common",
+            )
+        volumes = [item.get("spec") or {}] if item["kind"] == "PersistentVolume" else pod.get("volumes") or ()
+        for volume_type, (program, package) in _VOLUME_CLIENTS.items():
+            if any(volume.get(volume_type) for volume in volumes):
+                yield (
+                    manifest,
+                    f"needs {program} on the machines, which Nodebake does not install",
+                    f"Make sure that the operating system has {package}",
+                )
+
+
+def _containers(pod: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    return [*(pod.get("initContainers") or ()), *(pod.get("containers") or ())]
+
+
+def _names_only_own_images(item: Mapping[str, Any], cluster: Cluster) -> bool:
+    """Return whether a workload names no image but those of its containers.
+
+    Return False if its images are in one of the cluster's registries, because that registry can have the others too.
+    """
+    named = {name for needed in references.requirements_of_object(item, cluster) for name in needed.any_of}
+    of_containers = {containerd_name(str(container.get("image"))) for container in _containers(_pod(item)[1])}
+    return bool(named) and named <= of_containers
+
+
+def _may_run_storage_programs(pod: Mapping[str, Any]) -> bool:
+    """Return whether a privileged pod mounts the machine's devices, and can enter the machine's file system."""
+    paths = {path.rstrip("/") or "/" for path in pod_security.values_at(pod, ("volumes", "hostPath", "path"))}
+    is_privileged = any((container.get("securityContext") or {}).get("privileged") for container in _containers(pod))
+    return is_privileged and "/dev" in paths and bool(pod.get("hostPID") or paths & {"/", "/proc"})
+
+
 def _title(item: Mapping[str, Any]) -> str:
+    if item["kind"] == "PersistentVolume":
+        return f"PersistentVolume {item['metadata']['name']}"
     return f"{item['kind']} {_namespace(item)}/{item['metadata']['name']}"
 
 

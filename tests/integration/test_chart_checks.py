@@ -34,31 +34,36 @@ def check(folder: Path, *archives: Path, more: str = "") -> charts.Examination:
 
 
 @pytest.mark.parametrize(
-    ("chart", "count", "image", "warning"),
+    ("chart", "count", "image", "expected"),
     [
-        ("podinfo-6.9.2", 1, "ghcr.io/stefanprodan/podinfo:6.9.2", ""),  # without the images of its tests
-        ("cert-manager-v1.11.5", 5, "quay.io/jetstack/cert-manager-ctl:v1.11.5", ""),  # of a hook
-        ("longhorn-1.6.0", 13, "docker.io/longhornio/csi-attacher:v4.4.2", "longhorn-manager cannot run"),
+        ("podinfo-6.9.2", 1, "ghcr.io/stefanprodan/podinfo:6.9.2", []),  # without the images of its tests
+        ("cert-manager-v1.11.5", 5, "quay.io/jetstack/cert-manager-ctl:v1.11.5", []),  # of a hook
+        (
+            "longhorn-1.6.0",
+            13,
+            "docker.io/longhornio/csi-attacher:v4.4.2",
+            ["longhorn-manager cannot run", "longhorn-manager may be a storage driver"],
+        ),
         pytest.param(
             "tigera-operator-v3.31.7",
             1,
             "quay.io/tigera/operator:v1.40.15",
-            "tigera-operator cannot run",
+            ["tigera-operator cannot run", "uninstall cannot run", "tigera-operator may start other pods"],
             marks=pytest.mark.long,
         ),
         pytest.param(
             "kube-prometheus-stack-88.5.3",
             8,
             "quay.io/prometheus/alertmanager:v0.34.0",
-            "node-exporter cannot run",
+            ["node-exporter cannot run"],
             marks=pytest.mark.long,
         ),
     ],
 )
-def test_upstream_charts_pass(chart: str, count: int, image: str, warning: str, tmp_path: Path) -> None:
+def test_upstream_charts_pass(chart: str, count: int, image: str, expected: list[str], tmp_path: Path) -> None:
     images, warnings = check(tmp_path, upstream.file(f"charts/{chart}.tgz"))
     assert image in images and len(images) == count, list(images)
-    assert warning in "".join(warnings) if warning else not warnings
+    assert len(warnings) == len(expected) and all(text in "".join(warnings) for text in expected), warnings
     assert all(line.startswith(f"{tmp_path}/c.yaml:6:14: ") for line in warnings)
 
 

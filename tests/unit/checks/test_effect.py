@@ -66,6 +66,21 @@ BALANCED = make_object("Service", spec={"type": "LoadBalancer", "ports": [{"port
 CLASS = {"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "fast"}, "provisioner": "x"}
 DEFAULT = {"storageclass.kubernetes.io/is-default-class": "true"}
 DEFAULT_CLASS = {**CLASS, "metadata": {"name": "fast", "annotations": DEFAULT}}
+NFS = {"nfs": {"server": "192.0.2.1", "path": "/export"}}
+ISCSI = {"iscsi": {"targetPortal": "192.0.2.1", "iqn": "iqn.2026-01.internal.example:a", "lun": 0}}
+
+
+def driver(*paths: str, privileged: bool = True) -> dict[str, Any]:
+    """Return a DaemonSet that mounts these paths of the machine."""
+    volumes = [{"name": f"v{number}", "hostPath": {"path": path}} for number, path in enumerate(paths)]
+    containers = [{**CONTAINER, "securityContext": {"privileged": privileged}}]
+    return workload("DaemonSet", "kube-system", containers=containers, volumes=volumes)
+
+
+def operator(*arguments: str) -> list[dict[str, Any]]:
+    """Return a Deployment that may create DaemonSets."""
+    containers = [{**CONTAINER, "args": list(arguments)}]
+    return [workload("Deployment", account="agent", containers=containers), *controller("daemonsets", "create")]
 
 
 def warned(folder: Path, *listed: dict[str, Any], pod_network: str = "flannel") -> list[str]:
@@ -126,6 +141,13 @@ def warned(folder: Path, *listed: dict[str, Any], pod_network: str = "flannel") 
             [claim(storageClassName="fast")],
             "PersistentVolumeClaim shop/x gets no volume: there is no storage class fast",
         ),
+        "operator": (operator(), "1: Deployment shop/x may start other pods, but names no image for them"),
+        "storage driver": ([driver("/dev/", "/")], "DaemonSet kube-system/x may be a storage driver"),
+        "NFS": (
+            [{"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "x"}, "spec": NFS}],
+            "1: PersistentVolume x needs mount.nfs on the machines",
+        ),
+        "iSCSI": ([workload("Deployment", "kube-system", volumes=[{"name": "v", **ISCSI}])], "needs iscsiadm"),
     }.values(),
 )
 def test_an_object_without_effect_gives_one_warning(
@@ -158,6 +180,10 @@ def test_an_object_without_effect_gives_one_warning(
             make_object("NetworkPolicy", "crd.projectcalico.org/v1"),
             make_object("RoleBinding", "example.internal/v1"),
         ],
+        "operator that names an image": operator("--agent-image=example.internal/agent:1"),
+        "pod network": [driver("/proc")],
+        "device plug-in": [driver("/dev")],
+        "monitoring": [driver("/dev", "/proc", privileged=False)],
         "volume by name": [claim(volumeName="data")],
         "load balancer": [BALANCED, *controller("services/status", "patch")],
         "storage class of the cluster file": [claim(storageClassName="local")],
@@ -174,6 +200,13 @@ def test_cni_plugins_are_found_only_without_flannel(tmp_path: Path) -> None:
     [warning] = warned(tmp_path, installer)
     assert warning.startswith("1: DaemonSet kube-system/x mounts /opt/cni/bin")
     assert warned(tmp_path, installer, pod_network="none") == []
+
+
+def test_an_operator_from_a_registry_of_the_cluster_can_pull_its_other_images(tmp_path: Path) -> None:
+    host = Host(tmp_path)
+    host.file("operator.yaml", "\n---\n".join(map(json.dumps, operator())))
+    file = host.file("ha.yaml", f"{FILE}extraObjects: [operator.yaml]\nregistries: [{{host: example.internal}}]\n")
+    assert effect.warnings(host.create_build(file).cluster) == []
 
 
 def test_another_pod_network_may_enforce_policies(tmp_path: Path) -> None:
