@@ -19,7 +19,7 @@ from pathlib import Path
 import yaml
 
 from recipes.clusterfile import validation
-from recipes.lab import host, host_routes, progress, relay
+from recipes.lab import host, host_routes, progress, relay, rootfs
 from recipes.lab.host import LabError
 from recipes.lab.lab import Lab
 from recipes.lab.machine import WentOff, wait
@@ -205,6 +205,7 @@ def run_lab(build: Path, cluster_file: Path) -> None:
     try:
         cluster = validation.load(cluster_file, now=datetime.now(UTC))
         log("preparing the lab (the first time, creating the machines' disk takes about a minute)")
+        rootfs.obtain(mirror=cluster.debian_mirror)  # the machines then find it; Ubuntu's own mirrors lack Debian
         with Lab(build, cluster) as lab:
             host_routes.connect(lab)
             boot(lab)

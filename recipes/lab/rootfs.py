@@ -10,7 +10,7 @@ import hashlib
 import json
 import re
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -93,26 +93,29 @@ FIRMWARE: Mapping[Arch, Root] = {  # UEFI firmware for QEMU
 }
 
 
-def obtain(root: Root = CONTAINER, folder: Path = LAB / "rootfs") -> Path:
+def obtain(root: Root = CONTAINER, folder: Path = LAB / "rootfs", mirror: str | None = None) -> Path:
     """Return the path of a root file system: folder/<digest of its definition>.
 
     The first call creates it, which takes about a minute. Machines never write to it.
 
+    Args:
+        mirror: The URL of a Debian mirror. None tries the mirrors of the build host's APT.
+
     Raises:
-        LabError: No APT mirror of the build host has this release of Debian.
+        LabError: No mirror has this release of Debian.
     """
     definition = json.dumps([root.suite, root.packages, root.options]).encode()
     target = folder / hashlib.sha256(definition).hexdigest()[:16]
     with locked(folder / "lock"):
         if not target.exists():
-            _create(root, target)
+            _create(root, target, [mirror] if mirror else mirrors())
     return target
 
 
-def _create(root: Root, target: Path) -> None:
+def _create(root: Root, target: Path, candidates: Sequence[str]) -> None:
     part = target.with_suffix(".part")
     errors = []
-    for mirror in mirrors():
+    for mirror in candidates:
         shutil.rmtree(part, ignore_errors=True)
         command: list[Argument] = [
             "mmdebstrap",
@@ -132,8 +135,7 @@ def _create(root: Root, target: Path) -> None:
     raise LabError(
         f"cannot install Debian ({root.suite}) for the lab's machines: "
         + ("\n".join(errors) or "this host's APT has no mirror"),
-        where="/etc/apt",
-        remedy="add a mirror of Debian's archive to APT's sources, and try again",
+        remedy="set `debianMirror:` in the cluster file to the URL of a mirror of Debian, and try again",
     )
 
 

@@ -412,11 +412,10 @@ def test_logs_are_kept_when_a_test_fails(
     assert "192.168.10.11" in (logs / "state.log").read_text()
 
 
-def test_a_failed_root_file_system_is_not_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_root_file_system_is_not_kept(tmp_path: Path) -> None:
     """Also try a mirror that does not exist, and check that the error message names it."""
-    monkeypatch.setattr(rootfs, "mirrors", lambda: [f"file:{tmp_path}/none"])
     with pytest.raises(LabError, match=r"cannot install Debian \(trixie\)") as error:
-        rootfs.obtain(folder=tmp_path / "rootfs")
+        rootfs.obtain(folder=tmp_path / "rootfs", mirror=f"file:{tmp_path}/none")
     assert f"file:{tmp_path}/none" in str(error.value)
     assert [path.name for path in (tmp_path / "rootfs").iterdir()] == ["lock"]
     root = rootfs.obtain()
