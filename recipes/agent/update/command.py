@@ -205,7 +205,7 @@ def _distribute(bundle: Bundle, content: Client) -> None:
     """Verify the bundle's blobs, and copy them to all control planes."""
     manifest = bundle.manifest
     megabytes = sum(manifest.sizes[digest] for digest in manifest.included) / 1e6
-    print(f"verifying the {title(manifest.generation.number)}: {megabytes:.0f} MB")
+    print(f"verifying the {title(manifest.generation.number)}: {megabytes:.1f} MB")
     bundle.verify_blobs()
     print("copying the update bundle to all control planes")
     for digest in manifest.included:

@@ -68,11 +68,10 @@ class UpdateBundle(ClusterStep):
         payloads = {image.path.stem: image.sha256 for image in bundle.payloads.values()}
         included = {"generation": generation.number, "payloads": payloads, "keys": build.secrets.keys.number}
         record.remember("last", "update", {"identity": identity, **included, "base": base})
-        if from_updates := omitted - set(from_isos.values()):
+        if omitted - set(from_isos.values()):
             build.host.progress.warn(
-                f"this update bundle is incremental: it leaves out {len(from_updates)} payloads that the "
-                f"{title(base['generation'])} had. If you skipped that update, build a full bundle: "
-                "doit update include=all"
+                f"this update bundle is incremental: it leaves out payloads of the {title(base['generation'])}. "
+                "If you skipped that update, build a full bundle: doit update include=all"
             )
 
 
