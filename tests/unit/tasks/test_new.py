@@ -55,7 +55,7 @@ def test_the_default_is_three_control_planes_and_three_workers(site: Path) -> No
 def test_the_tutorials_command_creates_the_tutorials_machines(site: Path) -> None:
     [words] = re.findall(r"doit new \. (.+)", (DOCS / "tutorial.md").read_text())
     create_site(site, dict(word.split("=") for word in words.split()))
-    assert addresses(site) == {"control-1": "192.168.77.11", "worker-1": "192.168.77.21"}
+    assert addresses(site) == {"control-1": "192.168.77.11"}
 
 
 def test_every_argument_reaches_the_cluster(site: Path, tmp_path: Path) -> None:
