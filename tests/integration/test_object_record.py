@@ -142,7 +142,8 @@ def test_an_object_that_owns_a_claim_is_not_deleted(plane: Stand) -> None:
     def create(collection: str, item: Json, owner: Json) -> Json:
         reference = {key: owner[key] for key in ("apiVersion", "kind")}
         item["metadata"]["ownerReferences"] = [reference | {key: owner["metadata"][key] for key in ("name", "uid")}]
-        return plane.admin.call("POST", collection, item)
+        created: Json = plane.admin.call("POST", collection, item)
+        return created
 
     names = ("direct", "indirect", "without-claim")
     apply(plane, 1, *map(secret, names))
