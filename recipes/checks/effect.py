@@ -19,6 +19,7 @@ from recipes.render import kinds, operator_objects
 _SHOWN: Final = 5  # warnings for one kind of problem, and fields in one warning
 _ENFORCE: Final = "pod-security.kubernetes.io/enforce"
 _CNI_PLUGINS: Final = "/opt/cni/bin"
+_CNI_CONFIGURATION: Final = "/etc/cni/net.d"
 _WORKLOADS: Final = ("DaemonSet", "Deployment", "Job", "ReplicaSet", "ReplicationController", "StatefulSet")
 # resource -> API group
 _STARTS_PODS: Final = {"daemonsets": "apps", "deployments": "apps", "jobs": "batch", "pods": "", "statefulsets": "apps"}
@@ -91,11 +92,17 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
                 "may enforce network policies, which the nodes do themselves",
                 "If it does, write networkPolicy: false in the cluster file",
             )
-        if cluster.pod_network == "flannel" and _installs_cni_plugins(item):
+        if cluster.pod_network == "flannel" and _mounts(item, _CNI_PLUGINS):
             yield (
                 manifest,
                 f"mounts {_CNI_PLUGINS}, but with flannel containerd does not look for plug-ins there",
                 "If it installs a plug-in, new pods get no network: see recipes/docs/reference/host-paths.md",
+            )
+        elif cluster.pod_network == "flannel" and _mounts(item, _CNI_CONFIGURATION):
+            yield (
+                manifest,
+                f"mounts {_CNI_CONFIGURATION}, so it may replace flannel's configuration",
+                "If it is a pod network, write podNetwork: none before you install the cluster",
             )
         if kind == "NetworkPolicy" and not enforces_policies:
             yield (
@@ -218,9 +225,9 @@ def _pod(item: Mapping[str, Any]) -> tuple[Mapping[str, Any], Mapping[str, Any]]
     return template.get("metadata") or {}, template.get("spec") or {}
 
 
-def _installs_cni_plugins(item: Mapping[str, Any]) -> bool:
+def _mounts(item: Mapping[str, Any], host_path: str) -> bool:
     paths = pod_security.values_at(_pod(item)[1], ("volumes", "hostPath", "path"))
-    return any(path.rstrip("/") == _CNI_PLUGINS for path in paths)
+    return any(path.rstrip("/") == host_path for path in paths)
 
 
 def _claims(item: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:

@@ -209,6 +209,15 @@ def test_an_operator_from_a_registry_of_the_cluster_can_pull_its_other_images(tm
     assert effect.warnings(host.create_build(file).cluster) == []
 
 
+def test_a_second_pod_network_is_noticed_by_its_configuration(tmp_path: Path) -> None:
+    """kube-router mounts all of /opt, and not /opt/cni/bin."""
+    volumes = [{"name": "opt", "hostPath": {"path": "/opt"}}, {"name": "cni", "hostPath": {"path": "/etc/cni/net.d"}}]
+    network = workload("DaemonSet", "kube-system", volumes=volumes)
+    [warning] = warned(tmp_path, network)
+    assert "mounts /etc/cni/net.d" in warning and "podNetwork: none" in warning
+    assert warned(tmp_path, network, pod_network="none") == []
+
+
 def test_another_pod_network_may_enforce_policies(tmp_path: Path) -> None:
     assert warned(tmp_path, POLICY, pod_network="none") == []
 
