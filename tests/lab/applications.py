@@ -21,7 +21,10 @@ from tests.support import upstream
 PODINFO_CHART = "charts/podinfo-6.9.2.tgz"
 CERT_MANAGER_CHART = "charts/cert-manager-v1.11.5.tgz"
 KUBE_PROMETHEUS = "manifests/kube-prometheus-v0.18.0.tar.gz"
-_POSTGRESQL = rootfs.Root(("postgresql",), (f"--keyring={host.KEYRING}", "--format=directory", "--variant=essential"))
+KUBE_ROUTER = "manifests/kube-router-v2.1.0-all-features.yaml"
+_ESSENTIAL = (f"--keyring={host.KEYRING}", "--format=directory", "--variant=essential")
+_POSTGRESQL = rootfs.Root(("postgresql",), _ESSENTIAL)
+_NETWORK_TOOLS = rootfs.Root(("conntrack", "iproute2", "ipset", "iptables", "nftables"), _ESSENTIAL)
 # Like the official image, it starts as root, takes over the volume, and reads its settings from the environment.
 _START_POSTGRESQL = """
 PATH=$PATH:$(echo /usr/lib/postgresql/*/bin)
@@ -55,10 +58,43 @@ def podinfo_image(target: Path, tag: str) -> None:
 def postgresql(folder: Path) -> None:
     """Write Debian's PostgreSQL. The manifest is this project's, because the PostgreSQL project publishes none."""
     shutil.copy(Path(__file__).with_name("postgresql.yaml"), folder)
-    root = rootfs.obtain(_POSTGRESQL)
     command = ["sh", "-ec", _START_POSTGRESQL]
-    files = {path.name: path for path in root.iterdir() if path.name != "dev"}
+    files = _files_of(_POSTGRESQL)
     write_image(folder / "postgresql.tar", "lab.local/postgresql:1", files, Cmd=command, StopSignal="SIGINT")
+
+
+def kube_router(folder: Path) -> None:
+    """Write kube-router as pod network and firewall, with the placeholders of its manifest filled in.
+
+    Unlike upstream's image, this image installs no CNI plug-ins. So containerd calls those of the payload.
+    """
+    manifest = upstream.file(KUBE_ROUTER).read_text()
+    for old, new in (
+        ("%APISERVER%", "https://127.0.0.1:6443"),
+        ("%CLUSTERCIDR%", "10.244.0.0/16"),
+        ("--run-service-proxy=true", "--run-service-proxy=false"),
+    ):
+        manifest = manifest.replace(old, new)
+    (folder / "kube-router.yaml").write_text(manifest)
+    program = upstream.program("kube-router", "kube-router")
+    _network_image(folder / "kube-router.tar", "docker.io/cloudnativelabs/kube-router:latest", program)
+
+
+def service_proxy(folder: Path, kube_proxy: Path) -> None:
+    """Write a DaemonSet that runs this program of kube-proxy. The manifest is this project's."""
+    shutil.copy(Path(__file__).with_name("service-proxy.yaml"), folder)
+    program = Path(shutil.copy(kube_proxy, folder / "kube-proxy"))
+    program.chmod(0o755)
+    _network_image(folder / "service-proxy.tar", "lab.local/service-proxy:1", program)
+
+
+def _network_image(target: Path, name: str, program: Path) -> None:
+    files = {**_files_of(_NETWORK_TOOLS), program.name: program}
+    write_image(target, name, files, Entrypoint=[f"/{program.name}"], Env=["PATH=/usr/sbin:/usr/bin"])
+
+
+def _files_of(root: rootfs.Root) -> dict[str, Path]:
+    return {path.name: path for path in rootfs.obtain(root).iterdir() if path.name != "dev"}
 
 
 def cert_manager_manifests(folder: Path) -> None:

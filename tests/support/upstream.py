@@ -21,6 +21,7 @@ _ROOT = Path(__file__).parents[2]
 _PROGRAMS = _ROOT / "build" / "tests" / "programs"
 # name -> module, and its digest in the format of go.sum. The module's own go.sum pins its dependencies.
 _MODULES = {
+    "kube-router": ("cloudnativelabs/kube-router/v2@v2.1.0", "xWsptKtmZ44L+NjwFKoFAFlVdxCz8fka9A/eYJe95Ok="),
     "podinfo": (
         "stefanprodan/podinfo@v1.8.1-0.20250910200901-e86405a8674e",  # release 6.9.2
         "ikpMMm5HbQT/1DehrPM+Lpwk3WAw/1Hg540eR+jsXus=",
@@ -35,6 +36,9 @@ _FILES = {
     "charts/longhorn-1.6.0.tgz": "the chart of longhorn/charts, release 1.6.0",
     "charts/tigera-operator-v3.31.7.tgz": "the chart tigera-operator of projectcalico/calico, release v3.31.7",
     "manifests/calico-v3.31.7.yaml": "manifests/calico.yaml of projectcalico/calico, v3.31.7",
+    "manifests/kube-router-v2.1.0-all-features.yaml": (
+        "daemonset/generic-kuberouter-all-features.yaml of cloudnativelabs/kube-router, v2.1.0"
+    ),
     "manifests/multus-v4.3.0.yaml": "deployments/multus-daemonset.yml of k8snetworkplumbingwg/multus-cni, v4.3.0",
     "manifests/kube-prometheus-v0.18.0.tar.gz": "the folder manifests of prometheus-operator/kube-prometheus, v0.18.0",
 }
