@@ -96,7 +96,7 @@ def test_list_describes_each_task_and_generates_no_keys(tmp_path: Path) -> None:
     project = copy_project(tmp_path / "fresh")
     heading, _, *lines = project.doit("list").stdout.splitlines()
     assert heading.startswith("Nodebake's tasks for the cluster ha.")
-    assert [line.split()[0] for line in lines] == sorted([*KINDS, "lab", "lab:down", "update"])
+    assert [line.split()[0] for line in lines] == sorted([*KINDS, "charts", "lab", "lab:down", "update"])
     assert all(len(line.split()) > 3 for line in lines), "each line has a description"
     assert not list(project.clusters.glob("*.secrets"))
 
