@@ -50,16 +50,18 @@ class _Pause(NamedTuple):
 
 
 class KeyedBackoff:
-    """A separate backoff for each key: pauses of 0.25, 0.5, 1, 2 ... seconds.
+    """A separate backoff for each key: each pause is twice as long as the one before.
 
     The pauses limit the number of writes if somebody keeps reverting an object, or if every write of an object fails.
 
     Args:
         maximum: Seconds at which the pauses stop growing.
         reset_after: Seconds after the end of a pause until the key's next pause is short again.
+        initial: First pause in seconds.
     """
 
-    def __init__(self, maximum: float = 60.0, reset_after: float = 600.0) -> None:
+    def __init__(self, maximum: float = 60.0, reset_after: float = 600.0, initial: float = 0.25) -> None:
+        self._initial = initial
         self._maximum = maximum
         self._reset_after = reset_after
         self._pauses: OrderedDict[str, _Pause] = OrderedDict()  # the pause that was extended last comes last
@@ -71,7 +73,7 @@ class KeyedBackoff:
             self._pauses.popitem(last=False)
         previous = self._pauses.pop(key, None)
         if previous is None or self._is_expired(previous, now):
-            backoff = Backoff(0.25, self._maximum, jitter=0)
+            backoff = Backoff(self._initial, self._maximum, jitter=0)
         else:
             backoff = previous.backoff
         length = backoff.next_delay()

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from ...host.files import write_atomic
-from ...kube.backoff import Backoff, RetryLoop
+from ...kube.backoff import KeyedBackoff, RetryLoop
 from ...kube.client import Api, ApiError
 from ...kube.client_certificates import Identity
 from ...protocol.errors import AgentError
@@ -60,7 +60,7 @@ class ChartInstaller:
         self._wake = threading.Event()
         self._ledger = Ledger()
         self._unchanged_since = time.monotonic()
-        self._retries: dict[tuple[str, int], tuple[Backoff, float]] = {}  # title, generation -> pauses, end of the last
+        self._pauses = KeyedBackoff(initial=10, maximum=600)  # by generation and title
 
     def wake(self) -> None:
         """Check the releases now, because the cluster's inventory or this machine's artifact has changed."""
@@ -99,8 +99,7 @@ class ChartInstaller:
         if removed and not has_finished_rollout(self._api, inventory.generation):  # uninstalling deletes data
             removed = []
         for title in (*removed, *changed):
-            _, pause_end = self._retries.get((title, inventory.generation), (None, 0.0))
-            if pause_end <= time.monotonic():
+            if not self._pauses.remaining(f"{inventory.generation} {title}"):
                 self._operate(title, wanted.get(title), inventory.generation)
                 return 0.0
         return _POLL_S
@@ -132,8 +131,7 @@ class ChartInstaller:
                 else:
                     del outcomes[title]
                 if outcome and outcome.error:
-                    backoff, _ = self._retries.get((title, generation), (Backoff(initial=10, maximum=600), 0.0))
-                    self._retries[title, generation] = (backoff, time.monotonic() + backoff.next_delay())
+                    self._pauses.extend(f"{generation} {title}")
                 self._ledger = ledger.put(api, replace(self._ledger, holder="", releases=outcomes))
         finally:
             identity.remove()
