@@ -23,6 +23,7 @@ from ..install import rollback, transient_unit, version_check
 from ..kube.client import ApiError
 from ..protocol import paths, versions
 from ..protocol.errors import AgentError, UpdateError
+from ..protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
 from ..status import health
 from . import renewal
 from .probe import HealthProblem, Probe
@@ -336,12 +337,12 @@ def _install(system: System, command: Sequence[str], timeout: int) -> None:
     exit_code = transient_unit.run_in_unit(system, command, "Installing", seconds=timeout)
     if not exit_code:
         return
+    remedy = "Read the log on that machine: journalctl -u nodebake-apply"
+    if exit_code in FIRST_BOOT_REASONS:
+        raise UpdateError(f"the installation has failed: {FIRST_BOOT_REASONS[ExitCode(exit_code)]}", remedy)
     if problems := health.find_problems(system):
         raise UpdateError(f"the installation has failed: {'; '.join(problems)}")
-    raise UpdateError(
-        f"the installation has failed with exit code {exit_code}",
-        "Read the log on that machine: journalctl -u nodebake-apply",
-    )
+    raise UpdateError(f"the installation has failed with exit code {exit_code}", remedy)
 
 
 def _own_problem(system: System) -> HealthProblem | None:

@@ -16,6 +16,7 @@ from recipes.agent.host.identity import Machine
 from recipes.agent.install import transient_unit
 from recipes.agent.protocol import paths
 from recipes.agent.protocol.errors import UpdateError
+from recipes.agent.protocol.exit_codes import ExitCode
 from recipes.agent.protocol.generation import Generation
 from recipes.agent.protocol.manifest import Manifest, Target
 from recipes.agent.protocol.restarts import Impact
@@ -147,6 +148,15 @@ def test_an_unhealthy_machine_rolls_back_by_itself_and_tries_again_only_in_the_n
     assert report.phase == Phase.FAILED and "the kubelet is down. The machine was rolled back" in report.reason
     assert worker.installations == ["--media", "--saved"]
     assert worker.act(replace(ASSIGNED, attempt=1)).phase == Phase.ACTIVATING
+
+
+def test_the_report_says_why_an_installation_has_stopped(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A problem that the machine has afterwards is not the cause."""
+    monkeypatch.setattr(transient_unit, "run_in_unit", Mock(side_effect=[ExitCode.NETWORK_CHANGE, ExitCode.OK]))
+    worker.unhealthy_release = "old"
+    worker.act(ASSIGNED)
+    activation.main()
+    assert "the new network settings cut the machine off" in worker.act(ASSIGNED).reason
 
 
 def test_a_defect_of_the_agent_ends_the_activation(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
