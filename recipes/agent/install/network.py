@@ -20,6 +20,7 @@ from ..kube import api_servers
 from ..protocol import paths
 from ..protocol.errors import InstallError
 from ..protocol.exit_codes import ExitCode
+from ..protocol.restarts import DEVICE_BOUND_UNITS
 from .artifact import Artifact
 
 log = logging.getLogger(__name__)
@@ -116,6 +117,9 @@ def _end_trial(system: System, tried: str, applied: str) -> None:
     system.path(TRIAL).unlink()
     if problem := _netplan_apply(tried, applied):
         log.warning("WARNING: cannot restore the network, reboot this machine: %s", problem)
+    # The kernel deletes flannel's tunnel together with its VLAN. flanneld creates a new tunnel, but without routes.
+    for unit in sorted(DEVICE_BOUND_UNITS):
+        run(["systemctl", "--no-block", "try-restart", unit])  # fails on a machine without this unit
 
 
 def _netplan_apply(old: str, new: str) -> str | None:

@@ -69,6 +69,8 @@ HOST_UNITS: Mapping[str, Sequence[str]] = {
     "ssh.service": ("/etc/ssh/*",),
     "sshd.service": ("/etc/ssh/*",),
 }
+# Units that choose a network device when they start
+DEVICE_BOUND_UNITS = frozenset({"flanneld.service", "api-vip.service"})
 # Unit -> files that its programs read although none of its files names them
 _UNNAMED_INPUTS: Mapping[str, Sequence[str]] = {
     "api-vip.service": ("/etc/keepalived/*",),
@@ -189,7 +191,7 @@ def impact(before: Files, after: Files, *, needs_drain: bool = False) -> Impact:
     reloaded = set()
     if paths.NETWORK in changed_files and paths.NETWORK in before and paths.NETWORK in after:
         reloaded.add("systemd-networkd.service")  # by `netplan apply`
-        restarted.update(set(units) & {"flanneld.service", "api-vip.service"})  # they choose a device when they start
+        restarted.update(set(units) & DEVICE_BOUND_UNITS)
     for unit in (*units, *HOST_UNITS):
         changed = _differences(old_inputs.get(unit, {}), new_inputs.get(unit, {}))
         if unit in _RELOADABLE and not any(path.startswith((_UNITS, paths.CURRENT_PAYLOAD)) for path in changed):

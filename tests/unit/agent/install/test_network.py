@@ -26,6 +26,7 @@ class Host:
         self.machine = machine
         self.vlans = {"vlan20"}
         self.in_use = "vlan20"
+        self.restarted: dict[str, str] = {}  # unit -> the VLAN that was in use at its last restart
 
     def artifact(self, vlan: int, **changes: Any) -> Artifact:
         node = samples.ha().workers[0]
@@ -41,6 +42,8 @@ class Host:
             text = self.machine.system.text(network.TRIAL) or self.machine.system.text(network.PERMANENT) or ""
             [self.in_use] = json.loads(text)["network"]["vlans"]
             self.vlans.add(self.in_use)
+        elif "try-restart" in command:
+            self.restarted[command[-1]] = self.in_use
         else:
             self.vlans.remove(command[-1])
         return CommandResult("", 0)
@@ -73,6 +76,11 @@ def test_a_change_that_cuts_the_machine_off_is_undone(host: Host, machine: Machi
     assert machine.install(host.artifact(**changes)) == ExitCode.NETWORK_CHANGE
     assert host.vlans == {"vlan20"} and machine.state() == before
     assert not machine.path(network.TRIAL).exists()
+
+
+def test_daemons_that_have_lost_their_device_in_a_trial_are_restarted(host: Host, machine: Machine) -> None:
+    assert machine.install(host.artifact(99)) == ExitCode.NETWORK_CHANGE
+    assert host.restarted == {"flanneld.service": "vlan20", "api-vip.service": "vlan20"}
 
 
 def test_the_rollback_ends_an_interrupted_trial(host: Host, machine: Machine) -> None:
