@@ -117,14 +117,14 @@ def _documents(text: str) -> Iterator[tuple[int, str | dict[str, Any]]]:
         start = end
     first = text.count("\n", 0, start)
     lines: list[str] = []
-    for number, line in enumerate(text[start:].split("\n"), first):
+    for number, line in enumerate(text[start:].removesuffix("\n").split("\n"), first):
         if line.startswith("---"):
-            yield first, "\n".join(lines)
+            yield first, "".join(lines)
             lines = []
             first = number
             line = line if _SEPARATOR.match(line) else ""  # ---# is a separator to kubectl, and text to YAML
-        lines.append(line.removesuffix("\r"))
-    yield first, "\n".join(lines)
+        lines.append(line.removesuffix("\r") + "\n")  # the last line break may belong to a block scalar
+    yield first, "".join(lines)
 
 
 def _items(content: Any, lines: dict[int, int]) -> Iterator[tuple[int, Any]]:
@@ -259,7 +259,7 @@ class _Builder:
         except yaml.MarkedYAMLError as error:
             mark: Any = error.problem_mark or error.context_mark
             problem = ", ".join(part for part in (error.context, error.problem) if part)
-            last = text.count("\n")  # the parser reports an unclosed bracket after the last line
+            last = text.count("\n") - 1  # the parser reports an unclosed bracket after the last line
             raise _Malformed(problem, min(mark.line, last) if mark else 0, mark.column if mark else 0) from error
         except yaml.reader.ReaderError as error:
             before = text[: error.position] if isinstance(error.position, int) else ""

@@ -240,3 +240,12 @@ def test_documents_have_limits(text: str, message: str, tmp_path: Path) -> None:
         return
     with pytest.raises(BakeError, match=message):
         kubeyaml.read(file)
+
+
+@pytest.mark.parametrize("header", ["|", "|+", ">"])
+@pytest.mark.parametrize("end", ["\n---\nb: 1\n", "\n", ""])
+def test_a_block_at_the_end_of_a_document_keeps_its_line_break(header: str, end: str, tmp_path: Path) -> None:
+    """OpenSSH refuses a private key without its last line break."""
+    file = tmp_path / "a.yaml"
+    file.write_text(f"key: {header}\n  text{end}")
+    assert kubeyaml.read(file)[0][0].content == {"key": "text\n"}
