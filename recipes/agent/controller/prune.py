@@ -15,11 +15,19 @@ from ..protocol.rollout import RolloutState
 from ..protocol.types import Json
 from . import object_record
 from .object_record import AppliedObject, ObjectRecord
+from .server_side_apply import ServerSideApply
 
 log = logging.getLogger(__name__)
 
 # Without their pods, these objects would block the deletion of other objects.
 _FIRST_KINDS = ("APIService.", "MutatingWebhookConfiguration.", "ValidatingWebhookConfiguration.")
+_DATA_COLLECTIONS = (
+    "/api/v1/namespaces",
+    "/api/v1/persistentvolumeclaims",
+    "/api/v1/persistentvolumes",
+    "/apis/apiextensions.k8s.io/v1/customresourcedefinitions",
+    "/apis/snapshot.storage.k8s.io/v1/volumesnapshots",
+)
 _HELM_RELEASE = "meta.helm.sh/release-name"  # annotation. Helm would not create a deleted object again.
 
 
@@ -74,7 +82,7 @@ def prune(api: Api, generation: int) -> None:
     record = object_record.get(api)
     if record.generation != generation or not record.removed:
         return
-    owners = _owners_of_claims(api)
+    owners = _owners_of_data(api)
     finished: dict[str, AppliedObject] = {}
     refusals = []
     newest_first = reversed(record.removed)
@@ -89,24 +97,34 @@ def prune(api: Api, generation: int) -> None:
         raise AgentError(refusals[0])
 
 
-def _owners_of_claims(api: Api) -> set[str]:
-    """Return the UIDs of the objects that own a claim, directly or through a StatefulSet, such as a database.
+def _owners_of_data(api: Api) -> set[str]:
+    """Return the UIDs of the direct and indirect owners of data. The garbage collector deletes data with its owner."""
+    client = ServerSideApply(api)
+    owners: set[str] = set()
+    dependents = [item for path in _DATA_COLLECTIONS for item in _list_if_served(api, path)]
+    while dependents:
+        metadata = dependents.pop()["metadata"]
+        for reference in metadata.get("ownerReferences", ()):
+            # A pod's own claim is temporary, so it is no reason to keep a Deployment.
+            if reference["uid"] not in owners and reference["kind"] != "Pod":
+                names = {"name": reference["name"], "namespace": metadata.get("namespace")}
+                if owner := client.find({**reference, "metadata": names}):
+                    dependents.append(owner)
+            owners.add(reference["uid"])
+    return owners
 
-    The garbage collector deletes a claim with its owner.
-    """
 
-    def owners(item: Json) -> set[str]:
-        return {owner["uid"] for owner in item["metadata"].get("ownerReferences", ())}
-
-    direct = {
-        uid for claim in api.items("/api/v1/persistentvolumeclaims", accept=METADATA_LIST) for uid in owners(claim)
-    }
-    stateful_sets = api.items("/apis/apps/v1/statefulsets", accept=METADATA_LIST)
-    return direct.union(*(owners(item) for item in stateful_sets if item["metadata"]["uid"] in direct))
+def _list_if_served(api: Api, path: str) -> list[Json]:
+    try:
+        return list(api.items(path, accept=METADATA_LIST))
+    except ApiError as error:
+        if error.status != HTTPStatus.NOT_FOUND:
+            raise
+        return []
 
 
-def _delete(api: Api, name: str, entry: AppliedObject, owners_of_claims: set[str]) -> None:
-    if entry.is_kept or entry.uid in owners_of_claims:
+def _delete(api: Api, name: str, entry: AppliedObject, owners_of_data: set[str]) -> None:
+    if entry.is_kept or entry.uid in owners_of_data:
         log.warning("keeping %s, which the cluster file does not have any more, because it may hold data", name)
         return
     options = {"preconditions": {"uid": entry.uid}, "propagationPolicy": "Background"}  # a Job would leave its pods
