@@ -53,11 +53,12 @@ def check(cluster: Cluster, archives: Mapping[HelmChart, Path], helm: Path, scra
     program.chmod(0o700)
     own_objects = operator_objects.load(cluster.extra_objects, cluster.kubernetes)
     version = components_of(cluster)["kubernetes"].version
+    stable_kinds = operator_objects.stable_kinds(cluster.kubernetes)  # without a cluster, Helm knows no kinds
     rendered: list[Manifest] = []
     images: dict[str, HelmChart] = {}
     for chart in cluster.helm_charts:
         custom_kinds = prerequisites.custom_kinds(cluster, [*own_objects, *(item.content for item in rendered)])
-        output = _render(chart, archives[chart], version, custom_kinds, program, scratch)
+        output = _render(chart, archives[chart], version, stable_kinds | custom_kinds, program, scratch)
         manifests = _read(chart, output, cluster)
         for addon in addons.installed(cluster, own_objects):
             if addon not in addons.installed(cluster, [manifest.content for manifest in manifests]):
@@ -72,10 +73,10 @@ def check(cluster: Cluster, archives: Mapping[HelmChart, Path], helm: Path, scra
 
 
 def _render(
-    chart: HelmChart, archive: Path, kubernetes: str, custom_kinds: set[tuple[str, str]], helm: Path, scratch: Path
+    chart: HelmChart, archive: Path, kubernetes: str, served_kinds: set[tuple[str, str]], helm: Path, scratch: Path
 ) -> Path:
     """Return a file with the chart's definitions, objects and hooks. Tests are left out, because they are not run."""
-    served = {name for version, kind in custom_kinds for name in (version, f"{version}/{kind}")}
+    served = {name for version, kind in served_kinds for name in (version, f"{version}/{kind}")}
     command = [
         str(helm),
         "template",

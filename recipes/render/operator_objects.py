@@ -12,6 +12,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import replace
 from functools import lru_cache
+from importlib import resources
 from typing import Any
 
 from recipes.formats import kubeyaml
@@ -80,6 +81,19 @@ def _schema_error(text: str, schemas: str) -> str | None:
         reason = _without_value(error)
         return f"{path}: {reason}" if path else reason
     return None
+
+
+def stable_kinds(kubernetes: MinorVersion) -> set[tuple[str, str]]:
+    """Return API version and kind of Kubernetes' own kinds. Alpha and beta versions are off by default."""
+    folder = resources.files("kubernetes_validate") / "kubernetes-json-schema" / f"v{kubernetes.name}.0-local-strict"
+    schemas = json.loads((folder / "_definitions.json").read_bytes())["$defs"]
+    return {
+        (f"{entry['group']}/{entry['version']}".removeprefix("/"), entry["kind"])
+        for schema in schemas.values()
+        if "metadata" in schema.get("properties", ())  # each group also has DeleteOptions and WatchEvent
+        for entry in schema.get("x-kubernetes-group-version-kind", ())
+        if re.fullmatch(r"v\d+", entry["version"])
+    }
 
 
 def _without_value(error: Any) -> str:

@@ -89,6 +89,15 @@ def test_images_of_the_clusters_registries_are_left_to_the_machines(tmp_path: Pa
     assert not check(tmp_path, archive, more="registries: [{host: r.example}]").images
 
 
+def test_a_chart_sees_the_stable_kinds_of_kubernetes(tmp_path: Path) -> None:
+    has = ".Capabilities.APIVersions.Has"
+    version = f'{{{{ {has} "policy/v1/PodDisruptionBudget" | ternary "v1" "v1beta1" }}}}'
+    budget = f"apiVersion: policy/{version}\nkind: PodDisruptionBudget\nmetadata: {{name: a}}"
+    condition = f'{{{{ if and ({has} "v1/Secret") ({has} "apiregistration.k8s.io/v1") }}}}'
+    archive = package(tmp_path / "a.tgz", budget, f"{condition}\n{job('j', 'app:1')}{{{{ end }}}}")
+    assert list(check(tmp_path, archive).images) == ["docker.io/library/app:1"]
+
+
 MISTAKES = {
     "a password is required": '{{ required "a password is required" .Values.password }}',
     "Job j is not valid": job("j", "app:1").replace("restartPolicy", "restartPolcy"),
