@@ -10,7 +10,9 @@ import re
 import shutil
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -58,8 +60,8 @@ def check(cluster: Cluster, archives: Mapping[HelmChart, Path], helm: Path, scra
     images: dict[str, HelmChart] = {}
     for chart in cluster.helm_charts:
         custom_kinds = prerequisites.custom_kinds(cluster, [*own_objects, *(item.content for item in rendered)])
-        output = _render(chart, archives[chart], version, stable_kinds | custom_kinds, program, scratch)
-        manifests = _read(chart, output, cluster)
+        render = partial(_render, chart, archives[chart], version, stable_kinds | custom_kinds, program, scratch)
+        manifests = _read(chart, render(option="--include-crds"), cluster)
         for addon in addons.installed(cluster, own_objects):
             if addon not in addons.installed(cluster, [manifest.content for manifest in manifests]):
                 raise BakeError(
@@ -68,14 +70,24 @@ def check(cluster: Cluster, archives: Mapping[HelmChart, Path], helm: Path, scra
                     remedy=f"switch {addon.key} off in the cluster file, or remove the chart",
                 )
         images = dict.fromkeys(_images(chart, manifests, cluster), chart) | images
+        with suppress(BakeError):  # for an upgrade, many charts must look up their passwords in the cluster
+            upgraded = _read(chart, render(option="--is-upgrade"), cluster)
+            images = dict.fromkeys(_images(chart, upgraded, cluster), chart) | images
         rendered += manifests
     return Examination(images, [*prerequisites.check(cluster, rendered), *effect.warnings(cluster, rendered)])
 
 
 def _render(
-    chart: HelmChart, archive: Path, kubernetes: str, served_kinds: set[tuple[str, str]], helm: Path, scratch: Path
+    chart: HelmChart,
+    archive: Path,
+    kubernetes: str,
+    served_kinds: set[tuple[str, str]],
+    helm: Path,
+    scratch: Path,
+    *,
+    option: str,
 ) -> Path:
-    """Return a file with the chart's definitions, objects and hooks. Tests are left out, because they are not run."""
+    """Return a file with the chart's objects and hooks. Tests are left out, because they are not run."""
     served = {name for version, kind in served_kinds for name in (version, f"{version}/{kind}")}
     command = [
         str(helm),
@@ -84,7 +96,7 @@ def _render(
         str(shutil.copyfile(archive, scratch / "chart.tgz")),
         f"--namespace={chart.namespace}",
         f"--kube-version={kubernetes}",
-        "--include-crds",
+        option,
         "--skip-tests",
         *(f"--api-versions={name}" for name in sorted(served)),
     ]

@@ -98,6 +98,17 @@ def test_a_chart_sees_the_stable_kinds_of_kubernetes(tmp_path: Path) -> None:
     assert list(check(tmp_path, archive).images) == ["docker.io/library/app:1"]
 
 
+def test_an_image_that_only_an_upgrade_needs_is_found(tmp_path: Path) -> None:
+    migration = job("j", '{{ .Release.IsUpgrade | ternary "migrate" "setup" }}:1')
+    images = check(tmp_path, package(tmp_path / "a.tgz", migration)).images
+    assert sorted(images) == ["docker.io/library/migrate:1", "docker.io/library/setup:1"]
+
+
+def test_a_chart_may_need_the_cluster_to_render_an_upgrade(tmp_path: Path) -> None:
+    password = '{{ if .Release.IsUpgrade }}{{ fail "lookup has not found the password" }}{{ end }}'
+    assert check(tmp_path, package(tmp_path / "a.tgz", password, job("j", "app:1"))).images
+
+
 MISTAKES = {
     "a password is required": '{{ required "a password is required" .Values.password }}',
     "Job j is not valid": job("j", "app:1").replace("restartPolicy", "restartPolcy"),
