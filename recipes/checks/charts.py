@@ -74,7 +74,33 @@ def check(cluster: Cluster, archives: Mapping[HelmChart, Path], helm: Path, scra
             upgraded = _read(chart, render(option="--is-upgrade"), cluster)
             images = dict.fromkeys(_images(chart, upgraded, cluster), chart) | images
         rendered += manifests
+    _check_owners(operator_objects.read(cluster.extra_objects, cluster.kubernetes)[0], rendered)
     return Examination(images, [*prerequisites.check(cluster, rendered), *effect.warnings(cluster, rendered)])
+
+
+def _check_owners(applied: Sequence[Manifest], rendered: Sequence[Manifest]) -> None:
+    """Raise BakeError if a release has an object of extraObjects or of an earlier release.
+
+    Helm refuses such an object. If the chart's object is a hook, Helm deletes the existing object instead.
+    """
+    owners = {_stored_title(manifest): manifest.where for manifest in applied}
+    for manifest in rendered:
+        if manifest.content["kind"] == "CustomResourceDefinition":  # those in crds/ belong to no release
+            continue
+        title = _stored_title(manifest)
+        if owners.get(title, manifest.where) != manifest.where:
+            raise BakeError(
+                f"cannot install the chart: its {kinds.title(manifest.content)} is also in {owners[title]}",
+                where=manifest.where,
+                remedy="remove the other object, or rename or switch off the chart's object in the values",
+            )
+        annotations = manifest.content["metadata"].get("annotations")
+        if not isinstance(annotations, dict) or "helm.sh/hook" not in annotations:
+            owners[title] = manifest.where
+
+
+def _stored_title(manifest: Manifest) -> str:
+    return kinds.title(manifest.content).replace(" default/", " ")
 
 
 def _render(

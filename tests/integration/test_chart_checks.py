@@ -109,6 +109,22 @@ def test_a_chart_may_need_the_cluster_to_render_an_upgrade(tmp_path: Path) -> No
     assert check(tmp_path, package(tmp_path / "a.tgz", password, job("j", "app:1"))).images
 
 
+@pytest.mark.parametrize("annotations", ["", "helm.sh/hook: pre-install"])
+def test_a_chart_must_not_have_an_object_of_extra_objects(annotations: str, tmp_path: Path) -> None:
+    (tmp_path / "own.yaml").write_text(job("j", "app:1"))
+    archive = package(tmp_path / "a.tgz", job("j, namespace: default", "app:1", annotations))
+    with pytest.raises(BakeError, match=r"default/j is also in \S+/own\.yaml:1"):
+        check(tmp_path, archive, more="extraObjects: [own.yaml]")
+
+
+def test_two_releases_may_share_a_hook_but_no_other_object(tmp_path: Path) -> None:
+    hook = package(tmp_path / "hook.tgz", job("j", "app:1", "helm.sh/hook: pre-install"))
+    check(tmp_path, hook, hook)
+    archive = package(tmp_path / "a.tgz", job("j", "app:1"))
+    with pytest.raises(BakeError, match=r"app/j is also in \S+/c\.yaml:6:14"):
+        check(tmp_path, archive, archive)
+
+
 MISTAKES = {
     "a password is required": '{{ required "a password is required" .Values.password }}',
     "Job j is not valid": job("j", "app:1").replace("restartPolicy", "restartPolcy"),
