@@ -30,6 +30,7 @@ from recipes.agent.protocol import rollout
 from recipes.agent.protocol.generation import Generation
 from recipes.agent.update import commit
 from recipes.model.cluster import HelmChart
+from recipes.render.resources import resource
 from recipes.util.errors import Location
 from recipes.util.hashing import sha256_of
 from tests.support import samples, upstream
@@ -159,6 +160,27 @@ def test_podinfo_is_installed_upgraded_and_uninstalled_after_the_update(stand: S
         store_rollout(state="finished", generation=generation)
         running.until_true(lambda: remaining(stand, folder) == [], "it has uninstalled")
     assert stand.found(deployment) is None and statuses(stand, "web") == []
+
+
+def test_an_upgrade_deletes_nothing_that_holds_data(stand: Stand, tmp_path: Path) -> None:
+    base = "/api/v1/namespaces/data"
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    kept = {
+        f"{base}/persistentvolumeclaims/files": resource("v1", "PersistentVolumeClaim", "files", spec=spec),
+        f"{base}/configmaps/database": resource("v1", "ConfigMap", "database"),
+        "/api/v1/namespaces/tenant": resource("v1", "Namespace", "tenant"),
+    }
+    converge(stand, chart(stand, "data", package(tmp_path / "a.tgz", SECRET, *map(json.dumps, kept.values()))))
+    uid = stand.admin.call("GET", f"{base}/configmaps/database")["metadata"]["uid"]
+    owner = {"apiVersion": "v1", "kind": "ConfigMap", "name": "database", "uid": uid}
+    claim = {"metadata": {"name": "owned", "ownerReferences": [owner]}, "spec": spec}
+    stand.admin.call("POST", f"{base}/persistentvolumeclaims", claim)
+
+    converge(stand, chart(stand, "data", package(tmp_path / "b.tgz", SERVICE), "type: ClusterIP"))
+
+    assert stand.found(f"{base}/secrets/app") is None
+    for path in kept:
+        assert "deletionTimestamp" not in stand.admin.call("GET", path)["metadata"], path
 
 
 def test_pending_revisions_of_a_crash_are_replaced(stand: Stand, tmp_path: Path) -> None:

@@ -7,27 +7,19 @@ import logging
 from functools import partial
 from http import HTTPStatus
 
-from ..kube.client import METADATA, METADATA_LIST, Api, ApiError
+from ..kube.client import METADATA, Api, ApiError
 from ..kube.resources import CONFIG_MAPS
 from ..protocol import rollout
 from ..protocol.errors import AgentError
 from ..protocol.rollout import RolloutState
 from ..protocol.types import Json
-from . import object_record
+from . import data_objects, object_record
 from .object_record import AppliedObject, ObjectRecord
-from .server_side_apply import ServerSideApply
 
 log = logging.getLogger(__name__)
 
 # Without their pods, these objects would block the deletion of other objects.
 _FIRST_KINDS = ("APIService.", "MutatingWebhookConfiguration.", "ValidatingWebhookConfiguration.")
-_DATA_COLLECTIONS = (
-    "/api/v1/namespaces",
-    "/api/v1/persistentvolumeclaims",
-    "/api/v1/persistentvolumes",
-    "/apis/apiextensions.k8s.io/v1/customresourcedefinitions",
-    "/apis/snapshot.storage.k8s.io/v1/volumesnapshots",
-)
 _HELM_RELEASE = "meta.helm.sh/release-name"  # annotation. Helm would not create a deleted object again.
 
 
@@ -82,7 +74,7 @@ def prune(api: Api, generation: int) -> None:
     record = object_record.get(api)
     if record.generation != generation or not record.removed:
         return
-    owners = _owners_of_data(api)
+    owners = data_objects.owner_uids(api)
     finished: dict[str, AppliedObject] = {}
     refusals = []
     newest_first = reversed(record.removed)
@@ -95,32 +87,6 @@ def prune(api: Api, generation: int) -> None:
     object_record.modify(api, partial(_without, finished))
     if refusals:
         raise AgentError(refusals[0])
-
-
-def _owners_of_data(api: Api) -> set[str]:
-    """Return the UIDs of the direct and indirect owners of data. The garbage collector deletes data with its owner."""
-    client = ServerSideApply(api)
-    owners: set[str] = set()
-    dependents = [item for path in _DATA_COLLECTIONS for item in _list_if_served(api, path)]
-    while dependents:
-        metadata = dependents.pop()["metadata"]
-        for reference in metadata.get("ownerReferences", ()):
-            # A pod's own claim is temporary, so it is no reason to keep a Deployment.
-            if reference["uid"] not in owners and reference["kind"] != "Pod":
-                names = {"name": reference["name"], "namespace": metadata.get("namespace")}
-                if owner := client.find({**reference, "metadata": names}):
-                    dependents.append(owner)
-            owners.add(reference["uid"])
-    return owners
-
-
-def _list_if_served(api: Api, path: str) -> list[Json]:
-    try:
-        return list(api.items(path, accept=METADATA_LIST))
-    except ApiError as error:
-        if error.status != HTTPStatus.NOT_FOUND:
-            raise
-        return []
 
 
 def _delete(api: Api, name: str, entry: AppliedObject, owners_of_data: set[str]) -> None:

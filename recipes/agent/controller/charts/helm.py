@@ -18,9 +18,11 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from ...host.log import printable
-from ...kube.client import METADATA_LIST, Api
+from ...kube.client import MERGE, METADATA, METADATA_LIST, Api, ApiError
 from ...kube.client_certificates import Authority, issue
 from ...protocol.errors import AgentError
+from .. import data_objects
+from ..server_side_apply import ServerSideApply
 from .releases import HelmRelease
 
 log = logging.getLogger(__name__)
@@ -30,6 +32,7 @@ HEARTBEAT_S = 5.0
 _LONGEST_RUN = timedelta(minutes=30)  # Helm itself waits five minutes for each hook
 # The revision that a run of Nodebake creates. An administrator's later revision inherits the label, not the number.
 _OWN_REVISION = "nodebake.local/revision"
+_KEEP = {"helm.sh/resource-policy": "keep"}
 _SCALAR = re.compile(r"""(?:^|: |- )\s*["']?([^\s"']{6,}?)["']?,?\s*(?:$|[,}#])""", re.MULTILINE)
 
 
@@ -46,7 +49,7 @@ class Helm:
         server: URL of the API server.
         authority: The CA, which signs a certificate for each run.
         runtime: Folder in memory, for the certificate and the values.
-        api: A client that may list and delete Secrets in all namespaces.
+        api: A client that may read and change all objects.
         heartbeat: Called every HEARTBEAT_S while Helm runs. If the function raises an exception, Helm is killed.
     """
 
@@ -65,6 +68,8 @@ class Helm:
         """
         namespace, name = release.title.split("/")
         revision = self._discard_unfinished(namespace, name) + 1
+        if revision > 1:
+            self._keep_data(namespace, name)
         arguments = [
             "upgrade",
             name,
@@ -88,6 +93,23 @@ class Helm:
         """
         namespace, name = title.split("/")
         self._run(["uninstall", name, f"--namespace={namespace}", "--ignore-not-found"], "")
+
+    def _keep_data(self, namespace: str, name: str) -> None:
+        """Annotate the release's objects that hold data, so that they stay if the chart no longer renders them.
+
+        An upgrade reads the annotation from the stored object (Helm v4.3, pkg/kube/client.go). `helm uninstall` reads
+        the annotation from the chart's manifest, and still deletes these objects.
+        """
+        release = {"meta.helm.sh/release-namespace": namespace, "meta.helm.sh/release-name": name}
+        patch = {"metadata": {"annotations": _KEEP}}
+        client = ServerSideApply(self.api)
+        try:
+            for item in data_objects.find(self.api):
+                annotations = item["metadata"].get("annotations", {}).items()
+                if release.items() <= annotations and not _KEEP.items() <= annotations:
+                    self.api.call("PATCH", client.path(item), patch, kind=MERGE, accept=METADATA)
+        except ApiError as error:
+            raise HelmError(f"cannot protect the objects that hold data: {error}") from error
 
     def _discard_unfinished(self, namespace: str, name: str) -> int:
         """Delete the Secrets of Nodebake's revisions that block the next run. Return the last remaining revision, or 0.
