@@ -25,7 +25,8 @@ for line in sys.argv[1:]:
 HELP = ("help", "-h", "--help", "node:worker-3 -h")
 COMMAND_HELP = ("help clean", "clean -h", "cluster=x.yaml clean --help")
 WRONG_OPTIONS = ("--colour", "info --colour", "list -x", "run -v")
-OTHERS = ("--version", "new -h", "list", "-f missing/dodo.py")
+EMPTY_ARGUMENT = "diff --exit-code ''"
+OTHERS = ("--version", "new -h", "list", "-f missing/dodo.py", EMPTY_ARGUMENT)
 
 
 @pytest.fixture(scope="module")
@@ -86,3 +87,8 @@ def test_other_commands_read_the_sites_cluster_file(outputs: dict[str, str]) -> 
 
 def test_a_missing_dodo_file_is_reported_with_the_way_to_a_site(outputs: dict[str, str]) -> None:
     assert outputs["-f missing/dodo.py"].endswith("doit new DIR\nexit code 3")
+
+
+def test_an_empty_argument_does_not_get_the_exit_code_for_differences(outputs: dict[str, str]) -> None:
+    assert outputs[EMPTY_ARGUMENT].startswith("ERROR: cannot read the command line: an argument is empty")
+    assert outputs[EMPTY_ARGUMENT].endswith("exit code 3")

@@ -59,6 +59,10 @@ class Main(DoitMain):  # type: ignore[misc]
         if "-h" in all_args or "--help" in all_args:
             topics = [word for word in all_args if word in self.get_cmds()]
             all_args = ["help", *topics[:1]]
+        if "" in all_args:  # doit would end with a traceback, and with the exit code for differences
+            remedy = "remove the argument, or set the shell variable that it comes from"
+            print(f"ERROR: cannot read the command line: an argument is empty\n  -> {remedy}", file=sys.stderr)
+            return 3
         return int(super().run(all_args) or 0)  # `doit clean` returns None
 
 
