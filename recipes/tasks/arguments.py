@@ -48,13 +48,13 @@ def read_build(*, default: Path) -> Build:
     check_argument_names(*(form.partition("=")[0] for form in ARGUMENTS))
     now = datetime.now(UTC)
     file = Path(argument("cluster") or default)
-    store_dir = Path(argument("secrets") or store.default_directory(file))
     key = argument("key")
     number = argument("round", one_of=["0", "1", "2"])
     after = argument("after") or "0"
     if not after.isdecimal():
         raise BakeError(f"cannot use after={after}: it is not a number", remedy="use the number of a generation")
     cluster = validation.load(file, now=now)
+    store_dir = Path(argument("secrets") or store.default_directory(file))
     host = BuildHost(
         build=BUILD.absolute(),
         mirror=argument("mirror"),

@@ -26,6 +26,7 @@ HELP = ("help", "-h", "--help", "node:worker-3 -h")
 COMMAND_HELP = ("help clean", "clean -h", "cluster=x.yaml clean --help")
 WRONG_OPTIONS = ("--colour", "info --colour", "list -x", "run -v")
 EMPTY_ARGUMENT = "diff --exit-code ''"
+WRONG_PATHS = ("validate cluster=.", "validate cluster=/")
 OTHERS = ("--version", "new -h", "list", "-f missing/dodo.py", EMPTY_ARGUMENT)
 
 
@@ -35,7 +36,7 @@ def outputs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     site = tmp_path_factory.mktemp("site")
     create_site(site, {"name": "fra1", "subnet": "192.168.10.0/24", "interface": "eno1"})
     (site / "fra1.yaml").write_text("")
-    lines = [*HELP, *COMMAND_HELP, *WRONG_OPTIONS, *OTHERS]
+    lines = [*HELP, *COMMAND_HELP, *WRONG_OPTIONS, *WRONG_PATHS, *OTHERS]
     done = subprocess.run(
         [sys.executable, "-u", "-c", PROGRAM, *lines],
         cwd=site,
@@ -92,3 +93,8 @@ def test_a_missing_dodo_file_is_reported_with_the_way_to_a_site(outputs: dict[st
 def test_an_empty_argument_does_not_get_the_exit_code_for_differences(outputs: dict[str, str]) -> None:
     assert outputs[EMPTY_ARGUMENT].startswith("ERROR: cannot read the command line: an argument is empty")
     assert outputs[EMPTY_ARGUMENT].endswith("exit code 3")
+
+
+@pytest.mark.parametrize("line", WRONG_PATHS)
+def test_a_wrong_path_of_the_cluster_file_gives_no_traceback(outputs: dict[str, str], line: str) -> None:
+    assert outputs[line].startswith(f"ERROR: {line.partition('=')[2]}: cannot read")
