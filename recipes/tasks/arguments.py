@@ -68,7 +68,7 @@ def read_build(*, default: Path) -> Build:
         host,
         store_dir,
         now,
-        key=Key(Path(key).expanduser() if key else None),
+        key=Key(Path(os.path.expanduser(key)) if key else None),  # noqa: PTH111 - never raises
         round=int(number) if number else None,
         after=int(after),
     )

@@ -38,3 +38,8 @@ def test_info_describes_a_machine_without_keys(host: BuildHost) -> None:
     [machine] = document["machines"]
     assert (code, document["name"], document["id"], document["generation"]) == (0, "ha", None, None)
     assert (machine["addresses"], machine["seed"], machine["certificates"]) == (["192.168.10.11"], None, None)
+
+
+def test_validate_ignores_a_key_in_the_home_of_an_unknown_user(host: BuildHost) -> None:
+    code, document = host.json("validate", "key=~.config/store.key")
+    assert (code, document["errors"]) == (0, [])
