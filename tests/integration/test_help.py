@@ -1,4 +1,4 @@
-"""doit's help, version and usage errors speak of Nodebake, in a site that has no valid cluster file."""
+"""doit's help, version and usage errors speak of Nodebake, in a site whose own cluster file is invalid."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ for line in sys.argv[1:]:
 """
 HELP = ("help", "-h", "--help", "node:worker-3 -h")
 COMMAND_HELP = ("help clean", "clean -h", "cluster=x.yaml clean --help")
-WRONG_OPTIONS = ("--colour", "info --colour", "list -x", "run -v")
+WRONG_OPTIONS = ("--colour", "info --colour", "list -x", "list --status", "run -v")
 EMPTY_ARGUMENT = "diff --exit-code ''"
 WRONG_PATHS = ("validate cluster=.", "validate cluster=/")
-OTHERS = ("--version", "new -h", "list", "-f missing/dodo.py", EMPTY_ARGUMENT)
+OTHERS = ("--version", "new -h", "list", "list cluster=valid.yaml", "-f missing/dodo.py", EMPTY_ARGUMENT)
 
 
 @pytest.fixture(scope="module")
@@ -35,6 +35,7 @@ def outputs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     """Command line -> output, with the exit code as its last line."""
     site = tmp_path_factory.mktemp("site")
     create_site(site, {"name": "fra1", "subnet": "192.168.10.0/24", "interface": "eno1"})
+    (site / "fra1.yaml").rename(site / "valid.yaml")
     (site / "fra1.yaml").write_text("")
     lines = [*HELP, *COMMAND_HELP, *WRONG_OPTIONS, *WRONG_PATHS, *OTHERS]
     done = subprocess.run(
@@ -98,3 +99,8 @@ def test_an_empty_argument_does_not_get_the_exit_code_for_differences(outputs: d
 @pytest.mark.parametrize("line", WRONG_PATHS)
 def test_a_wrong_path_of_the_cluster_file_gives_no_traceback(outputs: dict[str, str], line: str) -> None:
     assert outputs[line].startswith(f"ERROR: {line.partition('=')[2]}: cannot read")
+
+
+def test_the_list_speaks_of_nodebake(outputs: dict[str, str]) -> None:
+    assert outputs["list cluster=valid.yaml"].startswith("Nodebake's tasks for the cluster fra1.")
+    assert outputs["list cluster=valid.yaml"].endswith("exit code 0")

@@ -55,6 +55,11 @@ class List(DoitList):  # type: ignore[misc]
     """`doit list`: doit's list of tasks, with a heading unless a program may read the list."""
 
     doc_purpose = "list the tasks"
+    # The status of a task depends on the secrets, so --status would generate the missing ones.
+    # doit needs the option's default, so only its names are removed.
+    cmd_options = tuple(
+        {**option, "short": "", "long": ""} if option["name"] == "status" else option for option in DoitList.cmd_options
+    )
 
     def execute(self, params: Any, args: list[str]) -> Any:
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # `doit list | head` must not end with a traceback
