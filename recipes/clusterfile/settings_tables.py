@@ -159,6 +159,13 @@ REQUIRED: Final = (
     ),
     Rule(
         "apiServer",
+        "runtime-config",
+        _without_item(rf"admissionregistration\.k8s\.io/v1beta1(/mutating[a-z]*)?\s*=\s*{_FALSE}"),
+        "Remove the item for admissionregistration.k8s.io/v1beta1: with Kubernetes 1.35, Nodebake's admission policies "
+        "need this API. With later versions, it is off by default.",
+    ),
+    Rule(
+        "apiServer",
         "disable-admission-plugins",
         _without_item("(Mutating|Validating)AdmissionPolicy"),
         "Keep MutatingAdmissionPolicy and ValidatingAdmissionPolicy: they limit what machines and tenants can do.",

@@ -50,6 +50,7 @@ MISTAKES = [
     (flag("apiServer", "feature-gates: 'kube : MutatingAdmissionPolicy=f'"), "'", "cannot set", "Keep"),
     (flag("apiServer", "runtime-config: admissionregistration.k8s.io/v1=false"), "admission", "cannot set", "stable"),
     (flag("apiServer", "runtime-config: 'api/beta=true, apps/v1/daemonsets = 0'"), "'", "cannot set", "stable"),
+    (flag("apiServer", "runtime-config: admissionregistration.k8s.io/v1beta1=false"), "adm", "cannot set", "1.35"),
     (flag("apiServer", "runtime-config: api/all=false"), "api/", "cannot set", "stable"),
     (flag("scheduler", "authorization-always-allow-paths: /metrics"), "auth", "Nodebake manages", "who is trusted"),
     (flag("controllerManager", "cluster-cidr: x"), "cluster-", "Nodebake manages", "networking.podSubnet"),
