@@ -272,7 +272,7 @@ WEAKENING: Final = (
     Rule("kubelet", "readOnlyPort", "[1-9][0-9]*", _cis("4.2.4")),
     Rule("kubelet", "streamingConnectionIdleTimeout", "(0[hms]?)+", _cis("4.2.5")),
     Rule("kubelet", "makeIPTablesUtilChains", "false", _cis("4.2.6")),
-    Rule("kubelet", "podPidsLimit", "0|-1", _cis("4.2.13")),
+    Rule("kubelet", "podPidsLimit", "0|-[0-9]+", _cis("4.2.13")),
     Rule("kubelet", "seccompDefault", "false", _cis("4.2.14")),
     Rule("kubeProxy", "metricsBindAddress", r"0\.0\.0\.0(:.*)?", _cis("4.3.1")),
     Rule("apiServer controllerManager scheduler", "tls-min-version", "VersionTLS1[01]", "allows obsolete TLS"),

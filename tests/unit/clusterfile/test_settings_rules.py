@@ -101,6 +101,7 @@ def test_a_machine_without_a_kubelet_has_no_settings_for_one(tmp_path: Path) -> 
         (flag("apiServer", "disable-admission-plugins: 'Priority,%s'"), "ServiceAccount", "LimitRanger", "1.2.12"),
         (flag("apiServer", "tls-cipher-suites: TLS_%s_WITH_AES_128_GCM_SHA256"), "RSA", "ECDHE_RSA", "check 1.2.29"),
         (flag("scheduler", "bind-address: %s"), "0.0.0.0", "127.0.0.1", "check 1.4.2"),  # noqa: S104
+        (field("kubelet", "podPidsLimit: %s"), "-2", "1024", "check 4.2.13"),
         (field("kubelet", "readOnlyPort: %s"), "10255", "0", "check 4.2.4"),
         (field("kubeProxy", "metricsBindAddress: '%s:10249'"), "0.0.0.0", "127.0.0.1", "check 4.3.1"),  # noqa: S104
         (field("kubeProxy", "metricsBindAddress: %s"), "0.0.0.0", "127.0.0.1", "check 4.3.1"),  # noqa: S104
