@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import re
 from collections.abc import Mapping
 from contextlib import closing
@@ -136,7 +137,7 @@ def mirror_url(url: str, mirror: str | None) -> str | Path:
     path = unquote(parts.path).lstrip("/")
     if ".." in PurePosixPath(path).parts:
         raise BakeError('cannot read from the mirror directory: the URL contains ".."', where=url)
-    directory = Path(mirror.removeprefix("file://")).expanduser()
+    directory = Path(os.path.expanduser(mirror.removeprefix("file://")))  # noqa: PTH111 - never raises
     if not directory.is_dir():
         problem = "cannot use mirror=: it is neither a URL nor an existing directory"
         raise BakeError(problem, where=mirror, remedy=remedy)

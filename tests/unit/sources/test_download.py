@@ -271,6 +271,12 @@ def test_mirror_directory(build_host: BuildHost, tmp_path: Path) -> None:
     assert file.exists()
 
 
+def test_a_mirror_in_the_home_of_an_unknown_user_is_an_error(build_host: BuildHost) -> None:
+    build_host.mirror = "~.cache/mirror"
+    with pytest.raises(BakeError, match="neither a URL nor an existing directory"):
+        fetch("https://upstream.invalid/file", DIGEST, build_host)
+
+
 def test_mirror_url(build_host: BuildHost, server: Server) -> None:
     build_host.mirror = f"{server.url}/mirror/"
     server.answers["/mirror/upstream.invalid/a/file"] = [body(DATA)]
