@@ -43,3 +43,9 @@ def test_info_describes_a_machine_without_keys(host: BuildHost) -> None:
 def test_validate_ignores_a_key_in_the_home_of_an_unknown_user(host: BuildHost) -> None:
     code, document = host.json("validate", "key=~.config/store.key")
     assert (code, document["errors"]) == (0, [])
+
+
+def test_validate_after_a_task_is_not_called_a_typing_mistake(host: BuildHost) -> None:
+    output = host.doit("schema", "validate", fails=True)
+    assert "run doit validate by itself" in output
+    assert "Did you mean" not in output

@@ -130,6 +130,8 @@ def _check_task_names(tasks: Sequence[Any], names: Sequence[str], commands: Sequ
         kind, colon, _ = name.partition(":")
         if subtasks := [task.name for task in tasks if colon and task.name.startswith(f"{kind}:")]:
             remedy = f"{_suggestion(name, subtasks)}Tasks: {', '.join(subtasks)}"
+        elif name in commands:
+            remedy = f"{name} is a command: run doit {name} by itself"
         else:
             suggestion = _suggestion(name, [*kinds, *commands])
             remedy = f"{suggestion}Tasks: {', '.join(kinds)}. Commands: {', '.join(commands)}"
