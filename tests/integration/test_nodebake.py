@@ -175,6 +175,12 @@ def bake(folder: Path, cluster: Cluster, node: Node, parts: artifacts.Parts) -> 
     return baked
 
 
+@pytest.fixture(autouse=True)
+def _without_system_cas(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`openssl x509` spends most of its time on loading the host's CAs, which no test here needs."""
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
+
+
 @pytest.fixture(scope="module")
 def parts(tmp_path_factory: pytest.TempPathFactory) -> artifacts.Parts:
     return artifacts.Parts(tmp_path_factory.mktemp("cache"))
