@@ -21,13 +21,13 @@ _SENDER = {b"\x08\x00": 26, b"\x08\x06": 28}  # EtherType of IPv4 and of ARP -> 
 _MAX_FRAME = 65536
 
 
-def tag_for(frame: bytes, vlans: dict[int, IPv4Network]) -> bytes | None:
-    """Return the four bytes that an untagged frame needs, or None if the frame belongs to no VLAN."""
+def tags_for(frame: bytes, vlans: dict[int, IPv4Network]) -> list[bytes]:
+    """Return the tags of the VLANs that an untagged frame belongs to. VLANs with the same network are connected."""
     offset = _SENDER.get(frame[_TYPE : _TYPE + 2])
-    for vlan, network in vlans.items():
-        if offset and IPv4Address(frame[offset : offset + 4]) in network:
-            return struct.pack("!HH", 0x8100, vlan)
-    return None
+    if offset is None:
+        return []
+    sender = IPv4Address(frame[offset : offset + 4])
+    return [struct.pack("!HH", 0x8100, vlan) for vlan, network in vlans.items() if sender in network]
 
 
 def relay(device: str, port: int, vlans: dict[int, IPv4Network]) -> None:
@@ -39,12 +39,12 @@ def relay(device: str, port: int, vlans: dict[int, IPv4Network]) -> None:
         readable, _, _ = select.select([tap, qemu.fileno()], [], [])
         if tap in readable:
             frame = os.read(tap, _MAX_FRAME)
-            if tag := tag_for(frame, vlans):
+            for tag in tags_for(frame, vlans):
                 qemu.sendto(frame[:_TYPE] + tag + frame[_TYPE:], ("127.0.0.1", port + 1))
         if qemu.fileno() in readable:
             frame = qemu.recv(_MAX_FRAME)
             untagged = frame[:_TYPE] + frame[_TYPE + 4 :]
-            if tag_for(untagged, vlans) == frame[_TYPE : _TYPE + 4]:
+            if frame[_TYPE : _TYPE + 4] in tags_for(untagged, vlans):
                 os.write(tap, untagged)
 
 

@@ -2,7 +2,9 @@
 # container on an untagged port.
 name: bonded
 machineNetwork: {subnet: 192.168.10.0/24}
+images: [busybox.tar]
 metrics: false
+localStorage: false
 nodes:
   - {name: control-1, role: control-plane, address: 192.168.10.11, mac: "52:54:00:00:10:0b"}
   - name: worker-1
