@@ -97,6 +97,14 @@ def _files_of(root: rootfs.Root) -> dict[str, Path]:
     return {path.name: path for path in rootfs.obtain(root).iterdir() if path.name != "dev"}
 
 
+def cert_manager_images(folder: Path) -> None:
+    """Write the images that the chart of cert-manager names."""
+    for name in ("acmesolver", "cainjector", "controller", "ctl", "webhook"):
+        reference = f"quay.io/jetstack/cert-manager-{name}:v1.11.5"
+        files = {name: upstream.program("cert-manager", name)}
+        write_image(folder / f"{name}.tar", reference, files, Entrypoint=[f"/{name}"], User="1000")
+
+
 def cert_manager_manifests(folder: Path) -> None:
     """Render the chart with the options of upstream's static manifest (make/manifests.mk)."""
     options = ["--namespace=cert-manager", "--set=installCRDs=true,creator=static,startupapicheck.enabled=false"]

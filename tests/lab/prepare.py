@@ -46,6 +46,7 @@ _CACHES: dict[str, Callable[[Path], object]] = {
     "systems": _systems,
     "kube-bench": lambda _: benchmark.obtain(),
     "applications": _applications,
+    "cert-manager": applications.cert_manager_images,
     "kube-router": applications.kube_router,
     "addons": lambda folder: Baker(folder)("addons"),
     "helm": _helm,

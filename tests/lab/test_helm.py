@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 from recipes.lab.lab import Lab
+from recipes.render.resources import resource
 from tests.lab import applications, checks
 from tests.lab.checks import get, items
 from tests.lab.scenario import BOOT, Baker, install, status, switched_on
@@ -16,9 +17,8 @@ CLUSTER = "applications"
 
 
 def test_podinfo_and_cert_manager_are_installed_upgraded_and_uninstalled(bake: Baker, tmp_path: Path) -> None:
-    """podinfo runs. The images of cert-manager are empty, so its hook that waits for the webhook is switched off."""
-    applications.cert_manager_manifests(tmp_path)
-    applications.empty_images(tmp_path)
+    """The installation of cert-manager ends with a hook that waits for its webhook."""
+    applications.cert_manager_images(tmp_path)
     for version in ("6.9.1", "6.9.2"):
         applications.podinfo_image(tmp_path / f"podinfo-{version}.tar", version)
     images = sorted(map(str, tmp_path.glob("*.tar")))
@@ -29,13 +29,14 @@ def test_podinfo_and_cert_manager_are_installed_upgraded_and_uninstalled(bake: B
         plane = lab.machine("control-1")
         lab.wait(lambda: deployed(lab) == {"cert-manager": "1", "podinfo": "1"}, BOOT, "both releases are installed")
         wait_podinfo(lab, "6.9.1")
-        assert get(lab, "crd/certificates.cert-manager.io")
+        issue_certificate(lab, "installed")
 
         iso = build(lab, bake.project, charts(tmp_path, "6.9.2", replicas=2))
         plane.run(f"nodebake update {carry(plane, iso)} --yes", timeout=WHOLE)
         assert deployed(lab) == {"cert-manager": "2", "podinfo": "2"}
         assert get(lab, "-n=cert-manager", "deploy/cert-manager")["spec"]["replicas"] == 2
         wait_podinfo(lab, "6.9.2")
+        issue_certificate(lab, "upgraded")
         checks.check_no_image_was_pulled(lab)
 
         iso = build(lab, bake.project, "helmCharts: []")
@@ -48,9 +49,7 @@ def test_podinfo_and_cert_manager_are_installed_upgraded_and_uninstalled(bake: B
 def charts(folder: Path, podinfo_version: str, *, replicas: int) -> str:
     """Return the line of the cluster file with both charts."""
     values = folder / "values.json"
-    values.write_text(
-        json.dumps({"installCRDs": True, "startupapicheck": {"enabled": False}, "replicaCount": replicas})
-    )
+    values.write_text(json.dumps({"installCRDs": True, "replicaCount": replicas}))
     podinfo = upstream.file(f"charts/podinfo-{podinfo_version}.tgz")
     cert_manager = upstream.file(applications.CERT_MANAGER_CHART)
     entries = [
@@ -64,6 +63,16 @@ def deployed(lab: Lab) -> dict[str, str]:
     """Return name -> revision of the deployed releases."""
     secrets = items(lab, "secrets", "-A", "-l=owner=helm,status=deployed")
     return {secret["metadata"]["labels"]["name"]: secret["metadata"]["labels"]["version"] for secret in secrets}
+
+
+def issue_certificate(lab: Lab, name: str) -> None:
+    spec = {"secretName": name, "dnsNames": [f"{name}.example.internal"], "issuerRef": {"name": "self-signed"}}
+    checks.apply(
+        lab,
+        resource("cert-manager.io/v1", "Issuer", "self-signed", spec={"selfSigned": {}}),
+        resource("cert-manager.io/v1", "Certificate", name, spec=spec),
+    )
+    lab.wait(lambda: checks.condition(get(lab, "certificate", name), "Ready"), BOOT, "the certificate is issued")
 
 
 def wait_podinfo(lab: Lab, version: str) -> None:
