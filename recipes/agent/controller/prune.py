@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
-from functools import partial
+from functools import cache, partial
 from http import HTTPStatus
 
 from ..kube.client import METADATA, Api, ApiError
@@ -74,12 +74,13 @@ def prune(api: Api, generation: int) -> None:
     record = object_record.get(api)
     if record.generation != generation or not record.removed:
         return
-    owners = data_objects.owner_uids(api)
+    find_owners = cache(partial(data_objects.owner_uids, api))
     finished: dict[str, AppliedObject] = {}
     refusals = []
     newest_first = reversed(record.removed)
     for name in sorted(newest_first, key=lambda name: not name.startswith(_FIRST_KINDS)):
         try:
+            owners = set() if name.startswith(_FIRST_KINDS) else find_owners()  # a broken APIService blocks the search
             _delete(api, name, record.entries[name], owners)
             finished[name] = record.entries[name]
         except ApiError as error:

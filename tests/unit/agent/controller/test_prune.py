@@ -76,3 +76,21 @@ def test_an_owner_of_data_is_kept(collection: str, owner: str, is_kept: bool, mo
     server = Server(collection, owner)
     prune(cast(Api, server), 2)
     assert (MACHINE in server.objects) == is_kept
+
+
+def test_a_broken_api_service_is_deleted_although_it_hides_an_owner(monkeypatch: pytest.MonkeyPatch) -> None:
+    service = "/apis/apiregistration.k8s.io/v1/apiservices/v1.example.com"
+
+    class BrokenServer(Server):
+        def call(self, method: str, path: str, *_: object, **__: object) -> Json:
+            if path.startswith(GROUP):
+                raise ApiError(503, "service unavailable")
+            return super().call(method, path)
+
+    entries = {"APIService.apiregistration.k8s.io v1.example.com": AppliedObject(service, "service", "1", False)}
+    monkeypatch.setattr(object_record, "get", Mock(return_value=ObjectRecord(2, entries, list(entries))))
+    monkeypatch.setattr(object_record, "modify", Mock())
+    server = BrokenServer(CLAIMS, "Disk")
+    server.objects[service] = owned_by()
+    prune(cast(Api, server), 2)
+    assert service not in server.objects
