@@ -38,7 +38,7 @@ def find(api: Api) -> list[Json]:
     while dependents:
         metadata = dependents.pop()["metadata"]
         for reference in metadata.get("ownerReferences", ()):
-            # A pod's own claim is temporary, so it is no reason to keep a Deployment.
+            # A pod's own claim is temporary, and must not keep the pod's Deployment.
             if reference["uid"] in visited or reference["kind"] == "Pod":
                 continue
             visited.add(reference["uid"])
