@@ -20,6 +20,7 @@ from recipes.tasks.steps.admin import AdminFiles, Schema
 from recipes.tasks.steps.charts import Charts
 from recipes.tasks.steps.disks import Bases, Disks
 from recipes.tasks.steps.machines import Seeds
+from recipes.tasks.steps.operating_system import OperatingSystems
 from recipes.tasks.steps.payloads import Payloads, Volume
 from recipes.tasks.steps.settings import SettingsCheck
 from recipes.tasks.steps.sources import Binaries, Images, Packages
@@ -32,6 +33,7 @@ binaries = Binaries(build)
 packages = Packages(build)
 charts = Charts(build)
 images = Images(build)
+systems = OperatingSystems(build)
 payloads = Payloads(build)
 seeds = Seeds(build)
 bases = Bases(build)
@@ -40,7 +42,7 @@ lab = LabCommands(build, argument("images"))
 DOIT_CONFIG = {
     **runner.CONFIG,
     "dep_file": str(build.paths.folder / ".state.db"),
-    "default_tasks": ["binaries", "packages", "images", "payload", "node", "volume", "admin", "schema"],
+    "default_tasks": ["binaries", "packages", "images", "os", "payload", "node", "volume", "admin", "schema"],
 }
 runner.Reporter.at_end = partial(finish, build)
 
@@ -81,6 +83,11 @@ def task_images() -> Tasks:
     return tasks(images, needs=[charts, binaries])
 
 
+def task_os() -> Tasks:
+    """build the operating system image from Debian's packages"""
+    return tasks(systems, after=["_store"])
+
+
 def task_payload() -> Tasks:
     """pack the payloads, which all machines of one role share"""
     return tasks(payloads, needs=[binaries, images, packages], after=["_settings"])
@@ -88,7 +95,7 @@ def task_payload() -> Tasks:
 
 def task_node() -> Tasks:
     """build one machine's tarball and seed ISO"""
-    return tasks(seeds, needs=[payloads], keys=machines("node", "disk", needed_by=["lab", "update"]))
+    return tasks(seeds, needs=[payloads, systems], keys=machines("node", "disk", needed_by=["lab", "update"]))
 
 
 def task_update() -> Task:

@@ -176,7 +176,7 @@ class Project:
         """Add the versions of the cached components to a cluster's lock file, so that doit uses them."""
         lock_file.copy_pins(StateFile(REMEMBERED), self.lock(cluster))
 
-    def share_choices(self, cluster: str, sections: Iterable[str] = ("packages", "runtime")) -> None:
+    def share_choices(self, cluster: str, sections: Iterable[str] = ("os", "packages", "runtime")) -> None:
         """Add sections of a built cluster's lock file to those that remember() copies.
 
         Otherwise each cluster resolves and unpacks the Debian packages of roles that the sample cluster lacks.
@@ -242,7 +242,7 @@ def baked(tmp_path_factory: pytest.TempPathFactory) -> Project:
         project = copy_project(folder)
         project.remember("ha")
         project.doit()
-        project.share_choices("ha", ("components", "images", "packages", "runtime"))
+        project.share_choices("ha", ("components", "images", "os", "packages", "runtime"))
 
     return Project(shared_folder(tmp_path_factory, "baked", bake))
 

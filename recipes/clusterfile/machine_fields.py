@@ -90,6 +90,15 @@ def kernel_module(text: str) -> str:
     return text
 
 
+def debian_package(text: str) -> str:
+    # apt reads a final "-" as a request to remove the package.
+    if not re.fullmatch("[a-z0-9][a-z0-9+.-]{0,98}[a-z0-9+]", text):
+        raise Malformed("this is not the name of a Debian package", "Write it like nvme-cli, without a version.")
+    if text.startswith("linux-image-") or text.endswith("dkms"):
+        raise Malformed(f"cannot add {text}: the kernel and its modules are fixed", "Use a Linux of your own instead.")
+    return text
+
+
 def device(text: str) -> str:
     if len(text) > 255 or not re.fullmatch(r"/dev(/[A-Za-z0-9][A-Za-z0-9._:@+-]*)+", text):
         raise Malformed("this is not the path of a disk", "Write it like /dev/disk/by-path/pci-0000:3b:00.0-nvme-1.")

@@ -67,6 +67,7 @@ Mac = Annotated[str, *_text(fields.mac, pattern="^([0-9A-Fa-f]{2}[:-]){5}[0-9A-F
 InterfaceName = Annotated[str, *_text(fields.interface_name, maxLength=15, examples=["eno1", "e*"])]
 LinkName = Annotated[str, *_text(fields.link_name, maxLength=15, examples=["eno1"])]
 Serial = Annotated[str, *_text(fields.serial, maxLength=128)]
+DebianPackage = Annotated[str, *_text(machine_fields.debian_package)]
 Duration = Annotated[timedelta, *_text(fields.duration, pattern="^[1-9][0-9]*[dw]$")]
 InstallBy = Annotated[
     datetime | timedelta,
@@ -422,6 +423,13 @@ class ClusterFile(SystemSettings):
     )
     ssh_host_keys: Literal["machine", "baked"] = Field(
         "machine", description="Who generates the SSH host keys. machine: each machine; baked: the build host"
+    )
+    operating_system: Literal["debian", "none"] = Field(
+        "debian",
+        description="debian: ISOs install Debian 13, and updates renew it; none: machines have their own Linux",
+    )
+    extra_packages: list[DebianPackage] = Field(
+        [], description="Debian packages to add to the operating system. Their installation scripts do not run"
     )
     packages: Literal["current", "locked"] = Field(
         "current",

@@ -130,6 +130,7 @@ class _Rules:
         image_pools = tuple(self._image_pools(images))
         base_images = tuple(self._base_images())
         manifests = tuple(self._manifests())
+        self._check_operating_system()
         charts = tuple(self._charts())
         if not self.errors:  # an error may be the reason why something is out of reach
             self._report(chain(reachability.findings(spec, machines), addon_rules.findings(spec, machines)))
@@ -165,6 +166,11 @@ class _Rules:
             "warnings": tuple(self.warnings),
         }
         return Cluster(**{field.name: settings[field.name] for field in dataclasses.fields(Cluster)})
+
+    def _check_operating_system(self) -> None:
+        if self.spec.operating_system == "none" and self.spec.extra_packages:
+            remedy = "Remove extraPackages, and install the packages in your own Linux."
+            self.error("extraPackages has no effect with operatingSystem: none", remedy, "extraPackages", key=True)
 
     def _check_lifetimes(self) -> None:
         validity = self.spec.validity

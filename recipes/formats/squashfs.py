@@ -25,6 +25,7 @@ PACKAGE = "squashfs-tools"
 # kernel would unpack a whole block for each page that it reads again.
 _COMPRESSION = ("-comp", "zstd", "-Xcompression-level", "3", "-b", "256K")
 _MEMORY = "64M"  # more makes it no faster; by default it takes a quarter of the build host's memory
+OPTIONS = ("-mem", _MEMORY, *_COMPRESSION)
 
 
 def write(
@@ -56,9 +57,7 @@ def write(
             "-no-xattrs",
             "-no-progress",
             "-quiet",
-            "-mem",
-            _MEMORY,
-            *_COMPRESSION,
+            *OPTIONS,
             "-mkfs-time",
             str(mtime),
             "-root-time",

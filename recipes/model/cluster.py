@@ -319,6 +319,12 @@ class Cluster:
     kube_proxy: bool = True  # False: the nodes have no kube-proxy
     settings: Settings = field(default_factory=Settings)
     kubernetes_version: str | None = None  # such as "v1.36.8"; None: the version in components.yaml
+    operating_system: Literal["debian", "none"] = "debian"
+    extra_packages: tuple[str, ...] = ()  # Debian packages for the operating system image
+
+    @property
+    def has_os_image(self) -> bool:
+        return self.operating_system != "none"
 
     @property
     def kubernetes(self) -> MinorVersion:

@@ -30,7 +30,9 @@ from recipes.util.quoting import env_value, quoted, unit_argument, word
 
 OVERLAYS = PROJECT / "overlays"
 PER_NODE = "per-node"  # the only tree whose templates can use `node`
-TRUST = "trust"  # files for the OS image; in no payload
+TRUST = "trust"  # files for the operator's own Linux; in no payload
+OS = "os"  # files of the operating system image
+INITRD = "initrd"  # files of that image's initrd
 CURRENT = "/opt/nodebake/current"  # where a machine has the contents of its payload
 AGENT = PACKAGE / "agent"
 RUNBOOK = PACKAGE / "docs" / "runbook"  # copied to machines, which may be offline

@@ -53,6 +53,9 @@ class Paths:
     def seed(self, node: Node) -> Path:
         return self.seeds / f"{node.name}.iso"
 
+    def os_sbom(self, arch: Arch) -> Path:
+        return self.folder / "os" / f"{arch}.cdx.json"
+
     def base(self, arch: Arch) -> Path:
         """The base disk of disk images, if it is built here and not the operator's own."""
         return self.folder / "bases" / f"{arch}.raw"

@@ -19,7 +19,7 @@ from rich.progress import Progress as Live
 from recipes.util.errors import printable
 from recipes.util.installation import with_installed_paths
 
-Unit = Literal["bytes", "packages", "files", "machines"]
+Unit = Literal["steps", "bytes", "packages", "files", "machines"]
 Advance = Callable[[int], None]
 
 

@@ -291,7 +291,7 @@ class Archive:
         return ((self._security if deb.security else "") or self.main) + deb.path
 
     def _source(self, uri: str, suite: str) -> str:
-        return f"deb [signed-by={self._keyring}] {uri} {suite} main\n"
+        return f"deb [signed-by={self._keyring}] {uri} {suite} main non-free-firmware\n"
 
     def _update(self, lines: Sequence[str]) -> None:
         (self.root / "etc/sources.list").write_text("".join(lines))

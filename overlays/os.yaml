@@ -1,0 +1,120 @@
+# The operating system image: Debian 13's packages, unpacked without running their scripts. overlays/os/ has further files.
+# {arch} is amd64 or arm64.
+packages: # with their dependencies
+  - "?essential"
+  - apparmor
+  - ca-certificates
+  - cloud-init
+  - dbus
+  - kmod
+  - libpam-systemd
+  - linux-sysctl-defaults
+  - login
+  - mount
+  - netplan.io
+  - openssh-server
+  - openssl
+  - passwd
+  - sudo
+  - systemd-resolved
+  - systemd-sysv
+  - systemd-timesyncd
+  - udev
+  # installation and encryption
+  - age
+  - cryptsetup-bin
+  - dosfstools
+  - e2fsprogs
+  - efibootmgr
+  - libtss2-esys-3.0.2-0t64
+  - libtss2-rc0t64
+  - systemd-cryptsetup
+  - systemd-repart
+  # volumes
+  - nfs-common
+  - open-iscsi
+  - xfsprogs
+  # for administrators
+  - iproute2
+  - iputils-ping
+  - less
+  - nano
+  - procps
+  # the kernel, and the firmware of network cards and storage adapters
+  - linux-image-{arch}
+  - firmware-bnx2
+  - firmware-bnx2x
+  - firmware-intel-misc
+  - firmware-misc-nonfree
+  - firmware-qlogic
+  - firmware-realtek
+# Dependencies that are left out, unless extraPackages needs them. Only xfs_scrub needs libicu.
+omitted: ["initramfs-tools*", "dracut*", "*klibc*", "libicu*", "systemd-boot*", locales, libc-l10n]
+boot: [busybox-static, shim-signed, "grub-efi-{arch}-signed"] # one file of each is used
+# Paths that are removed before extraPackages are unpacked.
+removed:
+  - boot/*
+  - usr/lib/*/gconv
+  - usr/lib/linux-image-*
+  - usr/lib/udev/hwdb.d
+  - usr/sbin/xfs_scrub*
+  - usr/lib/systemd/system-generators/systemd-ssh-generator # would offer SSH on vsock
+  - usr/lib/systemd/system-generators/systemd-sysv-generator
+  - usr/lib/systemd/system-generators/systemd-gpt-auto-generator # would mount the ESP
+  - usr/share/bash-completion
+  - usr/share/info
+  - usr/share/lintian
+  - usr/share/locale
+  - usr/share/man
+  - usr/share/zsh
+  # Servers have no radio, sound or camera. The console uses the firmware's frame buffer.
+  - usr/lib/firmware/rtl_bt
+  - usr/lib/firmware/rtlwifi
+  - usr/lib/firmware/rtw8*
+  - usr/lib/firmware/dvb*
+  - usr/lib/modules/*/kernel/drivers/bluetooth
+  - usr/lib/modules/*/kernel/drivers/comedi
+  - usr/lib/modules/*/kernel/drivers/gpu
+  - usr/lib/modules/*/kernel/drivers/iio
+  - usr/lib/modules/*/kernel/drivers/isdn
+  - usr/lib/modules/*/kernel/drivers/media
+  - usr/lib/modules/*/kernel/drivers/net/can
+  - usr/lib/modules/*/kernel/drivers/net/wireless
+  - usr/lib/modules/*/kernel/drivers/staging
+  - usr/lib/modules/*/kernel/net/bluetooth
+  - usr/lib/modules/*/kernel/net/mac80211
+  - usr/lib/modules/*/kernel/net/wireless
+  - usr/lib/modules/*/kernel/sound
+# The rest is what the scripts of the packages would have done.
+copies:
+  etc/group: usr/share/base-passwd/group.master
+  etc/nsswitch.conf: usr/share/libc-bin/nsswitch.conf
+  etc/passwd: usr/share/base-passwd/passwd.master
+  etc/profile: usr/share/base-files/profile
+  etc/ssh/sshd_config: usr/share/openssh/sshd_config
+links:
+  etc/resolv.conf: ../run/systemd/resolve/stub-resolv.conf
+  usr/bin/awk: mawk
+  usr/bin/editor: nano
+  usr/bin/nc: nc.openbsd
+  usr/bin/pager: less
+  usr/bin/which: which.debianutils
+  usr/libexec/kubernetes: ../../var/lib/kubernetes-libexec # the kubelet and Calico create folders there
+  var/lock: ../run/lock
+  var/run: ../run
+folders: [home, mnt, opt, srv, usr/local, var/lib/kubernetes-libexec, var/log/journal]
+enabled:
+  - apparmor.service
+  - cloud-config.service
+  - cloud-final.service
+  - cloud-init-local.service
+  - cloud-init-main.service
+  - cloud-init-network.service
+  - fstrim.timer
+  - getty@tty1.service
+  - iscsid.socket
+  - ssh.service
+  - systemd-networkd.service
+  - systemd-resolved.service
+  - systemd-timesyncd.service
+masked: [ldconfig.service, systemd-firstboot.service]

@@ -1,0 +1,47 @@
+"""The operating system image, and its place on a machine's disk. The build host, the installer and the agent share it.
+
+Partition 1 is the EFI system partition (ESP), and partition 2 the root file system. The ESP has:
+
+    EFI/                   a copy of ESP_TEMPLATE: shim, GRUB and grub.cfg
+    os/a/, os/b/           the two slots, each with SLOT_FILES
+    os/env                 GRUB's variables, see environment_block()
+    os/machine-ID          an empty file, by which an ISO finds its own installation
+    os/recovery-key.age    exists only if the root file system is encrypted
+
+GRUB starts the slot in the variable `good`. If `try` names a slot, GRUB clears `try` and starts that slot, with a
+watchdog of `limit` seconds. It reports to the system with these options of the kernel:
+
+    nodebake.esp=PARTUUID       the ESP
+    nodebake.slot=SLOT          the running slot
+    nodebake.trial=SECONDS      this start is a trial, and the watchdog (softdog) runs
+    nodebake.unloadable=SLOT    GRUB could not load this other slot
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+
+KERNEL = "vmlinuz"
+INITRD = "initrd.img"  # mounts IMAGE, which GRUB adds to the initrd as /os.img
+IMAGE = "os.img"  # squashfs
+SLOT_FILES = (KERNEL, INITRD, IMAGE)
+
+# In the image
+VERSION_FILE = "/usr/lib/nodebake/os-version"
+ESP_TEMPLATE = "/usr/lib/nodebake/esp"
+
+# On the ESP
+ENVIRONMENT = "os/env"
+RECOVERY_KEY = "os/recovery-key.age"
+
+
+def environment_block(variables: Mapping[str, str]) -> bytes:
+    """Return a file that GRUB's load_env reads and save_env overwrites (GRUB 2.12, "The GRUB environment block")."""
+    lines = "".join(f"{name}={value}\n" for name, value in variables.items())
+    return f"# GRUB Environment Block\n{lines}".encode().ljust(1024, b"#")
+
+
+def machine_marker(cluster_id: str, node_name: str) -> str:
+    """Return the path on the ESP of the file that names an installation."""
+    return "os/machine-" + hashlib.sha256(f"{cluster_id}/{node_name}".encode()).hexdigest()[:16]

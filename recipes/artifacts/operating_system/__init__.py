@@ -1,0 +1,1 @@
+"""The operating system of the machines: Debian 13 as a kernel and one read-only image."""

@@ -1,0 +1,162 @@
+"""Obtain the operating system image. It depends on no cluster, and is built once for each set of packages."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from recipes.agent.protocol import os_image
+from recipes.artifacts.operating_system import boot, tree
+from recipes.artifacts.operating_system.tree import Definition
+from recipes.formats import squashfs
+from recipes.model.cluster import Arch, Cluster
+from recipes.model.files import Fetched, File, Origin
+from recipes.render import overlays
+from recipes.sources.build_host import BuildHost
+from recipes.sources.debian import packages, runtime
+from recipes.sources.debian.tools import Tools
+from recipes.sources.golang import native_arch
+from recipes.util.errors import BakeError
+from recipes.util.hashing import hash_file
+from recipes.util.progress import Advance
+
+SECTION = "os"  # of the lock file
+EFI_IMAGE = "efi.img"
+# GRUB loads the image as an initrd. Some firmware has failed with 241 MiB (omarchy-iso#128).
+LARGEST_IMAGE = 200_000_000  # bytes
+_COMPONENT = "operating-system"
+_LAYOUT = 1  # increase it if this package's code writes other bytes, so that images in caches are built again
+_MTIME = 1_754_697_600  # of all files, in seconds since 1970: the release of Debian 13
+_TOOLS = ("kmod", "mtools", "systemd", runtime.PYTHON, squashfs.PACKAGE)
+
+
+@dataclass(frozen=True, slots=True)
+class OsImage:
+    """The operating system of one architecture.
+
+    Attributes:
+        version: The kernel's release and a digest of all inputs, such as "6.12.48+deb13-amd64-0123456789ab".
+        files: Name -> file in the cache, for os_image.SLOT_FILES and EFI_IMAGE.
+        packages: The Debian packages that it consists of.
+    """
+
+    version: str
+    files: Mapping[str, Fetched]
+    packages: Sequence[Fetched]
+
+    @classmethod
+    def from_record(cls, entries: Sequence[Fetched]) -> OsImage:
+        files = {entry.name: entry for entry in entries if entry.origin.component == _COMPONENT}
+        return cls(files[os_image.IMAGE].origin.version, files, [deb for deb in entries if deb.name not in files])
+
+    def as_record(self) -> list[Fetched]:
+        return [*self.files.values(), *self.packages]
+
+
+class _Packages(NamedTuple):
+    """The packages of one image.
+
+    Attributes:
+        extra: Those of extraPackages, and their dependencies that `base` lacks.
+    """
+
+    base: list[Fetched]
+    extra: list[Fetched]
+    boot: list[Fetched]
+
+
+def definition_digest(arch: Arch) -> str:
+    """Return a digest (hex) of everything in Nodebake that affects the image."""
+    files = [file for name in (overlays.OS, overlays.INITRD) for file in overlays.render(overlays.OVERLAYS / name, {})]
+    contents = [(file.path, file.mode, file.data, file.link) for file in files]
+    return hashlib.sha256(repr([_LAYOUT, Definition.read(arch), contents]).encode()).hexdigest()
+
+
+def obtain(cluster: Cluster, arch: Arch, host: BuildHost) -> OsImage:
+    """Return the image for the cluster's locked packages. Build the image if the cache lacks it.
+
+    Raises:
+        BakeError: Packages cannot be obtained, or extraPackages cannot work in the image.
+    """
+    definition = Definition.read(arch)
+    debs = _packages(definition, cluster, arch, host)
+    all_debs = [*debs.base, *debs.extra, *debs.boot]
+    key = hashlib.sha256(" ".join([definition_digest(arch), *(deb.sha256 for deb in all_debs)]).encode()).hexdigest()
+    built: dict[str, Any] | None = host.choices.get(SECTION, key)
+    if built is None or not all(map(host.cache.find, built["files"].values())):
+        with (
+            packages.unpacked(_TOOLS, "whole", native_arch() or arch, cluster, host) as tools,
+            host.cache.temporary_folder() as folder,
+            host.progress.step(f"build the operating system ({arch})", 3, "steps") as advance,
+        ):
+            version = _build(definition, debs, key, folder.resolve(), Tools(tools, _MTIME), advance)
+            _check_size(folder / os_image.IMAGE, cluster)
+            digests = {name: hash_file(folder / name) for name in (*os_image.SLOT_FILES, EFI_IMAGE)}
+            for name, sha256 in digests.items():
+                host.cache.add(folder / name, sha256)
+        built = {"version": version, "files": digests}
+        host.choices.remember(SECTION, key, built)
+    origin = Origin(_COMPONENT, built["version"], "debian")
+    files = {}
+    for name, sha256 in sorted(built["files"].items()):
+        path = host.cache.path(sha256)
+        files[name] = Fetched(name, path, sha256, path.stat().st_size, origin)
+    return OsImage(built["version"], files, all_debs)
+
+
+def _packages(definition: Definition, cluster: Cluster, arch: Arch, host: BuildHost) -> _Packages:
+    debs = packages.obtain(definition.packages, arch, cluster, host)
+    omitted = {name for name in _names(debs) if any(fnmatchcase(name, pattern) for pattern in definition.omitted)}
+    base_names = _names(debs) - omitted
+    if cluster.extra_packages:
+        omitted -= _names(packages.obtain(cluster.extra_packages, arch, cluster, host))
+        # Resolve all together: a new package may need newer libraries than the lock has.
+        debs = packages.obtain([*definition.packages, *cluster.extra_packages], arch, cluster, host)
+        base_names |= {name for name in _names(debs) if name.startswith("linux-image-")}  # has its release in its name
+    return _Packages(
+        base=[deb for deb in debs if deb.origin.component in base_names],
+        extra=[deb for deb in debs if deb.origin.component not in base_names | omitted],
+        boot=packages.obtain_alone(definition.boot, arch, cluster, host),
+    )
+
+
+def _names(debs: Sequence[Fetched]) -> set[str]:
+    return {deb.origin.component for deb in debs}
+
+
+def _build(definition: Definition, debs: _Packages, key: str, folder: Path, tools: Tools, advance: Advance) -> str:
+    """Write the image's files into a folder, and return its version."""
+    root = folder / "root"
+    boot_packages = folder / "boot"
+    tree.unpack(debs.base, definition, root, folder / os_image.KERNEL)
+    units = tree.add_packages(debs.extra, root)
+    for deb in debs.boot:
+        packages.unpack(deb, boot_packages)
+    advance(1)
+    version = f"{tree.modules_folder(root).name}-{key[:12]}"
+    files = overlays.render(overlays.OVERLAYS / overlays.OS, {})
+    files.append(File(os_image.VERSION_FILE, data=f"{version}\n".encode()))
+    files += [
+        File(f"{os_image.ESP_TEMPLATE}/{name}", source=path) for name, path in boot.loaders(boot_packages).items()
+    ]
+    tree.configure(root, definition, files, units, tools)
+    advance(2)
+    options = ["-all-root", "-root-mode", "0755", "-no-xattrs", "-no-progress", *squashfs.OPTIONS]
+    tools.run("usr/bin/mksquashfs", root, folder / os_image.IMAGE, *options)
+    (folder / os_image.INITRD).write_bytes(boot.initrd(root, boot_packages))
+    boot.write_efi_image(boot_packages, folder / EFI_IMAGE, tools)
+    advance(3)
+    return version
+
+
+def _check_size(image: Path, cluster: Cluster) -> None:
+    if (size := image.stat().st_size) > LARGEST_IMAGE:
+        raise BakeError(
+            f"cannot use an image of {size // 10**6} MB: some firmware loads only {LARGEST_IMAGE // 10**6} MB",
+            where=cluster.file,
+            remedy="remove large packages from extraPackages, and run those programs in containers",
+        )

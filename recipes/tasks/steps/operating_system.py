@@ -1,0 +1,68 @@
+"""The step that obtains the operating system image."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from recipes.artifacts import sbom
+from recipes.artifacts.operating_system import image
+from recipes.artifacts.operating_system.image import OsImage
+from recipes.model.cluster import Arch, Node
+from recipes.sources import records
+from recipes.tasks.context import Build
+from recipes.tasks.steps.step import ArchitectureStep
+from recipes.util import atomic
+from recipes.util.errors import BakeError
+
+
+class OperatingSystems(ArchitectureStep):
+    def keys(self) -> Sequence[Arch]:
+        return super().keys() if self.build.cluster.has_os_image else []
+
+    def keys_for(self, consumer: Any) -> Sequence[Arch]:
+        # The generation covers the images of all architectures.
+        if not self.build.cluster.has_os_image or (isinstance(consumer, Node) and consumer.has_generation):
+            return self.keys()
+        return super().keys_for(consumer)
+
+    def inputs(self, key: Arch) -> Mapping[str, object]:
+        cluster = self.build.cluster
+        return {
+            "definition": image.definition_digest(key),
+            "packages": cluster.extra_packages,
+            "mirror": cluster.debian_mirror,
+            "versions": cluster.packages,
+            "mtime": self.build.mtime,
+        }
+
+    def outputs(self, key: Arch) -> Sequence[Path]:
+        return [self.build.paths.record("os", key), self.build.paths.os_sbom(key)]
+
+    def is_intact(self, key: Arch) -> bool:
+        return records.is_complete(self.build.paths.record("os", key), self.build.record_digests)
+
+    def run(self, key: Arch) -> None:
+        build = self.build
+        system = image.obtain(build.cluster, key, build.host)
+        title = f"os-{key}"
+        atomic.write(
+            build.paths.os_sbom(key), sbom.system(title, system.version, key, system.packages, mtime=build.mtime)
+        )
+        records.write(build.paths.record("os", key), system.as_record(), build.record_digests)
+
+
+def built_os(build: Build, arch: Arch) -> OsImage:
+    """Return the image that the step has obtained.
+
+    Raises:
+        BakeError: Its record or one of its files has changed since.
+    """
+    system = OsImage.from_record(records.read_fetched(build.record("os", arch)))
+    for file in system.files.values():
+        if build.host.cache.find(file.sha256) is None:
+            raise BakeError(
+                f"cannot use {file.name}: its copy in the cache is damaged", where=file.path, remedy="run doit again"
+            )
+    return system
