@@ -138,6 +138,7 @@ def restricted_values(cluster: Cluster, key: bytes, before: Mapping[str, Any] | 
             "flannelBackend": cluster.flannel_backend,
             "etcd": cluster.etcd,
             "kubeProxy": "true" if cluster.kube_proxy else "false",
+            "diskEncryption": "true" if cluster.disk_encryption else "false",
         },
         {node.name: f"{node.role} {node.address}{' etcd' if node.runs_etcd else ''}" for node in cluster.nodes},
         earlier | {name: fields for name, fields in current.items() if fields},
@@ -177,7 +178,7 @@ def check(cluster: Cluster, before: Mapping[str, Any], now: RestrictedValues, re
     comparison = _Comparison(cluster)
     errors = [
         *comparison.versions(before["versions"], now.versions),
-        *comparison.settings(before["settings"], now.settings),
+        *comparison.settings({"diskEncryption": "false", **before["settings"]}, now.settings),
         *comparison.machines(before["machines"], now.machines),
     ]
     errors = errors or list(comparison.networks(before.get("networks", {}), now.networks))

@@ -431,6 +431,7 @@ class ClusterFile(SystemSettings):
     extra_packages: list[DebianPackage] = Field(
         [], description="Debian packages to add to the operating system. Their installation scripts do not run"
     )
+    disk_encryption: bool = Field(False, description="Whether ISOs encrypt the system's disk, with a key in the TPM")
     packages: Literal["current", "locked"] = Field(
         "current",
         description="What to do if the mirror lacks a locked Debian package. current: use another one; locked: fail",

@@ -319,6 +319,7 @@ class Cluster:
     kube_proxy: bool = True  # False: the nodes have no kube-proxy
     settings: Settings = field(default_factory=Settings)
     kubernetes_version: str | None = None  # such as "v1.36.8"; None: the version in components.yaml
+    disk_encryption: bool = False
     operating_system: Literal["debian", "none"] = "debian"
     extra_packages: tuple[str, ...] = ()  # Debian packages for the operating system image
 

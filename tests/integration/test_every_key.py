@@ -68,6 +68,7 @@ VALUES: dict[str, Any] = {
     "count": 2,
     "denied": ["w"],
     "device": "/dev/c",
+    "diskEncryption": True,
     "dnsDomain": "other.local",
     "dnsUpstream": ["192.168.10.2"],
     "etcd.topology": "external",
