@@ -19,7 +19,7 @@ from pathlib import Path
 import yaml
 
 from recipes.clusterfile import validation
-from recipes.lab import host, host_routes, progress, relay, rootfs
+from recipes.lab import host, host_routes, progress, relay
 from recipes.lab.host import LabError
 from recipes.lab.lab import Lab
 from recipes.lab.machine import WentOff, wait
@@ -78,12 +78,13 @@ def archives(folder: Path) -> list[Path]:
     return paths
 
 
-def up(build: Path, cluster: Cluster, images: Path | None) -> None:
+def up(build: Path, cluster: Cluster, system: Path, images: Path | None) -> None:
     """Boot the cluster, wait until its nodes are Ready, and print how to use it.
 
     Args:
         build: The folder of the built cluster, build/<cluster>.
         cluster: The cluster to boot.
+        system: The operating system image of the machines.
         images: A folder with more image archives to load, or None.
 
     Raises:
@@ -99,7 +100,8 @@ def up(build: Path, cluster: Cluster, images: Path | None) -> None:
         )
     folder.mkdir(parents=True, exist_ok=True)
     _remove_state_files(folder)  # of a lab that was killed
-    command = [sys.executable, "-m", "recipes.lab.background", str(build.absolute()), str(cluster.file.absolute())]
+    paths = (build, cluster.file, system)
+    command = [sys.executable, "-m", "recipes.lab.background", *(str(path.absolute()) for path in paths)]
     with (folder / "log").open("wb") as log_file:
         process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=log_file, stderr=log_file, start_new_session=True
@@ -197,16 +199,14 @@ def _remove_state_files(folder: Path) -> None:
 # ---- the lab's process
 
 
-def run_lab(build: Path, cluster_file: Path) -> None:
+def run_lab(build: Path, cluster_file: Path, system: Path) -> None:
     """Boot the machines and keep them until SIGTERM."""
     folder = build / "lab"
     signal.signal(signal.SIGTERM, _end)
     write(folder / "pid", f"{os.getpid()}\n".encode())
     try:
         cluster = validation.load(cluster_file, now=datetime.now(UTC))
-        log("preparing the lab (the first time, creating the machines' disk takes about a minute)")
-        rootfs.obtain(mirror=cluster.debian_mirror)  # the machines then find it; Ubuntu's own mirrors lack Debian
-        with Lab(build, cluster) as lab:
+        with Lab(build, cluster, image=system) as lab:
             host_routes.connect(lab)
             boot(lab)
             write(folder / "kubeconfig", kubeconfig(lab.admin_conf, relay.start(lab)), mode=0o600)
@@ -329,6 +329,6 @@ def kubeconfig(admin_conf: Path, port: int) -> bytes:
 
 if __name__ == "__main__":
     try:
-        run_lab(Path(sys.argv[1]), Path(sys.argv[2]))
+        run_lab(*map(Path, sys.argv[1:]))
     except BakeError as error:
         sys.exit(f"ERROR: {error}")

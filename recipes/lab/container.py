@@ -6,18 +6,17 @@ import os
 import shutil
 import signal
 from pathlib import Path
-from typing import ClassVar
 
-from recipes.lab import cgroups, rootfs
+from recipes.lab import cgroups
 from recipes.lab.host import PATH, Argument, LabError
 from recipes.lab.machine import Machine
 from recipes.lab.media import Drives
 from recipes.lab.namespaces import Namespaces, children
 from recipes.lab.network import Switch, card_name
-from recipes.lab.rootfs import Root
 from recipes.model.cluster import Node
 
 SHIMS = Path(__file__).parent / "shims"
+OS_ROOT = Path("/run/os")  # the mounted operating system image, in the lab's namespaces
 # Folders below /var/lib that must not be on overlayfs: etcd's fsync and containerd's overlays need a real file system.
 _WITHOUT_OVERLAY = ("containerd", "kubelet", "etcd")
 # Device files for mounting payloads, see tmpfiles.d(5). All machines share the devices, and each needs up to three.
@@ -28,14 +27,9 @@ _LOOP_DEVICES = "".join(f"b /dev/loop{number} 0660 - - - 7:{number}\n" for numbe
 class Container(Machine):
     """A container as a machine.
 
-    Its disk is an overlay on the root file system that all containers share. read(), write() and journal also work
+    Its disk is an overlay on the operating system image, so no installer runs. read(), write() and journal also work
     while the machine is off.
-
-    Attributes:
-        root: The definition of its operating system.
     """
-
-    root: ClassVar[Root] = rootfs.CONTAINER
 
     def __init__(self, node: Node, folder: Path, namespaces: Namespaces, switch: Switch) -> None:
         super().__init__(node, folder, namespaces, switch)
@@ -60,8 +54,18 @@ class Container(Machine):
         for path in (folder / "upper").rglob("*"):
             if path.is_dir():
                 path.chmod(0o755)  # the umask may have removed permissions; files keep the mode they have in Git
-        layers = f"lowerdir={rootfs.obtain(self.root)},upperdir={folder / 'upper'},workdir={folder / 'work'}"
-        namespaces.run(["mount", "-t", "overlay", "-o", layers, "lab", self._disk])
+        self._mount_disk()
+
+    def _mount_disk(self) -> None:
+        """Mount the disk as an installed machine has it: /usr is read-only, except for /usr/local."""
+        self._mount_overlay(OS_ROOT)
+        self._namespaces.run(["cp", "--archive", self._disk / "usr/local", self._disk / "var/usrlocal"])
+        self._namespaces.run(["mount", "--bind", OS_ROOT / "usr", self._disk / "usr"])
+        self._namespaces.run(["mount", "--bind", self._disk / "var/usrlocal", self._disk / "usr/local"])
+
+    def _mount_overlay(self, system: Path) -> None:
+        layers = f"lowerdir={system},upperdir={self._folder / 'upper'},workdir={self._folder / 'work'}"
+        self._namespaces.run(["mount", "-t", "overlay", "-o", layers, "lab", self._disk])
 
     # -- power --------------------------------------------------------------------------------------------------------
 
@@ -131,7 +135,7 @@ class Container(Machine):
 
     def delete_disk(self) -> None:
         if not self.is_on:
-            self._namespaces.run(["umount", self._disk])
+            self._namespaces.run(["umount", "--recursive", self._disk])
         super().delete_disk()
 
     # -- drives --------------------------------------------------------------------------------------------------------

@@ -15,23 +15,13 @@ LAB = Path("build/lab").absolute()  # on the same file system as the built files
 
 # program -> Debian package
 PROGRAMS = {
-    "apt-get": "apt",
     "bsdtar": "libarchive-tools",
     "ip": "iproute2",
-    "mmdebstrap": "mmdebstrap",
     "nft": "nftables",
     "nsenter": "util-linux",
     "systemd-nspawn": "systemd-container",
     "unshare": "util-linux",
 }
-# Virtual machines also need these:
-VIRTUAL_PROGRAMS = {
-    "mkfs.ext4": "e2fsprogs",
-    "sfdisk": "fdisk",
-    "ssh": "openssh-client",
-    "ssh-keygen": "openssh-client",
-}
-KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 # Kernel modules for the machines. Containers share the host's kernel and cannot load modules themselves.
 MODULES = (
     "overlay",
@@ -66,8 +56,6 @@ def missing_requirement(programs: Mapping[str, str] = PROGRAMS) -> LabError | No
     if os.geteuid() != 0:
         return LabError("the lab needs root", remedy="run this command with sudo")
     packages = {package for program, package in programs.items() if shutil.which(program, path=PATH) is None}
-    if not KEYRING.exists():
-        packages.add("debian-archive-keyring")
     if packages:
         return LabError(
             "the lab needs Debian packages that are not installed", remedy=f"apt install {' '.join(sorted(packages))}"

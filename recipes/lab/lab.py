@@ -13,8 +13,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import TypeVar
 
+from recipes.agent.protocol import os_image
 from recipes.lab import host, runs
-from recipes.lab.container import Container
+from recipes.lab.container import OS_ROOT, Container
 from recipes.lab.host import LAB, Argument
 from recipes.lab.machine import Machine, wait
 from recipes.lab.namespaces import Namespaces
@@ -38,12 +39,16 @@ class Lab:
         build: The folder of the built cluster, build/<cluster>.
         cluster: The cluster that was built there.
         kind: The class of the machines, for containers or virtual machines.
+        image: The operating system image of containers. The default is the one that was built for the cluster.
     """
 
-    def __init__(self, build: Path, cluster: Cluster, kind: type[Machine] = Container) -> None:
+    def __init__(
+        self, build: Path, cluster: Cluster, kind: type[Machine] = Container, image: Path | None = None
+    ) -> None:
         self.build = build.resolve()
         self.cluster = cluster
         self._kind = kind
+        self._image = image or _built_image(self.build)
         self.machines: dict[str, Machine] = {}  # by name; only those that machine() has created
 
     def __enter__(self) -> Lab:
@@ -52,6 +57,8 @@ class Lab:
             self.folder = stack.enter_context(runs.new_run())
             self.namespaces = Namespaces()
             stack.callback(self.namespaces.close)
+            if self._image is not None:
+                self.namespaces.run(["mount", "-t", "squashfs", "-o", "loop,ro,X-mount.mkdir", self._image, OS_ROOT])
             self.switch = Switch(self.cluster, self.namespaces)
             running.append(self)
             stack.callback(running.remove, self)
@@ -160,3 +167,10 @@ class Lab:
                 machine.keep_logs(target / machine.name)
             (target / "strays.log").write_text("".join(f"{stray}\n" for stray in self.strays()))
         return target
+
+
+def _built_image(build: Path) -> Path | None:
+    record = build / "os" / "amd64.json"
+    if not record.exists():
+        return None
+    return next(file.path for file in read_fetched(record) if file.name == os_image.IMAGE)

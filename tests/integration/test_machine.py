@@ -22,9 +22,10 @@ import pytest
 
 from recipes.credentials import store
 from recipes.formats import signed_tarball, targz
-from recipes.lab import host, rootfs
+from recipes.lab import host
 from recipes.model.cluster import Cluster, Node
 from recipes.model.files import File
+from tests.lab import rootfs
 from tests.support import artifacts, samples, servers
 from tests.support.needs import unavailable
 from tests.support.servers import Server
@@ -57,7 +58,7 @@ pytestmark = pytest.mark.lab
 
 @pytest.fixture(autouse=True, scope="module")
 def what_the_lab_needs() -> None:
-    if (error := host.missing_requirement()) is not None:
+    if (error := host.missing_requirement({**host.PROGRAMS, **rootfs.PROGRAMS})) is not None:
         unavailable(str(error))
 
 

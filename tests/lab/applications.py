@@ -13,8 +13,8 @@ import tarfile
 from pathlib import Path
 
 from recipes.agent.protocol.image_names import containerd_name
-from recipes.lab import host, rootfs
 from recipes.render.resources import resource
+from tests.lab import rootfs
 from tests.lab.workload import write_image
 from tests.support import upstream
 
@@ -22,7 +22,7 @@ PODINFO_CHART = "charts/podinfo-6.9.2.tgz"
 CERT_MANAGER_CHART = "charts/cert-manager-v1.11.5.tgz"
 KUBE_PROMETHEUS = "manifests/kube-prometheus-v0.18.0.tar.gz"
 KUBE_ROUTER = "manifests/kube-router-v2.1.0-all-features.yaml"
-_ESSENTIAL = (f"--keyring={host.KEYRING}", "--format=directory", "--variant=essential")
+_ESSENTIAL = (f"--keyring={rootfs.KEYRING}", "--format=directory", "--variant=essential")
 _POSTGRESQL = rootfs.Root(("postgresql",), _ESSENTIAL)
 _NETWORK_TOOLS = rootfs.Root(("conntrack", "iproute2", "ipset", "iptables", "nftables"), _ESSENTIAL)
 # Like the official image, it starts as root, takes over the volume, and reads its settings from the environment.

@@ -7,13 +7,21 @@ from collections.abc import Generator
 import pytest
 
 from recipes.lab import host, lab
-from tests.lab import checks
+from tests.lab import checks, rootfs
 from tests.lab.scenario import bake  # noqa: F401 # a fixture
 from tests.support.needs import unavailable
 
+# program -> Debian package
+_VIRTUAL_PROGRAMS = {
+    "mkfs.ext4": "e2fsprogs",
+    "sfdisk": "fdisk",
+    "ssh": "openssh-client",
+    "ssh-keygen": "openssh-client",
+}
+
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    if (error := host.missing_requirement({**host.PROGRAMS, **host.VIRTUAL_PROGRAMS})) is not None:
+    if (error := host.missing_requirement({**host.PROGRAMS, **rootfs.PROGRAMS, **_VIRTUAL_PROGRAMS})) is not None:
         unavailable(str(error))
 
 

@@ -10,16 +10,14 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from recipes.lab import rootfs
-from recipes.lab.container import Container
-from tests.lab import applications, benchmark
+from tests.lab import applications, benchmark, rootfs
 from tests.lab.older_kubernetes import OLD, OLDEST, bake_at
-from tests.lab.scenario import Baker, Debian12, Debian14
+from tests.lab.scenario import Baker, Debian12, Debian13, Debian14
 from tests.support import upstream
 
 
 def _systems(_: Path) -> None:
-    for kind in (Container, Debian12, Debian14):
+    for kind in (Debian12, Debian13, Debian14):
         rootfs.obtain(kind.root)
 
 

@@ -23,12 +23,11 @@ import yaml
 from recipes.agent.protocol import paths
 from recipes.agent.status.first_boot import STEPS
 from recipes.clusterfile import validation
-from recipes.lab import rootfs
 from recipes.lab.container import Container
 from recipes.lab.lab import Lab
 from recipes.lab.machine import Machine
 from tests.conftest import Project, copy_project
-from tests.lab import checks, workload
+from tests.lab import checks, rootfs, workload
 from tests.lab.checks import Clock, check_cluster, get, items, wait_installed, wait_ready
 from tests.lab.virtual import access
 
@@ -46,13 +45,22 @@ MESSAGES = (
 _Subject = TypeVar("_Subject")
 
 
-class Debian12(Container):
+class Debian13(Container):
+    """A machine with its own Linux instead of the operating system image."""
+
+    root = rootfs.CONTAINER
+
+    def _mount_disk(self) -> None:
+        self._mount_overlay(rootfs.obtain(self.root))
+
+
+class Debian12(Debian13):
     """A machine with the distribution's older release."""
 
     root = replace(rootfs.CONTAINER, suite="bookworm")
 
 
-class Debian14(Container):
+class Debian14(Debian13):
     """A machine with the distribution's coming release."""
 
     root = replace(rootfs.CONTAINER, suite="forky")
@@ -201,7 +209,7 @@ def snapshot(machine: Machine) -> str:
     Files of workloads and logs are left out. Any write to a file changes its line.
     """
     return machine.run(
-        "find /etc /usr /opt /var/lib/nodebake -xdev ! -type d -printf '%p %s %T@ %i\\n' | sort", timeout=120
+        "find /etc /usr /usr/local /opt /var/lib/nodebake -xdev ! -type d -printf '%p %s %T@ %i\\n' | sort", timeout=120
     ).stdout
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from recipes.clusterfile import validation
-from recipes.lab import background, host, rootfs
+from recipes.lab import background, host
 from recipes.lab.host import LabError
 from recipes.lab.machine import wait
 from tests.conftest import Project, copy_project
@@ -110,8 +110,6 @@ def operator(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Trial]:
     (project.clusters / "trial.yaml").write_text(CLUSTER)
     project.remember("trial")
     (project.root / "build" / "lab").mkdir()
-    rootfs.obtain()  # here, because it needs the host's network
-    (project.root / "build" / "lab" / "rootfs").symlink_to(host.LAB / "rootfs")
     outside = Host()
     operator = Trial(Outside(project.root, outside))
     yield operator
@@ -156,7 +154,7 @@ def test_the_lab_needs_root(operator: Trial, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     cluster = validation.load(operator.project.clusters / "trial.yaml", now=datetime.now(UTC))
     with pytest.raises(LabError, match="needs root") as error:
-        background.up(operator.folder.parent, cluster, None)
+        background.up(operator.folder.parent, cluster, Path("os.img"), None)
     assert error.value.remedy == "run this command with sudo"
 
 

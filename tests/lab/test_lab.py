@@ -14,13 +14,15 @@ from pathlib import Path
 import pytest
 
 from recipes.artifacts import seed
-from recipes.lab import cgroups, host, rootfs, runs
+from recipes.lab import cgroups, host, runs
 from recipes.lab import lab as labs
 from recipes.lab.host import LabError
 from recipes.lab.lab import Lab
 from recipes.lab.machine import Machine, WentOff, wait
 from recipes.lab.packet_filter import Stray
 from recipes.model.cluster import Cluster, Node
+from tests.conftest import copy_project
+from tests.lab import rootfs
 from tests.support import samples
 from tests.support.samples import two_machines
 
@@ -40,7 +42,11 @@ def write_seeds(cluster: Cluster, folder: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def build(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return write_seeds(two_machines(), tmp_path_factory.mktemp("build"))
+    """A build folder with the operating system image, and the seeds of write_seeds()."""
+    project = copy_project(tmp_path_factory.mktemp("project"))
+    project.remember("ha")
+    project.doit("os")
+    return write_seeds(two_machines(), project.root / "build/ha")
 
 
 @pytest.fixture(scope="module")
@@ -78,6 +84,12 @@ def test_machines_lack_the_programs_of_the_artifact(lab: Lab) -> None:
     programs = ("haproxy", "keepalived", "conntrack", "nft", "iptables", "ethtool", "containerd")
     output = lab.machine("control-1").run(f"command -v {' '.join(programs)}", check=False).stdout
     assert output == ""
+
+
+def test_only_usr_local_is_writable_below_usr(lab: Lab) -> None:
+    machine = lab.machine("control-1")
+    assert "Read-only file system" in machine.run("touch /usr/bin/new", check=False).stderr
+    machine.run("touch /usr/local/bin/new && rm /var/usrlocal/bin/new")
 
 
 def test_an_iso_is_mounted_by_its_label_and_read_only(lab: Lab, build: Path) -> None:

@@ -15,12 +15,11 @@ from pathlib import Path
 import pytest
 
 from recipes.artifacts import seed
-from recipes.lab import rootfs
 from recipes.lab.container import Container
 from recipes.lab.lab import Lab
 from recipes.lab.machine import Machine
 from recipes.render.resources import resource
-from tests.lab import checks, workload
+from tests.lab import checks, rootfs, workload
 from tests.lab.checks import get, wait_ready
 from tests.lab.policy_checks import check_policies
 from tests.lab.scenario import BOOT, power_on, report_times, switched_on, temporary_baker, wait_settled

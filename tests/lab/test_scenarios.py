@@ -7,16 +7,15 @@ from collections.abc import Iterator
 
 import pytest
 
-from recipes.lab import rootfs
 from recipes.lab.background import ready_nodes
-from recipes.lab.container import Container
 from recipes.lab.lab import Lab
-from tests.lab import benchmark, checks
+from tests.lab import benchmark, checks, rootfs
 from tests.lab.checks import items
 from tests.lab.scenario import (
     BOOT,
     Baker,
     Debian12,
+    Debian13,
     Debian14,
     install,
     power_on,
@@ -182,7 +181,7 @@ def test_a_restarted_kubelet_keeps_its_pods_running(lab: Lab) -> None:
 @pytest.mark.parametrize("name", ["control-1", "worker-1"])
 def test_no_package_is_changed_and_no_library_of_the_machine_is_loaded(lab: Lab, name: str) -> None:
     machine = lab.machine(name)
-    assert isinstance(machine, Container)
+    assert isinstance(machine, Debian13)
     assert f"VERSION_CODENAME={machine.root.suite}\n" in machine.read("/etc/os-release")
     assert machine.read("/var/lib/dpkg/status") == (rootfs.obtain(machine.root) / "var/lib/dpkg/status").read_text()
     maps = machine.run("find /proc/[0-9]*/exe -lname '/opt/nodebake/*' -printf '%h/maps\\n'", check=False).stdout

@@ -19,7 +19,7 @@ from recipes.lab.network import Switch
 from recipes.model.cluster import Node
 from tests.conftest import Project
 from tests.lab.checks import wait_machine_installed
-from tests.lab.scenario import BOOT, Baker, shorten_wait_for_network, switched_on
+from tests.lab.scenario import BOOT, Baker, Debian13, shorten_wait_for_network, switched_on
 
 NAME = "trust"
 REFUSED = "the seed on the volume cidata is not signed by a key that this system trusts"
@@ -31,7 +31,7 @@ def trusting(tarball: Path) -> type[Container]:
     Their cloud-init finds the seed only on the volume "cidata". Other containers also have its files in a folder.
     """
 
-    class Trusting(Container):
+    class Trusting(Debian13):
         def __init__(self, node: Node, folder: Path, inside: Namespaces, switch: Switch) -> None:
             super().__init__(node, folder, inside, switch)
             inside.run(["tar", "-xzf", tarball, "-C", self._disk])

@@ -19,16 +19,16 @@ from pathlib import Path
 from subprocess import CompletedProcess
 from typing import Any, ClassVar
 
-from recipes.lab import host, media, namespaces, rootfs
+from recipes.lab import host, media, namespaces
 from recipes.lab.host import LAB, PATH, Argument, LabError
 from recipes.lab.lab import Lab
 from recipes.lab.machine import Machine
 from recipes.lab.namespaces import Namespaces
 from recipes.lab.network import Switch
-from recipes.lab.rootfs import Root
 from recipes.model.cluster import Arch, Node
 from recipes.util.locks import locked
-from tests.lab import disks
+from tests.lab import disks, rootfs
+from tests.lab.rootfs import Root
 
 USER = "admin"
 DRIVES = 3  # CD drives

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from recipes.agent.protocol import os_image
+from recipes.artifacts.operating_system import image
 from recipes.lab import background
 from recipes.tasks.context import Build
+from recipes.tasks.steps.operating_system import built_os
 
 
 class LabCommands:
@@ -24,7 +27,11 @@ class LabCommands:
         background.check(self._build.cluster, self._images)
 
     def up(self) -> None:
-        background.up(self._build.paths.folder, self._build.cluster, self._images)
+        """Boot the cluster. With `operatingSystem: none`, the image stands in for the site's own Linux."""
+        build = self._build
+        cluster = build.cluster
+        system = built_os(build, "amd64") if cluster.has_os_image else image.obtain(cluster, "amd64", build.host)
+        background.up(build.paths.folder, cluster, system.files[os_image.IMAGE].path, self._images)
 
     def down(self) -> None:
         self._build.ownership.check()

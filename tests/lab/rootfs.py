@@ -1,4 +1,4 @@
-"""Root file systems with Debian, created once and cached: for containers, for virtual machines, and for QEMU.
+"""Root file systems with Debian, created once and cached: for machines with their own Linux, and for QEMU.
 
 A machine's root is a minimal Debian with cloud-init, as an operator would install it. It lacks the programs that the
 artifact must bring, such as HAProxy, conntrack and nftables.
@@ -15,10 +15,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from recipes.lab import host
-from recipes.lab.host import KEYRING, LAB, Argument, LabError
+from recipes.lab.host import LAB, Argument, LabError
 from recipes.model.cluster import Arch
 from recipes.util.locks import locked
 
+PROGRAMS = {"apt-get": "apt", "mmdebstrap": "mmdebstrap"}  # program -> Debian package
+KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 _MACHINE = (
     "apparmor",
     "ca-certificates",
@@ -135,7 +137,7 @@ def _create(root: Root, target: Path, candidates: Sequence[str]) -> None:
     raise LabError(
         f"cannot install Debian ({root.suite}) for the lab's machines: "
         + ("\n".join(errors) or "this host's APT has no mirror"),
-        remedy="set `debianMirror:` in the cluster file to the URL of a mirror of Debian, and try again",
+        remedy="install debian-archive-keyring, add a mirror of Debian to this host's APT, and try again",
     )
 
 
