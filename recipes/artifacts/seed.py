@@ -26,6 +26,7 @@ import pycdlib.utils
 
 from recipes.agent.protocol import payload_list
 from recipes.credentials.store import Life
+from recipes.formats.iso import BLOCK, EFI_IMAGE, EFI_TYPE, master_boot_record
 from recipes.model.cluster import Cluster, Node, User
 from recipes.render import overlays
 from recipes.render.network import configuration
@@ -185,14 +186,14 @@ def _valid_for(node: Node, life: Life) -> bytes:
     return "".join(f"{line}\n" for line in lines).encode()
 
 
-def write(contents: Mapping[str, bytes], tarball: Path, target: Path, *, mtime: int) -> Seed:
+def write(contents: Mapping[str, bytes | Path], tarball: Path, target: Path, *, mtime: int) -> Seed:
     """Write the seed ISO, with mode 0600 because the tarball in it is secret.
 
     The tarball is never read into memory as a whole, and may be larger than 4 GiB. Call atomic.sync_pending() to sync
     the ISO to the disk.
 
     Args:
-        contents: File name -> content, from documents().
+        contents: File name -> content, from documents(). A bootable ISO also has the boot files.
         mtime: Seconds since 1970.
     """
     return write_iso({**contents, "node.tar": tarball}, target, label=LABEL, mtime=mtime)
@@ -215,8 +216,10 @@ def write_payloads(images: Mapping[str, Path], target: Path, *, sign: Callable[[
 def write_iso(contents: Mapping[str, bytes | Path], target: Path, *, label: str, mtime: int) -> Seed:
     """Write an ISO 9660 volume (interchange level 3, Joliet, Rock Ridge). The same files always give the same bytes.
 
+    A volume with the file EFI_IMAGE boots with UEFI, both as a CD and as a USB stick.
+
     Args:
-        contents: File name -> content, or the path of a file to copy. Copied files come last in the volume.
+        contents: Path in the volume -> content, or the path of a file to copy. Copied files come last in the volume.
         label: The volume label.
         mtime: Seconds since 1970.
     """
@@ -224,27 +227,37 @@ def write_iso(contents: Mapping[str, bytes | Path], target: Path, *, label: str,
     with atomic_write(target, defer_sync=True) as out, ExitStack() as opened, _pinned_clock(mtime):
         iso = pycdlib.PyCdlib()
         iso.new(interchange_level=3, joliet=3, rock_ridge="1.09", vol_ident=label, app_ident_str="NODEBAKE")
-        for number, (name, content) in enumerate(ordered):
+        iso_paths = {name: _iso_path(name, number) for number, (name, _) in enumerate(ordered)}
+        for folder in sorted({folder for name in contents if "/" in name for folder in Path(name).parents[:-1]}):
+            iso.add_directory(f"/{folder}".upper(), rr_name=folder.name, joliet_path=f"/{folder}")
+        for name, content in ordered:
             size = len(content) if isinstance(content, bytes) else content.stat().st_size
             stream = opened.enter_context(BytesIO(content) if isinstance(content, bytes) else _Direct(content, out))
             mode = 0o100555 if name == "first-boot" else 0o100444
             iso.add_fp(
                 cast(BinaryIO, stream),
                 size,
-                _name(number),
-                rr_name=name,
+                iso_paths[name],
+                rr_name=name.rpartition("/")[2],
                 joliet_path=f"/{name}",
                 file_mode=mode,
             )
+        if EFI_IMAGE in contents:
+            iso.add_eltorito(iso_paths[EFI_IMAGE], platform_id=EFI_TYPE, efi=True)
         iso.write_fp(cast(BinaryIO, out), blocksize=1 << 40)  # large enough for one read() for each file, see _Direct
+        size = out.seek(0, 2)
+        if EFI_IMAGE in contents:
+            record = iso.get_record(iso_path=iso_paths[EFI_IMAGE])
+            out.seek(0)
+            out.write(master_boot_record(size, record.extent_location() * BLOCK, record.get_data_length()))
         iso.close()
-        out.seek(0, 2)
-        size = out.tell()
     return Seed(target, size)
 
 
-def _name(number: int) -> str:
-    return f"/FILE{number:04}.;1"
+def _iso_path(name: str, number: int) -> str:
+    """Return the path of a file for readers that know neither Rock Ridge nor Joliet."""
+    folder = f"/{name}".rpartition("/")[0]
+    return f"{folder.upper()}/FILE{number:04}.;1"
 
 
 class _Direct(FileIO):

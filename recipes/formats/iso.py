@@ -1,4 +1,4 @@
-"""Locate the files in an ISO 9660 volume with pycdlib."""
+"""Locate the files in an ISO 9660 volume with pycdlib, and let a volume boot from a USB stick."""
 
 from __future__ import annotations
 
@@ -13,7 +13,11 @@ from pycdlib.pycdlibexception import PyCdlibException
 
 from recipes.agent.protocol.untrusted import InvalidArchive
 
+EFI_IMAGE = "efi.img"  # the FAT file system with the boot loaders of a bootable volume
+BLOCK = 2048  # bytes
+EFI_TYPE = 0xEF  # both El Torito's platform and the MBR's partition type (UEFI 2.10, 13.3.2.1 and 5.2.2)
 _LARGEST_INDEX = 1 << 17  # bytes
+_NEXT_BOOT_DEVICE = b"\xcd\x18"  # int 18h: a legacy BIOS would hang in empty boot code
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,3 +75,22 @@ def read(path: Path) -> Volume:
     if not fit or not sum(length for _, length in files.values()) <= size <= end:
         raise InvalidArchive("it is an ISO 9660 volume that is damaged or cut off")
     return Volume(size, list(files.values()))
+
+
+def master_boot_record(volume_size: int, efi_start: int, efi_size: int) -> bytes:
+    """Return the first sector of a bootable volume, with the two partitions that Debian's ISOs have too.
+
+    UEFI firmware starts the second partition, and ignores the first because its type is 0. The first partition is the
+    whole volume. Without it, cloud-init would not find the label: blkid does not list disks that have partitions.
+
+    Args:
+        volume_size: In bytes.
+        efi_start: Offset of EFI_IMAGE in bytes.
+        efi_size: In bytes.
+    """
+    no_chs = b"\xfe\xff\xff"
+    entries = b"".join(
+        struct.pack("<x3sB3sII", no_chs, kind, no_chs, start // 512, size // 512)
+        for kind, start, size in ((0, 0, volume_size), (EFI_TYPE, efi_start, efi_size))
+    )
+    return struct.pack("446s64s2s", _NEXT_BOOT_DEVICE, entries, b"\x55\xaa")

@@ -13,6 +13,7 @@ from recipes.agent.protocol import os_image
 from recipes.artifacts.operating_system import boot, tree
 from recipes.artifacts.operating_system.tree import Definition
 from recipes.formats import squashfs
+from recipes.formats.iso import EFI_IMAGE
 from recipes.model.cluster import Arch, Cluster
 from recipes.model.files import Fetched, File, Origin
 from recipes.render import overlays
@@ -25,7 +26,6 @@ from recipes.util.hashing import hash_file
 from recipes.util.progress import Advance
 
 SECTION = "os"  # of the lock file
-EFI_IMAGE = "efi.img"
 # GRUB loads the image as an initrd. Some firmware has failed with 241 MiB (omarchy-iso#128).
 LARGEST_IMAGE = 200_000_000  # bytes
 _COMPONENT = "operating-system"

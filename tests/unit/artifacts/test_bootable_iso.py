@@ -1,0 +1,57 @@
+"""Read a bootable ISO with other programs, as a CD and as a USB stick."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from recipes.artifacts import seed
+
+# pycdlib places efi.img before the other files, whatever the order in which it writes them.
+COPIED = {"a.img": b"first" * 999, "efi.img": b"boot" * 2048, "node.tar": b"last" * 999}
+IN_MEMORY = {"EFI/debian/grub.cfg": b"boot\n", "first-boot": b"exit 1\n"}
+
+
+def output_of(*command: str | Path) -> str:
+    return subprocess.run(command, capture_output=True, text=True, check=True).stdout
+
+
+def write(target: Path) -> Path:
+    contents: dict[str, bytes | Path] = {**IN_MEMORY}
+    for name, data in COPIED.items():
+        target.with_name(name).write_bytes(data)
+        contents[name] = target.with_name(name)
+    return seed.write_iso(contents, target, label=seed.LABEL, mtime=1).path
+
+
+@pytest.fixture(scope="module")
+def iso(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return write(tmp_path_factory.mktemp("bootable") / "seed.iso")
+
+
+def test_all_files_are_intact(iso: Path, tmp_path: Path) -> None:
+    output_of("bsdtar", "-xf", iso, "-C", tmp_path)
+    for name, data in (COPIED | IN_MEMORY).items():
+        assert (tmp_path / name).read_bytes() == data, name
+
+
+def test_the_same_files_give_the_same_bytes(iso: Path, tmp_path: Path) -> None:
+    assert write(tmp_path / "again.iso").read_bytes() == iso.read_bytes()
+
+
+def test_el_torito_names_the_efi_image(iso: Path) -> None:
+    report = output_of("xorriso", "-indev", iso, "-report_el_torito", "plain")
+    assert re.search(r"boot img : +1 +UEFI +y +none +0x0000 +0x00 +16 ", report), report
+    assert re.search(r"img path : +1 +/efi\.img", report), report
+
+
+def test_the_partitions_are_the_volume_and_the_efi_image(iso: Path) -> None:
+    data = iso.read_bytes()
+    partitions = json.loads(output_of("sfdisk", "--json", iso))["partitiontable"]["partitions"]
+    contents = {part["type"]: data[part["start"] * 512 :][: part["size"] * 512] for part in partitions}
+    assert contents == {"0": data, "ef": COPIED["efi.img"]}
+    assert {"LABEL=cidata", "TYPE=iso9660"} <= set(output_of("blkid", "-p", "-o", "export", iso).split())
