@@ -15,7 +15,7 @@ from recipes.lab.lab import Lab
 from tests.lab import checks
 from tests.lab.checks import Clock, get, items, wait_machine_installed, wait_ready
 from tests.lab.scenario import BOOT, Baker, report_times
-from tests.lab.virtual import VirtualMachine
+from tests.lab.server import Server, server
 
 pytestmark = pytest.mark.vm
 
@@ -25,13 +25,12 @@ def test_a_worker_on_arm64_joins_a_control_plane_on_amd64(bake: Baker) -> None:
     file = project.clusters / "arm.yaml"
     project.doit(f"cluster={file}", "disk:worker")
     build = project.root / "build" / "arm"
-    with Lab(build, validation.load(file, now=datetime.now(UTC)), VirtualMachine) as lab:
+    with Lab(build, validation.load(file, now=datetime.now(UTC)), Server) as lab:
         lab.machine("control", Container).power_on()
         wait_ready(lab, BOOT, {"control"})
-        worker = lab.machine("worker")
-        assert isinstance(worker, VirtualMachine)
+        worker = server(lab, "worker")
         worker.eject("cidata")
-        worker.write_disk(build / "disks" / "worker.raw.gz")
+        worker.disks[0].write_image(build / "disks" / "worker.raw.gz")
         clock = Clock()
         worker.power_on()
         worker.wait(lambda: get(lab, "node", "worker"), 2 * BOOT, "the kubelet has registered")

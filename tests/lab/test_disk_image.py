@@ -3,29 +3,29 @@
 from __future__ import annotations
 
 import json
-from pathlib import Path
+import os
 
 import pytest
 
 from recipes.lab.container import Container
 from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, power_on, switched_on, wait_settled
-from tests.lab.virtual import VirtualMachine, virtual
+from tests.lab.server import Server, server
 
 pytestmark = pytest.mark.vm
 
 SIZE = 12 << 30  # size of the machine's disk in bytes
 
 
-def test_from_a_disk_image_to_a_service_that_answers(bake: Baker, tmp_path: Path) -> None:
+def test_from_a_disk_image_to_a_service_that_answers(bake: Baker) -> None:
     """The machine is installed with Secure Boot. Then it boots without, and with new firmware variables."""
-    with switched_on(bake, "worker", VirtualMachine, {"control-1": Container}) as lab:
-        machine = virtual(lab, "worker-1")
-        disk = tmp_path / "disk.raw"
+    with switched_on(bake, "worker", Server, {"control-1": Container}) as lab:
+        machine = server(lab, "worker-1")
+        disk = machine.disks[0].path
         words = {"NAME": machine.name, "FILE": str(lab.build / "disks/worker-1.raw.gz"), "DEVICE": str(disk)}
         Operator(lab, bake("worker")).follow("write-a-disk-image", machine.name, {3: None}, **words)
         machine.eject("cidata")
-        machine.boot_from(disk, SIZE, secure_boot=True)
+        os.truncate(disk, SIZE)
         wait_settled(lab, power_on(lab))
 
         assert "Secure boot enabled" in machine.run("dmesg").stdout
@@ -47,7 +47,7 @@ def test_from_a_disk_image_to_a_service_that_answers(bake: Baker, tmp_path: Path
         before = machine.run(itself).stdout
         booted = machine.read("/proc/sys/kernel/random/boot_id")
         machine.shutdown()
-        machine.boot_from(disk, SIZE, secure_boot=False)
+        machine.secure_boot = False
         machine.power_on()
         machine.wait(lambda: machine.run("nodebake status"), BOOT, "the machine is healthy again")
         assert machine.run(itself).stdout == before

@@ -1,6 +1,6 @@
-"""A lab machine that is a virtual machine: QEMU without KVM, and Debian 13 without any additions for the lab.
+"""Lab machines in QEMU without KVM. VirtualMachine has its own Debian 13; server.py has a machine with empty disks.
 
-The lab runs programs on it as an operator does: over SSH as the cluster file's administrator (see access()), with sudo.
+The lab runs programs as an operator does: over SSH as the cluster file's administrator (see access()), with sudo.
 This needs a working network. If the machine has none, only its console can be read.
 """
 
@@ -9,10 +9,10 @@ from __future__ import annotations
 import json
 import os
 import shlex
-import shutil
 import signal
 import socket
 import time
+from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
@@ -35,16 +35,10 @@ DRIVES = 3  # CD drives
 MEMORY = {"control-plane": 3072, "worker": 1536, "etcd": 1024, "load-balancer": 1024}  # MiB
 # The arm64 processor has no pointer authentication, which would take QEMU more time than everything else.
 # The amd64 processor is x86-64-v2. With all features that QEMU can emulate, a boot takes a quarter more time.
+# Model 54 is an Atom without speculative execution. Linux enables no mitigations for it, whose emulation costs time.
 _EMULATED: Mapping[Arch, Sequence[str]] = {
-    "amd64": ("qemu-system-x86_64", "-machine", "q35", "-cpu", "Westmere"),
+    "amd64": ("qemu-system-x86_64", "-machine", "q35", "-cpu", "Westmere,model=54"),
     "arm64": ("qemu-system-aarch64", "-machine", "virt", "-cpu", "cortex-a76"),
-}
-# (architecture, whether Secure Boot is on) -> UEFI firmware and its initial variables, below /usr/share
-_FIRMWARE: Mapping[tuple[Arch, bool], tuple[str, str]] = {
-    ("amd64", False): ("OVMF/OVMF_CODE_4M.fd", "OVMF/OVMF_VARS_4M.fd"),
-    ("amd64", True): ("OVMF/OVMF_CODE_4M.secboot.fd", "OVMF/OVMF_VARS_4M.ms.fd"),
-    ("arm64", False): ("AAVMF/AAVMF_CODE.no-secboot.fd", "AAVMF/AAVMF_VARS.fd"),
-    ("arm64", True): ("AAVMF/AAVMF_CODE.ms.fd", "AAVMF/AAVMF_VARS.ms.fd"),
 }
 _UNREACHABLE = 255  # ssh's exit code if the connection fails
 
@@ -64,15 +58,13 @@ def access() -> str:
     return f'users:\n  - {{name: {USER}, sshAuthorizedKeys: ["{public}"]}}\n'
 
 
-class VirtualMachine(Machine):
-    """A virtual machine. Its disk is a qcow2 overlay on a disk that all virtual machines share.
+class EmulatedMachine(Machine):
+    """A machine in QEMU. Subclasses add the disks and drives, and decide how the machine boots.
 
     These attributes take effect at the next power_on():
 
     memory: in MiB
     clock: the initial time, in the format of QEMU's option `-rtc base=`
-    kernel_options: additional kernel command line
-    disks: additional disks, raw images
     other_cards: MAC addresses of additional network cards without a cable
     """
 
@@ -80,22 +72,14 @@ class VirtualMachine(Machine):
     poll_interval = 2
     slowdown: ClassVar[int] = 1  # seconds of the host for each second of the machine's clock
     processors: ClassVar[int] = 2
-    root: ClassVar[Root] = rootfs.VIRTUAL  # the definition of its operating system
 
     def __init__(self, node: Node, folder: Path, namespaces: Namespaces, switch: Switch) -> None:
         super().__init__(node, folder, namespaces, switch)
         self.memory = MEMORY[node.role]
         self.clock = "utc"
-        self.kernel_options = ""
-        self.disks: list[Path] = []
         self.other_cards: list[str] = []
         self._drives: list[Path | None] = [None] * DRIVES
         self._qemu = rootfs.obtain(rootfs.EMULATOR[node.arch])
-        self._firmware: list[Argument] = []  # set by write_disk(); without firmware, QEMU loads the kernel itself
-        self._base = disks.obtain(rootfs.obtain(self.root))
-        self._disk = folder / "disk.qcow2"
-        backing: list[Argument] = ["-f", "qcow2", "-F", "raw", "-b", self._base.image]
-        host.run([*self._qemu_command("qemu-img"), "create", "-q", *backing, self._disk])
 
     def _qemu_command(self, program: str) -> list[Argument]:
         """Return the command for a program of QEMU's root file system, with the libraries from there."""
@@ -108,29 +92,9 @@ class VirtualMachine(Machine):
             environment.append(f"FAKETIME=+0 x{1 / self.slowdown}")
         return ["env", *environment, *loader, root / "usr/bin" / program]
 
-    def write_disk(self, image: Path, size: int = 12 << 30, *, secure_boot: bool = False) -> None:
-        """Write a .raw.gz file to a new disk, and call boot_from() with that disk."""
-        disk = self._folder / "disk.raw"
-        script = 'set -o pipefail; gzip -dc "$1" | dd "of=$2" bs=1M conv=sparse status=none'
-        host.run(["bash", "-c", script, "write_disk", image, disk])
-        self.boot_from(disk, size, secure_boot=secure_boot)
-
-    def boot_from(self, disk: Path, size: int, *, secure_boot: bool) -> None:
-        """Enlarge a raw image to `size` bytes, and make it the machine's disk. From now on, UEFI firmware boots it."""
-        self._disk = disk
-        os.truncate(disk, size)
-        files = rootfs.obtain(rootfs.FIRMWARE[self.node.arch]) / "usr/share"
-        code, variables = _FIRMWARE[self.node.arch, secure_boot]
-        writable_variables = self._folder / "firmware.fd"
-        shutil.copyfile(files / variables, writable_variables)
-        lock = f"driver=cfi.pflash01,property=secure,value={'on' if secure_boot else 'off'}"
-        self._firmware = [
-            *(("-global", lock) if self.node.arch == "amd64" else ()),
-            "-drive",
-            f"if=pflash,unit=0,format=raw,readonly=on,file={files / code}",
-            "-drive",
-            f"if=pflash,unit=1,format=raw,file={writable_variables}",
-        ]
+    @abstractmethod
+    def _hardware(self) -> list[Argument]:
+        """Return QEMU's arguments for the firmware or kernel, the disks and the drives."""
 
     # -- power --------------------------------------------------------------------------------------------------------
 
@@ -144,19 +108,7 @@ class VirtualMachine(Machine):
         for number, (port, mac) in enumerate(self._switch.create_taps(self.node)):
             cards += ["-netdev", f"{self._connect(number, port)},id=net{number}"]
             cards += ["-device", f"virtio-net-pci,netdev=net{number},mac={mac},romfile="]
-        drives: list[Argument] = ["-device", "virtio-scsi-pci"]
-        for number, iso in enumerate(self._drives):
-            medium = f",format=raw,file={iso}" if iso else ""
-            drives += ["-drive", f"if=none,id=medium{number},media=cdrom,readonly=on{medium}"]
-            drives += ["-device", f"scsi-cd,drive=medium{number},id=drive{number}"]
-        # cache=unsafe is safe here: flushed data stays in the host's page cache, even if QEMU is killed.
-        for disk in [self._disk, *self.disks]:
-            form = "qcow2" if disk.suffix == ".qcow2" else "raw"
-            drives += ["-drive", f"if=virtio,format={form},cache=unsafe,discard=unmap,file={disk}"]
         serial = ["-smbios", f"type=1,serial={self.node.serial}"] if self.node.serial is not None else []
-        # mitigations=off: an emulated processor is not vulnerable, and emulating the mitigations costs time.
-        line = f"root=PARTLABEL=root console=ttyS0 quiet mitigations=off {self.kernel_options}"
-        kernel: list[Argument] = ["-kernel", self._base.kernel, "-initrd", self._base.initrd, "-append", line]
         program, *machine_type = _EMULATED[self.node.arch]
         return [
             *self._qemu_command(program),
@@ -184,9 +136,8 @@ class VirtualMachine(Machine):
             "-device",
             "virtio-rng-pci",
             *serial,
-            *(self._firmware or kernel),
-            *drives,
-            *cards,
+            *cards,  # before the other devices, so that those do not change the cards' names
+            *self._hardware(),
         ]
 
     def _connect(self, number: int, port: str) -> str:
@@ -295,6 +246,40 @@ class VirtualMachine(Machine):
     @property
     def journal(self) -> str:
         return self.run("journalctl", "--no-pager", "--output=short-precise", "--merge").stdout
+
+
+class VirtualMachine(EmulatedMachine):
+    """A machine with its own Debian. Its disk is a qcow2 overlay on a disk that all such machines share.
+
+    These attributes take effect at the next power_on():
+
+    kernel_options: additional kernel command line
+    disks: additional disks, raw images
+    """
+
+    root: ClassVar[Root] = rootfs.VIRTUAL  # the definition of its operating system
+
+    def __init__(self, node: Node, folder: Path, namespaces: Namespaces, switch: Switch) -> None:
+        super().__init__(node, folder, namespaces, switch)
+        self.kernel_options = ""
+        self.disks: list[Path] = []
+        self._base = disks.obtain(rootfs.obtain(self.root))
+        self._disk = folder / "disk.qcow2"
+        backing: list[Argument] = ["-f", "qcow2", "-F", "raw", "-b", self._base.image]
+        host.run([*self._qemu_command("qemu-img"), "create", "-q", *backing, self._disk])
+
+    def _hardware(self) -> list[Argument]:
+        drives: list[Argument] = ["-device", "virtio-scsi-pci"]
+        for number, iso in enumerate(self._drives):
+            medium = f",format=raw,file={iso}" if iso else ""
+            drives += ["-drive", f"if=none,id=medium{number},media=cdrom,readonly=on{medium}"]
+            drives += ["-device", f"scsi-cd,drive=medium{number},id=drive{number}"]
+        # cache=unsafe is safe here: flushed data stays in the host's page cache, even if QEMU is killed.
+        for disk in [self._disk, *self.disks]:
+            form = "qcow2" if disk.suffix == ".qcow2" else "raw"
+            drives += ["-drive", f"if=virtio,format={form},cache=unsafe,discard=unmap,file={disk}"]
+        line = f"root=PARTLABEL=root console=ttyS0 quiet {self.kernel_options}"
+        return ["-kernel", self._base.kernel, "-initrd", self._base.initrd, "-append", line, *drives]
 
 
 class SlowVirtualMachine(VirtualMachine):
