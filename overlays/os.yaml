@@ -55,6 +55,7 @@ boot: [busybox-static, shim-signed, "grub-efi-{arch}-signed"] # one file of each
 removed:
   - boot/*
   - usr/lib/*/gconv
+  - usr/lib/binfmt.d/python*
   - usr/lib/linux-image-*
   - usr/lib/udev/hwdb.d
   - usr/sbin/xfs_scrub*
@@ -85,6 +86,8 @@ removed:
   - usr/lib/modules/*/kernel/net/mac80211
   - usr/lib/modules/*/kernel/net/wireless
   - usr/lib/modules/*/kernel/sound
+# Debian's AppArmor profiles that stay. A hundred others are for programs that the image lacks, and delay each start.
+profiles: [lsb_release, unix-chkpwd, unprivileged_userns]
 # The rest is what the scripts of the packages would have done.
 copies:
   etc/group: usr/share/base-passwd/group.master
@@ -117,4 +120,4 @@ enabled:
   - systemd-networkd.service
   - systemd-resolved.service
   - systemd-timesyncd.service
-masked: [ldconfig.service, systemd-firstboot.service]
+masked: [ldconfig.service, systemd-hwdb-update.service, systemd-firstboot.service]

@@ -30,6 +30,7 @@ class Definition:
     omitted: Sequence[str]
     boot: Sequence[str]
     removed: Sequence[str]
+    profiles: Sequence[str]
     copies: Mapping[str, str]
     links: Mapping[str, str]
     folders: Sequence[str]
@@ -54,6 +55,8 @@ def unpack(debs: Sequence[Fetched], definition: Definition, root: Path, kernel: 
         unpacking.result()
     next(root.glob("boot/vmlinuz-*")).rename(kernel)
     _remove(root, [path for pattern in definition.removed for path in root.glob(pattern)])
+    profiles = filter(Path.is_file, root.glob("etc/apparmor.d/*"))
+    _remove(root, [path for path in profiles if path.name not in definition.profiles])
 
 
 def add_packages(debs: Sequence[Fetched], root: Path) -> list[str]:
