@@ -7,18 +7,19 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import tarfile
 from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from io import BytesIO, FileIO
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from typing import IO, Protocol, Self
 
 import deflate
 
-from recipes.model.files import USERS, File, Origin
+from recipes.model.files import USERS, File, Origin, folders_of
 from recipes.util import filecopy
 from recipes.util.atomic import atomic_write
 from recipes.util.errors import BakeError
@@ -28,6 +29,7 @@ from recipes.util.workers import CORES
 
 BLOCK = 4 << 20  # bytes of tar in each gzip member; another value would change the bytes of every artifact
 LEVEL = 1
+_FORBIDDEN_CHARACTER = re.compile(r"[\x00-\x1f\x7f\\]")
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +80,6 @@ class PlainStream:
         self._out = out
         self._advance = advance
         self._size = 0
-        self._buffer = memoryview(bytearray(filecopy.CHUNK))
 
     def put(self, data: bytes | memoryview) -> None:
         self._out.write(data)
@@ -86,9 +87,10 @@ class PlainStream:
         self._advance(self._size)
 
     def copy(self, stream: FileIO, length: int, on_data: Callable[[memoryview], object] = lambda _: None) -> int:
-        while length and (count := stream.readinto(self._buffer[: min(length, len(self._buffer))])):
-            on_data(self._buffer[:count])
-            self.put(self._buffer[:count])
+        buffer = memoryview(bytearray(min(length, filecopy.CHUNK)))
+        while length and (count := stream.readinto(buffer[:length])):
+            on_data(buffer[:count])
+            self.put(buffer[:count])
             length -= count
         return length
 
@@ -181,10 +183,10 @@ def add(files: Iterable[File], out: Stream, *, mtime: int, with_folders: bool = 
         BakeError: A source is missing or has changed, a path is invalid, or two files have the same path.
     """
     entries = []
-    folders = {"/"}
+    folders: set[str] = set()
     for file in _checked(files):
         if with_folders:
-            for folder in sorted({str(folder) for folder in PurePosixPath(file.path).parents} - folders):
+            for folder in sorted(set(folders_of(file.path)) - folders):
                 out.put(header(f"{folder}/", tarfile.DIRTYPE, 0o755, mtime=mtime))
                 folders.add(folder)
         entries.append(_add(file, out, mtime))
@@ -199,16 +201,10 @@ def pack(files: Iterable[File], *, mtime: int) -> tuple[bytes, int]:
         BakeError: A file cannot be packed, see add().
     """
     out = BytesIO()
-    unpacked = 0
-
-    def count(size: int) -> None:
-        nonlocal unpacked
-        unpacked = size
-
-    with GzipStream(out, count) as stream:
-        add(files, stream, mtime=mtime)
-        stream.close()
-    return out.getvalue(), unpacked
+    add(files, PlainStream(out), mtime=mtime)  # GzipStream would allocate a whole BLOCK for a few kilobytes
+    archive = out.getvalue()
+    members = [compress(archive[start : start + BLOCK]) for start in range(0, len(archive), BLOCK)]
+    return b"".join(members), len(archive)
 
 
 def write(files: Iterable[File], target: Path, *, mtime: int) -> None:
@@ -305,16 +301,10 @@ def _checked(files: Iterable[File]) -> list[File]:
     """
     by_path: dict[str, File] = {}
     for file in files:
-        pure_path = PurePosixPath(file.path)
         contents = (file.data is not None) + (file.source is not None) + (file.link is not None)
-        if (
-            not pure_path.is_absolute()
-            or str(pure_path) != file.path
-            or ".." in pure_path.parts
-            or pure_path.parts[0] != "/"
-        ):
+        if not file.path.startswith("/") or {"", ".", ".."}.intersection(file.path[1:].split("/")):
             raise BakeError("a path on the machine must be absolute, without . and ..", where=repr(file.path))
-        if any(ord(char) < 32 or char in "\\\x7f" for char in file.path + (file.link or "")):
+        if _FORBIDDEN_CHARACTER.search(file.path + (file.link or "")):
             raise BakeError(
                 "a path on the machine must not contain control characters or backslashes", where=repr(file.path)
             )
@@ -324,7 +314,7 @@ def _checked(files: Iterable[File]) -> list[File]:
             raise BakeError("two files have the same path on the machine", where=file.path)
         by_path[file.path] = file
     for path in by_path:
-        for folder in PurePosixPath(path).parents:
-            if str(folder) in by_path:
-                raise BakeError("a path on the machine is both a file and a folder", where=str(folder))
+        for folder in folders_of(path):
+            if folder in by_path:
+                raise BakeError("a path on the machine is both a file and a folder", where=folder)
     return [file for _, file in sorted(by_path.items())]

@@ -85,3 +85,11 @@ class Image:
     reference: str
     archive: Fetched
     pools: tuple[str, ...] = ()
+
+
+def folders_of(path: str) -> list[str]:
+    """Return the directories that contain a path on a machine, outermost first, without the root directory."""
+    folders = []
+    while path := path.rpartition("/")[0]:
+        folders.append(path)
+    return folders[::-1]

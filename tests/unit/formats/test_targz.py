@@ -94,7 +94,6 @@ def test_entries_describe_the_packed_files(tmp_path: Path) -> None:
 
 def test_the_same_files_give_the_same_bytes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     first = pack(tmp_path)
-    monkeypatch.setattr(targz, "CORES", 1)
     monkeypatch.setenv("TZ", "Asia/Kathmandu")
     time.tzset()
     try:
@@ -103,6 +102,16 @@ def test_the_same_files_give_the_same_bytes(tmp_path: Path, monkeypatch: pytest.
         monkeypatch.undo()
         time.tzset()
     assert again == first
+
+
+@pytest.mark.parametrize("cores", [1, 4])
+def test_threads_do_not_change_the_bytes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cores: int) -> None:
+    monkeypatch.setattr(targz, "CORES", cores)
+    out = io.BytesIO()
+    with targz.GzipStream(out) as stream:
+        targz.add(files(tmp_path), stream, mtime=MTIME)
+        stream.close()
+    assert out.getvalue() == pack(tmp_path)
 
 
 def test_compression_gives_the_same_bytes_on_all_build_hosts() -> None:
@@ -136,7 +145,10 @@ def test_an_error_keeps_the_old_tarball(tmp_path: Path) -> None:
         [File("relative", data=b"")],
         [File("/a/../b", data=b"")],
         [File("//a", data=b"")],
+        [File("/a/./b", data=b"")],
+        [File("/a/", data=b"")],
         [File("/a\nb", data=b"")],
+        [File("/a\\b", data=b"")],
         [File("/a")],
         [File("/a", data=b"", link="b")],
         [File("/a", data=b"", owner="nobody")],
