@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -53,6 +54,27 @@ _ROOT_ONLY = re.compile(
 )
 # kube-proxy.conf is not listed: the agent and other daemons use this kubeconfig too.
 _KUBE_PROXY = ("/etc/kubernetes/kube-proxy.yaml", "/etc/systemd/system/kube-proxy.service")
+
+
+@dataclass(frozen=True, slots=True)
+class _Template:
+    """A template of a tree.
+
+    Attributes:
+        name: Path of the template in its tree.
+        target: Path of the rendered file on the machine.
+        mode: Permissions of the rendered file.
+    """
+
+    tree: Path
+    name: str
+    target: str
+    mode: int
+
+    def render(self, context: Mapping[str, Any]) -> File | None:
+        """Return the rendered file, or None if only white space results."""
+        text = _render(_environment(self.tree), self.tree, self.name, context)
+        return File(self.target, data=text.encode(), mode=self.mode) if text.strip() else None
 
 
 def layers(cluster: Cluster, role: Role) -> tuple[str, ...]:
@@ -115,8 +137,8 @@ def settings(cluster: Cluster, role: Role, arch: str, image: Mapping[str, str], 
         BakeError: A layer is missing, or a template cannot be rendered.
     """
     context = {"cluster": cluster, "sizing": sizing.for_cluster(cluster), "role": role, "arch": arch, "image": image}
-    files = [_rendered(tree, path, context) for tree, path in _sources(cluster, role, root) if _is_template(path)]
-    return sorted(filter(None, files), key=lambda file: file.path)
+    templates = [_template(tree, path) for tree, path in _sources(cluster, role, root) if _is_template(path)]
+    return _rendered(templates, context)
 
 
 def agent_modules() -> list[Path]:
@@ -169,6 +191,8 @@ def inputs(names: Iterable[str], root: Path = OVERLAYS) -> list[Path]:
 def render(tree: Path, context: Mapping[str, Any]) -> list[File]:
     """Render a tree, and return its files sorted by path. All of them belong to root.
 
+    A process reads each tree only once.
+
     - A file that ends in `.j2` is rendered and loses this ending. If only white space results, it is left out.
     - Executable files get the mode 0755, files that only root may read 0600, and all others 0644.
       The umask of the checkout does not matter.
@@ -177,8 +201,12 @@ def render(tree: Path, context: Mapping[str, Any]) -> list[File]:
     Raises:
         BakeError: The tree does not exist, or a template cannot be rendered. The error has the location.
     """
-    files = [_rendered(tree, path, context) if _is_template(path) else _file(tree, path) for path in _walk(tree)]
-    return sorted(filter(None, files), key=lambda file: file.path)
+    return _rendered(_read_tree(tree), context)
+
+
+@cache  # thousands of machines render the same tree
+def _read_tree(tree: Path) -> tuple[File | _Template, ...]:
+    return tuple(_template(tree, path) if _is_template(path) else _file(tree, path) for path in _walk(tree))
 
 
 def _sources(cluster: Cluster, role: Role, root: Path) -> Iterable[tuple[Path, Path]]:
@@ -205,10 +233,14 @@ def _file(tree: Path, path: Path) -> File:
     return File(target, data=path.read_bytes(), mode=_mode(path, target))
 
 
-def _rendered(tree: Path, path: Path, context: Mapping[str, Any]) -> File | None:
-    text = _render(_environment(tree), tree, path.relative_to(tree).as_posix(), context)
+def _template(tree: Path, path: Path) -> _Template:
     target = _target(tree, path)
-    return File(target, data=text.encode(), mode=_mode(path, target)) if text.strip() else None
+    return _Template(tree, path.relative_to(tree).as_posix(), target, _mode(path, target))
+
+
+def _rendered(entries: Iterable[File | _Template], context: Mapping[str, Any]) -> list[File]:
+    files = [entry.render(context) if isinstance(entry, _Template) else entry for entry in entries]
+    return sorted(filter(None, files), key=lambda file: file.path)
 
 
 def _mode(source: Path, target: str) -> int:
@@ -241,6 +273,7 @@ def _environment(tree: Path) -> Environment:
         trim_blocks=True,
         lstrip_blocks=True,
         keep_trailing_newline=True,
+        auto_reload=False,
     )
     environment.filters.update(env=env_value, unit=unit_argument, quoted=quoted, word=word, taint=_taint)
     environment.filters.update(with_fields=with_fields, with_flags=with_flags)
