@@ -23,7 +23,7 @@ from recipes.agent.protocol.image_names import containerd_names
 from recipes.agent.protocol.untrusted import InvalidArchive
 from recipes.checks.references import Requirement, requirements_of, system_list
 from recipes.model.cluster import Arch, Cluster, Node, Role
-from recipes.model.files import File, Image
+from recipes.model.files import File, Image, folders_of
 from recipes.render.overlays import CURRENT
 from recipes.sources.oci.archive import images_in
 from recipes.util.errors import BakeError, BakeErrors
@@ -103,7 +103,11 @@ def check_settings(payload: CheckedPayload, cluster: Cluster, settings: Sequence
     Raises:
         BakeErrors: One error for each problem that no machine's own files can solve.
     """
-    return _check_shared(*_combined(payload, cluster, settings))
+    added = _contents_of(settings)
+    contents = CheckedPayload(
+        payload.names | added.names, {**payload.links, **added.links}, (), {**payload.owners, **added.owners}
+    )
+    return _check_shared(contents, _requirements(payload, cluster, settings))
 
 
 def check_machine(payload: CheckedPayload, cluster: Cluster, node: Node, node_files: Sequence[File]) -> None:
@@ -112,8 +116,8 @@ def check_machine(payload: CheckedPayload, cluster: Cluster, node: Node, node_fi
     Raises:
         BakeErrors: One error for each missing part, and for each file that is in both.
     """
-    contents, requirements = _combined(payload, cluster, node_files)
-    _raise(_Machine(contents).unmet(requirements), f"{node.name}:")
+    machine = _Machine(payload, node_files)
+    _raise(machine.unmet(_requirements(payload, cluster, node_files)), f"{node.name}:")
 
 
 def _check_shared(contents: CheckedPayload, requirements: Sequence[Requirement]) -> CheckedPayload:
@@ -126,14 +130,8 @@ def _check_shared(contents: CheckedPayload, requirements: Sequence[Requirement])
     return replace(contents, requirements=tuple(dict.fromkeys(unmet)))
 
 
-def _combined(
-    payload: CheckedPayload, cluster: Cluster, node_files: Sequence[File]
-) -> tuple[CheckedPayload, list[Requirement]]:
-    """Return the contents of a payload with these node files, and their requirements."""
-    added = _contents_of(node_files)
-    contents = CheckedPayload(
-        payload.names | added.names, {**payload.links, **added.links}, (), {**payload.owners, **added.owners}
-    )
+def _requirements(payload: CheckedPayload, cluster: Cluster, node_files: Sequence[File]) -> list[Requirement]:
+    """Return the requirements of a payload together with these node files."""
     requirements = [
         *payload.requirements,
         *chain.from_iterable(requirements_of(file, cluster) for file in node_files),
@@ -147,7 +145,7 @@ def _combined(
         for file in node_files
         if file.path in payload.names
     ]
-    return contents, requirements
+    return requirements
 
 
 def _raise(unmet: Sequence[Requirement], prefix: str = "") -> None:
@@ -158,7 +156,7 @@ def _raise(unmet: Sequence[Requirement], prefix: str = "") -> None:
 def _contents_of(files: Sequence[File]) -> CheckedPayload:
     names: set[str] = set()
     for file in files:
-        names.update((file.path, *_folders(file.path)))
+        names.update((file.path, *folders_of(file.path)))
         if file.path.startswith("/etc/tmpfiles.d/"):  # systemd-tmpfiles creates these paths
             names.update(path.decode() for path in _CREATED_PATH.findall(file.data or b""))
         elif file.source is not None and file.path.startswith(_ARCHIVES):
@@ -171,18 +169,15 @@ def _contents_of(files: Sequence[File]) -> CheckedPayload:
     return CheckedPayload(frozenset(names), links, (), owners)
 
 
-def _folders(path: str) -> Iterator[str]:
-    """Yield the directories that contain a path, outermost first, without the root directory."""
-    return (path[: slash.start()] for slash in re.finditer("/", path) if slash.start())
-
-
 class _Machine:
     """The files, programs and images on a machine after the artifact is installed."""
 
-    def __init__(self, contents: CheckedPayload) -> None:
-        self._names = contents.names
-        self._links = {**_MERGED, **contents.links}
-        self._owners = contents.owners
+    def __init__(self, contents: CheckedPayload, node_files: Sequence[File] = ()) -> None:
+        added = _contents_of(node_files)
+        self._shared_names = contents.names  # too many to copy for each machine
+        self._own_names = added.names
+        self._links = {**_MERGED, **contents.links, **added.links}
+        self._owners = {**contents.owners, **added.owners}
 
     def unmet(self, requirements: Iterable[Requirement]) -> list[Requirement]:
         """Return the requirements that this machine does not satisfy."""
@@ -196,17 +191,21 @@ class _Machine:
 
     def has(self, name: str) -> bool:
         if not name.startswith("/"):  # an image
-            return name in self._names
+            return self._is_in_artifact(name)
         path = posixpath.normpath(name)
         if path in system_list("paths") or f"{path}/".startswith(_runtime_folders()):
             return True
         location = self._locate(path)
         folder, _, program = location.rpartition("/")
         return (
-            (location in self._names and location not in self._links)  # resolve() returns a link only from a loop
+            # resolve() returns a link only from a loop.
+            (self._is_in_artifact(location) and location not in self._links)
             or location in system_list("paths")
             or (folder in ("/usr/bin", "/usr/sbin") and program in system_list("programs"))
         )
+
+    def _is_in_artifact(self, name: str) -> bool:
+        return name in self._shared_names or name in self._own_names
 
     def _locate(self, path: str) -> str:
         """Follow all links in a path. For a pattern, return its directory, because a pattern may match nothing."""
@@ -216,7 +215,7 @@ class _Machine:
     def resolve(self, path: str) -> str:
         """Follow the artifact's own links and those of Debian's merged /usr, and return the resulting path."""
         for _ in range(40):
-            link = next((parent for parent in (*_folders(path), path) if parent in self._links), None)
+            link = next((parent for parent in (*folders_of(path), path) if parent in self._links), None)
             if link is None:
                 break
             target = posixpath.join(posixpath.dirname(link), self._links[link])

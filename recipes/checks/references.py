@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache, lru_cache
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from typing import Any
 
 import yaml
@@ -58,6 +58,8 @@ _REFERENCE = re.compile(
 )
 _VERSION = re.compile(r"v?\d+\.\d|latest$")
 _COMMENT = re.compile(r"^\s*#.*", re.MULTILINE)
+_LINE_COMMENT = re.compile(r"(?<!\S)#.*|^\s*[;!].*")
+_CONDITION = re.compile(r"\s*(Condition|Assert)\w+=")
 _NOT_SEARCHED = (
     "/etc/nodebake/objects",
     "/etc/nodebake/charts",
@@ -132,7 +134,7 @@ def _requirements(file: File, pullable: tuple[str, ...]) -> Iterator[Requirement
         yield from _paths(file, text)
         if text.startswith(_SHELLS) or file.path.startswith("/etc/profile.d/"):
             yield from _commands(file, (file.data or b"").decode())
-        if str(PurePosixPath(file.path).parent) == _UNITS or re.search(r"\.(service|timer|path)\.d/", file.path):
+        if posixpath.dirname(file.path) == _UNITS or re.search(r"\.(service|timer|path)\.d/", file.path):
             yield from _unit(file, text)
     for kind, reference in _images(file):
         name = containerd_name(reference)
@@ -155,7 +157,7 @@ def _searchable_text(file: File) -> str | None:
     except UnicodeDecodeError:
         return None
     first, _, _ = text.partition("\n")
-    lines = (re.sub(r"(^|\s)#.*$|^\s*[;!].*$", r"\1", line) for line in text.splitlines())
+    lines = (_LINE_COMMENT.sub("", line) for line in text.splitlines())
     return "\n".join([first, *list(lines)[1:]] if first.startswith("#!") else lines)
 
 
@@ -172,7 +174,7 @@ def _paths(file: File, text: str) -> Iterator[Requirement]:
     if text.startswith("#!") or file.path.endswith(".sh"):
         reported.update(_TESTED_PATH.findall(text))  # a program that tests whether a file exists can run without it
     for line in text.splitlines():
-        if re.match(r"\s*(Condition|Assert)\w+=", line):
+        if "/" not in line or _CONDITION.match(line):
             continue
         for optional, path, continuation in _PATH.findall(line.replace("unix://", " ")):
             if optional:
