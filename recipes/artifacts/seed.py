@@ -32,7 +32,7 @@ from recipes.render import overlays
 from recipes.render.network import configuration
 from recipes.util import filecopy, portable_yaml, quoting
 from recipes.util.atomic import atomic_write
-from recipes.util.hashing import hash_file
+from recipes.util.hashing import sha256_of
 
 LABEL = "cidata"  # cloud-init finds the seed ISO by this volume label
 PAYLOAD_LABEL = "nodebake"  # first boot finds a payload volume by this label
@@ -208,7 +208,7 @@ def write_payloads(images: Mapping[str, Path], target: Path, *, sign: Callable[[
         mtime: Seconds since 1970.
     """
     files = {f"{name}.img": path for name, path in images.items()}
-    listed = [payload_list.ListedPayload(name, hash_file(path), path.stat().st_size) for name, path in files.items()]
+    listed = [payload_list.ListedPayload(name, sha256_of(path), path.stat().st_size) for name, path in files.items()]
     contents: dict[str, bytes | Path] = {payload_list.FILE_NAME: payload_list.signed(listed, sign), **files}
     return write_iso(contents, target, label=PAYLOAD_LABEL, mtime=mtime)
 

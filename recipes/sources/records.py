@@ -15,7 +15,7 @@ from typing import Any
 from recipes.model.files import Fetched, Image, Origin
 from recipes.util import atomic
 from recipes.util.errors import BakeError
-from recipes.util.hashing import hash_file
+from recipes.util.hashing import sha256_of
 from recipes.util.statefile import StateFile
 
 SECTION = "records"  # of the file with the digests of the records
@@ -29,12 +29,12 @@ def write(path: Path, entries: Sequence[Fetched | Image], digests: StateFile) ->
 
 def remember(path: Path, digests: StateFile) -> None:
     """Store the digest of a record, or of another file for later tasks. Call this right after writing the file."""
-    digests.remember(SECTION, _key(path), hash_file(path))
+    digests.remember(SECTION, _key(path), sha256_of(path))
 
 
 def is_intact(path: Path, digests: StateFile) -> bool:
     """Return True if the file exists and has not changed since a build of this cluster wrote it."""
-    return path.exists() and digests.get(SECTION, _key(path)) == hash_file(path)
+    return path.exists() and digests.get(SECTION, _key(path)) == sha256_of(path)
 
 
 def verified(path: Path, digests: StateFile) -> Path:
