@@ -119,7 +119,10 @@ def _with_machines(build: Build, nodes: Sequence[Node], data: bytes) -> bytes:
     machines = last.machines.values()
     last.settings = {machine["settings"]: last.settings[machine["settings"]] for machine in machines}
     last.outlines = {machine["release"]: last.outlines[machine["release"]] for machine in machines}
-    return json.dumps(vars(last)).encode()
+    # json.dumps() would hold a further copy of all node files in memory.
+    document = io.BytesIO()
+    document.writelines(part.encode() for part in json.JSONEncoder().iterencode(vars(last)))
+    return document.getvalue()
 
 
 def _add_node_files(last: LastBuild, build: Build, nodes: Sequence[Node]) -> None:
