@@ -27,6 +27,7 @@ COMMAND_HELP = ("help clean", "clean -h", "cluster=x.yaml clean --help")
 WRONG_OPTIONS = ("--colour", "info --colour", "list -x", "list --status", "run -v")
 EMPTY_ARGUMENT = "diff --exit-code ''"
 WRONG_PATHS = ("validate cluster=.", "validate cluster=/")
+WRONG_TEMPLATES = ("list --template={x}", "list --template={", "list --template={name.x}")
 OTHERS = ("--version", "new -h", "list", "list cluster=valid.yaml", "-f missing/dodo.py", EMPTY_ARGUMENT)
 
 
@@ -37,7 +38,7 @@ def outputs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     create_site(site, {"name": "fra1", "subnet": "192.168.10.0/24", "interface": "eno1"})
     (site / "fra1.yaml").rename(site / "valid.yaml")
     (site / "fra1.yaml").write_text("")
-    lines = [*HELP, *COMMAND_HELP, *WRONG_OPTIONS, *WRONG_PATHS, *OTHERS]
+    lines = [*HELP, *COMMAND_HELP, *WRONG_OPTIONS, *WRONG_PATHS, *WRONG_TEMPLATES, *OTHERS]
     done = subprocess.run(
         [sys.executable, "-u", "-c", PROGRAM, *lines],
         cwd=site,
@@ -81,6 +82,11 @@ def test_a_wrong_option_is_named_without_python_objects(outputs: dict[str, str],
     assert outputs[line].startswith(f"ERROR: cannot read the command line: option {line.split()[-1]} ")
     assert "CmdOption" not in outputs[line]
     assert outputs[line].endswith("See doit help\nexit code 3")
+
+
+@pytest.mark.parametrize("line", WRONG_TEMPLATES)
+def test_a_wrong_template_gives_no_traceback(outputs: dict[str, str], line: str) -> None:
+    assert outputs[line].endswith("use only the fields {name} and {doc}\nexit code 3")
 
 
 def test_other_commands_read_the_sites_cluster_file(outputs: dict[str, str]) -> None:

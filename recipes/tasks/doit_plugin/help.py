@@ -11,6 +11,7 @@ from doit.cmd_base import DoitCmdBase
 from doit.cmd_help import Help as DoitHelp
 from doit.cmd_list import List as DoitList
 from doit.cmdparse import CmdOption
+from doit.exceptions import InvalidCommand
 
 from recipes.tasks.arguments import ARGUMENTS
 from recipes.util.installation import with_installed_paths
@@ -63,6 +64,7 @@ class List(DoitList):  # type: ignore[misc]
 
     def execute(self, params: Any, args: list[str]) -> Any:
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # `doit list | head` must not end with a traceback
+        _check_template(params["template"] or "")
         self._has_heading = not params["quiet"] and not params["template"]
         return super().execute(params, args)
 
@@ -72,6 +74,15 @@ class List(DoitList):  # type: ignore[misc]
             name = self.loader.namespace["build"].cluster.name
             self.outstream.write(f"Nodebake's tasks for the cluster {name}. `doit help` shows the commands.\n\n")
         super()._print_task(*arguments)
+
+
+def _check_template(template: str) -> None:
+    """Raise InvalidCommand for a value of `doit list --template` that would end with a traceback."""
+    try:
+        template.format(name="", doc="")
+    except (LookupError, ValueError, AttributeError, TypeError):
+        remedy = "use only the fields {name} and {doc}"
+        raise InvalidCommand(f"cannot read the command line: the template is invalid\n  -> {remedy}") from None
 
 
 def describe(command: Any) -> str:
