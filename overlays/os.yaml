@@ -49,7 +49,7 @@ packages: # with their dependencies
   - firmware-qlogic
   - firmware-realtek
 # Dependencies that are left out, unless extraPackages needs them. Only xfs_scrub needs libicu.
-omitted: ["initramfs-tools*", "dracut*", "*klibc*", "libicu*", "systemd-boot*", locales, libc-l10n]
+omitted: [apt, "libapt-*", sqv, "initramfs-tools*", "dracut*", "*klibc*", "libicu*", "systemd-boot*", locales, libc-l10n]
 boot: [busybox-static, shim-signed, "grub-efi-{arch}-signed"] # one file of each is used
 # Paths that are removed before extraPackages are unpacked.
 removed:
@@ -91,6 +91,8 @@ profiles: [lsb_release, unix-chkpwd, unprivileged_userns]
 # The rest is what the scripts of the packages would have done.
 copies:
   etc/group: usr/share/base-passwd/group.master
+  etc/idmapd.conf: usr/share/nfs-common/conffiles/idmapd.conf
+  etc/nfs.conf: usr/share/nfs-common/conffiles/nfs.conf
   etc/nsswitch.conf: usr/share/libc-bin/nsswitch.conf
   etc/passwd: usr/share/base-passwd/passwd.master
   etc/profile: usr/share/base-files/profile
@@ -105,6 +107,7 @@ links:
   usr/libexec/kubernetes: ../../var/lib/kubernetes-libexec # the kubelet and Calico create folders there
   var/lock: ../run/lock
   var/run: ../run
+modes: {etc/sudoers: 0440}
 folders: [home, mnt, opt, srv, usr/local, var/lib/kubernetes-libexec, var/log/journal]
 enabled:
   - apparmor.service
@@ -120,4 +123,5 @@ enabled:
   - systemd-networkd.service
   - systemd-resolved.service
   - systemd-timesyncd.service
+  - update-ca-certificates.service
 masked: [ldconfig.service, systemd-hwdb-update.service, systemd-firstboot.service]

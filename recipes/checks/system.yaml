@@ -13,7 +13,7 @@ paths: >-
 programs: >-
   awk base32 base64 basename bash blkdiscard blkid blockdev cat chattr chgrp chmod chown chroot chrt cksum cmp
   comm cp cut date dd df diff dirname dmesg du echo env expand expr fallocate false fgrep find findmnt
-  flock fmt fold getent getopt gpgv grep groupadd groups gzip head hostname hostnamectl id install ionice ip journalctl
+  flock fmt fold getent getopt grep groupadd groups gzip head hostname hostnamectl id install ionice ip journalctl
   kill killall5 link ln logger login losetup ls lsblk md5sum mkdir mkfifo mknod mktemp modprobe more mount mountpoint mv
   nice nohup nologin nproc nsenter od openssl paste pathchk perl pidof printenv printf ps pwd python3 readlink realpath renice rm rmdir
   runuser sed seq setpriv setsid sh sha1sum sha256sum sha512sum shuf sleep sort split stat stty su sum swapoff swapon

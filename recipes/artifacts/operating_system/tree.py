@@ -33,6 +33,7 @@ class Definition:
     profiles: Sequence[str]
     copies: Mapping[str, str]
     links: Mapping[str, str]
+    modes: Mapping[str, int]
     folders: Sequence[str]
     enabled: Sequence[str]
     masked: Sequence[str]
@@ -92,6 +93,8 @@ def configure(root: Path, definition: Definition, files: Iterable[File], units: 
     masks = [File(f"{_UNITS}/{unit}", link="/dev/null") for unit in definition.masked]
     for file in (*copies, *links, *masks, *_certificate_bundle(root), *files):
         _write(root, file)
+    for name, mode in definition.modes.items():
+        (root / name).chmod(mode)
     tools.run("usr/bin/systemctl", f"--root={root}", "enable", *definition.enabled, *units, SYSTEMCTL_SKIP_SYSV="1")
     tools.run("usr/sbin/depmod", "--config=/dev/null", f"--basedir={root}", modules_folder(root).name)
     # cloud-init would compile its modules at every start. -B: with byte code of its own, Python writes other bytes.
