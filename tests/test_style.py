@@ -26,6 +26,7 @@ LAYERS = [
     ["credentials", "clusterfile", "formats"],
     ["model"],
     ["util"],
+    ["installer"],
     ["agent"],
 ]
 # The folders of recipes/agent/, with the same rule.

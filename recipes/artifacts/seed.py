@@ -27,6 +27,7 @@ import pycdlib.utils
 from recipes.agent.protocol import payload_list
 from recipes.credentials.store import Life
 from recipes.formats.iso import BLOCK, EFI_IMAGE, EFI_TYPE, master_boot_record
+from recipes.installer.settings import Settings
 from recipes.model.cluster import Cluster, Node, User
 from recipes.render import overlays
 from recipes.render.network import configuration
@@ -151,7 +152,13 @@ def network_config(cluster: Cluster, node: Node) -> bytes:
 
 
 def documents(
-    cluster: Cluster, node: Node, life: Life, *, sha256: str, sign: Callable[[bytes], bytes]
+    cluster: Cluster,
+    node: Node,
+    life: Life,
+    *,
+    sha256: str,
+    sign: Callable[[bytes], bytes],
+    installer: Settings | None = None,
 ) -> dict[str, bytes]:
     """Return the files of the ISO except for the tarball: name -> content.
 
@@ -160,6 +167,7 @@ def documents(
         sha256: SHA-256 (hex) of the packed node files. It changes with every file in the tarball.
         sign: Returns the signature over its argument. Systems that have the cluster's public key check this signature
             before cloud-init reads the files. It also covers the machine and the time for which the files are valid.
+        installer: None if the cluster has no operating system image.
     """
     user = user_data(cluster)
     network = network_config(cluster, node)
@@ -167,7 +175,7 @@ def documents(
         "user-data": user,
         "meta-data": meta_data(node, hashlib.sha256(sha256.encode() + user + network).hexdigest()),
         "network-config": network,
-        "valid-for": _valid_for(node, life),
+        "valid-for": _valid_for(node, life, installer),
     }
     signed = "".join(f"{hashlib.sha256(data).hexdigest()}  {name}\n" for name, data in signed_files.items()).encode()
     return {
@@ -178,9 +186,11 @@ def documents(
     }
 
 
-def _valid_for(node: Node, life: Life) -> bytes:
+def _valid_for(node: Node, life: Life, installer: Settings | None) -> bytes:
     """Return the machine and the time for which a seed is valid, one fact per line. Times are in seconds since 1970."""
-    lines = [f"mac {link.mac}" for link in node.network.links if link.mac]
+    # Deployed copies of check-seed accept further lines, but no further signed document.
+    lines = installer.lines() if installer else []
+    lines += [f"mac {link.mac}" for link in node.network.links if link.mac]
     lines += [f"serial {node.serial}"] if node.serial is not None else []
     lines += [f"from {life.generated.timestamp():.0f}", f"until {life.install_by.timestamp():.0f}"]
     return "".join(f"{line}\n" for line in lines).encode()

@@ -172,6 +172,7 @@ quantity = _pattern(r"[1-9][0-9]{0,14}(\.[0-9]{1,9})?([KMGTPE]i|[kMGTPE])?", "a 
 sha256 = _pattern("[0-9a-f]{64}", "a SHA-256", "Write the 64 hexadecimal digits that sha256sum prints.")
 _SERIAL: Final = "[A-Za-z0-9]([A-Za-z0-9 ._:/+#()-]{0,126}[A-Za-z0-9._:/+#()-])?"
 serial = _pattern(_SERIAL, "a serial number", "Write what `dmidecode -s system-serial-number` prints.")
+disk_serial = _pattern(_SERIAL, "a serial number", "Write what the installer or `lsblk -o NAME,SERIAL` prints.")
 # The names that the kernel and the pod network use are not network cards.
 _CARD: Final = r"(?!(all|default|lo|cni0|flannel\.1)$)[A-Za-z0-9]"
 _CARD_REMEDY: Final = "Write it like eno1, with at most 15 characters."

@@ -7,7 +7,8 @@ from fnmatch import fnmatchcase
 from pathlib import PurePosixPath
 from typing import Final
 
-from recipes.clusterfile.fields import Malformed
+from recipes.clusterfile.fields import Malformed, quantity
+from recipes.installer.settings import SMALLEST_DISK
 
 # The rest of the file system belongs to the operating system, which may be read-only.
 _FOLDERS: Final = ("/etc/", "/opt/", "/usr/local/", "/var/lib/kubelet/seccomp/")
@@ -103,6 +104,17 @@ def device(text: str) -> str:
     if len(text) > 255 or not re.fullmatch(r"/dev(/[A-Za-z0-9][A-Za-z0-9._:@+-]*)+", text):
         raise Malformed("this is not the path of a disk", "Write it like /dev/disk/by-path/pci-0000:3b:00.0-nvme-1.")
     return text
+
+
+def disk_size(text: str) -> int:
+    """Parse a quantity such as 100Gi, and return bytes."""
+    unit = quantity(text).lstrip("0123456789.")
+    base = 1024 if unit.endswith("i") else 1000
+    exponent = "KMGTPE".index(unit[0].upper()) + 1 if unit else 0
+    size = int(float(text.removesuffix(unit)) * base**exponent)
+    if size < SMALLEST_DISK:
+        raise Malformed("the operating system needs a larger disk", f"Write at least {SMALLEST_DISK >> 30}Gi.")
+    return size
 
 
 def password_hash(text: str) -> str:

@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from recipes.clusterfile.reachability import Finding, Loc
 from recipes.clusterfile.schema import ClusterFile, FileEntry, SystemSettings
+from recipes.installer.settings import SMALLEST_DISK, DiskRule
 from recipes.model.machine import DataDisk, MachineSettings, OperatorFile
 
 MAX_BYTES: Final = 1 << 20  # of all files of a machine. Each machine has its own copy in an update bundle.
@@ -47,6 +48,7 @@ class MachineRules:
 
     def __init__(self, spec: ClusterFile, find_file: Callable[..., Path | None]) -> None:
         self.findings: list[Finding] = []
+        self._spec = spec
         self._find_file = find_file
         self._total_bytes = 0
         self._shared = self._merged(MachineSettings(), spec, ())
@@ -60,6 +62,22 @@ class MachineRules:
             self.findings.append(Finding(problem, "Put large files into a container image.", loc))
         self._total_bytes += size
         return None if settings == MachineSettings() else settings
+
+    def install_disk(self, entry: SystemSettings, loc: Loc) -> DiskRule | None:
+        """Return the rule of a node or pool. Rules are not merged, so that `wipe` never reaches another disk."""
+        rule = entry.install_disk or self._spec.install_disk
+        if rule is None:
+            return None
+        place = (*loc, "installDisk") if entry.install_disk else ("installDisk",)
+        finding = None
+        if self._spec.operating_system == "none":
+            finding = Finding("installDisk has no effect with operatingSystem: none", "Remove installDisk.", place)
+        elif rule.path in [disk.device for disk in (*self._spec.disks, *entry.disks)]:
+            problem = f"cannot install on {rule.path}: the key disks has this disk too"
+            finding = Finding(problem, "Give the operating system its own disk.", (*place, "path"))
+        if finding and finding not in self.findings:
+            self.findings.append(finding)
+        return DiskRule(rule.path, rule.serial, rule.smallest, rule.min_size or SMALLEST_DISK, rule.wipe)
 
     def _merged(self, base: MachineSettings, entry: SystemSettings, loc: Loc) -> MachineSettings:
         if not (entry.files or entry.sysctls or entry.kernel_modules or entry.trusted_cas or entry.disks):

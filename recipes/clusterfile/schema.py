@@ -67,6 +67,8 @@ Mac = Annotated[str, *_text(fields.mac, pattern="^([0-9A-Fa-f]{2}[:-]){5}[0-9A-F
 InterfaceName = Annotated[str, *_text(fields.interface_name, maxLength=15, examples=["eno1", "e*"])]
 LinkName = Annotated[str, *_text(fields.link_name, maxLength=15, examples=["eno1"])]
 Serial = Annotated[str, *_text(fields.serial, maxLength=128)]
+DiskSerial = Annotated[str, *_text(fields.disk_serial, maxLength=128)]
+DiskSize = Annotated[int, *_text(machine_fields.disk_size, examples=["100Gi", "400G"])]
 DebianPackage = Annotated[str, *_text(machine_fields.debian_package)]
 Duration = Annotated[timedelta, *_text(fields.duration, pattern="^[1-9][0-9]*[dw]$")]
 InstallBy = Annotated[
@@ -243,6 +245,14 @@ class DiskEntry(Section):
     mount_point: MountPath = Field(description="Where the disk is mounted")
 
 
+class InstallDisk(Section):
+    path: Device | None = Field(None, description="The whole disk, such as a link in /dev/disk/by-path")
+    serial: DiskSerial | None = Field(None, description="Serial number of the disk")
+    smallest: bool = Field(False, description="Whether the smallest of several suitable disks is taken")
+    min_size: DiskSize | None = Field(None, description="Smaller disks are not suitable. At least 8Gi")
+    wipe: bool = Field(False, description="Whether a disk with data or with another operating system is overwritten")
+
+
 class SystemSettings(Section):
     """The operating system of machines. The keys of a node or pool are added to those of the cluster."""
 
@@ -253,6 +263,9 @@ class SystemSettings(Section):
         [], alias="trustedCAs", max_length=MAX_ITEMS, description="PEM files with CAs that the machines trust"
     )
     disks: list[DiskEntry] = Field([], max_length=MAX_ITEMS, description="Disks for data, on machines with a kubelet")
+    install_disk: InstallDisk | None = Field(
+        None, description="The disk for the operating system. The rule of a node or pool replaces the cluster's"
+    )
 
 
 class MachineEntry(NetworkSettings, SystemSettings):

@@ -285,6 +285,7 @@ class _Rules:
             runs_etcd=entry.role == ("control-plane" if spec.etcd.topology == "stacked" else "etcd"),
             kubelet_config=settings_rules.kubelet_config(spec, entry),
             system=self.machine_rules.settings(entry, loc, len(names)),
+            install_disk=self.machine_rules.install_disk(entry, loc),
         )
         # A control plane issues its kubelet's first certificate itself, with a library that enforces RFC 5280.
         if entry.role == "control-plane" and any(len(name) > fields.LONGEST_CERTIFIED_NAME for name in names):

@@ -14,6 +14,7 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
 from typing import Literal, NamedTuple
 
+from recipes.installer.settings import DiskRule
 from recipes.model.kubernetes import MinorVersion, minor_version
 from recipes.model.lifetimes import Lifetimes
 from recipes.model.machine import MachineSettings
@@ -166,6 +167,7 @@ class Node(NamedTuple):
     kubelet_config: str = ""  # fields of a KubeletConfiguration as JSON, from the cluster and from the node or pool
     system: MachineSettings | None = None
     extra_networks: tuple[Network, ...] = ()  # one without links is a VLAN on the cards of `network`
+    install_disk: DiskRule | None = None  # None: the only empty disk
 
     @property
     def address(self) -> IPv4Address:
@@ -422,7 +424,12 @@ class Cluster:
         It contains every machine as the API server sees it, but not its network cards, media and serial number.
         """
         nodes = tuple(
-            node._replace(network=Network(links=(), addresses=node.network.addresses), media="full", serial=None)
+            node._replace(
+                network=Network(links=(), addresses=node.network.addresses),
+                media="full",
+                serial=None,
+                install_disk=None,
+            )
             for node in self.nodes
         )
         return replace(self, nodes=nodes, users=(), base_images=(), warnings=())

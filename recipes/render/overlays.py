@@ -34,6 +34,7 @@ PER_NODE = "per-node"  # the only tree whose templates can use `node`
 TRUST = "trust"  # files for the operator's own Linux; in no payload
 OS = "os"  # files of the operating system image
 INITRD = "initrd"  # files of that image's initrd
+INSTALLER = "installer"  # files that installation media add to that initrd
 CURRENT = "/opt/nodebake/current"  # where a machine has the contents of its payload
 AGENT = PACKAGE / "agent"
 RUNBOOK = PACKAGE / "docs" / "runbook"  # copied to machines, which may be offline

@@ -188,6 +188,11 @@ EXEMPT = {
     "installBy": "only concerns new keys",
     "keyType": "only concerns new keys",
     "validity.ca": "only concerns new keys",
+    **{
+        f"{owner}installDisk.{key}": "only concerns new installations: see tests/unit/installer/test_settings.py"
+        for owner in ("", "nodes.", "pools.")
+        for key in ("path", "serial", "smallest", "minSize", "wipe")
+    },
 }
 
 

@@ -7,6 +7,7 @@ import subprocess
 from pathlib import Path
 
 from ..host.system import System
+from ..protocol import paths
 from ..protocol.errors import InstallError
 from ..protocol.exit_codes import ExitCode
 
@@ -21,8 +22,8 @@ _APPLICATION_ID = b"NODEBAKE"
 
 
 def remove_tarball_copies(system: System, media: Path | None) -> None:
-    """Remove the node tarball from the folder that the operator has named, and from cloud-init's folders."""
-    folders = [system.path(seed) for seed in _CLOUD_INIT_SEEDS]
+    """Remove the node tarball from the folder that the operator has named, and from the folders for seeds."""
+    folders = [system.path(seed) for seed in (paths.INSTALLER_SEED, *_CLOUD_INIT_SEEDS)]
     if media is not None:
         folders.insert(0, media)
     for folder in folders:

@@ -175,4 +175,11 @@ def test_packages_follow_the_layers() -> None:
     assert "keepalived" in overlays.packages(samples.balanced(), "load-balancer")
     listed = yaml.safe_load((overlays.OVERLAYS / "packages.yaml").read_text())
     trees = {path.name for path in overlays.OVERLAYS.iterdir() if path.is_dir()}
-    assert set(listed) == trees - {overlays.PER_NODE, overlays.SNIPPETS, overlays.TRUST, overlays.OS, overlays.INITRD}
+    assert set(listed) == trees - {
+        overlays.PER_NODE,
+        overlays.SNIPPETS,
+        overlays.TRUST,
+        overlays.OS,
+        overlays.INITRD,
+        overlays.INSTALLER,
+    }

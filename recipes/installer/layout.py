@@ -1,0 +1,63 @@
+"""The partitions and files of a new machine's disk, as definitions for systemd-repart: see repart.d(5)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+from recipes.agent.protocol import os_image, paths
+
+Files = dict[str, bytes | Path]  # path in a partition -> content, or the file to copy
+
+CLOUD_INIT_DOCUMENTS = ("user-data", "meta-data", "network-config")
+TARBALL = f"{paths.INSTALLER_SEED.lstrip('/')}/node.tar"  # in the root partition
+
+
+def esp_name(marker: str) -> str:
+    """Return the ESP's name in the partition table. By this name, the installer recognizes a machine's own disk."""
+    return f"nodebake-{marker.rpartition('-')[2]}"
+
+
+def esp_files(marker: str, template: Path, slot: Mapping[str, Path]) -> Files:
+    """Return the files of the ESP.
+
+    Args:
+        template: The image's folder os_image.ESP_TEMPLATE.
+        slot: The file for each name in os_image.SLOT_FILES.
+    """
+    return {
+        **{str(path.relative_to(template)): path for path in sorted(template.rglob("*")) if path.is_file()},
+        **{f"os/a/{name}": slot[name] for name in os_image.SLOT_FILES},
+        os_image.ENVIRONMENT: os_image.environment_block({"good": "a"}),
+        marker: b"",
+    }
+
+
+def root_files(documents: Mapping[str, bytes], tarball: Path) -> Files:
+    """Return the files of the root partition, from the seed's documents and its node tarball."""
+    return {
+        **{f"var/lib/cloud/seed/nocloud/{name}": documents[name] for name in CLOUD_INIT_DOCUMENTS},
+        TARBALL: tarball,
+    }
+
+
+def write_definitions(folder: Path, marker: str, esp: Files, root: Files) -> None:
+    """Write the definitions and the small files into a new folder.
+
+    systemd-repart silently skips sources below /run, so neither the folder nor a file may be there.
+    """
+    (folder / "root" / TARBALL).parent.mkdir(0o700, parents=True)  # the tarball keeps the mode that it has on an ISO
+    partitions = {
+        "esp": (esp, ["Format=vfat", f"Label={esp_name(marker)}", "SizeMinBytes=2G", "SizeMaxBytes=2G"]),
+        "root": (root, ["Format=ext4", "Label=nodebake-root"]),
+    }
+    for number, (kind, (files, options)) in enumerate(partitions.items(), 1):
+        lines = ["[Partition]", f"Type={kind}", *options, f"CopyFiles={folder / kind}:/"]
+        for name, content in files.items():
+            staged = folder / kind / name
+            staged.parent.mkdir(parents=True, exist_ok=True)
+            if isinstance(content, bytes):
+                staged.write_bytes(content)
+            else:
+                lines.append(f"CopyFiles={content}:/{name}")
+        (folder / f"{number}-{kind}.conf").write_text("\n".join(lines) + "\n")

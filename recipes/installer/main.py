@@ -1,0 +1,160 @@
+"""The steps of an installation: check the machine, verify the ISO, write, read back, restart."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import NamedTuple
+
+from recipes.agent.protocol import os_image
+from recipes.agent.protocol.errors import AgentError
+from recipes.installer import disks, firmware, layout, seed, writing
+from recipes.installer.console import Console
+from recipes.installer.disks import Disk, Esp
+from recipes.installer.machine import Machine
+from recipes.installer.policy import Policy
+from recipes.installer.programs import mounted, reported_as
+from recipes.installer.seed import Seed
+from recipes.installer.settings import Settings
+
+_BOOT_FILES = Path("/")
+_MEDIA = Path("/media")
+_DEFINITIONS = Path("/definitions")
+_RETRY_SECONDS = 5
+_CHECK_DISK = "check or replace the disk, check the drive with the ISO, and restart"
+
+
+class Plan(NamedTuple):
+    """An installation that may begin.
+
+    Attributes:
+        drive: Has the seed.
+        target: The disk to overwrite.
+    """
+
+    seed: Seed
+    drive: Disk
+    target: Disk
+
+
+def main() -> None:
+    """Install the machine, or pass on to its operating system. The machine restarts when this function returns."""
+    console = Console([Path("/dev", name) for name in Path("/sys/class/tty/console/active").read_text().split()])
+    reinstall = "nodebake.reinstall" in Path("/proc/cmdline").read_text().split()
+    try:
+        with ExitStack() as mounts:
+            console.step(1, "checking this machine")
+            if plan := _wait_for_plan(console, mounts, reinstall=reinstall):
+                _verify(console, plan)
+                _confirm_target(plan, reinstall=reinstall)
+                _install(console, plan)
+    except AgentError as error:
+        console.report(error)
+    except Exception as error:
+        console.report(AgentError(f"cannot continue the installation: {error!r}", seed.COPY_AGAIN))
+    else:
+        return
+    signal.pause()  # a restart would remove the message from the screen
+
+
+def _wait_for_plan(console: Console, mounts: ExitStack, *, reinstall: bool) -> Plan | None:
+    """Repeat the checks until they pass, because a disk or the seed may still be attached.
+
+    Returns:
+        None if the next start goes to a system that is already installed.
+    """
+    was_refused = False
+    while True:
+        disks.wait_for_devices()
+        systems: list[Disk] = []
+        try:
+            drives = _scan()
+            systems = [] if reinstall else drives
+            drive = seed.find(drives)
+            with reported_as("cannot read the ISO", seed.COPY_AGAIN):
+                verified = seed.read(mounts.enter_context(mounted(drive.path, "iso9660", _MEDIA)))
+            policy = _policy(drives, verified.settings, reinstall=reinstall)
+            systems = policy.systems_to_start()
+            if not systems:  # an installed machine must not be asked to renew its ISO
+                Machine.observe().check(verified)
+            return Plan(verified, drive, policy.choose())
+        except AgentError as error:
+            errors = [error]
+        mounts.close()  # unlocks the drive
+        # The first refusal stays on the screen for a while, and a slow drive gets a second chance.
+        if was_refused and (esps := [disk.esp for disk in systems if disk.esp]):
+            try:
+                _pass_on(console, esps)
+            except AgentError as error:
+                errors.append(error)
+            else:
+                return None
+        console.report(*errors)
+        was_refused = True
+        time.sleep(_RETRY_SECONDS)
+
+
+def _scan() -> list[Disk]:
+    with reported_as("cannot list the disks", "check the disks and their cables"):
+        return disks.scan(disks.devices())
+
+
+def _policy(drives: Sequence[Disk], settings: Settings, *, reinstall: bool) -> Policy:
+    rule = settings.rule._replace(path=settings.rule.path and os.path.realpath(settings.rule.path))
+    data_disks = [os.path.realpath(device) for device in settings.data_disks]
+    return Policy(drives, rule, data_disks, layout.esp_name(settings.marker), reinstall)
+
+
+def _pass_on(console: Console, esps: Sequence[Esp]) -> None:
+    with reported_as("cannot start the installed system", "put its disk first in the firmware's boot order"):
+        label = firmware.start_next(esps)
+    console.say(f"Nodebake: no disk was changed. Passing on to the entry '{label}'")
+
+
+def _verify(console: Console, plan: Plan) -> None:
+    console.say(f"  Machine: {plan.seed.settings.name}\n  Disk:    {plan.target}: {plan.target.summary}")
+    console.step(2, "verifying the ISO")
+    with reported_as("cannot read the ISO", seed.COPY_AGAIN):
+        plan.seed.verify_boot_files(_BOOT_FILES)
+        with console.progress(plan.seed.tarball.stat().st_size, plan.drive.bytes_read):
+            if not plan.seed.is_own_tarball(plan.seed.tarball):
+                raise AgentError("cannot use the ISO: node.tar is damaged or cut off", seed.COPY_AGAIN)
+    console.say(f"  The ISO is intact, and signed with the key\n  {plan.seed.fingerprint}")
+
+
+def _confirm_target(plan: Plan, *, reinstall: bool) -> None:
+    """Choose again: a slow controller may have reported further disks during the verification."""
+    if _policy(_scan(), plan.seed.settings, reinstall=reinstall).choose() != plan.target:
+        raise AgentError(
+            "cannot install this machine: its disks have changed since step 1",
+            "restart. If this happens again, set installDisk.serial in the cluster file, and build again: doit",
+        )
+
+
+def _install(console: Console, plan: Plan) -> None:
+    target = plan.target
+    marker = plan.seed.settings.marker
+    slot = {name: _BOOT_FILES / name for name in os_image.SLOT_FILES}
+    esp = layout.esp_files(marker, Path(os_image.ESP_TEMPLATE), slot)
+    root = layout.root_files(plan.seed.documents, plan.seed.tarball)
+    layout.write_definitions(_DEFINITIONS, marker, esp, root)
+    size = sum(file.stat().st_size for file in (esp | root).values() if isinstance(file, Path))
+
+    console.step(3, f"writing {target.path}")
+    with reported_as(f"cannot write {target.path}", _CHECK_DISK), console.progress(size, target.bytes_written):
+        written = writing.write(target.path, layout.esp_name(marker), _DEFINITIONS)
+
+    console.step(4, f"reading {target.path} back")
+    with reported_as(f"cannot read {target.path} back", _CHECK_DISK), console.progress(size, target.bytes_read):
+        written.read_back(esp, root, plan.seed)
+        written.commit()
+    try:
+        firmware.put_first(Esp(target.path, 1, written.esp.uuid))
+    except OSError as error:  # the ISO starts the disk too, and most firmware finds the default loader
+        console.say(f"  Warning: {error}\n  -> put the disk first in the firmware's boot order")
+
+    console.step(5, "restarting. The ISO may stay in the drive")

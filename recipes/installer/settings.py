@@ -1,0 +1,70 @@
+"""The installer's settings. The build host writes them into the seed's signed document `valid-for`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from recipes.agent.protocol import os_image
+
+ARCHIVE = "installer.img"
+BOOT_FILES = (*os_image.SLOT_FILES, ARCHIVE)  # the media's GRUB puts them into the root folder of the initrd
+SMALLEST_DISK = 8 << 30  # bytes
+
+
+class DiskRule(NamedTuple):
+    """The key installDisk of the cluster file.
+
+    Attributes:
+        path: The disk's device, or a link to that device.
+        serial: The disk's serial number.
+        smallest: Take the smallest of several candidates.
+        min_size: In bytes.
+        wipe: Disks with data are candidates too.
+    """
+
+    path: str | None = None
+    serial: str | None = None
+    smallest: bool = False
+    min_size: int = SMALLEST_DISK
+    wipe: bool = False
+
+    @property
+    def names_disk(self) -> bool:
+        return bool(self.path or self.serial)
+
+
+class Settings(NamedTuple):
+    """The facts that the installer needs before it opens the node tarball.
+
+    Attributes:
+        name: The machine's name.
+        marker: From os_image.machine_marker().
+        key: The cluster's public signing key, PEM.
+        node_files: SHA-256 (hex) of the packed node files. It ties the tarball to this seed.
+        boot_files: SHA-256 (hex) of each of BOOT_FILES.
+        expires: First boot refuses this machine after installBy.
+        data_disks: The devices in the key `disks`.
+    """
+
+    name: str
+    arch: str
+    marker: str
+    key: str
+    node_files: str
+    boot_files: Mapping[str, str]
+    expires: bool
+    rule: DiskRule
+    data_disks: Sequence[str]
+
+    def lines(self) -> list[str]:
+        """Return the first lines of `valid-for`. With this header, GRUB's load_env can read the marker."""
+        fields = self._asdict() | {"rule": self.rule._asdict()}
+        return ["# GRUB Environment Block", f"marker={self.marker}", f"installer {json.dumps(fields)}"]
+
+    @classmethod
+    def parse(cls, text: str) -> Settings:
+        """Parse the value of the line `installer`."""
+        fields = json.loads(text)
+        return cls(**fields | {"rule": DiskRule(**fields["rule"])})
