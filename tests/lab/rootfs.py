@@ -86,13 +86,14 @@ VIRTUAL = Root(
 )
 # QEMU comes from Debian 13 too, not from the host: versions before 10 take minutes for what takes this one seconds.
 EMULATOR: Mapping[Arch, Root] = {
-    "amd64": Root(("qemu-system-x86", "qemu-utils", "libfaketime"), (*_OPTIONS, "--variant=apt")),
-    "arm64": Root(("qemu-system-arm", "qemu-utils", "libfaketime"), (*_OPTIONS, "--variant=apt")),
+    "amd64": Root(("qemu-system-x86", "qemu-utils", "libfaketime"), (*_OPTIONS, "--variant=extract")),
+    "arm64": Root(("qemu-system-arm", "qemu-utils", "libfaketime"), (*_OPTIONS, "--variant=extract")),
 }
 FIRMWARE: Mapping[Arch, Root] = {  # UEFI firmware for QEMU
     "amd64": Root(("ovmf",), (*_OPTIONS, "--variant=extract")),
     "arm64": Root(("qemu-efi-aarch64",), (*_OPTIONS, "--variant=extract")),
 }
+NFS_SERVER = Root(("base-files", "netbase", "nfs-ganesha", "nfs-ganesha-mem"), (*_OPTIONS, "--variant=extract"))
 
 
 def obtain(root: Root = CONTAINER, folder: Path = LAB / "rootfs", mirror: str | None = None) -> Path:

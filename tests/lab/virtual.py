@@ -36,8 +36,9 @@ MEMORY = {"control-plane": 3072, "worker": 1536, "etcd": 1024, "load-balancer": 
 # The arm64 processor has no pointer authentication, which would take QEMU more time than everything else.
 # The amd64 processor is x86-64-v2. With all features that QEMU can emulate, a boot takes a quarter more time.
 # Model 54 is an Atom without speculative execution. Linux enables no mitigations for it, whose emulation costs time.
+# The SHA extensions double the speed at which it verifies media.
 _EMULATED: Mapping[Arch, Sequence[str]] = {
-    "amd64": ("qemu-system-x86_64", "-machine", "q35", "-cpu", "Westmere,model=54"),
+    "amd64": ("qemu-system-x86_64", "-machine", "q35", "-cpu", "Westmere,model=54,+sha-ni"),
     "arm64": ("qemu-system-aarch64", "-machine", "virt", "-cpu", "cortex-a76"),
 }
 _UNREACHABLE = 255  # ssh's exit code if the connection fails
@@ -85,7 +86,7 @@ class EmulatedMachine(Machine):
         """Return the command for a program of QEMU's root file system, with the libraries from there."""
         root = self._qemu
         libraries = root / "usr/lib/x86_64-linux-gnu"
-        loader: list[Argument] = [root / "lib64/ld-linux-x86-64.so.2", "--library-path", libraries]
+        loader: list[Argument] = [libraries / "ld-linux-x86-64.so.2", "--library-path", libraries]
         environment = [f"QEMU_MODULE_DIR={libraries / 'qemu'}"]
         if self.slowdown > 1:
             loader += ["--preload", libraries / "faketime/libfaketimeMT.so.1"]
