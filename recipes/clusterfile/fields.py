@@ -100,6 +100,7 @@ _SYSTEM_PATHS: Final = (
     "/sys",
     "/tmp",  # noqa: S108 - nothing is written there
     "/usr",
+    "/var/usrlocal",
     *(f"/var/{name}" for name in ("backups", "cache", "local", "lock", "log", "mail", "opt", "run", "spool", "tmp")),
     *(f"/var/lib/{name}" for name in ("apt", "cloud", "cni", "containerd", "dbus", "dpkg", "etcd", "kubelet")),
     *(f"/var/lib/{name}" for name in ("kube-controller-manager", "nodebake", "polkit-1", "private", "sudo", "systemd")),

@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import os
 import shutil
+import subprocess
 from pathlib import Path
 
+from recipes.agent.protocol import os_image
+from recipes.formats.iso import EFI_IMAGE
+from recipes.installer.settings import ARCHIVE
 from recipes.lab import host
 
 _DOCUMENTS = ("user-data", "meta-data", "network-config")
+_BOOT_FILES = (*os_image.SLOT_FILES, EFI_IMAGE, ARCHIVE, "EFI")
 
 
 def label(iso: Path) -> str:
@@ -16,6 +21,17 @@ def label(iso: Path) -> str:
     with iso.open("rb") as file:
         file.seek(16 * 2048 + 40)
         return file.read(32).decode("ascii").rstrip()
+
+
+def unpack(iso: Path, folder: Path, *, check: bool = True) -> subprocess.CompletedProcess[str]:
+    """Unpack an ISO file into a new folder, without a seed's boot files. They are large, and no container reads them.
+
+    Raises:
+        LabError: The ISO is damaged, and `check` is set.
+    """
+    folder.mkdir()
+    excluded = [f"--exclude={name}" for name in _BOOT_FILES] if label(iso) == "cidata" else []
+    return host.run(["bsdtar", "--extract", f"--file={iso}", f"--directory={folder}", *excluded], check=check)
 
 
 class Drives:
@@ -42,8 +58,7 @@ class Drives:
             self.eject(name)
         # Unpack the volume now, because mounting a real one takes no time.
         contents = self._contents / name
-        contents.mkdir()
-        result = host.run(["bsdtar", "--extract", f"--file={iso}", f"--directory={contents}"], check=False)
+        result = unpack(iso, contents, check=False)
         if name == "cidata":
             host.run(["bsdtar", "--extract", f"--file={iso}", f"--directory={self.seed}", *_DOCUMENTS])
         if result.returncode != 0:

@@ -207,6 +207,22 @@ def test_a_lab_starts_after_an_interrupted_and_a_killed_one(operator: Trial, tmp
     shutil.rmtree(tmp_path)
 
 
+def test_the_image_stands_in_for_a_sites_own_linux(operator: Trial) -> None:
+    project = operator.project
+    cluster = "cluster=recipes/clusters/own.yaml"
+    one_machine = CLUSTER.replace("trial", "own").partition("  - {name: worker-1")[0]
+    (project.clusters / "own.yaml").write_text(f"{one_machine}operatingSystem: none\n")
+    online = Project(project.root)  # builds may need the host's network
+    online.doit("os", operator.cluster)
+    project.share_choices("trial")
+    project.remember("own")
+    online.doit("node", "admin", cluster)
+    try:
+        assert "only: Ready (" in project.doit("lab", cluster).stdout
+    finally:
+        project.doit("lab:down", cluster)
+
+
 def reboot_all_machines(operator: Trial) -> None:
     """Reboot the machines at the same time. The lab must start them again, with their disks."""
     machines = ("only", "worker-1")

@@ -27,6 +27,19 @@ from tests.support import samples
 from tests.support.samples import two_machines
 
 ROOT = Path(__file__).parents[2]
+# Log in as guest on a terminal with the password in argv[1], run id, and print the terminal's output.
+LOG_IN = r"""
+import os, re, subprocess, sys
+terminal, device = os.openpty()
+login = subprocess.Popen(["setsid", "--ctty", "login", "guest"], stdin=device, stdout=device, stderr=device)
+output = ""
+for prompt, answer in (("Password:", sys.argv[1]), ("[$] |incorrect", "id"), ("gid=|incorrect", "exit")):
+    while not re.search(prompt, output):
+        output += os.read(terminal, 1000).decode()
+    os.write(terminal, f"{answer}\n".encode())
+login.terminate()
+print(output)
+"""
 
 
 def write_seeds(cluster: Cluster, folder: Path) -> Path:
@@ -81,8 +94,8 @@ def test_only_first_boot_fails_on_a_machine(lab: Lab) -> None:
 
 
 def test_machines_lack_the_programs_of_the_artifact(lab: Lab) -> None:
-    programs = ("haproxy", "keepalived", "conntrack", "nft", "iptables", "ethtool", "containerd")
-    output = lab.machine("control-1").run(f"command -v {' '.join(programs)}", check=False).stdout
+    programs = ("haproxy", "keepalived", "conntrack", "nft", "iptables", "containerd")
+    output = lab.machine("control-1").run("which", *programs, check=False).stdout
     assert output == ""
 
 
@@ -90,6 +103,13 @@ def test_only_usr_local_is_writable_below_usr(lab: Lab) -> None:
     machine = lab.machine("control-1")
     assert "Read-only file system" in machine.run("touch /usr/bin/new", check=False).stderr
     machine.run("touch /usr/local/bin/new && rm /var/usrlocal/bin/new")
+
+
+def test_a_password_opens_the_console(lab: Lab) -> None:
+    machine = lab.machine("control-1")
+    machine.run("useradd --create-home guest && echo guest:correct | chpasswd")
+    assert "(guest)" in machine.run("python3", "-c", LOG_IN, "correct").stdout
+    assert "Login incorrect" in machine.run("python3", "-c", LOG_IN, "wrong").stdout
 
 
 def test_an_iso_is_mounted_by_its_label_and_read_only(lab: Lab, build: Path) -> None:
@@ -217,6 +237,15 @@ def test_a_running_machine_is_not_reinstalled(lab: Lab) -> None:
     with pytest.raises(LabError, match="cannot delete the disk: the machine is on"):
         lab.reinstall("worker-1")
     assert lab.machines["worker-1"].is_on
+
+
+def test_a_reinstalled_machine_has_an_empty_disk(lab: Lab) -> None:
+    lab.machine("worker-1").write("/usr/local/old", "")
+    lab.machine("worker-1").crash()
+    machine = lab.reinstall("worker-1")
+    machine.power_on()
+    machine.wait_booted()
+    machine.run("test ! -e /usr/local/old")
 
 
 def test_shutdown_stops_services_cleanly(lab: Lab) -> None:

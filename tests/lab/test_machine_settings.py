@@ -10,7 +10,7 @@ from tests.support.certificates import private_ca
 
 
 def test_updates_add_and_remove_settings_and_accounts(bake: Baker) -> None:
-    """The container has no netplan, so it refuses a change of the network."""
+    """The container does not use netplan, so it refuses a change of the network."""
     file = bake.write("single")
     plain = file.read_text()
     bake.run("single")
@@ -49,6 +49,8 @@ def test_updates_add_and_remove_settings_and_accounts(bake: Baker) -> None:
         )
         changed = {"file": "from the cluster file\n", "sysctl": "47\n", "ca": True, "login": "0\n"}
         lab.wait(lambda: state() == {**changed, "label": "a", "taints": ["own"]}, 60, "the settings are in effect")
+        machine.run(": >/etc/ssl/certs/ca-certificates.crt && systemctl start update-ca-certificates")
+        assert state()["ca"], "each boot must write the bundle again, with the public CAs of its image"
         update(plain)
         lab.wait(lambda: state() == before, 60, "the settings and the account are removed")
 

@@ -17,7 +17,7 @@ import yaml
 
 from recipes.clusterfile import validation
 from recipes.formats.signed_tarball import NODE
-from recipes.lab import host
+from recipes.lab import host, media
 from recipes.lab.background import ready_nodes
 from recipes.lab.host import Argument
 from recipes.lab.lab import Lab
@@ -39,8 +39,7 @@ class Thief:
         self.lab = lab
         self.name = name
         self.folder = folder
-        folder.mkdir()
-        host.run(["bsdtar", "-xf", lab.build / "seeds" / f"{name}.iso", "-C", folder])
+        media.unpack(lab.build / "seeds" / f"{name}.iso", folder)  # the boot files are the same for all clusters
         host.run(["tar", "-xf", folder / "node.tar", "-C", folder, NODE])
         host.run(["tar", "-xzf", folder / NODE, "-C", folder, "--wildcards", "etc/*"])
         config: dict[str, Any] = yaml.safe_load((folder / "etc/kubernetes/bootstrap-kubelet.conf").read_text())

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from recipes.artifacts import seed
-from recipes.lab import host
+from recipes.lab import media
 from recipes.lab.container import Container
 from recipes.lab.host import Argument
 from recipes.lab.lab import Lab
@@ -65,8 +65,7 @@ def lab(bake: Baker, project: Project) -> Iterator[Lab]:
 
 
 def unpack(iso: Path, folder: Path) -> Path:
-    folder.mkdir()
-    host.run(["bsdtar", "-xf", iso, "-C", folder])
+    media.unpack(iso, folder)
     return folder
 
 

@@ -16,6 +16,7 @@ from tests.lab.scenario import (
     BOOT,
     Baker,
     Debian12,
+    Debian13,
     Debian14,
     install,
     power_on,
@@ -68,7 +69,7 @@ def run_image(lab: Lab, image: str, *nodes: str) -> None:
 
 
 def test_a_single_machine_is_installed_without_cloud_init_updated_and_rolled_back(bake: Baker) -> None:
-    with switched_on(bake, "single") as lab:
+    with switched_on(bake, "single", Debian13) as lab:
         run_steps(Operator(lab, bake.project), install_without_cloud_init, change_a_setting, update_and_roll_back)
 
 

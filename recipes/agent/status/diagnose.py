@@ -76,6 +76,7 @@ FILES = (
     "etc/resolv.conf",
     "etc/fstab",
     "etc/os-release",
+    "usr/lib/nodebake/os-version",
     "proc/cmdline",
     "proc/meminfo",
     "proc/pressure/*",
