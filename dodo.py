@@ -17,6 +17,7 @@ from recipes.tasks.doit_plugin.main import ensure_main
 from recipes.tasks.doit_plugin.tasks import Task, Tasks, action, task, tasks
 from recipes.tasks.prepare import prepare_build
 from recipes.tasks.steps.admin import AdminFiles, Schema
+from recipes.tasks.steps.boot_media import BootMedia
 from recipes.tasks.steps.charts import Charts
 from recipes.tasks.steps.disks import Bases, Disks
 from recipes.tasks.steps.machines import Seeds
@@ -42,7 +43,7 @@ lab = LabCommands(build, argument("images"))
 DOIT_CONFIG = {
     **runner.CONFIG,
     "dep_file": str(build.paths.folder / ".state.db"),
-    "default_tasks": ["binaries", "packages", "images", "os", "payload", "node", "volume", "admin", "schema"],
+    "default_tasks": ["binaries", "packages", "images", "os", "payload", "node", "volume", "boot", "admin", "schema"],
 }
 runner.Reporter.at_end = partial(finish, build)
 
@@ -101,7 +102,7 @@ def task_node() -> Tasks:
 def task_update() -> Task:
     """write the update bundle for a running cluster: update.iso, and the same as update.tar"""
     step = UpdateBundle(build, is_complete=argument("include", one_of=["all"]) is not None)
-    return task(step, after=["node", "volume", "admin"])
+    return task(step, after=["node", "volume", "boot", "admin"])
 
 
 def task_base() -> Tasks:
@@ -117,6 +118,11 @@ def task_disk() -> Tasks:
 def task_volume() -> Tasks:
     """write the ISO with all payloads, for machines with thin media"""
     return tasks(Volume(build), needs=[payloads])
+
+
+def task_boot() -> Tasks:
+    """write boot.iso and its iPXE script, from which machines with thin media start"""
+    return tasks(BootMedia(build), needs=[systems])
 
 
 def task_admin() -> Task:

@@ -43,7 +43,7 @@ class Settings(NamedTuple):
         marker: From os_image.machine_marker().
         key: The cluster's public signing key, PEM.
         node_files: SHA-256 (hex) of the packed node files. It ties the tarball to this seed.
-        boot_files: SHA-256 (hex) of each of BOOT_FILES.
+        boot_files: SHA-256 (hex) of each of BOOT_FILES, and of the boot loaders.
         expires: First boot refuses this machine after installBy.
         data_disks: The devices in the key `disks`.
     """

@@ -13,6 +13,7 @@ from functools import cache
 from pathlib import Path
 
 from recipes.artifacts import payload
+from recipes.artifacts.operating_system import media
 from recipes.credentials.profiles import admin_owner
 from recipes.model.cluster import HelmChart, Role
 from recipes.render import overlays
@@ -73,6 +74,12 @@ def settings(build: Build, role: Role) -> Sequence[object]:
     cluster = build.cluster
     authorities = [sha256_of(registry.ca) for registry in cluster.registries if registry.ca is not None]
     return [digest_of_overlays(*overlays.layers(cluster, role)), authorities]
+
+
+@cache
+def installer(build: Build) -> str | None:
+    """Return a digest of the installer, or None if the media have no installer."""
+    return digest(media.installer_files()) if build.cluster.has_os_image else None
 
 
 def admins(build: Build) -> Sequence[object]:

@@ -53,6 +53,13 @@ class Paths:
     def seed(self, node: Node) -> Path:
         return self.seeds / f"{node.name}.iso"
 
+    def boot_iso(self, arch: Arch) -> Path:
+        """The ISO from which machines with thin media start. Its folder has no secret."""
+        return self.folder / f"boot-{arch}" / "boot.iso"
+
+    def ipxe_script(self, arch: Arch) -> Path:
+        return self.boot_iso(arch).with_suffix(".ipxe")
+
     def os_sbom(self, arch: Arch) -> Path:
         return self.folder / "os" / f"{arch}.cdx.json"
 
@@ -96,6 +103,8 @@ class Paths:
         others = (
             self.folder / RECORD,
             *self.folder.glob("*.conf"),
+            *self.folder.glob("boot-*/*"),
+            *self.folder.glob("os/*"),
             self.known_hosts,
             self.trust,
             *self.updates,

@@ -30,7 +30,7 @@ SECTION = "os"  # of the lock file
 LARGEST_IMAGE = 200_000_000  # bytes
 _COMPONENT = "operating-system"
 _LAYOUT = 1  # increase it if this package's code writes other bytes, so that images in caches are built again
-_MTIME = 1_754_697_600  # of all files, in seconds since 1970: the release of Debian 13
+MTIME = 1_754_697_600  # of all files, in seconds since 1970: the release of Debian 13
 _TOOLS = ("kmod", "mtools", "systemd", runtime.PYTHON, squashfs.PACKAGE)
 
 
@@ -93,7 +93,7 @@ def obtain(cluster: Cluster, arch: Arch, host: BuildHost) -> OsImage:
             host.cache.temporary_folder() as folder,
             host.progress.step(f"build the operating system ({arch})", 3, "steps") as advance,
         ):
-            version = _build(definition, debs, key, folder.resolve(), Tools(tools, _MTIME), advance)
+            version = _build(definition, debs, key, folder.resolve(), Tools(tools, MTIME), advance)
             _check_size(folder / os_image.IMAGE, cluster)
             digests = {name: hash_file(folder / name) for name in (*os_image.SLOT_FILES, EFI_IMAGE)}
             for name, sha256 in digests.items():

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Mapping
 from functools import cache
 
 from recipes.agent.protocol import os_image
-from recipes.artifacts.operating_system.image import OsImage
 from recipes.credentials.store import Secrets
 from recipes.formats import cpio
 from recipes.installer.seed import VERIFIER
-from recipes.installer.settings import ARCHIVE, DiskRule, Settings
+from recipes.installer.settings import DiskRule, Settings
 from recipes.model.cluster import Node
 from recipes.model.files import File
 from recipes.render import overlays
@@ -32,18 +30,12 @@ def grub_config() -> bytes:
     return (overlays.OVERLAYS / "media-grub.cfg").read_bytes()
 
 
-def boot_digests(system: OsImage) -> dict[str, str]:
-    """Return the SHA-256 (hex) of each file that the media's GRUB loads."""
-    digests = {name: system.files[name].sha256 for name in os_image.SLOT_FILES}
-    return digests | {ARCHIVE: hashlib.sha256(archive()).hexdigest()}
-
-
 def settings(node: Node, secrets: Secrets, node_files: str, boot_files: Mapping[str, str]) -> Settings:
     """Return the installer's settings for a machine's seed.
 
     Args:
         node_files: SHA-256 (hex) of the packed node files.
-        boot_files: From boot_digests().
+        boot_files: Path in the ISO -> SHA-256 (hex).
     """
     return Settings(
         name=node.name,

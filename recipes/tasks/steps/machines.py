@@ -7,11 +7,13 @@ from functools import cached_property, partial
 from pathlib import Path
 
 from recipes.artifacts import node, seed
+from recipes.artifacts.operating_system import installer
 from recipes.credentials import store
 from recipes.model import sizing
 from recipes.model.cluster import Node
 from recipes.tasks import history, inputs
 from recipes.tasks.nodefiles import NodeFiles
+from recipes.tasks.steps.boot_media import boot_files
 from recipes.tasks.steps.step import MachineStep
 
 
@@ -32,6 +34,7 @@ class Seeds(MachineStep):
             "token": token.id if token else None,
             "registry passwords": inputs.registry_passwords(build) if key.runs_kubelet else (),
             "download spread": sizing.spread_count(len(build.cluster.fetching)) if key.media == "thin" else 0,
+            "installer": inputs.installer(build),
             "mtime": build.mtime,
         }
 
@@ -46,15 +49,18 @@ class Seeds(MachineStep):
         build = self.build
         paths = self.build.paths
         packed = self.files.packed(key)
+        boot = boot_files(build, key.arch) if build.cluster.has_os_image else None
         documents = seed.documents(
             build.cluster,
             key,
             build.secrets.life(key.name),
             sha256=packed.sha256,
             sign=partial(store.sign, build.secrets),
+            installer=installer.settings(key, build.secrets, packed.sha256, boot.digests) if boot else None,
         )
         build.audit.seed(documents, key)
         payload = self.files.payload_of(key)
         full = key.media == "full"
         node.write(packed, paths.tarball(key), build.secrets, mtime=build.mtime, payload=payload, full=full)
-        seed.write(documents, paths.tarball(key), paths.seed(key), mtime=build.mtime)
+        contents = {**documents, **boot.contents} if boot and full else documents
+        seed.write(contents, paths.tarball(key), paths.seed(key), mtime=build.mtime)

@@ -1,0 +1,41 @@
+"""The step that writes the media from which machines with thin seeds start."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import cache
+from pathlib import Path
+
+from recipes.artifacts.operating_system import media
+from recipes.artifacts.operating_system.media import BootFiles
+from recipes.model.cluster import Arch
+from recipes.tasks import inputs
+from recipes.tasks.context import Build
+from recipes.tasks.steps.operating_system import built_os
+from recipes.tasks.steps.step import ArchitectureStep
+from recipes.util import atomic
+
+
+class BootMedia(ArchitectureStep):
+    """Writes boot.iso, and the iPXE script that starts it over the network."""
+
+    uses_lock = False
+
+    def keys(self) -> Sequence[Arch]:
+        cluster = self.build.cluster
+        return sorted({node.arch for node in cluster.nodes if node.media == "thin"}) if cluster.has_os_image else []
+
+    def inputs(self, key: Arch) -> Mapping[str, object]:
+        return {"installer": inputs.installer(self.build)}
+
+    def outputs(self, key: Arch) -> Sequence[Path]:
+        return [self.build.paths.boot_iso(key), self.build.paths.ipxe_script(key)]
+
+    def run(self, key: Arch) -> None:
+        boot_files(self.build, key).write_iso(self.build.paths.boot_iso(key))
+        atomic.write(self.build.paths.ipxe_script(key), media.IPXE_SCRIPT)
+
+
+@cache  # thousands of seeds name the same files
+def boot_files(build: Build, arch: Arch) -> BootFiles:
+    return BootFiles.from_image(built_os(build, arch))
