@@ -12,16 +12,17 @@ from typing import Any, NamedTuple
 from recipes.agent.protocol import os_image
 from recipes.artifacts.operating_system import boot, tree
 from recipes.artifacts.operating_system.tree import Definition
+from recipes.clusterfile import locations
 from recipes.formats import squashfs
 from recipes.formats.iso import EFI_IMAGE
 from recipes.model.cluster import Arch, Cluster
 from recipes.model.files import Fetched, File, Origin
 from recipes.render import overlays
 from recipes.sources.build_host import BuildHost
-from recipes.sources.debian import packages, runtime
+from recipes.sources.debian import apt, packages, runtime
 from recipes.sources.debian.tools import Tools
 from recipes.sources.golang import native_arch
-from recipes.util.errors import BakeError
+from recipes.util.errors import BakeError, Location
 from recipes.util.hashing import hash_file
 from recipes.util.progress import Advance
 
@@ -113,15 +114,27 @@ def _packages(definition: Definition, cluster: Cluster, arch: Arch, host: BuildH
     omitted = {name for name in _names(debs) if any(fnmatchcase(name, pattern) for pattern in definition.omitted)}
     base_names = _names(debs) - omitted
     if cluster.extra_packages:
-        omitted -= _names(packages.obtain(cluster.extra_packages, arch, cluster, host))
+        omitted -= _names(_with_extra_packages([], cluster, arch, host))
         # Resolve all together: a new package may need newer libraries than the lock has.
-        debs = packages.obtain([*definition.packages, *cluster.extra_packages], arch, cluster, host)
+        debs = _with_extra_packages(definition.packages, cluster, arch, host)
         base_names |= {name for name in _names(debs) if name.startswith("linux-image-")}  # has its release in its name
     return _Packages(
         base=[deb for deb in debs if deb.origin.component in base_names],
         extra=[deb for deb in debs if deb.origin.component not in base_names | omitted],
         boot=packages.obtain_alone(definition.boot, arch, cluster, host),
     )
+
+
+def _with_extra_packages(names: Sequence[str], cluster: Cluster, arch: Arch, host: BuildHost) -> list[Fetched]:
+    try:
+        return packages.obtain([*names, *cluster.extra_packages], arch, cluster, host)
+    except apt.Unresolvable as error:
+        remedy = f"name only packages that Debian 13 has for {arch}, and that do not replace those of the image"
+        raise BakeError(error.problem, where=_extra_packages_key(cluster), remedy=remedy) from error
+
+
+def _extra_packages_key(cluster: Cluster) -> Location:
+    return locations.parse(cluster.file).place("extraPackages", key=True)
 
 
 def _names(debs: Sequence[Fetched]) -> set[str]:
@@ -157,6 +170,6 @@ def _check_size(image: Path, cluster: Cluster) -> None:
     if (size := image.stat().st_size) > LARGEST_IMAGE:
         raise BakeError(
             f"cannot use an image of {size // 10**6} MB: some firmware loads only {LARGEST_IMAGE // 10**6} MB",
-            where=cluster.file,
+            where=_extra_packages_key(cluster),
             remedy="remove large packages from extraPackages, and run those programs in containers",
         )

@@ -85,6 +85,10 @@ class Deb:
         return f"{self.name} {self.version}"
 
 
+class Unresolvable(BakeError):
+    """The mirror's index lacks a package or one of its dependencies, or packages conflict."""
+
+
 class _UpdateFailed(Exception):
     """`apt-get update` failed for the given sources. The text is apt's error output."""
 
@@ -311,7 +315,7 @@ class Archive:
         result = self._call(*command)
         if result.returncode:
             reasons = re.findall(r"^E: (.*)$", result.stderr, re.MULTILINE) or [result.stderr.strip()]
-            raise BakeError(
+            raise Unresolvable(
                 f"cannot resolve the Debian packages: {'; '.join(reasons)}",
                 where=self.main,
                 remedy="set `debianMirror:` to a complete mirror of Debian 13 (trixie)",

@@ -1,0 +1,126 @@
+"""The operating system image, built from Debian's real packages, and read with unsquashfs."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import tempfile
+from dataclasses import replace
+from multiprocessing import get_context
+from pathlib import Path
+
+import pytest
+
+from recipes.artifacts.operating_system import image
+from recipes.artifacts.operating_system.image import OsImage
+from recipes.sources.build_host import BuildHost
+from recipes.sources.debian.packages import SECTION
+from recipes.sources.records import read_fetched
+from recipes.util.errors import BakeError
+from recipes.util.progress import Lines
+from recipes.util.statefile import StateFile
+from tests.conftest import ROOT, Project
+from tests.support import samples
+
+NOBODY = 65534
+# Drivers of disks, network cards, keyboards and volumes, and of what Kubernetes needs
+MODULES = """ahci nvme megaraid_sas mpt3sas mpi3mr smartpqi qla2xxx usb-storage uas sr_mod isofs virtio_blk virtio_scsi
+    bnx2x bnxt_en i40e ice igb ixgbe mlx5_core tg3 virtio_net usbhid nfsv4 iscsi_tcp dm-crypt xfs
+    8021q bonding br_netfilter nf_tables overlay vxlan"""
+FILES = """usr/sbin/sshd usr/sbin/apparmor_parser usr/sbin/mount.nfs usr/sbin/iscsiadm usr/sbin/mkfs.xfs
+    usr/lib/firmware/intel/ice/ddp/ice.pkg usr/lib/firmware/bnx2x usr/lib/firmware/tigon/tg3.bin
+    etc/apparmor.d/unix-chkpwd etc/apparmor.d/abstractions/base"""
+
+
+@pytest.fixture(scope="module")
+def system(baked: Project) -> OsImage:
+    return OsImage.from_record(read_fetched(baked.root / "build/ha/os/amd64.json"))
+
+
+def modes_in(system: OsImage, unsquashfs: list[str]) -> dict[str, str]:
+    """Return path -> mode and owner, such as "-rw-r--r-- 0/0"."""
+    output = subprocess.check_output([*unsquashfs, "-lln", system.files["os.img"].path], text=True)
+    return {path: mode for mode, path in re.findall(r"^(\S+ \S+) .*? squashfs-root/(\S+)", output, re.MULTILINE)}
+
+
+def missing_for_servers(system: OsImage, unsquashfs: list[str]) -> set[str]:
+    paths = modes_in(system, unsquashfs)
+    modules = {Path(path).name.removesuffix(".ko.xz") for path in paths if path.endswith(".ko.xz")}
+    return (set(MODULES.split()) - modules) | (set(FILES.split()) - set(paths))
+
+
+def host_with_lock(baked: Project, folder: Path, build: Path = ROOT / "build") -> BuildHost:
+    """Return a build host that has the sample's locked packages, but knows of no image."""
+    lock = StateFile(folder / "lock")
+    lock.update({SECTION: baked.lock("ha").section(SECTION)})
+    return BuildHost(build=build, progress=Lines(), choices=lock)
+
+
+def test_the_image_has_what_servers_need(system: OsImage, unsquashfs: list[str]) -> None:
+    assert missing_for_servers(system, unsquashfs) == set()
+
+
+def test_the_image_has_no_identity_and_no_unsafe_mode(system: OsImage, unsquashfs: list[str]) -> None:
+    modes = modes_in(system, unsquashfs)
+    assert [path for path in modes if re.search(r"ssh_host_|^etc/hostname|/random-seed|/initiatorname", path)] == []
+    assert subprocess.check_output([*unsquashfs, "-cat", system.files["os.img"].path, "etc/machine-id"]) == b""
+    assert {mode.split()[1] for mode in modes.values()} == {"0/0"}
+    assert [path for path, mode in modes.items() if re.match(r"-.....s|[-d].......w[^t]", mode)] == []
+    assert modes["usr/bin/sudo"] == "-rwsr-xr-x 0/0"
+
+
+def test_each_package_is_locked_and_in_the_bill_of_materials(baked: Project, system: OsImage) -> None:
+    locked = {deb["sha256"] for debs in baked.lock("ha").section(SECTION).values() for deb in debs}
+    assert {deb.sha256 for deb in system.packages} <= locked
+    components = json.loads((baked.root / "build/ha/os/amd64.cdx.json").read_text())["components"]
+    names = {component["name"] for component in components}
+    assert names >= {"linux-image-amd64", "shim-signed", *(deb.origin.component for deb in system.packages)}
+
+
+def test_an_unknown_extra_package_is_reported_at_its_key(baked: Project, tmp_path: Path) -> None:
+    file = tmp_path / "site.yaml"
+    file.write_text("name: site\nextraPackages: [nvme-clii]\n")
+    cluster = replace(samples.ha(), file=file, extra_packages=("nvme-clii",))
+    with pytest.raises(BakeError, match=r"site.yaml:2:1: .*Unable to locate package nvme-clii"):
+        image.obtain(cluster, "amd64", host_with_lock(baked, tmp_path))
+
+
+@pytest.mark.long
+def test_an_ordinary_user_builds_the_same_bytes(baked: Project, system: OsImage) -> None:
+    """Folder, umask and time zone differ too."""
+
+    def build() -> None:
+        if os.geteuid() == 0:
+            subprocess.run(["chown", "-R", f"{NOBODY}:{NOBODY}", folder], check=True)
+            os.setgid(NOBODY)
+            os.setuid(NOBODY)
+        os.umask(0o077)
+        os.environ["TZ"] = "Asia/Tokyo"
+        image.obtain(samples.ha(), "amd64", host)
+
+    with tempfile.TemporaryDirectory() as name:  # other users cannot enter pytest's folders
+        folder = Path(name)
+        host = host_with_lock(baked, folder, folder / "build")
+        for deb in system.packages:
+            host.cache.add(shutil.copyfile(deb.path, folder / "package"), deb.sha256)
+        process = get_context("fork").Process(target=build)
+        process.start()
+        process.join()
+        [built] = StateFile(folder / "lock").section(image.SECTION).values()
+    assert built["files"] == {name: file.sha256 for name, file in system.files.items()}
+
+
+@pytest.mark.long
+def test_the_image_for_arm64_with_an_extra_package(baked: Project, unsquashfs: list[str], tmp_path: Path) -> None:
+    cluster = replace(samples.ha(), extra_packages=("smartmontools",))
+    system = image.obtain(cluster, "arm64", host_with_lock(baked, tmp_path))
+    assert system.files["vmlinuz"].path.read_bytes()[56:60] == b"ARMd"
+    assert missing_for_servers(system, unsquashfs) == set()
+    assert modes_in(system, unsquashfs).keys() >= {
+        "etc/systemd/system/multi-user.target.wants/smartmontools.service",
+        "usr/lib/nodebake/esp/EFI/BOOT/BOOTAA64.EFI",
+        "usr/sbin/smartctl",
+    }
