@@ -4,6 +4,7 @@
 `python -m tests.bench boot [ROUNDS]`: boot clusters in the lab.
 `python -m tests.bench updates`: apply small changes to six machines in the lab.
 `python -m tests.bench addons`: compare builds with and without the default add-ons.
+`python -m tests.bench media [ROUNDS]`: measure what the operating system adds to ISOs and builds.
 `python -m tests.bench scale`: build clusters of up to 5,000 machines.
 `python -m tests.bench phases`: measure where a full build spends its time.
 `python -m tests.bench others [ROUNDS]`: compare the build with shell scripts that do the same work.
@@ -24,7 +25,21 @@ from statistics import median
 
 from recipes.sources import records
 from recipes.util.workers import CORES
-from tests.bench import addons, boot, content, crowd, flood, images, measure, others, phases, rollout, scale, updates
+from tests.bench import (
+    addons,
+    boot,
+    content,
+    crowd,
+    flood,
+    images,
+    measure,
+    media,
+    others,
+    phases,
+    rollout,
+    scale,
+    updates,
+)
 from tests.bench.measure import Floor, Goal, Run
 from tests.bench.table import Result, written
 from tests.conftest import REMEMBERED, ROOT, Project, copy_project
@@ -41,6 +56,9 @@ def main() -> None:
         return
     if sys.argv[1:2] == ["addons"]:
         addons.main(build_host())
+        return
+    if sys.argv[1:2] == ["media"]:
+        media.main(build_host(), int(sys.argv[2]) if len(sys.argv) > 2 else 3)
         return
     if sys.argv[1:2] == ["content"]:
         content.main(build_host())

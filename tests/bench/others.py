@@ -80,6 +80,8 @@ def in_turns(commands: dict[str, tuple[list[str], Path]], cwd: Path, rounds: int
 
 
 def artifacts(project: Project, rounds: int) -> tuple[list[Goal], list[str]]:
+    with (project.clusters / "ha.yaml").open("a") as file:
+        file.write("operatingSystem: none\n")  # the scripts' ISOs have none either
     project.remember("ha")
     project.doit()
     build = project.root / "build" / "ha"

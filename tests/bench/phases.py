@@ -41,7 +41,7 @@ def main(build_host: str) -> None:
         files |= {f"large-{many}": scale.cluster_file(project, many) for many in (MANY, scale.LARGEST)}
         for name, file in files.items():
             project.remember(name)
-            project.doit(f"cluster={file}", "binaries", "packages", "images")  # what is in the cache is looked up once
+            project.doit(f"cluster={file}", "binaries", "packages", "images", "os")  # fills the cache
         bakes = {name: sampled(project, files[name]) for name in (SAMPLE, f"large-{scale.LARGEST}")}
         cores = {name: one_and_all(project, files[name]) for name in (SAMPLE, f"large-{MANY}")}
     goals = [

@@ -69,7 +69,7 @@ def whole(project: Project, workers: int) -> Run:
         shutil.rmtree(before, ignore_errors=True)
     project.lock(file.stem).path.unlink(missing_ok=True)
     project.remember(file.stem)
-    project.doit(f"cluster={file}", "binaries", "packages", "images")  # what is in the cache is looked up once
+    project.doit(f"cluster={file}", "binaries", "packages", "images", "os")  # fills the cache
     measure.sync_pending()
     tell(f"{workers} workers")
     return measure.run(project.command(f"cluster={file}"), project.root)
@@ -87,7 +87,7 @@ def replace_a_worker(project: Project) -> Run:
 def full_media(project: Project) -> Goal:
     """Compare node tarballs and seeds that contain their payload with `cat` of the same bytes into as many files."""
     file = cluster_file(project, FULL)
-    file.write_text(file.read_text().replace("media: thin", "media: full"))
+    file.write_text(file.read_text().replace("media: thin", "media: full\noperatingSystem: none"))
     build = project.root / "build" / file.stem
     shutil.rmtree(build)
     project.doit(f"cluster={file}", "payload")
