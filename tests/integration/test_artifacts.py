@@ -53,10 +53,12 @@ SEED = {
     "first-boot",
     "node.tar",
 }
+BOOT_FILES = {"efi.img", "vmlinuz", "initrd.img", "os.img", "installer.img", "EFI/debian/grub.cfg"}
 ROOT = os.geteuid() == 0
 
 THIN = {
-    # The sample cluster with external etcd, two load balancers, a virtual IP, bonds and a VLAN, but with one worker.
+    # The sample cluster with external etcd, two load balancers, a virtual IP, bonds and a VLAN, but with one worker
+    # and without the operating system.
     "external-etcd": None,
     "single": """
 name: single
@@ -106,6 +108,7 @@ def thin(baked: Project, tmp_path_factory: pytest.TempPathFactory) -> Thin:
     for name, text in THIN.items():
         if text is None:
             text = thin_media.file(name).read_text().replace("count: 4", "count: 1") + "media: thin\n"
+            text += "operatingSystem: none\n"
         thin_media.file(name).write_text(text % {"key": SSH_KEY} if "%(" in text else text)
         project.remember(name)
         project.doit(f"cluster=recipes/clusters/{name}.yaml")
@@ -570,14 +573,15 @@ def digest_of_output(*words: object) -> str:
 def by_xorriso(iso: Path, folder: Path) -> dict[str, str]:
     names = re.findall(r"'/(.+)'", output("xorriso", "-indev", iso, "-find", "/", "-type", "f"))
     output("osirrox", "-indev", iso, "-extract", "/", folder / "osirrox")
-    listed = output("xorriso", "-indev", iso, "-lsl", "/")
-    assert all(re.search(rf"-r-.r-.r-. .* '{re.escape(name)}'", listed) for name in names), listed
+    listed = output("xorriso", "-indev", iso, "-find", "/", "-exec", "lsdl")
+    assert all(re.search(rf"-r-.r-.r-. .* '/{re.escape(name)}'", listed) for name in names), listed
     return {name: sha256(folder / "osirrox" / name) for name in names}
 
 
 def by_isoinfo(extension: str) -> Callable[[Path, Path], dict[str, str]]:
     def read(iso: Path, _: Path) -> dict[str, str]:
         names = [line.lstrip("/") for line in output("isoinfo", extension, "-f", "-i", iso).splitlines()]
+        names = [name for name in names if name not in ("EFI", "EFI/debian")]
         return {name: digest_of_output("isoinfo", extension, "-i", iso, "-x", f"/{name}") for name in names}
 
     return read
@@ -586,7 +590,8 @@ def by_isoinfo(extension: str) -> Callable[[Path, Path], dict[str, str]]:
 def by_bsdtar(iso: Path, folder: Path) -> dict[str, str]:
     (folder / "bsdtar").mkdir()
     output("bsdtar", "-xf", iso, "-C", folder / "bsdtar")
-    return {path.name: sha256(path) for path in (folder / "bsdtar").iterdir()}
+    files = [path for path in (folder / "bsdtar").rglob("*") if path.is_file()]
+    return {str(path.relative_to(folder / "bsdtar")): sha256(path) for path in files}
 
 
 READERS: list[tuple[str, Callable[[Path, Path], dict[str, str]]]] = [
@@ -606,7 +611,9 @@ def test_all_programs_read_the_same_iso_contents(
     digests = read(iso, tmp_path)
     subprocess.run(["chmod", "-R", "u+w", tmp_path], check=True)  # files from an ISO are read-only
     tarball = ha(baked) / "nodes" / "worker-1.tar"
-    assert digests.keys() == SEED
+    assert digests.keys() - {"boot.cat"} == SEED | BOOT_FILES  # for xorriso, El Torito's catalog is not a file
+    recorded = {file.name: file.sha256 for file in read_fetched(ha(baked) / "os/amd64.json")}
+    assert all(digests[name] == recorded[name] for name in ("efi.img", "vmlinuz", "initrd.img", "os.img"))
     assert digests["node.tar"] == sha256(tarball)
     program_in_overlay = baked.root / "overlays/common/opt/nodebake/first-boot"
     assert digests["first-boot"] == sha256(program_in_overlay)
@@ -673,6 +680,7 @@ def test_thin_media(thin: Thin, tmp_path: Path) -> None:
         folder = thin.folder(name)
         for path in [*(folder / "nodes").iterdir(), *(folder / "seeds").iterdir()]:
             assert path.stat().st_size < 300_000, path
+        assert (folder / "boot-amd64/boot.iso").exists() == (folder / "os").exists() == (name == "single")
         volume = folder / "payloads" / "payloads.iso"
         with volume.open("rb") as stream:
             stream.seek(16 * 2048 + 40)

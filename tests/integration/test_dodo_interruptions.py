@@ -27,6 +27,7 @@ from tests.support.doit_runs import (
 
 APART = """\
 name: apart
+operatingSystem: none
 loadBalancer: nodes
 virtualIP: 192.168.10.9
 machineNetwork: {subnet: 192.168.10.0/24, interface: eth0}

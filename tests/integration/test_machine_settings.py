@@ -15,6 +15,7 @@ name: c
 machineNetwork: {{subnet: 192.168.10.0/24, interface: eno1, routes: [{{to: 10.50.0.0/16, via: 192.168.10.254}}]}}
 metrics: false
 localStorage: false
+operatingSystem: none
 users: [{{name: ops, sshAuthorizedKeys: ["{samples.SSH_KEY}"], passwordHash: "$6$salt${"a" * 86}"}}]
 sysctls: {{net.core.rmem_max: 67108864}}
 kernelModules: [nvme_tcp]

@@ -12,7 +12,7 @@ import pyrage
 import pytest
 
 from tests.conftest import copy_project
-from tests.support.doit_runs import BuildHost, add_cluster, edited, tasks_in
+from tests.support.doit_runs import BuildHost, add_cluster, edited, sha256, tasks_in
 
 pytestmark = pytest.mark.built
 SITE = """\
@@ -68,8 +68,8 @@ def test_a_clone_builds_the_same_bytes_and_follows_its_lock_file(operator: Opera
     runner.doit(operator.key)
     runner.doit("update", operator.key)
     assert runner.digests() == operator.host.digests()
-    for name in ("admin.conf", "trust.tar.gz"):
-        assert (runner.build / name).read_bytes() == (operator.host.build / name).read_bytes()
+    for name in ("admin.conf", "trust.tar.gz", "boot-amd64/boot.iso"):
+        assert sha256(runner.build / name) == sha256(operator.host.build / name)
     assert git(runner.project.clusters, "status", "--porcelain") == ""
     assert tasks_in(runner.doit("binaries", operator.key)) == set()
     runner.project.lock("site").remember("images", "pause arm64", "modules")
@@ -141,7 +141,7 @@ def test_a_clone_without_the_store_creates_no_cluster(runner: BuildHost) -> None
 def test_the_lock_file_has_the_pins_and_no_path_of_the_build_host(operator: Operator) -> None:
     project = operator.host.project
     text = project.lock("site").path.read_text()
-    assert json.loads(text).keys() >= {"cluster", "components", "images", "packages", "runtime"}
+    assert json.loads(text).keys() >= {"cluster", "components", "images", "os", "packages", "runtime"}
     assert str(project.root) not in text and "downloads" not in text
 
 
