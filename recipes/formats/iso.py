@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from io import FileIO
 from pathlib import Path
 
 import pycdlib
+from pycdlib.dr import DirectoryRecord
 from pycdlib.pycdlibexception import PyCdlibException
 
 from recipes.agent.protocol.untrusted import InvalidArchive
@@ -26,11 +27,11 @@ class Volume:
 
     Attributes:
         size: Bytes of the volume.
-        files: Offset and length in bytes of each file in the root folder, sorted by ISO 9660 name.
+        files: Path (Rock Ridge) -> offset and length in bytes. A path is untrusted, and may contain "..".
     """
 
     size: int
-    files: Sequence[tuple[int, int]]
+    files: Mapping[str, tuple[int, int]]
 
 
 class _Index(FileIO):
@@ -55,26 +56,33 @@ def read(path: Path) -> Volume:
         InvalidArchive: The file is damaged, or not an ISO 9660 volume.
     """
     iso = pycdlib.PyCdlib()
-    files: dict[bytes, tuple[int, int]] = {}
+    files: dict[str, tuple[int, int]] = {}
     with _Index(path) as file:
         end = file.seek(0, 2)
         try:
             iso.open_fp(file)
             block = iso.pvd.logical_block_size()
             size = iso.pvd.space_size * block
-            for record in iso.pvd.root_directory_record().children:
-                if record.is_file():
-                    # A file over 4 GiB has several records of the same name. Its parts are adjacent.
-                    name = record.file_identifier()
-                    start, length = files.get(name, (record.extent_location() * block, 0))
-                    files[name] = start, length + record.get_data_length()
-        except (PyCdlibException, struct.error, LookupError, ValueError) as error:
+            for name, record in _files_below(iso.pvd.root_directory_record()):
+                # A file over 4 GiB has several records of the same name. Its parts are adjacent.
+                start, length = files.get(name, (record.extent_location() * block, 0))
+                files[name] = start, length + record.get_data_length()
+        except (PyCdlibException, struct.error, LookupError, RecursionError, ValueError) as error:
             raise InvalidArchive(f"it is not an intact ISO 9660 volume: {error}") from error
     # Overlapping files could fill the disk to which they are copied.
     fit = all(0 <= start <= start + length <= size for start, length in files.values())
     if not fit or not sum(length for _, length in files.values()) <= size <= end:
         raise InvalidArchive("it is an ISO 9660 volume that is damaged or cut off")
-    return Volume(size, list(files.values()))
+    return Volume(size, files)
+
+
+def _files_below(folder: DirectoryRecord, prefix: str = "") -> Iterator[tuple[str, DirectoryRecord]]:
+    for record in folder.children:
+        name = record.rock_ridge.name() if record.rock_ridge else record.file_identifier()
+        if record.is_file():
+            yield prefix + name.decode(), record
+        else:  # pycdlib gives "." and ".." no children
+            yield from _files_below(record, f"{prefix}{name.decode()}/")
 
 
 def master_boot_record(volume_size: int, efi_start: int, efi_size: int) -> bytes:

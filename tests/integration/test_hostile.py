@@ -613,7 +613,7 @@ def test_any_iso_volume(changes: list[tuple[int, bytes]], work_dir: Path) -> Non
     changed.write_bytes(data)
     with fail_if_endless(), suppress(InvalidArchive):
         volume = iso.read(changed)
-        assert all(0 <= start <= start + length <= volume.size <= len(data) for start, length in volume.files)
+        assert all(0 <= start <= start + length <= volume.size <= len(data) for start, length in volume.files.values())
 
 
 # ---- the operator's manifests ---------------------------------------------------------------------------------------

@@ -16,10 +16,14 @@ from pathlib import Path
 import pycdlib
 import pytest
 
-from recipes.agent.protocol import untrusted
+from recipes.agent.protocol import os_image, untrusted
 from recipes.artifacts import payload, seed
+from recipes.artifacts.operating_system import installer
+from recipes.artifacts.operating_system.image import OsImage
+from recipes.artifacts.operating_system.media import BootFiles
 from recipes.credentials import store
 from recipes.formats import signed_tarball, targz
+from recipes.formats.iso import EFI_IMAGE
 from recipes.model.cluster import Cluster, Node
 from recipes.model.files import Fetched, Origin
 from recipes.sources import records
@@ -69,6 +73,18 @@ class BuiltCluster:
         return caught.value.problem
 
 
+def record_os(build: Build, version: str) -> BootFiles:
+    """Put a tiny operating system into the cache and the build folder, and return its boot files."""
+    files = []
+    for name in (*os_image.SLOT_FILES, EFI_IMAGE):
+        with build.host.cache.temporary() as file:
+            size = file.write_bytes(f"hsqs {name} {version}".encode().ljust(SECTOR))
+            path = build.host.cache.add(file, hash_file(file))
+        files.append(Fetched(name, path, path.name, size, Origin("operating-system", version, "debian")))
+    records.write(build.paths.record("os", "amd64"), files, build.record_digests)
+    return BootFiles.from_image(OsImage.from_record(files))
+
+
 def build_cluster(folder: Path, cluster: Cluster) -> BuiltCluster:
     full, other = cluster.workers[:2]
     thin = other._replace(media="thin")
@@ -77,14 +93,18 @@ def build_cluster(folder: Path, cluster: Cluster) -> BuiltCluster:
     build_host = BuildHost(build=folder / "build", progress=Lines(), choices=StateFile(folder / "choices.json"))
     build = Build(cluster, build_host, folder / f"{cluster.name}.secrets", artifacts.NOW, generates=False)
     parts = artifacts.Parts(folder / "parts")
+    boot = record_os(build, "first")
+    boot.write_iso(build.paths.boot_iso("amd64"))
     for node in (full, thin):
         image, tarball = artifacts.bake(build.paths.folder, cluster, node, parts, build.secrets)
         payload.record_beside(image).write_text(json.dumps({"sha256": hash_file(image)}))
         sha256 = Verifier(build)._check_tarball(tarball, tarball).sha256
         life = build.secrets.life(node.name)
         sign = partial(store.sign, build.secrets)
-        documents = seed.documents(cluster, node, life, sha256=sha256, sign=sign)
-        seed.write(documents, tarball, build.paths.seed(node), mtime=artifacts.MTIME)
+        settings = installer.settings(node, build.secrets, sha256, boot.digests)
+        documents = seed.documents(cluster, node, life, sha256=sha256, sign=sign, installer=settings)
+        contents = {**documents, **boot.contents} if node is full else documents
+        seed.write(contents, tarball, build.paths.seed(node), mtime=artifacts.MTIME)
     seed.write_payloads(
         {"worker-amd64": build.paths.payload("worker", "amd64")}, build.paths.volume, sign=sign, mtime=artifacts.MTIME
     )
@@ -128,6 +148,29 @@ def test_a_payload_is_checked_with_the_tarball_of_a_machine(built: BuiltCluster,
         assert "cannot verify this payload" in elsewhere.error(path)
         assert len(elsewhere.verify(built.tarball(built.thin), path)) == 2
         assert len(elsewhere.verify(built.build.paths.seed(built.thin), path)) == 2
+
+
+def test_isos_with_an_earlier_operating_system_stay_valid(other_cluster: BuiltCluster, tmp_path: Path) -> None:
+    paths = other_cluster.build.paths
+    old_seed = paths.seed(other_cluster.thin)
+    old_boot = paths.boot_iso("amd64")
+    new_boot = tmp_path / "boot.iso"
+    record_os(other_cluster.build, "second").write_iso(new_boot)
+    assert other_cluster.verify(new_boot) == ["boot.iso (amd64) for the cluster ha, intact"]
+    assert other_cluster.verify(paths.seed(other_cluster.full))
+    assert other_cluster.verify(old_seed, old_boot)
+    assert "from another build" in other_cluster.error(old_boot)
+    with pytest.raises(BakeError, match="from another build"):
+        other_cluster.verify(old_seed, new_boot)
+
+
+def test_an_iso_without_an_operating_system_is_intact(built: BuiltCluster, tmp_path: Path) -> None:
+    build = built.build
+    tarball = built.tarball(built.full)
+    sha256 = Verifier(build)._check_tarball(tarball, tarball).sha256
+    life = build.secrets.life(built.full.name)
+    documents = seed.documents(build.cluster, built.full, life, sha256=sha256, sign=partial(store.sign, build.secrets))
+    assert built.verify(seed.write(documents, tarball, tmp_path / "plain.iso", mtime=artifacts.MTIME).path)
 
 
 def test_an_artifact_of_another_cluster_is_refused(built: BuiltCluster, other_cluster: BuiltCluster) -> None:
@@ -233,6 +276,9 @@ def parts(image: Path) -> Iterator[tuple[str, int, int]]:
         for child in root.children:
             if child.is_file():
                 extents[child.extent_location()] = (str(child.file_identifier()), child.get_data_length())
+    if iso.eltorito_boot_catalog is not None:
+        config = iso.get_record(rr_path="/EFI/debian/grub.cfg")
+        extents[config.extent_location()] = ("grub.cfg", config.get_data_length())
     iso.close()
     end = 0
     for start, (name, length) in sorted(extents.items()):
@@ -255,14 +301,11 @@ def changed_bytes(data: bytes, positions: Iterable[int], path: Path) -> Iterator
         yield position
 
 
-@pytest.mark.parametrize("name", ["full", "thin", "payloads"])
+@pytest.mark.parametrize("name", ["seeds/worker-1", "seeds/worker-2", "payloads/payloads", "boot-amd64/boot"])
 def test_a_changed_byte_anywhere_in_an_iso_is_refused(built: BuiltCluster, tmp_path: Path, name: str) -> None:
     """Change the first, middle and last byte of each part, and the bytes that gzip ignores."""
-    iso = (
-        built.build.paths.volume
-        if name == "payloads"
-        else built.build.paths.seed(built.full if name == "full" else built.thin)
-    )
+    iso = built.build.paths.folder / f"{name}.iso"
+    assert built.verify(iso)
     data = iso.read_bytes()
     path = tmp_path / "changed.iso"
     extents = [(start, end) for _, start, end in parts(iso) if start < end]

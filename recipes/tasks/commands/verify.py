@@ -8,10 +8,13 @@ They are therefore built again and compared.
 from __future__ import annotations
 
 import filecmp
+import hashlib
+import json
 import os
+import re
 import struct
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from datetime import datetime
 from functools import partial
@@ -20,12 +23,16 @@ from pathlib import Path
 from recipes.agent.protocol import untrusted
 from recipes.agent.protocol.untrusted import InvalidArchive
 from recipes.artifacts import disk, payload, seed, tarball
+from recipes.artifacts.operating_system import installer
+from recipes.artifacts.operating_system.media import BootFiles
 from recipes.artifacts.tarball import Contents
-from recipes.credentials import store
+from recipes.credentials import pki, store
 from recipes.credentials.store import Life
 from recipes.formats import gpt, iso
 from recipes.formats.gpt import SECTOR
+from recipes.model.cluster import Arch
 from recipes.tasks.context import Build
+from recipes.tasks.steps.boot_media import BootMedia, boot_files
 from recipes.tasks.steps.disks import layout
 from recipes.util import filecopy
 from recipes.util.atomic import disk_errors
@@ -42,13 +49,14 @@ class Verifier:
     """Checks artifacts of one cluster.
 
     A payload is intact if its digest is in the signature block of a tarball that was checked before, or if the build
-    folder has the same payload.
+    folder has the same payload. A boot.iso must match the last seed that was checked before, or else the last build.
     """
 
     def __init__(self, build: Build) -> None:
         self._build = build
         self._key = build.secrets.signing.public_pem
         self._payloads = dict(self._built_payloads())  # SHA-256 (hex) -> name
+        self._boot_digests: dict[Arch, Mapping[str, str]] = {}
 
     def verify(self, path: Path) -> str:
         """Return a description of an intact artifact.
@@ -70,12 +78,12 @@ class Verifier:
                     return self._check_payload(path, path)
                 if start[257:].startswith(_TAR):
                     return _description(self._check_tarball(path, path))
-                return self._check_iso(path, iso.read(path), path)
+                return self._check_iso(path)
         except OSError as error:
             remedy = "check that the media can be read, and that build/ has the base disk"
             raise BakeError(f"cannot verify this file: {error}", where=path, remedy=remedy) from error
         except InvalidArchive as error:
-            remedy = "name an intact tarball, seed ISO, payload, payloads.iso or disk image (.raw.gz)"
+            remedy = "name an intact tarball, seed ISO, boot.iso, payload, payloads.iso or disk image (.raw.gz)"
             raise BakeError(f"cannot verify this file: {error}", where=path, remedy=remedy) from error
 
     def _built_payloads(self) -> Iterator[tuple[str, str]]:
@@ -109,48 +117,93 @@ class Verifier:
             )
         return f"payload {name} of the cluster {self._build.cluster.name}, intact"
 
-    def _check_iso(self, path: Path, volume: iso.Volume, where: Path) -> str:
-        """Check a seed ISO or payloads.iso, and return its description.
+    def _check_iso(self, path: Path) -> str:
+        """Check a seed ISO, boot.iso or payloads.iso, and return its description.
 
         pycdlib only finds the files. It ignores unused areas, so the whole ISO is compared with one built again.
         """
+        extents = iso.read(path).files
         with self._scratch() as folder:
-            payloads: dict[str, Path] = {}
-            for number, (start, length) in enumerate(volume.files):
-                part = _cut(path, start, length, folder / str(number))
-                with part.open("rb") as file:
-                    head = file.read(512)
-                if head[257:].startswith(_TAR):
-                    return _description(self._check_seed(path, part, folder / "rebuilt.iso", where))
-                if head.startswith(_SQUASHFS):
-                    self._check_payload(part, where)
-                    payloads[self._payloads[hash_file(part)]] = part
-                    [mtime] = struct.unpack_from("<I", head, 8)  # the image's time
-            if not payloads:
-                raise BakeError(
-                    "cannot verify this ISO: it contains neither a tarball nor a payload",
-                    where=where,
-                    remedy="name an ISO that doit built",
-                )
-            sign = partial(store.sign, self._build.secrets)
-            seed.write_payloads(payloads, folder / "rebuilt.iso", sign=sign, mtime=mtime)
-            _compare(path, folder / "rebuilt.iso", where, "the part of this ISO outside of the payloads")
-            return f"payloads {', '.join(payloads)} of the cluster {self._build.cluster.name}, intact"
+            files = {name: _cut(path, *extents[name], folder / str(number)) for number, name in enumerate(extents)}
+            rebuilt = folder / "rebuilt.iso"
+            if "node.tar" in files:
+                return _description(self._check_seed(path, files, rebuilt))
+            if iso.EFI_IMAGE in files:
+                return self._check_boot_iso(path, files, rebuilt)
+            return self._check_payloads_iso(path, files, rebuilt)
 
-    def _check_seed(self, path: Path, node_tarball: Path, rebuilt: Path, where: Path) -> Contents:
+    def _check_seed(self, path: Path, files: Mapping[str, Path], rebuilt: Path) -> Contents:
         """Check a seed ISO, and return the contents of its tarball.
 
         Args:
+            files: Path in the ISO -> extracted copy.
             rebuilt: Path of the ISO to compare it with.
         """
-        contents = self._check_tarball(node_tarball, where)
-        node = self._build.cluster.node(contents.about["node"])
-        sign = partial(store.sign, self._build.secrets)
+        cluster = self._build.cluster
+        secrets = self._build.secrets
+        contents = self._check_tarball(files["node.tar"], path)
+        node = cluster.node(contents.about["node"])
         life = Life(*(datetime.fromisoformat(contents.about[key]) for key in ("generated", "installBy")))
-        documents = seed.documents(self._build.cluster, node, life, sha256=contents.sha256, sign=sign)
-        seed.write(documents, node_tarball, rebuilt, mtime=contents.mtime)
-        _compare(path, rebuilt, where, "the part of this ISO outside of the tarball")
+        digests = self._signed_boot_digests(files)
+        settings = installer.settings(node, secrets, contents.sha256, digests) if digests else None
+        sign = partial(store.sign, secrets)
+        documents = seed.documents(cluster, node, life, sha256=contents.sha256, sign=sign, installer=settings)
+        boot = BootFiles.from_extracted(files, digests if node.media == "full" else {})
+        if boot is None:
+            raise BakeError("cannot verify this ISO: a boot file is changed or missing", where=path, remedy=_COPY_AGAIN)
+        seed.write({**documents, **boot.contents}, files["node.tar"], rebuilt, mtime=contents.mtime)
+        _compare(path, rebuilt, path, "the part of this ISO outside of the tarball")
+        if digests:
+            self._boot_digests[node.arch] = digests
         return contents
+
+    def _signed_boot_digests(self, files: Mapping[str, Path]) -> Mapping[str, str]:
+        """Return the digests of a seed's boot files, which may be older than those in the build folder.
+
+        The result is empty if the seed was built without an operating system, or if its signature is invalid.
+        """
+        listed, signature, valid_for = (
+            _beginning(files[name]) if name in files else b"" for name in ("SHA256SUMS", "SHA256SUMS.sig", "valid-for")
+        )
+        entry = f"{hashlib.sha256(valid_for).hexdigest()}  valid-for".encode()
+        if not pki.is_valid_signature(self._key, signature, listed) or entry not in listed.splitlines():
+            return {}
+        line = re.search("^installer (.*)", valid_for.decode(), re.MULTILINE)
+        return json.loads(line[1])["boot_files"] if line else {}
+
+    def _check_boot_iso(self, path: Path, files: Mapping[str, Path], rebuilt: Path) -> str:
+        build = self._build
+        architectures = BootMedia(build).keys()
+        built = [arch for arch in architectures if build.paths.record("os", arch).exists()]
+        expected = self._boot_digests or {arch: boot_files(build, arch).digests for arch in built}
+        for arch, digests in expected.items():
+            if boot := BootFiles.from_extracted(files, digests):
+                boot.write_iso(rebuilt)
+                _compare(path, rebuilt, path, "the part of this ISO outside of the boot files")
+                return f"boot.iso ({arch}) for the cluster {build.cluster.name}, intact"
+        raise BakeError(
+            "cannot verify this boot.iso: it is damaged, or from another build",
+            where=path,
+            remedy="name a seed of the same build first: doit verify NODE.iso boot.iso",
+        )
+
+    def _check_payloads_iso(self, path: Path, files: Mapping[str, Path], rebuilt: Path) -> str:
+        payloads: dict[str, Path] = {}
+        for file in files.values():
+            head = _beginning(file)
+            if head.startswith(_SQUASHFS):
+                self._check_payload(file, path)
+                payloads[self._payloads[hash_file(file)]] = file
+                [mtime] = struct.unpack_from("<I", head, 8)  # the image's time
+        if not payloads:
+            raise BakeError(
+                "cannot verify this ISO: it contains neither a node tarball nor a payload",
+                where=path,
+                remedy="name an ISO that doit built",
+            )
+        seed.write_payloads(payloads, rebuilt, sign=partial(store.sign, self._build.secrets), mtime=mtime)
+        _compare(path, rebuilt, path, "the part of this ISO outside of the payloads")
+        return f"payloads {', '.join(payloads)} of the cluster {self._build.cluster.name}, intact"
 
     def _check_disk(self, path: Path) -> str:
         """Check a disk image, and return its description.
@@ -172,10 +225,10 @@ class Verifier:
             raw.unlink()
             volume = iso.read(seed)
             os.truncate(seed, volume.size)
-            extent = next((extent for extent in volume.files if _is_tar(seed, extent[0])), None)
-            if extent is None:
+            files = {name: _cut(seed, *extent, folder / str(extent[0])) for name, extent in volume.files.items()}
+            if "node.tar" not in files:
                 raise no_seed
-            contents = self._check_seed(seed, _cut(seed, *extent, folder / "node.tar"), folder / "rebuilt.iso", path)
+            contents = self._check_seed(seed, files, folder / "rebuilt.iso")
             node = self._build.cluster.node(contents.about["node"])
             if not self._build.paths.record("bases", node.arch).exists():
                 raise BakeError(
@@ -211,6 +264,12 @@ def _is_tar(path: Path, start: int) -> bool:
     with path.open("rb") as file:
         file.seek(start + 257)
         return file.read(len(_TAR)) == _TAR
+
+
+def _beginning(path: Path) -> bytes:
+    """Return the first MiB of a file. An untrusted file may be too large for the memory."""
+    with path.open("rb") as file:
+        return file.read(1 << 20)
 
 
 def _cut(path: Path, start: int, length: int, target: Path) -> Path:

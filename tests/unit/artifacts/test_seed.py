@@ -16,6 +16,7 @@ import pytest
 import yaml
 
 from recipes.artifacts import seed
+from recipes.formats.iso import read as read_volume
 from recipes.model.cluster import Cluster, Link, Network, Node
 from tests.support import artifacts, samples
 from tests.support.needs import require
@@ -134,6 +135,7 @@ def test_tarballs_over_4_gib_are_complete(tmp_path: Path, monkeypatch: pytest.Mo
     assert str(size) in listing
     last = subprocess.run(["bsdtar", "-xOf", target, "z"], capture_output=True, check=True).stdout
     assert last == b"last"
+    assert read_volume(target).files["node.tar"][1] == size
 
 
 def test_the_payload_volume_contains_all_payloads(tmp_path: Path) -> None:

@@ -37,7 +37,7 @@ def test_files_are_found(volume: Path) -> None:
     files = iso.read(volume)
     data = volume.read_bytes()
     assert files.size == len(data)
-    assert [data[start : start + length] for start, length in files.files] == [*FILES]
+    assert [data[start : start + length] for start, length in (files.files["small"], files.files["large"])] == [*FILES]
 
 
 def test_a_volume_may_be_followed_by_other_data(volume: Path) -> None:
