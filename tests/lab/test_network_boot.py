@@ -1,0 +1,50 @@
+"""Install an empty server over the network: the firmware's PXE, Debian's iPXE, and boot.iso from nginx."""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from recipes.lab.lab import Lab, running
+from tests.bench import crowd
+from tests.lab import rootfs
+from tests.lab.scenario import Baker
+from tests.lab.server import FAILURES, alone
+
+pytestmark = pytest.mark.vm
+IPXE = replace(rootfs.FIRMWARE["amd64"], packages=("ipxe",))
+# In QEMU's user network, which has DHCP and TFTP, this address is the lab's loopback interface.
+AUTOEXEC = "#!ipxe\ndhcp\nchain http://10.0.2.2/boot-amd64/boot.ipxe\n"
+
+
+def serve(lab: Lab, folder: Path) -> None:
+    """Serve the boot media by HTTP until the lab ends, and put iPXE into the folder for TFTP."""
+    shutil.copytree(lab.build / "boot-amd64", folder / "boot-amd64")
+    shutil.copy(rootfs.obtain(IPXE) / "usr/lib/ipxe/snponly.efi", folder)
+    (folder / "autoexec.ipxe").write_text(AUTOEXEC)
+    (folder / "nginx.conf").write_text(crowd.NGINX.format(server="127.0.0.1", limit=""))
+    lab.namespaces.start([crowd.obtain(), "-e", "error.log", "-p", folder, "-c", "nginx.conf"])
+
+
+def test_ipxe_installs_a_server_and_then_starts_its_disk(bake: Baker, tmp_path: Path) -> None:
+    bake.write("worker", "media: thin")
+    bake.run("worker", "boot")
+    failures = (*FAILURES, "Nodebake: cannot", "ipxe.org/")  # each error of iPXE has a link
+    with alone(bake.project) as server:
+        serve(running[-1], tmp_path / "served")
+        server.secure_boot = False  # Debian's iPXE is not signed
+        server.extra_arguments = ["-netdev", f"user,id=pxe,ipv6=off,tftp={tmp_path}/served,bootfile=snponly.efi"]
+        server.extra_arguments += ["-device", "virtio-net-pci,netdev=pxe,romfile=,bootindex=0"]
+        server.power_on()
+        for text in (
+            "Booting from SAN device",
+            "loading the installer",
+            "step 5 of 5",
+            "Booting from SAN device",  # the network stays first in the boot order
+            "Start this machine from its disk",
+            "first-boot: fetching the payload",
+        ):
+            server.expect(text, failures=failures)
