@@ -104,13 +104,14 @@ def test_list_describes_each_task_and_generates_no_keys(tmp_path: Path) -> None:
 def test_one_machine_is_built_without_the_others(first: FirstBuild) -> None:
     assert first.artifacts == artifacts_of("worker-2") | payload_files("worker")
     expected = {"binaries:amd64", "images:amd64", "packages:worker-amd64", "payload:worker-amd64", "node:worker-2"}
-    assert first.tasks == expected
+    assert first.tasks == {*expected, "os:amd64"}
     assert tasks_in(first.output) == {
         "packages:control-plane-amd64",
         "payload:control-plane-amd64",
         "node:control-1",
         "node:worker-1",
         "volume:payloads",
+        "boot:amd64",
         "admin",
         "schema",
     }
@@ -138,7 +139,7 @@ def test_a_build_ends_with_a_summary_and_the_next_steps(first: FirstBuild) -> No
         )
     assert re.search(r"^Sources: .*\d+ packages from debian", output, re.MULTILINE)
     assert re.search(r"^Install by 20\d\d-\d\d-\d\d", output, re.MULTILINE)
-    for step in ("Next:", "seeds", "payloads.iso", "admin.conf get nodes", "small.yaml.secrets"):
+    for step in ("Next:", "seeds", "boot-amd64/boot.iso", "payloads.iso", "admin.conf get nodes", "small.yaml.secrets"):
         assert step in output
 
 
@@ -269,6 +270,7 @@ def test_info_describes_cluster_and_machines_and_generates_no_keys(tmp_path: Pat
     output = small.doit("info")
     for part in ("1 control-plane, 2 worker", "kubernetes", load_components()["kubernetes"].version, "Install by"):
         assert part in output
+    assert re.search(r"^operating system \(amd64\) +6\.\S+ +debian$", output, re.MULTILINE)
     cas = ("kubernetes-ca", "kubelet-serving-ca", "etcd-ca", "front-proxy-ca")
     day = r"20\d\d-\d\d-\d\d"
     expiries = [
@@ -281,7 +283,7 @@ def test_info_describes_cluster_and_machines_and_generates_no_keys(tmp_path: Pat
     for line in expiries:
         assert re.search(f"^{line}$", output, re.MULTILINE), line
     output = small.doit("info", "worker-2")
-    for part in ("192.168.10.22", "52:54:00:00:10:16", "kubernetes", "containerd", "nodes/worker-2.tar"):
+    for part in ("192.168.10.22", "52:54:00:00:10:16", "kubernetes", "containerd", "nodes/worker-2.tar", "boot.iso"):
         assert part in output
     assert "kube-apiserver" not in output
     for line in (rf"kubernetes-ca +{day}", rf"bootstrap token +{day}", "kubelet certificates +365 days"):
@@ -327,6 +329,7 @@ def test_clean_keeps_store_and_cache_and_an_offline_build_gives_the_same_bytes(
     assert changed(times, editing.times()) == obsolete
     editing.doit("clean")
     assert editing.times() == {}
+    assert not list(editing.build.glob("boot-*/*"))
     assert not [name for name in ("admin.conf", "known_hosts", "trust.tar.gz") if (editing.build / name).exists()]
     assert editing.store_times() == store
     assert {path.name for path in (editing.project.root / "build/downloads/sha256").iterdir()} >= cache
@@ -494,6 +497,17 @@ def test_a_changed_template_of_node_files_rebuilds_no_payload(editing: BuildHost
     with edited(template, lambda text: f"{text}# edited\n"):
         editing.doit()
     assert changed(before, editing.times()) == {name for name in before if not name.startswith("payloads/")}
+
+
+def test_a_changed_installer_rebuilds_only_the_media(editing: BuildHost) -> None:
+    iso = editing.build / "boot-amd64/boot.iso"
+    old_seed = shutil.copy(editing.build / "seeds/worker-1.iso", editing.project.root)
+    with edited(editing.project.root / "overlays/media-grub.cfg", lambda text: f"{text}# edited\n"):
+        assert tasks_in(editing.doit()) == {"boot:amd64", "node:control-1", "node:worker-1", "node:worker-2"}
+        assert "boot.iso (amd64) for the cluster small, intact" in editing.doit("verify", str(iso))
+        output = editing.doit("verify", str(old_seed), str(iso), fails=True)
+    assert "of the cluster small, intact" in output and "from another build" in output
+    assert iso.stat().st_mode & 0o777 == 0o644
 
 
 def test_a_deleted_artifact_is_built_again(small: BuildHost) -> None:

@@ -21,10 +21,12 @@ from tests.conftest import Project
 KINDS = (
     "base",
     "binaries",
+    "boot",
     "admin",
     "disk",
     "images",
     "node",
+    "os",
     "packages",
     "payload",
     "schema",

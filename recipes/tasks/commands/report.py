@@ -9,6 +9,7 @@ from pathlib import Path
 
 from recipes.agent.protocol.rotation import CA
 from recipes.artifacts import payload
+from recipes.artifacts.operating_system.image import OsImage
 from recipes.credentials import store
 from recipes.credentials.profiles import admin_owner, expiries, owner_word
 from recipes.model import addons, sizing
@@ -18,6 +19,7 @@ from recipes.render.addons import installed
 from recipes.sources.records import read_fetched, read_images
 from recipes.tasks.context import Build
 from recipes.tasks.steps import disks as disk_steps
+from recipes.tasks.steps.boot_media import BootMedia
 from recipes.util.progress import abbreviate, amount
 
 ROWS = 24  # machines in the largest table; a longer list is cut to half of this
@@ -77,11 +79,13 @@ def disks(build: Build, nodes: Sequence[Node]) -> str:
 def update(build: Build) -> str:
     """Describe the update bundle, and how to use it."""
     iso, tar = build.paths.updates
+    boot = "\nWith thin media, use them together with this build's boot.iso." if BootMedia(build).keys() else ""
     return (
         f"\nWrote the update bundle {_short(iso)} ({_size(iso)}), and the same as {tar.name}.\n"
         "Its secrets are encrypted.\n"
         "Next, on any one control plane: sudo nodebake update BUNDLE\n"
         f"The ISOs in {_short(build.paths.seeds)} are new too. Use them for machines that you install after the update."
+        f"{boot}"
     )
 
 
@@ -159,6 +163,7 @@ def cluster(build: Build) -> str:
         ("etcd", f"{cluster.etcd}: {', '.join(members)}"),
         ("API", f"load balancer: {cluster.load_balancer}; endpoint: {endpoint}"),
         ("networks", f"pods {cluster.pod_subnet} ({cluster.pod_network}), Services {cluster.service_subnet}"),
+        ("system", "Debian 13, installed by the ISOs" if cluster.has_os_image else "the machines' own Linux"),
         ("add-ons", _addons(cluster)),
         ("secret store", _short(build.store_dir)),
         ("lock file", _short(build.host.choices.path)),
@@ -265,6 +270,7 @@ def machine(build: Build, node: Node) -> str:
         ("tarball", _file(build.paths.tarball(node))),
         ("seed", _file(build.paths.seed(node))),
         ("disk image", _file(build.paths.disk(node))),
+        ("starts from", _boot_source(build, node)),
     )
     if not store.has_secrets(build.store_dir) or not build.paths.tarball(node).exists():
         return "\n".join([*lines, "", f"Not built yet. Run doit node:{node.name}"])
@@ -273,6 +279,12 @@ def machine(build: Build, node: Node) -> str:
         lines += ["", table(("CREDENTIAL", "EXPIRES"), credentials)]
     lines += ["", table(("COMPONENT", "VERSION", "SOURCE", "FILES", "SIZE"), _contents(build, node))]
     return "\n".join(lines)
+
+
+def _boot_source(build: Build, node: Node) -> str:
+    if not build.cluster.has_os_image:
+        return "its own Linux"
+    return "its seed" if node.media == "full" else _short(build.paths.boot_iso(node.arch))
 
 
 def _contents(build: Build, node: Node) -> list[tuple[str, ...]]:
@@ -302,6 +314,10 @@ def _programs(build: Build) -> list[tuple[str, str, str]]:
     for record in sorted((build.paths.folder / "images").glob("*.json")):
         images = read_images(record)
         components |= {(f"image {image.reference}", "", image.archive.origin.source) for image in images}
+    for arch in {node.arch for node in build.cluster.nodes}:
+        record = build.paths.record("os", arch)
+        if build.cluster.has_os_image and record.exists():
+            components.add((f"operating system ({arch})", OsImage.from_record(read_fetched(record)).version, "debian"))
     return sorted(components)
 
 
@@ -337,6 +353,9 @@ def _signing_key(build: Build) -> str:
 
 def _next_steps(build: Build) -> list[str]:
     steps = [f"Give each machine its own ISO from {_short(build.paths.seeds)} (virtual media, USB stick or CD)."]
+    if architectures := BootMedia(build).keys():
+        isos = " or ".join(_short(build.paths.boot_iso(arch)) for arch in architectures)
+        steps.append(f"Machines with thin media start from {isos}: in another drive, or over the network (boot.ipxe).")
     if any(node.media == "thin" for node in build.cluster.nodes):
         server = build.cluster.payload_server or ""
         volume = _short(build.paths.volume)
@@ -347,8 +366,12 @@ def _next_steps(build: Build) -> list[str]:
             )
         else:
             steps.append(f"Attach {volume} to one control plane too. It serves the machines with thin media.")
+    if build.cluster.has_os_image:
+        system = "An empty machine installs itself, and needs UEFI for that."
+    else:
+        system = "Each needs its own Linux with cloud-init."
     steps += [
-        "Switch the machines on, in any order.",
+        f"Switch the machines on, in any order. {system}",
         f"Check the nodes: kubectl --kubeconfig {_short(build.paths.kubeconfigs[build.cluster.admins[0]])} get nodes",
     ]
     return [
