@@ -1,0 +1,207 @@
+"""The installer on emulated servers. The payload is fake, so each test ends when GRUB starts the installed system."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import shutil
+from collections.abc import Iterator
+from dataclasses import replace
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from recipes.artifacts import seed
+from recipes.artifacts.operating_system import installer
+from recipes.artifacts.operating_system.image import EFI_IMAGE, OsImage
+from recipes.clusterfile import validation
+from recipes.installer.settings import ARCHIVE, DiskRule
+from recipes.lab import host
+from recipes.lab.lab import Lab
+from recipes.lab.machine import wait
+from recipes.sources import records
+from tests.lab.scenario import Baker, temporary_baker
+from tests.lab.server import FAILURES, Disk, Server, server
+from tests.support import artifacts
+from tests.support.installer import seed_documents
+
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.vm]
+
+NAME = "worker-1"
+STARTED = "Nodebake: starting slot a"
+REFUSALS = (*FAILURES, "  -> ")
+WRITING = (*FAILURES, "step 3 of 5")
+
+
+class Media:
+    """Writes ISOs with the real operating system and the real installer."""
+
+    def __init__(self, bake: Baker) -> None:
+        self.cluster = validation.load(bake.write("worker"), now=datetime.now(UTC))
+        bake.run("worker", "os")
+        self.folder = bake.project.root / "build/worker"
+        self.system = OsImage.from_record(records.read_fetched(self.folder / "os/amd64.json"))
+        self.iso = self.folder / "seeds" / f"{NAME}.iso"
+        self._secrets = artifacts.secrets(self.folder, self.cluster)
+
+    def write(self, **changes: Any) -> Path:
+        """Write the machine's ISO, with these changes to its Node."""
+        node = self.cluster.node(NAME)._replace(**changes)
+        tarball = self.folder / "node.tar"
+        digests = {name: file.sha256 for name, file in self.system.files.items()}
+        digests[ARCHIVE] = hashlib.sha256(installer.archive()).hexdigest()
+        contents: dict[str, bytes | Path] = {
+            **seed_documents(self.cluster, node, self._secrets, digests, tarball),
+            **{name: file.path for name, file in self.system.files.items()},
+            ARCHIVE: installer.archive(),
+            "EFI/debian/grub.cfg": installer.grub_config(),
+        }
+        return seed.write(contents, tarball, self.iso, mtime=artifacts.MTIME).path
+
+
+@pytest.fixture(scope="module")
+def media(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Media]:
+    with temporary_baker(tmp_path_factory.mktemp("installer") / "project") as bake:
+        yield Media(bake)
+
+
+@pytest.fixture
+def machine(media: Media) -> Iterator[Server]:
+    media.write()
+    with Lab(media.folder, media.cluster, Server) as lab:
+        yield server(lab, NAME)
+
+
+def power_cycle(machine: Server) -> None:
+    machine.crash()
+    machine.power_on()
+
+
+def write_other_system(disk: Disk, media: Media) -> None:
+    """Give a disk an ESP whose GRUB prints a line and restarts."""
+    configuration = disk.path.with_suffix(".cfg")
+    configuration.write_text("echo the other system runs\nreboot\n")
+    with disk.path.open("r+b") as target, media.system.files[EFI_IMAGE].path.open("rb") as source:
+        target.seek(1 << 20)
+        shutil.copyfileobj(source, target)
+    host.run(["sh", "-c", 'echo 2048,16M,U | sfdisk --label gpt --no-tell-kernel "$0"', disk.path])
+    host.run(["mcopy", "-o", "-i", f"{disk.path}@@1M", configuration, "::EFI/debian/grub.cfg"])
+
+
+def boot_entries(machine: Server) -> int:
+    """Count the entries named Nodebake. In EDK II's store, a live variable has the state 0x3f and a 60-byte header."""
+    variables = next(machine.disks[0].path.parent.glob("OVMF_VARS*")).read_bytes()
+    pattern = rb"\xaa\x55\x3f.{57}B\0o\0o\0t\0.{16}" + "Nodebake\0".encode("utf-16-le")
+    return len(re.findall(pattern, variables, re.DOTALL))
+
+
+def test_a_stick_installs_the_only_empty_disk(machine: Server, media: Media, tmp_path: Path) -> None:
+    machine.drive = "usb-stick"
+    with_data = machine.new_disk("sata")
+    with with_data.path.open("r+b") as file:
+        file.write(b"data without a signature")
+    before = with_data.last_write()
+    machine.disks = [machine.new_disk("nvme", sector_size=4096), with_data]
+    machine.power_on()
+    machine.expect("step 3 of 5: writing /dev/nvme0n1", failures=REFUSALS)
+    machine.expect(" left", failures=REFUSALS)
+    machine.screenshot(tmp_path / "progress.png")
+    machine.expect(STARTED, failures=REFUSALS)
+    machine.crash()
+    assert with_data.last_write() == before
+    root = f"{machine.disks[0].path}?offset={2049 << 20}"
+    assert "Mode:  0700" in host.run(["debugfs", "-R", "stat /var/lib/nodebake/seed", root]).stdout
+
+    machine.eject("cidata")
+    machine.drive = "cd"
+    machine.power_on()
+    assert '"Nodebake"' in machine.expect(STARTED)
+
+
+@pytest.mark.needs("mcopy")
+def test_another_system_is_started_and_not_touched(machine: Server, media: Media) -> None:
+    machine.drive = "sata-cd"
+    machine.disks.append(machine.new_disk("sata", serial="OTHER"))
+    write_other_system(machine.disks[1], media)
+    before = [disk.last_write() for disk in machine.disks]
+    machine.power_on()
+    for _ in range(2):  # the second start finds the firmware's variables from the first start
+        machine.expect("32.0 GiB, QEMU HARDDISK, serial OTHER: an operating system", failures=WRITING)
+        machine.expect("the other system runs", failures=(*WRITING, "loading the installer"))
+    assert [disk.last_write() for disk in machine.disks] == before
+
+
+def test_bad_input_touches_no_disk(machine: Server, media: Media, tmp_path: Path) -> None:
+    machine.secure_boot = False
+    machine.disks.append(machine.new_disk("nvme", serial="SECOND"))
+    before = [disk.last_write() for disk in machine.disks]
+
+    def insert(iso: Path) -> None:
+        def attempt() -> bool:
+            machine.insert(iso)
+            return True
+
+        wait(attempt, 60, "the installer unlocks the drive")
+
+    machine.power_on()
+    machine.expect("2 disks are empty", failures=WRITING)
+    machine.expect("build again", failures=WRITING)
+    insert(media.write(serial="ANOTHER"))
+    machine.expect("the ISO is for another machine", failures=WRITING)
+    insert(media.write(install_disk=DiskRule(min_size=100 << 30)))
+    machine.expect("no disk is suitable", failures=WRITING)
+    iso = media.write(install_disk=DiskRule(serial="SECOND"))
+    iso.write_bytes(iso.read_bytes().replace(NAME.encode() * 3, NAME.upper().encode() * 3, 1))
+    insert(iso)
+    machine.expect("node.tar is damaged or cut off", failures=WRITING)
+    machine.screenshot(tmp_path / "refusals.png")
+
+    machine.clock = "1970-01-02T00:00:00"
+    power_cycle(machine)
+    machine.expect("its clock is earlier than the build", failures=(*REFUSALS, "step 2 of 5"))
+
+    os.truncate(iso, iso.stat().st_size // 2)
+    power_cycle(machine)
+    machine.expect("the ISO is damaged or cut off", failures=WRITING)
+    assert [disk.last_write() for disk in machine.disks] == before
+
+
+@pytest.mark.needs("mcopy")
+def test_wiping_and_reinstalling_survive_power_cuts(machine: Server, media: Media) -> None:
+    machine.secure_boot = False
+    machine.drive = "usb-cd"
+    disk = machine.new_disk("sata")
+    machine.disks = [disk]
+    write_other_system(disk, media)
+    media.write(install_disk=DiskRule(wipe=True))
+    machine.power_on()
+    machine.expect("step 2 of 5", failures=REFUSALS)
+    power_cycle(machine)
+    machine.expect("step 3 of 5", failures=REFUSALS)
+    wait(lambda: disk.path.stat().st_blocks * 512 > 30e6, 600, "a part of the image is written", interval=0.05)
+    power_cycle(machine)
+    assert "interrupted" in machine.expect("step 5 of 5", failures=REFUSALS)
+    power_cycle(machine)
+    machine.expect(STARTED, failures=(*REFUSALS, "loading the installer"))
+    machine.crash()
+
+    # Without `wipe`, and beside an empty disk, an interrupted reinstallation continues on the same disk.
+    media.write()
+    spare = machine.new_disk()
+    before = spare.last_write()
+    machine.drive = "cd"
+    machine.disks = [spare, replace(disk, bus="nvme")]
+    machine.power_on()
+    machine.expect("Reinstall this machine")
+    machine.send("r")
+    machine.expect("DESTROY", failures=(*FAILURES, STARTED))
+    machine.send("y")
+    machine.expect("step 4 of 5", failures=REFUSALS)
+    power_cycle(machine)
+    assert "interrupted" in machine.expect("step 5 of 5", failures=(*REFUSALS, STARTED))
+    assert boot_entries(machine) == 1
+    machine.expect(STARTED, failures=REFUSALS)
+    assert spare.last_write() == before

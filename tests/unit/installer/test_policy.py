@@ -1,0 +1,107 @@
+from __future__ import annotations
+
+from itertools import combinations, product
+from typing import Any
+
+import pytest
+
+from recipes.agent.protocol.errors import AgentError
+from recipes.installer.disks import Content, Disk
+from recipes.installer.policy import Policy
+from recipes.installer.settings import DiskRule
+
+GIB = 1 << 30
+DISKS = {
+    disk.path: disk
+    for disk in (
+        Disk("empty", 100 * GIB, Content.EMPTY, "empty", serial="S1"),
+        Disk("twin", 100 * GIB, Content.EMPTY),
+        Disk("large", 900 * GIB, Content.EMPTY),
+        Disk("tiny", GIB, Content.EMPTY),
+        Disk("data", 100 * GIB, Content.DATA, "xfs archive", model="PM893", serial="S2"),
+        Disk("linux", 100 * GIB, Content.SYSTEM, owner="EFI"),
+        Disk("own", 100 * GIB, Content.SYSTEM, owner="me"),
+        Disk("clone", 100 * GIB, Content.SYSTEM, owner="me"),
+        Disk("interrupted", 100 * GIB, Content.EMPTY, owner="me"),
+        Disk("abandoned", 100 * GIB, Content.EMPTY, owner="another"),
+        Disk("iso", 16 * GIB, Content.MEDIA, transport="usb"),
+        Disk("usb", 16 * GIB, Content.EMPTY, transport="usb"),
+        Disk("card", 16 * GIB, Content.EMPTY, is_removable=True),
+        Disk("lun", 100 * GIB, Content.EMPTY, transport="fc"),
+        Disk("path1", 100 * GIB, Content.EMPTY, wwn="0x5"),
+        Disk("path2", 100 * GIB, Content.EMPTY, wwn="0x5"),
+        Disk("broken", 100 * GIB, Content.UNREADABLE),
+        Disk("listed", 50 * GIB, Content.EMPTY),
+        Disk("renamed", 50 * GIB, Content.DATA, label="nb-012345678"),
+    )
+}
+
+
+def policy(names: str, *, reinstall: bool = False, **rule: Any) -> Policy:
+    data_disks = ["listed"] if "listed" in names else []
+    return Policy([DISKS[name] for name in names.split()], DiskRule(**rule), data_disks, "me", reinstall)
+
+
+@pytest.mark.parametrize(
+    ("case", "chosen"),
+    [
+        (policy("tiny data iso usb card lun path1 path2 listed renamed empty"), "empty"),
+        (policy("twin broken empty", serial="S1"), "empty"),
+        (policy("empty usb", path="usb"), "usb"),
+        (policy("lun", path="lun"), "lun"),
+        (policy("large tiny empty twin", smallest=True), "empty"),
+        (policy("data large", smallest=True), "large"),
+        (policy("data large", smallest=True, wipe=True), "data"),
+        (policy("data empty", smallest=True, wipe=True), "empty"),
+        (policy("empty large", min_size=900 * GIB), "large"),
+        (policy("iso listed renamed linux", wipe=True), "linux"),
+        (policy("abandoned"), "abandoned"),
+        (policy("empty linux interrupted"), "interrupted"),
+        (policy("interrupted empty", serial="S1"), "empty"),
+        (policy("empty linux own", reinstall=True), "own"),
+        (policy("empty", reinstall=True), "empty"),
+    ],
+)
+def test_the_rule_chooses_a_disk(case: Policy, chosen: str) -> None:
+    assert case.choose().path == chosen
+
+
+@pytest.mark.parametrize(
+    ("case", "reason", "started"),
+    [
+        (policy("iso"), "it has no disk", ""),
+        (policy("empty large"), "2 disks are empty", ""),
+        (policy("tiny"), "too small, 8.0 GiB", ""),
+        (policy("data"), "data, 100.0 GiB, PM893, serial S2: xfs archive", ""),
+        (policy("data empty", serial="S2"), "no suitable disk is empty", ""),
+        (policy("empty", serial="S1", path="twin"), "no disk is suitable", ""),
+        (policy("data empty", wipe=True), "2 disks may be wiped", ""),
+        (policy("data linux", wipe=True, smallest=True), "2 disks may be wiped", ""),
+        (policy("path1 path2", path="path1"), "multipath", ""),
+        (policy("broken data", wipe=True), "unreadable", ""),
+        (policy("empty")._replace(data_disks=["typo"]), "lacks the data disk typo", ""),
+        (policy("linux empty", serial="S1"), "another operating system", "linux"),
+        (policy("linux", reinstall=True), "another operating system", ""),
+        (policy("linux own"), "already installed", "own"),
+        (policy("own data", serial="S2", wipe=True), "already installed", "own"),
+        (policy("own empty", serial="S1", reinstall=True), "ruled out", ""),
+        (policy("own clone", reinstall=True), "several disks", ""),
+    ],
+)
+def test_a_doubtful_choice_is_refused(case: Policy, reason: str, started: str) -> None:
+    with pytest.raises(AgentError, match=reason):
+        case.choose()
+    assert [disk.path for disk in case.systems_to_start()] == started.split()
+
+
+def test_no_pair_of_disks_loses_data_without_permission() -> None:
+    for names, wipe, smallest, reinstall in product(combinations(DISKS, 2), *[(False, True)] * 3):
+        for path in (None, *names):
+            try:
+                disk = policy(" ".join(names), reinstall=reinstall, wipe=wipe, smallest=smallest, path=path).choose()
+            except AgentError:
+                continue
+            assert path in (None, disk.path)
+            assert disk.path not in ("iso", "tiny", "broken", "listed", "renamed")
+            assert disk.content is Content.EMPTY or wipe or (reinstall and disk.owner == "me")
+            assert "own" not in names or (reinstall and disk.path == "own")
