@@ -36,8 +36,8 @@ class Machine(NamedTuple):
         macs = sorted((card / "address").read_text().strip() for card in cards)
         return cls("arm64" if os.uname().machine == "aarch64" else "amd64", macs, serial, time.time())
 
-    def check(self, seed: Seed) -> None:
-        """Raise AgentError if first boot would refuse the seed on this machine."""
+    def check_identity(self, seed: Seed) -> None:
+        """Raise AgentError if the seed is for another machine."""
         name = seed.settings.name
         for key, values, actual in (
             ("arch", [seed.settings.arch], [self.arch]),
@@ -50,6 +50,9 @@ class Machine(NamedTuple):
                     f"  {name} has the {key} {missing[0]}. This machine has: {', '.join(actual) or 'none'}",
                     f"attach this machine's own ISO. Or correct '{key}' in the cluster file, and build again: doit",
                 )
+
+    def check_clock(self, seed: Seed) -> None:
+        """Raise AgentError if the seed is not valid yet, or has expired."""
         built = int(seed.values("from")[0])
         if self.clock < built - _CLOCK_TOLERANCE:
             raise AgentError(
@@ -59,7 +62,7 @@ class Machine(NamedTuple):
         if seed.settings.expires and self.clock >= install_by:
             raise AgentError(
                 f"cannot install this machine: the ISO has expired\n  installBy: {_date(install_by)}",
-                f"build a new ISO: doit rekey {name} && doit. If that date has not passed, {_SET_CLOCK}",
+                f"build a new ISO: doit rekey {seed.settings.name} && doit. If that date is still ahead, {_SET_CLOCK}",
             )
 
 

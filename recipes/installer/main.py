@@ -79,8 +79,10 @@ def _wait_for_plan(console: Console, mounts: ExitStack, *, reinstall: bool) -> P
                 verified = seed.read(mounts.enter_context(mounted(drive.path, "iso9660", _MEDIA)))
             policy = _policy(drives, verified.settings, reinstall=reinstall)
             systems = policy.systems_to_start()
+            machine = Machine.observe()
+            machine.check_identity(verified)
             if not systems:  # an installed machine must not be asked to renew its ISO
-                Machine.observe().check(verified)
+                machine.check_clock(verified)
             return Plan(verified, drive, policy.choose())
         except AgentError as error:
             errors = [error]

@@ -183,7 +183,17 @@ def test_wiping_and_reinstalling_survive_power_cuts(machine: Server, media: Medi
     machine.expect("step 3 of 5", failures=REFUSALS)
     wait(lambda: disk.path.stat().st_blocks * 512 > 30e6, 600, "a part of the image is written", interval=0.05)
     power_cycle(machine)
-    assert "interrupted" in machine.expect("step 5 of 5", failures=REFUSALS)
+    assert "interrupted" in machine.expect("step 2 of 5", failures=REFUSALS)
+    with disk.path.open("r+b", buffering=0) as file:
+        # The disk loses a sector of os.img, of which the machine's page cache has a good copy.
+        def lose_sector() -> bool:
+            os.pwrite(file.fileno(), bytes(512), 50 << 20)
+            return "step 4 of 5" in machine.console
+
+        wait(lose_sector, 600, "the disk is written", interval=0.1)
+    machine.expect("os.img differs from the original", failures=(*REFUSALS, "step 5 of 5"))
+    power_cycle(machine)
+    assert "interrupted" in machine.expect("step 5 of 5", failures=(*REFUSALS, STARTED))
     power_cycle(machine)
     machine.expect(STARTED, failures=(*REFUSALS, "loading the installer"))
     machine.crash()

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from recipes.artifacts import seed, trust
+from recipes.artifacts.operating_system import installer
 from recipes.credentials import store
 from recipes.credentials.store import Life
 from recipes.formats import signed_tarball
@@ -56,7 +57,10 @@ def baked(folder: Path) -> Baked:
     cluster = samples.ha()
     secrets = artifacts.secrets(folder, cluster)
     _, tarball = artifacts.bake(folder, cluster, cluster.workers[0], artifacts.Parts(folder / "parts"), secrets)
-    documents = seed.documents(cluster, cluster.workers[0], LIFE, sha256="5" * 64, sign=partial(store.sign, secrets))
+    settings = installer.settings(cluster.workers[0], secrets, "5" * 64, {})
+    documents = seed.documents(
+        cluster, cluster.workers[0], LIFE, sha256="5" * 64, installer=settings, sign=partial(store.sign, secrets)
+    )
     iso = seed.write(documents, tarball, folder / "seed.iso", mtime=artifacts.MTIME)
     (folder / "media").mkdir()
     subprocess.run(["bsdtar", "-xf", iso.path, "-C", folder / "media"], check=True)

@@ -86,6 +86,7 @@ def test_a_silent_verifier_accepts_nothing(folder: Path, monkeypatch: pytest.Mon
 def test_another_machine_or_time_is_refused(original: Path, change: dict[str, Any], reason: str) -> None:
     verified = seed.read(original)
     machine = Machine("amd64", ["52:54:00:00:00:01", MAC], "S1", time.time())
-    machine.check(verified)
+    check = Machine.check_clock if "clock" in change else Machine.check_identity
+    check(machine, verified)
     with pytest.raises(AgentError, match=reason):
-        machine._replace(**change).check(verified)
+        check(machine._replace(**change), verified)

@@ -12,6 +12,7 @@ from recipes.agent.install import cleanup
 from recipes.agent.install.cleanup import wipe_seed_partition  # conftest.py replaces the name in the module
 from recipes.agent.protocol.errors import InstallError
 from recipes.artifacts import seed
+from recipes.installer import layout
 
 
 class Disks(NamedTuple):
@@ -95,3 +96,11 @@ def test_copies_of_the_tarball_are_removed(tmp_path: Path, caplog: pytest.LogCap
     cleanup.remove_tarball_copies(system, media)
     assert [[path.name for path in folder.iterdir()] for folder in folders] == [["other"], ["other"]]
     assert caplog.text.count("because it contains secrets") == 2
+
+
+def test_the_installers_copy_of_the_tarball_is_removed(tmp_path: Path) -> None:
+    tarball = tmp_path / layout.TARBALL
+    tarball.parent.mkdir(parents=True)
+    tarball.touch()
+    cleanup.remove_tarball_copies(System(tmp_path), None)
+    assert not tarball.exists()
