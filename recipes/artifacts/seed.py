@@ -25,9 +25,11 @@ import pycdlib.pycdlib
 import pycdlib.utils
 
 from recipes.agent.protocol import payload_list
-from recipes.credentials.store import Life
+from recipes.credentials import passphrases
+from recipes.credentials.store import Life, Secrets
+from recipes.formats import signed_tarball
 from recipes.formats.iso import BLOCK, EFI_IMAGE, EFI_TYPE, master_boot_record
-from recipes.installer.settings import Settings
+from recipes.installer.settings import ENCRYPTED_TARBALL, PAYLOAD, Settings
 from recipes.model.cluster import Cluster, Node, User
 from recipes.render import overlays
 from recipes.render.network import configuration
@@ -207,6 +209,17 @@ def write(contents: Mapping[str, bytes | Path], tarball: Path, target: Path, *, 
         mtime: Seconds since 1970.
     """
     return write_iso({**contents, "node.tar": tarball}, target, label=LABEL, mtime=mtime)
+
+
+def encrypted_files(node: Node, secrets: Secrets, tarball: Path, payload: Path | None) -> dict[str, bytes | Path]:
+    """Return the files that a seed with a passphrase has in place of node.tar.
+
+    Args:
+        payload: None for thin media. A payload has no secret, and is not encrypted.
+    """
+    _, thin = signed_tarball.without_payload(tarball)
+    encrypted = passphrases.encrypt(thin, secrets.iso_passphrases[node.name], secrets.serial_seed)
+    return {ENCRYPTED_TARBALL: encrypted, PAYLOAD: payload} if payload else {ENCRYPTED_TARBALL: encrypted}
 
 
 def write_payloads(images: Mapping[str, Path], target: Path, *, sign: Callable[[bytes], bytes], mtime: int) -> Seed:

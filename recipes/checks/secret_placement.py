@@ -136,6 +136,8 @@ _SSH = Kind("baked SSH host key", tuple(SecretLocation(role, node.HOST_KEY) for 
 _OPERATOR_SECRETS = Kind("secrets in the operator's objects", (_OPERATOR_OBJECTS, _VALUES))
 _MANIFESTS = Kind("signing key of manifests")
 _SERIALS = Kind("seed of serial numbers")
+_RECOVERY = Kind("key that opens recovery keys")
+_PASSPHRASE = Kind("ISO passphrase", per_machine=True)
 _MASTERS = Kind("system:masters credential")
 
 TABLE: tuple[Kind, ...] = (
@@ -152,6 +154,8 @@ TABLE: tuple[Kind, ...] = (
     _OPERATOR_SECRETS,
     _MANIFESTS,
     _SERIALS,
+    _RECOVERY,
+    _PASSPHRASE,
     _MASTERS,
 )
 _LOCATIONS = tuple((kind, location) for kind in TABLE for location in kind.locations)
@@ -248,6 +252,8 @@ def _index_of_secrets(cluster: Cluster, secrets: Secrets) -> SecretIndex[Secret]
         },
     }
     texts = dict.fromkeys(secrets.backup_key.split(), Secret(_BACKUP))
+    texts |= dict.fromkeys(secrets.recovery_identity.split(), Secret(_RECOVERY))
+    texts |= {passphrase: Secret(_PASSPHRASE, machine) for machine, passphrase in secrets.iso_passphrases.items()}
     for owner, identity in secrets.update_keys.items():
         texts[identity.strip()] = Secret(_WORKERS) if owner == WORKERS else Secret(_UPDATE, owner)
     for user, password in filter(None, map(registry_login.credentials, cluster.registries)):

@@ -445,6 +445,9 @@ class ClusterFile(SystemSettings):
         [], description="Debian packages to add to the operating system. Their installation scripts do not run"
     )
     disk_encryption: bool = Field(False, description="Whether ISOs encrypt the system's disk, with a key in the TPM")
+    iso_passphrase: bool = Field(
+        False, description="Whether the ISOs of control planes and etcd machines need a passphrase at the console"
+    )
     packages: Literal["current", "locked"] = Field(
         "current",
         description="What to do if the mirror lacks a locked Debian package. current: use another one; locked: fail",

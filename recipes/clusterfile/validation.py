@@ -131,6 +131,7 @@ class _Rules:
         base_images = tuple(self._base_images())
         manifests = tuple(self._manifests())
         self._check_operating_system()
+        self._check_encryption()
         charts = tuple(self._charts())
         if not self.errors:  # an error may be the reason why something is out of reach
             self._report(chain(reachability.findings(spec, machines), addon_rules.findings(spec, machines)))
@@ -171,6 +172,17 @@ class _Rules:
         if self.spec.operating_system == "none" and self.spec.extra_packages:
             remedy = "Remove extraPackages, and install the packages in your own Linux."
             self.error("extraPackages has no effect with operatingSystem: none", remedy, "extraPackages", key=True)
+
+    def _check_encryption(self) -> None:
+        spec = self.spec
+        for key, is_set in (("diskEncryption", spec.disk_encryption), ("isoPassphrase", spec.iso_passphrase)):
+            if is_set and spec.operating_system == "none":
+                problem = f"cannot use {key} with operatingSystem: none: such ISOs have no installer"
+                self.error(problem, "Remove one of the two keys.", key, key=True)
+        mount_points = sorted({disk.mount_point for entry in (spec, *spec.nodes, *spec.pools) for disk in entry.disks})
+        if spec.disk_encryption and mount_points:
+            problem = f"diskEncryption does not encrypt the disks for {', '.join(mount_points)}"
+            self.warn(problem, "Keep confidential data on the system's disk.", "diskEncryption")
 
     def _check_lifetimes(self) -> None:
         validity = self.spec.validity

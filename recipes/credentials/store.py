@@ -5,11 +5,13 @@
                                        the SHA-256 of every key and certificate below
       ca/<name>.crt, .key              the CAs; ca/cross-signed.crt: the main CA, signed by the one before it
       keys/<node>/<profile>.key        private keys of the machines' certificates (keys/_<name>: an administrator's)
+      keys/<node>/iso.passphrase       decrypts the node files in a machine's ISO, only with isoPassphrase
       service-account.key, .pub        signs service account tokens
       signing.key, .pub                signs the artifacts' manifests
       encryption.key                   encrypts Secrets in etcd (32 bytes, base64)
       retired/<id>/                    the files above that one rotation has replaced (rotation.py)
       backup.key                       encrypts backups of etcd (an age identity)
+      recovery.key                     decrypts the disks' recovery keys (an age identity), only with diskEncryption
       update/<node>.key                decrypts a machine's files in updates (age); _workers.key: those of all workers
       serial.seed                      derives the certificates' serial numbers (32 bytes, base64)
       tokens.json                      node -> bootstrap token
@@ -50,7 +52,7 @@ import pyrage
 
 from recipes.agent.protocol.administrators import ADMIN_USER
 from recipes.agent.protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys
-from recipes.credentials import pki, shared
+from recipes.credentials import passphrases, pki, shared
 from recipes.credentials.encryption import (
     ENCRYPTED,
     TEMPORARY_SUFFIX,
@@ -77,6 +79,8 @@ from recipes.util.locks import locked
 _RECORD = "cluster.json"
 _JOURNAL = "journal"
 _BACKUP = "backup.key"
+_RECOVERY = "recovery.key"
+_PASSPHRASE = "iso.passphrase"  # noqa: S105 - the name of a file
 _TOKENS = "tokens.json"
 _SSH = "ssh-host-keys.json"
 _LAST_BUILD = "last-build.json"
@@ -138,6 +142,8 @@ class Secrets:
     keys: Keys  # the state of the shared keys above
     previous: Secrets | None = field(repr=False)  # with the shared keys from before the last rotation
     backup_key: bytes = field(repr=False)  # empty if it has not been generated yet
+    recovery_identity: bytes = field(repr=False)  # empty if the cluster never had diskEncryption; rekey() keeps it
+    iso_passphrases: Mapping[str, bytes] = field(repr=False)  # by node
     update_keys: Mapping[str, bytes] = field(repr=False)  # by profiles.update_owner(); rekey() keeps them
     serial_seed: bytes = field(repr=False)  # 32 bytes
     tokens: Mapping[str, Token] = field(repr=False)  # by node, including machines no longer in the cluster file
@@ -420,8 +426,11 @@ def _complete(cluster: Cluster, contents: _Contents, now: datetime) -> _Contents
     """Add the secrets that owners lack. The lifetime of an owner without any secrets begins now."""
     key_files = [_key_file(owner, spec.name) for owner, spec in leaf_owners(cluster)]
     keys = {name: _new_key(cluster) for name in key_files if name not in contents.files}
+    passphrase_files = [f"keys/{node.name}/{_PASSPHRASE}" for node in cluster.nodes if cluster.needs_passphrase(node)]
+    keys |= {name: passphrases.generate() for name in passphrase_files if name not in contents.files}
     update_owners = {WORKERS, *map(update_owner, cluster.nodes)}
     identities = [_BACKUP] + [f"update/{owner}.key" for owner in update_owners]
+    identities += [_RECOVERY] if cluster.disk_encryption else []
     age_keys = {name: _new_age_identity() for name in sorted(identities) if name not in contents.files}
     tokens = _generate_tokens(cluster, contents.tokens)
     old_owners = {*contents.tokens, *_owners_of(contents.files)}
@@ -522,6 +531,8 @@ def _secrets(cluster: Cluster, contents: _Contents) -> Secrets:
         keys=state,
         previous=previous,
         backup_key=files.get(_BACKUP, b""),
+        recovery_identity=files.get(_RECOVERY, b""),
+        iso_passphrases={Path(name).parent.name: data for name, data in files.items() if name.endswith(_PASSPHRASE)},
         update_keys={Path(name).stem: data for name, data in files.items() if name.startswith("update/")},
         serial_seed=base64.b64decode(files["serial.seed"]),
         tokens=contents.tokens,

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import select
+import termios
 import textwrap
 import threading
 import time
@@ -15,6 +17,7 @@ from recipes.agent.protocol.errors import AgentError
 _WIDTH = 79  # characters
 _BAR_WIDTH = 20
 _STEPS = 5
+_LOCAL_MODES = 3  # index in the result of tcgetattr()
 
 
 class Console:
@@ -25,7 +28,7 @@ class Console:
         self._reported: list[str] = []
         for device in devices:
             with suppress(OSError):  # a missing or blocked serial port must not stop the installation
-                self._descriptors.append(os.open(device, os.O_WRONLY | os.O_NOCTTY | os.O_NONBLOCK))
+                self._descriptors.append(os.open(device, os.O_RDWR | os.O_NOCTTY | os.O_NONBLOCK))
 
     def say(self, text: str) -> None:
         """Show lines of text. Labels of disks are untrusted, so control characters are replaced."""
@@ -43,6 +46,21 @@ class Console:
             if text not in self._reported:
                 self.say(text)
         self._reported = texts
+
+    def ask_secret(self, prompt: str) -> str:
+        """Return the next line from any console, and turn their echo off. An empty line repeats the prompt."""
+        while True:
+            terminals = [descriptor for descriptor in self._descriptors if os.isatty(descriptor)]
+            for terminal in terminals:
+                attributes = termios.tcgetattr(terminal)
+                attributes[_LOCAL_MODES] &= ~termios.ECHO
+                termios.tcsetattr(terminal, termios.TCSANOW, attributes)
+            self._write(prompt)
+            readable, _, _ = select.select(terminals, [], [])
+            self._write("\n")
+            with suppress(OSError):  # a serial port has hung up
+                if line := os.read(readable[0], 4096).strip():
+                    return line.decode(errors="replace")
 
     @contextmanager
     def progress(self, total: int, counter: Callable[[], int]) -> Iterator[None]:

@@ -11,6 +11,8 @@ Files = dict[str, bytes | Path]  # path in a partition -> content, or the file t
 
 CLOUD_INIT_DOCUMENTS = ("user-data", "meta-data", "network-config")
 TARBALL = f"{paths.INSTALLER_SEED.lstrip('/')}/node.tar"  # in the root partition
+PAYLOAD = f"{paths.INSTALLER_SEED.lstrip('/')}/payload.img"  # only if the seed has the payload as a separate file
+NEW_RECOVERY_KEY = ".recovery-key"  # only in an encrypted root partition, for overlays/initrd/assemble-root
 
 
 def esp_name(marker: str) -> str:
@@ -47,9 +49,10 @@ def write_definitions(folder: Path, marker: str, esp: Files, root: Files) -> Non
     systemd-repart silently skips sources below /run, so neither the folder nor a file may be there.
     """
     (folder / "root" / TARBALL).parent.mkdir(0o700, parents=True)  # the tarball keeps the mode that it has on an ISO
+    encryption = ["Encrypt=tpm2"] if NEW_RECOVERY_KEY in root else []
     partitions = {
         "esp": (esp, ["Format=vfat", f"Label={esp_name(marker)}", "SizeMinBytes=2G", "SizeMaxBytes=2G"]),
-        "root": (root, ["Format=ext4", "Label=nodebake-root"]),
+        "root": (root, ["Format=ext4", "Label=nodebake-root", *encryption]),
     }
     for number, (kind, (files, options)) in enumerate(partitions.items(), 1):
         lines = ["[Partition]", f"Type={kind}", *options, f"CopyFiles={folder / kind}:/"]

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from recipes.agent.protocol import os_image
 from recipes.agent.protocol.errors import AgentError
-from recipes.installer import disks, firmware, layout, seed, writing
+from recipes.installer import disks, encryption, firmware, layout, passphrase, seed, writing
 from recipes.installer.console import Console
 from recipes.installer.disks import Disk, Esp
 from recipes.installer.machine import Machine
@@ -24,6 +24,7 @@ from recipes.installer.settings import Settings
 _BOOT_FILES = Path("/")
 _MEDIA = Path("/media")
 _DEFINITIONS = Path("/definitions")
+_DECRYPTED_TARBALL = Path("/node.tar")
 _RETRY_SECONDS = 5
 _CHECK_DISK = "check or replace the disk, check the drive with the ISO, and restart"
 
@@ -49,7 +50,7 @@ def main() -> None:
         with ExitStack() as mounts:
             console.step(1, "checking this machine")
             if plan := _wait_for_plan(console, mounts, reinstall=reinstall):
-                _verify(console, plan)
+                plan = _verify(console, plan)
                 _confirm_target(plan, reinstall=reinstall)
                 _install(console, plan)
     except AgentError as error:
@@ -83,6 +84,8 @@ def _wait_for_plan(console: Console, mounts: ExitStack, *, reinstall: bool) -> P
             machine.check_identity(verified)
             if not systems:  # an installed machine must not be asked to renew its ISO
                 machine.check_clock(verified)
+                if verified.settings.recovery_recipient:
+                    encryption.check_tpm()
             return Plan(verified, drive, policy.choose())
         except AgentError as error:
             errors = [error]
@@ -117,15 +120,18 @@ def _pass_on(console: Console, esps: Sequence[Esp]) -> None:
     console.say(f"Nodebake: no disk was changed. Passing on to the entry '{label}'")
 
 
-def _verify(console: Console, plan: Plan) -> None:
+def _verify(console: Console, plan: Plan) -> Plan:
+    """Verify the ISO, and return the plan with a seed that needs no passphrase."""
     console.say(f"  Machine: {plan.seed.settings.name}\n  Disk:    {plan.target}: {plan.target.summary}")
     console.step(2, "verifying the ISO")
     with reported_as("cannot read the ISO", seed.COPY_AGAIN):
         plan.seed.verify_boot_files(_BOOT_FILES)
-        with console.progress(plan.seed.tarball.stat().st_size, plan.drive.bytes_read):
-            if not plan.seed.is_own_tarball(plan.seed.tarball):
+        plan = plan._replace(seed=passphrase.unlock(console, plan.seed, _DECRYPTED_TARBALL))
+        with console.progress((plan.seed.payload or plan.seed.tarball).stat().st_size, plan.drive.bytes_read):
+            if not plan.seed.is_own_tarball(plan.seed.tarball, plan.seed.payload):
                 raise AgentError("cannot use the ISO: node.tar is damaged or cut off", seed.COPY_AGAIN)
     console.say(f"  The ISO is intact, and signed with the key\n  {plan.seed.fingerprint}")
+    return plan
 
 
 def _confirm_target(plan: Plan, *, reinstall: bool) -> None:
@@ -143,6 +149,10 @@ def _install(console: Console, plan: Plan) -> None:
     slot = {name: _BOOT_FILES / name for name in os_image.SLOT_FILES}
     esp = layout.esp_files(marker, Path(os_image.ESP_TEMPLATE), slot)
     root = layout.root_files(plan.seed.documents, plan.seed.tarball)
+    if plan.seed.payload:
+        root[layout.PAYLOAD] = plan.seed.payload
+    if recipient := plan.seed.settings.recovery_recipient:
+        root[layout.NEW_RECOVERY_KEY], esp[os_image.RECOVERY_KEY] = encryption.new_recovery_key(recipient)
     layout.write_definitions(_DEFINITIONS, marker, esp, root)
     size = sum(file.stat().st_size for file in (esp | root).values() if isinstance(file, Path))
 

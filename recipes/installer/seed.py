@@ -34,11 +34,13 @@ class Seed(NamedTuple):
     Attributes:
         documents: Name -> content. A drive may return other bytes when it is read again.
         tarball: The node tarball, which is not verified yet.
+        payload: The payload if it is a separate file. It is not verified yet either.
     """
 
     documents: Mapping[str, bytes]
     settings: Settings
     tarball: Path
+    payload: Path | None = None
 
     @property
     def fingerprint(self) -> str:
@@ -58,10 +60,10 @@ class Seed(NamedTuple):
                         f"{COPY_AGAIN}. A thin seed needs the boot.iso of the same build",
                     )
 
-    def is_own_tarball(self, tarball: Path) -> bool:
-        """Return True if a file is this seed's node tarball, and is intact."""
+    def is_own_tarball(self, tarball: Path, payload: Path | None = None) -> bool:
+        """Return True if a file is this seed's node tarball, and is intact. A separate payload is checked too."""
         try:
-            verdict = run("sh", VERIFIER, "verify", "--fingerprint", self.fingerprint, tarball)
+            verdict = run("sh", VERIFIER, "verify", "--fingerprint", self.fingerprint, tarball, payload or "")
             with tarball.open("rb") as file:
                 file.seek(-_SIGNATURE_FROM_END, os.SEEK_END)
                 signed_lines = file.read().partition(b"\nsignature ")[0]

@@ -10,6 +10,9 @@ from recipes.agent.protocol import os_image
 
 ARCHIVE = "installer.img"
 BOOT_FILES = (*os_image.SLOT_FILES, ARCHIVE)  # the media's GRUB puts them into the root folder of the initrd
+# A seed with a passphrase has these files in place of node.tar. The tarball has no payload, so it fits into memory.
+ENCRYPTED_TARBALL = "node.tar.age"
+PAYLOAD = "payload.img"  # not on thin media
 SMALLEST_DISK = 8 << 30  # bytes
 
 
@@ -46,6 +49,7 @@ class Settings(NamedTuple):
         boot_files: SHA-256 (hex) of each of BOOT_FILES, and of the boot loaders.
         expires: First boot refuses this machine after installBy.
         data_disks: The devices in the key `disks`.
+        recovery_recipient: The age recipient of the recovery key, or None if the disk is not to be encrypted.
     """
 
     name: str
@@ -57,6 +61,7 @@ class Settings(NamedTuple):
     expires: bool
     rule: DiskRule
     data_disks: Sequence[str]
+    recovery_recipient: str | None = None
 
     def lines(self) -> list[str]:
         """Return the first lines of `valid-for`. With this header, GRUB's load_env can read the marker."""

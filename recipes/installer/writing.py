@@ -10,11 +10,11 @@ import io
 import json
 import os
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import NamedTuple
 
-from recipes.installer import disks, layout
+from recipes.installer import disks, encryption, layout
 from recipes.installer.programs import mounted, run
 from recipes.installer.seed import Seed
 
@@ -42,10 +42,14 @@ class Written(NamedTuple):
         """Raise OSError unless the partitions have these files."""
         with self._uncached(self.esp) as device, mounted(device, "vfat", _MOUNT_POINT) as folder:
             compare(folder, esp)
-        with self._uncached(self.root) as device, mounted(device, "ext4", _MOUNT_POINT) as folder:
-            compare(folder, {name: content for name, content in root.items() if name != layout.TARBALL})
+        with (
+            self._uncached(self.root) as partition,
+            encryption.unlocked(partition) if seed.settings.recovery_recipient else nullcontext(partition) as device,
+            mounted(device, "ext4", _MOUNT_POINT) as folder,
+        ):
+            compare(folder, {name: root[name] for name in root if name not in (layout.TARBALL, layout.PAYLOAD)})
             # The tarball may not fit into memory, so its copy came from the drive, and needs its own verification.
-            if not seed.is_own_tarball(folder / layout.TARBALL):
+            if not seed.is_own_tarball(folder / layout.TARBALL, seed.payload and folder / layout.PAYLOAD):
                 raise OSError("node.tar differs from the original")
 
     def commit(self) -> None:
@@ -70,6 +74,7 @@ def write(device: str, owner: str, definitions: Path) -> Written:
     _replace_mbr(device, mark)
     # Discarding would remove the mark. In an initrd, the default root is /sysroot.
     options = ["--empty=force", "--discard=no", "--root=/", "--seed=random", "--dry-run=no", "--json=short"]
+    options += ["--tpm2-pcrs="]  # with a PCR, an update of the firmware could lock the machine out
     try:
         report = run("systemd-repart", f"--definitions={definitions}", *options, device)
     finally:

@@ -143,6 +143,9 @@ class Container(Machine):
     def insert(self, iso: Path) -> None:
         self._drives.insert(iso)
 
+    def add_tarball(self, tarball: Path) -> None:
+        self._drives.add_tarball(tarball)
+
     def eject(self, label: str) -> None:
         self._drives.eject(label)
 

@@ -84,6 +84,8 @@ class Lab:
             node = self.cluster.node(name)
             machine = (kind or self._kind)(node, self.folder / name, self.namespaces, self.switch)
             machine.insert(self.build / "seeds" / f"{name}.iso")
+            if isinstance(machine, Container) and self.cluster.needs_passphrase(node):
+                machine.add_tarball(self.build / "nodes" / f"{name}.tar")
             self.machines[name] = machine
         return self.machines[name]
 

@@ -68,6 +68,10 @@ class Drives:
         except OSError:
             shutil.copyfile(iso, self.volumes / name)
 
+    def add_tarball(self, tarball: Path) -> None:
+        """Add a plain node tarball to a seed with a passphrase. A container has no installer that could ask."""
+        shutil.copyfile(tarball, self._contents / "cidata" / "node.tar")
+
     def eject(self, name: str) -> None:
         (self.volumes / name).unlink()
         shutil.rmtree(self._contents / name, ignore_errors=True)  # a damaged volume has no contents

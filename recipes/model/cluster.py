@@ -322,12 +322,17 @@ class Cluster:
     settings: Settings = field(default_factory=Settings)
     kubernetes_version: str | None = None  # such as "v1.36.8"; None: the version in components.yaml
     disk_encryption: bool = False
+    iso_passphrase: bool = False
     operating_system: Literal["debian", "none"] = "debian"
     extra_packages: tuple[str, ...] = ()  # Debian packages for the operating system image
 
     @property
     def has_os_image(self) -> bool:
         return self.operating_system != "none"
+
+    def needs_passphrase(self, node: Node) -> bool:
+        """Return whether the node files in a machine's ISO are encrypted."""
+        return self.iso_passphrase and node.role in ("control-plane", "etcd")
 
     @property
     def kubernetes(self) -> MinorVersion:

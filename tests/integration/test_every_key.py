@@ -186,6 +186,7 @@ EXEMPT = {
     "baseImages.arch": "only concerns new disk images",
     "baseImages.sha256": "only concerns new disk images",
     "installBy": "only concerns new keys",
+    "isoPassphrase": "only concerns ISOs: see tests/integration/test_iso_passphrase.py",
     "keyType": "only concerns new keys",
     "validity.ca": "only concerns new keys",
     **{

@@ -101,7 +101,7 @@ def build_cluster(folder: Path, cluster: Cluster) -> BuiltCluster:
         sha256 = Verifier(build)._check_tarball(tarball, tarball).sha256
         life = build.secrets.life(node.name)
         sign = partial(store.sign, build.secrets)
-        settings = installer.settings(node, build.secrets, sha256, boot.digests)
+        settings = installer.settings(cluster, node, build.secrets, sha256, boot.digests)
         documents = seed.documents(cluster, node, life, sha256=sha256, sign=sign, installer=settings)
         contents = {**documents, **boot.contents} if node is full else documents
         seed.write(contents, tarball, build.paths.seed(node), mtime=artifacts.MTIME)

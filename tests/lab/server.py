@@ -87,6 +87,7 @@ class Server(EmulatedMachine):
     secure_boot: whether the firmware has Microsoft's keys and enforces them. Each setting has its own UEFI variables.
     disks: one empty virtio disk at first; see new_disk()
     drive: the kind of the first drive. The others are CD drives.
+    tpm: the state of the TPM, from new_tpm(), or None for a server without one
     extra_arguments: for QEMU. A device with `bootindex=0` comes first in the boot order.
     """
 
@@ -98,6 +99,7 @@ class Server(EmulatedMachine):
         self.secure_boot = True
         self.disks = [self.new_disk()]
         self.drive: Drive = "cd"
+        self.tpm: Path | None = None
         self.extra_arguments: list[Argument] = []
         self._firmware_files = rootfs.obtain(rootfs.FIRMWARE[node.arch]) / "usr/share"
         self._seen = 0  # the number of characters of the console that expect() skips
@@ -112,9 +114,27 @@ class Server(EmulatedMachine):
         os.truncate(path, size)
         return Disk(path, bus, sector_size, serial or path.stem)
 
+    def new_tpm(self) -> Path:
+        """Return a new TPM 2.0 for `tpm`. It has one PCR bank, because the firmware hashes os.img once for each."""
+        state = self._folder / f"tpm{len(list(self._folder.glob('tpm*')))}"
+        state.mkdir()
+        host.run(["swtpm_setup", "--tpm2", "--tpm-state", state, "--pcr-banks", "sha256"])
+        return state
+
+    def _start_tpm(self) -> list[str]:
+        """Start the TPM, which ends with QEMU. Return QEMU's arguments."""
+        if self.tpm is None:
+            return []
+        socket = f"/run/{self.name}.tpm{time.monotonic_ns()}"
+        options = [f"--tpmstate=dir={self.tpm}", f"--ctrl=type=unixio,path={socket}"]
+        self._namespaces.start(["swtpm", "socket", "--tpm2", "--terminate", *options])
+        wait(self._namespaces.path(socket).exists, 60, "swtpm listens")
+        backend = ["-chardev", f"socket,id=swtpm,path={socket}", "-tpmdev", "emulator,id=tpm,chardev=swtpm"]
+        return [*backend, "-device", "tpm-crb,tpmdev=tpm"]
+
     def _boot(self) -> list[Argument]:
         self._seen = len(self.console)
-        return ["sh", "-c", 'exec "$@" <>"$0"', self._serial_input, *super()._boot()]
+        return ["sh", "-c", 'exec "$@" <>"$0"', self._serial_input, *super()._boot(), *self._start_tpm()]
 
     def _hardware(self) -> list[Argument]:
         screen = ["-device", _SCREEN[self.node.arch]]

@@ -33,5 +33,5 @@ def seed_documents(
         sign,
     )
     signed_tarball.write(block, content, tarball, mtime=1, payload=payload)
-    settings = installer.settings(node, secrets, sha256, boot_files)
+    settings = installer.settings(cluster, node, secrets, sha256, boot_files)
     return seed.documents(cluster, node, LIFE, sha256=sha256, sign=sign, installer=settings)

@@ -38,6 +38,7 @@ PACKAGES = {  # program -> Debian package
     "sfdisk": "fdisk",
     "sgdisk": "gdisk",
     "skopeo": "skopeo",
+    "swtpm_setup": "swtpm-tools",
     "sysctl": "procps",
     "systemd-analyze": "systemd",
     "systemd-sysusers": "systemd",

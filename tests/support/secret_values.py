@@ -18,6 +18,8 @@ def values(stored: store.Secrets) -> dict[str, bytes]:
     secrets |= {f"{owner}: token": token.secret.encode() for owner, token in stored.tokens.items()}
     secrets |= {f"{owner}: ssh": ssh_number(key.private) for owner, key in stored.ssh_host_keys.items()}
     secrets |= {f"{owner}: update": key.strip() for owner, key in stored.update_keys.items()}
+    secrets |= {f"{owner}: passphrase": passphrase for owner, passphrase in stored.iso_passphrases.items()}
+    secrets |= {"recovery": stored.recovery_identity.strip()} if stored.recovery_identity else {}
     return secrets | {
         "backup": stored.backup_key.strip(),
         "service account": pki.private_number(stored.service_account.private_pem),

@@ -36,6 +36,7 @@ def remove_tarball_copies(system: System, media: Path | None) -> None:
             log.debug("cannot remove %s, which contains secrets: %s", tarball, error.strerror)
         else:
             log.info("removed %s, because it contains secrets", tarball)
+    system.path(f"{paths.INSTALLER_SEED}/payload.img").unlink(missing_ok=True)  # from an ISO with a passphrase
 
 
 def disable_cloud_init(system: System) -> None:

@@ -7,6 +7,7 @@ architecture and clock.
 from __future__ import annotations
 
 import grp
+import logging
 import pwd
 import re
 import shutil
@@ -14,13 +15,15 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from ..host import identity
-from ..host.system import System
+from ..host.system import System, run
 from ..protocol import paths, rotation
 from ..protocol.daemons import DAEMONS
 from ..protocol.errors import InstallError
 from ..protocol.exit_codes import ExitCode
 from ..status import apparmor
 from .artifact import Artifact
+
+log = logging.getLogger(__name__)
 
 _KUBELET = "kubelet.service"
 # What the operating system has to have: program -> the unit that needs it, or "" if every machine needs it.
@@ -64,6 +67,8 @@ def check(system: System, artifact: Artifact, *, is_new: bool) -> None:
     _check_memory(system, machine.role)
     if identity.environment(artifact.node_files)["SWAP"] == "refuse":
         _check_swap(system)
+    if "DISK_ENCRYPTION" in identity.environment(artifact.node_files):
+        _check_encryption(system, is_new=is_new)
     _check_users(sources[paths.SYSTEM_USERS])
     if not system.exists("/run/systemd/container"):  # a container uses the kernel of its host
         for modules in sorted(sources.keys() & {paths.KERNEL_MODULES, paths.EXTRA_KERNEL_MODULES}):
@@ -153,6 +158,20 @@ def _check_swap(system: System) -> None:
             "run swapoff -a on this machine, and remove the swap from /etc/fstab."
             " Or set 'swap: off' in the cluster file, and build again on the build host: doit",
         )
+
+
+def _check_encryption(system: System, *, is_new: bool) -> None:
+    """Refuse a new machine without dm-crypt. A running machine must take updates until it is installed again."""
+    for folder in ("/", "/var/lib"):
+        device = run(["findmnt", "--noheadings", "--nofsroot", "-o", "SOURCE", "--target", str(system.path(folder))])
+        layers = run(["lsblk", "--noheadings", "--inverse", "--raw", "-o", "TYPE", device.text.strip()])
+        if "crypt" in layers.text.split():
+            continue
+        reason = f"the cluster has diskEncryption, but {folder} is not encrypted"
+        if is_new and not system.exists("/run/systemd/container"):
+            remedy = "let the ISO install this machine on an empty disk, or install your own Linux with LUKS"
+            raise _unmet(ExitCode.UNENCRYPTED_DISK, reason, remedy)
+        log.warning("%s", reason)
 
 
 def _check_users(sysusers_file: Path) -> None:

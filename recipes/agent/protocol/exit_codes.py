@@ -39,6 +39,7 @@ class ExitCode(IntEnum):
     UNSAFE_VERSION = 98
     NETWORK_CHANGE = 99
     UNUSABLE_DISK = 100
+    UNENCRYPTED_DISK = 101
 
 
 FIRST_BOOT_REASONS = {
@@ -70,4 +71,5 @@ FIRST_BOOT_REASONS = {
     ExitCode.UNSAFE_VERSION: "an older or a skipped minor version of Kubernetes or etcd",
     ExitCode.NETWORK_CHANGE: "the new network settings cut the machine off, or it has no netplan",
     ExitCode.UNUSABLE_DISK: "a disk of `disks` is missing or not empty",
+    ExitCode.UNENCRYPTED_DISK: "the cluster has `diskEncryption`, but the machine's own Linux is not encrypted",
 }

@@ -6,11 +6,12 @@ from collections.abc import Mapping
 from functools import cache
 
 from recipes.agent.protocol import os_image
+from recipes.credentials import recovery
 from recipes.credentials.store import Secrets
 from recipes.formats import cpio
 from recipes.installer.seed import VERIFIER
 from recipes.installer.settings import DiskRule, Settings
-from recipes.model.cluster import Node
+from recipes.model.cluster import Cluster, Node
 from recipes.model.files import File
 from recipes.render import overlays
 from recipes.util.installation import PACKAGE
@@ -30,7 +31,9 @@ def grub_config() -> bytes:
     return (overlays.OVERLAYS / "media-grub.cfg").read_bytes()
 
 
-def settings(node: Node, secrets: Secrets, node_files: str, boot_files: Mapping[str, str]) -> Settings:
+def settings(
+    cluster: Cluster, node: Node, secrets: Secrets, node_files: str, boot_files: Mapping[str, str]
+) -> Settings:
     """Return the installer's settings for a machine's seed.
 
     Args:
@@ -47,4 +50,5 @@ def settings(node: Node, secrets: Secrets, node_files: str, boot_files: Mapping[
         expires=node.role not in ("control-plane", "etcd"),
         rule=node.install_disk or DiskRule(),
         data_disks=[disk.device for disk in node.system.disks] if node.system and node.runs_kubelet else [],
+        recovery_recipient=recovery.recipient(secrets.recovery_identity) if cluster.disk_encryption else None,
     )

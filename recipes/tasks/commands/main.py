@@ -9,7 +9,7 @@ from pathlib import Path
 from recipes.agent.protocol.rotation import KINDS
 from recipes.checks import prerequisites
 from recipes.clusterfile import validation
-from recipes.credentials import encryption, store
+from recipes.credentials import encryption, recovery, store
 from recipes.credentials.profiles import admin_owner
 from recipes.model.cluster import Cluster, Node
 from recipes.tasks import history, last_build, secret_files
@@ -135,6 +135,27 @@ def decrypt(build: Build, words: Sequence[str]) -> None:
     encryption.decrypt(build.store_dir, build.key)
     print(f"Decrypted the secret store in {build.store_dir}.")
     print("Do not commit until you have run doit encrypt: the commit would delete the store from the repository.")
+
+
+def reveal(build: Build, words: Sequence[str]) -> None:
+    """Print the passphrase of a machine's ISO, or the recovery key in a file."""
+    if len(words) != 1:
+        raise BakeError(
+            "cannot reveal a secret: name one machine or one file",
+            remedy="run doit reveal NODE for the passphrase of an ISO, or doit reveal FILE for a recovery key",
+        )
+    [name] = words
+    secrets = replace(build, generates=False).secrets
+    if name in secrets.iso_passphrases:
+        print(secrets.iso_passphrases[name].decode())
+    elif any(node.name == name for node in build.cluster.nodes):
+        raise BakeError(
+            f"cannot reveal a passphrase: no ISO of {name} was built with one",
+            remedy="for a control plane or an etcd machine, set isoPassphrase: true, and run doit. "
+            "For the recovery key of a disk, name a copy of its recovery-key.age",
+        )
+    else:
+        print(recovery.read_key(Path(name), secrets.recovery_identity))
 
 
 def finish(build: Build, selected: Sequence[str]) -> None:

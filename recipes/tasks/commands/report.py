@@ -370,6 +370,8 @@ def _next_steps(build: Build) -> list[str]:
         system = "An empty machine installs itself, and needs UEFI for that."
     else:
         system = "Each needs its own Linux with cloud-init."
+    if build.cluster.iso_passphrase:
+        steps.append("Get the passphrase for the console of each control plane and etcd machine: doit reveal NAME")
     steps += [
         f"Switch the machines on, in any order. {system}",
         f"Check the nodes: kubectl --kubeconfig {_short(build.paths.kubeconfigs[build.cluster.admins[0]])} get nodes",

@@ -26,10 +26,11 @@ from recipes.artifacts import disk, payload, seed, tarball
 from recipes.artifacts.operating_system import installer
 from recipes.artifacts.operating_system.media import BootFiles
 from recipes.artifacts.tarball import Contents
-from recipes.credentials import pki, store
+from recipes.credentials import passphrases, pki, store
 from recipes.credentials.store import Life
 from recipes.formats import gpt, iso
 from recipes.formats.gpt import SECTOR
+from recipes.installer.settings import ENCRYPTED_TARBALL, PAYLOAD
 from recipes.model.cluster import Arch
 from recipes.tasks.context import Build
 from recipes.tasks.steps.boot_media import BootMedia, boot_files
@@ -43,6 +44,7 @@ _COPY_AGAIN = "do not use it. Copy it again, or build it again"
 _GZIP = b"\x1f\x8b"
 _SQUASHFS = b"hsqs"
 _TAR = b"ustar"
+_LARGEST_ENCRYPTED = 256 << 20  # bytes
 
 
 class Verifier:
@@ -126,7 +128,7 @@ class Verifier:
         with self._scratch() as folder:
             files = {name: _cut(path, *extents[name], folder / str(number)) for number, name in enumerate(extents)}
             rebuilt = folder / "rebuilt.iso"
-            if "node.tar" in files:
+            if "node.tar" in files or ENCRYPTED_TARBALL in files:
                 return _description(self._check_seed(path, files, rebuilt))
             if iso.EFI_IMAGE in files:
                 return self._check_boot_iso(path, files, rebuilt)
@@ -141,21 +143,38 @@ class Verifier:
         """
         cluster = self._build.cluster
         secrets = self._build.secrets
-        contents = self._check_tarball(files["node.tar"], path)
+        node_tarball = files.get("node.tar") or self._decrypted(files[ENCRYPTED_TARBALL], path)
+        contents = self._check_tarball(node_tarball, path)
         node = cluster.node(contents.about["node"])
         life = Life(*(datetime.fromisoformat(contents.about[key]) for key in ("generated", "installBy")))
         digests = self._signed_boot_digests(files)
-        settings = installer.settings(node, secrets, contents.sha256, digests) if digests else None
+        settings = installer.settings(cluster, node, secrets, contents.sha256, digests) if digests else None
         sign = partial(store.sign, secrets)
         documents = seed.documents(cluster, node, life, sha256=contents.sha256, sign=sign, installer=settings)
         boot = BootFiles.from_extracted(files, digests if node.media == "full" else {})
         if boot is None:
             raise BakeError("cannot verify this ISO: a boot file is changed or missing", where=path, remedy=_COPY_AGAIN)
-        seed.write({**documents, **boot.contents}, files["node.tar"], rebuilt, mtime=contents.mtime)
+        if "node.tar" in files or node.name not in secrets.iso_passphrases:
+            seed.write({**documents, **boot.contents}, node_tarball, rebuilt, mtime=contents.mtime)
+        else:
+            image = _separate_payload(files, contents, path) if node.media == "full" else None
+            encrypted = seed.encrypted_files(node, secrets, node_tarball, image)
+            seed.write_iso({**documents, **boot.contents, **encrypted}, rebuilt, label=seed.LABEL, mtime=contents.mtime)
         _compare(path, rebuilt, path, "the part of this ISO outside of the tarball")
         if digests:
             self._boot_digests[node.arch] = digests
         return contents
+
+    def _decrypted(self, encrypted: Path, where: Path) -> Path:
+        """Decrypt the extracted tarball of a seed with a passphrase, and return the path of the plain copy."""
+        with encrypted.open("rb") as file:
+            content = passphrases.decrypt(file.read(_LARGEST_ENCRYPTED), self._build.secrets.iso_passphrases.values())
+        if content is None:
+            problem = "cannot decrypt this ISO: it is damaged, from another cluster, or from before doit rekey"
+            raise BakeError(problem, where=where, remedy=_COPY_AGAIN)
+        plain = encrypted.with_name("node.tar")
+        plain.write_bytes(content)
+        return plain
 
     def _signed_boot_digests(self, files: Mapping[str, Path]) -> Mapping[str, str]:
         """Return the digests of a seed's boot files, which may be older than those in the build folder.
@@ -264,6 +283,13 @@ def _is_tar(path: Path, start: int) -> bool:
     with path.open("rb") as file:
         file.seek(start + 257)
         return file.read(len(_TAR)) == _TAR
+
+
+def _separate_payload(files: Mapping[str, Path], contents: Contents, where: Path) -> Path:
+    """Return the payload beside an encrypted tarball, or raise BakeError if the tarball names another payload."""
+    if PAYLOAD not in files or hash_file(files[PAYLOAD]) != contents.payload.sha256:
+        raise BakeError("cannot verify this ISO: its payload is changed or missing", where=where, remedy=_COPY_AGAIN)
+    return files[PAYLOAD]
 
 
 def _beginning(path: Path) -> bytes:

@@ -182,6 +182,14 @@ class Decrypt(_ExclusiveCommand):
     implementation = staticmethod(main.decrypt)
 
 
+class Reveal(Command):
+    """`doit reveal NODE|FILE`: print a secret that an operator has to type at a machine's console."""
+
+    doc_purpose = "print the passphrase of a machine's ISO, or the recovery key of a disk from its recovery-key.age"
+    doc_usage = "NODE|FILE"
+    implementation = staticmethod(main.reveal)
+
+
 class Bump(_ExclusiveCommand):
     """`doit bump COMPONENT VERSION`: change the version of a component in components.yaml and modules/."""
 

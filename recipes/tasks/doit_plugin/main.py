@@ -41,6 +41,7 @@ class Main(DoitMain):  # type: ignore[misc]
         commands.Rekey,
         commands.Encrypt,
         commands.Decrypt,
+        commands.Reveal,
         commands.Clean,
         commands.Bump,
         Help,

@@ -56,11 +56,17 @@ class Seeds(MachineStep):
             build.secrets.life(key.name),
             sha256=packed.sha256,
             sign=partial(store.sign, build.secrets),
-            installer=installer.settings(key, build.secrets, packed.sha256, boot.digests) if boot else None,
+            installer=installer.settings(build.cluster, key, build.secrets, packed.sha256, boot.digests)
+            if boot
+            else None,
         )
         build.audit.seed(documents, key)
         payload = self.files.payload_of(key)
         full = key.media == "full"
         node.write(packed, paths.tarball(key), build.secrets, mtime=build.mtime, payload=payload, full=full)
         contents = {**documents, **boot.contents} if boot and full else documents
-        seed.write(contents, paths.tarball(key), paths.seed(key), mtime=build.mtime)
+        if build.cluster.needs_passphrase(key):
+            encrypted = seed.encrypted_files(key, build.secrets, paths.tarball(key), payload.path if full else None)
+            seed.write_iso({**contents, **encrypted}, paths.seed(key), label=seed.LABEL, mtime=build.mtime)
+        else:
+            seed.write(contents, paths.tarball(key), paths.seed(key), mtime=build.mtime)

@@ -57,7 +57,7 @@ def baked(folder: Path) -> Baked:
     cluster = samples.ha()
     secrets = artifacts.secrets(folder, cluster)
     _, tarball = artifacts.bake(folder, cluster, cluster.workers[0], artifacts.Parts(folder / "parts"), secrets)
-    settings = installer.settings(cluster.workers[0], secrets, "5" * 64, {})
+    settings = installer.settings(cluster, cluster.workers[0], secrets, "5" * 64, {})
     documents = seed.documents(
         cluster, cluster.workers[0], LIFE, sha256="5" * 64, installer=settings, sign=partial(store.sign, secrets)
     )

@@ -24,7 +24,7 @@ def test_the_rule_of_a_node_replaces_that_of_the_cluster(tmp_path: Path) -> None
         "x": DiskRule(serial="S1", min_size=400 * 10**9),
     }
     for name, rule in rules.items():
-        line = installer.settings(loaded.node(name), secrets, "0", {}).lines()[-1]
+        line = installer.settings(loaded, loaded.node(name), secrets, "0", {}).lines()[-1]
         settings = Settings.parse(line.removeprefix("installer "))
         assert (settings.rule, settings.data_disks) == (rule, ["/dev/sdb"])
 

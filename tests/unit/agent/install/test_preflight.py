@@ -92,6 +92,21 @@ def test_the_users_ids_must_be_free(
     assert refused.value.exit_code == 92
 
 
+def test_disk_encryption_refuses_a_new_machine_without_dm_crypt(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    environment = ROLE.format(role="worker", swap="off") + "DISK_ENCRYPTION=true\n"
+    artifact = machine.artifact("a", {"/etc/nodebake/node.env": environment})
+    layers = SimpleNamespace(text="lvm\ncrypt\npart\ndisk\n")
+    monkeypatch.setattr(preflight, "run", lambda _: layers)  # the disk of this computer may be encrypted or not
+    preflight.check(machine.system, artifact, is_new=True)
+    layers.text = "part\ndisk\n"
+    with pytest.raises(InstallError, match="/ is not encrypted"):
+        preflight.check(machine.system, artifact, is_new=True)
+    preflight.check(machine.system, artifact, is_new=False)
+    assert "/ is not encrypted" in caplog.text
+
+
 def test_checks_depend_on_what_the_machine_runs(machine: Machine) -> None:
     """An installed machine uses its own ports, and a container uses the kernel of its host."""
     machine.write("/proc/net/tcp6", LISTENING)

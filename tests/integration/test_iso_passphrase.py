@@ -1,0 +1,156 @@
+"""The build host and the installer agree on passphrases of ISOs and on recovery keys, with the real age."""
+
+from __future__ import annotations
+
+import os
+import re
+import termios
+import zlib
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import pyrage
+import pytest
+
+from recipes.agent.protocol.errors import AgentError
+from recipes.agent.protocol.rotation import KINDS
+from recipes.artifacts import seed
+from recipes.artifacts.operating_system import installer
+from recipes.credentials import passphrases, recovery, store
+from recipes.formats import iso, signed_tarball
+from recipes.installer import encryption, passphrase
+from recipes.installer.console import Console
+from recipes.installer.seed import Seed
+from recipes.tasks.commands import main
+from recipes.tasks.commands.verify import Verifier
+from recipes.tasks.context import Build
+from recipes.util.errors import BakeError
+from tests.support import artifacts, cluster_files, samples
+from tests.support.build_host import FILE, NOW, Host
+
+SEED = bytes(range(32))
+
+
+@pytest.fixture
+def build(tmp_path: Path) -> Build:
+    host = Host(tmp_path)
+    worker = "  - {name: worker-1, role: worker, address: 192.168.10.21}\n"
+    return host.create_build(host.file("c.yaml", f"{FILE}{worker}diskEncryption: true\nisoPassphrase: true\n"))
+
+
+@pytest.mark.parametrize("size", [0, 65536, 65537])
+def test_a_library_for_age_decrypts_the_file(size: int) -> None:
+    content = os.urandom(size)
+    assert pyrage.passphrase.decrypt(passphrases.encrypt(content, b"word", SEED), "word") == content
+
+
+def test_only_equal_inputs_share_any_random_bytes() -> None:
+    def random_pieces(content: bytes, word: bytes, secret: bytes) -> set[bytes]:
+        _, stanza, rest = passphrases.encrypt(content, word, secret).split(b"\n", 2)
+        return {stanza, *(rest[start : start + 12] for start in range(len(rest) - 12))}
+
+    inputs = (bytes(100), b"word", SEED)
+    assert passphrases.encrypt(*inputs) == passphrases.encrypt(*inputs)
+    for other in ((bytes(99) + b"x", b"word", SEED), (bytes(100), b"other", SEED), (bytes(100), b"word", bytes(32))):
+        assert random_pieces(*inputs).isdisjoint(random_pieces(*other))
+
+
+def test_the_installer_asks_until_the_passphrase_is_right(build: Build, tmp_path: Path) -> None:
+    word = build.secrets.iso_passphrases["control-1"]
+    encrypted = tmp_path / "node.tar.age"
+    encrypted.write_bytes(passphrases.encrypt(b"tarball", word, SEED))
+    settings = installer.settings(build.cluster, build.cluster.nodes[0], build.secrets, "", {})
+    locked = Seed({}, settings, tmp_path / "node.tar")
+    (screen, screen_device), (serial, serial_device) = (os.openpty() for _ in range(2))
+    console = Console([Path(os.ttyname(device)) for device in (screen_device, serial_device)])
+
+    os.write(serial, b"wrong\r\r123\r" + word.upper().replace(b"-", b" ") + b"\r")
+    assert passphrase.unlock(console, locked, tmp_path / "plain").tarball.read_bytes() == b"tarball"
+    assert os.read(screen, 4096).count(b"wrong passphrase") == 2
+    assert not termios.tcgetattr(serial_device)[3] & termios.ECHO
+
+    encrypted.write_bytes(encrypted.read_bytes()[:-1])
+    os.write(screen, word + b"\r")
+    with pytest.raises(AgentError, match="is damaged or cut off"):
+        passphrase.unlock(console, locked, tmp_path / "plain")
+    for descriptor in (screen, screen_device, serial, serial_device):
+        os.close(descriptor)
+
+
+def test_rekey_replaces_the_passphrase_and_keeps_recovery_keys_readable(
+    build: Build, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    before = build.secrets
+    key, encrypted = encryption.new_recovery_key(recovery.recipient(before.recovery_identity))
+    log = tmp_path / "console.log"
+    log.write_bytes(b"other text\r\n" + encrypted.replace(b"\n", b" \r\n") + b"a prompt:")
+    after = store.rekey(build.store_dir, build.cluster, ["control-1"], now=NOW, kinds=KINDS)
+    assert after.iso_passphrases["control-1"] != before.iso_passphrases["control-1"]
+
+    capsys.readouterr()
+    main.reveal(build, [str(log)])
+    main.reveal(build, ["control-1"])
+    assert capsys.readouterr().out.encode().split() == [key, after.iso_passphrases["control-1"]]
+
+    log.write_bytes(encryption.new_recovery_key(recovery.recipient(before.backup_key))[1])
+    for name, message in {str(log): "another cluster", "worker-1": "no ISO of worker-1", "x": "cannot read"}.items():
+        with pytest.raises(BakeError, match=message):
+            main.reveal(build, [name])
+
+
+def scan(build: Build, image: Path) -> None:
+    """Run the build's secret scan on an ISO and on each gzip stream in it, both as binary data and as text."""
+    parts = [image.read_bytes()]
+    for match in re.finditer(b"\x1f\x8b", parts[0]):
+        with suppress(zlib.error):
+            parts.append(zlib.decompressobj(wbits=31).decompress(parts[0][match.start() :]))
+    parts += [re.sub(rb"[^ -~]+", b"\n", part) for part in parts]
+    build.audit.seed({str(number): part for number, part in enumerate(parts)}, build.cluster.nodes[0])
+
+
+def test_an_iso_with_a_passphrase_has_no_plain_secret(build: Build, tmp_path: Path) -> None:
+    build = replace(build, cluster=replace(samples.external_etcd(), iso_passphrase=True, file=build.cluster.file))
+    node = build.cluster.node("etcd-1")
+    secrets = build.secrets
+    payload, tarball = artifacts.bake(
+        tmp_path / "out", build.cluster, node, artifacts.Parts(tmp_path / "parts"), secrets
+    )
+    sha256 = signed_tarball.without_payload(tarball)[0].node.sha256
+    documents = seed.documents(
+        build.cluster, node, secrets.life(node.name), sha256=sha256, sign=partial(store.sign, secrets)
+    )
+    image = seed.write(documents, tarball, tmp_path / "seed.iso", mtime=artifacts.MTIME).path
+    with pytest.raises(BakeError, match="must not contain the etcd-"):
+        scan(build, image)
+
+    encrypted = seed.encrypted_files(node, secrets, tarball, payload)
+    seed.write_iso({**documents, **encrypted}, image, label=seed.LABEL, mtime=artifacts.MTIME)
+    scan(build, image)
+    assert Verifier(build).verify(image).startswith("etcd-1 ")  # builds the same bytes again
+
+    intact = image.read_bytes()
+    for name, message in (("payload.img", "payload is changed"), ("node.tar.age", "cannot decrypt")):
+        changed = bytearray(intact)
+        changed[sum(iso.read(image).files[name]) - 1] ^= 1
+        image.write_bytes(changed)
+        with pytest.raises(BakeError, match=message):
+            Verifier(build).verify(image)
+
+
+def test_no_machine_may_have_these_secrets(build: Build) -> None:
+    for secret in (build.secrets.recovery_identity, build.secrets.iso_passphrases["control-1"]):
+        with pytest.raises(BakeError, match="must not contain"):
+            build.audit.seed({"valid-for": secret}, build.cluster.nodes[0])
+
+
+@pytest.mark.parametrize("key", ["diskEncryption", "isoPassphrase"])
+def test_encryption_needs_the_installer(tmp_path: Path, key: str) -> None:
+    [(line, _, problem, _)] = cluster_files.errors(tmp_path, f"{FILE}{key}: true\noperatingSystem: none\n")
+    assert line == 6 and f"cannot use {key}" in problem
+
+
+def test_data_disks_are_reported_as_not_encrypted(tmp_path: Path) -> None:
+    text = FILE + "diskEncryption: true\ndisks: [{device: /dev/sdb, mountPoint: /srv/data}]\n"
+    assert "does not encrypt the disks for /srv/data" in str(cluster_files.load(tmp_path, text).warnings)
