@@ -85,6 +85,7 @@ ORIGINAL_FILES = "/var/lib/nodebake/original-files"  # the operating system's fi
 ORIGINAL_SYSCTLS = "/var/lib/nodebake/original-sysctls.json"  # name -> value before the cluster file has set it
 APPLIED_NETWORK = "/var/lib/nodebake/network.json"  # the copy of NETWORK that is in effect
 MANAGED_ACCOUNTS = "/var/lib/nodebake/accounts.json"
+CONSOLE_TEXT = "/run/issue.d/nodebake.issue"  # agetty prints it above the login prompt
 APPLY_LOCK = "/run/nodebake-apply.lock"
 SYSTEM_USERS = "/etc/sysusers.d/nodebake.conf"
 KERNEL_MODULES = "/etc/modules-load.d/nodebake.conf"

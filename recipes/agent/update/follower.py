@@ -28,6 +28,7 @@ from ..protocol.manifest import Manifest, report_token, title
 from ..protocol.restarts import Impact
 from ..protocol.rollout import MachineReport, Phase, Rollout, poll_interval
 from ..status import health
+from ..status.console import Console
 from . import activation, assessment, prepare, progress
 from .activation import Activation
 from .assessment import LocalState
@@ -54,6 +55,8 @@ def main() -> None:
     loops["check which cluster this machine works for"] = guard_for(machine.role)
     if machine.role == "control-plane":
         loops["coordinate cluster updates"] = _LazyCoordinator(machine.node).reconcile
+    if "nodebake.slot=" in Path("/proc/cmdline").read_text():  # the console of another Linux is not Nodebake's
+        loops["show this machine's state on the console"] = Console(System()).refresh
     threads = [Thread(target=_repeat, args=loop, daemon=True) for loop in loops.items()]
     for thread in threads:
         thread.start()
