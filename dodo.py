@@ -19,7 +19,7 @@ from recipes.tasks.prepare import prepare_build
 from recipes.tasks.steps.admin import AdminFiles, Schema
 from recipes.tasks.steps.boot_media import BootMedia
 from recipes.tasks.steps.charts import Charts
-from recipes.tasks.steps.disks import Bases, Disks
+from recipes.tasks.steps.disks import Disks
 from recipes.tasks.steps.machines import Seeds
 from recipes.tasks.steps.operating_system import OperatingSystems
 from recipes.tasks.steps.payloads import Payloads, Volume
@@ -37,7 +37,7 @@ images = Images(build)
 systems = OperatingSystems(build)
 payloads = Payloads(build)
 seeds = Seeds(build)
-bases = Bases(build)
+disks = Disks(build)
 lab = LabCommands(build, argument("images"))
 
 DOIT_CONFIG = {
@@ -55,7 +55,7 @@ def task__store() -> Task:
 
 def task__check() -> Tasks:
     """fail before a long build instead of after it"""
-    yield {"name": "base", "actions": [action(bases.check, machines("disk") or build.cluster.nodes)]}
+    yield {"name": "disk", "actions": [action(disks.check, machines("disk") or build.cluster.nodes)]}
     yield {"name": "lab", "actions": [action(lab.check)]}
 
 
@@ -105,14 +105,9 @@ def task_update() -> Task:
     return task(step, after=["node", "volume", "boot", "admin"])
 
 
-def task_base() -> Tasks:
-    """build or download the base disk of all disk images"""
-    return tasks(bases, after=["_check:base", "_store"])
-
-
 def task_disk() -> Tasks:
-    """build one machine's disk image: a Debian that boots, with the seed on the same disk"""
-    return tasks(Disks(build), needs=[bases, seeds], after=["_check:base"], keys=machines("disk"))
+    """build one machine's disk image: what its ISO would install"""
+    return tasks(disks, needs=[systems, seeds], after=["_check:disk"], keys=machines("disk"))
 
 
 def task_volume() -> Tasks:

@@ -1,160 +1,155 @@
-"""Build the disk image of a machine: a base image with the machine's seed ISO as an additional partition.
+"""Build a machine's disk image: what the installer would write, with a root partition that grows at the first start.
 
-The kernel can mount this partition like the ISO. cloud-init and first boot find both by the same volume label, so the
-partition is a plain copy of the ISO. The root partition comes last, so that the machine can enlarge it to the end of
-the disk.
+Debian's own programs write the partitions into a file. They need no root, and always write the same bytes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass, replace
-from pathlib import Path
+import os
+import tarfile
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
+from typing import IO
 from uuid import UUID, uuid5
 
-from recipes.formats import gpt
-from recipes.formats.gpt import ALIGN, FIRST, LAST, SECTOR, Partition, Table
-from recipes.formats.targz import GzipStream
+from recipes.agent.protocol import os_image
+from recipes.formats import squashfs, targz
+from recipes.installer import layout
 from recipes.model.cluster import Arch
-from recipes.util.atomic import atomic_write
-from recipes.util.errors import BakeError
+from recipes.model.files import File
+from recipes.sources.debian.tools import Tools
 from recipes.util.progress import Advance
 
+TOOLS = ("e2fsprogs", "fdisk", "libarchive13t64", "mtools", squashfs.PACKAGE)  # mke2fs reads tar with libarchive
+_MIB = 1 << 20
+_SECTOR = 512  # bytes
+_ESP_START = _MIB
+_ROOT_START = _ESP_START + layout.ESP_SIZE
+_ROOT_SPARE = 256 * _MIB  # for the journal, and for the first start until the file system has grown
 _NAMESPACE = UUID("5d3f4c0e-8a1b-4c53-9d0a-6e6f64656261")
-SEED = "seed"  # name of the partition; programs find it by its volume label instead
+# From the Discoverable Partitions Specification. systemd-repart grows the partition with this type.
+_ROOT_TYPES: Mapping[Arch, str] = {
+    "amd64": "4f68bce3-e8cd-4db1-96e7-fbcaf984b709",
+    "arm64": "b921b045-1df0-41c3-af44-4c6f280d3fae",
+}
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
-    """The layout of a machine's disk.
+class Installation:
+    """The contents of one machine's disk.
 
     Attributes:
-        table: The partition table.
-        sectors: Size of the disk, in sectors of 512 bytes.
-        sources: Partition number -> file with its contents, offset in the file and length, both in bytes.
+        marker: From os_image.machine_marker(). All UUIDs are derived from it.
+        slot: The file for each name in os_image.SLOT_FILES.
+        documents: The seed's documents, by name.
+        tarball: The node tarball.
     """
 
-    table: Table
-    sectors: int
-    sources: dict[int, tuple[Path, int, int]]
+    arch: Arch
+    marker: str
+    slot: Mapping[str, Path]
+    documents: Mapping[str, bytes]
+    tarball: Path
 
-    @property
-    def size(self) -> int:
-        """Return the size of the uncompressed disk, in bytes."""
-        return self.sectors * SECTOR
+    def uuid(self, purpose: str) -> UUID:
+        return uuid5(_NAMESPACE, f"{self.marker}/{purpose}")
 
 
-def layout(base: Path, seed: Path, arch: Arch, owner: str, *, renew: bool) -> Layout:
-    """Return the layout of a disk that consists of a base image and a seed.
+def size(tarball: Path) -> int:
+    """Return the bytes of the uncompressed disk for a node tarball. The last MiB has the backup GPT."""
+    return _ROOT_START + _root_size(tarball) + _MIB
 
-    All partitions of the base image keep their numbers. All except the root partition keep their places.
+
+def write(installation: Installation, out: IO[bytes], tools: Tools, advance: Advance = lambda _: None) -> None:
+    """Write the disk image, compressed with gzip.
 
     Args:
-        base: Raw disk image.
-        owner: "<cluster ID>/<node>". New GUIDs are derived from it.
-        renew: Give the disk and all partitions new GUIDs. Otherwise only the seed's partition gets one, because the
-            boot loader of the base image may search for the old GUIDs.
+        tools: Has the packages in TOOLS.
+        advance: Called with the number of bytes of the uncompressed disk that were written.
 
     Raises:
-        BakeError: If the base image has no valid GPT, no free partition number, or no clear root partition.
+        BakeError: A program fails.
     """
-    before = gpt.read(base)
-    root = _root(before, base, arch)
-    number = next((free for free in range(1, gpt.ENTRIES + 1) if free not in before.partitions), None)
-    if number is None:
-        raise BakeError(
-            f"cannot add the seed to this image: it already has {gpt.ENTRIES} partitions",
-            where=base,
-            remedy="use an image with fewer partitions",
-        )
-    kept_partitions = {n: part for n, part in before.partitions.items() if n != root}
-    start = _aligned(max((part.end for part in kept_partitions.values()), default=FIRST))
-    size = seed.stat().st_size
-    length = max(_aligned(-(-size // SECTOR)), 2 * ALIGN)  # first boot erases the first MiB separately
-    parts = {
-        **kept_partitions,
-        number: Partition(gpt.LINUX, _guid(owner, SEED), start, length, name=SEED),
-        root: replace(before.partitions[root], start=_aligned(start + length)),
-    }
-    guid = before.guid
-    if renew:
-        guid = _guid(owner, "disk")
-        parts = {n: replace(part, guid=_guid(owner, str(n))) for n, part in parts.items()}
-    sources = {n: (base, part.start * SECTOR, part.length * SECTOR) for n, part in before.partitions.items()}
-    sources[number] = (seed, 0, size)
-    return Layout(Table(guid, parts, before.mbr), _aligned(parts[root].end + LAST), sources)
+    disk_size = size(installation.tarball)
+    with _unnamed_file(installation.tarball.parent) as raw:
+        os.truncate(raw, disk_size)
+        _write_table(installation, raw, tools)
+        _write_root(installation, raw, tools)
+        _write_esp(installation, raw, tools)
+        with raw.open("rb", buffering=0) as source, targz.GzipStream(out, advance) as stream:
+            stream.copy(source, disk_size)
+            stream.close()
 
 
-def write(disk: Layout, target: Path, advance: Advance = lambda _: None) -> None:
-    """Write the disk image, compressed with gzip. Its mode is 0600, because the seed in it is secret.
-
-    No partition is read into memory as a whole. Empty areas of the disk add almost nothing to the file's size.
-
-    Args:
-        advance: Called with the number of bytes of the uncompressed disk that were added.
-
-    Raises:
-        BakeError: If a source file became shorter in the meantime.
-    """
-    with atomic_write(target) as out, GzipStream(out, advance) as stream:
-        stream.put(disk.table.head(disk.sectors))
-        at = FIRST
-        for number, part in _in_order(disk.table):
-            _zeros(stream, (part.start - at) * SECTOR)
-            path, begin, length = disk.sources[number]
-            _copy(stream, path, begin, length)
-            _zeros(stream, part.length * SECTOR - length)
-            at = part.end
-        _zeros(stream, (disk.sectors - LAST - at) * SECTOR)
-        stream.put(disk.table.tail(disk.sectors))
-        stream.close()
+def _root_size(tarball: Path) -> int:
+    return tarball.stat().st_size * 11 // 10 // _MIB * _MIB + _ROOT_SPARE  # a tenth for the tables of ext4
 
 
-def _root(table: Table, base: Path, arch: Arch) -> int:
-    """Return the number of the root partition.
-
-    This is the partition with the root type of the architecture. If there is none, it is the only partition with the
-    general Linux type.
-
-    Raises:
-        BakeError: If this rule does not give exactly one partition.
-    """
-    for kind in (gpt.ROOT[arch], gpt.LINUX):
-        candidates = [number for number, part in table.partitions.items() if part.kind == kind]
-        if len(candidates) == 1:
-            return candidates[0]
-        if candidates:
-            break
-    raise BakeError(
-        f"cannot find the root partition for {arch} in this image",
-        where=base,
-        remedy=f"set the type of the root partition to {gpt.ROOT[arch]} (sfdisk --part-type), "
-        "or use an image with only one Linux partition",
+def _write_table(installation: Installation, raw: Path, tools: Tools) -> None:
+    partitions = (
+        (layout.esp_name(installation.marker), "uefi", _ESP_START, layout.ESP_SIZE),
+        (layout.ROOT_NAME, _ROOT_TYPES[installation.arch], _ROOT_START, _root_size(installation.tarball)),
     )
+    script = f"label: gpt\nlabel-id: {installation.uuid('disk')}\n"
+    for name, kind, start, length in partitions:
+        extent = f"start={start // _SECTOR}, size={length // _SECTOR}"
+        script += f"{extent}, type={kind}, name={name}, uuid={installation.uuid(name)}\n"
+    tools.run("usr/sbin/sfdisk", "--quiet", "--no-reread", "--no-tell-kernel", raw, stdin=script)
 
 
-def _in_order(table: Table) -> Iterator[tuple[int, Partition]]:
-    yield from sorted(table.partitions.items(), key=lambda item: item[1].start)
+def _write_esp(installation: Installation, raw: Path, tools: Tools) -> None:
+    partition = ("-i", f"{raw}@@{_ESP_START}")
+    geometry = ("-T", str(layout.ESP_SIZE // _SECTOR), "-h", "64", "-s", "32", "-H", str(_ESP_START // _SECTOR))
+    tools.run("usr/bin/mformat", *partition, *geometry, "-F", "-N", installation.uuid("vfat").hex[:8], "::")
+    with tempfile.TemporaryDirectory() as folder:
+        unpacked = Path(folder, "image")
+        template = os_image.ESP_TEMPLATE.lstrip("/")
+        tools.run("usr/bin/unsquashfs", "-d", unpacked, installation.slot[os_image.IMAGE], template)
+        files = layout.esp_files(installation.marker, unpacked / template, installation.slot)
+        tools.run("usr/bin/mmd", *partition, *(f"::{name}" for name in _folders(files)))
+        for name, content in files.items():
+            source = content if isinstance(content, Path) else Path(folder, "content")
+            if isinstance(content, bytes):
+                source.write_bytes(content)
+            tools.run("usr/bin/mcopy", *partition, source, f"::{name}")
 
 
-def _copy(stream: GzipStream, path: Path, begin: int, length: int) -> None:
-    with path.open("rb", buffering=0) as source:
-        source.seek(begin)
-        if stream.copy(source, length):
-            raise BakeError(
-                "cannot copy this file: it became shorter in the meantime", where=path, remedy="run doit again"
-            )
+def _write_root(installation: Installation, raw: Path, tools: Tools) -> None:
+    uuid = installation.uuid("ext4")
+    # By default, mke2fs chooses blocks, inodes and journal for a file system that stays as small as this one.
+    options = ["-q", "-F", "-t", "ext4", "-T", "default", "-J", "size=96", "-L", layout.ROOT_NAME, "-U", str(uuid)]
+    # The default of lazy_itable_init depends on the build host's kernel.
+    options += ["-E", f"offset={_ROOT_START},hash_seed={uuid},nodiscard,lazy_itable_init=1,lazy_journal_init=1"]
+    kibibytes = _root_size(installation.tarball) >> 10
+    configuration = str(tools.folder / "etc/mke2fs.conf")
+    with _unnamed_file(installation.tarball.parent) as archive:
+        _write_archive(layout.root_files(installation.documents, installation.tarball), archive, tools.mtime)
+        tools.run("usr/sbin/mke2fs", *options, "-d", archive, raw, f"{kibibytes}k", MKE2FS_CONFIG=configuration)
 
 
-def _zeros(stream: GzipStream, length: int) -> None:
-    while length > 0:
-        stream.put(bytes(min(length, 1 << 20)))
-        length -= 1 << 20
+def _write_archive(files: layout.Files, target: Path, mtime: int) -> None:
+    """Write a tar archive. Its files belong to root, whereas those in a folder would belong to the building user."""
+    members = [
+        File(f"/{name}", data=content) if isinstance(content, bytes) else File(f"/{name}", source=content, mode=0o400)
+        for name, content in files.items()
+    ]
+    with target.open("wb") as out:
+        for folder in _folders(files):
+            mode = 0o700 if folder == PurePosixPath(layout.TARBALL).parent else 0o755
+            out.write(targz.header(f"{folder}/", tarfile.DIRTYPE, mode, mtime=mtime))
+        targz.add(members, targz.PlainStream(out), mtime=mtime)
 
 
-def _aligned(sector: int) -> int:
-    return -(-sector // ALIGN) * ALIGN
+def _folders(files: layout.Files) -> list[PurePosixPath]:
+    """Return the folders of these files, each after its parent."""
+    return sorted({folder for name in files for folder in PurePosixPath(name).parents[:-1]})
 
 
-def _guid(owner: str, name: str) -> UUID:
-    return uuid5(_NAMESPACE, f"{owner}/{name}")
+@contextmanager
+def _unnamed_file(folder: Path) -> Iterator[Path]:
+    """Yield the path of a temporary file for secrets. Even a killed build does not leave the file behind."""
+    with tempfile.TemporaryFile(dir=folder) as file:
+        yield Path("/proc/self").resolve() / "fd" / str(file.fileno())

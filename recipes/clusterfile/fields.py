@@ -170,7 +170,6 @@ _WORD: Final = "Use at most 63 {}, with a letter or digit first and last."
 _label = _pattern(_LABEL, "an RFC 1123 label", _WORD.format("lower-case letters, digits and '-'"))
 label_value = _pattern(f"({_LABEL_VALUE})?", "a label value", _WORD.format("letters, digits, '-', '_' and '.'"))
 quantity = _pattern(r"[1-9][0-9]{0,14}(\.[0-9]{1,9})?([KMGTPE]i|[kMGTPE])?", "a size", "Write it like 100Gi or 500G.")
-sha256 = _pattern("[0-9a-f]{64}", "a SHA-256", "Write the 64 hexadecimal digits that sha256sum prints.")
 _SERIAL: Final = "[A-Za-z0-9]([A-Za-z0-9 ._:/+#()-]{0,126}[A-Za-z0-9._:/+#()-])?"
 serial = _pattern(_SERIAL, "a serial number", "Write what `dmidecode -s system-serial-number` prints.")
 disk_serial = _pattern(_SERIAL, "a serial number", "Write what the installer or `lsblk -o NAME,SERIAL` prints.")

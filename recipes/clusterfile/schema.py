@@ -93,7 +93,6 @@ Url = Annotated[str, *_text(fields.url, format="uri")]
 PayloadServer = Annotated[str, *_text(fields.url, examples=["http://192.168.10.2:8080"])]
 RegistryHost = Annotated[str, *_text(fields.registry_host, examples=["registry.example.internal:5000"])]
 RegistryUser = Annotated[str, *_text(fields.registry_user)]
-Sha256 = Annotated[str, *_text(fields.sha256, pattern="^[0-9a-f]{64}$")]
 KubernetesVersion = Annotated[str, *_text(fields.kubernetes_version, examples=["v1.36.8"])]
 Text = Annotated[str, *_text(fields.not_empty)]
 FlagName = Annotated[str, *_text(fields.flag_name)]
@@ -326,12 +325,6 @@ def _expand_image(value: object) -> object:
     return value if isinstance(value, dict) else {"image": value}
 
 
-class BaseImageEntry(Section):
-    image: Text = Field(description="Raw disk image with a GPT: a file, or a URL")
-    arch: Arch | None = Field(None, description="Processor architecture of the image, if it differs from the cluster's")
-    sha256: Sha256 | None = Field(None, description="SHA-256 of the image. Required with a URL")
-
-
 class ManifestEntry(Section):
     path: Text = Field(description="A manifest, or a folder with manifests")
     namespace: Name | None = Field(None, description="Namespace of the objects that need one and name none")
@@ -453,9 +446,6 @@ class ClusterFile(SystemSettings):
         description="What to do if the mirror lacks a locked Debian package. current: use another one; locked: fail",
     )
     debian_mirror: Url | None = Field(None, description="Debian mirror, if it differs from the build host's")
-    base_images: list[BaseImageEntry] = Field(
-        [], description="Disk images that doit disk extends, one per architecture"
-    )
     images: list[Annotated[ImageEntry, BeforeValidator(_expand_image, json_schema_input_type=Text | ImageEntry)]] = (
         Field([], description="Images for your workloads: archives, or references with a tag or digest")
     )
@@ -526,8 +516,9 @@ _TYPES: Final = {
     "dict_type": ("a mapping", "Write lines of the form key: value, indented."),
     "model_type": ("a mapping", "Write lines of the form key: value, indented."),
 }
-# The end of a key's path -> the remedy, for keys and values that are usual in other installers' files.
+# The end of a key's path -> the remedy, for keys and values that are usual in older or other installers' files.
 _TRANSLATIONS: Final = {
+    ("baseImages",): "Remove it: disk images now have Nodebake's operating system. extraPackages adds packages.",
     ("kubelet", "extraArgs"): "Write each flag as a field of config: read-only-port is readOnlyPort, for example.",
     ("kubeProxy", "disabled"): "Remove it. For a cluster without kube-proxy, write kubeProxy: false.",
     ("podNetwork",): "For another pod network, write none, and add the network to helmCharts or extraObjects.",

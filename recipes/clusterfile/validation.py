@@ -29,7 +29,6 @@ from recipes.model import sizing
 from recipes.model.cluster import (
     ROLE_LABEL,
     Address,
-    BaseImage,
     Cluster,
     HelmChart,
     Link,
@@ -128,7 +127,6 @@ class _Rules:
         registries = tuple(self._registry(entry, ("registries", at)) for at, entry in enumerate(spec.registries))
         images = tuple(self._image(entry.image, at) for at, entry in enumerate(spec.images))
         image_pools = tuple(self._image_pools(images))
-        base_images = tuple(self._base_images())
         manifests = tuple(self._manifests())
         self._check_operating_system()
         self._check_encryption()
@@ -157,7 +155,6 @@ class _Rules:
             "validity": Lifetimes(spec.validity.ca, spec.validity.leaf, spec.validity.kubelet),
             "bake_ssh_host_keys": spec.ssh_host_keys == "baked",
             "users": tuple(User(user.name, tuple(user.ssh_authorized_keys), user.password_hash) for user in spec.users),
-            "base_images": base_images,
             "images": images,
             "image_pools": image_pools,
             "registries": registries,
@@ -657,25 +654,6 @@ class _Rules:
                     self.error(f"no pool with the name {pool} runs pods", remedy, "images", at, "pools", position)
             if entry.pools:
                 yield image, tuple(sorted(set(entry.pools)))
-
-    def _base_images(self) -> Iterator[BaseImage]:
-        spec = self.spec
-        needed = {entry.arch or spec.arch for entry in (*spec.nodes, *spec.pools)}
-        archs = [entry.arch or spec.arch for entry in spec.base_images]
-        for at, arch in _duplicates(archs):
-            self.error(f"there are two base images for {arch}", "Keep one of them.", "baseImages", at)
-        for at, (entry, arch) in enumerate(zip(spec.base_images, archs, strict=True)):
-            loc = ("baseImages", at)
-            if arch not in needed:
-                self.error(f"no machine needs this image for {arch}", "Correct arch, or remove the image.", *loc)
-            if not re.match("https?://", entry.image):
-                self._file(entry.image, *loc, "image")
-                yield BaseImage(arch, str(self._resolve(entry.image)), entry.sha256)
-                continue
-            if entry.sha256 is None:
-                remedy = "Add sha256:, from its publisher or from sha256sum."
-                self.error("an image from a URL needs a SHA-256", remedy, *loc, "image")
-            yield BaseImage(arch, self._parse(fields.url, entry.image, *loc, "image"), entry.sha256)
 
     def _parse(self, parse: Callable[[str], str], text: str, *loc: str | int) -> str:
         try:

@@ -1,1 +1,1 @@
-"""File formats: archives, disk images, manifests and YAML."""
+"""File formats: archives, file systems, manifests and YAML."""

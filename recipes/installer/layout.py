@@ -9,6 +9,8 @@ from recipes.agent.protocol import os_image, paths
 
 Files = dict[str, bytes | Path]  # path in a partition -> content, or the file to copy
 
+ESP_SIZE = 2 << 30  # bytes
+ROOT_NAME = "nodebake-root"  # of the partition and its file system
 CLOUD_INIT_DOCUMENTS = ("user-data", "meta-data", "network-config")
 TARBALL = f"{paths.INSTALLER_SEED.lstrip('/')}/node.tar"  # in the root partition
 PAYLOAD = f"{paths.INSTALLER_SEED.lstrip('/')}/payload.img"  # only if the seed has the payload as a separate file
@@ -50,9 +52,10 @@ def write_definitions(folder: Path, marker: str, esp: Files, root: Files) -> Non
     """
     (folder / "root" / TARBALL).parent.mkdir(0o700, parents=True)  # the tarball keeps the mode that it has on an ISO
     encryption = ["Encrypt=tpm2"] if NEW_RECOVERY_KEY in root else []
+    esp_size = [f"SizeMinBytes={ESP_SIZE}", f"SizeMaxBytes={ESP_SIZE}"]
     partitions = {
-        "esp": (esp, ["Format=vfat", f"Label={esp_name(marker)}", "SizeMinBytes=2G", "SizeMaxBytes=2G"]),
-        "root": (root, ["Format=ext4", "Label=nodebake-root", *encryption]),
+        "esp": (esp, ["Format=vfat", f"Label={esp_name(marker)}", *esp_size]),
+        "root": (root, ["Format=ext4", f"Label={ROOT_NAME}", *encryption]),
     }
     for number, (kind, (files, options)) in enumerate(partitions.items(), 1):
         lines = ["[Partition]", f"Type={kind}", *options, f"CopyFiles={folder / kind}:/"]

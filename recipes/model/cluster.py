@@ -213,15 +213,6 @@ class Registry:
 
 
 @dataclass(frozen=True, slots=True)
-class BaseImage:
-    """A raw disk image from the operator, which all disk images of this architecture are based on."""
-
-    arch: Arch
-    location: str  # an http(s) URL, or an absolute path on the build host
-    sha256: str | None = None  # hex; a URL always has one
-
-
-@dataclass(frozen=True, slots=True)
 class ManifestFile:
     """A file with the operator's Kubernetes objects."""
 
@@ -304,7 +295,6 @@ class Cluster:
     admins: tuple[str, ...]  # administrators of the cluster, each with a kubeconfig
     packages: Literal["current", "locked"]
     debian_mirror: str | None  # None: the mirror that the build host uses
-    base_images: tuple[BaseImage, ...]  # at most one per architecture; without one, Debian packages form the base
     images: tuple[str, ...]  # the operator's images: absolute paths of archives, or references with a tag or digest
     registries: tuple[Registry, ...]
     storage_classes: tuple[str, ...]  # names; for local volumes, with WaitForFirstConsumer
@@ -342,9 +332,6 @@ class Cluster:
     def node_architectures(self) -> tuple[Arch, ...]:
         """The architectures of the machines that run pods, sorted."""
         return tuple(sorted({node.arch for node in self.kubelets}))
-
-    def base_image(self, arch: Arch) -> BaseImage | None:
-        return next((image for image in self.base_images if image.arch == arch), None)
 
     def node(self, name: str) -> Node:
         """Return the node with this name.
@@ -415,7 +402,6 @@ class Cluster:
             admins=(),
             images=(),
             image_pools=(),
-            base_images=(),
             extra_objects=(),
             helm_charts=(),
             storage_classes=(),
@@ -437,7 +423,7 @@ class Cluster:
             )
             for node in self.nodes
         )
-        return replace(self, nodes=nodes, users=(), base_images=(), warnings=())
+        return replace(self, nodes=nodes, users=(), warnings=())
 
     @property
     def api_service_address(self) -> IPv4Address:

@@ -44,7 +44,6 @@ def desired_state(build: Build) -> str:
             extra_objects=(),
             helm_charts=(),
             registries=registries,
-            base_images=(),
             warnings=(),
         ),
         "objects": extra_objects(build),

@@ -30,7 +30,7 @@ class Paths:
         return self.folder / "seeds"
 
     def record(self, kind: str, name: str) -> Path:
-        """JSON that lists what a step obtained: binaries, packages, images or bases."""
+        """JSON that lists what a step obtained: binaries, packages, images or os."""
         return self.folder / kind / f"{name}.json"
 
     def payload(self, role: Role, arch: Arch) -> Path:
@@ -63,13 +63,6 @@ class Paths:
     def os_sbom(self, arch: Arch) -> Path:
         return self.folder / "os" / f"{arch}.cdx.json"
 
-    def base(self, arch: Arch) -> Path:
-        """The base disk of disk images, if it is built here and not the operator's own."""
-        return self.folder / "bases" / f"{arch}.raw"
-
-    def base_sbom(self, arch: Arch) -> Path:
-        return self.folder / "bases" / f"{arch}.cdx.json"
-
     def disk(self, node: Node) -> Path:
         return self.folder / "disks" / f"{node.name}.raw.gz"
 
@@ -99,7 +92,7 @@ class Paths:
     @property
     def artifacts(self) -> list[Path]:
         """All existing files in the build folder that steps have written, including those of removed machines."""
-        folders = (self.folder / kind for kind in ("payloads", "nodes", "seeds", "bases", "disks"))
+        folders = (self.folder / kind for kind in ("payloads", "nodes", "seeds", "disks"))
         others = (
             self.folder / RECORD,
             *self.folder.glob("*.conf"),

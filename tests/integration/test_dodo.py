@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import gzip
 import json
 import re
 import shutil
@@ -17,7 +16,6 @@ import pytest
 from recipes.credentials.profiles import PROFILES
 from recipes.sources.components import load_components
 from tests.conftest import Project, copy_project
-from tests.support.disk_images import partitioned
 from tests.support.doit_runs import (
     KINDS,
     BuildHost,
@@ -399,38 +397,6 @@ def test_no_secret_is_in_the_build_state_or_the_output(small: BuildHost, first: 
         assert not [secret for secret in secrets if secret.encode() in content]
     rows = sqlite3.connect(small.build / ".state.db").execute("select count(*) from doit").fetchone()
     assert rows[0] > 8
-
-
-# ---- disk images ----------------------------------------------------------------------------------------------------
-
-
-def test_disk_images_are_built_only_on_request(small: BuildHost) -> None:
-    disk = partitioned(small.file.with_name("debian.raw"))
-    image = small.build / "disks" / "worker-1.raw.gz"
-    with edited(small.file, lambda text: f"{text}baseImages: [{{image: debian.raw}}]\n"):
-        assert tasks_in(small.doit()) <= {"schema", "admin"}
-        output = small.doit("disk:worker-1")
-        assert tasks_in(output) == {"base:amd64", "disk:worker-1"}
-        assert re.search(rf"^worker-1 +\S*{image.name} +[\d.]+ kB +\d+ MB$", output, re.MULTILINE)
-        assert f"{image.name} | sudo dd of=/dev/sdX" in output
-        assert [path.name for path in image.parent.iterdir()] == [image.name]
-        assert (small.build / "seeds/worker-1.iso").read_bytes() in gzip.decompress(image.read_bytes())
-        assert tasks_in(small.doit("disk:worker-1")) == set()
-        assert f"disks/{image.name}" in small.doit("info", "worker-1")
-        with disk.open("r+b") as file:
-            file.write(b"other boot code")
-        assert tasks_in(small.doit("disk:worker-1")) == {"base:amd64", "disk:worker-1"}
-        assert gzip.decompress(image.read_bytes()).startswith(b"other boot code")
-        disk.write_bytes(b"QFI")
-        assert "not a raw disk image" in small.doit("disk:worker-1", fails=True)
-        assert tasks_in(small.doit("disk:worker-9", fails=True)) == set()
-    small.doit()
-
-
-def test_missing_programs_are_reported_before_the_build(small: BuildHost, tmp_path: Path) -> None:
-    output = small.doit("disk:worker-1", fails=True, PATH=str(tmp_path))
-    assert re.search("^ERROR: cannot build disk images: mmdebstrap", output, re.MULTILINE)
-    assert tasks_in(output) == set()
 
 
 # ---- what an edit rebuilds ------------------------------------------------------------------------------------------

@@ -27,8 +27,8 @@ from hypothesis import strategies as st
 
 from recipes.agent.protocol import untrusted
 from recipes.agent.protocol.untrusted import InvalidArchive
-from recipes.artifacts import disk, tarball
-from recipes.formats import gpt, iso, signed_tarball
+from recipes.artifacts import tarball
+from recipes.formats import iso, signed_tarball
 from recipes.model.cluster import ManifestFile
 from recipes.model.files import Fetched, Origin
 from recipes.model.kubernetes import minor_version
@@ -47,7 +47,6 @@ from recipes.util.errors import BakeError
 from recipes.util.progress import Lines
 from recipes.util.statefile import StateFile
 from tests.support import samples
-from tests.support.disk_images import partitioned
 from tests.support.image_archives import docker, oci, tar_of
 from tests.support.servers import Request, Server, serving, status
 
@@ -562,41 +561,6 @@ def test_any_bytes_as_a_package(data: bytes, work_dir: Path) -> None:
 
 
 @pytest.mark.needs("sfdisk")
-@few
-@given(
-    changes=st.lists(st.tuples(st.integers(512, 34 * 512), st.binary(min_size=1, max_size=16)), max_size=4),
-    fixed=st.booleans(),
-)
-def test_any_partition_table(changes: list[tuple[int, bytes]], fixed: bool, work_dir: Path) -> None:
-    import binascii
-    import struct
-
-    base = work_dir / "base.raw"
-    if not base.exists():
-        partitioned(base)
-    data = bytearray(base.read_bytes()[: 34 * 512])
-    for place, piece in changes:
-        data[place : place + len(piece)] = piece
-    if fixed:  # correct the checksums
-        count, size = struct.unpack_from("<II", data, 512 + 80)
-        struct.pack_into("<I", data, 512 + 88, binascii.crc32(data[1024 : 1024 + min(count * size, 1 << 20)]))
-        struct.pack_into("<I", data, 512 + 16, 0)
-        length = min(struct.unpack_from("<I", data, 512 + 12)[0], 512)
-        struct.pack_into("<I", data, 512 + 16, binascii.crc32(data[512 : 512 + length]))
-    changed = work_dir / "changed.raw"
-    changed.write_bytes(bytes(data) + base.read_bytes()[34 * 512 :])
-    seed = work_dir / "seed.iso"
-    seed.write_bytes(bytes(4096))
-
-    def plan() -> None:
-        layout = disk.layout(changed, seed, "amd64", "x", renew=False)
-        assert 0 < layout.size < 1 << 33
-        assert all(start >= 0 and length >= 0 for _, start, length in layout.sources.values())
-
-    if accepts(lambda: gpt.read(changed)):
-        accepts(plan)
-
-
 @few
 @given(changes=st.lists(st.tuples(st.integers(0, 8191), st.binary(min_size=1, max_size=40)), min_size=1, max_size=5))
 def test_any_iso_volume(changes: list[tuple[int, bytes]], work_dir: Path) -> None:

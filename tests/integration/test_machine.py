@@ -403,7 +403,7 @@ def test_an_interrupted_installation_continues_without_media(
     stage.rename(machine.path(f"{STATE}/next"))
     assert started(machine.first_boot("")) == "install"
     machine.path(f"{STATE}/next/media").unlink()  # as if it came from an ISO
-    (tmp_path / "overwritten.tar").write_bytes(bytes(5000))  # a seed partition, of which only the beginning is left
+    (tmp_path / "overwritten.tar").write_bytes(bytes(5000))
     for tarball in (tarballs["worker"], tmp_path / "overwritten.tar"):
         machine.attach("cidata", node_tar=tarball)
         assert started(machine.first_boot("")) == "install"

@@ -16,13 +16,13 @@ from pathlib import Path
 import pycdlib
 import pytest
 
-from recipes.agent.protocol import os_image, untrusted
+from recipes.agent.protocol import os_image
 from recipes.artifacts import payload, seed
 from recipes.artifacts.operating_system import installer
 from recipes.artifacts.operating_system.image import OsImage
 from recipes.artifacts.operating_system.media import BootFiles
 from recipes.credentials import store
-from recipes.formats import signed_tarball, targz
+from recipes.formats import signed_gzip, signed_tarball, targz
 from recipes.formats.iso import EFI_IMAGE
 from recipes.model.cluster import Cluster, Node
 from recipes.model.files import Fetched, Origin
@@ -30,14 +30,13 @@ from recipes.sources import records
 from recipes.sources.build_host import BuildHost
 from recipes.tasks.commands.verify import Verifier
 from recipes.tasks.context import Build
-from recipes.tasks.steps.disks import layout
+from recipes.tasks.steps import disks
 from recipes.util.errors import BakeError
 from recipes.util.hashing import hash_file
 from recipes.util.progress import Lines
 from recipes.util.statefile import StateFile
 from tests.conftest import Project
 from tests.support import artifacts, samples
-from tests.support.disk_images import partitioned
 
 SECTOR = 2048
 TRAILER = (
@@ -242,14 +241,6 @@ def test_nothing_is_parsed_before_the_signature_is_checked(
     assert "its signature is invalid" in built.error(path)
 
 
-def test_a_decompression_bomb_is_refused(built: BuiltCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(untrusted, "LEAST", 1 << 20)
-    monkeypatch.setattr(untrusted, "RATIO", 20)
-    path = tmp_path / "worker-1.raw.gz"
-    path.write_bytes(gzip.compress(bytes(64 << 20)))
-    assert "bomb" in built.error(path)
-
-
 def test_other_files_are_refused(built: BuiltCluster, tmp_path: Path) -> None:
     for number, data in enumerate((b"", b"text", bytes(1 << 20), gzip.compress(b"no tar"), b"\x1f\x8b\x08")):
         path = tmp_path / str(number)
@@ -341,27 +332,22 @@ def test_an_iso_with_another_machines_seed_is_refused(built: BuiltCluster, tmp_p
     assert "the part of this ISO outside of the tarball" in built.error(path)
 
 
-def test_a_changed_disk_image_is_refused(built: BuiltCluster, tmp_path: Path) -> None:
-    from recipes.artifacts import disk
-
-    base = partitioned(tmp_path / "base.raw")
-    fetched = Fetched("base-amd64", base, hash_file(base), base.stat().st_size, Origin("base", "", "operator"))
-    records.write(built.build.paths.record("bases", "amd64"), [fetched], built.build.record_digests)
+def test_a_changed_disk_image_is_refused(built: BuiltCluster, other_cluster: BuiltCluster, tmp_path: Path) -> None:
     image = tmp_path / "worker.raw.gz"
-    for node in (built.thin, built.full):
-        disk.write(layout(built.build, node), image)
-        assert built.verify(image) == built.verify(built.tarball(node))
+    image.write_bytes(gzip.compress(b"a disk"))
+    with image.open("r+b") as file:
+        about = dict.fromkeys(disks.DESCRIPTION, "x")
+        signed_gzip.append_signature(file, about, partial(store.sign, built.build.secrets))
+    assert built.verify(image)[0].startswith("x (x, x) of the cluster x, intact")
+    assert "another cluster" in other_cluster.error(image)
     data = image.read_bytes()
-    positions = [*ignored_by_gzip(data[:100]), *range(0, len(data), len(data) // 10), len(data) - 1]
-    for position in changed_bytes(data, positions, tmp_path / "changed.raw.gz"):
-        assert built.error(tmp_path / "changed.raw.gz"), position
-    with base.open("r+b") as file:
-        file.truncate(base.stat().st_size - 512)
-    with pytest.raises(BakeError, match=r"base\.raw: cannot use this base disk: it has changed since it was built"):
-        built.verify(image)
-    built.build.paths.record("bases", "amd64").unlink()
-    with pytest.raises(BakeError, match=r"(?s)the base disk to compare it with is missing.*doit base:amd64"):
-        built.verify(image)
+    assert gzip.decompress(data) == b"a disk"
+    positions = [*range(40), *range(40, len(data), 41), len(data) - 1]
+    for position in changed_bytes(data, positions, image):
+        assert built.error(image), position
+    for other in (data[:-1], data + gzip.compress(b"more"), data + data):
+        image.write_bytes(other)
+        assert built.error(image)
 
 
 # ---- the command ----------------------------------------------------------------------------------------------------

@@ -1,7 +1,4 @@
-"""Test an arm64 worker, from its disk image to a node that runs pods.
-
-The test takes about an hour on two cores, because Debian is installed and booted by emulation.
-"""
+"""Test an arm64 worker, from its disk image to a node that runs pods."""
 
 from __future__ import annotations
 

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 import os
+from pathlib import Path
 
 import pytest
 
+from recipes.installer.layout import ESP_SIZE, ROOT_NAME, TARBALL
 from recipes.lab.container import Container
+from tests.lab.checks import wait_ready
 from tests.lab.operators import Operator
-from tests.lab.scenario import BOOT, Baker, power_on, switched_on, wait_settled
+from tests.lab.scenario import BOOT, Baker, power_on, switched_on
 from tests.lab.server import Server, server
 
 pytestmark = pytest.mark.vm
@@ -17,7 +20,25 @@ pytestmark = pytest.mark.vm
 SIZE = 12 << 30  # size of the machine's disk in bytes
 
 
-def test_from_a_disk_image_to_a_service_that_answers(bake: Baker) -> None:
+def check_console(machine: Server, screenshots: Path) -> None:
+    """Check that the screen and the serial port follow the machine's health, and still offer a login."""
+
+    def expect_on_both(text: str) -> None:
+        machine.expect(text, 300)
+        machine.wait(lambda: text in machine.run("cat /dev/vcs1").stdout, 10, f"the screen shows {text!r}")
+
+    expect_on_both(f"addresses    {machine.node.address} (")
+    expect_on_both("health       healthy")
+    machine.screenshot(screenshots / "healthy.png")
+    machine.run("systemctl stop kube-proxy")
+    expect_on_both("problem      kube-proxy ")
+    machine.screenshot(screenshots / "not-healthy.png")
+    machine.expect("login: ", 30)
+    machine.send("root\r")
+    machine.expect("Password:", 60)
+
+
+def test_from_a_disk_image_to_a_healthy_node(bake: Baker, tmp_path: Path) -> None:
     """The machine is installed with Secure Boot. Then it boots without, and with new firmware variables."""
     with switched_on(bake, "worker", Server, {"control-1": Container}) as lab:
         machine = server(lab, "worker-1")
@@ -26,22 +47,23 @@ def test_from_a_disk_image_to_a_service_that_answers(bake: Baker) -> None:
         Operator(lab, bake("worker")).follow("write-a-disk-image", machine.name, {3: None}, **words)
         machine.eject("cidata")
         os.truncate(disk, SIZE)
-        wait_settled(lab, power_on(lab))
+        power_on(lab)
+        machine.expect("first-boot: checking that this machine is worker-1", 1200)
+        machine.expect("is up and healthy", 1200)
+        wait_ready(lab, BOOT)
+        check_console(machine, tmp_path)
 
         assert "Secure boot enabled" in machine.run("dmesg").stdout
 
         # The root file system has grown. The kernel finds it by an ID that no other machine's disk has.
         parts = json.loads(machine.run("lsblk --json --bytes --output PARTLABEL,PARTUUID,SIZE /dev/vda").stdout)
         by_name = {part["partlabel"]: part for part in parts["blockdevices"]}
-        assert by_name["root"]["size"] > SIZE - (1 << 30)
-        assert f"root=PARTUUID={by_name['root']['partuuid']}" in machine.read("/proc/cmdline")
-        assert int(machine.run("df --output=size -B1 / | tail -1").stdout) > SIZE - (2 << 30)
+        assert by_name[ROOT_NAME]["size"] > SIZE - ESP_SIZE - (4 << 20)
+        assert f"root=PARTUUID={by_name[ROOT_NAME]['partuuid']}" in machine.read("/proc/cmdline")
+        assert int(machine.run("df --output=size -B1 / | tail -1").stdout) > SIZE - (3 << 30)
 
-        # The seed has been erased. After a reboot without it, the machine is the same.
-        seed = "/dev/disk/by-partlabel/seed"
-        assert machine.run(f"blkid --probe --match-tag TYPE {seed}", check=False).stdout.strip() == ""
-        machine.run(f"cmp --bytes={by_name['seed']['size']} {seed} /dev/zero", timeout=300)
-        assert not machine.run("ls /dev/disk/by-label | grep cidata", check=False).stdout
+        # The node tarball is deleted. After a reboot without it, the machine is the same.
+        machine.run(f"test ! -e /{TARBALL}")
         (link,) = machine.node.network.links
         itself = f"hostname; ip -brief address show dev {link.name}; cat /etc/machine-id /etc/ssh/*.pub"
         before = machine.run(itself).stdout
@@ -53,3 +75,4 @@ def test_from_a_disk_image_to_a_service_that_answers(bake: Baker) -> None:
         assert machine.run(itself).stdout == before
         assert machine.read("/proc/sys/kernel/random/boot_id") != booted
         assert "Secure boot enabled" not in machine.run("dmesg").stdout
+        machine.run("systemctl is-active systemd-repart && systemctl is-active systemd-growfs-root")

@@ -19,7 +19,6 @@ import pytest
 from tests.conftest import Project
 
 KINDS = (
-    "base",
     "binaries",
     "boot",
     "admin",

@@ -16,7 +16,7 @@ import pytest
 from recipes.agent.cli import main as cli
 from recipes.agent.host import files
 from recipes.agent.host.system import System
-from recipes.agent.install import cleanup, main
+from recipes.agent.install import main
 from recipes.agent.install.artifact import Artifact
 from recipes.agent.install.preflight import PROGRAMS
 from recipes.agent.protocol.paths import CURRENT_PAYLOAD, FIRST_BOOT, INSTALLED, PAYLOAD_MOUNTS
@@ -136,7 +136,6 @@ def without_host(patch: pytest.MonkeyPatch) -> Mock:
     """Replace everything in the agent that changes this host. Return the replacement of services.py."""
     services = Mock()
     patch.setattr(main, "services", services)
-    patch.setattr(cleanup, "wipe_seed_partition", Mock())
     patch.setattr(etcd_disk, "measure_latency", Mock())
     patch.setattr(files, "sync", Mock())
     patch.setattr(os, "fsync", lambda descriptor: None)

@@ -67,7 +67,6 @@ def ha(**changes: Any) -> Cluster:
         admins=("admin",),
         packages="current",
         debian_mirror=None,
-        base_images=(),
         images=(),
         registries=(),
         storage_classes=(),

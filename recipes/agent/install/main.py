@@ -236,7 +236,6 @@ def _start_units(system: System, units: list[str], impact: Impact) -> None:
 def _clean_up(system: System, artifact: Artifact) -> None:
     cleanup.disable_cloud_init(system)  # before the seed is removed, because cloud-init must not start without a seed
     cleanup.remove_tarball_copies(system, artifact.media)
-    cleanup.wipe_seed_partition()
     payloads.remove_unused(system)
 
 

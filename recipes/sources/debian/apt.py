@@ -37,7 +37,6 @@ KEYRINGS = tuple(
     for folder in ("/usr/share/keyrings", "/etc/apt/keyrings")
     for ending in ("gpg", "pgp")
 )
-BASE = ("?essential", "?priority(required)", "apt", "systemd-sysv")  # with their dependencies: the minimal system
 # The dependencies to add to the named packages:
 #   whole   all of them
 #   only    none

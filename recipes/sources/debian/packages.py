@@ -39,15 +39,6 @@ def obtain(names: Sequence[str], arch: Arch, cluster: Cluster, build_host: Build
     return _locked(names, "whole", arch, build_host, cluster.debian_mirror, strict)
 
 
-def obtain_system(names: Sequence[str], arch: Arch, cluster: Cluster, build_host: BuildHost) -> list[Fetched]:
-    """Return the named packages, all their dependencies and the minimal Debian 13 itself, for a bootable disk.
-
-    Locking and exceptions are the same as for obtain().
-    """
-    strict = cluster.packages == "locked"
-    return _locked([*apt.BASE, *names], "whole", arch, build_host, cluster.debian_mirror, strict)
-
-
 def obtain_alone(names: Sequence[str], arch: Arch, cluster: Cluster, build_host: BuildHost) -> list[Fetched]:
     """Return the named packages without their dependencies. Otherwise the same as obtain()."""
     return _locked(names, "only", arch, build_host, cluster.debian_mirror, cluster.packages == "locked")

@@ -22,8 +22,8 @@ class Tools:
     folder: Path
     mtime: int
 
-    def run(self, program: str, *arguments: str | Path, **variables: str) -> None:
-        """Run a program, such as "usr/sbin/depmod", with these additional environment variables.
+    def run(self, program: str, *arguments: str | Path, stdin: str = "", **variables: str) -> None:
+        """Run a program, such as "usr/sbin/depmod", with this standard input and additional environment variables.
 
         Raises:
             BakeError: The program fails.
@@ -41,7 +41,7 @@ class Tools:
         search_path = f"{libraries}:{libraries}/systemd"
         result = subprocess.run(
             [loader, "--library-path", search_path, self.folder / program, *arguments],
-            stdin=subprocess.DEVNULL,
+            input=stdin,
             capture_output=True,
             text=True,
             env=environment,

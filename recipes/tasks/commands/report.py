@@ -8,7 +8,7 @@ from datetime import datetime
 from pathlib import Path
 
 from recipes.agent.protocol.rotation import CA
-from recipes.artifacts import payload
+from recipes.artifacts import disk, payload
 from recipes.artifacts.operating_system.image import OsImage
 from recipes.credentials import store
 from recipes.credentials.profiles import admin_owner, expiries, owner_word
@@ -18,7 +18,6 @@ from recipes.render import operator_objects
 from recipes.render.addons import installed
 from recipes.sources.records import read_fetched, read_images
 from recipes.tasks.context import Build
-from recipes.tasks.steps import disks as disk_steps
 from recipes.tasks.steps.boot_media import BootMedia
 from recipes.util.progress import abbreviate, amount
 
@@ -64,7 +63,7 @@ def disks(build: Build, nodes: Sequence[Node]) -> str:
 
     def row(node: Node) -> Sequence[str]:
         image = build.paths.disk(node)
-        return node.name, _short(image), _size(image), amount(disk_steps.layout(build, node).size, "bytes")
+        return node.name, _short(image), _size(image), amount(disk.size(build.paths.tarball(node)), "bytes")
 
     lines = ["", *_machine_table(("MACHINE", "DISK IMAGE", "SIZE", "UNPACKED"), nodes, row), ""]
     lines += [

@@ -1,8 +1,7 @@
 """Check that artifacts are unchanged, byte for byte, and belong to this cluster: `doit verify FILE ...`.
 
-Everything in a node tarball is signed, and the signature block names the payload's digest. An ISO or a disk image also
-has bytes outside of its tarball. These depend only on the cluster, the tarball and, for a disk image, the base disk.
-They are therefore built again and compared.
+Everything in a node tarball is signed, and the signature block names the payload's digest. An ISO also has bytes
+outside of its tarball, which are built again and compared. A disk image is signed as a whole.
 """
 
 from __future__ import annotations
@@ -10,7 +9,6 @@ from __future__ import annotations
 import filecmp
 import hashlib
 import json
-import os
 import re
 import struct
 import tempfile
@@ -20,21 +18,18 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 
-from recipes.agent.protocol import untrusted
 from recipes.agent.protocol.untrusted import InvalidArchive
-from recipes.artifacts import disk, payload, seed, tarball
+from recipes.artifacts import payload, seed, tarball
 from recipes.artifacts.operating_system import installer
 from recipes.artifacts.operating_system.media import BootFiles
 from recipes.artifacts.tarball import Contents
 from recipes.credentials import passphrases, pki, store
 from recipes.credentials.store import Life
-from recipes.formats import gpt, iso
-from recipes.formats.gpt import SECTOR
+from recipes.formats import iso, signed_gzip
 from recipes.installer.settings import ENCRYPTED_TARBALL, PAYLOAD
 from recipes.model.cluster import Arch
 from recipes.tasks.context import Build
 from recipes.tasks.steps.boot_media import BootMedia, boot_files
-from recipes.tasks.steps.disks import layout
 from recipes.util import filecopy
 from recipes.util.atomic import disk_errors
 from recipes.util.errors import BakeError
@@ -75,14 +70,14 @@ class Verifier:
         try:
             with disk_errors(self._build.paths.folder):  # temporary copies are written there
                 if start.startswith(_GZIP):
-                    return self._check_disk(path)
+                    return _description(signed_gzip.check(path, partial(store.sign, self._build.secrets)))
                 if start.startswith(_SQUASHFS):
                     return self._check_payload(path, path)
                 if start[257:].startswith(_TAR):
-                    return _description(self._check_tarball(path, path))
+                    return _description(self._check_tarball(path, path).about)
                 return self._check_iso(path)
         except OSError as error:
-            remedy = "check that the media can be read, and that build/ has the base disk"
+            remedy = "check that the media can be read"
             raise BakeError(f"cannot verify this file: {error}", where=path, remedy=remedy) from error
         except InvalidArchive as error:
             remedy = "name an intact tarball, seed ISO, boot.iso, payload, payloads.iso or disk image (.raw.gz)"
@@ -129,7 +124,7 @@ class Verifier:
             files = {name: _cut(path, *extents[name], folder / str(number)) for number, name in enumerate(extents)}
             rebuilt = folder / "rebuilt.iso"
             if "node.tar" in files or ENCRYPTED_TARBALL in files:
-                return _description(self._check_seed(path, files, rebuilt))
+                return _description(self._check_seed(path, files, rebuilt).about)
             if iso.EFI_IMAGE in files:
                 return self._check_boot_iso(path, files, rebuilt)
             return self._check_payloads_iso(path, files, rebuilt)
@@ -224,42 +219,6 @@ class Verifier:
         _compare(path, rebuilt, path, "the part of this ISO outside of the payloads")
         return f"payloads {', '.join(payloads)} of the cluster {self._build.cluster.name}, intact"
 
-    def _check_disk(self, path: Path) -> str:
-        """Check a disk image, and return its description.
-
-        The seed on the disk is checked first. Then the image is built again from this seed and the base disk in the
-        build folder, and compared.
-        """
-        with self._scratch() as folder:
-            raw = _unpack(path, folder / "disk.raw")
-            try:
-                partitions = gpt.read(raw).partitions.values()
-            except BakeError as error:  # it names the temporary copy
-                raise InvalidArchive(f"it is {error.problem}") from error
-            no_seed = BakeError("cannot verify this disk image: it contains no seed", where=path, remedy=_COPY_AGAIN)
-            part = next((part for part in partitions if part.name == disk.SEED), None)
-            if part is None:
-                raise no_seed
-            seed = _cut(raw, part.start * SECTOR, part.length * SECTOR, folder / "seed.iso")
-            raw.unlink()
-            volume = iso.read(seed)
-            os.truncate(seed, volume.size)
-            files = {name: _cut(seed, *extent, folder / str(extent[0])) for name, extent in volume.files.items()}
-            if "node.tar" not in files:
-                raise no_seed
-            contents = self._check_seed(seed, files, folder / "rebuilt.iso")
-            node = self._build.cluster.node(contents.about["node"])
-            if not self._build.paths.record("bases", node.arch).exists():
-                raise BakeError(
-                    "cannot verify this disk image: the base disk to compare it with is missing",
-                    where=path,
-                    remedy=f"build the base disk: doit base:{node.arch}",
-                )
-            rebuilt = folder / "rebuilt.raw.gz"
-            disk.write(layout(self._build, node, seed), rebuilt)
-            _compare(path, rebuilt, path, "the partition table or the Debian on this disk image")
-            return _description(contents)
-
     @contextmanager
     def _scratch(self) -> Iterator[Path]:
         """Create a temporary folder, readable only by its owner, because the copies contain secrets.
@@ -271,18 +230,10 @@ class Verifier:
             yield Path(folder)
 
 
-def _description(contents: Contents) -> str:
-    about = contents.about
+def _description(about: Mapping[str, str]) -> str:
     created, install_by = (about[key][:10] for key in ("generated", "installBy"))
     machine = f"{about['node']} ({about['role']}, {about['arch']}) of the cluster {about['cluster']}"
     return f"{machine}, intact; keys created {created}, install by {install_by}"
-
-
-def _is_tar(path: Path, start: int) -> bool:
-    """Return whether a tar archive begins at offset `start` of a file."""
-    with path.open("rb") as file:
-        file.seek(start + 257)
-        return file.read(len(_TAR)) == _TAR
 
 
 def _separate_payload(files: Mapping[str, Path], contents: Contents, where: Path) -> Path:
@@ -303,18 +254,6 @@ def _cut(path: Path, start: int, length: int, target: Path) -> Path:
     with path.open("rb", buffering=0) as source, target.open("wb") as out:
         source.seek(start)
         filecopy.copy_range(source, out, length)
-    return target
-
-
-def _unpack(path: Path, target: Path) -> Path:
-    """Write the uncompressed content of a gzip file to target, with holes for blocks of zeros. Return target."""
-    with untrusted.inflated(path) as file, target.open("wb") as out:
-        while chunk := file.read(filecopy.CHUNK):
-            if chunk.strip(b"\0"):
-                out.write(chunk)
-            else:
-                out.seek(len(chunk), os.SEEK_CUR)
-        out.truncate()
     return target
 
 

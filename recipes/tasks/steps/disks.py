@@ -1,85 +1,74 @@
-"""Steps that build disk images: a Debian that boots, with a machine's seed on the same disk."""
+"""The step that builds disk images."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
-from recipes.artifacts import base_image, disk, sbom
-from recipes.artifacts.disk import Layout
-from recipes.model.cluster import Arch, BaseImage, Node
-from recipes.sources import records
-from recipes.tasks.context import Build
-from recipes.tasks.fingerprint import stamp
-from recipes.tasks.steps.step import ArchitectureStep, MachineStep
-from recipes.util import atomic
+from recipes.agent.protocol import os_image
+from recipes.artifacts import disk, seed, tarball
+from recipes.credentials import store
+from recipes.formats import signed_gzip
+from recipes.model.cluster import Node
+from recipes.sources.debian import packages
+from recipes.sources.debian.tools import Tools
+from recipes.sources.golang import native_arch
+from recipes.tasks.steps.operating_system import built_os
+from recipes.tasks.steps.step import MachineStep
+from recipes.util.atomic import atomic_write
 from recipes.util.errors import BakeError
-from recipes.util.hashing import sha256_of
 
-
-class Bases(ArchitectureStep):
-    """Builds or downloads the base disk, on which all disk images of an architecture are based."""
-
-    def inputs(self, key: Arch) -> Mapping[str, object]:
-        cluster = self.build.cluster
-        if (image := cluster.base_image(key)) is None:
-            return {"mirror": cluster.debian_mirror, "versions": cluster.packages, "mtime": self.build.mtime}
-        return {"image": image, "file": None if _is_url(image) else stamp(Path(image.location))}
-
-    def outputs(self, key: Arch) -> Sequence[Path]:
-        paths = self.build.paths
-        built = [] if self.build.cluster.base_image(key) else [paths.base(key), paths.base_sbom(key)]
-        return [paths.record("bases", key), *built]
-
-    def is_intact(self, key: Arch) -> bool:
-        return records.is_complete(self.build.paths.record("bases", key), self.build.record_digests)
-
-    def check(self, nodes: Sequence[Node]) -> None:
-        """Raise BakeError if the build host lacks a program that the disks of these machines need."""
-        for arch in sorted({node.arch for node in nodes}):
-            if self.build.cluster.base_image(arch) is None and not self.build.paths.base(arch).exists():
-                base_image.check(arch)
-
-    def run(self, key: Arch) -> None:
-        build = self.build
-        paths = self.build.paths
-        if (image := build.cluster.base_image(key)) is not None:
-            disk = base_image.fetched(image, build.host)
-        else:
-            disk = base_image.make(build.cluster, key, paths.base(key), build.host, mtime=build.mtime)
-            packages = base_image.packages_in(build.cluster, key, build.host)
-            components = sbom.system(f"debian-{key}", disk.sha256[:16], key, packages, mtime=build.mtime)
-            atomic.write(paths.base_sbom(key), components)
-        records.write(paths.record("bases", key), [disk], build.record_digests)
+DESCRIPTION = ("node", "role", "arch", "cluster", "generated", "installBy")  # keys of node.json, for `doit verify`
 
 
 class Disks(MachineStep):
     parallel = False
+    uses_lock = True
 
     def outputs(self, key: Node) -> Sequence[Path]:
         return [self.build.paths.disk(key)]
 
+    def check(self, nodes: Sequence[Node]) -> None:
+        """Raise BakeError if the disk images of these machines cannot be what the cluster file asks for."""
+        cluster = self.build.cluster
+        if not cluster.has_os_image:
+            raise BakeError(
+                "cannot build disk images: the cluster has operatingSystem: none",
+                where=cluster.file,
+                remedy="remove that key, or install your own Linux and attach the machine's ISO",
+            )
+        if cluster.disk_encryption:
+            raise BakeError(
+                "cannot build disk images: diskEncryption needs the machine's own TPM",
+                where=cluster.file,
+                remedy=f"install the machine from its ISO: doit node:{nodes[0].name}",
+            )
+        for node in nodes:
+            if cluster.needs_passphrase(node):
+                raise BakeError(
+                    f"cannot build disk images: isoPassphrase cannot protect the image of {node.name}",
+                    where=cluster.file,
+                    remedy="install this machine from its ISO. Name the other machines: doit disk:NAME",
+                )
+
     def run(self, key: Node) -> None:
-        disk_layout = layout(self.build, key)
-        with self.build.host.progress.step(f"disk image of {key.name}", disk_layout.size, "bytes") as advance:
-            disk.write(disk_layout, self.build.paths.disk(key), advance)
-
-
-def layout(build: Build, node: Node, seed: Path | None = None) -> Layout:
-    """Return the layout of a machine's disk.
-
-    Args:
-        seed: Another copy of the machine's seed, to compare a disk image with.
-    """
-    [base] = records.read_fetched(build.record("bases", node.arch))
-    image = build.cluster.base_image(node.arch)
-    if sha256_of(base.path) != base.sha256:
-        command = f"doit base:{node.arch}"
-        remedy = f"run {command}" if image and not _is_url(image) else f"delete this file, then run {command}"
-        raise BakeError("cannot use this base disk: it has changed since it was built", where=base.path, remedy=remedy)
-    owner = f"{build.secrets.cluster_id}/{node.name}"
-    return disk.layout(base.path, seed or build.paths.seed(node), node.arch, owner, renew=image is None)
-
-
-def _is_url(image: BaseImage) -> bool:
-    return image.location.startswith("http")
+        build = self.build
+        sign = partial(store.sign, build.secrets)
+        node_tarball = build.paths.tarball(key)
+        contents = tarball.check(node_tarball, node_tarball, build.secrets.signing.public_pem)  # never sign damage
+        life = build.secrets.life(key.name)
+        installation = disk.Installation(
+            arch=key.arch,
+            marker=os_image.machine_marker(build.secrets.cluster_id, key.name),
+            slot={name: file.path for name, file in built_os(build, key.arch).files.items()},
+            documents=seed.documents(build.cluster, key, life, sha256=contents.sha256, sign=sign),
+            tarball=node_tarball,
+        )
+        with (
+            packages.unpacked(disk.TOOLS, "whole", native_arch() or key.arch, build.cluster, build.host) as tools,
+            build.host.progress.step(f"disk image of {key.name}", disk.size(node_tarball), "bytes") as advance,
+            atomic_write(build.paths.disk(key)) as out,
+        ):
+            disk.write(installation, out, Tools(tools, build.mtime), advance)
+            signed_gzip.append_signature(out, {name: contents.about[name] for name in DESCRIPTION}, sign)

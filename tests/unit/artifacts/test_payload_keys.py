@@ -20,7 +20,7 @@ from tests.support.certificates import private_ca
 
 # Keys that choose programs or images, or say where they come from
 CHOICES = (
-    "arch baseImages debianMirror etcd helmCharts images ingress kubernetesVersion loadBalancer metrics networkPolicy"
+    "arch debianMirror etcd helmCharts images ingress kubernetesVersion loadBalancer metrics networkPolicy"
     " packages podNetwork nodes.arch nodes.role pools.arch pools.role"
 )
 BASE: dict[str, Any] = {

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from recipes.clusterfile import schema as clusterfile
 from recipes.clusterfile import validation
-from recipes.model.cluster import BaseImage, Cluster, Endpoint, Link, ManifestFile
+from recipes.model.cluster import Cluster, Endpoint, Link, ManifestFile
 from recipes.util.errors import BakeError
 from tests.support import samples
 from tests.support.cluster_files import NOW, cluster, errors, load, node
@@ -316,24 +316,7 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
     "missing archive": ("images: [./app.tar]", 8, 10, "cannot read ./app.tar", "relative"),
     "image without tag": ("images: [nginx]", 8, 10, "neither an existing archive nor a reference", "sha256"),
     "image without a registry": (f"images: [nginx@{DIGEST}]", 8, 10, "has no registry", "docker.io/library/nginx"),
-    "missing base image": ("baseImages: [{image: d.raw}]", 8, 22, "cannot read d.raw", "relative"),
-    "base image by URL": ('baseImages: [{image: "http://m.x/d.raw"}]', 8, 22, "needs a SHA-256", "sha256sum"),
-    "base image by a bad URL": (
-        f'baseImages: [{{image: "http://u:p@m.x/d.raw", sha256: {DIGEST[7:]}}}]',
-        8,
-        22,
-        "credentials",
-        "Remove them",
-    ),
-    "base image with half a digest": ("baseImages: [{image: c.yaml, sha256: ab12}]", 8, 38, "not a SHA-256", "64"),
-    "base image that no machine needs": (
-        "baseImages: [{image: c.yaml, arch: arm64}]",
-        8,
-        14,
-        "no machine needs this image for arm64",
-        "arch",
-    ),
-    "two base images": ("baseImages: [{image: c.yaml}, {image: c.yaml}]", 8, 31, "two base images for amd64", "one"),
+    "removed key": ("baseImages: [{image: d.raw}]", 8, 1, "unknown key baseImages", "extraPackages"),
     "image for an unknown pool": (f"images: [{{pools: [gpu], image: r.x/a@{DIGEST}}}]", 8, 19, "no pool with", "pools"),
     "image with a short digest": ('images: ["r.x/a@sha256:12"]', 8, 10, "nor a reference with a tag", "sha256"),
     "pool beyond its subnet": (
@@ -772,15 +755,10 @@ def test_files_beside_the_cluster_file(tmp_path: Path) -> None:
     loaded = load(tmp_path, cluster(
         f'images: [app.tar, "{reference}"]',
         "extraObjects: [./pods.yaml]",
-        "baseImages: [{image: app.tar}]",
         "registries: [{host: r.x, mirrors: ['https://R.x/v2/p'], ca: ca.pem, username: u, passwordFile: password}]",
     ))  # fmt: skip
     assert loaded.images == (str(tmp_path / "app.tar"), reference)
     assert loaded.extra_objects == (ManifestFile(tmp_path / "pods.yaml"),)
-    assert loaded.base_images == (BaseImage("amd64", str(tmp_path / "app.tar")),)
-    assert (
-        loaded.payload_view.base_images == loaded.control_plane_view.base_images == ()
-    )  # payloads and node files do not depend on base images
     assert (loaded.registries[0].ca, loaded.registries[0].password_file) == (tmp_path / "ca.pem", tmp_path / "password")
     (tmp_path / "password").write_text("\nsecret\n")
     assert (

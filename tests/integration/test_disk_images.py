@@ -1,0 +1,115 @@
+"""Read the result of `doit disk` with this computer's own programs."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from recipes.agent.protocol import os_image
+from recipes.installer import layout
+from recipes.sources.records import read_fetched
+from tests.conftest import copy_project
+from tests.support.doit_runs import BuildHost, add_cluster, edited, sha256, tasks_in
+
+pytestmark = [pytest.mark.built, pytest.mark.needs("sgdisk", "sfdisk", "mcopy", "fsck.vfat", "bsdtar")]
+
+CLUSTER = """\
+name: small
+media: thin
+machineNetwork: {subnet: 192.168.10.0/24}
+nodes:
+  - {name: control-1, role: control-plane, address: 192.168.10.11, mac: "52:54:00:00:10:0b"}
+  - {name: worker-1, role: worker, address: 192.168.10.21, mac: "52:54:00:00:10:15"}
+  - {name: worker-2, role: worker, address: 192.168.10.22, mac: "52:54:00:00:10:16"}
+"""
+IMAGE = "disks/worker-1.raw.gz"
+MIB = 1 << 20
+
+
+def run(*command: str | Path) -> bytes:
+    result = subprocess.run(command, capture_output=True)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
+
+
+@pytest.fixture(scope="module")
+def small(warm_cache: None, tmp_path_factory: pytest.TempPathFactory) -> BuildHost:
+    small = add_cluster(copy_project(tmp_path_factory.mktemp("disks")), "small", CLUSTER)
+    assert f"{IMAGE} | sudo dd of=/dev/sdX" in small.doit("disk:worker-1")
+    small.project.share_choices("small")
+    return small
+
+
+@pytest.fixture(scope="module")
+def raw(small: BuildHost) -> Iterator[Path]:
+    path = small.project.root / "disk.raw"
+    script = 'set -o pipefail; gzip -dc "$0" | dd "of=$1" bs=1M iflag=fullblock conv=sparse'
+    run("bash", "-c", script, small.build / IMAGE, path)
+    yield path
+    path.unlink()
+
+
+def test_the_esp_is_that_of_an_installed_machine(small: BuildHost, raw: Path, tmp_path: Path) -> None:
+    assert b"No problems found" in run("sgdisk", "--verify", raw)
+    esp, _ = json.loads(run("sfdisk", "--json", raw))["partitiontable"]["partitions"]
+    partition = tmp_path / "esp"
+    run("dd", f"if={raw}", f"of={partition}", "bs=1M", "skip=1", f"count={esp['size'] * 512 // MIB}", "conv=sparse")
+    run("fsck.vfat", "-n", partition)
+    run("mcopy", "-s", "-i", partition, "::*", tmp_path)
+    [marker] = re.findall("os/machine-[0-9a-f]+", run("bsdtar", "-xOf", seed_of(small), "valid-for").decode())
+    assert (tmp_path / marker).exists()
+    assert esp["name"] == layout.esp_name(marker)
+    assert b"\ngood=a\n" in (tmp_path / os_image.ENVIRONMENT).read_bytes()
+    assert {path.name for path in tmp_path.glob("EFI/*/*")} == {"BOOTX64.EFI", "grubx64.efi", "grub.cfg"}
+    digests = {file.name: file.sha256 for file in read_fetched(small.build / "os/amd64.json")}
+    for name in os_image.SLOT_FILES:
+        assert sha256(tmp_path / "os/a" / name) == digests[name]
+
+
+def seed_of(small: BuildHost) -> Path:
+    return small.build / "seeds/worker-1.iso"
+
+
+def test_the_root_partition_has_the_files_of_the_seed(small: BuildHost, raw: Path) -> None:
+    root = f"{raw}?offset={MIB + layout.ESP_SIZE}"
+    run("e2fsck", "-fn", root)
+    for path in (layout.TARBALL, *(f"var/lib/cloud/seed/nocloud/{name}" for name in layout.CLOUD_INIT_DOCUMENTS)):
+        assert run("debugfs", "-R", f"cat {path}", root) == run("bsdtar", "-xOf", seed_of(small), Path(path).name)
+    listing = run("debugfs", "-R", f"ls -p {Path(layout.TARBALL).parent}", root).decode()
+    assert re.findall(r"^/\d+/(\d+/\d+/\d+)/", listing, re.MULTILINE) == ["040700/0/0", "040755/0/0", "100400/0/0"]
+
+
+def test_a_disk_image_is_private_signed_and_reproducible(small: BuildHost) -> None:
+    image = small.build / IMAGE
+    assert image.stat().st_mode & 0o777 == 0o600
+    assert "worker-1 (worker, amd64) of the cluster small, intact" in small.doit("verify", str(image))
+    assert tasks_in(small.doit("disk:worker-1")) == set()
+    digest = sha256(image)
+    image.unlink()
+    mask = os.umask(0o077)
+    try:
+        small.doit("disk:worker-1", TZ="Asia/Kathmandu")
+    finally:
+        os.umask(mask)
+    assert sha256(image) == digest
+
+
+def test_machines_share_no_uuid(small: BuildHost) -> None:
+    small.doit("disk:worker-2")
+    tables = [run("sh", "-c", 'gzip -dc "$0" | head -c 2048', image) for image in small.build.glob("disks/*")]
+    offsets = (512 + 56, 1024 + 16, 1024 + 128 + 16)  # of the disk and its partitions (UEFI 2.10, 5.3)
+    assert len({table[offset : offset + 16] for table in tables for offset in offsets}) == 6
+
+
+@pytest.mark.parametrize("line", ["operatingSystem: none", "diskEncryption: true", "isoPassphrase: true"])
+def test_an_impossible_disk_image_is_refused_before_the_build(small: BuildHost, line: str) -> None:
+    with edited(small.file, lambda text: f"{text}{line}\n"):
+        output = small.doit("disk:control-1", fails=True)
+    assert re.search(f"cannot build disk images: .*{line.partition(':')[0]}", output)
+    assert tasks_in(output) == set()
