@@ -61,7 +61,7 @@ class Written(NamedTuple):
         """Yield a new device for a partition. Its data comes from the disk, not from the page cache."""
         run("blockdev", "--flushbufs", self.device)
         extent = (f"--offset={partition.offset}", f"--sizelimit={partition.size}")
-        device = run("losetup", "--find", "--show", "--read-only", *extent, self.device).strip()
+        device = run("losetup", "--find", "--show", "--read-only", "--direct-io=on", *extent, self.device).strip()
         try:
             yield device
         finally:
