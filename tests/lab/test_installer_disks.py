@@ -24,7 +24,7 @@ CASES = {
     "echo x | dd of=disk bs=1M seek=1 conv=notrunc": "DATA,,unknown data",
     "echo x | dd of=disk bs=1M seek=15 conv=notrunc": "DATA,,unknown data",
     "echo type=L | sfdisk -X gpt disk": "DATA,,gpt partition table",
-    "echo bootable | sfdisk disk": "SYSTEM,,an operating system (dos partition table)",
+    "echo type=L,bootable | sfdisk disk": "SYSTEM,,an operating system (dos partition table)",
     ESP: "SYSTEM,me,an operating system (gpt partition table)",
     f"{ESP}; {MARK}": "EMPTY,me,an interrupted installation",
     f"{MARK}; echo type=L | sfdisk -X gpt disk": "DATA,,gpt partition table",  # sfdisk keeps the mark
