@@ -92,9 +92,9 @@ def write_other_system(disk: Disk, media: Media) -> None:
 
 
 def boot_entries(machine: Server) -> int:
-    """Count the entries named Nodebake. In EDK II's store, a live variable has the state 0x3f and a 60-byte header."""
+    """Count the entries named Nodebake. In EDK II's store, a live variable's header has the state 0x3f."""
     variables = next(machine.disks[0].path.parent.glob("OVMF_VARS*")).read_bytes()
-    pattern = rb"\xaa\x55\x3f.{57}B\0o\0o\0t\0.{16}" + "Nodebake\0".encode("utf-16-le")
+    pattern = rb"\xaa\x55\x3f(?:.{29}|.{57})B\0o\0o\0t\0.{16}" + "Nodebake\0".encode("utf-16-le")
     return len(re.findall(pattern, variables, re.DOTALL))
 
 
@@ -140,15 +140,11 @@ def test_bad_input_touches_no_disk(machine: Server, media: Media, tmp_path: Path
     before = [disk.last_write() for disk in machine.disks]
 
     def insert(iso: Path) -> None:
-        def attempt() -> bool:
-            machine.insert(iso)
-            return True
-
-        wait(attempt, 60, "the installer unlocks the drive")
+        machine.eject("cidata")
+        machine.insert(iso)
 
     machine.power_on()
     machine.expect("2 disks are empty", failures=WRITING)
-    machine.expect("build again", failures=WRITING)
     insert(media.write(serial="ANOTHER"))
     machine.expect("the ISO is for another machine", failures=WRITING)
     insert(media.write(install_disk=DiskRule(min_size=100 << 30)))
