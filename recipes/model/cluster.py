@@ -213,15 +213,6 @@ class Registry:
 
 
 @dataclass(frozen=True, slots=True)
-class BaseImage:
-    """A raw disk image from the operator, which all disk images of this architecture are based on."""
-
-    arch: Arch
-    location: str  # an http(s) URL, or an absolute path on the build host
-    sha256: str | None = None  # hex; a URL always has one
-
-
-@dataclass(frozen=True, slots=True)
 class ManifestFile:
     """A file with the operator's Kubernetes objects."""
 
@@ -304,7 +295,6 @@ class Cluster:
     admins: tuple[str, ...]  # administrators of the cluster, each with a kubeconfig
     packages: Literal["current", "locked"]
     debian_mirror: str | None  # None: the mirror that the build host uses
-    base_images: tuple[BaseImage, ...]  # at most one per architecture; without one, Debian packages form the base
     images: tuple[str, ...]  # the operator's images: absolute paths of archives, or references with a tag or digest
     registries: tuple[Registry, ...]
     storage_classes: tuple[str, ...]  # names; for local volumes, with WaitForFirstConsumer
@@ -322,12 +312,17 @@ class Cluster:
     settings: Settings = field(default_factory=Settings)
     kubernetes_version: str | None = None  # such as "v1.36.8"; None: the version in components.yaml
     disk_encryption: bool = False
+    iso_passphrase: bool = False
     operating_system: Literal["debian", "none"] = "debian"
     extra_packages: tuple[str, ...] = ()  # Debian packages for the operating system image
 
     @property
     def has_os_image(self) -> bool:
         return self.operating_system != "none"
+
+    def needs_passphrase(self, node: Node) -> bool:
+        """Return whether the node files in a machine's ISO are encrypted."""
+        return self.iso_passphrase and node.role in ("control-plane", "etcd")
 
     @property
     def kubernetes(self) -> MinorVersion:
@@ -337,9 +332,6 @@ class Cluster:
     def node_architectures(self) -> tuple[Arch, ...]:
         """The architectures of the machines that run pods, sorted."""
         return tuple(sorted({node.arch for node in self.kubelets}))
-
-    def base_image(self, arch: Arch) -> BaseImage | None:
-        return next((image for image in self.base_images if image.arch == arch), None)
 
     def node(self, name: str) -> Node:
         """Return the node with this name.
@@ -410,7 +402,6 @@ class Cluster:
             admins=(),
             images=(),
             image_pools=(),
-            base_images=(),
             extra_objects=(),
             helm_charts=(),
             storage_classes=(),
@@ -432,7 +423,7 @@ class Cluster:
             )
             for node in self.nodes
         )
-        return replace(self, nodes=nodes, users=(), base_images=(), warnings=())
+        return replace(self, nodes=nodes, users=(), warnings=())
 
     @property
     def api_service_address(self) -> IPv4Address:

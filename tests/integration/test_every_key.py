@@ -182,10 +182,8 @@ EXEMPT = {
     "pools.extraNetworks.address": "is never valid",
     "packages": "only concerns the build host",
     "debianMirror": "only concerns the build host",
-    "baseImages.image": "only concerns new disk images",
-    "baseImages.arch": "only concerns new disk images",
-    "baseImages.sha256": "only concerns new disk images",
     "installBy": "only concerns new keys",
+    "isoPassphrase": "only concerns ISOs: see tests/integration/test_iso_passphrase.py",
     "keyType": "only concerns new keys",
     "validity.ca": "only concerns new keys",
     **{

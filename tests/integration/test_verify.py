@@ -16,24 +16,27 @@ from pathlib import Path
 import pycdlib
 import pytest
 
-from recipes.agent.protocol import untrusted
+from recipes.agent.protocol import os_image
 from recipes.artifacts import payload, seed
+from recipes.artifacts.operating_system import installer
+from recipes.artifacts.operating_system.image import OsImage
+from recipes.artifacts.operating_system.media import BootFiles
 from recipes.credentials import store
-from recipes.formats import signed_tarball, targz
+from recipes.formats import signed_gzip, signed_tarball, targz
+from recipes.formats.iso import EFI_IMAGE
 from recipes.model.cluster import Cluster, Node
 from recipes.model.files import Fetched, Origin
 from recipes.sources import records
 from recipes.sources.build_host import BuildHost
 from recipes.tasks.commands.verify import Verifier
 from recipes.tasks.context import Build
-from recipes.tasks.steps.disks import layout
+from recipes.tasks.steps import disks
 from recipes.util.errors import BakeError
 from recipes.util.hashing import hash_file
 from recipes.util.progress import Lines
 from recipes.util.statefile import StateFile
 from tests.conftest import Project
 from tests.support import artifacts, samples
-from tests.support.disk_images import partitioned
 
 SECTOR = 2048
 TRAILER = (
@@ -69,6 +72,18 @@ class BuiltCluster:
         return caught.value.problem
 
 
+def record_os(build: Build, version: str) -> BootFiles:
+    """Put a tiny operating system into the cache and the build folder, and return its boot files."""
+    files = []
+    for name in (*os_image.SLOT_FILES, EFI_IMAGE):
+        with build.host.cache.temporary() as file:
+            size = file.write_bytes(f"hsqs {name} {version}".encode().ljust(SECTOR))
+            path = build.host.cache.add(file, hash_file(file))
+        files.append(Fetched(name, path, path.name, size, Origin("operating-system", version, "debian")))
+    records.write(build.paths.record("os", "amd64"), files, build.record_digests)
+    return BootFiles.from_image(OsImage.from_record(files))
+
+
 def build_cluster(folder: Path, cluster: Cluster) -> BuiltCluster:
     full, other = cluster.workers[:2]
     thin = other._replace(media="thin")
@@ -77,14 +92,18 @@ def build_cluster(folder: Path, cluster: Cluster) -> BuiltCluster:
     build_host = BuildHost(build=folder / "build", progress=Lines(), choices=StateFile(folder / "choices.json"))
     build = Build(cluster, build_host, folder / f"{cluster.name}.secrets", artifacts.NOW, generates=False)
     parts = artifacts.Parts(folder / "parts")
+    boot = record_os(build, "first")
+    boot.write_iso(build.paths.boot_iso("amd64"))
     for node in (full, thin):
         image, tarball = artifacts.bake(build.paths.folder, cluster, node, parts, build.secrets)
         payload.record_beside(image).write_text(json.dumps({"sha256": hash_file(image)}))
         sha256 = Verifier(build)._check_tarball(tarball, tarball).sha256
         life = build.secrets.life(node.name)
         sign = partial(store.sign, build.secrets)
-        documents = seed.documents(cluster, node, life, sha256=sha256, sign=sign)
-        seed.write(documents, tarball, build.paths.seed(node), mtime=artifacts.MTIME)
+        settings = installer.settings(cluster, node, build.secrets, sha256, boot.digests)
+        documents = seed.documents(cluster, node, life, sha256=sha256, sign=sign, installer=settings)
+        contents = {**documents, **boot.contents} if node is full else documents
+        seed.write(contents, tarball, build.paths.seed(node), mtime=artifacts.MTIME)
     seed.write_payloads(
         {"worker-amd64": build.paths.payload("worker", "amd64")}, build.paths.volume, sign=sign, mtime=artifacts.MTIME
     )
@@ -128,6 +147,29 @@ def test_a_payload_is_checked_with_the_tarball_of_a_machine(built: BuiltCluster,
         assert "cannot verify this payload" in elsewhere.error(path)
         assert len(elsewhere.verify(built.tarball(built.thin), path)) == 2
         assert len(elsewhere.verify(built.build.paths.seed(built.thin), path)) == 2
+
+
+def test_isos_with_an_earlier_operating_system_stay_valid(other_cluster: BuiltCluster, tmp_path: Path) -> None:
+    paths = other_cluster.build.paths
+    old_seed = paths.seed(other_cluster.thin)
+    old_boot = paths.boot_iso("amd64")
+    new_boot = tmp_path / "boot.iso"
+    record_os(other_cluster.build, "second").write_iso(new_boot)
+    assert other_cluster.verify(new_boot) == ["boot.iso (amd64) for the cluster ha, intact"]
+    assert other_cluster.verify(paths.seed(other_cluster.full))
+    assert other_cluster.verify(old_seed, old_boot)
+    assert "from another build" in other_cluster.error(old_boot)
+    with pytest.raises(BakeError, match="from another build"):
+        other_cluster.verify(old_seed, new_boot)
+
+
+def test_an_iso_without_an_operating_system_is_intact(built: BuiltCluster, tmp_path: Path) -> None:
+    build = built.build
+    tarball = built.tarball(built.full)
+    sha256 = Verifier(build)._check_tarball(tarball, tarball).sha256
+    life = build.secrets.life(built.full.name)
+    documents = seed.documents(build.cluster, built.full, life, sha256=sha256, sign=partial(store.sign, build.secrets))
+    assert built.verify(seed.write(documents, tarball, tmp_path / "plain.iso", mtime=artifacts.MTIME).path)
 
 
 def test_an_artifact_of_another_cluster_is_refused(built: BuiltCluster, other_cluster: BuiltCluster) -> None:
@@ -199,14 +241,6 @@ def test_nothing_is_parsed_before_the_signature_is_checked(
     assert "its signature is invalid" in built.error(path)
 
 
-def test_a_decompression_bomb_is_refused(built: BuiltCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(untrusted, "LEAST", 1 << 20)
-    monkeypatch.setattr(untrusted, "RATIO", 20)
-    path = tmp_path / "worker-1.raw.gz"
-    path.write_bytes(gzip.compress(bytes(64 << 20)))
-    assert "bomb" in built.error(path)
-
-
 def test_other_files_are_refused(built: BuiltCluster, tmp_path: Path) -> None:
     for number, data in enumerate((b"", b"text", bytes(1 << 20), gzip.compress(b"no tar"), b"\x1f\x8b\x08")):
         path = tmp_path / str(number)
@@ -233,6 +267,9 @@ def parts(image: Path) -> Iterator[tuple[str, int, int]]:
         for child in root.children:
             if child.is_file():
                 extents[child.extent_location()] = (str(child.file_identifier()), child.get_data_length())
+    if iso.eltorito_boot_catalog is not None:
+        config = iso.get_record(rr_path="/EFI/debian/grub.cfg")
+        extents[config.extent_location()] = ("grub.cfg", config.get_data_length())
     iso.close()
     end = 0
     for start, (name, length) in sorted(extents.items()):
@@ -255,14 +292,11 @@ def changed_bytes(data: bytes, positions: Iterable[int], path: Path) -> Iterator
         yield position
 
 
-@pytest.mark.parametrize("name", ["full", "thin", "payloads"])
+@pytest.mark.parametrize("name", ["seeds/worker-1", "seeds/worker-2", "payloads/payloads", "boot-amd64/boot"])
 def test_a_changed_byte_anywhere_in_an_iso_is_refused(built: BuiltCluster, tmp_path: Path, name: str) -> None:
     """Change the first, middle and last byte of each part, and the bytes that gzip ignores."""
-    iso = (
-        built.build.paths.volume
-        if name == "payloads"
-        else built.build.paths.seed(built.full if name == "full" else built.thin)
-    )
+    iso = built.build.paths.folder / f"{name}.iso"
+    assert built.verify(iso)
     data = iso.read_bytes()
     path = tmp_path / "changed.iso"
     extents = [(start, end) for _, start, end in parts(iso) if start < end]
@@ -298,27 +332,22 @@ def test_an_iso_with_another_machines_seed_is_refused(built: BuiltCluster, tmp_p
     assert "the part of this ISO outside of the tarball" in built.error(path)
 
 
-def test_a_changed_disk_image_is_refused(built: BuiltCluster, tmp_path: Path) -> None:
-    from recipes.artifacts import disk
-
-    base = partitioned(tmp_path / "base.raw")
-    fetched = Fetched("base-amd64", base, hash_file(base), base.stat().st_size, Origin("base", "", "operator"))
-    records.write(built.build.paths.record("bases", "amd64"), [fetched], built.build.record_digests)
+def test_a_changed_disk_image_is_refused(built: BuiltCluster, other_cluster: BuiltCluster, tmp_path: Path) -> None:
     image = tmp_path / "worker.raw.gz"
-    for node in (built.thin, built.full):
-        disk.write(layout(built.build, node), image)
-        assert built.verify(image) == built.verify(built.tarball(node))
+    image.write_bytes(gzip.compress(b"a disk"))
+    with image.open("r+b") as file:
+        about = dict.fromkeys(disks.DESCRIPTION, "x")
+        signed_gzip.append_signature(file, about, partial(store.sign, built.build.secrets))
+    assert built.verify(image)[0].startswith("x (x, x) of the cluster x, intact")
+    assert "another cluster" in other_cluster.error(image)
     data = image.read_bytes()
-    positions = [*ignored_by_gzip(data[:100]), *range(0, len(data), len(data) // 10), len(data) - 1]
-    for position in changed_bytes(data, positions, tmp_path / "changed.raw.gz"):
-        assert built.error(tmp_path / "changed.raw.gz"), position
-    with base.open("r+b") as file:
-        file.truncate(base.stat().st_size - 512)
-    with pytest.raises(BakeError, match=r"base\.raw: cannot use this base disk: it has changed since it was built"):
-        built.verify(image)
-    built.build.paths.record("bases", "amd64").unlink()
-    with pytest.raises(BakeError, match=r"(?s)the base disk to compare it with is missing.*doit base:amd64"):
-        built.verify(image)
+    assert gzip.decompress(data) == b"a disk"
+    positions = [*range(40), *range(40, len(data), 41), len(data) - 1]
+    for position in changed_bytes(data, positions, image):
+        assert built.error(image), position
+    for other in (data[:-1], data + gzip.compress(b"more"), data + data):
+        image.write_bytes(other)
+        assert built.error(image)
 
 
 # ---- the command ----------------------------------------------------------------------------------------------------

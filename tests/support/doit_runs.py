@@ -19,12 +19,13 @@ import pytest
 from tests.conftest import Project
 
 KINDS = (
-    "base",
     "binaries",
+    "boot",
     "admin",
     "disk",
     "images",
     "node",
+    "os",
     "packages",
     "payload",
     "schema",
