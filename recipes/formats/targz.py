@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import cache
 from io import BytesIO, FileIO
 from pathlib import Path
 from typing import IO, Protocol, Self
@@ -29,6 +30,7 @@ from recipes.util.workers import CORES
 
 BLOCK = 4 << 20  # bytes of tar in each gzip member; another value would change the bytes of every artifact
 LEVEL = 1
+_ZEROS = bytes(BLOCK)
 _FORBIDDEN_CHARACTER = re.compile(r"[\x00-\x1f\x7f\\]")
 
 
@@ -242,7 +244,14 @@ def header(
 
 def compress(block: bytes | bytearray | memoryview) -> bytearray:
     """Return the block as one gzip member."""
+    if len(block) == BLOCK and block == _ZEROS:  # most of a disk image
+        return _compressed_zeros().copy()
     return deflate.gzip_compress(block, LEVEL)
+
+
+@cache
+def _compressed_zeros() -> bytearray:
+    return deflate.gzip_compress(_ZEROS, LEVEL)
 
 
 def _add(file: File, out: Stream, mtime: int) -> Entry:
