@@ -139,6 +139,12 @@ def test_an_iso_with_a_passphrase_has_no_plain_secret(build: Build, tmp_path: Pa
             Verifier(build).verify(image)
 
 
+def test_a_machine_without_a_tpm_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(encryption, "_TPM", tmp_path / "tpmrm0")
+    with pytest.raises(AgentError, match="has no TPM"):
+        encryption.check_tpm()
+
+
 def test_no_machine_may_have_these_secrets(build: Build) -> None:
     for secret in (build.secrets.recovery_identity, build.secrets.iso_passphrases["control-1"]):
         with pytest.raises(BakeError, match="must not contain"):

@@ -37,10 +37,6 @@ def texts_in(image: Path, texts: Sequence[str]) -> set[str]:
 def install(machine: Server, passphrase: str) -> None:
     [disk] = machine.disks
     untouched = disk.last_write()
-    machine.power_on()
-    machine.expect("this machine has no TPM 2.0", failures=REFUSALS)
-    machine.crash()
-
     machine.tpm = machine.new_tpm()
     machine.power_on()
     machine.expect("Passphrase", failures=REFUSALS)
@@ -51,7 +47,8 @@ def install(machine: Server, passphrase: str) -> None:
     machine.send(f"{passphrase}\r")
     machine.expect("step 5 of 5", failures=REFUSALS)
     machine.expect("first-boot: copying", 900, REFUSALS)
-    machine.wait(lambda: machine.run("test -e /var/lib/nodebake/installed"), 200, "first boot has finished")
+    finished = 'cd /var/lib/nodebake && test -e installed -a ! -e /.recovery-key -a -z "$(ls seed)"'
+    machine.wait(lambda: machine.run(finished), 200, "first boot has finished, and has removed the seed")
 
 
 def test_only_the_tpm_and_the_recovery_key_open_the_disk(bake: Baker, tmp_path: Path) -> None:
@@ -65,7 +62,6 @@ def test_only_the_tpm_and_the_recovery_key_open_the_disk(bake: Baker, tmp_path: 
         passphrase = bake.run("encrypted", "reveal", "etcd-1").split()[-1]
         install(machine, passphrase)
         assert "argon" not in machine.run(f"cryptsetup luksDump {PARTITION}").stdout
-        assert machine.run("find /.recovery-key /var/lib/nodebake/seed -type f", check=False).stdout == ""
         secrets = [max(machine.read(path).splitlines(), key=len) for path in SECRET_FILES]
         machine.run("sync")
         machine.crash()
