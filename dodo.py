@@ -8,7 +8,7 @@ cluster file as the default.
 from functools import partial
 from pathlib import Path
 
-from recipes.tasks.arguments import read_build, requested_machines
+from recipes.tasks.arguments import read_build, requested_machines, wants_debian_updates
 from recipes.tasks.commands.lab import LabCommands
 from recipes.tasks.commands.main import finish
 from recipes.tasks.doit_plugin import runner
@@ -34,7 +34,7 @@ binaries = Binaries(build)
 packages = Packages(build)
 charts = Charts(build)
 images = Images(build)
-systems = OperatingSystems(build)
+systems = OperatingSystems(build, refreshes=wants_debian_updates(build))
 payloads = Payloads(build)
 seeds = Seeds(build)
 disks = Disks(build)

@@ -167,6 +167,9 @@ class Project:
         return done
 
     def command(self, *words: str) -> list[str]:
+        """Return doit's command line. `update` asks no mirror unless the test names `os=`: that would be slow."""
+        if "update" in words and not any(word.startswith("os=") for word in words):
+            words = (*words, "os=locked")
         return [sys.executable, "-m", "doit", *words]
 
     def lock(self, cluster: str) -> StateFile:

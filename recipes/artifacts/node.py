@@ -20,6 +20,7 @@ from typing import Any
 
 from recipes.agent.protocol import paths as agent_paths
 from recipes.agent.protocol.generation import Generation
+from recipes.agent.protocol.manifest import report_token_digest
 from recipes.artifacts import charts, sbom
 from recipes.artifacts.payload import BuiltPayload, versions, wanted_links
 from recipes.credentials import certificates, store, tokens
@@ -240,12 +241,21 @@ def inventory_document(cluster: Cluster, secrets: store.Secrets, generation: int
     }
 
 
-def content_users(cluster: Cluster) -> File:
-    """Return the list of the nodes whose certificates the content service accepts, and the pools that images need."""
+def content_users(cluster: Cluster, secrets: store.Secrets) -> File:
+    """Return the list of the nodes whose certificates the content service accepts, and the pools that images need.
+
+    `nodebake reboot` also needs the role and the token's digest of each machine that is not a worker.
+    """
     nodes = [f"system:node:{node.name}" for node in cluster.kubelets if not node.denied]
     limiting = {pool for _, pools in cluster.image_pools for pool in pools}
     pools = {f"system:node:{node.name}": node.pool for node in cluster.kubelets if node.pool in limiting}
-    return File("/etc/nodebake/content-users.json", data=json.dumps({"nodes": nodes, "pools": pools}).encode() + b"\n")
+    servers = {
+        node.name: (node.role, report_token_digest(secrets.update_keys[node.name]))
+        for node in cluster.nodes
+        if node.role != "worker" and not node.denied
+    }
+    document = {"nodes": nodes, "pools": pools, "servers": servers}
+    return File(agent_paths.CONTENT_USERS, data=json.dumps(document).encode() + b"\n")
 
 
 def _control_plane(
@@ -292,7 +302,7 @@ def _control_plane(
         ),
         File(agent_paths.KEY_STATE, data=json.dumps(secrets.keys._asdict()).encode() + b"\n"),
         *applied,
-        content_users(cluster),
+        content_users(cluster, secrets),
         File("/etc/nodebake/inventory.json", data=inventory.encode() + b"\n", mode=0o600, owner="nodebake"),
     ]
 

@@ -16,7 +16,7 @@ from recipes.model.cluster import Node, Source
 from recipes.sources.build_host import BuildHost
 from recipes.tasks import lock_file
 from recipes.tasks.context import Build
-from recipes.tasks.doit_plugin.loader import argument, check_argument_names, requested_names
+from recipes.tasks.doit_plugin.loader import Loader, argument, check_argument_names, requested_names
 from recipes.tasks.paths import BUILD
 from recipes.tasks.shared_cache import DOWNLOADS
 from recipes.util.errors import BakeError
@@ -30,7 +30,8 @@ ARGUMENTS = {
     "source=release|modules": "download the components, or build them from Go modules",
     "mirror=URL-or-DIR": "a mirror, which gets no password: `https://HOST/PATH` becomes `MIRROR/HOST/PATH`",
     "images=DIR": "for `doit lab`: a folder with image archives to load on all nodes",
-    "include=all": "for `doit update`: also include the payloads and key rotations that machines should have",
+    "include=all": "for `doit update`: also include the software and key rotations that machines should have",
+    "os=current|locked": "for `doit update`: with or without Debian's updates of the image. Default: `packages`",
     "round=0|1|2": "build artifacts for a cluster that has not finished replacing its keys",
     "after=N": "build a generation above N, if the cluster refuses the secret store's numbers",
 }
@@ -72,6 +73,12 @@ def read_build(*, default: Path) -> Build:
         round=int(number) if number else None,
         after=int(after),
     )
+
+
+def wants_debian_updates(build: Build) -> bool:
+    """Return whether this run takes the mirror's current packages for the operating system."""
+    versions = argument("os", one_of=["current", "locked"]) or build.cluster.packages
+    return versions == "current" and "update" in (Loader.requested or ())
 
 
 def requested_machines(build: Build, *kinds: str, needed_by: Collection[str] = ()) -> list[Node] | None:

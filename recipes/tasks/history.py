@@ -21,7 +21,7 @@ from recipes.util.statefile import StateFile
 
 @cache
 def generation(build: Build) -> Generation:
-    """Return the generation of this build. All payloads must be built before.
+    """Return the generation of this build. All payloads and operating systems must be built before.
 
     A new state takes one number for each round that its keys have had, because a bundle may contain all these rounds.
     The last of these numbers belongs to the newest keys.
@@ -79,6 +79,8 @@ def remember(build: Build) -> None:
 def first_payloads(build: Build) -> dict[str, str]:
     """Return "ROLE-ARCH" -> digest of the first payload that was built. Machines have it from their ISOs.
 
+    The same holds for the first operating system, which is listed as "os-ARCH" -> version.
+
     The result is empty until a build has finished. If a role is added later and has thin media, its payload is not
     listed: its machines download the payload from the control planes, which get it from an update.
     """
@@ -91,7 +93,8 @@ def first_payloads(build: Build) -> dict[str, str]:
 
 def _built_payloads(build: Build, kinds: Iterable[tuple[Role, Arch]]) -> dict[str, str]:
     images = [build.paths.payload(*kind) for kind in kinds]
-    return {image.stem: payload.read_record(image, "sha256")[0] for image in images if image.exists()}
+    digests = {image.stem: payload.read_record(image, "sha256")[0] for image in images if image.exists()}
+    return digests | inputs.os_versions(build)
 
 
 def _last_build(build: Build) -> StateFile:

@@ -14,9 +14,11 @@ from pathlib import Path
 
 from recipes.artifacts import payload
 from recipes.artifacts.operating_system import media
+from recipes.artifacts.operating_system.image import OsImage
 from recipes.credentials.profiles import admin_owner
 from recipes.model.cluster import HelmChart, Role
 from recipes.render import overlays
+from recipes.sources import records
 from recipes.sources.charts import pinned_digest
 from recipes.tasks.context import Build
 from recipes.tasks.fingerprint import digest, digest_of_files, stamp
@@ -51,6 +53,7 @@ def desired_state(build: Build) -> str:
         "registry files": [path.read_bytes().hex() for path in registry_files],
         "overlays": digest_of_overlays(*(path.name for path in overlays.OVERLAYS.iterdir() if path.is_dir())),
         "payloads": [payload.read_record(path, "sha256") for path in images],
+        "operating systems": os_versions(build),
         "shared keys": secrets.keys,
         "own keys": [key.hex() for _, key in sorted(secrets.leaf_keys.items())],
         "tokens": {name: token.id for name, token in secrets.tokens.items()},
@@ -58,6 +61,16 @@ def desired_state(build: Build) -> str:
         "mtime": build.mtime,
     }
     return hmac.new(secrets.serial_seed, digest(state).encode(), "sha256").hexdigest()
+
+
+def os_versions(build: Build) -> dict[str, str]:
+    """Return "os-ARCH" -> version, for the cluster's operating system images that are built."""
+    versions = {}
+    for arch in sorted({arch for _, arch in build.cluster.payloads}):
+        record = build.paths.record("os", arch)
+        if build.cluster.has_os_image and record.exists():
+            versions[f"os-{arch}"] = OsImage.from_record(records.read_fetched(record)).version
+    return versions
 
 
 @cache

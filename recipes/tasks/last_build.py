@@ -25,7 +25,7 @@ from recipes.model.cluster import Arch, Node, Role
 from recipes.model.files import File
 from recipes.sources import definitions, records
 from recipes.tasks.context import Build
-from recipes.tasks.outline import Listing
+from recipes.tasks.outline import Listing, os_outline
 from recipes.util.compact_json import Object
 
 _NOTES = "last build"  # a section of Build.record_digests
@@ -43,6 +43,7 @@ class LastBuild:
         payloads: "ROLE-ARCH" -> size in bytes, SHA-256 (hex) and release of the newest payload.
         images: Name -> reference of the images in the payloads.
         definitions: Component -> its CustomResourceDefinitions.
+        systems: Architecture -> what the operating system image is made of.
 
     Settings and own files are gzip members in base64. One after the other, they are the machine's node-files.tar.gz.
     """
@@ -53,6 +54,7 @@ class LastBuild:
     payloads: dict[str, list[Any]] = field(default_factory=dict)
     images: dict[str, str] = field(default_factory=dict)
     definitions: dict[str, list[Object]] = field(default_factory=dict)
+    systems: dict[str, Listing] = field(default_factory=dict)
 
     def node_files(self, name: str) -> Iterator[File]:
         """Yield the node files of a machine, without their modes and owners."""
@@ -113,6 +115,7 @@ def _with_machines(build: Build, nodes: Sequence[Node], data: bytes) -> bytes:
         sha256, release, listing = payload.read_record(path, "sha256", "release", "outline")
         last.payloads[f"{role}-{arch}"] = [path.stat().st_size, sha256, release]
         last.outlines[release] = listing
+        last.systems[arch] = os_outline(build.cluster, arch)
         last.images |= {image.name: image.reference for image in records.read_images(build.record("images", arch))}
         last.definitions |= definitions.read(records.read_fetched(build.record("binaries", arch)))
     last.machines = {node.name: last.machines[node.name] for node in build.cluster.nodes if node.name in last.machines}

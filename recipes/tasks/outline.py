@@ -10,8 +10,9 @@ from pathlib import Path
 
 from recipes.agent.protocol import paths, restarts
 from recipes.artifacts import charts, payload
+from recipes.artifacts.operating_system.image import definition_digest
 from recipes.model import addons
-from recipes.model.cluster import Cluster, Role
+from recipes.model.cluster import Arch, Cluster, Role
 from recipes.model.files import File
 from recipes.render import kinds, overlays
 from recipes.sources.components import Component, components_of, load_components
@@ -43,6 +44,14 @@ def outline(cluster: Cluster, role: Role) -> Listing:
         else:
             listing[f"image {image}{pools}"] = ""
     return listing | listing_of(files)
+
+
+def os_outline(cluster: Cluster, arch: Arch) -> Listing:
+    """Return what the operating system image is made of, like outline(). Empty if the cluster has no image."""
+    if not cluster.has_os_image:
+        return {}
+    extra_packages = {f"operating system: package {name}": "" for name in cluster.extra_packages}
+    return {"operating system": definition_digest(arch), **extra_packages}
 
 
 def listing_of(files: Iterable[File]) -> Listing:

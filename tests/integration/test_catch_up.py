@@ -104,12 +104,12 @@ def finish_update(site: Site) -> Bundle:
     """Give a bundle to the peer, and record its generation as finished."""
     cluster = site.peer.cluster
     folder = site.peer.root.parent
-    update = Update(cluster, site.secrets, CURRENT)
+    update = Update(cluster, site.secrets, CURRENT, {})
     parts = artifacts.Parts(folder / "parts", addons=True)
     for node in cluster.control_planes:
         tarball = artifacts.bake(folder, cluster, node, parts, site.secrets)[1]
         update.add(node, tarball, artifacts.fake_payload(folder, cluster, node, parts))
-    update.write(folder / "update.tar", mtime=7, omitted_payloads=())
+    update.write(folder / "update.tar", mtime=7, omitted=())
     content = client(site.peer)
     with (folder / "update.tar").open("rb") as file:
         bundle = Bundle(file, site.peer.path(paths.SIGNING_PUBLIC_KEY))

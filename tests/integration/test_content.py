@@ -416,12 +416,12 @@ def secrets(planes: list[Layout]) -> store.Secrets:
 def file(planes: list[Layout], secrets: store.Secrets) -> Path:
     cluster = planes[0].cluster
     folder = planes[0].root.parent
-    update = Update(cluster, secrets, Generation(7))
+    update = Update(cluster, secrets, Generation(7), {})
     parts = artifacts.Parts(folder / "parts", addons=True)
     for node in cluster.nodes:
         tarball = artifacts.bake(folder, cluster, node, parts, secrets)[1]
         update.add(node, tarball, artifacts.fake_payload(folder, cluster, node, parts))
-    update.write(folder / "update.tar", mtime=7, omitted_payloads=())
+    update.write(folder / "update.tar", mtime=7, omitted=())
     (folder / "signing.pub").write_bytes(secrets.signing.public_pem)
     return folder / "update.tar"
 

@@ -393,3 +393,17 @@ def test_errors_say_that_the_mirror_or_the_archive_keys_are_missing(
     with pytest.raises(BakeError, match="archive keys") as error:
         world.obtain("haproxy")
     assert error.value.remedy and "debian-archive-keyring" in error.value.remedy
+
+
+@needs_apt
+def test_a_refresh_locks_newer_versions_and_refuses_older_ones(world: World) -> None:
+    def refresh(version: str, build_host: str) -> list[str]:
+        world.archive.add("liblua", version)
+        world.archive.publish()
+        return packages.refresh([(["haproxy"], "whole")], "amd64", world.cluster(), world.build_host(build_host))
+
+    world.obtain("haproxy")
+    assert refresh("5.4.10-1", "second") == ["liblua 5.4.7-1+b2 -> 5.4.10-1"]
+    with pytest.raises(BakeError, match="older than the locked"):
+        refresh("5.4.9-1", "third")
+    assert "liblua_5.4.10-1_amd64.deb" in world.obtain("haproxy", build_host="second")

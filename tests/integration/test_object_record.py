@@ -244,9 +244,9 @@ def test_the_plan_names_what_a_bundle_removes(plane: Stand, tmp_path: Path, monk
         nodes.own_files(cluster, node, plane.secrets, payload, image=IMAGES), mtime=0, beginning=beginning
     )
     nodes.write(packed, tmp_path / "node.tar", plane.secrets, mtime=0, payload=payload, full=False)
-    update = Update(cluster, plane.secrets, Generation(2))
+    update = Update(cluster, plane.secrets, Generation(2), {})
     update.add(node, tmp_path / "node.tar", payload)
-    update.write(tmp_path / "update.tar", mtime=0, omitted_payloads=[payload.sha256])
+    update.write(tmp_path / "update.tar", mtime=0, omitted=[payload.sha256])
     (tmp_path / "public.pem").write_bytes(plane.secrets.signing.public_pem)
     (tmp_path / "key").write_bytes(plane.secrets.update_keys[update_owner(node)])
     monkeypatch.setattr(paths, "UPDATE_KEY", str(tmp_path / "key"))

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import re
 import shutil
+import subprocess
 import tarfile
 from itertools import pairwise
 
+from recipes.agent.protocol.manifest import Manifest
 from recipes.agent.update.bundle import Bundle
 from tests.conftest import Project
+
+OS_FILES = ["os-amd64/initrd.img", "os-amd64/os.img", "os-amd64/vmlinuz"]
 
 
 def test_diff_names_machines_and_files_and_changes_no_secret(rebaking: Project) -> None:
@@ -59,7 +63,37 @@ def test_an_update_has_only_the_payloads_that_the_machines_lack(rebaking: Projec
     assert bundle_payloads(rebaking) == bundle_payloads(rebaking) == ["worker-amd64.img"]
     rebaking.doit("rekey", "control-1")
     assert bundle_payloads(rebaking) == []
-    assert bundle_payloads(rebaking, "include=all") == ["control-plane-amd64.img", "worker-amd64.img"]
+    assert bundle_payloads(rebaking, "include=all") == ["control-plane-amd64.img", *OS_FILES, "worker-amd64.img"]
+
+
+def test_an_update_has_the_operating_system_once_after_each_change(rebaking: Project) -> None:
+    def manifest() -> Manifest:
+        with (rebaking.root / "build/ha/update.iso").open("rb") as iso:
+            bundle = Bundle(iso, rebaking.clusters / "ha.yaml.secrets/signing.pub")
+            bundle.verify_blobs()
+            return bundle.manifest
+
+    file = rebaking.clusters / "ha.yaml"
+    file.write_text(file.read_text() + "extraPackages: [tree]\n")
+    output = rebaking.doit("diff").stdout
+    assert "+ operating system: package tree" in output and "reboot: yes" in output and "drain: no" not in output
+    assert bundle_payloads(rebaking) == OS_FILES
+    rebaking.share_choices("ha")
+    first = manifest()
+    digests = first.operating_systems["amd64"].files
+    assert digests["os.img"].encode() in (rebaking.root / "build/ha/seeds/worker-1.iso").read_bytes()
+    assert rebaking.doit("diff").stdout == "No machine changes.\n"
+    rebaking.doit("rekey", "control-1")
+    assert bundle_payloads(rebaking) == []
+    assert set(digests.values()) <= manifest().sizes.keys(), "control planes keep the files for late machines"
+
+
+def test_an_update_without_a_mirror_says_how_to_do_without(rebaking: Project) -> None:
+    file = rebaking.clusters / "ha.yaml"
+    file.write_text(file.read_text() + f"debianMirror: {rebaking.clusters}\n")
+    done = subprocess.run([*rebaking.command(), "os", "update"], cwd=rebaking.root, capture_output=True, text=True)
+    output = done.stdout + done.stderr
+    assert done.returncode and "cannot get Debian's updates" in output and "doit update os=locked" in output, output
 
 
 def test_an_update_has_the_rounds_that_the_one_before_lacked(rebaking: Project) -> None:

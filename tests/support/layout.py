@@ -103,7 +103,7 @@ class Layout:
         if node.role == "control-plane":
             encryption = objects.document([objects.encryption_configuration(secrets.encryption_keys)])
             files.append(File("/etc/kubernetes/encryption.yaml", data=encryption, mode=0o600))
-            files.append(content_users(cluster))
+            files.append(content_users(cluster, secrets))
             files += served_images.files(dict.fromkeys(cluster.node_architectures, ()), [])
         for file in files:
             if file.data is not None:

@@ -10,11 +10,13 @@ import random
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from typing import Literal
 
 from recipes.agent.protocol import versions
 from recipes.agent.protocol.errors import UpdateError
 from recipes.agent.protocol.generation import Generation
-from recipes.agent.protocol.manifest import Manifest, Target
+from recipes.agent.protocol.manifest import Manifest, OsTarget, Target
+from recipes.agent.protocol.restarts import Impact
 from recipes.agent.protocol.rollout import (
     TRANSITIONS,
     Assignment,
@@ -41,7 +43,8 @@ UPDATES = {
     "minor": {**OLD, "kubernetes": "v1.37.0"},
 }
 _EDGES = {(state, following) for (state, _), following in TRANSITIONS.items()}
-_MAX_TICKS = 600
+_MAX_TICKS = 1200
+Restarts = Literal["os", "reboot"] | None  # the update also has a new operating system, or is `nodebake reboot`
 
 
 @dataclass
@@ -53,6 +56,7 @@ class SimulatedMachine:
         is_incompatible: Whether the update fails on this machine.
         has_budget: Whether a disruption budget refuses the eviction of the machine's pod.
         remaining_ticks: Time until the running activation ends.
+        reboots: Rollout.started for each restart that has succeeded.
     """
 
     disk: LocalState
@@ -67,6 +71,12 @@ class SimulatedMachine:
     remaining_ticks: int = 0
     report: MachineReport = field(default_factory=MachineReport)
     reported_at: float = 0
+    reboots: list[float] = field(default_factory=list)
+
+
+def _is_restarting(machine: SimulatedMachine) -> bool:
+    last = machine.disk.last
+    return last.is_running and (bool(last.os_version) or last.action == Action.REBOOT)
 
 
 class Simulation:
@@ -76,10 +86,11 @@ class Simulation:
         states: All states that the stored rollout has had.
     """
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, restarts: Restarts = None) -> None:
+        self._restarts = restarts
         self.states: set[RolloutState] = set()
         self._random = random.Random(seed)  # noqa: S311 - a history must be repeatable
-        self._kind = self._random.choice(list(UPDATES))
+        self._kind = self._random.choice(list(UPDATES)) if restarts != "reboot" else "settings"
         roles = ["control-plane"] * self._random.choice((1, 3)) + ["worker"] * self._random.randrange(6)
         roles += self._random.choice(([], [], ["etcd"], ["load-balancer"]))
         self._roles = {f"{role}-{number}": role for number, role in enumerate(roles)}
@@ -108,6 +119,8 @@ class Simulation:
             self._tick()
         self._settle()  # every rollout ends, even if nobody repairs anything
         self._repair()
+        if self._restarts:
+            self._settle()  # the operator waits for machines that are starting
         if self._rollout.state == RolloutState.PAUSED:
             self._store(transitions.resume(self._rollout))
         elif self._rollout.state != RolloutState.FINISHED:
@@ -115,12 +128,22 @@ class Simulation:
         self._settle()
         assert self._rollout.state == RolloutState.FINISHED, self._rollout
         for machine in self._machines.values():
-            assert (machine.disk.digest, machine.disk.is_emulating) == (RotationStep.RETIRE, False), machine
+            disk = machine.disk
+            if self._restarts == "reboot":
+                assert len(machine.reboots) == len(set(machine.reboots)), "a machine restarts twice for one order"
+                assert self._rollout.started in machine.reboots or disk.role == "worker", machine
+            else:
+                assert (disk.digest, disk.is_emulating) == (RotationStep.RETIRE, False), machine
+                assert disk.os_version in ("", "new"), machine
 
     def _new_machine(self, name: str) -> SimulatedMachine:
         role = self._roles[name]
         has_kubelet = role in ("control-plane", "worker")
         disk = LocalState(name, role, "old", 0, "old", OLD, False, has_kubelet, Activation())
+        if self._restarts == "os":
+            disk = replace(disk, os_version=self._random.choice(("old", "old", "old", "")))
+            if role == "worker" and self._kind == "objects":  # only its operating system changes
+                disk = replace(disk, digest=RotationStep.RETIRE)
         return SimulatedMachine(disk, self._random.choice("ab"))
 
     def _manifest(self, step: RotationStep) -> Manifest:
@@ -135,6 +158,7 @@ class Simulation:
             sizes={},
             included=[],
             machines=targets,
+            operating_systems={"": OsTarget("new", {})},
         )
 
     # ---- time
@@ -144,6 +168,7 @@ class Simulation:
         for machine in self._machines.values():
             if machine.is_on:
                 self._continue_activation(machine)
+            if machine.is_on and not _is_restarting(machine):
                 self._follow(machine, self._rollout)
         if not self._are_pods_stuck:
             self._evicted = {name: time for name, time in self._evicted.items() if self._now - time < 4 * TICK_S}
@@ -160,8 +185,10 @@ class Simulation:
         quiet_ticks = 0
         for _ in range(_MAX_TICKS):
             is_long_wait = self._rollout.deadline > 1000 and self._rollout.waited > TIMEOUT_S
-            self._tick(1000 if is_long_wait else TICK_S)
-            quiet_ticks = 0 if self._rollout.is_active or self._is_late_machine_preparing() else quiet_ticks + 1
+            is_starting = any(machine.is_on and _is_restarting(machine) for machine in self._machines.values())
+            self._tick(1000 if is_long_wait and not is_starting else TICK_S)
+            is_busy = self._rollout.is_active or is_starting or self._is_late_machine_preparing()
+            quiet_ticks = 0 if is_busy else quiet_ticks + 1
             if quiet_ticks > 3:
                 assert not any(machine.is_cordoned for machine in self._machines.values()), "a Node stays cordoned"
                 return
@@ -214,7 +241,8 @@ class Simulation:
         rounds = tuple(digests[max(begun, default=0) :])
         percent = self._random.choice((10, 50, 100))
         self._evicted = {}
-        self._append(Rollout(rounds[0], 2, self._now, percent, TIMEOUT_S, canary_time=20, rounds=rounds))
+        offer = Rollout(rounds[0], 2, self._now, percent, TIMEOUT_S, canary_time=20, rounds=rounds)
+        self._append(replace(offer, is_reboot=self._restarts == "reboot"))
 
     def _force(self) -> None:
         forced = transitions.resume(self._rollout, force=True)
@@ -234,16 +262,18 @@ class Simulation:
             self._append(checked)
 
     def _replay(self, machine: SimulatedMachine) -> None:
-        """Send a machine an order to roll back that the machine knows to be outdated."""
+        """Send a machine an order to roll back or to restart that the machine knows to be outdated."""
         name = machine.disk.name
         orders = [
             rollout
             for rollout in self._history
-            if rollout.is_rollback and name in rollout.assignments and rollout.sequence < machine.highest_sequence
+            if (rollout.is_rollback or rollout.is_reboot)
+            and name in rollout.assignments
+            and rollout.sequence < machine.highest_sequence
         ]
         for order in orders:
             action = assessment.next_action(order, name, Phase.READY, machine.highest_sequence)
-            assert action is None, "an old order to roll back runs"
+            assert action is None, "an old order to roll back or to restart runs"
 
     # ---- the machines
 
@@ -252,19 +282,27 @@ class Simulation:
         rollout = stored.for_machine(disk.name) if disk.name in stored.assignments else stored
         manifest = self._manifests[rollout.manifest]
         machine.highest_sequence = max(machine.highest_sequence, rollout.sequence)
-        report = assessment.assess(rollout, manifest, disk)
+        report = (
+            assessment.assess_reboot(rollout, disk) if rollout.is_reboot else assessment.assess(rollout, manifest, disk)
+        )
         if report.phase == Phase.PREPARING and self._random.random() < 0.7:
             needs_drain = versions.needs_drain(disk.role, disk.components, manifest.versions)
-            report = MachineReport(phase=Phase.READY, needs_drain=needs_drain, restarts_nothing=self._kind == "objects")
+            impact = Impact([] if self._kind == "objects" else ["kubelet"], needs_drain=needs_drain)
+            report = assessment.prepared(manifest, disk, impact)
         elif report.phase == Phase.PREPARING and machine.report.attempt_id == rollout.attempt_id:
             report = machine.report if machine.report.phase == Phase.READY else report
         action = assessment.next_action(rollout, disk.name, report.phase, machine.highest_sequence)
         if action is not None:
             self._check_activation(machine, report, action)
-            planned = assessment.plan_activation(action, rollout, manifest, disk, report)
+            if action == Action.REBOOT:
+                planned = assessment.plan_reboot(rollout, disk)
+            else:
+                planned = assessment.plan_activation(action, rollout, manifest, disk, report)
             planned = replace(planned, phase=ActivationPhase.APPLYING, initial_node_files_digest=disk.digest)
             machine.disk = replace(disk, last=planned)
-            machine.remaining_ticks = self._random.randrange(1, 3)
+            machine.remaining_ticks = self._random.randrange(
+                1, 12 if report.needs_reboot else 3
+            )  # longer than the timeout
             report = MachineReport(phase=Phase.ACTIVATING)
         problem = "" if machine.is_healthy or disk.role == "worker" else "a service has failed"
         machine.report = replace(report, attempt_id=rollout.attempt_id, health_problem=problem)
@@ -280,7 +318,10 @@ class Simulation:
             machine.disk = replace(machine.disk, last=failed, installed_at=self._now)
             return
         disk = replace(machine.disk, last=replace(last, phase=ActivationPhase.DONE))
-        if last.action == Action.UPDATE:
+        disk = replace(disk, os_version=last.os_version or disk.os_version)
+        if last.action == Action.REBOOT:
+            machine.reboots.append(last.rebooted_for)
+        elif last.action == Action.UPDATE and not last.keeps_files:
             is_minor = versions.distance(disk.components["kubernetes"], last.target_versions["kubernetes"]) > 0
             disk = replace(
                 disk,
@@ -290,7 +331,7 @@ class Simulation:
                 components=last.target_versions,
                 is_emulating=is_minor and disk.role == "control-plane",
             )
-        elif last.action == Action.ROLLBACK:
+        elif last.action == Action.ROLLBACK and not last.keeps_files:
             disk = replace(
                 disk, digest="old", installed_at=self._now, version="old", components=OLD, is_emulating=False
             )
@@ -319,7 +360,9 @@ class Simulation:
         for name, machine in self._machines.items():
             overdue = self._now - machine.reported_at - OFFLINE_S
             if overdue > 0:
-                reports[name] = MachineReport(phase=Phase.LOST if overdue > TIMEOUT_S else Phase.OFFLINE)
+                reports[name] = MachineReport(
+                    phase=Phase.LOST if overdue > self._rollout.longest_silence else Phase.OFFLINE
+                )
             else:
                 reports[name] = machine.report if machine.report.attempt_id == attempt_id else MachineReport()
         return reports
@@ -387,7 +430,7 @@ class Simulation:
         is_finalizing = any(after.assignments[name] == Assignment.FINALIZE for name in batch)
         is_committing = after.state == RolloutState.COMMITTING and before.state != after.state
         is_worker_batch = bool(batch) and self._roles[batch[0]] == "worker"
-        if is_finalizing or is_committing or (is_worker_batch and not after.is_rollback):
+        if is_finalizing or is_committing or (is_worker_batch and not after.is_rollback and not after.is_reboot):
             assert all(server.disk.digest == after.manifest for server in self._servers()), "a server is left behind"
         if is_finalizing or is_committing:
             phases = {report.phase for name, report in reports.items() if self._roles[name] == "worker"}

@@ -79,6 +79,7 @@ def build() -> argparse.ArgumentParser:
     _add_status_commands(commands)
     _add_apply_commands(commands)
     _add_update_command(commands)
+    _add_reboot_command(commands)
     _add_images_commands(commands)
     _add_etcd_commands(commands)
     _add_install_program(commands)
@@ -164,15 +165,33 @@ def _add_update_command(commands: _Commands) -> None:
         help="file or device with the bundle from `doit update`, or a command for the current rollout",
     )
     add("--dry-run", action="store_true", help="distribute and check the bundle, but update no machine")
-    add("--yes", action="store_true", help="start without asking")
     add("--force", action="store_true", help="with resume: delete the pods that have blocked the last drain")
+    _add_rollout_options(update, "updated")
+    add("--json", dest="as_json", action="store_true", help="print the progress as JSON")
+
+
+def _add_reboot_command(commands: _Commands) -> None:
+    reboot = commands.add(
+        "reboot",
+        "cli.update:reboot",
+        "restart the cluster's machines",
+        help="drain and restart all machines of the cluster, in the order of an update",
+        epilog="`nodebake update` shows the progress, and can pause, resume and abort the restarts.",
+    )
+    reboot.add_argument("--dry-run", action="store_true", help="show the plan, but restart no machine")
+    _add_rollout_options(reboot, "restarted")
+
+
+def _add_rollout_options(parser: argparse.ArgumentParser, participle: str) -> None:
+    add = parser.add_argument
+    add("--yes", action="store_true", help="start without asking")
     add(
         "--batch",
         dest="batch_percent",
         type=_positive,
         default=10,
         metavar="PERCENT",
-        help="share of the workers that are updated at the same time (default: 10)",
+        help=f"share of the workers that are {participle} at the same time (default: 10)",
     )
     add(
         "--timeout",
@@ -189,7 +208,6 @@ def _add_update_command(commands: _Commands) -> None:
         metavar="SECONDS",
         help="time for which the first worker has to stay healthy (default: 60)",
     )
-    add("--json", dest="as_json", action="store_true", help="print the progress as JSON")
 
 
 def _add_images_commands(commands: _Commands) -> None:

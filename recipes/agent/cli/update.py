@@ -1,4 +1,4 @@
-"""The command `nodebake update`, which updates the whole cluster."""
+"""The commands `nodebake update` and `nodebake reboot`, which change the whole cluster."""
 
 from __future__ import annotations
 
@@ -35,8 +35,7 @@ def update(
     content = local_content_service()
     from ..update import command  # needs the package cryptography, which only control planes have
 
-    for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):  # withdraw an update that has not started
-        signal.signal(number, lambda number, frame: sys.exit(128 + number))
+    _exit_on_signals()
     if argument == "pause":
         command.pause()
     elif argument == "resume":
@@ -52,6 +51,23 @@ def update(
         if not command.start(Path(argument), content, options):
             return ExitCode.FAILURE
     return ExitCode.OK
+
+
+def reboot(*, dry_run: bool, yes: bool, batch_percent: int, timeout: int, canary_time: int) -> ExitCode:
+    """Restart all machines of the cluster."""
+    content = local_content_service()
+    from ..update import command  # needs the package cryptography, which only control planes have
+
+    _exit_on_signals()
+    options = command.Options(
+        dry_run=dry_run, yes=yes, batch_percent=batch_percent, timeout=timeout, canary_time=canary_time
+    )
+    return ExitCode.OK if command.reboot(content, options) else ExitCode.FAILURE
+
+
+def _exit_on_signals() -> None:
+    for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):  # withdraw a rollout that has not started
+        signal.signal(number, lambda number, frame: sys.exit(128 + number))
 
 
 def _print_progress(*, as_json: bool) -> None:

@@ -22,6 +22,7 @@ LOSS_MARKER = "entries.lost"  # exists from the loss of both copies until the op
 OFFERED = "update/offered"  # the last bundle that an operator has brought
 STARTED = "update/started"  # the last bundle whose rollout has started
 FINISHED = "update/finished"  # the last round that all control planes have had
+REBOOT = "update/reboot"  # not a bundle: the machines of the last `nodebake reboot`
 
 
 class Entry(NamedTuple):

@@ -113,7 +113,7 @@ class Relay:
         tolerance_s = 0 if name in self._reports else self._worker_interval
         is_awaited = name in self._reports or name not in current.new_workers
         if overdue_s > tolerance_s or not is_awaited:
-            return MachineReport(phase=Phase.LOST if overdue_s > rollout.timeout else Phase.OFFLINE)
+            return MachineReport(phase=Phase.LOST if overdue_s > rollout.longest_silence else Phase.OFFLINE)
         return report if report.attempt_id == rollout.attempt_id else MachineReport()
 
     def _post_report(self, request: Request, name: str) -> None:

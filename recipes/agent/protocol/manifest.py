@@ -10,7 +10,7 @@ import hashlib
 import hmac
 import json
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import NamedTuple
 
 from .generation import Generation
@@ -48,6 +48,18 @@ class Target(NamedTuple):
     token_digest: str
 
 
+class OsTarget(NamedTuple):
+    """The operating system that the machines of one architecture must run, unless they have their own Linux.
+
+    Attributes:
+        version: The content of os_image.VERSION_FILE.
+        files: Name -> SHA-256 in hex, for os_image.SLOT_FILES.
+    """
+
+    version: str
+    files: Mapping[str, str]
+
+
 @dataclass(frozen=True)
 class Manifest:
     """One round of an update. Digests are SHA-256 in hex.
@@ -61,6 +73,7 @@ class Manifest:
         sizes: Digest -> bytes, for all blobs and payloads.
         included: Digests of the blobs in the bundle, in their order. Earlier bundles have delivered the others.
         machines: Machine name -> artifact.
+        operating_systems: Architecture -> operating system. Empty if the cluster has no image.
     """
 
     generation: Generation
@@ -71,6 +84,12 @@ class Manifest:
     sizes: Mapping[str, int]
     included: list[str]
     machines: Mapping[str, Target]
+    operating_systems: Mapping[str, OsTarget] = field(default_factory=dict)
+
+    def new_os(self, name: str, running_version: str) -> OsTarget | None:
+        """Return the operating system that a machine lacks, if any. A machine with its own Linux has the version ""."""
+        target = self.operating_systems.get(self.machines[name].arch)
+        return target if target and running_version not in ("", target.version) else None
 
     def signed(self, sign: Callable[[bytes], bytes]) -> bytes:
         """Serialize the manifest, with the signature that `sign` returns."""
@@ -87,6 +106,8 @@ def parse(signed: bytes) -> Manifest:
     """Parse a manifest whose signature is known to be valid. Fields of later versions are ignored."""
     fields = json.loads(signed.split(b"\n", 2)[2])
     fields["machines"] = {name: Target(*values[: len(Target._fields)]) for name, values in fields["machines"].items()}
+    systems = fields.get("operating_systems", {})
+    fields["operating_systems"] = {arch: OsTarget(*values[: len(OsTarget._fields)]) for arch, values in systems.items()}
     fields["generation"] = Generation(*fields["generation"])
     rotations, kinds, step, *_ = fields["keys"]
     fields["keys"] = Keys(rotations, kinds, RotationStep(step))
@@ -96,3 +117,8 @@ def parse(signed: bytes) -> Manifest:
 def report_token(update_key: bytes) -> str:
     """Return the token with which a machine proves in its reports that it has this key."""
     return hmac.new(update_key, b"nodebake reports", hashlib.sha256).hexdigest()
+
+
+def report_token_digest(update_key: bytes) -> str:
+    """Return the SHA-256 (hex) of report_token(), by which control planes recognize the token."""
+    return hashlib.sha256(report_token(update_key).encode()).hexdigest()

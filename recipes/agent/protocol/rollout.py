@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
+from .manifest import title
 from .types import Json
 
 CONFIG_MAP = "nodebake-update"  # in kube-system; stores the rollout
@@ -17,6 +18,7 @@ PROBE = "nodebake-probe"  # the DaemonSet in kube-system whose pod has to start 
 PROBE_LABEL = "nodebake.local/probe"  # the DaemonSet's pods have this label, and run on the Nodes that have it
 _MAX_TEXT = 500  # characters of each text in a report
 _REPORTS_PER_S = 100
+_RESTART_S = 900  # from a request to restart until the kernel runs. The firmware of a server may need ten minutes
 _TRANSFER_S = 3600  # additional time for work that grows with the size of the update or of the cluster
 
 
@@ -47,6 +49,7 @@ class Trigger(StrEnum):
     # Decisions of the coordinator
     PROBLEM = "problem"  # a machine has failed, or a deadline has passed
     DONE = "done"  # the work of the state is complete
+    REBOOTED = "rebooted"  # `nodebake reboot` is complete, and has nothing to verify or to commit
     NEXT_ROUND = "next round"
     LATE_MACHINE = "late machine"  # a machine that was offline needs the update
 
@@ -55,6 +58,7 @@ TRANSITIONS: Mapping[tuple[RolloutState, Trigger], RolloutState] = {
     (RolloutState.OFFERED, Trigger.START): RolloutState.UPDATING,
     (RolloutState.OFFERED, Trigger.PROBLEM): RolloutState.ABORTED,
     (RolloutState.UPDATING, Trigger.DONE): RolloutState.VERIFYING,
+    (RolloutState.UPDATING, Trigger.REBOOTED): RolloutState.FINISHED,
     (RolloutState.UPDATING, Trigger.PAUSE): RolloutState.PAUSED,
     (RolloutState.UPDATING, Trigger.PROBLEM): RolloutState.PAUSED,
     (RolloutState.UPDATING, Trigger.ROLLBACK): RolloutState.ROLLING_BACK,
@@ -109,7 +113,7 @@ class Phase(StrEnum):
     FAILED = "failed"  # the machine did not become healthy
     SKIPPED = "skipped"  # the machine was installed or changed by hand after the rollout began
     OFFLINE = "offline"  # the machine does not report
-    LOST = "lost"  # the machine has not reported for longer than Rollout.timeout
+    LOST = "lost"  # the machine has not reported for longer than Rollout.longest_silence
 
 
 class WaitingFor(StrEnum):
@@ -162,6 +166,8 @@ class Rollout:
         counts: Phase -> number of machines.
         leader: Name of the control plane that coordinates.
         sequence: Increases with each change, also from one rollout to the next.
+        is_reboot: Whether machines only restart. `manifest` then names a list of the machines, without a signature.
+        batch_reboots: Whether machines of the last batch restart.
     """
 
     manifest: str
@@ -190,6 +196,8 @@ class Rollout:
     counts: Mapping[str, int] = field(default_factory=dict)
     leader: str = ""
     sequence: int = 0
+    is_reboot: bool = False
+    batch_reboots: bool = False
 
     @classmethod
     def parse(cls, fields: Json) -> Rollout:
@@ -213,6 +221,11 @@ class Rollout:
     def attempt_id(self) -> str:
         """The ID of this attempt. Reports about other attempts are ignored."""
         return f"{self.started}/{self.attempt}"
+
+    @property
+    def title(self) -> str:
+        """The name of the rollout for operators."""
+        return "restart of all machines" if self.is_reboot else title(self.generation)
 
     @property
     def round(self) -> int:
@@ -246,7 +259,14 @@ class Rollout:
         if self.waiting_for in (WaitingFor.CONFIRMATION, WaitingFor.PREPARATION, WaitingFor.COMMIT):
             return self.timeout + _TRANSFER_S
         if self.waiting_for == WaitingFor.ACTIVATION:  # the machine may need the timeout for each of its own steps
-            return 5 * self.timeout + self.canary_time
+            return 4 * self.timeout + self.longest_silence + self.canary_time
+        return self.timeout
+
+    @property
+    def longest_silence(self) -> int:
+        """The seconds after which a machine that does not report is lost."""
+        if self.batch_reboots:  # a new operating system may hang until its watchdog restarts the machine again
+            return 2 * (_RESTART_S + self.timeout) + self.canary_time
         return self.timeout
 
     def assigned(self, assignment: Assignment) -> list[str]:
@@ -277,6 +297,7 @@ class MachineReport:
         is_irreversible: Whether the machine may have stored data that its previous versions cannot read.
         impact: The effect of the activation on the machine's services, such as "restarts kubelet", or "".
         restarts_nothing: Whether the activation only replaces files.
+        needs_reboot: Whether the activation restarts the whole machine.
     """
 
     attempt_id: str = ""
@@ -287,6 +308,7 @@ class MachineReport:
     is_irreversible: bool = False
     impact: str = ""
     restarts_nothing: bool = False
+    needs_reboot: bool = False
 
     @classmethod
     def parse(cls, fields: Json) -> MachineReport:
@@ -310,6 +332,7 @@ class MachineReport:
             is_irreversible=bool(fields["is_irreversible"]),
             impact=_printable(fields["impact"]),
             restarts_nothing=bool(fields["restarts_nothing"]),
+            needs_reboot=bool(fields.get("needs_reboot")),  # older agents do not send this field
         )
 
 

@@ -9,8 +9,9 @@ from datetime import UTC, datetime
 
 from ..etcd import backups
 from ..etcd import client as etcd
-from ..host import generations, systemd
+from ..host import generations, slots, systemd
 from ..host.identity import Machine, identity
+from ..host.slots import RunningOs
 from ..host.system import System
 from ..host.systemd import Unit
 from ..kube import api_servers
@@ -42,6 +43,7 @@ class Status:
         cluster_objects: On control planes, whether the controller has applied the cluster's objects.
         addons: The state of each add-on.
         backups: On machines that back up etcd, the state of the backups.
+        operating_system: The running image, or None if the machine has its own Linux.
     """
 
     machine: Machine
@@ -56,6 +58,7 @@ class Status:
     cluster_objects: str = ""
     addons: list[Addon] = field(default_factory=list)
     backups: str = ""
+    operating_system: RunningOs | None = None
 
     @property
     def healthy(self) -> bool:
@@ -79,6 +82,7 @@ def gather(system: System, now: datetime | None = None) -> Status:
     _check_network(system, status, unit_names)
     _check_certificates(system, status, now)
     _check_clock(system, status)
+    _check_operating_system(system, status)
     if "kubelet.service" in unit_names:
         status.warnings += apparmor.warnings(system)
     _check_etcd(system, status, unit_names)
@@ -135,6 +139,18 @@ def _check_clock(system: System, status: Status) -> None:
         servers = api_servers.listed(system.text(paths.API_SERVERS) or "")
         others = [server for server in servers if server.name != status.machine.node]
         status.warnings += api_servers.clock_warnings(others, system.path(paths.KUBERNETES_CA))
+
+
+def _check_operating_system(system: System, status: Status) -> None:
+    current = slots.running(system)
+    status.operating_system = current
+    if current and current.unloadable_slot:
+        status.warnings.append(
+            f"the boot loader could not load slot {current.unloadable_slot}, and has started slot {current.slot}."
+            f" Read {paths.RUNBOOK}/update-the-operating-system.md"
+        )
+    if slots.is_on_trial(system):
+        status.warnings.append("the operating system is on trial: a restart returns to the previous one")
 
 
 def _check_etcd(system: System, status: Status, unit_names: list[str]) -> None:

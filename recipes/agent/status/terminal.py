@@ -48,6 +48,8 @@ def lines(status: Status, *, colour: bool, now: datetime | None = None) -> list[
     page.add_line(_headline(status.machine))
     if details := _artifact_details(status.machine):
         page.add_line(f"  {details}")
+    if current := status.operating_system:
+        page.add_line(f"  operating system {current.version}, slot {current.slot}")
     if status.healthy:
         page.add_line("healthy", _Colour.GREEN)
     else:

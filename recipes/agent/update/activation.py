@@ -2,6 +2,9 @@
 
 The program runs in a unit of its own, from the payload that is being replaced, which is known to work. After a power
 failure, systemd starts the program again, and the program repeats the step that was interrupted.
+
+A new operating system comes first: the machine restarts into a trial of the other slot, and the program continues
+there. The slot is committed only when the machine is healthy with the whole update.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 
-from ..host import files, identity
+from ..host import files, identity, slots
 from ..host.system import System, run
 from ..install import rollback, transient_unit, version_check
 from ..kube.client import ApiError
@@ -25,7 +28,7 @@ from ..protocol import paths, versions
 from ..protocol.errors import AgentError, UpdateError
 from ..protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
 from ..status import health
-from . import renewal
+from . import os_trial, renewal
 from .probe import HealthProblem, Probe
 
 log = logging.getLogger(__name__)
@@ -38,6 +41,7 @@ class Action(StrEnum):
     FINALIZE = "finalize"
     RENEW = "renew"
     ROLLBACK = "rollback"
+    REBOOT = "reboot"
 
 
 class ActivationPhase(StrEnum):
@@ -68,6 +72,7 @@ Restart=on-failure
 RestartSec=20
 """
 STABLE_S = 10  # how long a machine has to stay healthy after a restart, unless it is the canary
+_WATCHDOG_MARGIN_S = 60  # a step's own timeout comes first, because it gives a better reason
 _MAX_REASON = 300  # characters, so that the outcome of the rollback fits into the report too
 _REVERTED = "The machine was rolled back to its previous software, certificates and settings"
 _ACTION_DESCRIPTIONS: Mapping[Action, str] = {
@@ -75,6 +80,7 @@ _ACTION_DESCRIPTIONS: Mapping[Action, str] = {
     Action.FINALIZE: "restarting the control plane, so that it stops behaving like the previous Kubernetes version",
     Action.RENEW: "renewing the kubelet's certificates and the pods' tokens",
     Action.ROLLBACK: "rolling back to the previous payload (Kubernetes software)",
+    Action.REBOOT: "restarting the machine",
 }
 _PHASE_DESCRIPTIONS: Mapping[ActivationPhase, str] = {
     ActivationPhase.SAVING: "saving this machine's current files, in case the change fails",
@@ -99,11 +105,17 @@ class Activation:
         timeout: Seconds in which the machine has to become healthy.
         stable_time: Seconds for which the machine has to stay healthy.
         restarts_nothing: Whether the change only replaces files. Then the machine has to be healthy only once.
+        keeps_files: Whether payload and node files stay as they are.
+        os_version: The operating system that this activation changes to, or "".
+        os_files: Name -> digest of that system's files. Empty in a rollback, where the other slot has the files.
+        has_requested_reboot: Whether this activation has asked systemd to restart the machine.
+        rebooted_for: Rollout.started of the last Action.REBOOT.
         target_generation: Number of the update's generation.
         target_node_files_digest: Digest of the update's node files.
         target_versions: The update's versions.
         previous_versions: The versions before the update.
         previous_version: installed_version() before the update.
+        previous_os_version: The operating system that the update replaces, or "".
         renewed_keys: Keys.number of the last round in which this node has begun to renew its credentials.
         initial_emulated_version: emulated_version() when this activation began.
         initial_release: installed_release() when this activation began.
@@ -118,11 +130,17 @@ class Activation:
     timeout: int = 0
     stable_time: int = STABLE_S
     restarts_nothing: bool = False
+    keeps_files: bool = False
+    os_version: str = ""
+    os_files: Mapping[str, str] = field(default_factory=dict)
+    has_requested_reboot: bool = False
+    rebooted_for: float = 0
     target_generation: int = 0
     target_node_files_digest: str = ""
     target_versions: versions.Versions = field(default_factory=dict)
     previous_versions: versions.Versions = field(default_factory=dict)
     previous_version: str = ""
+    previous_os_version: str = ""
     renewed_keys: int = 0
     initial_emulated_version: str = ""
     initial_release: str = ""
@@ -189,6 +207,7 @@ def begin(activation: Activation) -> None:
         activation,
         phase=ActivationPhase.SAVING,
         reason="",
+        has_requested_reboot=False,
         initial_emulated_version=emulated_version(),
         initial_release=installed_release(),
         initial_version=installed_version(),
@@ -217,14 +236,14 @@ def main() -> None:
             rollback.save_snapshot(system, Path(paths.UPDATE_SAVED_FILES))
             activation = _store(replace(activation, phase=ActivationPhase.APPLYING))
         if activation.phase == ActivationPhase.APPLYING:
-            _apply(system, activation)
-            _wait_until_healthy(system, activation)
+            _reboot_once(system, activation)
+            if not activation.keeps_files:
+                _apply(system, activation)
+            _confirm(system, activation)
             activation = _store(replace(activation, phase=ActivationPhase.DONE))
             shutil.rmtree(paths.UPDATE_SAVED_FILES, ignore_errors=True)  # the folder contains the replaced keys
     except Exception as error:  # after a crash, systemd would repeat the activation for ever
-        is_final = activation.phase == ActivationPhase.SAVING or isinstance(
-            error, (transient_unit.NotStartedError, UnprovenError)
-        )
+        is_final = not _needs_revert(activation, error)
         phase = ActivationPhase.FAILED if is_final else ActivationPhase.REVERTING
         activation = replace(activation, phase=phase, reason=_describe(error))
         with suppress(OSError):  # on a full disk, try to roll back anyway
@@ -238,6 +257,14 @@ def main() -> None:
             shutil.rmtree(paths.UPDATE_SAVED_FILES, ignore_errors=True)
     for file in (Path(paths.UPDATE_MEDIA_PAYLOAD), Path(paths.ACTIVATION_UNIT), _boot_link()):
         file.unlink(missing_ok=True)
+
+
+def _needs_revert(activation: Activation, error: Exception) -> bool:
+    if activation.phase == ActivationPhase.SAVING or activation.action == Action.REBOOT:
+        return False
+    if isinstance(error, transient_unit.NotStartedError):
+        return bool(activation.os_version)
+    return not isinstance(error, UnprovenError)
 
 
 def _describe(error: Exception) -> str:
@@ -254,7 +281,45 @@ def _boot_link() -> Path:
     return unit.parent / "multi-user.target.wants" / unit.name
 
 
+def _reboot_once(system: System, activation: Activation) -> None:
+    """Restart the machine if the activation still needs that. The call after the restart returns.
+
+    Raises:
+        UpdateError: The machine has come back with its old operating system.
+    """
+    has_rebooted = activation.has_requested_reboot and not system.exists(paths.REBOOT_PENDING)
+    current = slots.running(system)
+    if current and activation.os_version not in ("", current.version):
+        if has_rebooted:
+            reason = os_trial.explain_fallback(system, current, activation.os_files)
+            raise UpdateError(f"cannot start the operating system {activation.os_version}: {reason}")
+        seconds = activation.timeout + activation.stable_time + _WATCHDOG_MARGIN_S
+        os_trial.request(system, current, activation.os_files, seconds)
+    elif has_rebooted or activation.action != Action.REBOOT:
+        return
+    system.path(paths.REBOOT_PENDING).touch()
+    _store(replace(activation, has_requested_reboot=True))
+    os_trial.restart(system)
+
+
+def _confirm(system: System, activation: Activation) -> None:
+    """Wait until the machine is healthy, and then keep its new operating system."""
+    slots.extend_trial(system)
+    try:
+        _wait_until_healthy(system, activation)
+    except UnprovenError:
+        _accept_os(system, activation)
+        raise
+    _accept_os(system, activation)
+
+
+def _accept_os(system: System, activation: Activation) -> None:
+    if activation.os_version:  # a rollback keeps the loaders, because a newer shim may have revoked the older ones
+        os_trial.accept(system, updates_loaders=activation.action == Action.UPDATE)
+
+
 def _apply(system: System, activation: Activation) -> None:
+    slots.extend_trial(system)
     if activation.action == Action.UPDATE:
         previous_version = activation.previous_versions["kubernetes"]
         target_version = activation.target_versions["kubernetes"]
@@ -312,20 +377,33 @@ def _wait_until_stable(find_problem: Callable[[], HealthProblem | None], stable_
 
 
 def _revert(system: System, activation: Activation) -> str:
-    """Restore payload and node files, including credentials, which may be the cause. Return the outcome."""
+    """Restore the operating system, and then the machine's files. Return the outcome."""
     try:
-        if activation.action == Action.UPDATE and version_check.may_have_upgraded_etcd(
-            system, activation.previous_versions["etcd"], activation.target_versions["etcd"]
-        ):
-            return (
-                "The machine keeps the update, because the previous etcd version may no longer be able to read the data"
-            )
-        _set_emulated_version(activation.initial_emulated_version)
-        if activation.action == Action.FINALIZE:
-            run(["systemctl", "restart", *_EMULATING_UNITS], seconds=activation.timeout)
-        _install(system, _install_command("--saved", paths.UPDATE_SAVED_FILES), activation.timeout)
+        if activation.os_version:
+            os_trial.abandon(system)
+            if os_trial.running_version(system) == activation.os_version:  # interrupted after the commit
+                return "The machine keeps the change, with which it has been healthy before"
+        return _REVERTED if activation.keeps_files else _restore_files(system, activation)
     except Exception as error:
         return f"The automatic rollback has failed too: {_describe(error)}. Run on that machine: sudo nodebake status"
+
+
+def _restore_files(system: System, activation: Activation) -> str:
+    """Restore payload and node files, including credentials, which may be the cause. Return the outcome."""
+    # After a failed trial, etcd does not answer yet. But the installation has usually not begun.
+    has_begun = installed_digest() != activation.initial_node_files_digest or system.exists(paths.PENDING_ARTIFACT)
+    if (
+        activation.action == Action.UPDATE
+        and has_begun
+        and version_check.may_have_upgraded_etcd(
+            system, activation.previous_versions["etcd"], activation.target_versions["etcd"]
+        )
+    ):
+        return "The machine keeps the update, because the previous etcd version may no longer be able to read the data"
+    _set_emulated_version(activation.initial_emulated_version)
+    if activation.action == Action.FINALIZE:
+        run(["systemctl", "restart", *_EMULATING_UNITS], seconds=activation.timeout)
+    _install(system, _install_command("--saved", paths.UPDATE_SAVED_FILES), activation.timeout)
     return _REVERTED
 
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 
 from ..protocol import paths, versions
 from ..protocol.manifest import Manifest
+from ..protocol.restarts import Impact
 from ..protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 from .activation import STABLE_S, Action, Activation, ActivationPhase
 from .scheduler import NEXT_ASSIGNMENTS
@@ -29,6 +30,7 @@ class LocalState:
         last: The last activation.
         highest_generation: Number of the highest generation that the machine has had. None for workers and load
             balancers, whose node files have no generation.
+        os_version: The version of the running image, or "" if the machine has its own Linux.
     """
 
     name: str
@@ -41,26 +43,15 @@ class LocalState:
     has_kubelet: bool
     last: Activation
     highest_generation: int | None = None
+    os_version: str = ""
 
 
 def assess(rollout: Rollout, manifest: Manifest, local: LocalState) -> MachineReport:
     """Return the machine's report. Phase.PREPARING means that the machine needs the update, and has to prepare it."""
-    last = local.last
-    if last.is_running:
-        return MachineReport(phase=Phase.ACTIVATING)
-    has_failed = last.phase == ActivationPhase.FAILED
-    if has_failed and last.attempt_id == rollout.attempt_id:
-        return MachineReport(phase=Phase.FAILED, reason=last.reason)
-    if not local.digest:
-        return _refusal(
-            "cannot update the machine: an earlier installation has not finished."
-            f" To see why, run on {local.name}: sudo nodebake status"
-        )
-    is_updated = local.digest == manifest.machines[local.name].node_files
-    is_from_update = local.digest == last.target_node_files_digest
-    has_previous = is_updated and is_from_update and local.version != last.previous_version
-    is_irreversible = has_previous and versions.is_irreversible(
-        local.role, last.previous_versions, local.components, is_emulating=local.is_emulating
+    if report := _obstacle(rollout, local):
+        return report
+    is_irreversible = _has_previous_files(manifest, local) and versions.is_irreversible(
+        local.role, local.last.previous_versions, local.components, is_emulating=local.is_emulating
     )
     if rollout.is_rollback:
         if is_irreversible:
@@ -68,22 +59,80 @@ def assess(rollout: Rollout, manifest: Manifest, local: LocalState) -> MachineRe
                 "cannot roll back the machine: its new minor version of Kubernetes or etcd has already stored data."
                 f" To return to the backup from before the update, follow {paths.RUNBOOK}/update-the-cluster.md"
             )
-        # A worker's node files stay the same over many generations, so an earlier update may have installed them.
-        if not has_previous or last.target_generation != manifest.generation.number:
-            return MachineReport(phase=Phase.DONE)
-        needs_drain = versions.needs_drain(local.role, local.components, last.previous_versions)
-        return MachineReport(phase=Phase.READY, needs_drain=needs_drain)
-    if is_updated:
+        return _assess_rollback(manifest, local)
+    if _has_files(manifest, local) and not manifest.new_os(local.name, local.os_version):
         return MachineReport(phase=_phase_after_update(manifest, local), is_irreversible=is_irreversible)
     if _is_changed_by_hand(rollout, manifest, local) or rollout.state == RolloutState.ABORTED:
         return MachineReport(phase=Phase.SKIPPED)
     return MachineReport(phase=Phase.PREPARING)
 
 
+def assess_reboot(rollout: Rollout, local: LocalState) -> MachineReport:
+    """Return the machine's report for `nodebake reboot`. A machine that comes back after the end does not restart."""
+    if report := _obstacle(rollout, local):
+        return report
+    has_rebooted = local.last.rebooted_for == rollout.started and local.last.phase == ActivationPhase.DONE
+    if has_rebooted or rollout.state in (RolloutState.FINISHED, RolloutState.ABORTED):
+        return MachineReport(phase=Phase.DONE)
+    return _ready_to_reboot(local)
+
+
+def prepared(manifest: Manifest, local: LocalState, impact: Impact) -> MachineReport:
+    """Return the report of a machine that has prepared an update, whose payload and node files have this impact."""
+    if new_os := manifest.new_os(local.name, local.os_version):
+        return _ready_to_reboot(local, f"reboots; operating system {local.os_version} -> {new_os.version}")
+    return MachineReport(
+        phase=Phase.READY, needs_drain=impact.needs_drain, impact=impact.describe(), restarts_nothing=impact.is_empty
+    )
+
+
+def _ready_to_reboot(local: LocalState, impact: str = "") -> MachineReport:
+    return MachineReport(phase=Phase.READY, needs_drain=local.has_kubelet, impact=impact, needs_reboot=True)
+
+
+def _obstacle(rollout: Rollout, local: LocalState) -> MachineReport | None:
+    """Return the report of a machine that can begin no activation, or None."""
+    last = local.last
+    if last.is_running:
+        return MachineReport(phase=Phase.ACTIVATING)
+    if last.phase == ActivationPhase.FAILED and last.attempt_id == rollout.attempt_id:
+        return MachineReport(phase=Phase.FAILED, reason=last.reason)
+    if not local.digest:
+        return _refusal(
+            "cannot update the machine: an earlier installation has not finished."
+            f" To see why, run on {local.name}: sudo nodebake status"
+        )
+    return None
+
+
+def _assess_rollback(manifest: Manifest, local: LocalState) -> MachineReport:
+    # A worker's node files stay the same over many generations, so an earlier update may have installed them.
+    if local.last.target_generation != manifest.generation.number:
+        return MachineReport(phase=Phase.DONE)
+    if local.last.previous_os_version not in ("", local.os_version):
+        return _ready_to_reboot(local)
+    if not _has_previous_files(manifest, local):
+        return MachineReport(phase=Phase.DONE)
+    needs_drain = versions.needs_drain(local.role, local.components, local.last.previous_versions)
+    return MachineReport(phase=Phase.READY, needs_drain=needs_drain)
+
+
+def _has_files(manifest: Manifest, local: LocalState) -> bool:
+    return local.digest == manifest.machines[local.name].node_files
+
+
+def _has_previous_files(manifest: Manifest, local: LocalState) -> bool:
+    """Return whether the last update has brought the manifest's node files, with another payload or other settings."""
+    is_from_update = local.digest == local.last.target_node_files_digest
+    return _has_files(manifest, local) and is_from_update and local.version != local.last.previous_version
+
+
 def _is_changed_by_hand(rollout: Rollout, manifest: Manifest, local: LocalState) -> bool:
     """Return whether an operator has installed something since the rollout began, which the update must not undo."""
     last = local.last
     highest = local.highest_generation
+    if highest == manifest.generation.number and _has_files(manifest, local):
+        return False  # the machine has caught up, except for the operating system of this generation
     is_from_update = local.digest == last.target_node_files_digest
     is_reverted = last.phase == ActivationPhase.FAILED and last.initial_node_files_digest == local.digest
     is_older = highest is not None and highest < manifest.generation.number
@@ -105,35 +154,63 @@ def next_action(rollout: Rollout, name: str, phase: Phase, highest_sequence: int
     assignment = rollout.assignments.get(name)
     if assignment is None or assignment != NEXT_ASSIGNMENTS.get(phase):
         return None
-    if not rollout.is_rollback:  # the signed generation protects against old orders to update
+    if not (rollout.is_rollback or rollout.is_reboot):  # the signed generation protects against old orders to update
         return _ACTIONS[assignment]
-    return Action.ROLLBACK if rollout.sequence >= highest_sequence else None
+    if rollout.sequence < highest_sequence:
+        return None
+    return Action.REBOOT if rollout.is_reboot else Action.ROLLBACK
 
 
 def plan_activation(
     action: Action, rollout: Rollout, manifest: Manifest, local: LocalState, report: MachineReport
 ) -> Activation:
     """Return the activation that carries out an action."""
-    stable_time = rollout.canary_time if rollout.canary == local.name else STABLE_S
-    planned = replace(
+    planned = replace(_new_activation(action, rollout, local), restarts_nothing=report.restarts_nothing)
+    if action == Action.RENEW:
+        return replace(planned, renewed_keys=manifest.keys.number)
+    if action == Action.ROLLBACK:
+        os_version = local.last.previous_os_version if report.needs_reboot else ""
+        return replace(planned, os_version=os_version, keeps_files=not _has_previous_files(manifest, local))
+    return _plan_update(planned, manifest, local) if action == Action.UPDATE else planned
+
+
+def plan_reboot(rollout: Rollout, local: LocalState) -> Activation:
+    """Return the activation that only restarts the machine."""
+    return replace(_new_activation(Action.REBOOT, rollout, local), keeps_files=True, rebooted_for=rollout.started)
+
+
+def _new_activation(action: Action, rollout: Rollout, local: LocalState) -> Activation:
+    return replace(
         local.last,
         action=action,
         attempt_id=rollout.attempt_id,
         timeout=rollout.timeout,
-        stable_time=stable_time,
-        restarts_nothing=report.restarts_nothing,
+        stable_time=rollout.canary_time if rollout.canary == local.name else STABLE_S,
+        restarts_nothing=False,
+        keeps_files=False,
+        os_version="",
+        os_files={},
     )
-    if action == Action.RENEW:
-        return replace(planned, renewed_keys=manifest.keys.number)
-    if action != Action.UPDATE:
-        return planned
+
+
+def _plan_update(planned: Activation, manifest: Manifest, local: LocalState) -> Activation:
+    # An earlier attempt may have left either the files or the operating system. A rollback has to undo that part too.
+    is_repeated = local.last.target_generation == manifest.generation.number
+    keeps_files = _has_files(manifest, local)
+    if not (is_repeated and keeps_files):
+        planned = replace(planned, previous_versions=local.components, previous_version=local.version)
+    if new_os := manifest.new_os(local.name, local.os_version):
+        planned = replace(
+            planned, os_version=new_os.version, os_files=new_os.files, previous_os_version=local.os_version
+        )
+    elif not is_repeated:
+        planned = replace(planned, previous_os_version="")
     return replace(
         planned,
+        keeps_files=keeps_files,
         target_generation=manifest.generation.number,
         target_node_files_digest=manifest.machines[local.name].node_files,
         target_versions=manifest.versions,
-        previous_versions=local.components,
-        previous_version=local.version,
     )
 
 

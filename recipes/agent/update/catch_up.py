@@ -28,7 +28,7 @@ from ..install import transient_unit
 from ..kube import api_servers
 from ..protocol import paths, rotation, versions
 from ..protocol.errors import AgentError, UpdateError
-from ..protocol.manifest import Manifest, report_token
+from ..protocol.manifest import Manifest, report_token_digest
 from . import activation, behind, prepare
 
 log = logging.getLogger(__name__)
@@ -146,8 +146,8 @@ class CatchUp:
 
     def _offers(self) -> Iterator[tuple[str, Manifest]]:
         """Yield entry and verified manifest of each bundle that another control plane has for this machine."""
-        token = report_token(Path(paths.UPDATE_KEY).read_bytes())
-        token_digest = hashlib.sha256(token.encode()).hexdigest()  # the token itself must not go to an unverified peer
+        # The token itself must not go to an unverified peer.
+        token_digest = report_token_digest(Path(paths.UPDATE_KEY).read_bytes())
         manifests: dict[str, Manifest] = {}
         for peer in self._peers(_unverified_context()):
             try:

@@ -1,10 +1,11 @@
-"""Implement `nodebake update BUNDLE`, `pause`, `resume`, `rollback` and `abort` on a control plane.
+"""Implement `nodebake update BUNDLE`, `pause`, `resume`, `rollback` and `abort`, and `nodebake reboot`.
 
 The commands print their progress to standard output. All of them raise UpdateError, EtcdError, ApiError or OSError.
 """
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import sys
 import tempfile
@@ -16,7 +17,7 @@ from functools import partial
 from pathlib import Path
 
 from ..content.client import Client
-from ..content.index import parse_entries
+from ..content.index import REBOOT, parse_entries
 from ..etcd import backups
 from ..host import generations, identity
 from ..host.system import System
@@ -25,21 +26,21 @@ from ..protocol import rotation
 from ..protocol.errors import UpdateError
 from ..protocol.generation import rebuild_remedy
 from ..protocol.manifest import Manifest, title
-from ..protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
+from ..protocol.rollout import PAUSED_STATES, Assignment, MachineReport, Phase, Rollout, RolloutState
 from ..protocol.rotation import RotationStep
-from . import coordinator, drain, plan, preflight, progress, removed_objects, transitions
+from . import coordinator, drain, machine_list, plan, preflight, progress, removed_objects, transitions
 from .bundle import Bundle
 from .rollout_configmap import RolloutConfigMap
 from .scheduler import abbreviate
 
 log = logging.getLogger(__name__)
 
-_NOT_STARTED = "the update bundle was checked, but the rollout was not started"
+_NOT_STARTED = "the machines were checked, but the rollout was not started"
 
 
 @dataclass(frozen=True)
 class Options:
-    """The options of `nodebake update BUNDLE`.
+    """The options of `nodebake update BUNDLE` and `nodebake reboot`.
 
     Attributes:
         dry_run: Distribute and check the bundle, but update no machine.
@@ -79,13 +80,42 @@ def start(bundle_path: Path, content: Client, options: Options) -> bool:
         with _offer(config_map, rounds, options) as offer:
             reports = _wait_until_prepared(config_map, content, offer)
             preflight.check_machines(rounds[offer.manifest], reports)
+            warnings += preflight.reboot_warnings(config_map.api, rounds[offer.manifest], reports, node)
             print(*plan.describe(list(rounds.values()), reports, options.batch_percent, warnings), *removals, sep="\n")
             if options.dry_run:
                 print("The checks have passed. This was a dry run, so no machine was updated.")
                 return True
             if not options.yes:
-                _ask_for_confirmation()
+                _ask_for_confirmation("start the update")
             rollout = _begin_rollout(config_map, content, offer, rounds)
+    return progress.follow(rollout)
+
+
+def reboot(content: Client, options: Options) -> bool:
+    """Restart all machines in the order of an update, and print the progress. Otherwise like start()."""
+    action = "restart the machines"
+    manifest = machine_list.read(System())
+    blob = manifest.signed(lambda text: b"")
+    digest = hashlib.sha256(blob).hexdigest()
+    with _connect() as (config_map, previous):
+        _check_may_reboot(previous)
+        content.send("PUT", f"/blobs/{digest}", blob)
+        content.call("PUT", f"/entries/{REBOOT}?spread=yes", [digest])
+        with _offer(config_map, {digest: manifest}, options, is_reboot=True) as offer:
+            reports = _wait_until_prepared(config_map, content, offer)
+            preflight.check_machines(manifest, reports, action)
+            warnings = list(preflight.reboot_warnings(config_map.api, manifest, reports, offer.leader))
+            if previous and not previous.is_reboot and Phase.OFFLINE in previous.counts:
+                warnings.append(f"workers that still lack the {previous.title} will need its bundle again")
+            print(*plan.describe_reboot(manifest, reports, options.batch_percent, warnings), sep="\n")
+            if options.dry_run:
+                print("The checks have passed. This was a dry run, so no machine was restarted.")
+                return True
+            if not options.yes:
+                _ask_for_confirmation(action)
+            rollout = _modify(
+                config_map, lambda stored: transitions.start(_require_offer(stored, offer), offer.keys_begun)
+            )
     return progress.follow(rollout)
 
 
@@ -112,7 +142,7 @@ def abort() -> None:
     with _connect() as (config_map, _):
         for name in aborted.assigned(Assignment.RELEASE):
             try:
-                drain.release(config_map.api, name, f"aborted: {title(aborted.generation)}")
+                drain.release(config_map.api, name, f"aborted: {aborted.title}")
             except (ApiError, OSError) as error:
                 log.warning("cannot uncordon the Node %s: %s. Run: kubectl uncordon %s", name, error, name)
         while (stored := config_map.read()) and stored.state == RolloutState.ABORTED and stored.assignments:
@@ -161,7 +191,7 @@ def _change_rollout(change: Callable[[Rollout], Rollout]) -> Rollout:
 def _check_may_start(manifest: Manifest, previous: Rollout | None) -> None:
     if previous is not None and previous.is_running:
         raise UpdateError(
-            f"cannot start another update: the {title(previous.generation)} is running",
+            f"cannot start another update: the {previous.title} is running",
             "Wait until that update has finished, or end it first: sudo nodebake update abort",
         )
     machine = identity.identity(System())
@@ -175,6 +205,14 @@ def _check_may_start(manifest: Manifest, previous: Rollout | None) -> None:
         raise UpdateError(
             f"cannot start the update on {machine.node}: the update bundle does not list this machine",
             "Run this command on a control plane that stays in the cluster",
+        )
+
+
+def _check_may_reboot(previous: Rollout | None) -> None:
+    if previous is not None and (previous.is_running or previous.state in PAUSED_STATES):
+        raise UpdateError(
+            f"cannot restart the machines: the {previous.title} has not finished",
+            "Let that rollout finish, or end it first: sudo nodebake update abort",
         )
 
 
@@ -228,7 +266,9 @@ def _lost_blobs(content: Client) -> set[str]:
 
 
 @contextmanager
-def _offer(config_map: RolloutConfigMap, rounds: Mapping[str, Manifest], options: Options) -> Iterator[Rollout]:
+def _offer(
+    config_map: RolloutConfigMap, rounds: Mapping[str, Manifest], options: Options, *, is_reboot: bool = False
+) -> Iterator[Rollout]:
     """Store a rollout in which machines only prepare, and yield it. Withdraw it afterwards unless it has started."""
     digest = next(iter(rounds))
     manifest = list(rounds.values())[-1]
@@ -241,10 +281,16 @@ def _offer(config_map: RolloutConfigMap, rounds: Mapping[str, Manifest], options
         canary_time=options.canary_time,
         rounds=tuple(rounds),
         leader=identity.identity(System()).node,
+        is_reboot=is_reboot,
     )
+    if is_reboot:
+        offer = replace(offer, message="waiting for the machines' reports, and for the confirmation")
     while True:
         previous = config_map.read()
-        _check_may_start(manifest, previous)
+        if is_reboot:
+            _check_may_reboot(previous)
+        else:
+            _check_may_start(manifest, previous)
         begun, finished = _key_progress(previous)
         provisional = previous.provisional_generation if previous else 0
         offer = replace(offer, keys_begun=begun, keys_finished=finished, provisional_generation=provisional)
@@ -279,13 +325,14 @@ def _require_offer(stored: Rollout | None, offer: Rollout) -> Rollout:
 
 
 def _wait_until_prepared(config_map: RolloutConfigMap, content: Client, offer: Rollout) -> dict[str, MachineReport]:
+    task = "report" if offer.is_reboot else "download and check the update"
     last_line = ""
     while True:
         reports = coordinator.fetch_reports(content, _require_offer(config_map.read(), offer))
         busy = [name for name, report in reports.items() if report.phase in (Phase.PREPARING, Phase.ACTIVATING)]
         if not busy:
             return reports
-        line = f"waiting for machines to download and check the update: {abbreviate(busy)}"
+        line = f"waiting for machines to {task}: {abbreviate(busy)}"
         if delayed := next((name for name in busy if reports[name].reason), None):
             line += f" ({delayed}: {reports[delayed].reason})"
         if line != last_line:
@@ -294,11 +341,11 @@ def _wait_until_prepared(config_map: RolloutConfigMap, content: Client, offer: R
         time.sleep(max(0.5, len(reports) / 1000))
 
 
-def _ask_for_confirmation() -> None:
-    print("Start the update? [y/N] ", end="", flush=True)
+def _ask_for_confirmation(action: str) -> None:
+    print(f"{action.capitalize()}? [y/N] ", end="", flush=True)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         raise UpdateError(
-            "cannot start the update: the plan was not confirmed",
+            f"cannot {action}: the plan was not confirmed",
             "Run the command again, and answer y or add --yes",
         )
 

@@ -20,7 +20,7 @@ from ..host.log import printable
 from ..kube import events
 from ..protocol import paths
 from ..protocol.errors import AgentError
-from ..protocol.manifest import Manifest, title
+from ..protocol.manifest import Manifest, parse
 from ..protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState, WaitingFor, poll_interval
 from . import commit, drain, key_rotation, scheduler
 from .rollout_configmap import OBJECT_REFERENCE, RolloutConfigMap
@@ -136,7 +136,7 @@ class Coordinator:
         reasons = ((after.pause_reason, before.pause_reason), (after.warning, before.warning))
         is_warning = any(new and new != old for new, old in reasons)
         level = logging.WARNING if is_warning else logging.INFO
-        log.log(level, "rollout of the %s: %s", title(after.generation), after.summary)
+        log.log(level, "rollout of the %s: %s", after.title, after.summary)
         events.note(self._api, OBJECT_REFERENCE, "Update", after.summary, is_warning=is_warning)
 
     def _observe(self, rollout: Rollout) -> Observation:
@@ -162,7 +162,8 @@ class Coordinator:
 
     def _reports(self, rollout: Rollout) -> dict[str, MachineReport]:
         if self._manifest is None or self._manifest[0] != rollout.manifest:
-            manifest = verify_manifest(self._content.send("GET", f"/blobs/{rollout.manifest}"))
+            blob = self._content.send("GET", f"/blobs/{rollout.manifest}")
+            manifest = parse(blob) if rollout.is_reboot else verify_manifest(blob)
             self._manifest = rollout.manifest, manifest
             self._roles = {name: target.role for name, target in manifest.machines.items()}
         reports = fetch_reports(self._content, rollout)
@@ -188,7 +189,7 @@ class Coordinator:
             outcome = str(seen.reports[name].phase) if name in seen.reports else "unknown"
             if rollout.is_rollback and outcome == Phase.DONE:
                 outcome = "rolled back"
-            drain.release(self._api, name, f"{outcome}: {title(rollout.generation)}")
+            drain.release(self._api, name, f"{outcome}: {rollout.title}")
             self._drains.pop(name, None)
             released.add(name)
         return released

@@ -15,6 +15,7 @@ from threading import Thread
 from typing import TYPE_CHECKING, NoReturn
 
 from ..content.client import Client, ContentError, client_context, local_client
+from ..content.index import OFFERED, REBOOT
 from ..helpers.cluster_guard import guard_for
 from ..host import generations, identity
 from ..host.crypto import verify_manifest
@@ -24,16 +25,15 @@ from ..kube.backoff import RetryLoop
 from ..kube.client import ApiError
 from ..protocol import paths, versions
 from ..protocol.errors import UpdateError
-from ..protocol.manifest import Manifest, report_token, title
+from ..protocol.manifest import Manifest, report_token
 from ..protocol.restarts import Impact
 from ..protocol.rollout import MachineReport, Phase, Rollout, poll_interval
 from ..status import health
 from ..status.console import Console
-from . import activation, assessment, prepare, progress
+from . import activation, assessment, os_trial, prepare, progress
 from .activation import Activation
 from .assessment import LocalState
 from .catch_up import CatchUp
-from .progress import PHASE_DESCRIPTIONS
 
 if TYPE_CHECKING:
     from .coordinator import Coordinator
@@ -77,7 +77,7 @@ def _repeat(action: str, reconcile: Callable[[], float]) -> NoReturn:
 
 
 class _LazyCoordinator:
-    """Runs the coordinator once the cluster has had an update. Until then, it needs no memory and no API requests."""
+    """Runs the coordinator once the cluster has had a rollout. Until then, it needs no memory and no API requests."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -90,7 +90,7 @@ class _LazyCoordinator:
         return Coordinator(self._name, local_client(30))
 
     def reconcile(self) -> float:
-        self._is_needed = self._is_needed or "update/offered" in local_client(30).call("GET", "/entries")
+        self._is_needed = self._is_needed or not {OFFERED, REBOOT}.isdisjoint(local_client(30).call("GET", "/entries"))
         return self._coordinator.reconcile() if self._is_needed else poll_interval(0)
 
 
@@ -124,7 +124,10 @@ class Follower:
         previous = self._report
         progress.store(rollout)
         try:
-            report = self.act(rollout, self._fetch_manifest(rollout.manifest, control_planes), control_planes)
+            if rollout.is_reboot:
+                report = self.act_on_reboot(rollout)
+            else:
+                report = self.act(rollout, self._fetch_manifest(rollout.manifest, control_planes), control_planes)
         except ContentError as error:
             report = MachineReport(reason=str(error))
         except (UpdateError, OSError) as error:
@@ -155,7 +158,8 @@ class Follower:
         if not rollout.is_rollback and local.digest == manifest.machines[local.name].node_files:
             generations.remember(System(), manifest.generation)
         if report.phase == Phase.PREPARING:
-            report = self._prepare(rollout.attempt_id, manifest, control_planes)
+            impact = self._prepare(rollout.attempt_id, manifest, control_planes)
+            report = report if impact is None else assessment.prepared(manifest, local, impact)
         action = assessment.next_action(rollout, local.name, report.phase, progress.highest_sequence())
         if action is not None:
             activation.begin(assessment.plan_activation(action, rollout, manifest, local, report))
@@ -164,6 +168,15 @@ class Follower:
             self._preparation = None
             prepare.discard()
         return report
+
+    def act_on_reboot(self, rollout: Rollout) -> MachineReport:
+        """Like act(), for the rollout of `nodebake reboot`."""
+        local = self._local_state(activation.load())
+        report = assessment.assess_reboot(rollout, local)
+        if assessment.next_action(rollout, local.name, report.phase, progress.highest_sequence()) is None:
+            return report
+        activation.begin(assessment.plan_reboot(rollout, local))
+        return MachineReport(phase=Phase.ACTIVATING)
 
     def _exchange(self, control_planes: Sequence[Client]) -> Rollout | None:
         """Send the last report to all control planes, and return the newest rollout in their answers."""
@@ -206,6 +219,7 @@ class Follower:
             has_kubelet=Path(paths.KUBELET_CERTIFICATE).exists(),
             last=last,
             highest_generation=highest.number if highest else None,
+            os_version=os_trial.running_version(System()),
         )
 
     def _control_planes(self) -> list[Client]:
@@ -237,27 +251,21 @@ class Follower:
             self._manifest = digest, verify_manifest(signed)
         return self._manifest[1]
 
-    def _prepare(self, attempt_id: str, manifest: Manifest, control_planes: Sequence[Client]) -> MachineReport:
-        """Prepare in the background, so that reports go on. The errors of prepare() are raised here."""
+    def _prepare(self, attempt_id: str, manifest: Manifest, control_planes: Sequence[Client]) -> Impact | None:
+        """Prepare in the background, so that reports go on. Return None until prepare() has returned or raised."""
         if self._preparation is None or self._preparation[0] != attempt_id:
             self._preparation = attempt_id, self._background.submit(prepare.prepare, manifest, control_planes)
         future = self._preparation[1]
         if wait([future], timeout=4).not_done:
-            return MachineReport(phase=Phase.PREPARING)
+            return None
         if error := future.exception():
             if isinstance(error, ContentError):
                 self._preparation = None
             raise error.with_traceback(None)
-        impact = future.result()
-        return MachineReport(
-            phase=Phase.READY,
-            needs_drain=impact.needs_drain,
-            impact=impact.describe(),
-            restarts_nothing=impact.is_empty,
-        )
+        return future.result()
 
 
 def _log_report(rollout: Rollout, report: MachineReport) -> None:
     level = logging.WARNING if report.phase in (Phase.REFUSED, Phase.FAILED) else logging.INFO
     reason = f": {report.reason}" if report.reason else ""
-    log.log(level, "%s: this machine %s%s", title(rollout.generation), PHASE_DESCRIPTIONS[report.phase], reason)
+    log.log(level, "%s: this machine %s%s", rollout.title, progress.describe_phase(rollout, report.phase), reason)

@@ -24,8 +24,25 @@ def describe(
     lines = _key_rotation(rounds)
     lines += _version_changes(rounds[0])
     lines += _machine_groups(rounds[0], reports, batch_percent)
-    lines += [f"warning: {warning}" for warning in warnings]
+    lines += [f"warning: {warning}" for warning in dict.fromkeys(warnings)]
     return lines
+
+
+def describe_reboot(
+    manifest: Manifest, reports: Mapping[str, MachineReport], batch_percent: int, warnings: Sequence[str]
+) -> list[str]:
+    """Return the lines of the plan of `nodebake reboot`. The arguments are like those of describe()."""
+    roles = {name: target.role for name, target in manifest.machines.items()}
+    ready = [name for name, report in reports.items() if report.phase == Phase.READY]
+    workers = [name for name in ready if roles[name] == "worker"]
+    groups = {
+        "restarted one at a time": [name for name in ready if roles[name] != "worker"],
+        f"workers, restarted as one canary and then in batches of {batch_percent}%": workers,
+        "drained before their restart": [name for name in ready if is_drained(reports[name], roles)],
+        "offline": [name for name, report in reports.items() if report.phase != Phase.READY],
+    }
+    lines = [f"{label}: {abbreviate(names)}" for label, names in groups.items() if names]
+    return lines + [f"warning: {warning}" for warning in warnings]
 
 
 def _key_rotation(rounds: Sequence[Manifest]) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 
@@ -16,7 +17,7 @@ from ..protocol.manifest import Manifest
 from ..protocol.rollout import MachineReport, Phase
 from ..protocol.types import Json
 from ..status import certificates
-from .scheduler import abbreviate
+from .scheduler import abbreviate, is_drained
 
 
 def check_cluster(api: Api, manifest: Manifest, *, has_new_keys: bool) -> list[str]:
@@ -50,8 +51,8 @@ def check_cluster(api: Api, manifest: Manifest, *, has_new_keys: bool) -> list[s
     return warnings
 
 
-def check_machines(manifest: Manifest, reports: Mapping[str, MachineReport]) -> None:
-    """Check the reports of the machines after they have prepared an update.
+def check_machines(manifest: Manifest, reports: Mapping[str, MachineReport], action: str = "start the update") -> None:
+    """Check the reports of the machines after they have prepared an update. `action` follows "cannot" in errors.
 
     Raises:
         UpdateError: A machine has refused its artifact, or the cluster cannot spare one more machine.
@@ -60,21 +61,35 @@ def check_machines(manifest: Manifest, reports: Mapping[str, MachineReport]) -> 
     if refused:
         name, *others = refused
         also = f" (as have {abbreviate(others)})" if others else ""
-        raise UpdateError(f"cannot start the update: {name} has refused the bundle{also}: {reports[name].reason}")
+        raise UpdateError(f"cannot {action}: {name} has refused the bundle{also}: {reports[name].reason}")
     essential = {name: report for name, report in reports.items() if manifest.machines[name].role != "worker"}
     offline = [name for name, report in essential.items() if report.phase in (Phase.OFFLINE, Phase.LOST)]
     if offline:
         raise UpdateError(
-            f"cannot start the update: no answer from {abbreviate(offline)}, and only workers may be offline",
+            f"cannot {action}: no answer from {abbreviate(offline)}, and only workers may be offline",
             "Power on or install these machines, and run the command again",
         )
     unhealthy = [name for name, report in essential.items() if report.health_problem]
     if len(unhealthy) > 1:
         example = f"{unhealthy[0]}: {essential[unhealthy[0]].health_problem}"
         raise UpdateError(
-            f"cannot start the update: {abbreviate(unhealthy)} are not healthy ({example})",
+            f"cannot {action}: {abbreviate(unhealthy)} are not healthy ({example})",
             "Repair these machines first. To see the problems, run on each machine: sudo nodebake status",
         )
+
+
+def reboot_warnings(api: Api, manifest: Manifest, reports: Mapping[str, MachineReport], own_name: str) -> Iterator[str]:
+    """Yield what the operator has to know if machines restart. `own_name` is the machine that runs the command."""
+    roles = {name: target.role for name, target in manifest.machines.items()}
+    rebooting = [name for name, report in reports.items() if report.needs_reboot]
+    if any(is_drained(reports[name], roles) for name in rebooting):
+        yield from _drain_warnings(api)
+    counts = Counter(roles.values())
+    fewest_machines = {"etcd": 3, "control-plane": 2 if counts["etcd"] else 3, "load-balancer": 2}
+    if essential := [name for name in rebooting if counts[roles[name]] < fewest_machines.get(roles[name], 0)]:
+        yield f"the Kubernetes API is down during the restart of {abbreviate(essential)}"
+    if own_name in rebooting:
+        yield f"this command ends when {own_name} restarts, and the rollout continues. To follow it: nodebake update"
 
 
 def removed_apis(metrics: str, version: str) -> list[str]:

@@ -22,7 +22,7 @@ from ..protocol.daemons import CONTENT_PORT
 from ..protocol.errors import UpdateError
 from ..protocol.manifest import Manifest, Target
 from ..protocol.restarts import Impact
-from . import activation
+from . import activation, os_trial
 
 log = logging.getLogger(__name__)
 
@@ -73,6 +73,13 @@ def prepare(manifest: Manifest, control_planes: Sequence[Client]) -> Impact:
     machine = identity.identity(System())
     target = manifest.machines[machine.node]
     _check_target(machine, target, manifest)
+    if new_os := manifest.new_os(machine.node, os_trial.running_version(System())):
+        for name, digest in new_os.files.items():
+            if digest not in manifest.included:
+                _require_blob("operating system", digest, control_planes)
+            _fetch(name, digest, manifest.sizes[digest], os_trial.download_path(digest), control_planes)
+    if activation.installed_digest() == target.node_files:
+        return Impact()
     tarball = _download_tarball(machine.node, target, control_planes)
     is_in_bundle = target.payload in manifest.included
     download_payload(target, manifest.sizes[target.payload], control_planes, is_in_bundle=is_in_bundle)
@@ -83,14 +90,14 @@ def prepare(manifest: Manifest, control_planes: Sequence[Client]) -> Impact:
 
 
 def discard() -> None:
-    """Delete the prepared tarball, and let the kubelet collect images that the installed payload does not have."""
+    """Delete the prepared files, and let the kubelet collect images that the installed payload does not have."""
     pinned_list = Path(paths.UPDATE_PINNED_IMAGES)
     if pinned_list.exists():
         unused = set(pinned_list.read_text().split()) - _listed_images(Path(paths.IMAGE_LIST)).keys()
         for reference in unused:
             run([*_CTR_IMAGES, "label", reference, f"{_PINNED_LABEL}="])
     folder = Path(paths.UPDATE_FOLDER)
-    for file in (pinned_list, *folder.glob("*.tar"), *folder.glob("*.part")):
+    for file in (pinned_list, *folder.glob("*.tar"), *folder.glob("*.part"), *folder.glob("*.os")):
         file.unlink(missing_ok=True)
     files.remove(Path(paths.UPDATE_ARTIFACT))  # also what an interrupted write has left, which contains secrets
 
@@ -125,23 +132,31 @@ def download_payload(target: Target, size: int, control_planes: Sequence[Client]
                 log.debug("the payload %s is already on this machine", target.release)
                 return
         destination = Path(paths.UPDATE_MEDIA_PAYLOAD)
-    if not is_in_bundle and all(_lacks(plane, target.payload) for plane in control_planes):
+    if not is_in_bundle:
+        _require_blob("software payload", target.payload, control_planes)
+    partial = Path(paths.UPDATE_FOLDER, f"{target.release}.part")
+    _fetch("software payload", target.payload, size, partial, control_planes)
+    files.rename_durably(partial, destination)
+
+
+def _require_blob(title: str, digest: str, control_planes: Sequence[Client]) -> None:
+    """Raise UpdateError if no earlier bundle has brought a blob."""
+    if all(_lacks(plane, digest) for plane in control_planes):
         raise UpdateError(
             "cannot prepare the update: the bundle is incremental, and neither the machine nor the control planes"
-            " have the machine's software payload",
+            f" have the machine's {title}",
             "On the build host, build a full bundle: doit update include=all",
         )
-    _check_free_space(Path(paths.UPDATE_FOLDER), size)
-    log.info(
-        "downloading the update's software payload %s (%.0f MB) from the control planes", target.release, size / 1e6
-    )
-    partial = Path(paths.UPDATE_FOLDER, f"{target.release}.part")
-    urls = " ".join(f"https://{client.address}:{CONTENT_PORT}/payloads/{target.payload}" for client in control_planes)
-    command = [sys.executable, "-BI", fetch.__file__, urls, target.payload, str(size), "0", str(partial)]
-    result = run(command, seconds=3600)
+
+
+def _fetch(title: str, digest: str, size: int, destination: Path, control_planes: Sequence[Client]) -> None:
+    """Download what a file still lacks of a blob, and verify the whole file."""
+    _check_free_space(destination.parent, size)
+    log.info("downloading the update's %s (%.0f MB) from the control planes", title, size / 1e6)
+    urls = " ".join(f"https://{client.address}:{CONTENT_PORT}/payloads/{digest}" for client in control_planes)
+    result = run([sys.executable, "-BI", fetch.__file__, urls, digest, str(size), "0", str(destination)], seconds=3600)
     if result.code != 0:
-        raise ContentError(f"cannot download the update's software payload: {result.error or result.text.strip()}")
-    files.rename_durably(partial, destination)
+        raise ContentError(f"cannot download the update's {title}: {result.error or result.text.strip()}")
 
 
 def _lacks(control_plane: Client, payload_digest: str) -> bool:

@@ -12,14 +12,13 @@ from pathlib import Path
 from ..host.files import write_atomic
 from ..host.system import System
 from ..protocol import paths
-from ..protocol.manifest import title
 from ..protocol.rollout import PAUSED_STATES, Phase, Rollout, RolloutState
 from ..protocol.types import Json
 
 log = logging.getLogger(__name__)
 
 # Each text follows "the machine".
-PHASE_DESCRIPTIONS: Mapping[Phase, str] = {
+_PHASE_DESCRIPTIONS: Mapping[Phase, str] = {
     Phase.PREPARING: "is downloading and checking the update",
     Phase.REFUSED: "has refused the update",
     Phase.READY: "has checked the update, and waits for its turn to install it",
@@ -32,6 +31,14 @@ PHASE_DESCRIPTIONS: Mapping[Phase, str] = {
     Phase.OFFLINE: "is offline",
     Phase.LOST: "is offline",
 }
+_REBOOT_DESCRIPTIONS: Mapping[Phase, str] = {
+    **_PHASE_DESCRIPTIONS,
+    Phase.PREPARING: "has not reported yet",
+    Phase.REFUSED: "has refused to restart",
+    Phase.READY: "waits for its turn to restart",
+    Phase.ACTIVATING: "is restarting",
+    Phase.FAILED: "has failed to restart and to become healthy",
+}
 _PENDING_PHASES = (Phase.PREPARING, Phase.READY, Phase.ACTIVATING, Phase.STALE)
 _OUTDATED_S = 120
 _PAUSE_REMEDY = (
@@ -39,6 +46,15 @@ _PAUSE_REMEDY = (
     "`sudo nodebake update resume`, undo the update with `sudo nodebake update rollback`, end the rollout with "
     "`sudo nodebake update abort`, or apply a corrected update bundle."
 )
+_REBOOT_PAUSE_REMEDY = (
+    "No further machine restarts. On a control plane, continue with `sudo nodebake update resume`, or end the rollout "
+    "with `sudo nodebake update abort`."
+)
+
+
+def describe_phase(rollout: Rollout, phase: Phase) -> str:
+    """Return a text that follows "the machine"."""
+    return (_REBOOT_DESCRIPTIONS if rollout.is_reboot else _PHASE_DESCRIPTIONS)[phase]
 
 
 def last_rollout() -> Rollout | None:
@@ -76,6 +92,7 @@ def as_json(rollout: Rollout | None) -> Json:
     return {
         "state": rollout.state,
         "generation": rollout.generation,
+        "reboot": rollout.is_reboot,
         "running": rollout.is_running,
         "waitingFor": rollout.waiting_for,
         "waited": round(rollout.waited),
@@ -93,13 +110,13 @@ def as_lines(rollout: Rollout | None) -> list[str]:
     """Return the progress for operators."""
     if rollout is None:
         return ["This machine knows of no update. To start an update, on a control plane: sudo nodebake update BUNDLE"]
-    lines = [f"{title(rollout.generation)}: {rollout.summary}"]
+    lines = [f"{rollout.title}: {rollout.summary}"]
     if rollout.counts:
         lines.append("machines: " + ", ".join(f"{count} {phase}" for phase, count in rollout.counts.items()))
     if rollout.is_active:
         lines.append(f"no progress for {rollout.waited:.0f} s; this wait ends after {rollout.deadline} s")
     if rollout.state in PAUSED_STATES:
-        lines.append(_PAUSE_REMEDY)
+        lines.append(_REBOOT_PAUSE_REMEDY if rollout.is_reboot else _PAUSE_REMEDY)
     age = _age_seconds()
     if age > _OUTDATED_S:
         lines.append(
@@ -110,7 +127,7 @@ def as_lines(rollout: Rollout | None) -> list[str]:
 
 def follow(started: Rollout) -> bool:
     """Print each change while a rollout is running. Return whether the rollout has succeeded."""
-    print("The update continues if you end this command. To see its progress, on any machine: nodebake update")
+    print("The rollout continues if you end this command. To see its progress, on any machine: nodebake update")
     started_at = time.monotonic()
     last_summary = ""
     total = 0

@@ -19,7 +19,7 @@ from ..protocol.rollout import (
     WaitingFor,
 )
 from . import transitions
-from .progress import PHASE_DESCRIPTIONS
+from .progress import describe_phase
 from .transitions import move
 
 # These two limits keep the rollout below the 1 MiB of a ConfigMap.
@@ -52,6 +52,10 @@ _LEFT_OUT = {  # the machines that a finished rollout has not updated
     "offline, will be updated when they come back": (Phase.OFFLINE, Phase.LOST),
     "skipped, because they were installed or changed by hand after the rollout began": (Phase.SKIPPED,),
     "not updated because of an error": (Phase.REFUSED, Phase.FAILED),
+}
+_NOT_REBOOTED = {
+    "offline, not restarted": (Phase.OFFLINE, Phase.LOST),
+    "not restarted because of an error": (Phase.REFUSED, Phase.FAILED),
 }
 _FORCE_REMEDY = "in spite of disruption budgets and grace periods: sudo nodebake update resume --force"
 _MAX_NAMES = 5
@@ -204,7 +208,7 @@ def _continue_batch(rollout: Rollout, seen: Observation) -> Rollout:
     """Move each machine of the batch to its next step. Pause if one of the machines has failed."""
     new_workloads = [item for item in seen.new_workloads.items() if item[0] not in rollout.workloads]
     workloads = {**rollout.workloads, **dict(new_workloads[: MAX_WORKLOADS - len(rollout.workloads)])}
-    blocker = _unavailable_server(rollout.assignments, seen) if rollout.assigned(Assignment.DRAIN) else None
+    blocker = _unavailable_server(rollout.assignments, rollout, seen) if rollout.assigned(Assignment.DRAIN) else None
     assignments = dict(rollout.assignments)
     failure = ""
     for name, assignment in rollout.assignments.items():
@@ -242,11 +246,18 @@ def _batch_wait(rollout: Rollout, seen: Observation, blocker: _Wait | None) -> _
     if draining and blocker:
         return blocker
     parts = [rollout.pause_reason] if rollout.pause_reason else []
-    for assignment, activity in _ACTIVITIES.items():
+    for assignment in _ACTIVITIES:
         if names := rollout.assigned(assignment):
-            is_rolling_back = assignment == Assignment.ACTIVATE and rollout.is_rollback
-            parts.append(f"{'rolling back' if is_rolling_back else activity} {abbreviate(names)}")
+            parts.append(f"{_activity(rollout, assignment)} {abbreviate(names)}")
     return _Wait(WaitingFor.DRAIN if draining else WaitingFor.ACTIVATION, "; ".join(parts) or rollout.message)
+
+
+def _activity(rollout: Rollout, assignment: Assignment) -> str:
+    if assignment == Assignment.ACTIVATE and rollout.is_rollback:
+        return "rolling back"
+    if assignment == Assignment.ACTIVATE and rollout.is_reboot:
+        return "restarting"
+    return _ACTIVITIES[assignment]
 
 
 def _begin_batch(rollout: Rollout, seen: Observation) -> Rollout:
@@ -257,17 +268,20 @@ def _begin_batch(rollout: Rollout, seen: Observation) -> Rollout:
     rollout = replace(rollout, workloads=workloads)
     candidates = _candidates(rollout, seen)
     batch = _choose_batch(candidates, rollout, seen)
-    if wait := _unavailable_server(batch, seen) or _busy_worker(batch, rollout, seen):
+    if wait := _unavailable_server(batch, rollout, seen) or _busy_worker(batch, rollout, seen):
         return _wait(rollout, wait)
     if not batch:
         if rollout.is_rollback:
             return _conclude(rollout, seen, "finished rolling back")
+        if rollout.is_reboot:
+            return _conclude(rollout, seen, "finished", Trigger.REBOOTED)
         return move(rollout, Trigger.DONE, "waiting until the cluster's Kubernetes objects are applied")
     assignments = {name: _first_assignment(name, seen) for name in batch}
     if workloads and Assignment.DRAIN in assignments.values():
         message = f"waiting until evicted workloads are available again: {abbreviate(workloads)}"
         return _wait(rollout, _Wait(WaitingFor.WORKLOADS, message))
-    rollout = replace(rollout, assignments=assignments)
+    batch_reboots = any(seen.reports[name].needs_reboot for name in batch)
+    rollout = replace(rollout, assignments=assignments, batch_reboots=batch_reboots)
     if _needs_canary(batch[0], rollout, seen):
         rollout = replace(rollout, canary=batch[0])
     waiting = [name for name in _in_phase(seen, "worker", Phase.READY, Phase.STALE) if name not in assignments]
@@ -298,8 +312,8 @@ def _choose_batch(candidates: Sequence[str], rollout: Rollout, seen: Observation
         unhealthy = [name for name in candidates if seen.reports[name].health_problem]
         undisturbed = [name for name in candidates if seen.reports[name].restarts_nothing]
         return unhealthy[:1] or undisturbed or [first]
-    if _needs_canary(first, rollout, seen):
-        return [first]
+    if _needs_canary(first, rollout, seen):  # a worker with its own Linux would not test a new operating system
+        return [next((name for name in candidates if seen.reports[name].needs_reboot), first)]
 
     def group(name: str) -> tuple[str, bool]:
         return seen.zones.get(name, ""), seen.reports[name].restarts_nothing
@@ -331,7 +345,7 @@ def _failed_server(seen: Observation) -> str:
     return ""
 
 
-def _unavailable_server(batch: Collection[str], seen: Observation) -> _Wait | None:
+def _unavailable_server(batch: Collection[str], rollout: Rollout, seen: Observation) -> _Wait | None:
     """Return the wait for a machine outside of the batch that the cluster depends on."""
     for name, report in _servers(seen).items():
         if name in batch:
@@ -340,7 +354,7 @@ def _unavailable_server(batch: Collection[str], seen: Observation) -> _Wait | No
             return _Wait(WaitingFor.HEALTH, f"waiting for {name} to become healthy: {report.health_problem}")
         if report.phase != Phase.DONE and report.phase not in NEXT_ASSIGNMENTS:
             kind = _BUSY_PHASES.get(report.phase, WaitingFor.HEALTH)
-            return _Wait(kind, f"waiting for {name}: the machine {PHASE_DESCRIPTIONS[report.phase]}")
+            return _Wait(kind, f"waiting for {name}: the machine {describe_phase(rollout, report.phase)}")
     return None
 
 
@@ -354,7 +368,7 @@ def _busy_worker(batch: Sequence[str], rollout: Rollout, seen: Observation) -> _
     if not busy:
         return None
     report = seen.reports[busy[0]]
-    reason = report.reason or f"{busy[0]} {PHASE_DESCRIPTIONS[report.phase]}"
+    reason = report.reason or f"{busy[0]} {describe_phase(rollout, report.phase)}"
     return _Wait(_BUSY_PHASES[report.phase], f"waiting for {abbreviate(busy)}: {reason}")
 
 
@@ -373,14 +387,14 @@ def _end_round(rollout: Rollout, seen: Observation) -> Rollout:
     )
 
 
-def _conclude(rollout: Rollout, seen: Observation, outcome: str) -> Rollout:
+def _conclude(rollout: Rollout, seen: Observation, outcome: str, trigger: Trigger = Trigger.DONE) -> Rollout:
     parts = [outcome]
-    for label, phases in _LEFT_OUT.items():
+    for label, phases in (_NOT_REBOOTED if rollout.is_reboot else _LEFT_OUT).items():
         names = [name for name, report in seen.reports.items() if report.phase in phases]
         if names:
             reason = seen.reports[names[0]].reason
             parts.append(f"{label}: {abbreviate(names)}" + (f" ({reason})" if reason else ""))
     if rollout.warning:
         parts.append(f"warning: {rollout.warning}")
-    concluded = move(rollout, Trigger.DONE, "; ".join(parts))
+    concluded = move(rollout, trigger, "; ".join(parts))
     return replace(concluded, workloads={}, blocked_drains=(), is_forced=False, warning="")

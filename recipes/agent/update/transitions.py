@@ -33,6 +33,8 @@ def move(rollout: Rollout, trigger: Trigger, message: str) -> Rollout:
 def start(offer: Rollout, keys_number: int) -> Rollout:
     """Turn an offer into a running rollout, whose first round has this Keys.number."""
     rollout = move(offer, Trigger.START, "starting the rollout")
+    if offer.is_reboot:
+        return rollout
     return replace(rollout, keys_begun=keys_number, provisional_generation=offer.generation)
 
 
@@ -64,6 +66,11 @@ def roll_back(rollout: Rollout, reports: Collection[MachineReport]) -> Rollout:
     Raises:
         UpdateError: The update has become irreversible.
     """
+    if rollout.is_reboot:
+        raise UpdateError(
+            "cannot roll back: the last rollout only restarts the machines",
+            "To undo the update before that rollout, apply its bundle again, and then roll back",
+        )
     message = "rolling back all machines to their previous software and settings; etcd keeps its current data"
     rolling_back = _next_attempt(move(rollout, Trigger.ROLLBACK, message))
     if rollout.round > 1 or rotation.step_of(rollout.keys_begun) == RotationStep.USE:
@@ -81,7 +88,8 @@ def roll_back(rollout: Rollout, reports: Collection[MachineReport]) -> Rollout:
 
 def abort(rollout: Rollout, reason: str = "an administrator has ended the rollout") -> Rollout:
     """End a rollout for good. Each machine keeps what it runs, and completes an activation that it has begun."""
-    aborted = move(rollout, Trigger.ABORT, f"aborted: {reason}. {_START_AGAIN}")
+    remedy = "" if rollout.is_reboot else f". {_START_AGAIN}"
+    aborted = move(rollout, Trigger.ABORT, f"aborted: {reason}{remedy}")
     assignments = dict.fromkeys(rollout.assignments, Assignment.RELEASE)
     return replace(aborted, assignments=assignments, workloads={}, pause_reason="", counts={})
 

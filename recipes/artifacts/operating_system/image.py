@@ -109,6 +109,32 @@ def obtain(cluster: Cluster, arch: Arch, host: BuildHost) -> OsImage:
     return OsImage(built["version"], files, all_debs)
 
 
+def refresh(cluster: Cluster, arch: Arch, host: BuildHost) -> None:
+    """Lock the current versions of the image's packages, and report the changes.
+
+    Raises:
+        BakeError: The mirror cannot be used.
+    """
+    definition = Definition.read(arch)
+    selections: list[tuple[Sequence[str], apt.Scope]] = [(definition.packages, "whole"), (definition.boot, "only")]
+    if cluster.extra_packages:
+        selections.append(([*definition.packages, *cluster.extra_packages], "whole"))
+    try:
+        changes = packages.refresh(selections, arch, cluster, host)
+    except BakeError as error:
+        raise BakeError(
+            f"cannot get Debian's updates: {error.problem}",
+            where=error.where,
+            remedy=f"{error.remedy}. For a bundle without Debian's updates, run: doit update os=locked",
+        ) from error
+    if changes:
+        host.progress.note(f"Debian has updates for the operating system ({arch}). Machines will restart for:")
+        for change in changes:
+            host.progress.note(f"  {change}")
+    else:
+        host.progress.note(f"Debian has no updates for the operating system ({arch}).")
+
+
 def _packages(definition: Definition, cluster: Cluster, arch: Arch, host: BuildHost) -> _Packages:
     debs = packages.obtain(definition.packages, arch, cluster, host)
     omitted = {name for name in _names(debs) if any(fnmatchcase(name, pattern) for pattern in definition.omitted)}

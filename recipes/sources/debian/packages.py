@@ -13,6 +13,8 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from debian.debian_support import Version
+
 from recipes.model.cluster import Arch, Cluster
 from recipes.model.files import Fetched, Origin
 from recipes.sources.build_host import BuildHost
@@ -42,6 +44,35 @@ def obtain(names: Sequence[str], arch: Arch, cluster: Cluster, build_host: Build
 def obtain_alone(names: Sequence[str], arch: Arch, cluster: Cluster, build_host: BuildHost) -> list[Fetched]:
     """Return the named packages without their dependencies. Otherwise the same as obtain()."""
     return _locked(names, "only", arch, build_host, cluster.debian_mirror, cluster.packages == "locked")
+
+
+def refresh(
+    selections: Iterable[tuple[Sequence[str], Scope]], arch: Arch, cluster: Cluster, build_host: BuildHost
+) -> list[str]:
+    """Lock the mirror's current versions. Return a line for each package that changes.
+
+    Args:
+        selections: The names and the scope of each lock.
+
+    Raises:
+        BakeError: The mirror cannot be used, or has older versions than a lock. No lock has changed then.
+    """
+    locks = {}
+    differences: set[str] = set()
+    with apt.connect(arch, cluster.debian_mirror, build_host) as archive:
+        for names, scope in selections:
+            key = _lock_key(names, scope, arch)
+            before = [Deb(**fields) for fields in build_host.choices.get(SECTION, key) or ()]
+            debs = archive.resolve(sorted(set(names)), scope)
+            _refuse_downgrades(before, debs, archive)
+            changes = list(_differences(before, debs))
+            if changes:
+                _download_resolved(debs, archive, build_host)
+                locks[key] = [asdict(deb) for deb in debs]
+            if before:
+                differences.update(changes)
+    build_host.choices.update({SECTION: locks})
+    return sorted(differences)
 
 
 def seccomp_headers(arch: Arch, build_host: BuildHost, mirror: str | None = None) -> AbstractContextManager[Path]:
@@ -87,7 +118,7 @@ def _locked(
     """
     cache = build_host.cache
     wanted = sorted(set(names))
-    key = " ".join([arch, scope, *wanted])
+    key = _lock_key(wanted, scope, arch)
     remembered: list[dict[str, Any]] | None = build_host.choices.get(SECTION, key)
     debs = [Deb(**fields) for fields in remembered or ()]
     missing = [deb for deb in debs if cache.find(deb.sha256) is None]
@@ -106,13 +137,7 @@ def _locked(
                     )
                 before = debs
                 debs = archive.resolve(wanted, scope)
-                missing = [deb for deb in debs if cache.find(deb.sha256) is None]
-                if unavailable := archive.download(missing, cache):
-                    raise NotServed(
-                        f"cannot download {unavailable[0]}: the mirror's index lists it, but the file is missing",
-                        where=archive.main,
-                        remedy="run doit again later, or set `debianMirror:` to another mirror",
-                    )
+                _download_resolved(debs, archive, build_host)
                 for difference in _differences(before, debs):
                     build_host.progress.warn(f"the mirror no longer has all locked packages: {difference}")
         build_host.choices.remember(SECTION, key, [asdict(deb) for deb in debs])
@@ -120,6 +145,32 @@ def _locked(
         Fetched(deb.file, cache.path(deb.sha256), deb.sha256, deb.size, Origin(deb.name, deb.version, "debian"))
         for deb in debs
     ]
+
+
+def _lock_key(names: Sequence[str], scope: Scope, arch: Arch) -> str:
+    return " ".join([arch, scope, *sorted(set(names))])
+
+
+def _download_resolved(debs: Sequence[Deb], archive: apt.Archive, build_host: BuildHost) -> None:
+    missing = [deb for deb in debs if build_host.cache.find(deb.sha256) is None]
+    if unavailable := archive.download(missing, build_host.cache):
+        raise NotServed(
+            f"cannot download {unavailable[0]}: the mirror's index lists it, but the file is missing",
+            where=archive.main,
+            remedy="run doit again later, or set `debianMirror:` to another mirror",
+        )
+
+
+def _refuse_downgrades(before: Iterable[Deb], after: Iterable[Deb], archive: apt.Archive) -> None:
+    """Raise BakeError for an older version. Otherwise an outage of the security archive would undo its updates."""
+    locked = {deb.name: deb.version for deb in before}
+    for deb in after:
+        if Version(deb.version) < Version(locked.get(deb.name, deb.version)):
+            raise BakeError(
+                f"the mirror has {deb}, which is older than the locked {locked[deb.name]}",
+                where=archive.main,
+                remedy=f"use a mirror that is up to date, and that has {apt.SECURITY} beside it",
+            )
 
 
 def _differences(before: Iterable[Deb], after: Iterable[Deb]) -> Iterator[str]:

@@ -19,7 +19,7 @@ from recipes.tasks.commands.result import Result
 from recipes.tasks.context import Build
 from recipes.tasks.last_build import LastBuild
 from recipes.tasks.nodefiles import chart_packages
-from recipes.tasks.outline import OBJECT, RELEASE, Listing, installed_files, listing_of, outline
+from recipes.tasks.outline import OBJECT, RELEASE, Listing, installed_files, listing_of, os_outline, outline
 from recipes.util.errors import BakeError
 from recipes.util.progress import abbreviate
 
@@ -30,6 +30,7 @@ class Machine(NamedTuple):
     role: str
     payload: Listing
     node_files: Listing
+    system: Listing
 
 
 @dataclass(frozen=True)
@@ -42,6 +43,7 @@ class _Change:
         versions: Name, old version and new version of each modified ingredient of the payload.
         restarts: Names of units. So are `reloads` and `stops`.
         drain: Whether the machine's pods move.
+        reboot: Whether the machine restarts with a new operating system, unless the machine has its own Linux.
     """
 
     status: Literal["changed", "unchanged", "new", "removed"]
@@ -54,6 +56,7 @@ class _Change:
     reloads: tuple[str, ...] = ()
     stops: tuple[str, ...] = ()
     drain: bool = False
+    reboot: bool = False
 
 
 _UNCHANGED = _Change("unchanged")
@@ -115,6 +118,8 @@ def _lines(change: _Change) -> Iterator[str]:
         yield "the update uninstalls the removed Helm releases, WITH THEIR DATA"
     yield f"payload: {'new' if change.new_payload else 'the same'}"
     yield restarts.Impact(change.restarts, change.reloads, change.stops).describe()
+    if change.reboot:
+        yield "reboot: yes, unless the machine has its own Linux"
     yield "drain: yes, its pods move" if change.drain else "drain: no"
 
 
@@ -123,8 +128,9 @@ def _change(old: Machine | None, new: Machine | None) -> _Change:
         return _Change("new" if new else "removed")
     if old == new:
         return _UNCHANGED
-    before = old.payload | old.node_files
-    after = new.payload | new.node_files
+    before = old.payload | old.node_files | old.system
+    after = new.payload | new.node_files | new.system
+    reboot = bool(new.system) and new.system != old.system
     names = sorted({name for name, _ in before.items() ^ after.items()} - {agent_paths.SETTINGS})
     modified = [name for name in names if name in before and name in after]
     # Only the payload has versions. The texts of node files may be secret, and must never be shown.
@@ -145,7 +151,8 @@ def _change(old: Machine | None, new: Machine | None) -> _Change:
         restarts=tuple(impact.restarted),
         reloads=tuple(impact.reloaded),
         stops=tuple(impact.stopped),
-        drain=impact.needs_drain,
+        drain=impact.needs_drain or (reboot and new.role in ("control-plane", "worker")),
+        reboot=reboot,
     )
 
 
@@ -153,8 +160,9 @@ def _built(last: LastBuild) -> dict[str, Machine]:
     machines = {}
     for name, machine in last.machines.items():
         files = listing_of(last.node_files(name))
-        role = json.loads(files[node_recipe.ABOUT])["role"]
-        machines[name] = Machine(role, last.outlines[machine["release"]], files)
+        about = json.loads(files[node_recipe.ABOUT])
+        system = last.systems.get(about["arch"], {})
+        machines[name] = Machine(about["role"], last.outlines[machine["release"]], files, system)
     return machines
 
 
@@ -166,6 +174,7 @@ def _planned(build: Build, cluster: Cluster, last: LastBuild) -> dict[str, Machi
     outlines = {role: outline(cluster, role) for role, _ in cluster.payloads}
     payloads = {kind: last.built_payload(build, *kind) for kind in cluster.payloads}
     settings = {kind: listing_of(node_recipe.settings(cluster, *kind, images)) for kind in cluster.payloads}
+    systems = {arch: os_outline(cluster, arch) for _, arch in cluster.payloads}
     packages = chart_packages(build, cluster)
     machines = {}
     for node in cluster.nodes:
@@ -184,6 +193,6 @@ def _planned(build: Build, cluster: Cluster, last: LastBuild) -> dict[str, Machi
             packages=packages,
         )
         machines[node.name] = Machine(
-            node.role, outlines[node.role], settings[node.role, node.arch] | listing_of(files)
+            node.role, outlines[node.role], settings[node.role, node.arch] | listing_of(files), systems[node.arch]
         )
     return machines

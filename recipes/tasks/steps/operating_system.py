@@ -18,6 +18,16 @@ from recipes.util.errors import BakeError
 
 
 class OperatingSystems(ArchitectureStep):
+    """Obtains the image of each architecture.
+
+    Args:
+        refreshes: First lock the mirror's current versions of the packages.
+    """
+
+    def __init__(self, build: Build, *, refreshes: bool = False) -> None:
+        super().__init__(build)
+        self._refreshes = refreshes
+
     def keys(self) -> Sequence[Arch]:
         return super().keys() if self.build.cluster.has_os_image else []
 
@@ -27,7 +37,9 @@ class OperatingSystems(ArchitectureStep):
             return self.keys()
         return super().keys_for(consumer)
 
-    def inputs(self, key: Arch) -> Mapping[str, object]:
+    def inputs(self, key: Arch) -> Mapping[str, object] | None:
+        if self._refreshes:
+            return None
         cluster = self.build.cluster
         return {
             "definition": image.definition_digest(key),
@@ -45,6 +57,8 @@ class OperatingSystems(ArchitectureStep):
 
     def run(self, key: Arch) -> None:
         build = self.build
+        if self._refreshes:
+            image.refresh(build.cluster, key, build.host)
         system = image.obtain(build.cluster, key, build.host)
         title = f"os-{key}"
         atomic.write(

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from recipes.agent.protocol.manifest import title
 from recipes.artifacts import node, seed, update
+from recipes.artifacts.operating_system.image import OsImage
 from recipes.artifacts.update import Update
 from recipes.credentials import rotation
-from recipes.model.cluster import Node
-from recipes.tasks import history
+from recipes.model.cluster import Arch, Node
+from recipes.tasks import history, inputs
 from recipes.tasks.context import Build
 from recipes.tasks.fingerprint import digest
 from recipes.tasks.nodefiles import NodeFiles
+from recipes.tasks.steps.operating_system import OperatingSystems, built_os
 from recipes.tasks.steps.step import ClusterStep
 from recipes.util.errors import BakeError
 from recipes.util.statefile import StateFile
@@ -27,7 +29,7 @@ class UpdateBundle(ClusterStep):
     """Writes update.tar and update.iso.
 
     Args:
-        is_complete: Also include the payloads and the rounds of key rotations that the ISOs or earlier updates had.
+        is_complete: Also include the payloads, operating systems and key rotations of the ISOs and earlier updates.
     """
 
     def __init__(self, build: Build, *, is_complete: bool) -> None:
@@ -50,7 +52,9 @@ class UpdateBundle(ClusterStep):
                 remedy="run doit update without round=",
             )
         generation = history.generation(build)
-        bundle = update.Update(build.cluster, build.secrets, generation)
+        architectures = OperatingSystems(build).keys()
+        systems = {arch: built_os(build, arch) for arch in architectures}
+        bundle = update.Update(build.cluster, build.secrets, generation, systems)
         for machine in _machines(build):
             bundle.add(machine, build.paths.tarball(machine), files.payload_of(machine))
         record = StateFile(build.store_dir / "last-update.json")
@@ -60,12 +64,14 @@ class UpdateBundle(ClusterStep):
         base = last["base"] if last["identity"] == identity else {name: last[name] for name in _NOTHING}
         delivered = _NOTHING if self._is_complete else base
         from_isos = {} if self._is_complete else history.first_payloads(build)
-        omitted = bundle.payloads.keys() & (from_isos | delivered["payloads"]).values()
+        payloads = {image.path.stem: image.sha256 for image in bundle.payloads.values()} | inputs.os_versions(build)
+        omitted = set(payloads.values()) & set((from_isos | delivered["payloads"]).values())
         rounds = rotation.rounds(build.secrets)[delivered["keys"] + 1 : -1]
-        earlier = [_round(build.with_secrets(secrets)) for secrets in rounds if secrets.authorities_end > build.now]
-        bundle.write(tar, mtime=build.mtime, omitted_payloads=omitted, earlier=earlier)
+        earlier = [
+            _round(build.with_secrets(secrets), systems) for secrets in rounds if secrets.authorities_end > build.now
+        ]
+        bundle.write(tar, mtime=build.mtime, omitted=omitted, earlier=earlier)
         seed.write_iso({tar.name: tar}, iso, label=update.LABEL, mtime=build.mtime)
-        payloads = {image.path.stem: image.sha256 for image in bundle.payloads.values()}
         included = {"generation": generation.number, "payloads": payloads, "keys": build.secrets.keys.number}
         record.remember("last", "update", {"identity": identity, **included, "base": base})
         if omitted - set(from_isos.values()):
@@ -75,9 +81,9 @@ class UpdateBundle(ClusterStep):
             )
 
 
-def _round(build: Build) -> Update:
+def _round(build: Build, systems: Mapping[Arch, OsImage]) -> Update:
     """Return an update with the files that the machines have in one round of a key rotation."""
-    bundle = update.Update(build.cluster, build.secrets, history.generation(build))
+    bundle = update.Update(build.cluster, build.secrets, history.generation(build), systems)
     files = NodeFiles(build)
     machines = _machines(build)
     tarball = build.paths.nodes / ".round.tar"  # prepare_build() removes a leftover

@@ -293,3 +293,25 @@ def test_the_plan_for_one_machine_announces_no_drain(bundle: Path) -> None:
         "updated one at a time: control-1",
         "control-1: restarts kubelet",
     ]
+
+
+def test_a_reboot_needs_no_bundle_and_commits_nothing(
+    cluster: Cluster, bundle: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("recipes.agent.update.machine_list.read", lambda system: MANIFEST)
+    cluster.content.send.return_value = MANIFEST.signed(lambda text: b"")
+    cluster.reports = dict.fromkeys(MACHINES, MachineReport(phase=Phase.READY, needs_drain=True, needs_reboot=True))
+    assert command.reboot(cluster.content, OPTIONS)
+    assert "warning: the Kubernetes API is down during the restart of control-1" in capsys.readouterr().out
+    with pytest.raises(UpdateError, match="the restart of all machines has not finished"):
+        command.reboot(cluster.content, OPTIONS)
+    with pytest.raises(UpdateError, match="only restarts the machines"):
+        command.roll_back(cluster.content)
+    cluster.reports["control-1"] = MachineReport(phase=Phase.DONE)
+    reconcile(cluster, 3)
+    assert cluster.rollout.message == "restarting worker-1" and cluster.node["spec"]["unschedulable"]
+    assert cluster.rollout.deadline > cluster.rollout.longest_silence > 2 * 600, "the firmware may run twice"
+    cluster.reports["worker-1"] = MachineReport(phase=Phase.DONE)
+    reconcile(cluster, 5)
+    assert (cluster.rollout.message, cluster.rollout.provisional_generation) == ("finished", 7)
+    cluster.commit.run.assert_not_called()

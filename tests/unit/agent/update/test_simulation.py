@@ -9,18 +9,18 @@ import pytest
 
 from recipes.agent.protocol.rollout import Rollout, RolloutState
 from recipes.agent.update import assessment, scheduler, transitions
-from tests.support.rollout_simulation import Simulation
+from tests.support.rollout_simulation import Restarts, Simulation
 
 QUICK = range(200)
 ADVANCE = scheduler.advance
 NEXT_ACTION = assessment.next_action
 
 
-def simulate(seeds: range) -> set[RolloutState]:
+def simulate(seeds: range, restarts: Restarts = None) -> set[RolloutState]:
     """Run the histories, and return all states that have occurred."""
     states: set[RolloutState] = set()
     for seed in seeds:
-        simulation = Simulation(seed)
+        simulation = Simulation(seed, restarts)
         try:
             simulation.run()
         except AssertionError as error:
@@ -32,6 +32,11 @@ def simulate(seeds: range) -> set[RolloutState]:
 
 def test_the_invariants_hold_in_200_histories() -> None:
     assert simulate(QUICK) == set(RolloutState)
+
+
+@pytest.mark.parametrize("restarts", ["os", "reboot"])
+def test_the_invariants_hold_when_machines_restart(restarts: Restarts) -> None:
+    assert {RolloutState.PAUSED, RolloutState.ABORTED} <= simulate(range(30), restarts)
 
 
 def test_a_rollback_that_ends_after_the_next_rollout_began_is_not_taken_for_a_change_by_hand() -> None:

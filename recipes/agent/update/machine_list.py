@@ -1,0 +1,47 @@
+"""List the machines for `nodebake reboot`, which has no update bundle.
+
+The list has the format of a manifest, without artifacts and without a signature. Only control planes read the list,
+and no machine would install anything from it.
+"""
+
+from __future__ import annotations
+
+import json
+
+from ..controller import inventory
+from ..host.system import System
+from ..protocol import paths
+from ..protocol.errors import UpdateError
+from ..protocol.generation import Generation
+from ..protocol.manifest import Manifest, Target
+from ..protocol.rotation import Keys
+
+_WORKER = Target("worker", "", "", "", "", "", "", 0, 0, "")
+
+
+def read(system: System) -> Manifest:
+    """Return the machines in this control plane's node files, except the denied machines.
+
+    Raises:
+        UpdateError: A file is missing or damaged.
+    """
+    try:
+        listed = inventory.parse(system.path(paths.INVENTORY).read_bytes())
+        servers = json.loads(system.path(paths.CONTENT_USERS).read_bytes())["servers"]
+        machines = {name: _WORKER._replace(role=role, token_digest=digest) for name, (role, digest) in servers.items()}
+    except (OSError, ValueError, LookupError, TypeError) as error:
+        raise UpdateError(
+            f"cannot list the cluster's machines: {paths.INVENTORY} or {paths.CONTENT_USERS} is missing or damaged",
+            "Run this command on another control plane",
+        ) from error
+    workers = [name for name, kubelet in listed.kubelets.items() if kubelet.role == "worker" and not kubelet.denied]
+    return Manifest(
+        generation=Generation(listed.generation),
+        versions={},
+        keys=Keys(),
+        earlier_rounds=[],
+        tarballs_blob="",
+        sizes={},
+        included=[],
+        machines=machines | dict.fromkeys(workers, _WORKER),
+    )

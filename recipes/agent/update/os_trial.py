@@ -1,0 +1,90 @@
+"""The steps of an activation that restart the machine, or change its operating system. Each step can be repeated.
+
+All functions raise UpdateError or OSError.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NoReturn
+
+from ..host import slots
+from ..host.slots import RunningOs
+from ..host.system import System, run
+from ..protocol import paths
+from ..protocol.errors import UpdateError
+
+log = logging.getLogger(__name__)
+
+_SHUTDOWN_S = 300  # the kubelet delays a shutdown while it ends its pods
+
+
+def running_version(system: System) -> str:
+    """Return the version of the running image, or "" if the machine has its own Linux."""
+    current = slots.running(system)
+    return current.version if current else ""
+
+
+def download_path(digest: str) -> Path:
+    """Return where the preparation puts the file of a slot that has this SHA-256."""
+    return Path(paths.UPDATE_FOLDER, f"{digest}.os")
+
+
+def request(system: System, current: RunningOs, digests: Mapping[str, str], seconds: int) -> None:
+    """Fill the other slot, and let the next start try that slot.
+
+    Args:
+        digests: Name -> SHA-256 (hex) of the downloaded files. Empty if the slot has its files already.
+        seconds: Time after which the watchdog ends a trial that makes no progress.
+    """
+    if digests:
+        log.info("writing the new operating system into slot %s", current.other_slot)
+        slots.write_other(system, current, {name: download_path(digest) for name, digest in digests.items()})
+        if damaged := slots.damaged_files(system, current.other_slot, digests):
+            raise UpdateError(
+                f"cannot write {damaged[0]} into slot {current.other_slot}: the disk returns other bytes",
+                "Check that machine's disk: sudo dmesg",
+            )
+    slots.request_trial(system, current, seconds)
+
+
+def restart(system: System) -> NoReturn:
+    """Restart the machine, and wait until systemd ends this program."""
+    log.info("restarting this machine")
+    slots.extend_trial(system)
+    result = run(["systemctl", "reboot"], seconds=_SHUTDOWN_S, errors=True)
+    time.sleep(_SHUTDOWN_S)  # also after an error, which the shutdown itself may have caused
+    raise UpdateError(f"cannot restart the machine: {result.error or result.text.strip() or 'it does not shut down'}")
+
+
+def explain_fallback(system: System, current: RunningOs, digests: Mapping[str, str]) -> str:
+    """Return why the machine does not run the operating system that request() has asked for."""
+    if slots.is_on_trial(system):
+        return f"slot {current.slot} has the version {current.version}"
+    slot = current.other_slot
+    reasons = [f"the boot loader cannot load slot {slot}"] if current.unloadable_slot else []
+    reasons += [f"{name} in slot {slot} is damaged" for name in slots.damaged_files(system, slot, digests)]
+    return ", and ".join(reasons) or f"the trial of slot {slot} has ended in a hang, a crash or a power failure"
+
+
+def accept(system: System, *, updates_loaders: bool) -> None:
+    """Keep the running operating system."""
+    slots.extend_trial(system)
+    slots.commit(system)
+    log.info("this machine now starts the operating system %s", running_version(system))
+    if updates_loaders:
+        try:
+            slots.update_loaders(system)
+        except (UpdateError, OSError) as error:  # the old loaders have just started this system
+            log.warning("cannot update the boot loaders: %s", error)
+
+
+def abandon(system: System) -> None:
+    """Leave a trial by a restart, or withdraw the request for a trial that has not begun."""
+    if slots.is_on_trial(system):
+        restart(system)
+    if system.exists(paths.REBOOT_PENDING):
+        slots.commit(system)

@@ -1,0 +1,264 @@
+"""Test updates of the operating system and `nodebake reboot` on one worker. Its boot loader and kernel are models."""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from recipes.agent.host import files, slots
+from recipes.agent.host.system import CommandResult, System
+from recipes.agent.protocol import os_image, paths
+from recipes.agent.protocol.errors import UpdateError
+from recipes.agent.protocol.manifest import Manifest, OsTarget
+from recipes.agent.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
+from recipes.agent.update import activation, follower, os_trial, progress
+from recipes.agent.update.probe import HealthProblem
+from tests.unit.agent.update.test_follower import ASSIGNED, MANIFEST, TARGET, WAITING, Worker, worker  # noqa: F401
+
+DIGESTS = {name: hashlib.sha256(f"new {name}".encode()).hexdigest() for name in os_image.SLOT_FILES}
+WITH_OS = replace(MANIFEST, operating_systems={"amd64": OsTarget("new", DIGESTS)})
+ONLY_OS = replace(WITH_OS, machines={"worker-1": TARGET._replace(node_files="old-files")})
+REBOOT = replace(ASSIGNED, is_reboot=True, sequence=5)
+SHIM = "EFI/BOOT/BOOTX64.EFI"
+
+
+class Restart(BaseException):
+    """The machine restarts, or loses its power."""
+
+
+def write(path: Path, text: str) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+
+
+class Server:
+    """The worker, with the operating system "old" in slot a.
+
+    Attributes:
+        boots: The slot of each start.
+        steps_until_cut: Writes and programs until the power fails.
+        before_trial: Runs when GRUB has found the request for a trial.
+    """
+
+    def __init__(self, root: Path, node: Worker) -> None:
+        self.node = node
+        self.system = System(root)
+        self.esp = Path(paths.ESP_MOUNT)
+        self.before_trial: Callable[[], object] = lambda: None
+        self.steps_until_cut = -1
+        self.boots: list[str] = []
+        write(root / "sys/class/watchdog/watchdog0/identity", "iTCO_wdt\n")
+        write(root / "sys/class/watchdog/watchdog0/state", "active\n")
+        write(root / "sys/class/watchdog/watchdog1/identity", "Software Watchdog\n")
+        (root / root.parts[1]).symlink_to(f"/{root.parts[1]}")  # the worker's paths are absolute already
+        self.install()
+
+    def install(self) -> None:
+        Path(paths.ACTIVATION_STATE).unlink(missing_ok=True)
+        for name, digest in DIGESTS.items():
+            write(self.esp / "os/a" / name, f"old {name}")
+            write(self.esp / "os/b" / name, f"older {name}")
+            write(os_trial.download_path(digest), f"new {name}")
+        write(self.esp / SHIM, "old")
+        write(self.esp / os_image.ENVIRONMENT, "good=a\n")
+        self.boot()
+        self.boots.clear()
+
+    @property
+    def variables(self) -> dict[str, str]:
+        return dict(re.findall(r"(\w+)=(\w+)", (self.esp / os_image.ENVIRONMENT).read_text()))
+
+    def boot(self) -> None:
+        variables = self.variables
+        slot = variables.pop("try", variables["good"])
+        (self.esp / os_image.ENVIRONMENT).write_bytes(os_image.environment_block(variables))
+        options = ""
+        if slot != variables["good"]:
+            self.before_trial()
+            options = f"nodebake.trial={variables['limit']}"
+        if not (self.esp / "os" / slot / os_image.KERNEL).exists():
+            options = f"nodebake.unloadable={slot}"
+            slot = "b" if slot == "a" else "a"
+        self.boots.append(slot)
+        assert len(self.boots) < 9, "the machine restarts for ever"
+        versions = {(self.esp / "os" / slot / name).read_text().partition(" ")[0] for name in DIGESTS}
+        if len(versions) > 1:
+            self.boot()
+            return
+        [version] = versions
+        write(self.system.path("/proc/cmdline"), f"quiet nodebake.esp=1234 nodebake.slot={slot} {options}\n")
+        write(self.system.path(os_image.VERSION_FILE), f"{version}\n")
+        write(self.system.path(f"{os_image.ESP_TEMPLATE}/{SHIM}"), version)
+        write(self.system.path("/dev/watchdog1"), "1" if "trial" in options else "V")
+        self._show_watchdog()
+        Path(paths.REBOOT_PENDING).unlink(missing_ok=True)
+
+    def _show_watchdog(self) -> None:
+        state = "inactive" if self.system.text("/dev/watchdog1") == "V" else "active"
+        write(self.system.path("/sys/class/watchdog/watchdog1/state"), f"{state}\n")
+
+    def step(self, *arguments: object, **options: object) -> CommandResult:
+        self._show_watchdog()
+        self.steps_until_cut -= 1
+        if self.steps_until_cut == 0:
+            raise Restart
+        return CommandResult("", 0)
+
+    def finish_activation(self) -> None:
+        while activation.load().is_running:
+            try:
+                activation.main()
+            except Restart:
+                self.boot()
+        assert not slots.is_on_trial(self.system) and "try" not in self.variables
+
+    def follow(self, rollout: Rollout = ASSIGNED, manifest: Manifest = WITH_OS) -> MachineReport:
+        self.node.act(rollout, manifest)
+        self.finish_activation()
+        return self.node.act(rollout, manifest)
+
+    def assert_runs(self, version: str, release: str) -> None:
+        assert self.variables["good"] == ("b" if version == "new" else "a")
+        assert (os_trial.running_version(self.system), activation.installed_release()) == (version, release)
+
+
+@pytest.fixture
+def server(worker: Worker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Server:  # noqa: F811
+    server = Server(tmp_path / "root", worker)
+    for module in (activation, follower):
+        monkeypatch.setattr(module, "System", lambda: server.system)
+    monkeypatch.setattr(files, "fsync", server.step)
+    monkeypatch.setattr(slots, "run", server.step)
+    monkeypatch.setattr(os_trial, "run", Mock(side_effect=Restart))
+    monkeypatch.setattr(os_trial, "time", worker.clock)
+    return server
+
+
+@pytest.mark.parametrize(("manifest", "release"), [(WITH_OS, "new"), (ONLY_OS, "old")])
+def test_an_update_and_its_rollback_take_one_restart_each(server: Server, manifest: Manifest, release: str) -> None:
+    report = server.node.act(WAITING, manifest)
+    assert report.needs_drain and report.needs_reboot and report.impact == "reboots; operating system old -> new"
+    assert server.follow(ASSIGNED, manifest).phase == Phase.DONE
+    server.assert_runs("new", release)
+    assert server.follow(replace(ASSIGNED, state=RolloutState.ROLLING_BACK, attempt=1), manifest).phase == Phase.DONE
+    server.assert_runs("old", "old")
+    assert server.boots == ["b", "a"]
+    assert server.node.installations == (["--media", "--previous"] if release == "new" else [])
+    assert (server.esp / SHIM).read_text() == "new", "the new shim may have revoked the old one"
+
+
+def test_a_machine_with_its_own_linux_takes_no_part(server: Server) -> None:
+    write(server.system.path("/proc/cmdline"), "quiet\n")
+    assert server.node.act(WAITING, ONLY_OS).phase == Phase.DONE
+    assert server.follow().phase == Phase.DONE and not server.boots
+
+
+@pytest.mark.parametrize(
+    ("fault", "reason"),
+    [
+        ("kernel", "the boot loader cannot load slot b"),
+        ("image", "os.img in slot b is damaged"),
+        ("hang", "has ended in a hang"),
+        ("health", "the Node is not Ready"),
+    ],
+)
+def test_a_failed_trial_ends_in_the_old_slot_until_the_next_attempt(server: Server, fault: str, reason: str) -> None:
+    faults: dict[str, Callable[[], object]] = {
+        "kernel": (server.esp / "os/b/vmlinuz").unlink,
+        "image": lambda: write(server.esp / "os/b/os.img", "ne"),
+        "hang": lambda: server.node.probe.check.configure_mock(side_effect=Restart),
+        "health": lambda: server.node.probe.check.configure_mock(return_value=HealthProblem(reason)),
+    }
+    server.before_trial = faults[fault]
+    report = server.follow()
+    assert report.phase == Phase.FAILED and reason in report.reason and "was rolled back" in report.reason
+    server.assert_runs("old", "old")
+    assert server.boots.count("b") <= 1 and (server.esp / SHIM).read_text() == "old"
+    server.before_trial = lambda: server.node.probe.check.configure_mock(side_effect=None, return_value=None)
+    assert server.follow(replace(ASSIGNED, attempt=1)).phase == Phase.DONE
+
+
+@pytest.mark.parametrize("unhealthy_release", ["", "new"])
+def test_a_power_cut_at_any_step_leaves_all_of_the_update_or_nothing(server: Server, unhealthy_release: str) -> None:
+    server.node.unhealthy_release = unhealthy_release
+    rollout = replace(ASSIGNED, started=float("inf"), timeout=2)
+    outcomes = set()
+    for steps in itertools.count(1):
+        server.node.act(rollout, WITH_OS)
+        server.steps_until_cut = steps
+        server.finish_activation()
+        outcome = "new" if activation.load().phase == activation.ActivationPhase.DONE else "old"
+        server.assert_runs(outcome, outcome)
+        assert (server.esp / SHIM).read_text() == outcome
+        outcomes.add(outcome)
+        if server.steps_until_cut > 0:
+            break
+        server.node.set_installed("old")
+        server.install()
+    assert steps > 20 and outcomes == ({"old"} if unhealthy_release else {"old", "new"})
+
+
+def test_a_slot_that_reads_back_wrong_is_not_started(server: Server) -> None:
+    write(os_trial.download_path(DIGESTS["os.img"]), "new, with a flipped bit")
+    assert "cannot write os.img into slot b" in server.follow().reason and not server.boots
+
+
+def test_a_machine_that_cannot_restart_withdraws_the_trial(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os_trial, "run", Mock(return_value=CommandResult("Operation inhibited", 1)))
+    assert "cannot restart the machine: Operation inhibited" in server.follow().reason
+
+
+def test_a_healthy_machine_without_a_probe_pod_keeps_the_new_system(server: Server) -> None:
+    server.node.probe.check.return_value = HealthProblem("no probe pod", is_local=False)
+    assert server.follow().phase == Phase.FAILED
+    server.assert_runs("new", "new")
+
+
+def test_the_running_slot_becomes_the_good_one_before_the_other_is_written(server: Server) -> None:
+    (server.esp / "os/a/vmlinuz").unlink()
+    server.boot()
+    slots.write_other(server.system, slots.RunningOs("older", "b"), {})
+    assert server.variables == {"good": "b"}
+
+
+def test_a_trial_does_not_write_the_good_slot(server: Server) -> None:
+    slots.request_trial(server.system, slots.RunningOs("old", "a"), 10**6)
+    server.boot()
+    assert server.variables["limit"] == "65535"
+    with pytest.raises(UpdateError, match="only as a trial"):
+        slots.write_other(server.system, slots.RunningOs("older", "b"), {})
+
+
+def test_loaders_that_are_the_same_are_not_written(server: Server) -> None:
+    inode = (server.esp / SHIM).stat().st_ino
+    slots.update_loaders(server.system)
+    assert (server.esp / SHIM).stat().st_ino == inode
+
+
+def test_of_the_machines_installed_later_only_those_with_the_generation_get_its_system(server: Server) -> None:
+    """A worker's ISO may be newer than the bundle. A control plane that has caught up is known not to be newer."""
+    server.node.set_installed("new")
+    assert server.node.act(WAITING, WITH_OS).phase == Phase.SKIPPED
+    write(Path(paths.GENERATION), '[7, ""]')
+    assert server.node.act(WAITING, WITH_OS).needs_reboot
+
+
+@pytest.mark.parametrize(("unhealthy_release", "phase"), [("", Phase.DONE), ("old", Phase.FAILED)])
+def test_an_order_to_reboot_restarts_the_machine_once(server: Server, unhealthy_release: str, phase: Phase) -> None:
+    server.node.unhealthy_release = unhealthy_release
+    for expected in (Phase.ACTIVATING, phase, phase):
+        assert server.node.follower.act_on_reboot(REBOOT).phase == expected
+        server.finish_activation()
+    assert server.boots == ["a"] and not server.node.installations
+
+
+def test_an_old_order_to_reboot_does_not_run(server: Server) -> None:
+    progress.store(replace(WAITING, sequence=6))
+    assert server.node.follower.act_on_reboot(REBOOT).phase == Phase.READY
