@@ -7,10 +7,13 @@ import shutil
 import subprocess
 import tarfile
 from itertools import pairwise
+from pathlib import Path
+
+import pytest
 
 from recipes.agent.protocol.manifest import Manifest
 from recipes.agent.update.bundle import Bundle
-from tests.conftest import Project
+from tests.conftest import Project, copy_project
 
 OS_FILES = ["os-amd64/initrd.img", "os-amd64/os.img", "os-amd64/vmlinuz"]
 
@@ -88,10 +91,12 @@ def test_an_update_has_the_operating_system_once_after_each_change(rebaking: Pro
     assert set(digests.values()) <= manifest().sizes.keys(), "control planes keep the files for late machines"
 
 
-def test_an_update_without_a_mirror_says_how_to_do_without(rebaking: Project) -> None:
-    file = rebaking.clusters / "ha.yaml"
-    file.write_text(file.read_text() + f"debianMirror: {rebaking.clusters}\n")
-    done = subprocess.run([*rebaking.command(), "os", "update"], cwd=rebaking.root, capture_output=True, text=True)
+@pytest.mark.built
+def test_an_update_without_a_mirror_says_how_to_do_without(tmp_path: Path) -> None:
+    project = copy_project(tmp_path)
+    file = project.clusters / "ha.yaml"
+    file.write_text(file.read_text() + "debianMirror: http://localhost:9/debian\n")
+    done = subprocess.run([*project.command(), "os", "update"], cwd=project.root, capture_output=True, text=True)
     output = done.stdout + done.stderr
     assert done.returncode and "cannot get Debian's updates" in output and "doit update os=locked" in output, output
 

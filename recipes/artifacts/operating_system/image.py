@@ -118,6 +118,7 @@ def refresh(cluster: Cluster, arch: Arch, host: BuildHost) -> None:
     definition = Definition.read(arch)
     selections: list[tuple[Sequence[str], apt.Scope]] = [(definition.packages, "whole"), (definition.boot, "only")]
     if cluster.extra_packages:
+        _with_extra_packages([], cluster, arch, host)  # a misspelled name is not the mirror's fault
         selections.append(([*definition.packages, *cluster.extra_packages], "whole"))
     try:
         changes = packages.refresh(selections, arch, cluster, host)

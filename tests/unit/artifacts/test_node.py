@@ -11,7 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from recipes.agent.host.system import System
+from recipes.agent.protocol import paths
 from recipes.agent.protocol.generation import Generation
+from recipes.agent.protocol.manifest import report_token_digest
+from recipes.agent.update import machine_list
 from recipes.artifacts import node as nodes
 from recipes.artifacts import tarball
 from recipes.artifacts.payload import BuiltPayload
@@ -67,6 +71,19 @@ def test_a_control_plane_has_all_files_to_start_the_cluster(cluster: Cluster, se
     worker = next(kubelet for kubelet in inventory["kubelets"] if kubelet["name"] == "worker-1")
     assert worker["tokenId"] == secrets.tokens["worker-1"].id and worker["addresses"] == ["192.168.10.21"]
     assert secrets.tokens["worker-1"].secret not in json.dumps(inventory)
+
+
+def test_a_control_plane_can_list_the_machines_for_a_reboot(
+    cluster: Cluster, secrets: store.Secrets, tmp_path: Path
+) -> None:
+    files = node_files(cluster, "control-1", secrets)
+    system = System(tmp_path)
+    system.path(paths.INVENTORY).parent.mkdir(parents=True)
+    for path in (paths.INVENTORY, paths.CONTENT_USERS):
+        system.path(path).write_bytes(files[path].data or b"")
+    machines = machine_list.read(system).machines
+    assert {name: target.role for name, target in machines.items()} == {node.name: node.role for node in cluster.nodes}
+    assert machines["control-2"].token_digest == report_token_digest(secrets.update_keys["control-2"])
 
 
 def test_only_one_user_can_read_each_secret(cluster: Cluster, secrets: store.Secrets) -> None:

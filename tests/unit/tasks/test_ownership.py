@@ -11,6 +11,8 @@ import pyrage
 import pytest
 
 from recipes.credentials import encryption, store
+from recipes.model.files import Fetched, Origin
+from recipes.sources import records
 from recipes.tasks import history
 from recipes.tasks.prepare import prepare_build
 from recipes.util.errors import BakeError
@@ -135,6 +137,16 @@ def test_no_number_is_used_again_after_store_and_build_folder_were_lost(host: Ho
 def test_a_change_of_one_machine_is_a_new_generation(host: Host, change: str) -> None:
     assert host.build(host.file("ha.yaml")) == 1
     assert host.build(host.file("ha.yaml", FILE.replace("11}", change))) == 2
+
+
+def test_a_new_operating_system_is_a_new_generation(host: Host) -> None:
+    file = host.file("ha.yaml")
+    first = host.build(file)
+    build = host.create_build(file)
+    for version, increase in (("old", 1), ("old", 1), ("new", 2)):
+        image = Fetched("os.img", file, "0" * 64, 1, Origin("operating-system", version, "debian"))
+        records.write(build.paths.record("os", "amd64"), [image], build.record_digests)
+        assert host.build(file) == first + increase
 
 
 def test_a_new_payload_is_a_new_generation(host: Host) -> None:
