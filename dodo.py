@@ -34,7 +34,7 @@ binaries = Binaries(build)
 packages = Packages(build)
 charts = Charts(build)
 images = Images(build)
-systems = OperatingSystems(build, refreshes=wants_debian_updates(build))
+systems = OperatingSystems(build)
 payloads = Payloads(build)
 seeds = Seeds(build)
 disks = Disks(build)
@@ -86,7 +86,7 @@ def task_images() -> Tasks:
 
 def task_os() -> Tasks:
     """build the operating system image from Debian's packages"""
-    return tasks(systems, after=["_store"])
+    return tasks(OperatingSystems(build, refreshes=wants_debian_updates(build)), after=["_store"])
 
 
 def task_payload() -> Tasks:

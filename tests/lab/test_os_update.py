@@ -113,6 +113,7 @@ def update(site: Site) -> None:
     site.expect("starting slot b")
     assert get(site.lab, "node", "worker-1")["spec"]["unschedulable"]
     site.expect("replacing grub.cfg")
+    site.expect("starting slot b")
     site.assert_ends("finished", "b")
     site.worker.run("tree --version && grep 'maxPods: 90' /etc/kubernetes/kubelet.yaml")
     site.build("extraPackages: []")  # all later steps try to return to the first image

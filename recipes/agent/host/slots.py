@@ -105,15 +105,15 @@ def commit(system: System) -> None:
         watchdog.write_bytes(b"V")  # "Magic Close" in Linux's Documentation/watchdog/watchdog-api.rst
 
 
-def update_loaders(system: System) -> None:
-    """Replace shim, GRUB and grub.cfg where they differ from those of the running image."""
+def update_loaders(system: System) -> bool:
+    """Replace shim, GRUB and grub.cfg where they differ from those of the running image. Return whether any did."""
     template = system.path(os_image.ESP_TEMPLATE)
     sources = [path for path in template.rglob("*") if path.is_file()]
     # shim (BOOT*.EFI) comes last, because a new shim may refuse the old GRUB.
     sources.sort(key=lambda path: (path.name.startswith("BOOT"), path))
     with mounted(system) as esp:
-        for source in sources:
-            _replace_if_different(esp / source.relative_to(template), source.read_bytes())
+        replaced = [_replace_if_different(esp / path.relative_to(template), path.read_bytes()) for path in sources]
+    return any(replaced)
 
 
 @contextmanager
@@ -174,10 +174,10 @@ def _digest_on_disk(path: Path) -> str:
         return ""
 
 
-def _replace_if_different(target: Path, content: bytes) -> None:
+def _replace_if_different(target: Path, content: bytes) -> bool:
     digest = hashlib.sha256(content).hexdigest()
     if _digest_on_disk(target) == digest:
-        return
+        return False
     log.info("replacing %s on the EFI system partition", target.name)
     target.parent.mkdir(parents=True, exist_ok=True)
     new_file = files.temporary(target)
@@ -191,3 +191,4 @@ def _replace_if_different(target: Path, content: bytes) -> None:
         new_file.replace(target)
         files.fsync(target)
         files.fsync(target.parent)
+    return True

@@ -109,6 +109,7 @@ class Activation:
         os_version: The operating system that this activation changes to, or "".
         os_files: Name -> digest of that system's files. Empty in a rollback, where the other slot has the files.
         has_requested_reboot: Whether this activation has asked systemd to restart the machine.
+        has_new_loaders: Whether this activation has replaced a boot loader.
         rebooted_for: Rollout.started of the last Action.REBOOT.
         target_generation: Number of the update's generation.
         target_node_files_digest: Digest of the update's node files.
@@ -134,6 +135,7 @@ class Activation:
     os_version: str = ""
     os_files: Mapping[str, str] = field(default_factory=dict)
     has_requested_reboot: bool = False
+    has_new_loaders: bool = False
     rebooted_for: float = 0
     target_generation: int = 0
     target_node_files_digest: str = ""
@@ -208,6 +210,7 @@ def begin(activation: Activation) -> None:
         phase=ActivationPhase.SAVING,
         reason="",
         has_requested_reboot=False,
+        has_new_loaders=False,
         initial_emulated_version=emulated_version(),
         initial_release=installed_release(),
         initial_version=installed_version(),
@@ -305,17 +308,14 @@ def _reboot_once(system: System, activation: Activation) -> None:
 def _confirm(system: System, activation: Activation) -> None:
     """Wait until the machine is healthy, and then keep its new operating system."""
     slots.extend_trial(system)
-    try:
-        _wait_until_healthy(system, activation)
-    except UnprovenError:
-        _accept_os(system, activation)
-        raise
-    _accept_os(system, activation)
-
-
-def _accept_os(system: System, activation: Activation) -> None:
-    if activation.os_version:  # a rollback keeps the loaders, because a newer shim may have revoked the older ones
-        os_trial.accept(system, updates_loaders=activation.action == Action.UPDATE)
+    _wait_until_healthy(system, activation)
+    if not activation.os_version:
+        return
+    os_trial.accept(system)
+    # A rollback keeps the loaders, because a newer shim may have revoked the older ones.
+    if activation.action == Action.UPDATE and not activation.has_new_loaders and os_trial.update_loaders(system):
+        _store(replace(activation, has_new_loaders=True, keeps_files=True))
+        os_trial.restart(system)  # otherwise a broken loader would reach all machines before any of them starts it
 
 
 def _apply(system: System, activation: Activation) -> None:
@@ -352,7 +352,9 @@ def _wait_until_healthy(system: System, activation: Activation) -> None:
     else:
         with closing(Probe(system)) as probe:
             _wait_until_stable(
-                lambda: _own_problem(system) or _node_problem(probe), activation.stable_time, activation.timeout
+                lambda: _own_problem(system) or _node_problem(probe, activation),
+                activation.stable_time,
+                activation.timeout,
             )
 
 
@@ -381,7 +383,7 @@ def _revert(system: System, activation: Activation) -> str:
     try:
         if activation.os_version:
             os_trial.abandon(system)
-            if os_trial.running_version(system) == activation.os_version:  # interrupted after the commit
+            if os_trial.running_version(system) == activation.os_version:  # the slot was committed
                 return "The machine keeps the change, with which it has been healthy before"
         return _REVERTED if activation.keeps_files else _restore_files(system, activation)
     except Exception as error:
@@ -390,21 +392,27 @@ def _revert(system: System, activation: Activation) -> str:
 
 def _restore_files(system: System, activation: Activation) -> str:
     """Restore payload and node files, including credentials, which may be the cause. Return the outcome."""
-    # After a failed trial, etcd does not answer yet. But the installation has usually not begun.
-    has_begun = installed_digest() != activation.initial_node_files_digest or system.exists(paths.PENDING_ARTIFACT)
-    if (
-        activation.action == Action.UPDATE
-        and has_begun
-        and version_check.may_have_upgraded_etcd(
-            system, activation.previous_versions["etcd"], activation.target_versions["etcd"]
-        )
-    ):
+    if activation.action == Action.UPDATE and _may_have_upgraded_etcd(system, activation):
         return "The machine keeps the update, because the previous etcd version may no longer be able to read the data"
     _set_emulated_version(activation.initial_emulated_version)
     if activation.action == Action.FINALIZE:
         run(["systemctl", "restart", *_EMULATING_UNITS], seconds=activation.timeout)
     _install(system, _install_command("--saved", paths.UPDATE_SAVED_FILES), activation.timeout)
     return _REVERTED
+
+
+def _may_have_upgraded_etcd(system: System, activation: Activation) -> bool:
+    if installed_digest() == activation.initial_node_files_digest and not system.exists(paths.PENDING_ARTIFACT):
+        return False  # the installation has not begun
+    old = activation.previous_versions["etcd"]
+    new = activation.target_versions["etcd"]
+    # After a failed trial the machine has just started, and etcd needs time to answer.
+    deadline = time.monotonic() + (activation.timeout if activation.os_version else 0)
+    while version_check.may_have_upgraded_etcd(system, old, new):
+        if time.monotonic() >= deadline:
+            return True
+        time.sleep(2)
+    return False
 
 
 def _install_command(*arguments: str) -> list[str]:
@@ -428,11 +436,14 @@ def _own_problem(system: System) -> HealthProblem | None:
     return HealthProblem("; ".join(problems)) if problems else None
 
 
-def _node_problem(probe: Probe) -> HealthProblem | None:
+def _node_problem(probe: Probe, activation: Activation) -> HealthProblem | None:
     try:
-        return probe.check()
+        problem = probe.check()
     except (OSError, ApiError) as error:
         return HealthProblem(f"cannot check this machine's Node at the API server: {error}")
+    if problem and activation.os_version:  # a new kernel is not kept without proof, whatever the cause is
+        return problem._replace(is_local=True)
+    return problem
 
 
 def _set_emulated_version(version: str) -> None:

@@ -224,7 +224,9 @@ class Coordinator:
             if name not in self._drains:
                 self._drains[name] = drain.NodeDrain(self._api, name)
             is_forced = rollout.is_forced and name in rollout.blocked_drains
-            results[name] = self._drains[name].step(rollout.workloads, is_forced=is_forced)
+            results[name] = self._drains[name].step(
+                rollout.workloads, is_forced=is_forced, reboots=rollout.batch_reboots
+            )
             workloads = self._drains[name].workloads | workloads
         return replace(seen, drains=results, new_workloads=workloads)
 

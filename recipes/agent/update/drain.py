@@ -50,12 +50,13 @@ class NodeDrain:
         keys = dict.fromkeys(_workload_key(pod) for pod in pods if not _is_nodebakes(pod))
         self.workloads = {key: _replicas(api, key)[0] for key in keys if key}
 
-    def step(self, stored_workloads: Mapping[str, int], *, is_forced: bool = False) -> str:
+    def step(self, stored_workloads: Mapping[str, int], *, is_forced: bool = False, reboots: bool = False) -> str:
         """Request the eviction of the remaining pods. Return what the drain waits for, or "" if it is complete.
 
         Args:
             stored_workloads: Rollout.workloads. Nothing is evicted until another leader could wait for its return.
             is_forced: Delete the pods, whatever their disruption budgets and grace periods say. Wait only briefly.
+            reboots: The machine will restart, so that pods which stay would not keep running.
         """
         if self.workloads.keys() - stored_workloads.keys() and len(stored_workloads) < MAX_WORKLOADS:
             return "recording the workloads that have pods on the Node"
@@ -64,7 +65,7 @@ class NodeDrain:
         refusal = ""
         for pod in pods:
             metadata = pod["metadata"]
-            if self._is_last_own_replica(pod):
+            if self._is_last_own_replica(pod, reboots=reboots):
                 log.debug("leaving the pod %s on %s: no other Node has a replica", metadata["name"], self._name)
                 continue
             if is_forced and self._is_stuck(metadata):
@@ -84,7 +85,7 @@ class NodeDrain:
         first_seen = self._forced_at.setdefault(metadata["uid"], time.monotonic())
         return "deletionTimestamp" in metadata and time.monotonic() - first_seen > _FORCED_WAIT_S
 
-    def _is_last_own_replica(self, pod: Json) -> bool:
+    def _is_last_own_replica(self, pod: Json, *, reboots: bool) -> bool:
         """Return whether a pod of Nodebake's has to stay, because its budget would block the drain or DNS would end."""
         if not _is_nodebakes(pod) or "deletionTimestamp" in pod["metadata"]:
             return False
@@ -95,7 +96,7 @@ class NodeDrain:
             if _owner(other) == _owner(pod) and "deletionTimestamp" not in other["metadata"]
         }
         has_unscheduled_replica = "" in nodes
-        return nodes <= {self._name, ""} and (has_unscheduled_replica or _is_dns(pod))
+        return nodes <= {self._name, ""} and (has_unscheduled_replica or (_is_dns(pod) and not reboots))
 
 
 def release(api: Api, name: str, outcome: str) -> None:

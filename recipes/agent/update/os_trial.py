@@ -70,16 +70,20 @@ def explain_fallback(system: System, current: RunningOs, digests: Mapping[str, s
     return ", and ".join(reasons) or f"the trial of slot {slot} has ended in a hang, a crash or a power failure"
 
 
-def accept(system: System, *, updates_loaders: bool) -> None:
+def accept(system: System) -> None:
     """Keep the running operating system."""
     slots.extend_trial(system)
     slots.commit(system)
     log.info("this machine now starts the operating system %s", running_version(system))
-    if updates_loaders:
-        try:
-            slots.update_loaders(system)
-        except (UpdateError, OSError) as error:  # the old loaders have just started this system
-            log.warning("cannot update the boot loaders: %s", error)
+
+
+def update_loaders(system: System) -> bool:
+    """Install the boot loaders of the running system. Return whether the machine has to prove them by a restart."""
+    try:
+        return slots.update_loaders(system)
+    except (UpdateError, OSError) as error:  # the old loaders have just started this system
+        log.warning("cannot update the boot loaders: %s", error)
+        return False
 
 
 def abandon(system: System) -> None:

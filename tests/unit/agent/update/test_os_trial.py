@@ -142,14 +142,14 @@ def server(worker: Worker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> S
 
 
 @pytest.mark.parametrize(("manifest", "release"), [(WITH_OS, "new"), (ONLY_OS, "old")])
-def test_an_update_and_its_rollback_take_one_restart_each(server: Server, manifest: Manifest, release: str) -> None:
+def test_an_update_and_its_rollback_change_the_slot(server: Server, manifest: Manifest, release: str) -> None:
     report = server.node.act(WAITING, manifest)
     assert report.needs_drain and report.needs_reboot and report.impact == "reboots; operating system old -> new"
     assert server.follow(ASSIGNED, manifest).phase == Phase.DONE
     server.assert_runs("new", release)
     assert server.follow(replace(ASSIGNED, state=RolloutState.ROLLING_BACK, attempt=1), manifest).phase == Phase.DONE
     server.assert_runs("old", "old")
-    assert server.boots == ["b", "a"]
+    assert server.boots == ["b", "b", "a"], "the second start proves the new shim"
     assert server.node.installations == (["--media", "--previous"] if release == "new" else [])
     assert (server.esp / SHIM).read_text() == "new", "the new shim may have revoked the old one"
 
@@ -215,10 +215,10 @@ def test_a_machine_that_cannot_restart_withdraws_the_trial(server: Server, monke
     assert "cannot restart the machine: Operation inhibited" in server.follow().reason
 
 
-def test_a_healthy_machine_without_a_probe_pod_keeps_the_new_system(server: Server) -> None:
+def test_a_healthy_machine_without_a_probe_pod_returns_to_the_old_system(server: Server) -> None:
     server.node.probe.check.return_value = HealthProblem("no probe pod", is_local=False)
     assert server.follow().phase == Phase.FAILED
-    server.assert_runs("new", "new")
+    server.assert_runs("old", "old")
 
 
 def test_the_running_slot_becomes_the_good_one_before_the_other_is_written(server: Server) -> None:
@@ -238,7 +238,7 @@ def test_a_trial_does_not_write_the_good_slot(server: Server) -> None:
 
 def test_loaders_that_are_the_same_are_not_written(server: Server) -> None:
     inode = (server.esp / SHIM).stat().st_ino
-    slots.update_loaders(server.system)
+    assert not slots.update_loaders(server.system)
     assert (server.esp / SHIM).stat().st_ino == inode
 
 
