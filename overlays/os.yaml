@@ -119,6 +119,7 @@ enabled:
   - fstrim.timer
   - getty@tty1.service
   - iscsid.socket
+  - remote-fs.target
   - ssh.service
   - systemd-networkd.service
   - systemd-resolved.service
