@@ -213,7 +213,7 @@ def test_every_folder_of_build_is_reserved() -> None:
         for name in folder.findall(path.read_text())
     }
     # In the lab, `build` is the folder of one cluster.
-    of_a_cluster = {"binaries", "disks", "nodes", "payloads", "seeds"}
+    of_a_cluster = {"binaries", "disks", "nodes", "os", "payloads", "seeds"}
     assert names - of_a_cluster == set(fields.BUILD_FOLDERS)
 
 
