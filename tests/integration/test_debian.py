@@ -106,10 +106,14 @@ class Archive:
             index_file.parent.mkdir(parents=True, exist_ok=True)
             index_file.write_text("" if name.endswith("-updates") else "\n".join(self.index.values()))
             data = index_file.read_bytes()
+            firmware = folder / "non-free-firmware/binary-amd64/Packages"
+            firmware.parent.mkdir(parents=True, exist_ok=True)
+            firmware.write_text("Package: firmware-example\nVersion: 1\nArchitecture: all\n")
             (folder / "Release").write_text(
-                f"Origin: Debian\nSuite: {name}\nCodename: {name}\nArchitectures: amd64\nComponents: main\n"
-                f"Date: Thu, 01 Jan 2026 00:00:00 UTC\nSHA256:\n"
+                f"Origin: Debian\nSuite: {name}\nCodename: {name}\nArchitectures: amd64\n"
+                f"Components: main non-free-firmware\nDate: Thu, 01 Jan 2026 00:00:00 UTC\nSHA256:\n"
                 f" {hashlib.sha256(data).hexdigest()} {len(data)} main/binary-amd64/Packages\n"
+                f" {hash_file(firmware)} {firmware.stat().st_size} {firmware.relative_to(folder)}\n"
             )
             (key or self.key).gpg(
                 "--yes", "--output", str(folder / "InRelease"), "--clear-sign", str(folder / "Release")
@@ -193,6 +197,14 @@ def test_packages_come_with_all_dependencies(world: World) -> None:
     assert [package.size for package in debs] == [package.path.stat().st_size for package in debs]
     assert debs[0].origin == Origin("haproxy", "1:3.0.11-1", "debian")
     assert "no trixie-security" in world.progress.warnings[0]
+
+
+@needs_apt
+def test_only_the_operating_system_needs_a_mirror_with_firmware(world: World) -> None:
+    shutil.rmtree(world.archive.root / "dists/trixie/non-free-firmware")
+    with pytest.raises(BakeError, match="non-free-firmware"):
+        world.obtain("haproxy")
+    assert list(world.obtain("haproxy", operating_system="none")) == HAPROXY_PACKAGES
 
 
 @needs_apt

@@ -98,12 +98,13 @@ class Archive:
     Only connect() creates instances. It holds the lock of the root directory while an instance is in use.
     """
 
-    def __init__(self, root: Path, arch: Arch, keyring: Path, build_host: BuildHost) -> None:
+    def __init__(self, root: Path, arch: Arch, keyring: Path, build_host: BuildHost, components: str) -> None:
         self.root = root
         self.main = ""  # URI of the archive in use, with a final "/"; set by use_first()
         self._progress = build_host.progress
         self._arch = arch
         self._keyring = keyring
+        self._components = components
         self._security = ""
         for folder in ("etc/apt.conf.d", "etc/preferences.d", "state/lists/partial", "cache/archives/partial"):
             (root / folder).mkdir(parents=True, exist_ok=True)
@@ -294,7 +295,7 @@ class Archive:
         return ((self._security if deb.security else "") or self.main) + deb.path
 
     def _source(self, uri: str, suite: str) -> str:
-        return f"deb [signed-by={self._keyring}] {uri} {suite} main non-free-firmware\n"
+        return f"deb [signed-by={self._keyring}] {uri} {suite} {self._components}\n"
 
     def _update(self, lines: Sequence[str]) -> None:
         (self.root / "etc/sources.list").write_text("".join(lines))
@@ -323,10 +324,13 @@ class Archive:
 
 
 @contextmanager
-def connect(arch: Arch, mirror: str | None, build_host: BuildHost) -> Iterator[Archive]:
+def connect(arch: Arch, mirror: str | None, build_host: BuildHost, *, firmware: bool) -> Iterator[Archive]:
     """Connect to the first usable Debian archive.
 
     Each architecture has its own private root directory. A lock lets only one process at a time use the directory.
+
+    Args:
+        firmware: Also use the component non-free-firmware. A site with its own Linux need not mirror it.
 
     Raises:
         BakeError: apt, Debian's archive keys or a usable mirror are missing.
@@ -352,7 +356,7 @@ def connect(arch: Arch, mirror: str | None, build_host: BuildHost) -> Iterator[A
             for name in ("cache", "etc", "state"):
                 shutil.rmtree(root / name, ignore_errors=True)
             _emptied_roots.add(root)
-        archive = Archive(root, arch, keyring, build_host)
+        archive = Archive(root, arch, keyring, build_host, "main non-free-firmware" if firmware else "main")
         archive.use_first(uris, security_uris)
         yield archive
 

@@ -38,7 +38,7 @@ def obtain(names: Sequence[str], arch: Arch, cluster: Cluster, build_host: Build
         BakeError: apt, a mirror or Debian's archive keys are missing, or a downloaded file has a wrong digest.
     """
     strict = cluster.packages == "locked"
-    return _locked(names, "whole", arch, build_host, cluster.debian_mirror, strict)
+    return _locked(names, "whole", arch, build_host, cluster.debian_mirror, strict, firmware=cluster.has_os_image)
 
 
 def obtain_alone(names: Sequence[str], arch: Arch, cluster: Cluster, build_host: BuildHost) -> list[Fetched]:
@@ -59,7 +59,7 @@ def refresh(
     """
     locks = {}
     differences: set[str] = set()
-    with apt.connect(arch, cluster.debian_mirror, build_host) as archive:
+    with apt.connect(arch, cluster.debian_mirror, build_host, firmware=cluster.has_os_image) as archive:
         for names, scope in selections:
             key = _lock_key(names, scope, arch)
             before = [Deb(**fields) for fields in build_host.choices.get(SECTION, key) or ()]
@@ -108,7 +108,14 @@ def static_program(
 
 
 def _locked(
-    names: Sequence[str], scope: Scope, arch: Arch, build_host: BuildHost, mirror: str | None, strict: bool
+    names: Sequence[str],
+    scope: Scope,
+    arch: Arch,
+    build_host: BuildHost,
+    mirror: str | None,
+    strict: bool,
+    *,
+    firmware: bool = False,
 ) -> list[Fetched]:
     """Return the locked packages, from the cache or from the mirror. If there is no lock, resolve and lock them first.
 
@@ -123,7 +130,7 @@ def _locked(
     debs = [Deb(**fields) for fields in remembered or ()]
     missing = [deb for deb in debs if cache.find(deb.sha256) is None]
     if remembered is None or missing:
-        with apt.connect(arch, mirror, build_host) as archive:
+        with apt.connect(arch, mirror, build_host, firmware=firmware) as archive:
             if remembered is None:
                 debs = archive.resolve(wanted, scope)
                 missing = [deb for deb in debs if cache.find(deb.sha256) is None]
