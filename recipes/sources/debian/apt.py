@@ -122,6 +122,7 @@ class Archive:
             'APT::Update::Error-Mode "any";\n'
             'Acquire::Languages "none";\n'
             'Acquire::Retries "2";\n'
+            'Acquire::Retries::Delay "false";\n'  # with delays, apt 2.6 has hung after a 503
             'Acquire::http::Timeout "20";\n'
             'Acquire::https::Timeout "20";\n' + mirrors.connection_settings()
         )
