@@ -10,14 +10,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from recipes.agent.protocol import os_image
+from recipes.agent.protocol import os_image, paths
 from recipes.agent.protocol.errors import AgentError
 from recipes.installer.disks import Esp
 from recipes.installer.programs import run
 
 _LABEL = "Nodebake"
 # If the entry in BootNext fails, the firmware starts the ISO again. This variable counts such restarts.
-_ATTEMPTS = Path("/sys/firmware/efi/efivars/NodebakePassedOn-5d0c7b0e-6a54-4b8e-9d3f-2f6c1e8a47b1")
+_ATTEMPTS = Path(paths.START_ATTEMPTS)
 _RECORD = struct.Struct("<IqB")  # attributes, time of the last attempt, number of attempts
 _PERSISTENT = 7  # attributes: non-volatile, accessible before and after the start of a system
 _MOST_ATTEMPTS = 3

@@ -45,7 +45,8 @@ class Policy(NamedTuple):
             if interrupted := [disk for disk in own_disks if not self._exclusion(disk)]:
                 return interrupted[0]
         if not self.rule.wipe and any(disk.content is Content.SYSTEM for disk in self.disks):
-            remedy = f"to DESTROY that system, set installDisk.wipe: true {_REBUILD}"
+            remedy = "to keep that system, put its disk first in the boot order. "
+            remedy += f"To DESTROY that system, set installDisk.wipe: true {_REBUILD}"
             raise self._refusal("a disk has another operating system", remedy)
         candidates = self._candidates()
         if self.rule.smallest:

@@ -67,6 +67,8 @@ CURRENT_PAYLOAD = f"{PAYLOAD_MOUNTS}/current"  # link to the mount point of the 
 PROGRAM_DIGESTS = "/etc/nodebake/programs.json"  # path -> digest, for programs that can outlive their payload
 PAYLOAD_IMAGES = "/var/lib/nodebake/payloads"  # one file RELEASE.img for each payload
 FIRST_BOOT_JOURNAL = "/var/lib/nodebake/journal"
+# Counts how often the installer has passed on to an installed system.
+START_ATTEMPTS = "/sys/firmware/efi/efivars/NodebakePassedOn-5d0c7b0e-6a54-4b8e-9d3f-2f6c1e8a47b1"
 INSTALLER_SEED = "/var/lib/nodebake/seed"  # has the node tarball from the installer, until first boot has finished
 INSTALLED = "/var/lib/nodebake/installed"  # exists after a complete installation, and has the digest of the node files
 HIGHEST_GENERATION = "/var/lib/nodebake/highest-generation.json"  # no rollback lowers it

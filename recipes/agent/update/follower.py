@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NoReturn
 from ..content.client import Client, ContentError, client_context, local_client
 from ..content.index import OFFERED, REBOOT
 from ..helpers.cluster_guard import guard_for
-from ..host import generations, identity
+from ..host import firmware, generations, identity
 from ..host.crypto import verify_manifest
 from ..host.system import System
 from ..kube import api_servers
@@ -50,6 +50,7 @@ _NOT_CHECKED = "the machine has not checked its health since the rollout became 
 def main() -> None:
     """Follow rollouts. A control plane also coordinates them. If either thread ends, systemd starts both again."""
     machine = identity.identity(System())
+    firmware.confirm_start(System())
     Path(paths.UPDATE_FOLDER).mkdir(mode=0o700, exist_ok=True)
     loops = {"check for cluster updates": Follower(machine).reconcile}
     loops["check which cluster this machine works for"] = guard_for(machine.role)

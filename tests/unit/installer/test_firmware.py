@@ -5,6 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from recipes.agent.host.firmware import confirm_start
+from recipes.agent.host.system import System
+from recipes.agent.protocol import paths
 from recipes.agent.protocol.errors import AgentError
 from recipes.installer import firmware
 from recipes.installer.disks import Esp
@@ -29,9 +32,13 @@ def test_the_first_active_entry_of_a_partition_is_taken(esp: Esp, number: str | 
     assert (entry.number if entry else None) == number
 
 
-def test_passing_on_pauses_after_three_attempts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(firmware, "_ATTEMPTS", tmp_path / "variable")
+def test_passing_on_pauses_after_three_failed_attempts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    variable = System(tmp_path).path(paths.START_ATTEMPTS)
+    variable.parent.mkdir(parents=True)
+    monkeypatch.setattr(firmware, "_ATTEMPTS", variable)
     monkeypatch.setattr(firmware, "run", lambda *_: LISTING)
+    firmware.start_next([ESP])
+    confirm_start(System(tmp_path))
     assert [firmware.start_next([ESP]) for _ in range(3)] == ["debian"] * 3
     with pytest.raises(AgentError, match="after 3 attempts"):
         firmware.start_next([ESP])
