@@ -16,8 +16,9 @@ import pytest
 
 from recipes.artifacts import seed
 from recipes.artifacts.operating_system import installer
-from recipes.artifacts.operating_system.image import EFI_IMAGE, OsImage
+from recipes.artifacts.operating_system.image import OsImage
 from recipes.clusterfile import validation
+from recipes.formats.iso import EFI_IMAGE
 from recipes.installer.settings import ARCHIVE, DiskRule
 from recipes.lab import host
 from recipes.lab.lab import Lab

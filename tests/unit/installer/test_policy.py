@@ -95,7 +95,7 @@ def test_a_doubtful_choice_is_refused(case: Policy, reason: str, started: str) -
 
 
 def test_no_pair_of_disks_loses_data_without_permission() -> None:
-    for names, wipe, smallest, reinstall in product(combinations(DISKS, 2), *[(False, True)] * 3):
+    for names, (wipe, smallest, reinstall) in product(combinations(DISKS, 2), product((False, True), repeat=3)):
         for path in (None, *names):
             try:
                 disk = policy(" ".join(names), reinstall=reinstall, wipe=wipe, smallest=smallest, path=path).choose()
