@@ -37,6 +37,7 @@ FAILURES = (
     "UEFI Interactive Shell",
     "grub> ",
     "emergency mode",
+    "Cannot open access to console",  # the only trace of the emergency mode on a second console
     "Nodebake: cannot start",
 )
 # (architecture, whether Secure Boot is on) -> UEFI firmware and its initial variables, below /usr/share

@@ -88,6 +88,7 @@ class EmulatedMachine(Machine):
         libraries = root / "usr/lib/x86_64-linux-gnu"
         loader: list[Argument] = [libraries / "ld-linux-x86-64.so.2", "--library-path", libraries]
         environment = [f"QEMU_MODULE_DIR={libraries / 'qemu'}"]
+        environment.append("GLIBC_TUNABLES=glibc.malloc.hugetlb=1")  # for the large hash table of translated code
         if self.slowdown > 1:
             loader += ["--preload", libraries / "faketime/libfaketimeMT.so.1"]
             environment.append(f"FAKETIME=+0 x{1 / self.slowdown}")
@@ -125,7 +126,7 @@ class EmulatedMachine(Machine):
             "-m",
             str(self.memory),
             "-accel",
-            "tcg,thread=multi,tb-size=512",
+            "tcg,thread=multi,tb-size=1024",  # MiB of translated code; two starts of the kernel and systemd need 400
             "-display",
             "none",
             "-serial",
@@ -222,14 +223,14 @@ class EmulatedMachine(Machine):
         """
         options: Mapping[str, Any] = {
             "BatchMode": "yes",
-            "ConnectTimeout": 10,
+            "ConnectTimeout": 30,
             "ControlMaster": "auto",
             "ControlPath": f"/run/{self.name}.ssh",
             "ControlPersist": "yes",
             "IdentitiesOnly": "yes",
             "LogLevel": "ERROR",
             "ServerAliveInterval": 10,
-            "ServerAliveCountMax": 3,
+            "ServerAliveCountMax": 6,
             # Accept the host key at the first connection only. It must not change later.
             "StrictHostKeyChecking": "accept-new",
             "UserKnownHostsFile": self._folder / "known_hosts",
