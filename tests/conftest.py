@@ -106,14 +106,14 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Mark tests of tests/lab with `lab`, and tests that need real components or compile Go programs with `built`.
 
-    The tests of tests/lab are also `long`, except the test of a cluster's life.
+    The tests of tests/lab are also `long`, except the two that `.ci/run` runs for every change.
     """
     for item in items:
         if {"baked", "binaries", "go", "unsquashfs"} & set(getattr(item, "fixturenames", ())):
             item.add_marker("built")
         if ROOT / "tests" / "lab" in item.path.parents:
             item.add_marker("lab")
-            if item.path.name != "test_lifecycle.py":
+            if item.path.name not in ("test_empty_server.py", "test_lifecycle.py"):
                 item.add_marker("long")
         if item.get_closest_marker("long"):
             hours = 2 if item.get_closest_marker("vm") else 1

@@ -1,0 +1,17 @@
+"""Install one emulated server beside a control plane in a container. `.ci/run` runs this test for every change."""
+
+from __future__ import annotations
+
+import pytest
+
+from recipes.lab.container import Container
+from tests.lab import server_steps as steps
+from tests.lab.scenario import Baker, run_steps, switched_on
+from tests.lab.server import Server
+
+pytestmark = [pytest.mark.vm, pytest.mark.timeout(2400)]
+
+
+def test_an_empty_server_becomes_a_worker_that_mounts_an_nfs_volume(bake: Baker) -> None:
+    with switched_on(bake, steps.CLUSTER, Server, {steps.CONTROL_PLANE: Container}) as lab:
+        run_steps(lab, steps.install_from_empty_disks, steps.mount_an_nfs_volume, steps.check_the_servers)
