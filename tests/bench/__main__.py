@@ -2,6 +2,7 @@
 
 `python -m tests.bench [ROUNDS]`: build the sample cluster, and compare the time with the least work.
 `python -m tests.bench boot [ROUNDS]`: boot clusters in the lab.
+`python -m tests.bench installation`: compare an empty server with a disk image, from power-on to Ready.
 `python -m tests.bench updates`: apply small changes to six machines in the lab.
 `python -m tests.bench addons`: compare builds with and without the default add-ons.
 `python -m tests.bench media [ROUNDS]`: measure what the operating system adds to ISOs and builds.
@@ -32,6 +33,7 @@ from tests.bench import (
     crowd,
     flood,
     images,
+    installation,
     measure,
     media,
     others,
@@ -50,6 +52,9 @@ CLUSTER = "ha"
 def main() -> None:
     if sys.argv[1:2] == ["boot"]:
         boot.main(int(sys.argv[2]) if len(sys.argv) > 2 else 3, build_host())
+        return
+    if sys.argv[1:2] == ["installation"]:
+        installation.main(build_host())
         return
     if sys.argv[1:2] == ["updates"]:
         updates.main(build_host())
