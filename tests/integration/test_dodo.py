@@ -469,7 +469,8 @@ def test_a_changed_installer_rebuilds_only_the_media(editing: BuildHost) -> None
     iso = editing.build / "boot-amd64/boot.iso"
     old_seed = shutil.copy(editing.build / "seeds/worker-1.iso", editing.project.root)
     with edited(editing.project.root / "overlays/media-grub.cfg", lambda text: f"{text}# edited\n"):
-        assert tasks_in(editing.doit()) == {"boot:amd64", "node:control-1", "node:worker-1", "node:worker-2"}
+        output = editing.doit("node", "boot")
+        assert tasks_in(output) == {"boot:amd64", "node:control-1", "node:worker-1", "node:worker-2"}
         assert "boot.iso (amd64) for the cluster small, intact" in editing.doit("verify", str(iso))
         output = editing.doit("verify", str(old_seed), str(iso), fails=True)
     assert "of the cluster small, intact" in output and "from another build" in output
