@@ -265,6 +265,11 @@ def write_iso(contents: Mapping[str, bytes | Path], target: Path, *, label: str,
                 joliet_path=f"/{name}",
                 file_mode=mode,
             )
+            if "/" in name:
+                # pycdlib writes the files of folders last, unless they have a name in the root folder too. An ISO that
+                # is cut off needs its grub.cfg to report the damage.
+                link = f"/{Path(iso_paths[name]).name}"
+                iso.add_hard_link(iso_old_path=iso_paths[name], iso_new_path=link, rr_name=Path(name).name)
         if EFI_IMAGE in contents:
             iso.add_eltorito(iso_paths[EFI_IMAGE], platform_id=EFI_TYPE, efi=True)
         iso.write_fp(cast(BinaryIO, out), blocksize=1 << 40)  # large enough for one read() for each file, see _Direct

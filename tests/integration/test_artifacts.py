@@ -611,7 +611,8 @@ def test_all_programs_read_the_same_iso_contents(
     digests = read(iso, tmp_path)
     subprocess.run(["chmod", "-R", "u+w", tmp_path], check=True)  # files from an ISO are read-only
     tarball = ha(baked) / "nodes" / "worker-1.tar"
-    assert digests.keys() - {"boot.cat"} == SEED | BOOT_FILES  # for xorriso, El Torito's catalog is not a file
+    # For xorriso, El Torito's catalog is not a file. Joliet lacks the second name of grub.cfg.
+    assert digests.keys() - {"boot.cat", "grub.cfg"} == SEED | BOOT_FILES
     recorded = {file.name: file.sha256 for file in read_fetched(ha(baked) / "os/amd64.json")}
     assert all(digests[name] == recorded[name] for name in ("efi.img", "vmlinuz", "initrd.img", "os.img"))
     assert digests["node.tar"] == sha256(tarball)

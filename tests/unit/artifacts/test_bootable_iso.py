@@ -39,6 +39,13 @@ def test_all_files_are_intact(iso: Path, tmp_path: Path) -> None:
         assert (tmp_path / name).read_bytes() == data, name
 
 
+@pytest.mark.parametrize("names", ["-R", "-J"])
+def test_an_iso_that_is_cut_off_still_has_its_boot_menu(iso: Path, tmp_path: Path, names: str) -> None:
+    short = tmp_path / "short.iso"
+    short.write_bytes(iso.read_bytes().partition(COPIED["a.img"])[0])
+    assert output_of("isoinfo", names, "-i", short, "-x", "/EFI/debian/grub.cfg") == "boot\n"
+
+
 def test_the_same_files_give_the_same_bytes(iso: Path, tmp_path: Path) -> None:
     assert write(tmp_path / "again.iso").read_bytes() == iso.read_bytes()
 
