@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NoReturn
 from ..content.client import Client, ContentError, client_context, local_client
 from ..content.index import OFFERED, REBOOT
 from ..helpers.cluster_guard import guard_for
-from ..host import firmware, generations, identity
+from ..host import firmware, generations, identity, slots
 from ..host.crypto import verify_manifest
 from ..host.system import System
 from ..kube import api_servers
@@ -56,7 +56,7 @@ def main() -> None:
     loops["check which cluster this machine works for"] = guard_for(machine.role)
     if machine.role == "control-plane":
         loops["coordinate cluster updates"] = _LazyCoordinator(machine.node).reconcile
-    if "nodebake.slot=" in Path("/proc/cmdline").read_text():  # the console of another Linux is not Nodebake's
+    if slots.running(System()):  # the console of another Linux is not Nodebake's
         loops["show this machine's state on the console"] = Console(System()).refresh
     threads = [Thread(target=_repeat, args=loop, daemon=True) for loop in loops.items()]
     for thread in threads:
