@@ -62,7 +62,7 @@ def test_the_esp_is_that_of_an_installed_machine(small: BuildHost, raw: Path, tm
     run("dd", f"if={raw}", f"of={partition}", "bs=1M", "skip=1", f"count={esp['size'] * 512 // MIB}", "conv=sparse")
     run("fsck.vfat", "-n", partition)
     run("mcopy", "-s", "-i", partition, "::*", tmp_path)
-    [marker] = re.findall("os/machine-[0-9a-f]+", run("bsdtar", "-xOf", seed_of(small), "valid-for").decode())
+    [marker] = re.findall("marker=(.+)", run("bsdtar", "-xOf", seed_of(small), "valid-for").decode())
     assert (tmp_path / marker).exists()
     assert esp["name"] == layout.esp_name(marker)
     assert b"\ngood=a\n" in (tmp_path / os_image.ENVIRONMENT).read_bytes()
