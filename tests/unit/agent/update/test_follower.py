@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
@@ -12,101 +11,18 @@ from unittest.mock import Mock
 import pytest
 
 from recipes.agent.content.client import ContentError
-from recipes.agent.host.identity import Machine
 from recipes.agent.install import transient_unit
 from recipes.agent.protocol import paths
 from recipes.agent.protocol.errors import UpdateError
 from recipes.agent.protocol.exit_codes import ExitCode
 from recipes.agent.protocol.generation import Generation
-from recipes.agent.protocol.manifest import Manifest, Target
 from recipes.agent.protocol.restarts import Impact
 from recipes.agent.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 from recipes.agent.protocol.rotation import CA, Keys, RotationStep
 from recipes.agent.update import activation, progress
-from recipes.agent.update.follower import Follower
 from recipes.agent.update.prepare import download
 from recipes.agent.update.probe import HealthProblem
-
-VERSIONS = {"kubernetes": "v1.37.1", "etcd": "v3.6.5", "runc": "v1.5.1"}
-TARGET = Target("worker", "amd64", "10.0.0.2", "new-files", "tarball", "payload", "new", 0, 9, "")
-MANIFEST = Manifest(Generation(7), VERSIONS, Keys(), [], "blob", {}, [], {"worker-1": TARGET})
-WAITING = Rollout("digest", 7, started=1000.0, batch_percent=10, timeout=60, state=RolloutState.UPDATING)
-ASSIGNED = replace(WAITING, assignments={"worker-1": Assignment.ACTIVATE})
-
-
-class Worker:
-    """A worker with the payload "old", and a fake installer.
-
-    Attributes:
-        unhealthy_release: The payload with which the worker is not healthy.
-        new_release: The payload that the update installs. The update always changes the settings.
-        impact: The result of the preparation.
-        installations: The option with which the installer was called, for each call.
-    """
-
-    def __init__(self) -> None:
-        self.follower = Follower(Machine(node="worker-1", role="worker"))
-        self.unhealthy_release = ""
-        self.new_release = "new"
-        self.impact = Impact(["kubelet.service"])
-        self.clock = Clock()
-        self.probe = Mock(check=Mock(return_value=None))
-        self.installations: list[str] = []
-        self.set_installed("old")
-        os.utime(paths.INSTALLED, (0, 0))
-
-    def act(self, rollout: Rollout, manifest: Manifest = MANIFEST) -> MachineReport:
-        return self.follower.act(rollout, manifest, [])
-
-    def set_installed(self, build: str) -> None:
-        Path(paths.CURRENT_PAYLOAD).unlink(missing_ok=True)
-        Path(paths.CURRENT_PAYLOAD).symlink_to(self.new_release if build == "new" else build)
-        Path(paths.SETTINGS).write_text(f"{build}-settings\n")
-        Path(paths.INSTALLED).write_text(f"{build}-files\n")
-
-    def install(self, system: object, command: list[str], *arguments: object, **options: object) -> int:
-        option = command[command.index("install") + 1]
-        self.installations.append(option)
-        self.set_installed("new" if option == "--media" else "old")
-        return 0
-
-    def health_problems(self, *arguments: object) -> list[str]:
-        return ["the kubelet is down"] if activation.installed_release() == self.unhealthy_release else []
-
-
-class Clock:
-    """A replacement for the module `time`, in which sleeping takes no real time."""
-
-    now = 0.0
-
-    def monotonic(self) -> float:
-        return self.now
-
-    def sleep(self, seconds: float) -> None:
-        self.now += seconds
-
-
-@pytest.fixture
-def worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Worker:
-    for name, value in list(vars(paths).items()):
-        if name.isupper() and isinstance(value, str):
-            Path(f"{tmp_path}{value}").parent.mkdir(parents=True, exist_ok=True)
-            monkeypatch.setattr(paths, name, f"{tmp_path}{value}")
-    Path(paths.VERSIONS).write_text(json.dumps(VERSIONS))
-    Path(paths.UPDATE_ARTIFACT).touch()
-    Path(paths.KUBELET_CERTIFICATE).touch()
-    worker = Worker()
-    package = "recipes.agent.update"
-    monkeypatch.setattr(f"{package}.follower.prepare", Mock(prepare=lambda *arguments: worker.impact))
-    monkeypatch.setattr(f"{package}.activation.start_unit", Mock())
-    monkeypatch.setattr(f"{package}.activation.rollback.save_snapshot", Mock())
-    monkeypatch.setattr(f"{package}.activation.rollback._LISTINGS", (paths.SETTINGS, paths.MACHINE_SETTINGS))
-    monkeypatch.setattr(f"{package}.activation.files.sync", Mock())
-    monkeypatch.setattr(f"{package}.activation.transient_unit.run_in_unit", worker.install)
-    monkeypatch.setattr(f"{package}.activation.health.find_problems", worker.health_problems)
-    monkeypatch.setattr(f"{package}.activation.Probe", lambda system: worker.probe)
-    monkeypatch.setattr(f"{package}.activation.time", worker.clock)
-    return worker
+from tests.support.follower import ASSIGNED, MANIFEST, VERSIONS, WAITING, Worker
 
 
 @pytest.mark.parametrize("rollout", [WAITING, replace(WAITING, assignments={"worker-1": Assignment.DRAIN})])

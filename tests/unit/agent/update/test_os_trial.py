@@ -20,7 +20,7 @@ from recipes.agent.protocol.manifest import Manifest, OsTarget
 from recipes.agent.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
 from recipes.agent.update import activation, follower, os_trial, progress
 from recipes.agent.update.probe import HealthProblem
-from tests.unit.agent.update.test_follower import ASSIGNED, MANIFEST, TARGET, WAITING, Worker, worker  # noqa: F401
+from tests.support.follower import ASSIGNED, MANIFEST, TARGET, WAITING, Worker
 
 DIGESTS = {name: hashlib.sha256(f"new {name}".encode()).hexdigest() for name in os_image.SLOT_FILES}
 WITH_OS = replace(MANIFEST, operating_systems={"amd64": OsTarget("new", DIGESTS)})
@@ -130,7 +130,7 @@ class Server:
 
 
 @pytest.fixture
-def server(worker: Worker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Server:  # noqa: F811
+def server(worker: Worker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Server:
     server = Server(tmp_path / "root", worker)
     for module in (activation, follower):
         monkeypatch.setattr(module, "System", lambda: server.system)

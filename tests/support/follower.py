@@ -1,0 +1,76 @@
+"""A worker with the real follower and a fake installer, and an update for that worker."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import Mock
+
+from recipes.agent.host.identity import Machine
+from recipes.agent.protocol import paths
+from recipes.agent.protocol.generation import Generation
+from recipes.agent.protocol.manifest import Manifest, Target
+from recipes.agent.protocol.restarts import Impact
+from recipes.agent.protocol.rollout import Assignment, MachineReport, Rollout, RolloutState
+from recipes.agent.protocol.rotation import Keys
+from recipes.agent.update import activation
+from recipes.agent.update.follower import Follower
+
+VERSIONS = {"kubernetes": "v1.37.1", "etcd": "v3.6.5", "runc": "v1.5.1"}
+TARGET = Target("worker", "amd64", "10.0.0.2", "new-files", "tarball", "payload", "new", 0, 9, "")
+MANIFEST = Manifest(Generation(7), VERSIONS, Keys(), [], "blob", {}, [], {"worker-1": TARGET})
+WAITING = Rollout("digest", 7, started=1000.0, batch_percent=10, timeout=60, state=RolloutState.UPDATING)
+ASSIGNED = replace(WAITING, assignments={"worker-1": Assignment.ACTIVATE})
+
+
+class Worker:
+    """A worker with the payload "old", and a fake installer.
+
+    Attributes:
+        unhealthy_release: The payload with which the worker is not healthy.
+        new_release: The payload that the update installs. The update always changes the settings.
+        impact: The result of the preparation.
+        installations: The option with which the installer was called, for each call.
+    """
+
+    def __init__(self) -> None:
+        self.follower = Follower(Machine(node="worker-1", role="worker"))
+        self.unhealthy_release = ""
+        self.new_release = "new"
+        self.impact = Impact(["kubelet.service"])
+        self.clock = Clock()
+        self.probe = Mock(check=Mock(return_value=None))
+        self.installations: list[str] = []
+        self.set_installed("old")
+        os.utime(paths.INSTALLED, (0, 0))
+
+    def act(self, rollout: Rollout, manifest: Manifest = MANIFEST) -> MachineReport:
+        return self.follower.act(rollout, manifest, [])
+
+    def set_installed(self, build: str) -> None:
+        Path(paths.CURRENT_PAYLOAD).unlink(missing_ok=True)
+        Path(paths.CURRENT_PAYLOAD).symlink_to(self.new_release if build == "new" else build)
+        Path(paths.SETTINGS).write_text(f"{build}-settings\n")
+        Path(paths.INSTALLED).write_text(f"{build}-files\n")
+
+    def install(self, system: object, command: list[str], *arguments: object, **options: object) -> int:
+        option = command[command.index("install") + 1]
+        self.installations.append(option)
+        self.set_installed("new" if option == "--media" else "old")
+        return 0
+
+    def health_problems(self, *arguments: object) -> list[str]:
+        return ["the kubelet is down"] if activation.installed_release() == self.unhealthy_release else []
+
+
+class Clock:
+    """A replacement for the module `time`, in which sleeping takes no real time."""
+
+    now = 0.0
+
+    def monotonic(self) -> float:
+        return self.now
+
+    def sleep(self, seconds: float) -> None:
+        self.now += seconds
