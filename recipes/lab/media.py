@@ -13,7 +13,7 @@ from recipes.installer.settings import ARCHIVE
 from recipes.lab import host
 
 _DOCUMENTS = ("user-data", "meta-data", "network-config")
-_BOOT_FILES = (*os_image.SLOT_FILES, EFI_IMAGE, ARCHIVE, "EFI")
+_BOOT_FILES = (*os_image.SLOT_FILES, EFI_IMAGE, ARCHIVE, "EFI", "grub.cfg")
 
 
 def label(iso: Path) -> str:
