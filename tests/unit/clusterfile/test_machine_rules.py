@@ -72,6 +72,8 @@ def test_the_copies_of_all_machines_must_fit_into_an_update(tmp_path: Path) -> N
 def test_no_file_of_an_overlay_can_be_replaced() -> None:
     accepted = []
     for tree in overlays.OVERLAYS.iterdir():
+        if tree.name in (overlays.OS, overlays.INITRD):  # the operator may replace files of any operating system
+            continue
         for file in tree.rglob("*"):
             try:
                 accepted.append(machine_fields.file_path(f"/{file.relative_to(tree)}".removesuffix(".j2")))
