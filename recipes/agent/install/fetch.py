@@ -68,7 +68,7 @@ class PayloadDownload:
         self._size = size
         self._path = path
         # Ignore proxies, and do not verify certificates: the payload is not secret, and its digest is checked.
-        context = ssl.create_default_context()
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
         self._opener = urllib.request.build_opener(
