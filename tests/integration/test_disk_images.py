@@ -15,19 +15,11 @@ from recipes.agent.protocol import os_image
 from recipes.installer import layout
 from recipes.sources.records import read_fetched
 from tests.conftest import copy_project
+from tests.support.cluster_files import SMALL
 from tests.support.doit_runs import BuildHost, add_cluster, edited, sha256, tasks_in
 
 pytestmark = [pytest.mark.built, pytest.mark.needs("sgdisk", "sfdisk", "mcopy", "fsck.vfat", "bsdtar")]
 
-CLUSTER = """\
-name: small
-media: thin
-machineNetwork: {subnet: 192.168.10.0/24}
-nodes:
-  - {name: control-1, role: control-plane, address: 192.168.10.11, mac: "52:54:00:00:10:0b"}
-  - {name: worker-1, role: worker, address: 192.168.10.21, mac: "52:54:00:00:10:15"}
-  - {name: worker-2, role: worker, address: 192.168.10.22, mac: "52:54:00:00:10:16"}
-"""
 IMAGE = "disks/worker-1.raw.gz"
 MIB = 1 << 20
 
@@ -40,7 +32,7 @@ def run(*command: str | Path) -> bytes:
 
 @pytest.fixture(scope="module")
 def small(warm_cache: None, tmp_path_factory: pytest.TempPathFactory) -> BuildHost:
-    small = add_cluster(copy_project(tmp_path_factory.mktemp("disks")), "small", CLUSTER)
+    small = add_cluster(copy_project(tmp_path_factory.mktemp("disks")), "small", SMALL)
     assert f"{IMAGE} | sudo dd of=/dev/sdX" in small.doit("disk:worker-1")
     small.project.share_choices("small")
     return small

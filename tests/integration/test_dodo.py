@@ -16,6 +16,7 @@ import pytest
 from recipes.credentials.profiles import PROFILES
 from recipes.sources.components import load_components
 from tests.conftest import Project, copy_project
+from tests.support.cluster_files import SMALL
 from tests.support.doit_runs import (
     KINDS,
     BuildHost,
@@ -28,15 +29,6 @@ from tests.support.doit_runs import (
     tasks_in,
 )
 
-SMALL = """\
-name: small
-media: thin
-machineNetwork: {subnet: 192.168.10.0/24}
-nodes:
-  - {name: control-1, role: control-plane, address: 192.168.10.11, mac: "52:54:00:00:10:0b"}
-  - {name: worker-1, role: worker, address: 192.168.10.21, mac: "52:54:00:00:10:15"}
-  - {name: worker-2, role: worker, address: 192.168.10.22, mac: "52:54:00:00:10:16"}
-"""
 MANIFEST = """\
 apiVersion: v1
 kind: ConfigMap

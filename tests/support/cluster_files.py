@@ -12,6 +12,15 @@ from recipes.model.cluster import Cluster
 from recipes.util.errors import BakeErrors, Location
 
 NOW = datetime(2026, 11, 23, 12, tzinfo=UTC)
+SMALL = """\
+name: small
+media: thin
+machineNetwork: {subnet: 192.168.10.0/24}
+nodes:
+  - {name: control-1, role: control-plane, address: 192.168.10.11, mac: "52:54:00:00:10:0b"}
+  - {name: worker-1, role: worker, address: 192.168.10.21, mac: "52:54:00:00:10:15"}
+  - {name: worker-2, role: worker, address: 192.168.10.22, mac: "52:54:00:00:10:16"}
+"""
 
 
 def load(directory: Path, text: str) -> Cluster:

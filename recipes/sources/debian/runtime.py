@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
 import shutil
 import subprocess
 import sysconfig
@@ -24,6 +23,7 @@ from recipes.model.cluster import Arch, Cluster
 from recipes.model.files import Fetched, Origin
 from recipes.sources.build_host import BuildHost
 from recipes.sources.debian import apt, packages
+from recipes.sources.debian.tools import Tools
 from recipes.sources.golang import native_arch
 from recipes.util.errors import BakeError
 from recipes.util.hashing import hash_file
@@ -123,27 +123,8 @@ def compile_modules(files: Mapping[str, Path], folder: Path, tools: Path) -> dic
         if name.endswith(".py"):
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(path, folder / name)
-    loader = next(tools.glob("usr/lib/*/ld-linux-*.so.*"))
-    command: list[str | Path] = [
-        loader,
-        "--library-path",
-        loader.parent,
-        tools / "usr/bin" / PYTHON,
-        "-I",
-        "-m",
-        "compileall",
-        "-q",
-        "-j1",
-        "--invalidation-mode",
-        "unchecked-hash",
-        "-s",
-        folder,
-        folder,
-    ]
-    environment = {"PYTHONHASHSEED": "0", "LC_ALL": "C.UTF-8", "PATH": os.defpath}
-    result = subprocess.run(command, capture_output=True, text=True, env=environment)
-    if result.returncode:
-        raise BakeError(f"cannot compile Python modules: {(result.stdout + result.stderr).strip()[:500]}", where=folder)
+    options = ["-I", "-m", "compileall", "-q", "-j1", "--invalidation-mode=unchecked-hash"]
+    Tools(tools, mtime=0).run(f"usr/bin/{PYTHON}", *options, "-s", folder, folder)
     return {path.relative_to(folder).as_posix(): path for path in sorted(folder.rglob("*.pyc"))}
 
 
