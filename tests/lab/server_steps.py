@@ -58,6 +58,7 @@ def check_the_servers(lab: Lab) -> None:
         assert "Secure boot enabled" in _output(machine, "dmesg")
         failed_units = _output(machine, "systemctl --failed --no-legend --plain")
         assert not failed_units, f"{machine.name}: {failed_units}"
+        assert "=infinity" in _output(machine, "systemctl show --property=JobRunningTimeoutUSec dev-ttyS0.device")
         # The firmware has started the ISO every time, and the ISO has passed on to the disk.
         starts = [line for line in machine.console.splitlines() if "BdsDxe: starting" in line]
         assert len(starts) >= 2 and all("CD-ROM" in line for line in starts), starts
