@@ -40,11 +40,11 @@ def check_console(machine: Server, screenshots: Path) -> None:
 
 def test_from_a_disk_image_to_a_healthy_node(bake: Baker, tmp_path: Path) -> None:
     """The machine is installed with Secure Boot. Then it boots without, and with new firmware variables."""
-    with switched_on(bake, "worker", Server, {"control-1": Container}) as lab:
+    with switched_on(bake, "servers", Server, {"control-1": Container}) as lab:
         machine = server(lab, "worker-1")
         disk = machine.disks[0].path
         words = {"NAME": machine.name, "FILE": str(lab.build / "disks/worker-1.raw.gz"), "DEVICE": str(disk)}
-        Operator(lab, bake("worker")).follow("write-a-disk-image", machine.name, {3: None}, **words)
+        Operator(lab, bake("servers")).follow("write-a-disk-image", machine.name, {3: None}, **words)
         machine.eject("cidata")
         os.truncate(disk, SIZE)
         power_on(lab)

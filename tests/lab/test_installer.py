@@ -1,4 +1,4 @@
-"""The installer on emulated servers. The payload is fake, so each test ends when GRUB starts the installed system."""
+"""The installer on emulated servers. The payload is fake, so each test ends when the installed system starts."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ from recipes.installer.settings import ARCHIVE, DiskRule
 from recipes.lab import host
 from recipes.lab.lab import Lab
 from recipes.lab.machine import wait
+from recipes.model.cluster import Arch
 from recipes.sources import records
 from tests.lab.scenario import Baker, temporary_baker
 from tests.lab.server import FAILURES, Disk, Server, server
@@ -40,11 +41,14 @@ WRITING = (*FAILURES, "step 3 of 5")
 class Media:
     """Writes ISOs with the real operating system and the real installer."""
 
-    def __init__(self, bake: Baker) -> None:
-        self.cluster = validation.load(bake.write("worker"), now=datetime.now(UTC))
+    def __init__(self, bake: Baker, arch: Arch = "amd64") -> None:
+        file = bake.write("worker")
+        file.write_text(file.read_text().replace("role: worker\n", f"role: worker\n    arch: {arch}\n"))
+        self.cluster = validation.load(file, now=datetime.now(UTC))
         bake.run("worker", "os")
+        bake.project.share_choices("worker")
         self.folder = bake.project.root / "build/worker"
-        self.system = OsImage.from_record(records.read_fetched(self.folder / "os/amd64.json"))
+        self.system = OsImage.from_record(records.read_fetched(self.folder / f"os/{arch}.json"))
         self.iso = self.folder / "seeds" / f"{NAME}.iso"
         self._secrets = artifacts.secrets(self.folder, self.cluster)
 
@@ -135,6 +139,27 @@ def test_another_system_is_started_and_not_touched(machine: Server, media: Media
     assert [disk.last_write() for disk in machine.disks] == before
 
 
+def test_a_server_without_a_disk_says_so(machine: Server) -> None:
+    machine.disks = []
+    machine.power_on()
+    machine.expect("it has no disk", failures=WRITING)
+    machine.expect("-> attach a disk", failures=WRITING)
+
+
+def test_an_arm64_server_is_installed_and_starts_with_secure_boot(bake: Baker) -> None:
+    media = Media(bake, "arm64")
+    media.write()
+    with Lab(media.folder, media.cluster, Server) as lab:
+        machine = server(lab, NAME)
+        machine.power_on()
+        machine.expect(STARTED, 1200, failures=REFUSALS)
+        machine.expect("first-boot: verifying", 1200)
+        assert machine.wait(lambda: machine.run("uname -mn"), 60, "SSH works").stdout == f"{NAME} aarch64\n"
+        assert "Secure boot enabled" in machine.run("dmesg").stdout
+        failed = machine.run("systemctl --failed --no-legend --plain").stdout.splitlines()
+        assert all(line.startswith("nodebake-first-boot.") for line in failed), failed
+
+
 def test_bad_input_touches_no_disk(machine: Server, media: Media, tmp_path: Path) -> None:
     machine.secure_boot = False
     machine.disks.append(machine.new_disk("nvme", serial="SECOND"))
@@ -148,6 +173,9 @@ def test_bad_input_touches_no_disk(machine: Server, media: Media, tmp_path: Path
     machine.expect("2 disks are empty", failures=WRITING)
     insert(media.write(serial="ANOTHER"))
     machine.expect("the ISO is for another machine", failures=WRITING)
+    network = machine.node.network
+    insert(media.write(network=network._replace(links=(replace(network.links[0], mac="52:54:00:00:99:99"),))))
+    machine.expect(f"has the mac 52:54:00:00:99:99. This machine has: {network.links[0].mac}", failures=WRITING)
     insert(media.write(install_disk=DiskRule(min_size=100 << 30)))
     machine.expect("no disk is suitable", failures=WRITING)
     iso = media.write(install_disk=DiskRule(serial="SECOND"))

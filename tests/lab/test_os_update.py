@@ -1,11 +1,12 @@
-"""Update the operating system of an emulated worker with Secure Boot. Its control plane is a container.
+"""Install and update an emulated worker with Secure Boot, with faults. Its control plane is a container.
 
-A boot takes minutes, so one installation goes through all steps.
+A boot takes minutes, so the tests share one installation. Each can also run alone.
 """
 
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -13,14 +14,16 @@ from typing import Any
 import pytest
 
 from recipes.agent.protocol import paths
+from recipes.agent.status.first_boot import STEPS
 from recipes.lab.container import Container
 from recipes.lab.lab import Lab
 from recipes.lab.machine import wait
 from tests.conftest import Project
 from tests.lab import updates
 from tests.lab.checks import get
-from tests.lab.scenario import Baker, install, run_steps, switched_on, wait_healthy
+from tests.lab.scenario import switched_on, temporary_baker, wait_healthy
 from tests.lab.server import Server, server
+from tests.lab.server_steps import CLUSTER, CONTROL_PLANE, WORKER, check_the_servers
 from tests.support.runbook import steps
 
 pytestmark = pytest.mark.vm
@@ -39,12 +42,29 @@ class Site:
     def __init__(self, lab: Lab, project: Project) -> None:
         self.lab = lab
         self.project = project
-        self.plane = lab.machine("control-1")
-        self.worker = server(lab, "worker-1")
+        self.plane = lab.machine(CONTROL_PLANE)
+        self.worker = server(lab, WORKER)
+        self._bundled_settings: tuple[str, ...] = ()
 
-    def build(self, *lines: str) -> None:
-        updates.carry(self.plane, updates.build(self.lab, self.project, *lines))
-        self.project.share_choices("worker")
+    def wait_until_installed(self) -> None:
+        wait(lambda: self.worker.run(f"test -e {paths.INSTALLED}"), SECONDS, "the worker is installed", 10)
+        wait_healthy(self.plane)
+
+    def slots(self) -> tuple[str, str]:
+        """Return the worker's running slot, and its other slot."""
+        return ("a", "b") if "nodebake.slot=a" in self.worker.read("/proc/cmdline") else ("b", "a")
+
+    def has_tree(self) -> bool:
+        return self.worker.run("tree --version", check=False).returncode == 0
+
+    def bring_other_image(self, *settings: str) -> tuple[str, str]:
+        """Give the control plane a bundle whose image differs from the worker's by one package. Return slots()."""
+        settings += ("extraPackages: []" if self.has_tree() else "extraPackages: [tree]",)
+        if settings != self._bundled_settings:
+            updates.carry(self.plane, updates.build(self.lab, self.project, *settings))
+            self.project.share_choices(CLUSTER)
+            self._bundled_settings = settings
+        return self.slots()
 
     def start(self, command: str = UPDATE, timeout: int = 600) -> str:
         """Start a rollout, and return its plan. The command loses its terminal afterwards."""
@@ -62,7 +82,7 @@ class Site:
 
     def assert_ends(self, message: str, slot: str) -> None:
         """Wait for the end of the rollout. The worker has to be healthy in this slot, and must accept pods."""
-        wait(lambda: not updates.progress(self.plane)["running"], SECONDS, "the rollout ends", 8)
+        wait(lambda: not updates.progress(self.plane)["running"], SECONDS, "the rollout ends", 4)
         progress = updates.progress(self.plane)
         assert message in progress["message"], progress
         assert progress["state"] == ("finished" if message == "finished" else "paused")
@@ -73,7 +93,7 @@ class Site:
         )
         assert status["operating_system"]["slot"] == slot
         self.worker.run(f"! grep -sx active /sys/class/watchdog/*/state && ! findmnt {ESP}")
-        assert not get(self.lab, "node", "worker-1")["spec"].get("unschedulable")
+        assert not get(self.lab, "node", WORKER)["spec"].get("unschedulable")
 
     def change_esp_at_shutdown(self, script: str) -> None:
         """Run a script in the ESP's folder os/, after the agent has verified the slot."""
@@ -84,73 +104,93 @@ class Site:
         self.worker.run(f"mkdir -p {UNITS}/{unit}.d && cat >{UNITS}/{unit}.d/lab.conf && sync", stdin=text)
 
     @contextmanager
-    def in_trials(self, unit: str, command: str, watchdog_seconds: int) -> Iterator[None]:
-        """Let a unit run a command before it starts in a trial. The watchdog's time needs three digits."""
-        self.change_esp_at_shutdown(f"sed -i 's/^limit=.*/limit={watchdog_seconds}/' env")
+    def blocked_in_trials(self, unit: str, watchdog_seconds: int) -> Iterator[None]:
+        """Keep a unit from starting in a trial, and set the time of the watchdog."""
+        padding = "printf '####' >>env && truncate --size=1024 env"  # GRUB's environment block has a fixed size
+        self.change_esp_at_shutdown(f"sed -i 's/^limit=.*/limit={watchdog_seconds}/' env && {padding}")
         self.write_drop_in(
-            unit, f"[Service]\nTimeoutStartSec=infinity\nExecStartPre=sh -c '! {IN_TRIAL} || {command}'\n"
+            unit, f"[Service]\nTimeoutStartSec=infinity\nExecStartPre=sh -c '! {IN_TRIAL} || sleep infinity'\n"
         )
         yield
         self.write_drop_in(unit, "")
 
 
-@pytest.fixture
-def site(bake: Baker) -> Iterator[Site]:
-    with switched_on(bake, "worker", Server, {"control-1": Container}) as lab:
+@pytest.fixture(scope="module")
+def empty_site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    with (
+        temporary_baker(tmp_path_factory.mktemp("os-update") / "project") as bake,
+        switched_on(bake, CLUSTER, Server, {CONTROL_PLANE: Container}) as lab,
+    ):
         site = Site(lab, bake.project)
         site.worker.power_on()
-        install(lab, "control-1")
-        site.build("extraPackages: [tree]", "maxPods: 90")
-        wait(lambda: site.worker.run(f"test -e {paths.INSTALLED}"), SECONDS, "the worker is installed", 15)
-        site.write_drop_in("nodebake-activate.service", TO_CONSOLE)
+        site.plane.power_on()
         yield site
 
 
-def update(site: Site) -> None:
-    site.worker.run(f"mount {ESP} /mnt && echo '# outdated' >>/mnt/EFI/debian/grub.cfg && umount /mnt")
-    plan = site.start()
-    assert "drained before their update: worker-1\n" in plan and "worker-1: reboots; operating system" in plan, plan
-    site.expect("starting slot b")
-    assert get(site.lab, "node", "worker-1")["spec"]["unschedulable"]
-    site.expect("replacing grub.cfg")
-    site.expect("starting slot b")
-    site.assert_ends("finished", "b")
-    site.worker.run("tree --version && grep 'maxPods: 90' /etc/kubernetes/kubelet.yaml")
-    site.build("extraPackages: []")  # all later steps try to return to the first image
+@pytest.fixture
+def site(empty_site: Site) -> Site:
+    empty_site.wait_until_installed()
+    empty_site.write_drop_in("nodebake-activate.service", TO_CONSOLE)
+    return empty_site
 
 
-def unloadable_kernel(site: Site) -> None:
-    site.change_esp_at_shutdown("echo changed | dd of=a/vmlinuz bs=1M seek=1 conv=notrunc")
+def test_an_installation_ends_healthy_after_power_cuts(empty_site: Site) -> None:
+    site = empty_site
+    (disk,) = site.worker.disks
+    site.expect("step 3 of 5")
+    wait(lambda: disk.path.stat().st_blocks * 512 > 30e6, SECONDS, "a part of the image is written", 0.05)
+    site.cut_power()
+    site.expect("step 4 of 5")
+    site.cut_power()
+    site.expect("starting slot a")
+    installed = disk.last_write()
+    wait(lambda: disk.last_write() > installed, SECONDS, "the first start writes to the disk", 0.1)
+    time.sleep(8)  # ext4 commits its journal after 5 s, and the contents of new files only after 30 s
+    site.cut_power()
+    for text in ("login: ", "copying and verifying the payload", STEPS["units"]):
+        site.expect(text)
+        site.cut_power()
+    site.wait_until_installed()
+    check_the_servers(site.lab)
+
+
+def test_a_kernel_that_does_not_load_ends_in_the_old_slot(site: Site) -> None:
+    old, new = site.bring_other_image()
+    site.change_esp_at_shutdown(f"echo changed | dd of={new}/vmlinuz bs=1M seek=1 conv=notrunc")
     site.start()
-    site.expect("cannot load slot a")
-    site.assert_ends("the boot loader cannot load slot a", "b")
+    site.expect(f"cannot load slot {new}")
+    site.assert_ends(f"the boot loader cannot load slot {new}", old)
 
 
-def truncated_image(site: Site) -> None:
-    site.change_esp_at_shutdown("truncate --size=10M a/os.img")
-    site.plane.run("nodebake update resume")
+def test_a_truncated_image_ends_in_the_old_slot(site: Site) -> None:
+    old, new = site.bring_other_image()
+    site.change_esp_at_shutdown(f"truncate --size=10M {new}/os.img")
+    site.start()
     site.expect("os.img is damaged or cut off")
-    site.assert_ends("os.img in slot a is damaged", "b")
+    site.assert_ends(f"os.img in slot {new} is damaged", old)
 
 
-def hang(site: Site) -> None:
-    with site.in_trials("systemd-sysusers.service", "sleep infinity", watchdog_seconds=100):
-        site.plane.run("nodebake update resume")
+def test_a_hang_ends_in_the_old_slot(site: Site) -> None:
+    old, new = site.bring_other_image()
+    with site.blocked_in_trials("systemd-sysusers.service", watchdog_seconds=45):
+        site.start()
         site.expect("softdog: Initiating system reboot")
-        site.assert_ends("the trial of slot a has ended in a hang", "b")
+        site.assert_ends(f"the trial of slot {new} has ended in a hang", old)
 
 
-def unhealthy_node(site: Site) -> None:
-    with site.in_trials("kubelet.service", "sleep infinity", watchdog_seconds=999):
+def test_an_unhealthy_node_ends_in_the_old_slot(site: Site) -> None:
+    old, _ = site.bring_other_image()
+    with site.blocked_in_trials("kubelet.service", watchdog_seconds=999):
         site.start(timeout=60)
         site.expect("the change has failed")
         site.expect("restarting this machine")
-        site.assert_ends("the machine was not healthy after 60 s", "b")
+        site.assert_ends("the machine was not healthy after 60 s", old)
 
 
-def power_cuts(site: Site) -> None:
+def test_an_update_ends_healthy_after_power_cuts(site: Site) -> None:
+    old, new = site.bring_other_image()
     # The first cut comes when a part of the slot is on the disk.
-    image = f"{paths.ESP_MOUNT}/os/a/os.img"
+    image = f"{paths.ESP_MOUNT}/os/{new}/os.img"
     watch = f"until test -s {image} -a {image} -nt /run/now; do sleep 0.1; done; echo '<2>half written' >/dev/kmsg"
     site.worker.run("cat >/run/now && systemd-run sh /run/now", stdin=watch)
     site.start()
@@ -160,17 +200,32 @@ def power_cuts(site: Site) -> None:
     site.cut_power()
     wait(lambda: site.worker.run(IN_TRIAL), SECONDS, "the trial runs", 5)
     site.cut_power()
-    site.expect("starting slot b")
+    site.expect(f"starting slot {old}")
     site.cut_power()
-    site.assert_ends("a power failure", "b")
+    site.assert_ends("a power failure", old)
     site.plane.run("nodebake update resume")
     site.expect("this machine now starts the operating system")
     site.cut_power()
-    site.assert_ends("finished", "a")
-    site.worker.run("! command -v tree")
+    site.assert_ends("finished", new)
 
 
-def reboot(site: Site) -> None:
+def test_one_update_brings_image_boot_loader_and_settings(site: Site) -> None:
+    had_tree = site.has_tree()
+    _, new = site.bring_other_image("maxPods: 90")
+    site.worker.run(f"mount {ESP} /mnt && echo '# outdated' >>/mnt/EFI/debian/grub.cfg && umount /mnt")
+    plan = site.start()
+    assert "drained before their update: worker-1\n" in plan and "worker-1: reboots; operating system" in plan, plan
+    site.expect(f"starting slot {new}")
+    assert get(site.lab, "node", WORKER)["spec"]["unschedulable"]
+    site.expect("replacing grub.cfg")
+    site.expect(f"starting slot {new}")
+    site.assert_ends("finished", new)
+    assert site.has_tree() != had_tree
+    site.worker.run("grep 'maxPods: 90' /etc/kubernetes/kubelet.yaml")
+
+
+def test_machines_reboot_one_after_the_other(site: Site) -> None:
+    slot, _ = site.slots()
     boots = site.worker.console.count("starting slot")
     assert "drained before their restart: control-1, worker-1\n" in site.start("nodebake reboot")
     wait(lambda: site.plane.wants_reboot, SECONDS, "the control plane restarts")  # a container stays off
@@ -178,9 +233,5 @@ def reboot(site: Site) -> None:
     site.plane.power_on()
     wait_healthy(site.plane)
     site.expect("restarting this machine")
-    site.assert_ends("finished", "a")
+    site.assert_ends("finished", slot)
     assert site.worker.console.count("starting slot") == boots + 1
-
-
-def test_the_operating_system_is_updated_or_stays_as_it_was(site: Site) -> None:
-    run_steps(site, update, unloadable_kernel, truncated_image, hang, unhealthy_node, power_cuts, reboot)
