@@ -7,28 +7,16 @@ because cloud-init keeps copies of user-data that every user of the machine can 
 from __future__ import annotations
 
 import hashlib
-import threading
-import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache
-from io import BytesIO, FileIO
 from pathlib import Path
-from types import SimpleNamespace
-from typing import IO, Any, BinaryIO, cast
-
-import pycdlib
-import pycdlib.dates
-import pycdlib.headervd
-import pycdlib.pycdlib
-import pycdlib.utils
+from typing import Any
 
 from recipes.agent.protocol import payload_list
 from recipes.credentials import passphrases
 from recipes.credentials.store import Life, Secrets
-from recipes.formats import signed_tarball
-from recipes.formats.iso import BLOCK, EFI_IMAGE, EFI_TYPE, master_boot_record
+from recipes.formats import iso_layout, signed_tarball
 from recipes.installer.settings import ENCRYPTED_TARBALL, PAYLOAD, Settings
 from recipes.model.cluster import Cluster, Node, User
 from recipes.render import overlays
@@ -239,7 +227,7 @@ def write_payloads(images: Mapping[str, Path], target: Path, *, sign: Callable[[
 def write_iso(contents: Mapping[str, bytes | Path], target: Path, *, label: str, mtime: int) -> Seed:
     """Write an ISO 9660 volume (interchange level 3, Joliet, Rock Ridge). The same files always give the same bytes.
 
-    A volume with the file EFI_IMAGE boots with UEFI, both as a CD and as a USB stick.
+    A volume with the file iso.EFI_IMAGE boots with UEFI, both as a CD and as a USB stick.
 
     Args:
         contents: Path in the volume -> content, or the path of a file to copy. Copied files come last in the volume.
@@ -247,90 +235,19 @@ def write_iso(contents: Mapping[str, bytes | Path], target: Path, *, label: str,
         mtime: Seconds since 1970.
     """
     ordered = sorted(contents.items(), key=lambda item: (isinstance(item[1], Path), item[0]))
-    with atomic_write(target, defer_sync=True) as out, ExitStack() as opened, _pinned_clock(mtime):
-        iso = pycdlib.PyCdlib()
-        iso.new(interchange_level=3, joliet=3, rock_ridge="1.09", vol_ident=label, app_ident_str="NODEBAKE")
-        iso_paths = {name: _iso_path(name, number) for number, (name, _) in enumerate(ordered)}
-        for folder in sorted({folder for name in contents if "/" in name for folder in Path(name).parents[:-1]}):
-            iso.add_directory(f"/{folder}".upper(), rr_name=folder.name, joliet_path=f"/{folder}")
+    sizes = {name: len(content) if isinstance(content, bytes) else content.stat().st_size for name, content in ordered}
+    members = tuple(iso_layout.Member(name, size, is_program=name == "first-boot") for name, size in sizes.items())
+    layout = iso_layout.lay_out(members, label=label, mtime=mtime)
+    with atomic_write(target, defer_sync=True) as out:
+        for offset, data in layout.structures.items():
+            out.seek(offset)
+            out.write(data)
         for name, content in ordered:
-            size = len(content) if isinstance(content, bytes) else content.stat().st_size
-            stream = opened.enter_context(BytesIO(content) if isinstance(content, bytes) else _Direct(content, out))
-            mode = 0o100555 if name == "first-boot" else 0o100444
-            iso.add_fp(
-                cast(BinaryIO, stream),
-                size,
-                iso_paths[name],
-                rr_name=name.rpartition("/")[2],
-                joliet_path=f"/{name}",
-                file_mode=mode,
-            )
-            if "/" in name:
-                # pycdlib writes the files of folders last, unless they have a name in the root folder too. An ISO that
-                # is cut off needs its grub.cfg to report the damage.
-                link = f"/{Path(iso_paths[name]).name}"
-                iso.add_hard_link(iso_old_path=iso_paths[name], iso_new_path=link, rr_name=Path(name).name)
-        if EFI_IMAGE in contents:
-            iso.add_eltorito(iso_paths[EFI_IMAGE], platform_id=EFI_TYPE, efi=True)
-        iso.write_fp(cast(BinaryIO, out), blocksize=1 << 40)  # large enough for one read() for each file, see _Direct
-        size = out.seek(0, 2)
-        if EFI_IMAGE in contents:
-            record = iso.get_record(iso_path=iso_paths[EFI_IMAGE])
-            out.seek(0)
-            out.write(master_boot_record(size, record.extent_location() * BLOCK, record.get_data_length()))
-        iso.close()
-    return Seed(target, size)
-
-
-def _iso_path(name: str, number: int) -> str:
-    """Return the path of a file for readers that know neither Rock Ridge nor Joliet."""
-    folder = f"/{name}".rpartition("/")[0]
-    return f"{folder.upper()}/FILE{number:04}.;1"
-
-
-class _Direct(FileIO):
-    """A file that is copied to `out` inside the kernel, not through pycdlib.
-
-    When pycdlib calls read(), `out` is at the position where the file belongs. read() copies the bytes and returns
-    nothing. pycdlib takes the short read for the end of the file, adds the padding and continues.
-    """
-
-    def __init__(self, path: Path, out: IO[bytes]) -> None:
-        super().__init__(path, "rb")
-        self._out = out
-
-    def read(self, size: int | None = -1, /) -> bytes:
-        filecopy.copy_range(self, self._out, size or 0)
-        return b""
-
-
-_clock = threading.Lock()
-
-
-@contextmanager
-def _pinned_clock(mtime: int) -> Iterator[None]:
-    """Make pycdlib use a fixed time, in UTC, inside the `with` block.
-
-    Otherwise the ISO would contain the current time and the build host's time zone. The `time` module is replaced in
-    pycdlib's modules only. A lock admits one thread at a time.
-
-    Args:
-        mtime: Seconds since 1970.
-    """
-    fixed = SimpleNamespace(
-        time=lambda: float(mtime),
-        gmtime=time.gmtime,
-        localtime=time.gmtime,
-        strftime=time.strftime,
-        strptime=time.strptime,
-        struct_time=time.struct_time,
-    )
-    modules = (pycdlib.dates, pycdlib.headervd, pycdlib.pycdlib, pycdlib.utils)
-    with _clock:
-        for module in modules:
-            vars(module)["time"] = fixed
-        try:
-            yield
-        finally:
-            for module in modules:
-                vars(module)["time"] = time
+            out.seek(layout.offsets[name])
+            if isinstance(content, bytes):
+                out.write(content)
+            else:
+                with content.open("rb", buffering=0) as source:
+                    filecopy.copy_range(source, out, sizes[name])
+        out.truncate(layout.size)
+    return Seed(target, layout.size)

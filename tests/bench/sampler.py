@@ -53,6 +53,7 @@ PHASES = {
     ("/recipes/checks/secretscan.py", ""): "closure check and secret scan",
     ("/recipes/artifacts/sbom.py", ""): "bill of materials",
     ("/recipes/artifacts/seed.py", ""): "write ISOs",
+    ("/recipes/formats/iso_layout.py", ""): "write ISOs",
     ("/recipes/sources/debian/packages.py", ""): PROGRAMS,
     ("/recipes/sources/debian/runtime.py", ""): PROGRAMS,
     ("/recipes/sources/debian/apt.py", ""): PROGRAMS,

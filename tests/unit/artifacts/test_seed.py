@@ -16,6 +16,7 @@ import pytest
 import yaml
 
 from recipes.artifacts import seed
+from recipes.formats import iso_layout
 from recipes.formats.iso import read as read_volume
 from recipes.model.cluster import Cluster, Link, Network, Node
 from tests.support import artifacts, samples
@@ -85,6 +86,7 @@ def test_the_iso_contains_the_tarball_unchanged(tmp_path: Path) -> None:
 
 def test_isos_are_reproducible_at_any_time_and_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     first = iso(tmp_path).read_bytes()
+    iso_layout.lay_out.cache_clear()
     monkeypatch.setenv("TZ", "Asia/Kathmandu")
     time.tzset()
     mask = os.umask(0o077)
@@ -99,18 +101,23 @@ def test_isos_are_reproducible_at_any_time_and_place(tmp_path: Path, monkeypatch
     assert iso(tmp_path, "later.iso", mtime=1_700_000_060).read_bytes() != first
 
 
-def test_direct_copies_give_the_same_iso_as_pycdlib(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_files_of_any_size_are_at_their_places(tmp_path: Path) -> None:
     (tmp_path / "odd").write_bytes(os.urandom(5_000_001))  # neither whole sectors nor whole chunks
     (tmp_path / "whole").write_bytes(os.urandom(2048 * 100))
     (tmp_path / "empty").write_bytes(b"")
     contents: dict[str, bytes | Path] = {"a": b"small", "z": b"last"}
     contents |= {name: tmp_path / name for name in ("odd", "whole", "empty")}
-    direct = seed.write_iso(contents, tmp_path / "direct.iso", label="cidata", mtime=1)
-    with monkeypatch.context() as patched:
-        patched.setattr(seed, "_Direct", lambda path, _: path.open("rb"))
-        plain = seed.write_iso(contents, tmp_path / "plain.iso", label="cidata", mtime=1)
-    assert direct.path.read_bytes() == plain.path.read_bytes()
-    assert direct.size == plain.size == direct.path.stat().st_size
+    written = seed.write_iso(contents, tmp_path / "volume.iso", label="cidata", mtime=1)
+    for name, content in contents.items():
+        expected = content if isinstance(content, bytes) else content.read_bytes()
+        assert subprocess.check_output(["bsdtar", "-xOf", written.path, name]) == expected
+    assert written.size == read_volume(written.path).size == written.path.stat().st_size
+
+
+def test_isos_with_files_of_the_same_sizes_share_no_content(tmp_path: Path) -> None:
+    first = seed.write_iso({"token": b"secret-1"}, tmp_path / "1.iso", label="cidata", mtime=1).path.read_bytes()
+    second = seed.write_iso({"token": b"secret-2"}, tmp_path / "2.iso", label="cidata", mtime=1).path.read_bytes()
+    assert first != second == first.replace(b"secret-1", b"secret-2")
 
 
 def test_tarballs_over_4_gib_are_complete(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,133 @@
+"""Lay out an ISO 9660 volume (interchange level 3, Joliet, Rock Ridge) with pycdlib.
+
+The layout depends on the names and sizes of the files, but not on their contents. So no content passes through pycdlib,
+and the kernel can copy large files into the volume.
+"""
+
+from __future__ import annotations
+
+import tempfile
+import threading
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import lru_cache
+from io import BytesIO
+from pathlib import Path
+from types import SimpleNamespace
+from typing import NamedTuple
+
+import pycdlib
+import pycdlib.dates
+import pycdlib.headervd
+import pycdlib.pycdlib
+import pycdlib.utils
+
+from recipes.formats.iso import BLOCK, EFI_IMAGE, EFI_TYPE, master_boot_record
+
+_SYSTEM_AREA = 16 * BLOCK  # bytes before the volume descriptors (ECMA-119, 6.2.1)
+
+
+class Member(NamedTuple):
+    """A file of a volume: its path without a leading "/", its size in bytes, and whether it may be executed."""
+
+    name: str
+    size: int
+    is_program: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """A volume without the contents of its files. All bytes outside of the structures and the files are zero.
+
+    Attributes:
+        structures: Offset in bytes -> data: the partition table, and the descriptors with folders and boot catalog.
+        offsets: Name of a member -> where its content begins, in bytes.
+        size: Bytes of the volume.
+    """
+
+    structures: Mapping[int, bytes]
+    offsets: Mapping[str, int]
+    size: int
+
+
+@lru_cache(maxsize=64)  # thousands of seeds have files of the same sizes
+def lay_out(members: tuple[Member, ...], *, label: str, mtime: int) -> Layout:
+    """Return the layout of a volume. With the member EFI_IMAGE it boots with UEFI, as a CD and as a USB stick.
+
+    Args:
+        members: In the order of their contents, except that EFI_IMAGE comes first.
+        label: The volume label.
+        mtime: Seconds since 1970.
+    """
+    iso_paths = {member.name: _iso_path(member.name, number) for number, member in enumerate(members)}
+    with _pinned_clock(mtime), tempfile.TemporaryFile() as sparse:
+        iso = pycdlib.PyCdlib()
+        iso.new(interchange_level=3, joliet=3, rock_ridge="1.09", vol_ident=label, app_ident_str="NODEBAKE")
+        for folder in sorted({folder for name in iso_paths for folder in Path(name).parents[:-1]}):
+            iso.add_directory(f"/{folder}".upper(), rr_name=folder.name, joliet_path=f"/{folder}")
+        for member in members:
+            _add(iso, member, iso_paths[member.name])
+        if EFI_IMAGE in iso_paths:
+            iso.add_eltorito(iso_paths[EFI_IMAGE], platform_id=EFI_TYPE, efi=True)
+        iso.write_fp(sparse)
+        size = iso.pvd.space_size * BLOCK
+        records = {name: iso.get_record(iso_path=path) for name, path in iso_paths.items()}
+        offsets = {name: record.extent_location() * BLOCK for name, record in records.items()}
+        iso.close()
+        first_file = min((offsets[member.name] for member in members if member.size), default=size)
+        sparse.seek(_SYSTEM_AREA)
+        structures = {_SYSTEM_AREA: sparse.read(first_file - _SYSTEM_AREA)}
+    if EFI_IMAGE in iso_paths:
+        structures[0] = master_boot_record(size, offsets[EFI_IMAGE], records[EFI_IMAGE].get_data_length())
+    return Layout(structures, offsets, size)
+
+
+def _add(iso: pycdlib.PyCdlib, member: Member, iso_path: str) -> None:
+    """Reserve room for a file. pycdlib leaves a hole if a stream has fewer bytes than its file."""
+    base_name = Path(member.name).name
+    mode = 0o100555 if member.is_program else 0o100444
+    iso.add_fp(BytesIO(), member.size, iso_path, rr_name=base_name, joliet_path=f"/{member.name}", file_mode=mode)
+    if "/" in member.name:
+        # pycdlib places the files of folders last, unless they have a name in the root folder too. An ISO that is cut
+        # off needs its grub.cfg to report the damage.
+        iso.add_hard_link(iso_old_path=iso_path, iso_new_path=f"/{Path(iso_path).name}", rr_name=base_name)
+
+
+def _iso_path(name: str, number: int) -> str:
+    """Return the path of a file for readers that know neither Rock Ridge nor Joliet."""
+    folder = f"/{name}".rpartition("/")[0]
+    return f"{folder.upper()}/FILE{number:04}.;1"
+
+
+_clock = threading.Lock()
+
+
+@contextmanager
+def _pinned_clock(mtime: int) -> Iterator[None]:
+    """Make pycdlib use a fixed time, in UTC, inside the `with` block.
+
+    Otherwise the ISO would contain the current time and the build host's time zone. The `time` module is replaced in
+    pycdlib's modules only. A lock admits one thread at a time.
+
+    Args:
+        mtime: Seconds since 1970.
+    """
+    fixed = SimpleNamespace(
+        time=lambda: float(mtime),
+        gmtime=time.gmtime,
+        localtime=time.gmtime,
+        strftime=time.strftime,
+        strptime=time.strptime,
+        struct_time=time.struct_time,
+    )
+    modules = (pycdlib.dates, pycdlib.headervd, pycdlib.pycdlib, pycdlib.utils)
+    with _clock:
+        for module in modules:
+            vars(module)["time"] = fixed
+        try:
+            yield
+        finally:
+            for module in modules:
+                vars(module)["time"] = time
