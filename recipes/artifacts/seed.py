@@ -122,6 +122,7 @@ def _user_data(users: tuple[User, ...], ntp: tuple[str, ...], bake_ssh_host_keys
     return b"#cloud-config\n" + portable_yaml.document(config)
 
 
+@cache  # every seed has the same files
 def _common_overlay(path: str) -> str:
     return (overlays.OVERLAYS / "common" / path.lstrip("/")).read_text(encoding="utf-8")
 
@@ -172,7 +173,7 @@ def documents(
         **signed_files,
         "SHA256SUMS": signed,
         "SHA256SUMS.sig": sign(signed),
-        "first-boot": (overlays.OVERLAYS / "common" / FIRST_BOOT).read_bytes(),
+        "first-boot": _common_overlay(FIRST_BOOT).encode(),
     }
 
 

@@ -58,7 +58,7 @@ _REFERENCE = re.compile(
 )
 _VERSION = re.compile(r"v?\d+\.\d|latest$")
 _COMMENT = re.compile(r"^\s*#.*", re.MULTILINE)
-_LINE_COMMENT = re.compile(r"(?<!\S)#.*|^\s*[;!].*")
+_LINE_COMMENT = re.compile(r"#(?<!\S#).*")  # "#" at the start of a word; a leading lookbehind would be far slower
 _CONDITION = re.compile(r"\s*(Condition|Assert)\w+=")
 _NOT_SEARCHED = (
     "/etc/nodebake/objects",
@@ -157,7 +157,7 @@ def _searchable_text(file: File) -> str | None:
     except UnicodeDecodeError:
         return None
     first, _, _ = text.partition("\n")
-    lines = (_LINE_COMMENT.sub("", line) for line in text.splitlines())
+    lines = ("" if line.lstrip().startswith((";", "!")) else _LINE_COMMENT.sub("", line) for line in text.splitlines())
     return "\n".join([first, *list(lines)[1:]] if first.startswith("#!") else lines)
 
 

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, lru_cache
 from io import BytesIO, FileIO
 from pathlib import Path
 from typing import IO, Protocol, Self
@@ -226,6 +226,7 @@ def entry_of(file: File) -> Entry:
     return Entry(file.path, size, digest, _mode(file), file.owner, file.link, file.origin)
 
 
+@lru_cache(maxsize=128)  # most node files have the same size on thousands of machines
 def header(
     path: str, kind: bytes, mode: int, *, mtime: int, owner: str = "root", size: int = 0, link: str = ""
 ) -> bytes:

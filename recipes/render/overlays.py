@@ -266,9 +266,15 @@ def _walk(tree: Path) -> list[Path]:
     return sorted(paths)
 
 
+class _Environment(Environment):
+    def make_globals(self, d: Mapping[str, Any] | None) -> dict[str, Any]:
+        """Return a plain dict. Jinja's ChainMap takes as long to read as a small template takes to render."""
+        return {**self.globals, **(d or {})}
+
+
 @cache  # also keeps the compiled templates, which all machines share
 def _environment(tree: Path) -> Environment:
-    environment = Environment(  # noqa: S701 - the output is not HTML, and templates quote every value with a filter
+    environment = _Environment(  # no autoescape: the output is not HTML, and templates quote every value with a filter
         loader=ChoiceLoader([FileSystemLoader(tree), FileSystemLoader(tree.parent / SNIPPETS)]),
         undefined=StrictUndefined,
         trim_blocks=True,
