@@ -190,8 +190,8 @@ def _valid_for(node: Node, life: Life, installer: Settings | None) -> bytes:
 def write(contents: Mapping[str, bytes | Path], tarball: Path, target: Path, *, mtime: int) -> Seed:
     """Write the seed ISO, with mode 0600 because the tarball in it is secret.
 
-    The tarball is never read into memory as a whole, and may be larger than 4 GiB. Call atomic.sync_pending() to sync
-    the ISO to the disk.
+    The tarball is never read into memory as a whole, and may be larger than 4 GiB. The ISO is not yet synced to the
+    disk, see atomic.pending_syncs().
 
     Args:
         contents: File name -> content, from documents(). A bootable ISO also has the boot files.

@@ -151,7 +151,7 @@ def signature_block(payload: Payload, node: NodeFiles, key: bytes, sign: Callabl
 
 
 def write(block: bytes, node_files: bytes, target: Path, *, mtime: int, payload: Path | None = None) -> None:
-    """Write a node tarball. Its mode is 0600, because it contains secrets. Call atomic.sync_pending() to sync it.
+    """Write a node tarball. Its mode is 0600, because it contains secrets. It joins atomic.pending_syncs().
 
     Args:
         block: The result of signature_block().

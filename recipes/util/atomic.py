@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
@@ -56,7 +56,7 @@ def atomic_write(target: Path, *, mode: int = 0o600, defer_sync: bool = False) -
     Args:
         target: The file to write. Its folder is created if it is missing.
         mode: Permissions of the new file.
-        defer_sync: Leave syncing to sync_pending(). Syncing many files together takes hardly longer than syncing one.
+        defer_sync: Add the file to pending_syncs(). Syncing many together takes hardly longer than syncing one.
 
     Raises:
         BakeError: The disk is full or read-only, or access is denied.
@@ -89,7 +89,7 @@ def _write_beside(target: Path, mode: int, defer_sync: bool) -> Iterator[IO[byte
 def pending_syncs() -> list[Path]:
     """Return the files that atomic_write() has not synced, and clear the list.
 
-    Pass the files to defer_syncs() in the process that calls sync_pending().
+    Pass the files to sync(), or to defer_syncs() in the process that syncs them.
     """
     pending = [*_unsynced]
     _unsynced.clear()
@@ -100,15 +100,14 @@ def defer_syncs(targets: Iterable[Path]) -> None:
     _unsynced.extend(targets)
 
 
-def sync_pending() -> None:
-    """Sync all files that atomic_write() has not synced yet."""
-    if len(_unsynced) > WORTH_SYNCING_ALL:
+def sync(targets: Sequence[Path]) -> None:
+    """Sync the files from pending_syncs(), and their folders."""
+    if len(targets) > WORTH_SYNCING_ALL:
         os.sync()
     else:
-        for path in dict.fromkeys([*_unsynced, *(target.parent for target in _unsynced)]):
+        for path in dict.fromkeys([*targets, *(target.parent for target in targets)]):
             with suppress(FileNotFoundError):
                 _sync(path)
-    _unsynced.clear()
 
 
 def _sync(path: Path) -> None:

@@ -34,7 +34,7 @@ PHASES = {
     ("/recipes/util/filecopy.py", ""): "copy payloads",
     ("/recipes/formats/targz.py", ""): PACK,
     ("/recipes/formats/squashfs.py", ""): COMPRESS,
-    ("/recipes/util/atomic.py", "sync_pending"): "sync to the disk",
+    ("/recipes/util/atomic.py", "sync"): "sync to the disk",
     ("/recipes/util/atomic.py", "_sync"): "sync to the disk",
     ("/recipes/sources/cache.py", "_sync"): "sync to the disk",
     ("/recipes/util/atomic.py", ""): "make and rename files",

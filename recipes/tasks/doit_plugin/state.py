@@ -6,12 +6,14 @@ import os
 import sqlite3
 import time
 from collections.abc import Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 from doit.dependency import FileChangedChecker, SqliteDB
 
-from recipes.util.atomic import sync_pending
+from recipes.util import atomic
 from recipes.util.hashing import sha256_of
 
 COMMIT_INTERVAL = 2.0  # seconds between two commits of the state; SIGKILL loses the work since the last one
@@ -32,6 +34,8 @@ class State(SqliteDB):  # type: ignore[misc]
         super().__init__(name, codec, module_name=module_name)
         self._finished: list[str] = []
         self._committed = time.monotonic()
+        self._committer = ThreadPoolExecutor(1)  # the build continues while the disk writes
+        self._last_commit: Future[None] | None = None
         State.opened = self
 
     def _sqlite3(self, name: str) -> sqlite3.Connection:
@@ -44,25 +48,39 @@ class State(SqliteDB):  # type: ignore[misc]
         super().set(task_id, dependency, value)
         if dependency == "deps:":  # the last value that doit stores for a finished task
             self._finished.append(task_id)
-            if time.monotonic() - self._committed > COMMIT_INTERVAL:
-                self._write()
+            if self._is_commit_due():
+                self._begin_commit()
 
     def remove(self, task_id: str) -> None:
         super().remove(task_id)
         self._conn.commit()
 
     def dump(self) -> None:
-        self._write()
+        self._conn.commit()  # after remove_all(), this connection still has the write lock
+        self._begin_commit().result()
+        self._committer.shutdown()
         super().dump()
 
-    def _write(self) -> None:
-        sync_pending()
+    def _is_commit_due(self) -> bool:
+        is_idle = self._last_commit is None or self._last_commit.done()
+        return is_idle and time.monotonic() - self._committed > COMMIT_INTERVAL
+
+    def _begin_commit(self) -> Future[None]:
+        """Commit the finished tasks in the background. First wait for the last commit, and raise its error."""
+        if self._last_commit is not None:
+            self._last_commit.result()
         rows = [(task_id, self.codec.encode(self._cache[task_id])) for task_id in self._finished]
-        self._conn.executemany("insert or replace into doit values (?,?)", rows)
-        self._conn.commit()
         self._dirty.difference_update(self._finished)
         self._finished.clear()
         self._committed = time.monotonic()
+        self._last_commit = self._committer.submit(self._commit, rows, atomic.pending_syncs())
+        return self._last_commit
+
+    def _commit(self, rows: Sequence[tuple[str, str]], outputs: Sequence[Path]) -> None:
+        atomic.sync(outputs)
+        with closing(self._sqlite3(self.name)) as connection:  # a connection belongs to one thread
+            connection.executemany("insert or replace into doit values (?,?)", rows)
+            connection.commit()
 
 
 class Checker(FileChangedChecker):  # type: ignore[misc]
