@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import shutil
-import subprocess
-import tempfile
-from pathlib import Path
-from statistics import median
 
-from tests.bench import measure, table
+from tests.bench import commits, measure, table
 from tests.bench.measure import Goal, Run
-from tests.conftest import ROOT, Project, copy_project
+from tests.conftest import Project
 
 REFERENCE = "780f690d"  # the last commit whose ISOs had no operating system
 LARGEST_ISO = {"worker-1": 360, "control-1": 500}  # machine -> MB
@@ -18,24 +14,15 @@ LARGEST_ISO = {"worker-1": 360, "control-1": 500}  # machine -> MB
 
 def main(build_host: str, rounds: int) -> None:
     """Write build/bench/media.md, and print it. The two builds take turns."""
-    folder = ROOT / "build" / "bench"
-    folder.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="project-", dir=folder) as temporary:
-        current = copy_project(Path(temporary, "current"))
-        reference = check_out(REFERENCE, Path(temporary, "reference"))
-        runs: dict[Project, list[Run]] = {reference: [], current: []}
-        for project in runs:
+    with commits.projects(REFERENCE) as (reference, current):
+        for project in (reference, current):
             project.remember("ha")
             measure.run(project.command(), project.root)  # fills the caches, and generates the keys
-        for project in [*runs] * rounds:
-            shutil.rmtree(project.root / "build/ha")
-            measure.sync_pending()
-            runs[project].append(measure.run(project.command(), project.root))
+        before, now = commits.medians([reference, current], rebuild, rounds)
         goals = size_goals(current)
-    seconds = {project: median(run.seconds for run in runs[project]) for project in runs}
-    goals.append(Goal("full build, warm cache", seconds[current], seconds[reference], 1.6, f"commit {REFERENCE}"))
+    goals.append(Goal("full build, warm cache", now.seconds, before.seconds, 1.6, f"commit {REFERENCE}"))
     text = "\n".join([*table.rows(goals), "", f"Medians of {rounds} rounds; {build_host}.", ""])
-    (folder / "media.md").write_text(text)
+    (commits.FOLDER / "media.md").write_text(text)
     print(text, end="")
 
 
@@ -48,10 +35,8 @@ def size_goals(project: Project) -> list[Goal]:
     ]
 
 
-def check_out(commit: str, root: Path) -> Project:
-    """Write the project as it was at a commit to a new folder. It shares the download cache."""
-    (root / "build").mkdir(parents=True)
-    (root / "build/downloads").symlink_to(ROOT / "build/downloads")
-    archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
-    subprocess.run(["tar", "-x", "-C", root], input=archive, check=True)
-    return Project(root)
+def rebuild(project: Project) -> Run:
+    """Measure a build of the sample cluster, whose keys exist."""
+    shutil.rmtree(project.root / "build/ha")
+    measure.sync_pending()
+    return measure.run(project.command(), project.root)
