@@ -43,7 +43,7 @@ lab = LabCommands(build, argument("images"))
 DOIT_CONFIG = {
     **runner.CONFIG,
     "dep_file": str(build.paths.folder / ".state.db"),
-    "default_tasks": ["binaries", "packages", "images", "os", "payload", "node", "volume", "boot", "admin", "schema"],
+    "default_tasks": ["binaries", "packages", "images", "os", "payload", "volume", "boot", "node", "admin", "schema"],
 }
 runner.Reporter.at_end = partial(finish, build)
 

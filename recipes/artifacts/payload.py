@@ -10,6 +10,7 @@ import hashlib
 import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 from types import MappingProxyType
@@ -30,6 +31,7 @@ from recipes.util import atomic
 from recipes.util.errors import BakeError
 from recipes.util.hashing import sha256_of
 from recipes.util.progress import Progress
+from recipes.util.workers import CORES
 
 INSTALL_FOLDER = "/opt/nodebake"
 UNITS = "/etc/systemd/system"
@@ -117,11 +119,14 @@ def files(
     return sorted([*contents, *wanted_links(contents)], key=lambda file: file.path)
 
 
-def release_of(contents: Iterable[File]) -> str:
+def release_of(contents: Sequence[File]) -> str:
     """Return the name of the folder below /opt/nodebake where machines mount a payload with these files."""
+    sources = [file.source for file in contents if file.source]
+    with ThreadPoolExecutor(CORES) as pool:
+        digests = dict(zip(sources, pool.map(sha256_of, sources), strict=True))
     digest = hashlib.sha256()
     for file in contents:
-        content = file.link or (sha256_of(file.source) if file.source else hashlib.sha256(file.data or b"").hexdigest())
+        content = file.link or (digests[file.source] if file.source else hashlib.sha256(file.data or b"").hexdigest())
         digest.update(f"{file.path}\0{file.mode:o}\0{file.owner}\0{content}\n".encode())
     return digest.hexdigest()[:16]
 
@@ -266,7 +271,7 @@ def _program_digests(component_files: Iterable[File], copied: Iterable[File]) ->
     Debian's programs are not listed. They load libraries from their own payload, so they restart with each payload.
     """
     digests = {file.path: file.sha256 for file in component_files if file.mode & 0o100}
-    digests[restarts.AGENT] = release_of(file for file in copied if file.path.startswith(f"{restarts.AGENT}/"))
+    digests[restarts.AGENT] = release_of([file for file in copied if file.path.startswith(f"{restarts.AGENT}/")])
     return File(agent_paths.PROGRAM_DIGESTS, data=json.dumps(digests, indent=1, sort_keys=True).encode() + b"\n")
 
 

@@ -19,6 +19,7 @@ from recipes.util import atomic
 class BootMedia(ArchitectureStep):
     """Writes boot.iso, and the iPXE script that starts it over the network."""
 
+    parallel = True
     uses_lock = False
 
     def keys(self) -> Sequence[Arch]:

@@ -119,6 +119,8 @@ class Payloads(PayloadStep):
 class Volume(ClusterStep):
     """Writes an ISO with all payloads, which machines with thin media share."""
 
+    parallel = True
+
     def keys(self) -> Sequence[None]:
         return [None] if any(node.media == "thin" for node in self.build.cluster.nodes) else []
 

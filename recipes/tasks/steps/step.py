@@ -22,7 +22,7 @@ class Step(ABC, Generic[Key]):
     """Builds one kind of artifact, once for each key.
 
     Attributes:
-        parallel: Whether processes may run it for several keys at a time.
+        parallel: Whether other processes may run it, at the same time as other tasks.
         uses_lock: Whether it reads and extends the lock file.
     """
 
