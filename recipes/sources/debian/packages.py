@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import subprocess
 from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import asdict
 from pathlib import Path
@@ -23,6 +24,7 @@ from recipes.sources.debian.apt import Deb, Scope
 from recipes.sources.http_client import NotServed
 from recipes.util.errors import BakeError
 from recipes.util.hashing import hash_file
+from recipes.util.workers import CORES
 
 SECTION = "packages"  # section of the lock file that holds the locks
 
@@ -197,8 +199,9 @@ def _unpacked(packages: Sequence[Fetched], build_host: BuildHost) -> Iterator[Pa
     """
     with build_host.cache.temporary_folder() as temporary:
         folder = temporary / "files"
-        for package in packages:
-            unpack(package, folder)
+        folder.mkdir()
+        with ThreadPoolExecutor(CORES) as pool:
+            list(pool.map(lambda package: unpack(package, folder), packages))
         folder.chmod(0o755)
         yield folder
 
