@@ -18,6 +18,7 @@ from pathlib import Path
 
 import yaml
 
+from recipes.agent.protocol.tables import table
 from recipes.clusterfile import validation
 from recipes.lab import host, host_routes, progress, relay
 from recipes.lab.host import LabError
@@ -129,8 +130,7 @@ def up(build: Path, cluster: Cluster, system: Path, images: Path | None) -> None
         f"{lab}/load ARCHIVE ...": "load image archives (docker save) on all nodes",
         "doit lab:down": "stop the lab and remove its machines' disks",
     }
-    for command_line, purpose in commands.items():
-        print(f"  {command_line:{max(map(len, commands))}}  {purpose}")
+    print(table(commands.items(), indent=2))
     if cluster.network_policy:
         print("The lab's containers do not enforce NetworkPolicies. Real machines do.")
 

@@ -179,7 +179,7 @@ def test_doit_builds_a_cluster_with_a_chart(warm_cache: None, tmp_path: Path) ->
     record = json.loads((project.root / "build/charts/payloads/control-plane-amd64.json").read_text())
     assert image in record["closure"]["names"] and "/opt/nodebake/current/bin/helm" in record["closure"]["names"]
     assert "No machine changes" in project.doit(cluster, "diff").stdout
-    assert "passed   objects" in project.doit(cluster, "validate").stdout
+    assert "passed objects" in " ".join(project.doit(cluster, "validate").stdout.split())
     values.write_text("ui: {message: second-secret}")
     output = project.doit(cluster, "diff").stdout
     assert "Helm release default/web" in output and "restarts nothing" in output and "-secret" not in output

@@ -86,6 +86,7 @@ def test_list_describes_each_task_and_generates_no_keys(tmp_path: Path) -> None:
     project = copy_project(tmp_path / "fresh")
     heading, _, *lines = project.doit("list").stdout.splitlines()
     assert heading.startswith("Nodebake's tasks for the cluster ha.")
+    lines = [line for line in lines if not line.startswith(" ")]  # long descriptions are wrapped
     assert [line.split()[0] for line in lines] == sorted([*KINDS, "charts", "lab", "lab:down", "update"])
     assert all(len(line.split()) > 3 for line in lines), "each line has a description"
     assert not list(project.clusters.glob("*.secrets"))
@@ -123,7 +124,7 @@ def test_a_build_ends_with_a_summary_and_the_next_steps(first: FirstBuild) -> No
     output = first.output
     for name in ("control-1", "worker-1", "worker-2"):
         row = next(line for line in output.splitlines() if line.startswith(f"{name} "))
-        until = r"20\d\d-\d\d-\d\d" if name == "control-1" else "issued when it joins"
+        until = r"20\d\d-\d\d-\d\d" if name == "control-1" else "automatic"
         assert re.fullmatch(
             rf"{name} +(control-plane|worker) +192\.168\.10\.\d+ +thin +[\d.]+ kB +[\d.]+ kB +{until}", row
         )
@@ -268,7 +269,7 @@ def test_info_describes_cluster_and_machines_and_generates_no_keys(tmp_path: Pat
         rf"admin +admin\.conf +{day}",
         *(rf"{spec.name} +control-1 +{day}" for spec in PROFILES if spec.holder != "build-host"),
         rf"bootstrap token +control-1, worker-1, worker-2 +{day}",
-        "kubelet certificates +control-1, worker-1, worker-2 +365 days after they are issued, renewed automatically",
+        "kubelet certificates +control-1, worker-1, worker-2 +365 days, renew themselves",
     ]
     for line in expiries:
         assert re.search(f"^{line}$", output, re.MULTILINE), line

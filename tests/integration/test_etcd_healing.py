@@ -207,7 +207,8 @@ def test_a_lost_majority_waits_for_an_operator_who_is_offered_the_newest_data(ru
 
     running.waits("control-1", "etcd has no majority, although all etcd machines answer")
     output = refusal(running, "control-3")
-    assert re.search(r"control-3 +member +\w+ +\d+ +\d+ min +v1\.37\.1 ", output), output
+    row = r"control-3 \d+ \d+ min member on control-3, cluster \w+, Kubernetes v1\.37\.1"
+    assert re.search(row, " ".join(output.split())), output
     assert f"Run on control-1: sudo nodebake recover {backup}" in output
     assert not any(map(running.cluster, PLANES))
     recover(running, "control-1")

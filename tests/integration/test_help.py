@@ -54,7 +54,7 @@ def outputs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
 def test_the_help_names_commands_arguments_and_documents(outputs: dict[str, str], line: str) -> None:
     *lines, documents, exit_code = outputs[line].splitlines()
     assert lines[0].startswith("Nodebake builds")
-    for name in ("doit new DIR", "doit rekey NODE", "cluster=FILE"):
+    for name in ("doit new ", "doit rekey ", "cluster=FILE"):
         assert f"\n  {name}" in outputs[line]
     assert max(map(len, lines)) <= 80
     assert Path(documents.removeprefix("Documentation: ")).is_absolute()
@@ -109,4 +109,5 @@ def test_a_wrong_path_of_the_cluster_file_gives_no_traceback(outputs: dict[str, 
 
 def test_the_list_speaks_of_nodebake(outputs: dict[str, str]) -> None:
     assert outputs["list cluster=valid.yaml"].startswith("Nodebake's tasks for the cluster fra1.")
+    assert max(map(len, outputs["list cluster=valid.yaml"].splitlines())) <= 80
     assert outputs["list cluster=valid.yaml"].endswith("exit code 0")

@@ -714,7 +714,7 @@ def test_status_shows_why_first_boot_failed(worker: Baked, well: Callable[..., N
     machine = collect.gather(worker.system)
     assert "first boot has failed in its step 'system': swap is on" in machine.problems
     text = "\n".join(report.lines(machine, colour=False))
-    assert re.search(r"system +failed +since 2026-12-01 10:00:03 UTC \(.*\) +swap is on", text)
+    assert re.search(r"system +failed +(for \d+ \w+|in the future) +swap is on", text)
 
 
 def test_status_shows_what_first_boot_waits_for_and_since_when(worker: Baked, well: Callable[..., None]) -> None:
@@ -824,7 +824,7 @@ def test_status_lists_every_certificate(tmp_path: Path, parts: artifacts.Parts, 
         assert {certificate.path for certificate in machine.certificates} == wanted
         output = report.lines(machine, colour=False)
         for path in wanted:
-            assert any(path in line and "valid until 20" in line for line in output), path
+            assert any(path in line and " days)" in line for line in output), path
         assert any("install by 2027-01-30" in line for line in output)
 
 
@@ -897,8 +897,9 @@ def test_columns_are_aligned(worker: Baked, well: Callable[..., None]) -> None:
     text = report.lines(collect.gather(worker.system), colour=False)
     start = text.index("units")
     rows = text[start + 1 : text.index("", start)]
-    assert len({row.index("since") for row in rows}) == 1
-    assert "restarts: 7" in text[start + 1 + [row.split()[0] for row in rows].index("containerd")]
+    assert len({row.index("  for ") for row in rows if not row.startswith("   ")}) == 1
+    assert re.search(r"^  containerd .*(\n   .*)?restarts:\s+7", "\n".join(rows), re.MULTILINE)
+    assert max(map(len, text[start:])) <= 80
 
 
 @pytest.mark.parametrize("words", [(), ("nonsense",), ("status", "--nonsense"), ("apply",)])

@@ -120,7 +120,8 @@ def test_validate_works_in_a_clone_without_key_cache_and_network(runner: BuildHo
         pytest.skip("this build host does not allow network namespaces")
     done = subprocess.run(command, cwd=runner.project.root, capture_output=True, text=True)
     assert done.returncode == 3 and "cannot change dnsDomain" in done.stderr
-    assert {"passed   objects", "failed   changes of a running cluster"} <= set(done.stdout.splitlines())
+    rows = {" ".join(line.split()) for line in done.stdout.splitlines()}
+    assert {"passed objects", "failed changes of a running cluster"} <= rows
 
 
 def test_diff_remembers_the_machines_that_a_build_has_left_out(operator: Operator, tmp_path: Path) -> None:

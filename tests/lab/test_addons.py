@@ -80,7 +80,7 @@ def list_the_addons(operator: Operator) -> None:
     }
     lab.wait(lambda: states(lab, "worker-1").items() >= expected.items(), 180, "the add-ons are ready")
     assert "not running on this machine" in states(lab, "worker-1")["networkPolicy"]
-    info = operator.project.doit("info", f"cluster={lab.cluster.file}").stdout
+    info = " ".join(operator.project.doit("info", f"cluster={lab.cluster.file}").stdout.split())
     materials = lab.machine("control-1").run("cat /opt/nodebake/current/payload.cdx.json").stdout
     for addon in addons.ALL:
         assert f"{addon.key} ({addon.component})" in info and addon.component in materials

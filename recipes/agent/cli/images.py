@@ -6,14 +6,15 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ..content import images
+from ..protocol.tables import table
 from .requirements import local_content_service
 
 
 def show() -> None:
     """Print all images, and the disk space that they use."""
     content = local_content_service()
-    for line in images.listing(content):
-        print(line)
+    if rows := images.listing(content):
+        print(table([("IMAGE", "DIGEST", "SIZE"), *rows]))
     summary, _ = images.usage(content)
     print(summary)
 

@@ -65,13 +65,13 @@ def _damage_warnings(report: Json) -> list[str]:
     return warnings
 
 
-def listing(client: Client) -> list[str]:
-    """Return one line for each image, with its size, the beginning of its digest, and its name."""
-    lines = []
-    for name, entry in sorted(parse_entries(client.send("GET", "/entries")).items()):
-        if name.startswith(IMAGE) and entry.top:
-            lines.append(f"{sum(entry.blobs.values()) / 1e6:8.1f} MB  {entry.top[:12]}  {name.removeprefix(IMAGE)}")
-    return lines
+def listing(client: Client) -> list[tuple[str, str, str]]:
+    """Return the name, the beginning of the digest, and the size of each image."""
+    return [
+        (name.removeprefix(IMAGE), entry.top[:12], f"{sum(entry.blobs.values()) / 1e6:.1f} MB")
+        for name, entry in sorted(parse_entries(client.send("GET", "/entries")).items())
+        if name.startswith(IMAGE) and entry.top
+    ]
 
 
 def remove(client: Client, name: str) -> None:

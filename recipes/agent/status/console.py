@@ -6,7 +6,7 @@ Everybody at a console can read the text, so it contains no secret.
 from __future__ import annotations
 
 import json
-import textwrap
+import re
 from datetime import UTC, datetime
 
 from ..host import generations
@@ -15,15 +15,14 @@ from ..host.identity import identity
 from ..host.log import printable
 from ..host.system import System, run
 from ..protocol import os_image, paths
+from ..protocol.tables import table
 from . import health
 
 # Seconds until the next check. A health check takes 0.3 s of processor time, and is left out during an installation.
 _HEALTHY_S = 60
 _UNHEALTHY_S = 20
 _INSTALLING_S = 10
-# The text fits on a screen of 80 columns and 25 lines.
-_WIDTH = 79
-_MAX_PROBLEMS = 3
+_MAX_PROBLEMS = 3  # the text fits on a screen of 25 lines
 _OWN_LINK_KINDS = (None, "bond", "vlan")  # a network card has no kind. Other links belong to the pod network
 
 
@@ -32,7 +31,7 @@ class Console:
 
     def __init__(self, system: System) -> None:
         self._system = system
-        self._shown: list[str] = []
+        self._shown: list[tuple[str, str]] = []
 
     def refresh(self) -> float:
         """Print the text again if it has changed. Return the seconds until the next call."""
@@ -46,32 +45,35 @@ class Console:
         return _HEALTHY_S
 
     def _show(self, colour: str, state: str, problems: list[str]) -> None:
-        lines = _describe_machine(self._system)
-        lines.append(_row("health", state).replace(state, rf"\e{{{colour}}}{state}\e{{reset}}"))
-        lines += [_row("problem", problem) for problem in problems[:_MAX_PROBLEMS]]
+        rows = _describe_machine(self._system)
+        rows.append(("health", state))
+        rows += [("problem", problem) for problem in problems[:_MAX_PROBLEMS]]
         if len(problems) > _MAX_PROBLEMS:
-            lines.append(_row("", "To see all problems, log in and run: sudo nodebake status"))
-        if lines == self._shown:
+            rows.append(("", "To see all problems, log in and run: sudo nodebake status"))
+        if rows == self._shown:
             return
-        changed = _row("last change", f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC")
-        write_atomic(self._system.path(paths.CONSOLE_TEXT), "\n".join([*lines, changed, "\n"]), mode=0o644)
+        changed = ("last change", f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC")
+        text = table([(label, printable(value)) for label, value in [*rows, changed]], indent=2)
+        text = text.replace("\\", "\\\\")  # agetty has escape sequences of its own
+        text = re.sub(r"(?m)^(  health +)(.*)", rf"\1\\e{{{colour}}}\2\\e{{reset}}", text)
+        write_atomic(self._system.path(paths.CONSOLE_TEXT), f"{text}\n\n", mode=0o644)
         run(["agetty", "--reload"])
-        self._shown = lines
+        self._shown = rows
 
 
-def _describe_machine(system: System) -> list[str]:
+def _describe_machine(system: System) -> list[tuple[str, str]]:
     machine = identity(system)
-    lines = [
-        _row("machine", f"{machine.node}, {machine.role} of cluster {machine.cluster}"),
-        _row("addresses", _addresses()),
-        _row("system", (system.text(os_image.VERSION_FILE) or "unknown").strip()),
-        _row("Kubernetes", _kubernetes_version(system)),
+    rows = [
+        ("machine", f"{machine.node}, {machine.role} of cluster {machine.cluster}"),
+        ("addresses", _addresses()),
+        ("system", (system.text(os_image.VERSION_FILE) or "unknown").strip()),
+        ("Kubernetes", _kubernetes_version(system)),
     ]
     if machine.generation is not None:
-        lines.append(_row("generation", str(machine.generation)))
+        rows.append(("generation", str(machine.generation)))
     elif highest := generations.highest(system):  # the node files of a worker have no generation
-        lines.append(_row("generation", f"{highest.number} (the highest that this machine has had)"))
-    return lines
+        rows.append(("generation", f"{highest.number} (the highest that this machine has had)"))
+    return rows
 
 
 def _addresses() -> str:
@@ -95,12 +97,3 @@ def _kubernetes_version(system: System) -> str:
         return str(json.loads(system.text(paths.VERSIONS) or "")["kubernetes"])
     except (ValueError, KeyError, TypeError):
         return "unknown"
-
-
-def _row(label: str, text: str) -> str:
-    """Return a label and an untrusted text, without the escape sequences of terminals and of agetty."""
-    start = f"  {label:13}"
-    row = textwrap.fill(
-        printable(text), _WIDTH, initial_indent=start, subsequent_indent=" " * len(start), break_on_hyphens=False
-    )
-    return row.replace("\\", "\\\\")

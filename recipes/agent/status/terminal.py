@@ -11,6 +11,7 @@ from enum import StrEnum
 
 from ..host.identity import Machine
 from ..host.systemd import Unit
+from ..protocol.tables import lay_out
 from .certificates import Certificate
 from .collect import Status
 from .endpoints import Endpoint
@@ -69,7 +70,8 @@ def lines(status: Status, *, colour: bool, now: datetime | None = None) -> list[
     page.add_table("add-ons", [_Row([addon.key, addon.state]) for addon in status.addons])
     page.add_table("units", [_unit_row(unit, now) for unit in status.units])
     page.add_table("endpoints", [_endpoint_row(endpoint) for endpoint in status.endpoints])
-    page.add_table("certificates", [_certificate_row(certificate, now) for certificate in status.certificates])
+    certificates = [_certificate_row(certificate, now) for certificate in status.certificates]
+    page.add_table("certificates, valid until", certificates)
     return page.lines
 
 
@@ -100,13 +102,12 @@ def _unit_row(unit: Unit, now: datetime) -> _Row:
     state = unit.state
     if not unit.problem and state.startswith("inactive"):
         state = "idle (last run succeeded)" if unit.since else "skipped (not needed now)"
-    cells = [
-        unit.name.removesuffix(".service"),
-        state,
-        _since(unit.since, now),
-        "" if unit.result == "success" else unit.result,
-        f"restarts: {unit.restarts}" if unit.restarts else "",
-    ]
+    details = [state]
+    if unit.result and unit.result != "success":
+        details.append(unit.result)
+    if unit.restarts:
+        details.append(f"restarts: {unit.restarts}")
+    cells = [unit.name.removesuffix(".service"), ", ".join(details), _since(unit.since, now)]
     return _Row(cells, _Colour.RED if unit.problem else _Colour.GREEN)
 
 
@@ -118,26 +119,25 @@ def _endpoint_row(endpoint: Endpoint) -> _Row:
 
 def _certificate_row(certificate: Certificate, now: datetime) -> _Row:
     expiry = certificate.not_after
-    remaining = f"{_format_duration(expiry - now)} left" if expiry and expiry > now else ""
-    if certificate.problem:
-        return _Row([certificate.path, certificate.problem, remaining], _Colour.RED)
+    if certificate.problem or expiry is None:
+        return _Row([certificate.path, certificate.problem or "?"], _Colour.RED)
     colour = _Colour.YELLOW if certificate.warning else _Colour.GREEN
-    return _Row([certificate.path, f"valid until {_format_time(expiry)}", remaining], colour)
+    return _Row([certificate.path, f"{expiry:%Y-%m-%d} ({_format_duration(expiry - now)})"], colour)
 
 
-def _format_time(time: datetime | None) -> str:
-    return f"{time:%Y-%m-%d %H:%M} UTC" if time else "?"
+def _format_time(time: datetime) -> str:
+    return f"{time:%Y-%m-%d %H:%M} UTC"
 
 
 def _since(start: datetime | None, now: datetime) -> str:
-    return f"since {start:%Y-%m-%d %H:%M:%S} UTC ({_format_duration(now - start)})" if start else ""
+    if start is None:
+        return ""
+    return f"for {_format_duration(now - start)}" if start <= now else "in the future"
 
 
 def _format_duration(duration: timedelta) -> str:
     """Return a duration in one unit: "41 s", "3 min", "5 h", "89 days"."""
     seconds = int(duration.total_seconds())
-    if seconds < 0:
-        return "in the future"
     if seconds < 120:
         return f"{seconds} s"
     if seconds < 2 * 3600:
@@ -160,15 +160,15 @@ class _Page:
         self.lines.append(f"\x1b[{colour}m{text}\x1b[0m" if self._use_colour and colour else text)
 
     def add_list(self, title: str, items: Sequence[str], colour: _Colour = _Colour.DEFAULT) -> None:
-        self.add_table(title, [_Row([item], colour) for item in items])
+        """Add one line for each item. The terminal wraps these lines, so that a command in them can be copied."""
+        if items:
+            self.lines += ["", title]
+        for item in items:
+            self.add_line(f"  {item}", colour)
 
     def add_table(self, title: str, rows: Sequence[_Row]) -> None:
-        if not rows:
-            return
-        self.add_line("")
-        self.add_line(title)
-        columns = zip(*(row.cells for row in rows), strict=True)
-        widths = [max(map(len, column)) for column in columns]
-        for row in rows:
-            padded = [cell.ljust(width) for cell, width in zip(row.cells, widths, strict=True) if width]
-            self.add_line("  " + "  ".join(padded), row.colour)
+        if rows:
+            self.lines += ["", title]
+        for row, row_lines in zip(rows, lay_out([row.cells for row in rows], indent=2), strict=True):
+            for line in row_lines:
+                self.add_line(line, row.colour)

@@ -8,6 +8,7 @@ from datetime import datetime
 from pathlib import Path
 
 from recipes.agent.protocol.rotation import CA
+from recipes.agent.protocol.tables import table
 from recipes.artifacts import disk, payload
 from recipes.artifacts.operating_system.image import OsImage
 from recipes.credentials import store
@@ -24,19 +25,6 @@ from recipes.util.progress import abbreviate, amount
 ROWS = 24  # machines in the largest table; a longer list is cut to half of this
 
 
-def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Return a table in plain text. Each column is as wide as its widest cell."""
-    lines = [list(head), *map(list, rows)]
-    widths = [max(len(line[column]) for line in lines) for column in range(len(head))]
-    filled = ([cell.ljust(width) for cell, width in zip(line, widths, strict=True)] for line in lines)
-    return "\n".join("  ".join(cells).rstrip() for cells in filled)
-
-
-def facts(*pairs: tuple[str, str]) -> list[str]:
-    """Return one line "name  value" for each pair, with aligned values."""
-    return table(pairs[0], pairs[1:]).splitlines()
-
-
 def summary(build: Build, nodes: Sequence[Node]) -> str:
     """Describe the built machines: artifacts, sizes, sources, expiry dates, and what to do next."""
 
@@ -44,7 +32,7 @@ def summary(build: Build, nodes: Sequence[Node]) -> str:
         sizes = _size(build.paths.tarball(node)), _size(build.paths.seed(node))
         return node.name, node.role, str(node.address), node.media, *sizes, _first_expiry(build, node)
 
-    head = ("MACHINE", "ROLE", "ADDRESS", "MEDIA", "TARBALL", "SEED", "CERTIFICATES EXPIRE")
+    head = ("MACHINE", "ROLE", "ADDRESS", "MEDIA", "TARBALL", "SEED", "RENEW BY")
     lines = [
         "",
         *_machine_table(head, nodes, row),
@@ -92,7 +80,7 @@ def _machine_table(head: Sequence[str], nodes: Sequence[Node], row: Callable[[No
     """Return a table with one row for each machine, and a last line if the table is cut."""
     shown = nodes if len(nodes) <= ROWS else nodes[: ROWS // 2]
     hidden = len(nodes) - len(shown)
-    lines = [table(head, map(row, shown))]
+    lines = [table([head, *map(row, shown)])]
     if hidden:
         lines.append(f"... and {hidden} more machines")
     return lines
@@ -140,7 +128,7 @@ def rekeyed(build: Build, owners: Sequence[str], before: store.Secrets) -> str:
         steps.append("Only after the update has finished: replace all ISOs, and the administrators' kubeconfigs")
     elif machines:
         steps.append(f"{abbreviate(machines)}: use the new ISO for an installation")
-    lines = [table(("NEW KEYS FOR", "CERTIFICATES", "TOKEN", "INSTALL BY"), rows), "", "Next:"]
+    lines = [table([("NEW KEYS FOR", "CERTIFICATES", "TOKEN", "INSTALL BY"), *rows]), "", "Next:"]
     lines += [f"  {number}. {step}" for number, step in enumerate(steps, 1)]
     lines.append(f"Back up {_short(build.store_dir)} again.")
     if machines and CA not in kinds:
@@ -170,13 +158,13 @@ def cluster(build: Build) -> str:
         *_distribution(build),
     ]
     if not store.has_secrets(build.store_dir):
-        return "\n".join([*facts(*pairs), "", "Nothing is built yet. Run doit"])
+        return "\n".join([table(pairs), "", "Nothing is built yet. Run doit"])
     # Two administrators who build from copies of one secret store can compare this line.
     number, digest = build.ownership.last()
     pairs.append(("generation", f"{number} ({(digest or 'restored')[:8]})"))
-    lines = [*facts(*pairs), "", _install_by(build, cluster.nodes), _signing_key(build)]
-    lines += ["", table(("COMPONENT", "VERSION", "SOURCE"), _components(build))]
-    lines += ["", table(("CREDENTIAL", "OWNER", "EXPIRES"), _credentials(build))]
+    lines = [table(pairs), "", _install_by(build, cluster.nodes), _signing_key(build)]
+    lines += ["", table([("COMPONENT", "VERSION", "SOURCE"), *_components(build)])]
+    lines += ["", table([("CREDENTIAL", "OWNER", "EXPIRES"), *_credentials(build)])]
     return "\n".join(lines)
 
 
@@ -262,7 +250,7 @@ def _distribution(build: Build) -> list[tuple[str, str]]:
 
 def machine(build: Build, node: Node) -> str:
     """Describe one machine for `doit info NODE`: its artifacts, their contents and sources, and expiry dates."""
-    lines = facts(
+    pairs = [
         ("machine", f"{node.name} ({node.role}, {node.arch}, media {node.media})"),
         ("address", ", ".join(str(address) for address in node.network.addresses)),
         ("matched by", ", ".join(link.mac or f"interface {link.name}" for link in node.network.links)),
@@ -270,13 +258,14 @@ def machine(build: Build, node: Node) -> str:
         ("seed", _file(build.paths.seed(node))),
         ("disk image", _file(build.paths.disk(node))),
         ("starts from", _boot_source(build, node)),
-    )
+    ]
+    lines = [table(pairs)]
     if not store.has_secrets(build.store_dir) or not build.paths.tarball(node).exists():
         return "\n".join([*lines, "", f"Not built yet. Run doit node:{node.name}"])
     lines += ["", _install_by(build, [node]), _signing_key(build)]
     if credentials := [*_expiries(build, node), *_issued(build, node)]:
-        lines += ["", table(("CREDENTIAL", "EXPIRES"), credentials)]
-    lines += ["", table(("COMPONENT", "VERSION", "SOURCE", "FILES", "SIZE"), _contents(build, node))]
+        lines += ["", table([("CREDENTIAL", "EXPIRES"), *credentials])]
+    lines += ["", table([("COMPONENT", "VERSION", "SOURCE", "FILES", "SIZE"), *_contents(build, node)])]
     return "\n".join(lines)
 
 
@@ -391,7 +380,7 @@ def _first_expiry(build: Build, node: Node) -> str:
     days = [day for name, day in _expiries(build, node) if not name.endswith("-ca")]
     if days:
         return min(days)
-    return "issued when it joins" if node.runs_kubelet else "-"
+    return "automatic" if node.runs_kubelet else "-"
 
 
 def _credentials(build: Build) -> Iterable[tuple[str, str, str]]:
@@ -416,7 +405,7 @@ def _issued(build: Build, node: Node) -> list[tuple[str, str]]:
     days = build.cluster.validity.kubelet.days
     return [
         ("bootstrap token", _day(build.secrets.life(node.name).install_by)),
-        ("kubelet certificates", f"{days} days after they are issued, renewed automatically"),
+        ("kubelet certificates", f"{days} days, renew themselves"),
     ]
 
 

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from recipes.agent.protocol.tables import table
 from recipes.artifacts import node as node_recipe
 from recipes.checks import charts, effect, prerequisites, settings
 from recipes.model.addons import HELM
@@ -108,7 +109,7 @@ def run_checks(build: Build, checks: Sequence[Check] = CHECKS) -> Result:
     A check is "skipped" if it has found no mistake, but has lacked a program.
     """
     outcomes = []
-    lines = []
+    rows = []
     warnings: list[str] = []
     errors: dict[str, BakeError] = {}  # several checks read the same files, and find the same mistakes in them
     for check in checks:
@@ -124,7 +125,8 @@ def run_checks(build: Build, checks: Sequence[Check] = CHECKS) -> Result:
             status = "failed"
         outcomes.append({"name": check.name, "status": status, "missing_programs": missing})
         reason = f" (not in the cache: {', '.join(missing)})" if missing else ""
-        lines.append(f"{status:8} {check.name}{reason}")
+        rows.append((status, f"{check.name}{reason}"))
+    lines = [table(rows)]
     lines += [f"warning: {warning}" for warning in warnings]
     if any(outcome["missing_programs"] for outcome in outcomes):
         lines.append("A build obtains the missing programs, and runs these checks.")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 import textwrap
-from collections.abc import Iterable
 from typing import Any
 
 from doit.cmd_base import DoitCmdBase
@@ -13,11 +12,9 @@ from doit.cmd_list import List as DoitList
 from doit.cmdparse import CmdOption
 from doit.exceptions import InvalidCommand
 
+from recipes.agent.protocol.tables import WIDTH, table
 from recipes.tasks.arguments import ARGUMENTS
 from recipes.util.installation import with_installed_paths
-
-WIDTH = 80  # columns
-NAME_WIDTH = 26  # columns before the description in a table
 
 
 class Help(DoitHelp):  # type: ignore[misc]
@@ -41,19 +38,19 @@ class Help(DoitHelp):  # type: ignore[misc]
             ("doit node:NAME", "build one machine"),
             ("doit update", "build the one file that updates a running cluster"),
         ]
-        commands = [(f"doit {name} {command.doc_usage}", command.doc_purpose) for name, command in self.cmds.items()]
+        commands = [(f"doit {name}", command.doc_purpose) for name, command in self.cmds.items()]
         paragraphs = [
             "Nodebake builds one signed ISO per machine for an offline Kubernetes cluster.",
-            f"Usage:\n{table(usage)}",
-            f"Commands:\n{table(commands)}",
-            f"Arguments, after any task or command:\n{table(ARGUMENTS.items())}",
+            f"Usage:\n{table(usage, indent=2)}",
+            f"Commands (`doit help COMMAND` shows the usage):\n{table(commands, indent=2)}",
+            f"Arguments, after any task or command:\n{table(ARGUMENTS.items(), indent=2)}",
             with_installed_paths("Documentation: recipes/docs/README.md"),
         ]
         return "\n\n".join(paragraphs)
 
 
 class List(DoitList):  # type: ignore[misc]
-    """`doit list`: doit's list of tasks, with a heading unless a program may read the list."""
+    """`doit list`: doit's list of tasks, as a table with a heading unless a program may read the list."""
 
     doc_purpose = "list the tasks"
     # The status of a task depends on the secrets, so --status would generate the missing ones.
@@ -65,15 +62,19 @@ class List(DoitList):  # type: ignore[misc]
     def execute(self, params: Any, args: list[str]) -> Any:
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # `doit list | head` must not end with a traceback
         _check_template(params["template"] or "")
-        self._has_heading = not params["quiet"] and not params["template"]
-        return super().execute(params, args)
-
-    def _print_task(self, *arguments: Any) -> None:
-        if self._has_heading:
-            self._has_heading = False
+        self._is_table = not (params["quiet"] or params["template"] or params["list_deps"])
+        self._rows: list[tuple[str, str]] = []
+        exit_code = super().execute(params, args)
+        if self._is_table:
             name = self.loader.namespace["build"].cluster.name
-            self.outstream.write(f"Nodebake's tasks for the cluster {name}. `doit help` shows the commands.\n\n")
-        super()._print_task(*arguments)
+            print(f"Nodebake's tasks for the cluster {name}. `doit help` shows the commands.\n\n{table(self._rows)}")
+        return exit_code
+
+    def _print_task(self, template: str, task: Any, *arguments: Any) -> None:
+        if self._is_table:
+            self._rows.append((task.name, task.doc))
+        else:
+            super()._print_task(template, task, *arguments)
 
 
 def _check_template(template: str) -> None:
@@ -96,18 +97,5 @@ def describe(command: Any) -> str:
     options = [option for option in map(CmdOption, command.cmd_options) if option.short or option.long]
     if options:
         rows = [(option.help_param(), option.help % {"default": option.default}) for option in options]
-        paragraphs.append(f"Options:\n{table(rows)}")
+        paragraphs.append(f"Options:\n{table(rows, indent=2)}")
     return "\n\n".join(paragraphs)
-
-
-def table(rows: Iterable[tuple[str, str]]) -> str:
-    """Return indented lines with names and wrapped descriptions. A long name gets a line of its own."""
-    lines = []
-    indent = " " * NAME_WIDTH
-    for name, description in rows:
-        first = f"  {name.strip()}  ".ljust(NAME_WIDTH)
-        if len(first) > NAME_WIDTH:
-            lines.append(first.rstrip())
-            first = indent
-        lines += textwrap.wrap(" ".join(description.split()), WIDTH, initial_indent=first, subsequent_indent=indent)
-    return "\n".join(lines)

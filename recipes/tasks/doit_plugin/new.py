@@ -20,10 +20,10 @@ class New(Command):  # type: ignore[misc]
 
     @property
     def doc_description(self) -> str:
+        from recipes.agent.protocol.tables import table
         from recipes.tasks.commands.new import SETTINGS
-        from recipes.tasks.doit_plugin.help import table
 
-        arguments = table(setting.help for setting in SETTINGS)
+        arguments = table([setting.help for setting in SETTINGS], indent=2)
         return f"Without subnet= or interface=, the command asks for all missing values.\n\nArguments:\n{arguments}"
 
     def help(self) -> str:

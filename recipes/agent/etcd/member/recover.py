@@ -13,6 +13,7 @@ from typing import Any
 
 from ...host.system import run
 from ...protocol import paths, versions
+from ...protocol.tables import table
 from .. import backups, database
 from ..client import PEER, EtcdError, revision_of
 from . import data, observe, peers, recovery
@@ -111,19 +112,26 @@ def _print_candidates(
 ) -> None:
     for cluster in clusters_of(machines).values():
         print(f"Found {cluster}. It has {'a' if cluster.has_quorum else 'no'} majority.")
-    rows: list[tuple[str, ...]] = [
-        ("", "MACHINE", "KIND", "CLUSTER", "REVISION", "AGE", "KUBERNETES", "KEYS", "CANDIDATE")
-    ]
+    rows = [("CANDIDATE", "REVISION", "AGE", "DETAILS")]
     for candidate in sorted(candidates, key=lambda candidate: -candidate.revision):
-        mark = "*" if candidate is recommended else ""
-        facts = (candidate.cluster, str(candidate.revision or ""), _age(candidate), candidate.kubernetes)
-        cells = [fact or "?" for fact in facts]
-        rows.append((mark, candidate.machine, candidate.kind, *cells, ",".join(candidate.keys) or "-", candidate.name))
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for row in rows if candidates else ():
-        print("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
+        name = _short_name(candidate) + (" *" if candidate is recommended else "")
+        details = [
+            f"{candidate.kind} on {candidate.machine}",
+            f"cluster {candidate.cluster or '?'}",
+            f"Kubernetes {candidate.kubernetes or '?'}",
+        ]
+        if candidate.keys:
+            details.append(f"keys {' '.join(candidate.keys)}")
+        rows.append((name, str(candidate.revision or "?"), _age(candidate) or "?", ", ".join(details)))
+    if candidates:
+        print(table(rows))
     if recommended:
         print(f"Recommended (*): {recommended.name} on {recommended.machine}.")
+
+
+def _short_name(candidate: Candidate) -> str:
+    """Return a name that can be copied from one line. The path of a backup is longer than a line."""
+    return candidate.name.removeprefix(f"{paths.ETCD_BACKUPS}/")
 
 
 def _age(candidate: Candidate) -> str:
@@ -143,6 +151,7 @@ def _choose(name: str, choice: str | None, candidates: Sequence[Candidate], reco
         chosen = next((candidate for candidate in candidates if Path(candidate.name) == Path(choice)), None)
         if (chosen is None or chosen.machine != name) and Path(choice).is_file():
             return Candidate(CandidateKind.BACKUP, name, choice)
+        chosen = chosen or next((candidate for candidate in candidates if _short_name(candidate) == choice), None)
     if chosen is None:
         raise EtcdError(
             f"cannot recover etcd: {choice} is neither a candidate nor a file"

@@ -92,7 +92,7 @@ def test_problems_neither_control_nor_fill_the_screen(screen: Screen) -> None:
     assert "\x1b" not in text
     assert "sudo nodebake status" in text
     assert len(text.splitlines()) <= 22  # Debian's title and the prompt need three lines
-    assert max(map(len, text.splitlines())) < 80
+    assert max(map(len, text.splitlines())) <= 80
 
 
 def test_damaged_files_do_not_end_the_daemon(screen: Screen) -> None:

@@ -52,3 +52,12 @@ def test_a_grown_snapshot_is_not_recommended_over_a_longer_history(
 def test_a_folder_can_be_named_as_the_shell_completes_it() -> None:
     folder = Candidate(CandidateKind.SET_ASIDE, "a", "/var/lib/set-aside/1", "real", 4000)
     assert recover._choose("a", "/var/lib/set-aside/1/", [BACKUP, folder], BACKUP) == folder
+
+
+def test_a_backup_can_be_named_as_the_table_shows_it(capsys: pytest.CaptureFixture[str]) -> None:
+    name = "etcd-000001-20261228-120000-0123456789abcdef-before-update.db.gz.age"
+    backup = Candidate(CandidateKind.BACKUP, "a", f"/var/lib/nodebake-backups/{name}", "0123456789abcdef", 10**15)
+    recover._print_candidates([], [BACKUP, backup], None)
+    lines = capsys.readouterr().out.splitlines()
+    assert name in lines and max(map(len, lines)) <= 80
+    assert recover._choose("a", name, [BACKUP, backup], BACKUP) == backup
