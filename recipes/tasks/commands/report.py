@@ -14,7 +14,7 @@ from recipes.artifacts.operating_system.image import OsImage
 from recipes.credentials import store
 from recipes.credentials.profiles import admin_owner, expiries, owner_word
 from recipes.model import addons, sizing
-from recipes.model.cluster import SCALES, Cluster, Node
+from recipes.model.cluster import ROLE_LABEL, SCALES, Cluster, Network, Node
 from recipes.render import operator_objects
 from recipes.render.addons import installed
 from recipes.sources.records import read_fetched, read_images
@@ -249,11 +249,11 @@ def _distribution(build: Build) -> list[tuple[str, str]]:
 
 
 def machine(build: Build, node: Node) -> str:
-    """Describe one machine for `doit info NODE`: its artifacts, their contents and sources, and expiry dates."""
+    """Describe one machine for `doit info NODE`: its settings, artifacts, components and expiry dates."""
     pairs = [
         ("machine", f"{node.name} ({node.role}, {node.arch}, media {node.media})"),
-        ("address", ", ".join(str(address) for address in node.network.addresses)),
-        ("matched by", ", ".join(link.mac or f"interface {link.name}" for link in node.network.links)),
+        *_listed("networks", [_network(network) for network in (node.network, *node.extra_networks)]),
+        *_node_settings(node),
         ("tarball", _file(build.paths.tarball(node))),
         ("seed", _file(build.paths.seed(node))),
         ("disk image", _file(build.paths.disk(node))),
@@ -267,6 +267,45 @@ def machine(build: Build, node: Node) -> str:
         lines += ["", table([("CREDENTIAL", "EXPIRES"), *credentials])]
     lines += ["", table([("COMPONENT", "VERSION", "SOURCE", "FILES", "SIZE"), *_contents(build, node)])]
     return "\n".join(lines)
+
+
+def _listed(title: str, items: Sequence[str]) -> list[tuple[str, str]]:
+    """Return one row for each item. Only the first row has the title."""
+    first, *others = items or ["none"]
+    return [(title, first), *(("", item) for item in others)]
+
+
+def _network(network: Network) -> str:
+    cards = " and ".join(link.mac or f"interface {link.name}" for link in network.links) or "the first network's cards"
+    settings = {
+        "bond": network.bond,
+        "VLAN": network.vlan,
+        "MTU": network.mtu,
+        "gateway": network.gateway,
+        "DNS": " ".join(map(str, network.nameservers)),
+        "search": " ".join(network.search),
+    }
+    parts = [f"{' '.join(map(str, network.addresses))} on {cards}"]
+    parts += [f"{name} {value}" for name, value in settings.items() if value]
+    parts += [f"route to {route.to} via {route.via}" for route in network.routes]
+    return ", ".join(parts)
+
+
+def _node_settings(node: Node) -> list[tuple[str, str]]:
+    """Return rows with the labels, taints, volumes and data disks that the cluster file gives a machine."""
+    if not node.runs_kubelet:
+        return []
+    labels = {**dict(node.labels), f"{ROLE_LABEL}{node.role}": ""}
+    if node.storage:
+        labels["node-restriction.kubernetes.io/storage"] = node.storage
+    volumes = [f"{item.name}: {item.size} at {item.path}, class {item.storage_class}" for item in node.volumes]
+    data_disks = node.system.disks if node.system else ()
+    return [
+        *_listed("labels", [f"{name}={value}" for name, value in sorted(labels.items())]),
+        *_listed("taints", node.taints),
+        *_listed("volumes", volumes),
+        *_listed("data disks", [f"{item.device}: {item.filesystem} at {item.mount_point}" for item in data_disks]),
+    ]
 
 
 def _boot_source(build: Build, node: Node) -> str:

@@ -4,12 +4,51 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from recipes.clusterfile import validation
 from recipes.sources.build_host import BuildHost
 from recipes.tasks.commands import report
 from recipes.tasks.context import Build
 from recipes.util.progress import Lines
 from recipes.util.statefile import StateFile
 from tests.support import artifacts, samples
+
+LONG_NAME = "w" * 63
+CLUSTER = f"""
+name: long
+machineNetwork: {{subnet: 192.168.10.0/24, gateway: 192.168.10.1}}
+storageClasses: [local-nvme]
+nodes:
+  - {{name: control-1, role: control-plane, address: 192.168.10.11, interface: eno1}}
+  - name: {LONG_NAME}
+    role: worker
+    address: 192.168.10.21
+    links: [{{name: nic0, mac: "52:54:00:00:10:15"}}, {{name: nic1, mac: "52:54:00:00:11:15"}}]
+    bond: active-backup
+    extraNetworks: [{{subnet: 10.30.0.0/24, address: 10.30.0.21, vlan: 30}}]
+    storage: nvme
+    labels: {{example.internal/rack: r07}}
+    taints: ["dedicated=db:NoSchedule"]
+    volumes: [{{name: data, path: /srv/data, size: 5Gi}}]
+    disks: [{{device: /dev/vdb, mountPoint: /srv/data}}]
+"""
+
+
+def test_a_machine_is_shown_with_its_settings_in_80_columns(tmp_path: Path) -> None:
+    (tmp_path / "long.yaml").write_text(CLUSTER)
+    cluster = validation.load(tmp_path / "long.yaml", now=artifacts.NOW)
+    build_host = BuildHost(build=tmp_path / "build", progress=Lines(), choices=StateFile(tmp_path / "choices.json"))
+    build = Build(cluster, build_host, tmp_path / "secrets", artifacts.NOW, generates=False)
+    output = report.machine(build, cluster.node(LONG_NAME)).partition("\n\n")[0]
+    assert max(map(len, output.splitlines())) <= 80
+    for part in (
+        "192.168.10.21/24 on 52:54:00:00:10:15 and 52:54:00:00:11:15, bond active-backup, gateway 192.168.10.1",
+        "10.30.0.21/24 on the first network's cards, VLAN 30",
+        "labels example.internal/rack=r07 node-restriction.kubernetes.io/storage=nvme node-role.kubernetes.io/worker=",
+        "taints dedicated=db:NoSchedule",
+        "volumes data: 5Gi at /srv/data, class local-nvme",
+        "data disks /dev/vdb: ext4 at /srv/data",
+    ):
+        assert part in " ".join(output.split())
 
 
 def test_the_report_estimates_the_load_of_the_server(tmp_path: Path) -> None:
