@@ -47,6 +47,7 @@ PACKAGES = {  # program -> Debian package
     "dpkg-deb": "dpkg",
     "sha256sum": "coreutils",
     "xorriso": "xorriso",
+    "zsh": "zsh",
     "blkid": "util-linux",
     "update-ca-certificates": "ca-certificates",
     "useradd": "passwd",

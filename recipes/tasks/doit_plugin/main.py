@@ -15,6 +15,7 @@ from doit.doit_cmd import DoitMain
 
 from recipes.sources.components import load_components
 from recipes.tasks.doit_plugin import commands
+from recipes.tasks.doit_plugin.completion import Completion, complete
 from recipes.tasks.doit_plugin.help import Help, List
 from recipes.tasks.doit_plugin.loader import Loader
 from recipes.tasks.doit_plugin.new import New
@@ -44,6 +45,7 @@ class Main(DoitMain):  # type: ignore[misc]
         commands.Reveal,
         commands.Clean,
         commands.Bump,
+        Completion,
         Help,
     )
     has_started = False
@@ -53,6 +55,10 @@ class Main(DoitMain):  # type: ignore[misc]
 
     def run(self, all_args: Sequence[str]) -> int:
         Main.has_started = True
+        if len(all_args) == 2 and all_args[0] == "--complete":
+            for word in complete(all_args[1], self.get_cmds().to_dict()):
+                print(word)
+            return 0
         if "--version" in all_args:
             kubernetes = load_components()["kubernetes"].version
             print(f"Nodebake {version('nodebake')} (Kubernetes {kubernetes}, doit {version('doit')})")
