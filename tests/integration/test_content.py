@@ -101,6 +101,17 @@ def test_a_new_list_of_nodes_counts_without_a_restart(planes: list[Layout]) -> N
         write_atomic(file, listed)
 
 
+def test_a_machine_reports_only_its_own_health(planes: list[Layout]) -> None:
+    token = manifest.report_token(planes[1].path(paths.UPDATE_KEY).read_bytes())
+    senders = {"worker": client(planes[0], NODE), "plane": client(planes[0], "", token), "": client(planes[0], "")}
+    for label, sender in senders.items():
+        for name in ("worker-1", "worker-2", "control-2", "control-3", "unknown"):
+            sender.call("POST", f"/update/reports/{name}", {**asdict(MachineReport()), "problems": f"{label}\x1b"})
+        with pytest.raises(ContentError, match="access denied"):
+            sender.call("GET", "/health")
+    assert client(planes[0]).call("GET", "/health") == {"worker-1": "worker?", "control-2": "plane?"}
+
+
 def test_a_machine_refuses_an_update_whose_payload_nobody_has(planes: list[Layout]) -> None:
     target = manifest.Target("worker", "amd64", "", "", "", "0" * 64, "missing", 0, 0, "")
     with pytest.raises(UpdateError, match=r"incremental.*include=all"):

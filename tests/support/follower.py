@@ -35,7 +35,7 @@ class Worker:
     """
 
     def __init__(self) -> None:
-        self.follower = Follower(Machine(node="worker-1", role="worker"))
+        self.follower = Follower(Machine(node="worker-1", role="worker"), Mock(problems=[]))
         self.unhealthy_release = ""
         self.new_release = "new"
         self.impact = Impact(["kubelet.service"])

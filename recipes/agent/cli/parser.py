@@ -120,6 +120,12 @@ def _add_status_commands(commands: _Commands) -> None:
         help="show problems, progress of first boot, services and certificates",
         epilog="Exit code: 0 installed and healthy, 1 not installed or not healthy, 2 wrong usage.",
     )
+    status.add_argument(
+        "--cluster",
+        dest="whole_cluster",
+        action="store_true",
+        help="on a control plane: show all machines in one table",
+    )
     status.add_argument("--json", dest="as_json", action="store_true", help="print JSON")
     commands.add(
         "health",

@@ -8,14 +8,14 @@ from ..content.client import Client, local_client
 from ..protocol.errors import UsageError
 
 
-def local_content_service() -> Client:
+def local_content_service(timeout_s: float = 3600) -> Client:
     """Return a client for this machine's content service.
 
     Raises:
         UsageError: The user is not root, or this machine is not a control plane.
     """
     try:
-        return local_client()
+        return local_client(timeout_s)
     except PermissionError:
         raise _not_root() from None
     except FileNotFoundError:

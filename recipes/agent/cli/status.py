@@ -22,8 +22,12 @@ from ..status.network import checks as network_checks
 log = logging.getLogger(__name__)
 
 
-def status(*, as_json: bool) -> ExitCode:
-    """Print the state of this machine. Return FAILURE unless the machine is installed and healthy."""
+def status(*, as_json: bool, whole_cluster: bool) -> ExitCode:
+    """Print the state of this machine, or of all machines. Return FAILURE unless they are installed and healthy."""
+    if whole_cluster:
+        from .cluster_status import show  # `nodebake health` runs often, and does not need its imports
+
+        return show(as_json=as_json)
     state = collect.gather(System())
     if as_json:
         print(state.json())

@@ -1,4 +1,7 @@
-"""Pass the state of a rollout to the machines, and their reports to the coordinator. All state is in memory."""
+"""Pass the state of a rollout to the machines, and their reports to the coordinator. All state is in memory.
+
+Machines also report while there is no rollout. Their health is kept for `nodebake status --cluster`.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +15,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ..host.crypto import decrypt
+from ..host.log import printable
 from ..protocol import manifest
 from ..protocol.errors import UpdateError
 from ..protocol.manifest import Manifest, Target
-from ..protocol.rollout import MachineReport, Phase, Rollout, poll_interval
+from ..protocol.rollout import MAX_PROBLEM_LENGTH, MachineReport, Phase, Rollout, poll_interval
 from .node_users import NodeUsers
 from .request import AccessLevel, Request, Route
 from .store import RequestError, Store
@@ -41,6 +45,10 @@ def _slowdown(report: MachineReport) -> int:
     return 2 if report.phase == Phase.DONE else 1
 
 
+def _token(request: Request) -> str:
+    return request.header("Authorization").removeprefix("Bearer ")
+
+
 class Relay:
     """The routes between the coordinator of a rollout and the machines.
 
@@ -60,13 +68,22 @@ class Relay:
         self._first_received = -float(_FRESH_S)  # monotonic time at which the current rollout first arrived
         self._last_received = -float(_FRESH_S)
         self._reports: dict[str, tuple[float, MachineReport]] = {}  # machine -> (monotonic time, its last report)
+        self._health: dict[str, tuple[float, str]] = {}  # machine -> (monotonic time, its problems or "")
         self.routes = [
+            Route("GET /health", AccessLevel.CONTROL_PLANE, self._get_health),
             Route("PUT /update/rollout", AccessLevel.CONTROL_PLANE, self._put_rollout),
             Route("GET /update/reports", AccessLevel.CONTROL_PLANE, self._get_reports),
             Route(r"POST /update/reports/([\w.-]+)", AccessLevel.ANYBODY, self._post_report),
             Route(r"GET /update/manifest/([\w.-]+)", AccessLevel.ANYBODY, self._get_manifest),
             Route(r"GET /update/files/([\w.-]+)", AccessLevel.ANYBODY, self._get_files),
         ]
+
+    def _get_health(self, request: Request) -> None:
+        """Send name -> problems for each machine that has reported recently."""
+        longest_interval = poll_interval(self._machine_count * _slowdown(MachineReport(phase=Phase.DONE)))
+        oldest = time.monotonic() - _MISSED_REPORTS * longest_interval - _GRACE_S
+        health = self._health.copy()  # other threads add machines
+        request.answer_json({name: problems for name, (received, problems) in health.items() if received > oldest})
 
     def _put_rollout(self, request: Request) -> None:
         rollout = Rollout.parse(json.loads(request.content()))
@@ -118,7 +135,11 @@ class Relay:
 
     def _post_report(self, request: Request, name: str) -> None:
         """Store a machine's report. Answer with the rollout, which has at most one assignment."""
-        report = MachineReport.parse(json.loads(request.content(_MAX_REPORT_BYTES)))
+        fields = json.loads(request.content(_MAX_REPORT_BYTES))
+        report = MachineReport.parse(fields)
+        is_authentic = request.peer.user == f"system:node:{name}" or self._nodes.has_token(name, _token(request))
+        if is_authentic and "problems" in fields:
+            self._health[name] = time.monotonic(), printable(fields["problems"], MAX_PROBLEM_LENGTH)
         rollout = None
         target = self._authenticate(request, name)
         if self._current and target:
@@ -184,5 +205,4 @@ class Relay:
             return None
         if target.role == "worker":
             return target if request.peer.user == f"system:node:{name}" else None
-        token = request.header("Authorization").removeprefix("Bearer ")
-        return target if hashlib.sha256(token.encode()).hexdigest() == target.token_digest else None
+        return target if hashlib.sha256(_token(request).encode()).hexdigest() == target.token_digest else None

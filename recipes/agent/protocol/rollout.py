@@ -16,6 +16,7 @@ from .types import Json
 CONFIG_MAP = "nodebake-update"  # in kube-system; stores the rollout
 PROBE = "nodebake-probe"  # the DaemonSet in kube-system whose pod has to start on an updated node
 PROBE_LABEL = "nodebake.local/probe"  # the DaemonSet's pods have this label, and run on the Nodes that have it
+MAX_PROBLEM_LENGTH = 400  # characters of the field "problems", which a machine sends together with each report
 _MAX_TEXT = 500  # characters of each text in a report
 _REPORTS_PER_S = 100
 _RESTART_S = 900  # from a request to restart until the kernel runs. The firmware of a server may need ten minutes

@@ -16,12 +16,7 @@ from ..host.log import printable
 from ..host.system import System, run
 from ..protocol import os_image, paths
 from ..protocol.tables import table
-from . import health
 
-# Seconds until the next check. A health check takes 0.3 s of processor time, and is left out during an installation.
-_HEALTHY_S = 60
-_UNHEALTHY_S = 20
-_INSTALLING_S = 10
 _MAX_PROBLEMS = 3  # the text fits on a screen of 25 lines
 _OWN_LINK_KINDS = (None, "bond", "vlan")  # a network card has no kind. Other links belong to the pod network
 
@@ -33,16 +28,14 @@ class Console:
         self._system = system
         self._shown: list[tuple[str, str]] = []
 
-    def refresh(self) -> float:
-        """Print the text again if it has changed. Return the seconds until the next call."""
-        if not self._system.exists(paths.INSTALLED):
+    def show(self, problems: list[str], *, is_installed: bool) -> None:
+        """Print the text again if it has changed."""
+        if not is_installed:
             self._show("yellow", "installing", [])
-            return _INSTALLING_S
-        if problems := health.find_problems(self._system):
+        elif problems:
             self._show("lightred", "not healthy", problems)
-            return _UNHEALTHY_S
-        self._show("lightgreen", "healthy", [])
-        return _HEALTHY_S
+        else:
+            self._show("lightgreen", "healthy", [])
 
     def _show(self, colour: str, state: str, problems: list[str]) -> None:
         rows = _describe_machine(self._system)

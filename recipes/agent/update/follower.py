@@ -19,6 +19,7 @@ from ..content.index import OFFERED, REBOOT
 from ..helpers.cluster_guard import guard_for
 from ..host import firmware, generations, identity, slots
 from ..host.crypto import verify_manifest
+from ..host.log import printable
 from ..host.system import System
 from ..kube import api_servers
 from ..kube.backoff import RetryLoop
@@ -27,9 +28,10 @@ from ..protocol import paths, versions
 from ..protocol.errors import UpdateError
 from ..protocol.manifest import Manifest, report_token
 from ..protocol.restarts import Impact
-from ..protocol.rollout import MachineReport, Phase, Rollout, poll_interval
+from ..protocol.rollout import MAX_PROBLEM_LENGTH, MachineReport, Phase, Rollout, poll_interval
 from ..status import health
 from ..status.console import Console
+from ..status.monitor import HealthMonitor
 from . import activation, assessment, os_trial, prepare, progress
 from .activation import Activation
 from .assessment import LocalState
@@ -52,12 +54,13 @@ def main() -> None:
     machine = identity.identity(System())
     firmware.confirm_start(System())
     Path(paths.UPDATE_FOLDER).mkdir(mode=0o700, exist_ok=True)
-    loops = {"check for cluster updates": Follower(machine).reconcile}
+    console = Console(System()) if slots.running(System()) else None  # the console of another Linux is not Nodebake's
+    monitor = HealthMonitor(System(), console)
+    loops = {"check for cluster updates": Follower(machine, monitor).reconcile}
+    loops["check and show this machine's health"] = monitor.refresh
     loops["check which cluster this machine works for"] = guard_for(machine.role)
     if machine.role == "control-plane":
         loops["coordinate cluster updates"] = _LazyCoordinator(machine.node).reconcile
-    if slots.running(System()):  # the console of another Linux is not Nodebake's
-        loops["show this machine's state on the console"] = Console(System()).refresh
     threads = [Thread(target=_repeat, args=loop, daemon=True) for loop in loops.items()]
     for thread in threads:
         thread.start()
@@ -98,8 +101,9 @@ class _LazyCoordinator:
 class Follower:
     """The part of one machine in rollouts."""
 
-    def __init__(self, machine: identity.Machine) -> None:
+    def __init__(self, machine: identity.Machine, monitor: HealthMonitor) -> None:
         self._machine = machine
+        self._monitor = monitor
         self._report = MachineReport()
         self._interval = poll_interval(0)
         self._manifest: tuple[str, Manifest] | None = None  # with its digest
@@ -239,8 +243,11 @@ class Follower:
 
     def _send_report(self, control_plane: Client) -> tuple[float, Rollout | None] | None:
         """Send the last report to a control plane. Return the poll interval and the rollout, or None."""
+        fields = asdict(self._report)
+        if (problems := self._monitor.problems) is not None:  # for `nodebake status --cluster`
+            fields["problems"] = printable("; ".join(problems), MAX_PROBLEM_LENGTH)
         try:
-            answer = control_plane.call("POST", f"/update/reports/{self._machine.node}", asdict(self._report))
+            answer = control_plane.call("POST", f"/update/reports/{self._machine.node}", fields)
             return answer["interval"], Rollout.parse(answer["rollout"]) if answer["rollout"] else None
         except (ContentError, ValueError, TypeError) as error:
             log.debug("cannot send this machine's update report to %s: %s", control_plane.address, error)

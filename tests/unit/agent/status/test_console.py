@@ -15,6 +15,7 @@ from recipes.agent.host.files import write_atomic
 from recipes.agent.host.system import CommandResult, System
 from recipes.agent.protocol import os_image, paths
 from recipes.agent.status import console, health
+from recipes.agent.status.monitor import HealthMonitor
 from recipes.render.overlays import OVERLAYS
 
 LINKS = [
@@ -36,7 +37,7 @@ class Screen:
 
     def __init__(self, root: Path) -> None:
         self.system = System(root)
-        self.console = console.Console(self.system)
+        self.monitor = HealthMonitor(self.system, console.Console(self.system))
         self.problems: list[str] = []
         self.reloads = 0
         for path, text in FILES.items():
@@ -48,7 +49,7 @@ class Screen:
 
     def refreshed(self) -> str:
         """Return what agetty prints, without colours."""
-        self.console.refresh()
+        self.monitor.refresh()
         agetty = shutil.which("agetty", path="/usr/sbin:/sbin") or pytest.skip("agetty is missing")
         command = [agetty, "--issue-file", str(self.system.path(paths.CONSOLE_TEXT)), "--show-issue"]
         controller, terminal = os.openpty()

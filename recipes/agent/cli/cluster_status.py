@@ -1,0 +1,123 @@
+"""The command `nodebake status --cluster`: all machines in one table.
+
+Each machine sends its health to all control planes when it asks them for updates. So the table includes machines
+without a kubelet, and does not need the Kubernetes API or etcd.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+import tempfile
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from dataclasses import asdict, dataclass
+from enum import StrEnum
+from pathlib import Path
+
+from ..host.system import System
+from ..kube.as_node import is_ready
+from ..kube.client import ApiError
+from ..kube.resources import NODES
+from ..protocol.exit_codes import ExitCode
+from ..protocol.tables import table
+from ..protocol.types import Json
+from ..update import machine_list
+from ..update.scheduler import abbreviate
+from .requirements import local_content_service
+
+log = logging.getLogger(__name__)
+
+_TIMEOUT_S = 15
+_KUBELET_ROLES = ("control-plane", "worker")
+_PRESSURES = ("DiskPressure", "MemoryPressure", "PIDPressure")
+_CORDONED = "cordoned"
+
+
+class _ReportedHealth(StrEnum):
+    HEALTHY = "healthy"
+    NOT_HEALTHY = "not healthy"
+    NO_REPORT = "no report"
+
+
+@dataclass(frozen=True)
+class _MachineRow:
+    """One machine. recipes/docs/reference/cluster-status.md describes the fields, which are the keys of the JSON."""
+
+    name: str
+    role: str | None
+    health: _ReportedHealth
+    problem: str
+    node: list[str]
+    kubelet: str | None
+
+    @property
+    def needs_attention(self) -> bool:
+        return self.health != _ReportedHealth.HEALTHY or not {"Ready", _CORDONED}.issuperset(self.node)
+
+
+def show(*, as_json: bool) -> ExitCode:
+    """Print all machines. Return FAILURE if a machine needs attention.
+
+    Raises:
+        AgentError: This is not root on a control plane, or the content service does not answer.
+    """
+    problems = local_content_service(_TIMEOUT_S).call("GET", "/health")
+    roles = {name: target.role for name, target in machine_list.read(System()).machines.items()}
+    nodes = _read_nodes()
+    rows = [_row(name, roles.get(name), problems.get(name), nodes) for name in {*roles, *(nodes or ())}]
+    rows.sort(key=lambda row: (row.role or "", re.sub(r"\d+", lambda digits: digits[0].zfill(9), row.name)))
+    is_healthy = not any(row.needs_attention for row in rows)
+    if as_json:
+        print(json.dumps({"healthy": is_healthy, "machines": list(map(asdict, rows))}, indent=1))
+    else:
+        print(_text(rows))
+    return ExitCode.OK if is_healthy else ExitCode.FAILURE
+
+
+def _read_nodes() -> dict[str, Json] | None:
+    """Return name -> Node, or None if this machine's API server does not answer."""
+    from ..update.rollout_configmap import RolloutConfigMap  # it needs `cryptography`, which only control planes have
+
+    try:
+        with tempfile.TemporaryDirectory(dir="/run") as folder, closing(RolloutConfigMap(Path(folder)).api) as api:
+            return {node["metadata"]["name"]: node for node in api.items(NODES)}
+    except (OSError, ApiError) as error:
+        log.warning("cannot read the Nodes from this machine's API server: %s", error)
+        return None
+
+
+def _row(name: str, role: str | None, problem: str | None, nodes: Mapping[str, Json] | None) -> _MachineRow:
+    health = _ReportedHealth.NO_REPORT
+    if problem is not None:
+        health = _ReportedHealth.NOT_HEALTHY if problem else _ReportedHealth.HEALTHY
+    states = []
+    kubelet = None
+    if nodes and name in nodes:
+        states = _node_states(nodes[name])
+        kubelet = nodes[name]["status"]["nodeInfo"]["kubeletVersion"]
+    elif role in _KUBELET_ROLES:
+        states = ["unknown" if nodes is None else "missing"]
+    return _MachineRow(name, role, health, problem or "", states, kubelet)
+
+
+def _node_states(node: Json) -> list[str]:
+    conditions = {condition["type"]: condition["status"] for condition in node["status"].get("conditions", ())}
+    states = ["Ready" if is_ready(node) else "NotReady"]
+    states += [name for name in _PRESSURES if conditions.get(name) == "True"]
+    if node["spec"].get("unschedulable"):
+        states.append(_CORDONED)
+    return states
+
+
+def _text(rows: Sequence[_MachineRow]) -> str:
+    cells = [(row.name, row.role or "-", row.health, ", ".join(row.node) or "-", row.kubelet or "-") for row in rows]
+    paragraphs = [table([("MACHINE", "ROLE", "HEALTH", "NODE", "KUBELET"), *cells])]
+    if problems := [(row.name, row.problem) for row in rows if row.problem]:
+        paragraphs.append(f"problems\n{table(problems, indent=2)}")
+    if names := [row.name for row in rows if row.needs_attention]:
+        paragraphs.append(f"Run sudo nodebake status on: {abbreviate(names)}")
+    else:
+        paragraphs.append("All machines are healthy.")
+    return "\n\n".join(paragraphs)

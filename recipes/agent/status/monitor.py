@@ -1,0 +1,40 @@
+"""Check this machine's health at intervals, once for all readers. A check takes 0.3 s of processor time."""
+
+from __future__ import annotations
+
+from ..host.system import System
+from ..protocol import paths
+from . import health
+from .console import Console
+
+# Seconds until the next check
+_HEALTHY_S = 60
+_UNHEALTHY_S = 20
+_INSTALLING_S = 10
+
+
+class HealthMonitor:
+    """The result of the last health check. Other threads may read it.
+
+    Args:
+        system: This machine.
+        console: Shows each result, or None.
+
+    Attributes:
+        problems: One line for each problem, or None before the first check.
+    """
+
+    def __init__(self, system: System, console: Console | None) -> None:
+        self._system = system
+        self._console = console
+        self.problems: list[str] | None = None
+
+    def refresh(self) -> float:
+        """Check the health, and return the seconds until the next call."""
+        is_installed = bool(self._system.exists(paths.INSTALLED))
+        self.problems = health.find_problems(self._system) if is_installed else ["the installation has not finished"]
+        if self._console:
+            self._console.show(self.problems, is_installed=is_installed)
+        if not is_installed:
+            return _INSTALLING_S
+        return _UNHEALTHY_S if self.problems else _HEALTHY_S

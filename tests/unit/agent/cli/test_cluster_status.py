@@ -1,0 +1,65 @@
+"""`nodebake status --cluster` joins the list of machines, their reports and their Nodes."""
+
+from __future__ import annotations
+
+import json
+from unittest.mock import Mock
+
+import pytest
+
+from recipes.agent.cli import cluster_status
+from recipes.agent.protocol.types import Json
+from recipes.agent.update import machine_list
+
+ROLES = {"worker-10": "worker", "worker-9": "worker", "etcd-1": "etcd", "control-1": "control-plane"}
+
+
+def node(*conditions: str, cordoned: bool = False) -> Json:
+    true_conditions = [{"type": name, "status": "True"} for name in conditions]
+    status = {"conditions": true_conditions, "nodeInfo": {"kubeletVersion": "v1.37.1"}}
+    return {"spec": {"unschedulable": cordoned}, "status": status}
+
+
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """A healthy cluster, whose `problems` and `nodes` a test can change."""
+    nodes = {"control-1": node("Ready"), "worker-9": node("Ready", cordoned=True), "worker-10": node("Ready")}
+    cluster = Mock(problems=dict.fromkeys(ROLES, ""), nodes=nodes)
+    machines = {name: Mock(role=role) for name, role in ROLES.items()}
+    monkeypatch.setattr(machine_list, "read", lambda _: Mock(machines=machines))
+    monkeypatch.setattr(cluster_status, "local_content_service", lambda _: Mock(call=lambda *_: cluster.problems))
+    monkeypatch.setattr(cluster_status, "_read_nodes", lambda: cluster.nodes)
+    return cluster
+
+
+def test_each_machine_has_a_row(cluster: Mock, capsys: pytest.CaptureFixture[str]) -> None:
+    cluster.problems["etcd-1"] = "etcd is not running"
+    del cluster.problems["worker-10"], cluster.nodes["worker-10"]
+    cluster.nodes["old"] = node()
+    assert cluster_status.show(as_json=False) == 1
+    assert capsys.readouterr().out.splitlines() == [
+        "MACHINE    ROLE           HEALTH       NODE             KUBELET",
+        "old        -              no report    NotReady         v1.37.1",
+        "control-1  control-plane  healthy      Ready            v1.37.1",
+        "etcd-1     etcd           not healthy  -                -",
+        "worker-9   worker         healthy      Ready, cordoned  v1.37.1",
+        "worker-10  worker         no report    missing          -",
+        "",
+        "problems",
+        "  etcd-1  etcd is not running",
+        "",
+        "Run sudo nodebake status on: old, etcd-1, worker-10",
+    ]
+
+
+def test_pressure_is_a_failure_and_a_cordon_is_not(cluster: Mock) -> None:
+    assert cluster_status.show(as_json=False) == 0
+    cluster.nodes["worker-10"] = node("Ready", "DiskPressure")
+    assert cluster_status.show(as_json=False) == 1
+
+
+def test_health_is_shown_without_an_api_server(cluster: Mock, capsys: pytest.CaptureFixture[str]) -> None:
+    cluster.nodes = None
+    assert cluster_status.show(as_json=True) == 1
+    plane = json.loads(capsys.readouterr().out)["machines"][0]
+    assert (plane["name"], plane["health"], plane["node"]) == ("control-1", "healthy", ["unknown"])
