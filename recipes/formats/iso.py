@@ -101,4 +101,5 @@ def master_boot_record(volume_size: int, efi_start: int, efi_size: int) -> bytes
         struct.pack("<x3sB3sII", no_chs, kind, no_chs, start // 512, size // 512)
         for kind, start, size in ((0, 0, volume_size), (EFI_TYPE, efi_start, efi_size))
     )
-    return struct.pack("446s64s2s", _NEXT_BOOT_DEVICE, entries, b"\x55\xaa")
+    # A tar header has its checksum at byte 148. Zeros there are correct for some sizes, and bsdtar then reads no ISO.
+    return struct.pack("148s298s64s2s", _NEXT_BOOT_DEVICE, b"NODEBAKE", entries, b"\x55\xaa")

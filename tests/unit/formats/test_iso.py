@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import struct
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -65,3 +66,9 @@ def test_files_that_overlap_are_refused(volume: Path) -> None:
     overwrite(volume, small + 2, data[large + 2 : large + 18])  # offset and length
     with pytest.raises(InvalidArchive, match="damaged or cut off"):
         iso.read(volume)
+
+
+def test_a_partition_table_is_not_taken_for_a_tar_header(volume: Path) -> None:
+    """With these sizes, tar's signed checksum of the sector is 0."""
+    overwrite(volume, 0, iso.master_boot_record(200_347_648, 38 * iso.BLOCK, 4 << 20))
+    assert subprocess.check_output(["bsdtar", "-xOf", volume, "small"]) == FILES[0]
