@@ -261,7 +261,7 @@ def test_info_describes_cluster_and_machines_and_generates_no_keys(tmp_path: Pat
     output = small.doit("info")
     for part in ("1 control-plane, 2 worker", "kubernetes", load_components()["kubernetes"].version, "Install by"):
         assert part in output
-    assert re.search(r"^operating system \(amd64\) +6\.\S+ +debian$", output, re.MULTILINE)
+    assert re.search(r"^operating system \(amd64\)\s+(6\.\S+ +debian|debian\s+6\.\S+)$", output, re.MULTILINE)
     cas = ("kubernetes-ca", "kubelet-serving-ca", "etcd-ca", "front-proxy-ca")
     day = r"20\d\d-\d\d-\d\d"
     expiries = [

@@ -58,7 +58,9 @@ def _row_lines(row: Sequence[str], widths: Sequence[int], room: int) -> list[str
         if not fits and index == 0:
             above = _wrap(cell, room)
         elif not fits:
-            below += [_GAP + line for line in _wrap(cell, room - len(_GAP))]
+            column_start = _line_length(widths[:index]) + len(_GAP)
+            margin = max(len(_GAP), min(column_start, room - _least_width(cell)))
+            below += [" " * margin + line for line in _wrap(cell, room - margin)]
     used_widths = [width for width in widths if width]
     lines = [_GAP.join(map(str.ljust, parts, used_widths)) for parts in zip_longest(*columns, fillvalue="")]
     return [*above, *lines, *below]

@@ -40,5 +40,5 @@ def test_a_long_name_gets_its_own_line_and_moves_no_other_row() -> None:
         name,
         "       worker         file",
         "other  etcd",
-        f"  {name}",
+        name.rjust(80),
     ]
