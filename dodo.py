@@ -100,7 +100,7 @@ def task_node() -> Tasks:
 
 
 def task_update() -> Task:
-    """write the update bundle for a running cluster: update.iso, and the same as update.tar"""
+    """write the update bundle for a running cluster: update-N.iso and .tar"""
     step = UpdateBundle(build, is_complete=argument("include", one_of=["all"]) is not None)
     return task(step, after=["node", "volume", "boot", "admin"])
 

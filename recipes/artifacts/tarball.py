@@ -11,14 +11,14 @@ import tarfile
 from dataclasses import dataclass
 from io import BytesIO
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
 from recipes.artifacts.node import ABOUT
 from recipes.credentials import pki, store
 from recipes.formats import signed_tarball
 from recipes.formats.signed_tarball import Payload
 from recipes.util.errors import BakeError
-from recipes.util.filecopy import CHUNK
+from recipes.util.hashing import hash_range
 
 _REMEDY = "do not use this file: copy it again, or build it again"
 
@@ -72,7 +72,7 @@ def check(tarball: Path, where: Path, key: bytes) -> Contents:
         layout = signed_tarball.layout(file, candidate)
         if layout is None:
             raise damaged
-        if layout.payload is not None and _sha256(file, layout.payload, candidate.payload.size) != (
+        if layout.payload is not None and hash_range(file, layout.payload, candidate.payload.size) != (
             candidate.payload.sha256
         ):
             raise damaged
@@ -84,13 +84,3 @@ def check(tarball: Path, where: Path, key: bytes) -> Contents:
         about = tar.extractfile(ABOUT.lstrip("/"))
         assert about is not None  # noqa: S101 - this cluster has signed the archive
         return Contents(json.load(about), candidate.payload, candidate.node.sha256, layout.mtime)
-
-
-def _sha256(file: IO[bytes], start: int, length: int) -> str:
-    """Return the SHA-256 (hex) of `length` bytes."""
-    digest = hashlib.sha256()
-    file.seek(start)
-    while length and (chunk := file.read(min(CHUNK, length))):
-        digest.update(chunk)
-        length -= len(chunk)
-    return digest.hexdigest()

@@ -6,7 +6,6 @@ description in JSON, and the signature of these three lines. gzip ignores the co
 
 from __future__ import annotations
 
-import hashlib
 import hmac
 import json
 import os
@@ -15,7 +14,7 @@ from pathlib import Path
 from typing import IO
 
 from recipes.agent.protocol.untrusted import InvalidArchive
-from recipes.util.filecopy import CHUNK
+from recipes.util.hashing import hash_range
 
 Sign = Callable[[bytes], bytes]  # must always return the same signature for the same bytes
 
@@ -50,9 +49,5 @@ def check(path: Path, sign: Sign) -> dict[str, str]:
 
 def _member(file: IO[bytes], size: int, description: bytes, sign: Sign) -> bytes:
     """Return the member that signs the first `size` bytes of a file."""
-    digest = hashlib.sha256()
-    file.seek(0)
-    while chunk := file.read(min(CHUNK, size - file.tell())):
-        digest.update(chunk)
-    signed = b"\n".join([_TITLE, digest.hexdigest().encode(), description, b""])
+    signed = b"\n".join([_TITLE, hash_range(file, 0, size).encode(), description, b""])
     return (_HEADER + signed + sign(signed).hex().encode()).ljust(_MEMBER_SIZE - len(_END)) + _END

@@ -25,6 +25,7 @@ from recipes.tasks.fingerprint import digest, digest_of_files, stamp
 from recipes.util.hashing import sha256_of
 
 
+@cache
 def desired_state(build: Build) -> str:
     """Return a digest of everything that any machine gets. It is the same in all rounds of a key rotation.
 

@@ -71,10 +71,15 @@ class Paths:
         """Administrator -> kubeconfig."""
         return {name: self.folder / f"{name}.conf" for name in self.cluster.admins}
 
+    def update(self, generation: int, *, is_complete: bool) -> tuple[Path, Path]:
+        """An update bundle: as an ISO, and as a tar archive."""
+        stem = f"update-{generation}-full" if is_complete else f"update-{generation}"
+        return self.folder / f"{stem}.iso", self.folder / f"{stem}.tar"
+
     @property
-    def updates(self) -> tuple[Path, Path]:
-        """The update bundle: as an ISO, and as a tar archive."""
-        return self.folder / "update.iso", self.folder / "update.tar"
+    def updates(self) -> list[Path]:
+        """The existing update bundles of all generations."""
+        return sorted([*self.folder.glob("update*.iso"), *self.folder.glob("update*.tar")])
 
     @property
     def known_hosts(self) -> Path:
@@ -84,6 +89,11 @@ class Paths:
     def trust(self) -> Path:
         """Keys for an operating system that accepts only this cluster's installation media."""
         return self.folder / "trust.tar.gz"
+
+    @property
+    def checksums(self) -> tuple[Path, Path, Path]:
+        """The list of the files to hand over, its signature, and the public key."""
+        return self.folder / "SHA256SUMS", self.folder / "SHA256SUMS.sig", self.folder / "signing.pub"
 
     @property
     def schema(self) -> Path:
@@ -101,6 +111,7 @@ class Paths:
             self.known_hosts,
             self.trust,
             *self.updates,
+            *self.checksums,
             *self.folder.glob(".verify-*"),
         )
         in_folders = [path for folder in folders if folder.is_dir() for path in sorted(folder.iterdir())]

@@ -39,10 +39,10 @@ def _remove_temporary_files(build: Build) -> None:
     in_folders = [Path(entry) for folder in folders for entry in os.scandir(folder) if entry.name.startswith(".")]
     others = [
         path
-        for file in (*admin_files(build), *build.paths.updates, build.paths.schema, build.host.choices.path)
+        for file in (*admin_files(build), *build.paths.checksums, build.paths.schema, build.host.choices.path)
         for path in file.parent.glob(f".{file.name}.*")
     ]
-    for path in [*in_folders, *others]:
+    for path in {*in_folders, *others, *build.paths.folder.glob(".update-*")}:
         path.unlink()
     for folder in build.paths.folder.glob(".verify-*"):
         shutil.rmtree(folder)

@@ -7,7 +7,12 @@ from __future__ import annotations
 
 import hashlib
 import os
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import IO
+
+from recipes.util.filecopy import CHUNK
 
 _digests: dict[tuple[int, ...], str] = {}
 
@@ -18,6 +23,16 @@ def hash_file(path: Path, algorithm: str = "sha256") -> str:
         return hashlib.file_digest(file, algorithm).hexdigest()
 
 
+def hash_range(file: IO[bytes], start: int, length: int) -> str:
+    """Return the SHA-256 (hex) of `length` bytes from the offset `start`, or of fewer if the file ends before."""
+    digest = hashlib.sha256()
+    file.seek(start)
+    while length and (chunk := file.read(min(CHUNK, length))):
+        digest.update(chunk)
+        length -= len(chunk)
+    return digest.hexdigest()
+
+
 def sha256_of(path: Path) -> str:
     """Return the file's SHA-256 (hex). It is computed only if this run has not hashed the file yet."""
     # Taken before reading: if the file changes meanwhile, the next call sees a different stat and hashes again.
@@ -26,6 +41,14 @@ def sha256_of(path: Path) -> str:
         digest = hash_file(path)
         remember(stat, digest)
     return digest
+
+
+def sha256_of_each(paths: Sequence[Path]) -> list[str]:
+    """Return sha256_of() for a few files. Large files are hashed at the same time, each in a thread."""
+    if all(path.stat().st_size < CHUNK for path in paths):
+        return list(map(sha256_of, paths))
+    with ThreadPoolExecutor() as threads:
+        return list(threads.map(sha256_of, paths))
 
 
 def known_sha256(stat: os.stat_result) -> str | None:

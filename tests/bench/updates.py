@@ -27,7 +27,7 @@ class Measurement:
     """One update.
 
     Attributes:
-        size: Bytes of update.iso.
+        size: Bytes of the bundle's ISO.
         seconds: Duration of `nodebake update`.
         restarted: (machine, service) for each daemon that was restarted.
     """

@@ -168,6 +168,8 @@ def test_parallel_and_serial_builds_give_the_same_bytes(many: BuildHost) -> None
     before = delete_machines(many)
     assert len(tasks_in(many.doit("node"))) == 61
     assert many.digests() == before
+    lines = {f"{digest}  {name}" for name, digest in before.items() if not name.endswith(".json")}
+    assert lines <= set((many.build / "SHA256SUMS").read_text().splitlines())
     delete_machines(many)
     command = ["taskset", "--cpu-list", "0", *many.project.command("node", f"cluster={many.file}")]
     subprocess.run(command, cwd=many.project.root, check=True, capture_output=True)

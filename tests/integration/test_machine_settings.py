@@ -9,6 +9,7 @@ import pytest
 from tests.conftest import copy_project
 from tests.support import samples
 from tests.support.certificates import private_ca
+from tests.support.doit_runs import last_bundle
 
 TEXT = f"""\
 name: c
@@ -47,6 +48,6 @@ def test_the_settings_are_built_compared_and_updated(tmp_path: Path) -> None:
     assert "~ /etc/containerd/conf.d/gpu.toml" in output and "restarts containerd\n" in output, output
     project.doit(f"cluster={file}", "update")
     assert tarball.stat().st_mtime_ns != built
-    assert (project.root / "build/c/update.iso").stat().st_size < 2e6
+    assert last_bundle(project.root / "build/c").stat().st_size < 2e6
     file.write_text(TEXT.replace("eno1", "eno2"))
     assert "c.yaml:2:54: cannot change links of only" in project.doit(f"cluster={file}", fails=True).stdout

@@ -20,7 +20,7 @@ from tests.conftest import Project, copy_project
 
 pytestmark = pytest.mark.built
 NOBODY = 65534
-KINDS = ("payloads/*.img", "payloads/*.json", "nodes/*.tar", "seeds/*.iso", "admin.conf")
+KINDS = ("payloads/*.img", "payloads/*.json", "nodes/*.tar", "seeds/*.iso", "admin.conf", "SHA256SUMS*")
 
 
 def digests(project: Project, cluster: str = "ha") -> dict[str, str]:
@@ -130,8 +130,8 @@ def own_cache(downloads: Path) -> None:
 def test_artifacts_are_the_same_in_another_environment(baked: Project, again: Again) -> None:
     first = digests(baked)
     second = digests(again.project)
-    # 2 payloads with 2 JSON files each, 6 tarballs, 6 ISOs, and admin.conf
-    assert len(first) == 19, sorted(first)
+    # 2 payloads with 2 JSON files each, 6 tarballs, 6 ISOs, admin.conf, and SHA256SUMS with its signature
+    assert len(first) == 21, sorted(first)
     assert second == first
 
 

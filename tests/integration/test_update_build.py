@@ -14,6 +14,7 @@ import pytest
 from recipes.agent.protocol.manifest import Manifest
 from recipes.agent.update.bundle import Bundle
 from tests.conftest import Project, copy_project
+from tests.support.doit_runs import last_bundle
 
 OS_FILES = ["os-amd64/initrd.img", "os-amd64/os.img", "os-amd64/vmlinuz"]
 
@@ -34,7 +35,7 @@ def test_diff_names_machines_and_files_and_changes_no_secret(rebaking: Project) 
 
 def bundle_payloads(project: Project, *words: str) -> list[str]:
     project.doit("update", *words)
-    with tarfile.open(project.root / "build/ha/update.tar") as tar:
+    with tarfile.open(last_bundle(project.root / "build/ha").with_suffix(".tar")) as tar:
         return sorted(tar.getnames()[2:])
 
 
@@ -55,7 +56,7 @@ def test_a_small_change_is_a_small_update(rebaking: Project) -> None:
         assert set(re.findall("restarts .*", output)) == expected and "payload: new" not in output, output
         assert ("+ object ConfigMap default/shop\n" in output) == ("extraObjects" in new)
         assert bundle_payloads(rebaking) == []
-        assert (rebaking.root / "build/ha/update.iso").stat().st_size < 2e6
+        assert last_bundle(rebaking.root / "build/ha").stat().st_size < 2e6
     assert [image.stat().st_mtime_ns for image in images] == built, "no payload was packed again"
 
 
@@ -71,7 +72,7 @@ def test_an_update_has_only_the_payloads_that_the_machines_lack(rebaking: Projec
 
 def test_an_update_has_the_operating_system_once_after_each_change(rebaking: Project) -> None:
     def manifest() -> Manifest:
-        with (rebaking.root / "build/ha/update.iso").open("rb") as iso:
+        with last_bundle(rebaking.root / "build/ha").open("rb") as iso:
             bundle = Bundle(iso, rebaking.clusters / "ha.yaml.secrets/signing.pub")
             bundle.verify_blobs()
             return bundle.manifest
@@ -104,7 +105,7 @@ def test_an_update_without_a_mirror_says_how_to_do_without(tmp_path: Path) -> No
 def test_an_update_has_the_rounds_that_the_one_before_lacked(rebaking: Project) -> None:
     def rounds(*words: str) -> list[int]:
         rebaking.doit("update", *words)
-        with (rebaking.root / "build/ha/update.iso").open("rb") as file:
+        with last_bundle(rebaking.root / "build/ha").open("rb") as file:
             manifests = Bundle(file, rebaking.clusters / "ha.yaml.secrets/signing.pub").rounds().values()
         assert all(before.generation.number < after.generation.number for before, after in pairwise(manifests))
         return [manifest.keys.number for manifest in manifests]

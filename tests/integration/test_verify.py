@@ -17,7 +17,8 @@ import pycdlib
 import pytest
 
 from recipes.agent.protocol import os_image
-from recipes.artifacts import payload, seed
+from recipes.agent.protocol.generation import Generation
+from recipes.artifacts import payload, seed, update
 from recipes.artifacts.operating_system import installer
 from recipes.artifacts.operating_system.image import OsImage
 from recipes.artifacts.operating_system.media import BootFiles
@@ -31,6 +32,7 @@ from recipes.sources.build_host import BuildHost
 from recipes.tasks.commands.verify import Verifier
 from recipes.tasks.context import Build
 from recipes.tasks.steps import disks
+from recipes.tasks.steps.operating_system import built_os
 from recipes.util.errors import BakeError
 from recipes.util.hashing import hash_file
 from recipes.util.progress import Lines
@@ -107,6 +109,13 @@ def build_cluster(folder: Path, cluster: Cluster) -> BuiltCluster:
     seed.write_payloads(
         {"worker-amd64": build.paths.payload("worker", "amd64")}, build.paths.volume, sign=sign, mtime=artifacts.MTIME
     )
+    systems = {full.arch: built_os(build, full.arch)}
+    first_round, last_round = (update.Update(cluster, build.secrets, Generation(number), systems) for number in (6, 7))
+    for bundle in (first_round, last_round):
+        bundle.add(full, build.paths.tarball(full), artifacts.fake_payload(build.paths.folder, cluster, full, parts))
+    iso, archive = build.paths.update(7, is_complete=False)
+    last_round.write(archive, mtime=artifacts.MTIME, omitted=(), earlier=[first_round])
+    update.write_iso(archive, iso, mtime=artifacts.MTIME)
     return BuiltCluster(build, full, thin)
 
 
@@ -292,7 +301,9 @@ def changed_bytes(data: bytes, positions: Iterable[int], path: Path) -> Iterator
         yield position
 
 
-@pytest.mark.parametrize("name", ["seeds/worker-1", "seeds/worker-2", "payloads/payloads", "boot-amd64/boot"])
+@pytest.mark.parametrize(
+    "name", ["seeds/worker-1", "seeds/worker-2", "payloads/payloads", "boot-amd64/boot", "update-7"]
+)
 def test_a_changed_byte_anywhere_in_an_iso_is_refused(built: BuiltCluster, tmp_path: Path, name: str) -> None:
     """Change the first, middle and last byte of each part, and the bytes that gzip ignores."""
     iso = built.build.paths.folder / f"{name}.iso"
@@ -348,6 +359,27 @@ def test_a_changed_disk_image_is_refused(built: BuiltCluster, other_cluster: Bui
     for other in (data[:-1], data + gzip.compress(b"more"), data + data):
         image.write_bytes(other)
         assert built.error(image)
+
+
+def test_an_update_bundle_is_checked_with_its_headers_and_padding(
+    built: BuiltCluster, other_cluster: BuiltCluster, tmp_path: Path
+) -> None:
+    iso, archive = built.build.paths.updates
+    for path in (iso, archive):
+        assert built.verify(path) == ["update to generation 7 of the cluster ha, intact"]
+        assert "another cluster" in other_cluster.error(path)
+    data = archive.read_bytes()
+    with tarfile.open(archive) as tar:
+        assert tar.getnames()[1:5] == ["node-files.age", "round-1.age", "round-1", "worker-amd64.img"]
+        edges = [edge for part in tar for edge in (part.offset + 1, part.offset_data, part.offset_data + part.size)]
+    signature_end = data.index(b"\n")
+    positions = [*edges, *(edge - 1 for edge in edges), *range(signature_end - 4, signature_end), len(data) - 1]
+    path = tmp_path / "changed.tar"
+    for position in changed_bytes(data, positions, path):
+        assert built.error(path), position
+    for other in (data[:100], data[: len(data) // 2], data[:-1], data + b"\0"):
+        path.write_bytes(other)
+        assert "changed or cut off" in built.error(path)
 
 
 # ---- the command ----------------------------------------------------------------------------------------------------

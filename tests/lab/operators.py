@@ -10,8 +10,9 @@ from dataclasses import dataclass, field
 
 from recipes.lab.lab import Lab
 from tests.conftest import Project
-from tests.lab.updates import WHOLE, carry
+from tests.lab.updates import BUNDLE, WHOLE, carry
 from tests.support import runbook
+from tests.support.doit_runs import last_bundle
 
 Action = Callable[[], object] | None
 
@@ -74,9 +75,9 @@ class Operator:
 
     def update(self) -> str:
         def carry_file() -> None:
-            carry(self.lab.machine("control-1"), self.lab.build / "update.iso")
+            carry(self.lab.machine("control-1"), last_bundle(self.lab.build))
 
-        return self.follow("update-the-cluster", by_hand={1: None, 3: carry_file}, FILE="/root/update.iso")
+        return self.follow("update-the-cluster", by_hand={1: None, 3: carry_file}, FILE=BUNDLE)
 
     def _type(self, text: str, machine: str, commands: str) -> str:
         lab = self.lab

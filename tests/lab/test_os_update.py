@@ -30,7 +30,7 @@ UNITS = "/etc/systemd/system"
 TO_CONSOLE = "[Service]\nStandardOutput=kmsg\nSyslogLevel=crit\nSyslogLevelPrefix=no\n"
 IN_TRIAL = "grep -q nodebake.trial /proc/cmdline"
 ESP = "/dev/vda1"
-UPDATE = steps("update-the-operating-system")[2].commands.strip().replace("FILE", "/root/update.iso")
+UPDATE = steps("update-the-operating-system")[2].commands.strip().replace("FILE", updates.BUNDLE)
 
 
 class Site:

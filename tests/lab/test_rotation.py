@@ -167,7 +167,7 @@ def check_that_the_new_key_encrypts_all_secrets(rotation: Rotation) -> None:
 def check_that_the_old_keys_cannot_come_back(rotation: Rotation) -> None:
     plane = rotation.lab.machine("control-1")
     updates.assert_refused(plane, "rollback", "already signs with the new keys")
-    output = plane.run("nodebake update /root/update.iso --yes", timeout=BOOT).stdout
+    output = plane.run(f"nodebake update {updates.BUNDLE} --yes", timeout=BOOT).stdout
     [unchanged] = re.findall("unchanged: (.*)", output)
     assert set(unchanged.split(", ")) == set(rotation.lab.machines) and "round" not in output, output
 

@@ -102,7 +102,7 @@ def refuse_bundles_that_do_not_fit(operator: Operator) -> None:
         machine = lab.machine(name)
         files = (f"/etc/nodebake/{file}.json", paths.INSTALLED)
         machine.run("sed", "-i.true", f"s/{edit}/; s/^[0-9a-f]*$/other/", *files)
-        updates.assert_refused(lab.machine("control-1"), "/root/update.iso --yes", reason)
+        updates.assert_refused(lab.machine("control-1"), f"{updates.BUNDLE} --yes", reason)
         for path in files:
             machine.run("mv", f"{path}.true", path)
 

@@ -29,6 +29,7 @@ from tests.lab.scenario import (
     writing,
 )
 from tests.lab.updates import (
+    BUNDLE,
     WHOLE,
     assert_refused,
     build,
@@ -42,6 +43,7 @@ from tests.lab.updates import (
     restarted_since,
     wait_message,
 )
+from tests.support.doit_runs import last_bundle
 
 WORKERS = ("worker-1", "worker-2")
 NETWORK = """\
@@ -194,8 +196,8 @@ def update_with_a_pause_and_power_cuts(operator: Operator) -> None:
     first, second, third, worker = map(lab.machine, ("control-1", "control-2", "control-3", "worker-1"))
     lab.machine("worker-2").crash()
     before = releases(lab)
-    second_bundle = carry(third, lab.build / "update.tar")
-    first.start("nodebake", "update", "/root/update.iso", "--yes", "--canary=20")
+    second_bundle = carry(third, last_bundle(lab.build).with_suffix(".tar"))
+    first.start("nodebake", "update", BUNDLE, "--yes", "--canary=20")
     wait_message(worker, "activating the update on control-1")
     assert_refused(third, second_bundle, "is running")
     third.run("nodebake update pause")
@@ -237,5 +239,5 @@ def lose_the_majority_of_etcd(operator: Operator) -> None:
     checks.wait_machine_reaches(lab, "worker-1", url, list(WORKERS))
     for name in ("control-1", "control-2"):
         lab.machine(name).crash()
-    assert_refused(lab.machine("control-3"), "/root/update.tar --yes", "no majority")
+    assert_refused(lab.machine("control-3"), "/root/bundle.tar --yes", "no majority")
     assert checks.fetch_from_machine(lab, "worker-1", url) in WORKERS

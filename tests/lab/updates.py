@@ -15,8 +15,10 @@ from recipes.lab.lab import Lab
 from recipes.lab.machine import Machine, wait
 from tests.conftest import Project
 from tests.lab.scenario import BOOT
+from tests.support.doit_runs import last_bundle
 
 WHOLE = 5 * BOOT  # timeout in seconds for an update of all machines
+BUNDLE = "/root/bundle.iso"  # where carry() puts the ISO of an update
 
 
 def build(lab: Lab, project: Project, *lines: str) -> Path:
@@ -26,7 +28,7 @@ def build(lab: Lab, project: Project, *lines: str) -> Path:
     kept = [line for line in file.read_text().splitlines() if not line.startswith(keys)]
     file.write_text("\n".join([*kept, *lines, ""]))
     project.doit(f"cluster={file}", "update")
-    return lab.build / "update.iso"
+    return last_bundle(lab.build)
 
 
 def change_payloads(project: Project, name: str = "later") -> Path:
@@ -56,9 +58,10 @@ def restarted_since(lab: Lab, earlier: Mapping[tuple[str, str], str]) -> set[tup
 
 
 def carry(machine: Machine, file: Path) -> str:
-    """Copy a file to a container, and return its path there."""
-    shutil.copyfile(file, f"/proc/{machine.pid}/root/root/{file.name}")
-    return f"/root/{file.name}"
+    """Copy a file to a container, and return its path there. A bundle replaces the one before, to save space."""
+    target = Path(BUNDLE).with_suffix(file.suffix) if file.name.startswith("update-") else Path("/root", file.name)
+    shutil.copyfile(file, f"/proc/{machine.pid}/root{target}")
+    return str(target)
 
 
 def copy_tarball(machine: Machine, tarball: Path, folder: str = "/root/later") -> str:

@@ -103,6 +103,11 @@ def sha256(path: Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
+def last_bundle(folder: Path) -> Path:
+    """Return the ISO that the last `doit update` has written into a cluster's build folder."""
+    return max(folder.glob("update-*.iso"), key=lambda path: path.stat().st_mtime_ns)
+
+
 def changed(before: Mapping[str, object], after: Mapping[str, object]) -> set[str]:
     return {name for name in before.keys() | after.keys() if before.get(name) != after.get(name)}
 

@@ -17,6 +17,7 @@ from .generation import Generation
 from .rotation import Keys, RotationStep
 
 MEMBER_NAME = "nodebake-update"  # of the manifest in the bundle's tar archive
+MAX_BYTES = 16 << 20  # of a signed manifest
 FORMAT_LINE = b"Nodebake update 4\n"  # signed too, so that nothing else with this key's signature is a manifest
 
 

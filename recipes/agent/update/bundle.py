@@ -16,11 +16,10 @@ from typing import BinaryIO
 from ..host.crypto import verify_manifest
 from ..protocol import paths
 from ..protocol.errors import UpdateError
-from ..protocol.manifest import MEMBER_NAME, Manifest, parse
+from ..protocol.manifest import MAX_BYTES, MEMBER_NAME, Manifest, parse
 
 _SECTOR_BYTES = 2048
 _SEARCH_BYTES = 1 << 20  # the archive begins within this part of an ISO
-_MAX_MANIFEST_BYTES = 16 << 20
 _CHUNK_BYTES = 1 << 20
 
 
@@ -101,11 +100,11 @@ class Bundle:
         for offset in range(0, len(beginning), _SECTOR_BYTES):
             with suppress(tarfile.HeaderError):
                 header = tarfile.TarInfo.frombuf(beginning[offset : offset + tarfile.BLOCKSIZE], "ascii", "replace")
-                if header.name == MEMBER_NAME and 0 < header.size <= _MAX_MANIFEST_BYTES:
+                if header.name == MEMBER_NAME and 0 < header.size <= MAX_BYTES:
                     return offset + tarfile.BLOCKSIZE, header.size
         raise UpdateError(
             "cannot start the update: the file is not an update bundle",
-            "Use the update.iso or update.tar that this command writes on the build host: doit update",
+            "Use the update-N.iso or update-N.tar that this command writes on the build host: doit update",
         )
 
     def _read(self, offset: int, size: int) -> Iterator[bytes]:

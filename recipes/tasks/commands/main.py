@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,7 +12,7 @@ from recipes.clusterfile import validation
 from recipes.credentials import encryption, recovery, store
 from recipes.credentials.profiles import admin_owner
 from recipes.model.cluster import Cluster, Node
-from recipes.tasks import history, last_build, secret_files
+from recipes.tasks import handover, history, last_build, secret_files
 from recipes.tasks.commands import report
 from recipes.tasks.commands.bump import change_version
 from recipes.tasks.commands.diff import describe
@@ -158,22 +158,27 @@ def reveal(build: Build, words: Sequence[str]) -> None:
         print(recovery.read_key(Path(name), secrets.recovery_identity))
 
 
-def finish(build: Build, selected: Sequence[str]) -> None:
-    """Print what was built, and what to do next.
+def finish(build: Build, selected: Sequence[str], receipts: Sequence[Mapping[str, str]]) -> None:
+    """Write SHA256SUMS. Print what was built, and what to do next.
 
     Args:
         selected: Names of doit tasks, such as node, node:worker-3 or disk.
+        receipts: The values of the tasks that ran or were up to date, see handover.receipt().
     """
     kinds = {task.partition(":")[0] for task in selected}
     if "lab" in selected or kinds & {"node", "disk", "update"}:
         history.remember(build)
         last_build.remember(build, _built_machines(build.cluster, selected))
+    current = handover.digests_in(receipts)
+    listed = handover.write(build, current) if current else {}
     for kind, summarize in (("node", report.summary), ("disk", report.disks)):
         if kind in kinds:
             nodes = [node for node in build.cluster.nodes if kind in selected or f"{kind}:{node.name}" in selected]
             print(summarize(build, nodes))
     if "update" in selected:
-        print(report.update(build))
+        print(report.update(build, *(path for path in build.paths.updates if path.name in current)))
+    if listed and "lab" not in selected:
+        print(report.checksums(build, listed))
 
 
 def _built_machines(cluster: Cluster, selected: Sequence[str]) -> Sequence[Node]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from datetime import datetime
 from pathlib import Path
 
@@ -63,9 +63,8 @@ def disks(build: Build, nodes: Sequence[Node]) -> str:
     return "\n".join(lines)
 
 
-def update(build: Build) -> str:
+def update(build: Build, iso: Path, tar: Path) -> str:
     """Describe the update bundle, and how to use it."""
-    iso, tar = build.paths.updates
     boot = "\nWith thin media, use them together with this build's boot.iso." if BootMedia(build).keys() else ""
     return (
         f"\nWrote the update bundle {_short(iso)} ({_size(iso)}), and the same as {tar.name}.\n"
@@ -74,6 +73,14 @@ def update(build: Build) -> str:
         f"The ISOs in {_short(build.paths.seeds)} are new too. Use them for machines that you install after the update."
         f"{boot}"
     )
+
+
+def checksums(build: Build, listed: Collection[str]) -> str:
+    """Describe SHA256SUMS, which lists these paths, and name the machines whose ISOs it lacks."""
+    lines = [f"Files to hand over: {len(listed):,}, listed and signed in {_short(build.paths.checksums[0])}."]
+    if missing := [node.name for node in build.cluster.nodes if f"seeds/{node.name}.iso" not in listed]:
+        lines.append(f"Not listed until you run doit: {abbreviate(missing)}.")
+    return "\n".join(lines)
 
 
 def _machine_table(head: Sequence[str], nodes: Sequence[Node], row: Callable[[Node], Sequence[str]]) -> list[str]:

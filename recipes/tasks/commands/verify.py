@@ -1,7 +1,8 @@
 """Check that artifacts are unchanged, byte for byte, and belong to this cluster: `doit verify FILE ...`.
 
 Everything in a node tarball is signed, and the signature block names the payload's digest. An ISO also has bytes
-outside of its tarball, which are built again and compared. A disk image is signed as a whole.
+outside of its tarball, which are built again and compared. A disk image is signed as a whole, and an update bundle
+through its manifest. verify_unsigned.py checks the files that contain no signature.
 """
 
 from __future__ import annotations
@@ -18,8 +19,9 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 
+from recipes.agent.protocol import manifest
 from recipes.agent.protocol.untrusted import InvalidArchive
-from recipes.artifacts import payload, seed, tarball
+from recipes.artifacts import payload, seed, tarball, update
 from recipes.artifacts.operating_system import installer
 from recipes.artifacts.operating_system.media import BootFiles
 from recipes.artifacts.tarball import Contents
@@ -28,6 +30,7 @@ from recipes.credentials.store import Life
 from recipes.formats import iso, signed_gzip
 from recipes.installer.settings import ENCRYPTED_TARBALL, PAYLOAD
 from recipes.model.cluster import Arch
+from recipes.tasks.commands.verify_unsigned import UnsignedFiles
 from recipes.tasks.context import Build
 from recipes.tasks.steps.boot_media import BootMedia, boot_files
 from recipes.util import filecopy
@@ -39,6 +42,8 @@ _COPY_AGAIN = "do not use it. Copy it again, or build it again"
 _GZIP = b"\x1f\x8b"
 _SQUASHFS = b"hsqs"
 _TAR = b"ustar"
+_ISO = b"CD001"
+_ISO_OFFSET = 16 * iso.BLOCK + 1  # ECMA-119, 8.1.2
 _LARGEST_ENCRYPTED = 256 << 20  # bytes
 
 
@@ -53,6 +58,7 @@ class Verifier:
         self._build = build
         self._key = build.secrets.signing.public_pem
         self._payloads = dict(self._built_payloads())  # SHA-256 (hex) -> name
+        self._unsigned = UnsignedFiles(build)
         self._boot_digests: dict[Arch, Mapping[str, str]] = {}
 
     def verify(self, path: Path) -> str:
@@ -62,26 +68,32 @@ class Verifier:
             BakeError: If it was changed, if it belongs to another cluster, or if it is not an artifact.
         """
         try:
-            with path.open("rb") as file:
-                start = file.read(512)
+            start = _beginning(path)
         except OSError as error:
             remedy = "check the path and your permissions"
             raise BakeError(f"cannot read this file: {error.strerror}", where=path, remedy=remedy) from error
         try:
             with disk_errors(self._build.paths.folder):  # temporary copies are written there
-                if start.startswith(_GZIP):
-                    return _description(signed_gzip.check(path, partial(store.sign, self._build.secrets)))
-                if start.startswith(_SQUASHFS):
-                    return self._check_payload(path, path)
-                if start[257:].startswith(_TAR):
-                    return _description(self._check_tarball(path, path).about)
-                return self._check_iso(path)
+                return self._check(path, start)
         except OSError as error:
             remedy = "check that the media can be read"
             raise BakeError(f"cannot verify this file: {error}", where=path, remedy=remedy) from error
         except InvalidArchive as error:
-            remedy = "name an intact tarball, seed ISO, boot.iso, payload, payloads.iso or disk image (.raw.gz)"
-            raise BakeError(f"cannot verify this file: {error}", where=path, remedy=remedy) from error
+            raise BakeError(f"cannot verify this file: {error}", where=path, remedy=_COPY_AGAIN) from error
+
+    def _check(self, path: Path, start: bytes) -> str:
+        """Check a file according to its first bytes, and return its description."""
+        if start.startswith(_GZIP) and path.name != self._build.paths.trust.name:
+            return _description(signed_gzip.check(path, partial(store.sign, self._build.secrets)))
+        if start.startswith(_SQUASHFS):
+            return self._check_payload(path, path)
+        if start.startswith(f"{manifest.MEMBER_NAME}\0".encode()):
+            return self._bundle_description(update.check(path, self._key)[0])
+        if start.startswith(_TAR, 257):
+            return _description(self._check_tarball(path, path).about)
+        if start.startswith(_ISO, _ISO_OFFSET):
+            return self._check_iso(path)
+        return self._unsigned.check(path)
 
     def _built_payloads(self) -> Iterator[tuple[str, str]]:
         """Yield digest and name of the payloads in the build folder."""
@@ -115,7 +127,7 @@ class Verifier:
         return f"payload {name} of the cluster {self._build.cluster.name}, intact"
 
     def _check_iso(self, path: Path) -> str:
-        """Check a seed ISO, boot.iso or payloads.iso, and return its description.
+        """Check a seed ISO, boot.iso, payloads.iso or the ISO of an update, and return its description.
 
         pycdlib only finds the files. It ignores unused areas, so the whole ISO is compared with one built again.
         """
@@ -125,6 +137,8 @@ class Verifier:
             rebuilt = folder / "rebuilt.iso"
             if "node.tar" in files or ENCRYPTED_TARBALL in files:
                 return _description(self._check_seed(path, files, rebuilt).about)
+            if update.ARCHIVE in files:
+                return self._check_bundle_iso(path, files[update.ARCHIVE], rebuilt)
             if iso.EFI_IMAGE in files:
                 return self._check_boot_iso(path, files, rebuilt)
             return self._check_payloads_iso(path, files, rebuilt)
@@ -200,6 +214,15 @@ class Verifier:
             where=path,
             remedy="name a seed of the same build first: doit verify NODE.iso boot.iso",
         )
+
+    def _check_bundle_iso(self, path: Path, archive: Path, rebuilt: Path) -> str:
+        bundle, mtime = update.check(archive, self._key)
+        update.write_iso(archive, rebuilt, mtime=mtime)
+        _compare(path, rebuilt, path, "the part of this ISO outside of the update bundle")
+        return self._bundle_description(bundle)
+
+    def _bundle_description(self, bundle: manifest.Manifest) -> str:
+        return f"{manifest.title(bundle.generation.number)} of the cluster {self._build.cluster.name}, intact"
 
     def _check_payloads_iso(self, path: Path, files: Mapping[str, Path], rebuilt: Path) -> str:
         payloads: dict[str, Path] = {}

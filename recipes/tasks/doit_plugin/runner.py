@@ -96,18 +96,20 @@ class Runner(DoitRunner):  # type: ignore[misc]
     def _is_parallel(self, task: Any) -> bool:
         return task.meta is PARALLEL
 
-    def _execute_in_worker(self, name: str) -> tuple[Any, list[Path]]:
-        """Run a task in a worker process. Return its failure or None, and the files that are not yet synced."""
-        return self._tasks[name].execute(self.stream), pending_syncs()
+    def _execute_in_worker(self, name: str) -> tuple[Any, Any, list[Path]]:
+        """Run a task in a worker process. Return its failure or None, its values, and the files to sync."""
+        task = self._tasks[name]
+        return task.execute(self.stream), task.values, pending_syncs()
 
-    def _finish_next(self, pool: WorkerPool[tuple[Any, list[Path]]]) -> Any:
+    def _finish_next(self, pool: WorkerPool[tuple[Any, Any, list[Path]]]) -> Any:
         """Wait until a parallel task has finished, and return its node in doit's graph."""
         try:
-            name, (failure, unsynced) = pool.next()
+            name, (failure, values, unsynced) = pool.next()
         except BakeError as error:
             raise InvalidTask(error_message(error)) from error
         defer_syncs(unsynced)
         node = self._nodes.pop(name)
+        node.task.values = values
         self.process_task_result(node, failure)
         return node
 
@@ -119,13 +121,15 @@ class Reporter(ConsoleReporter):  # type: ignore[misc]
     """Print a line for each task that runs, and errors in Nodebake's format.
 
     Attributes:
-        at_end: Called with the names of the selected tasks after a build without failures.
+        at_end: Called after a build without failures, with the names of the selected tasks, and the values of all
+            tasks that ran or were up to date.
     """
 
     desc = "one line for each task that runs"
-    at_end: Callable[[list[str]], None] | None = None
+    at_end: Callable[[list[str], list[dict[str, str]]], None] | None = None
 
     def initialize(self, tasks: Any, selected_tasks: list[str]) -> None:
+        self._tasks = tasks
         self._selected = list(selected_tasks)
         self._failed = False
 
@@ -152,7 +156,7 @@ class Reporter(ConsoleReporter):  # type: ignore[misc]
 
     def complete_run(self) -> None:
         if not self._failed and sys.exc_info()[0] is None and Reporter.at_end is not None:
-            Reporter.at_end(self._selected)
+            Reporter.at_end(self._selected, [task.values for task in self._tasks.values() if task.values])
 
 
 CONFIG = {"backend": "state", "check_file_uptodate": Checker, "reporter": Reporter, "verbosity": 2}

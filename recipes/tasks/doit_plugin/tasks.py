@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from doit.exceptions import TaskFailed
 
+from recipes.tasks import handover
 from recipes.tasks.doit_plugin.errors import error_message
 from recipes.tasks.fingerprint import digest
 from recipes.tasks.steps.step import Step
@@ -40,7 +41,7 @@ def task(step: Step[None], *, after: Sequence[str] = ()) -> Task:
 
 
 def _task(step: Step[Any], key: Any, needs: Sequence[Step[Any]], after: Sequence[str]) -> Task:
-    actions = [action(step.run, key)]
+    actions = [action(_run, step, key)]
     if step.uses_lock:
         actions.append(action(step.build.remember_lock))
     return {
@@ -52,6 +53,11 @@ def _task(step: Step[Any], key: Any, needs: Sequence[Step[Any]], after: Sequence
         "clean": True,
         "meta": PARALLEL if step.parallel else None,
     }
+
+
+def _run(step: Step[Key], key: Key) -> dict[str, str]:
+    step.run(key)
+    return handover.receipt(step.build, step.deliverables(key))
 
 
 @cache  # thousands of machines need the same payload
@@ -75,17 +81,21 @@ class _UpToDate:
             return False
         current = digest({"code": self._step.build.code, **inputs})
         task.value_savers.append(lambda: {"inputs": current})
-        return values.get("inputs") == current and self._step.is_intact(self._key)
+        if values.get("inputs") != current or handover.is_forged(self._step.build, values):
+            return False
+        return self._step.is_intact(self._key)
 
 
-def action(run: Callable[..., object], *arguments: object) -> Callable[[], TaskFailed | None]:
-    """Return a doit action. A BakeError fails the task with its message, any other exception with a traceback."""
+def action(run: Callable[..., dict[str, str] | None], *arguments: object) -> Callable[[], object]:
+    """Return a doit action. A BakeError fails the task with its message, any other exception with a traceback.
 
-    def act() -> TaskFailed | None:
+    doit stores what `run` returns as the task's values, and restores them in each build that finds the task up to date.
+    """
+
+    def act() -> object:
         try:
-            run(*arguments)
+            return run(*arguments)
         except BakeError as error:
             return TaskFailed(error_message(error))
-        return None
 
     return act

@@ -1,4 +1,4 @@
-"""Steps that write the files that stay at the build host: for administrators, and for editors."""
+"""Steps that write the files for administrators and for editors."""
 
 from __future__ import annotations
 
@@ -36,6 +36,9 @@ class AdminFiles(ClusterStep):
     def outputs(self, key: None) -> Sequence[Path]:
         return admin_files(self.build)
 
+    def deliverables(self, key: None) -> Sequence[Path]:
+        return [path for path in self.outputs(key) if path not in self.build.paths.kubeconfigs.values()]
+
     def run(self, key: None) -> None:
         build = self.build
         paths = self.build.paths
@@ -53,8 +56,11 @@ class Schema(ClusterStep):
         return [self.build.paths.schema]
 
     def run(self, key: None) -> None:
-        text = json.dumps(schema.json_schema(), indent=1)
-        atomic.write(self.build.paths.schema, text.encode() + b"\n")
+        atomic.write(self.build.paths.schema, schema_document())
+
+
+def schema_document() -> bytes:
+    return json.dumps(schema.json_schema(), indent=1).encode() + b"\n"
 
 
 def admin_files(build: Build) -> list[Path]:

@@ -32,6 +32,9 @@ class BootMedia(ArchitectureStep):
     def outputs(self, key: Arch) -> Sequence[Path]:
         return [self.build.paths.boot_iso(key), self.build.paths.ipxe_script(key)]
 
+    def deliverables(self, key: Arch) -> Sequence[Path]:
+        return self.outputs(key)
+
     def run(self, key: Arch) -> None:
         boot_files(self.build, key).write_iso(self.build.paths.boot_iso(key))
         atomic.write(self.build.paths.ipxe_script(key), media.IPXE_SCRIPT)

@@ -29,6 +29,9 @@ class Disks(MachineStep):
     def outputs(self, key: Node) -> Sequence[Path]:
         return [self.build.paths.disk(key)]
 
+    def deliverables(self, key: Node) -> Sequence[Path]:
+        return self.outputs(key)
+
     def check(self, nodes: Sequence[Node]) -> None:
         """Raise BakeError if the disk images of these machines cannot be what the cluster file asks for."""
         cluster = self.build.cluster

@@ -45,6 +45,10 @@ class Seeds(MachineStep):
     def outputs(self, key: Node) -> Sequence[Path]:
         return [self.build.paths.seed(key), self.build.paths.tarball(key)]
 
+    def deliverables(self, key: Node) -> Sequence[Path]:
+        # The tarball has the secrets in plain text that a passphrase protects in the ISO.
+        return [self.build.paths.seed(key)] if self.build.cluster.needs_passphrase(key) else self.outputs(key)
+
     def run(self, key: Node) -> None:
         build = self.build
         paths = self.build.paths

@@ -52,6 +52,9 @@ class OperatingSystems(ArchitectureStep):
     def outputs(self, key: Arch) -> Sequence[Path]:
         return [self.build.paths.record("os", key), self.build.paths.os_sbom(key)]
 
+    def deliverables(self, key: Arch) -> Sequence[Path]:
+        return [self.build.paths.os_sbom(key)]
+
     def is_intact(self, key: Arch) -> bool:
         return records.is_complete(self.build.paths.record("os", key), self.build.record_digests)
 

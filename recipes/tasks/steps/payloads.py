@@ -44,6 +44,9 @@ class Payloads(PayloadStep):
         paths = self.build.paths
         return [paths.payload_record(*key), paths.payload(*key), paths.payload_sbom(*key)]
 
+    def deliverables(self, key: PayloadKey) -> Sequence[Path]:
+        return [self.build.paths.payload(*key), self.build.paths.payload_sbom(*key)]
+
     def is_intact(self, key: PayloadKey) -> bool:
         return records.is_intact(self.build.paths.payload_record(*key), self.build.record_digests)
 
@@ -132,6 +135,9 @@ class Volume(ClusterStep):
 
     def outputs(self, key: None) -> Sequence[Path]:
         return [self.build.paths.volume]
+
+    def deliverables(self, key: None) -> Sequence[Path]:
+        return self.outputs(key)
 
     def run(self, key: None) -> None:
         payloads = self.build.cluster.payloads

@@ -59,6 +59,10 @@ class Step(ABC, Generic[Key]):
     def outputs(self, key: Key) -> Sequence[Path]:
         """Return the files that run() writes. The first one changes whenever another one does."""
 
+    def deliverables(self, key: Key) -> Sequence[Path]:
+        """Return the files of the last run() that are handed over to a site. SHA256SUMS lists them."""
+        return []
+
     def is_intact(self, key: Key) -> bool:
         """Return whether the outputs are as run() wrote them, and what they refer to still exists."""
         return True

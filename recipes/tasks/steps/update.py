@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from recipes.agent.protocol.manifest import title
-from recipes.artifacts import node, seed, update
+from recipes.artifacts import node, update
 from recipes.artifacts.operating_system.image import OsImage
 from recipes.artifacts.update import Update
 from recipes.credentials import rotation
@@ -26,7 +26,7 @@ _NOTHING: dict[str, Any] = {"generation": 0, "payloads": {}, "keys": 0}
 
 
 class UpdateBundle(ClusterStep):
-    """Writes update.tar and update.iso.
+    """Writes the bundle as a tar archive and as an ISO. The bundles of other generations stay.
 
     Args:
         is_complete: Also include the payloads, operating systems and key rotations of the ISOs and earlier updates.
@@ -40,11 +40,13 @@ class UpdateBundle(ClusterStep):
         return None  # run each time: the content depends on the record of the last bundle
 
     def outputs(self, key: None) -> Sequence[Path]:
-        return self.build.paths.updates
+        return self.build.paths.updates  # for `doit clean`: the next bundle's name is not known before the build
+
+    def deliverables(self, key: None) -> Sequence[Path]:
+        return self.build.paths.update(history.generation(self.build).number, is_complete=self._is_complete)
 
     def run(self, key: None) -> None:
         build = self.build
-        iso, tar = self.build.paths.updates
         files = NodeFiles(self.build)
         if build.round is not None:
             raise BakeError(
@@ -70,8 +72,9 @@ class UpdateBundle(ClusterStep):
         earlier = [
             _round(build.with_secrets(secrets), systems) for secrets in rounds if secrets.authorities_end > build.now
         ]
+        iso, tar = self.deliverables(key)
         bundle.write(tar, mtime=build.mtime, omitted=omitted, earlier=earlier)
-        seed.write_iso({tar.name: tar}, iso, label=update.LABEL, mtime=build.mtime)
+        update.write_iso(tar, iso, mtime=build.mtime)
         included = {"generation": generation.number, "payloads": payloads, "keys": build.secrets.keys.number}
         record.remember("last", "update", {"identity": identity, **included, "base": base})
         if omitted - set(from_isos.values()):

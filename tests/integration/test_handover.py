@@ -1,0 +1,219 @@
+"""Follow the page "Hand over media" as operator and as reviewer, and check what each kind of build lists."""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+import subprocess
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from recipes.credentials import store
+from recipes.sources.build_host import BuildHost
+from recipes.tasks import handover
+from recipes.tasks.commands.verify import Verifier
+from recipes.tasks.context import Build
+from recipes.tasks.steps.admin import AdminFiles, Schema
+from recipes.tasks.steps.machines import Seeds
+from recipes.util import atomic
+from recipes.util.errors import BakeError
+from recipes.util.progress import Lines
+from recipes.util.statefile import StateFile
+from tests.conftest import copy_project
+from tests.support import artifacts, doit_runs, runbook, samples
+from tests.support.cluster_files import SMALL
+from tests.support.doit_runs import artifacts_of, tasks_in
+
+pytestmark = pytest.mark.needs("openssl")
+COPY, KEY, LIST, FILES, ADDED = (step for step in runbook.steps("../how-to/hand-over-media") if step.commands)
+SEED = "seeds/worker-1.iso"
+SBOM = "os/amd64.cdx.json"
+SIGN = (
+    "openssl ecparam -genkey -name prime256v1 -out ../key;"
+    "openssl dgst -sha256 -sign ../key -out SHA256SUMS.sig SHA256SUMS"
+)
+
+
+def bash(commands: str, folder: Path) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(["bash", "-ec", commands], cwd=folder, capture_output=True, text=True)
+
+
+def hand_over(folder: Path, target: Path) -> Path:
+    bash(COPY.commands.replace("DIR", str(target)), folder).check_returncode()
+    return target
+
+
+def failing_step(folder: Path, fingerprint: str) -> runbook.Step | None:
+    """Return the reviewer's first step that does not print what the page promises."""
+    for step in (KEY, LIST, FILES, ADDED):
+        done = bash(step.commands, folder)
+        promised = "".join(step.promised).replace("FINGERPRINT", f"{fingerprint}  -")
+        if (done.stdout + done.stderr).strip() != promised:
+            return step
+    return None
+
+
+def listed(folder: Path) -> set[str]:
+    return set((folder / "SHA256SUMS").read_text().split()[1::2])
+
+
+def finish_with(build: Build, *names: str) -> set[str]:
+    """End a build that has written these files, and return what it lists."""
+    receipt = handover.receipt(build, [build.paths.folder / name for name in names])
+    handover.write(build, handover.digests_in([receipt]))
+    return listed(build.paths.folder)
+
+
+@pytest.fixture
+def build(tmp_path: Path) -> Build:
+    """A build with the administrators' real files, and with text in place of a seed and a bill of materials."""
+    host = BuildHost(build=tmp_path / "build", progress=Lines(), choices=StateFile(tmp_path / "ha.lock"))
+    build = Build(replace(samples.ha(), bake_ssh_host_keys=True), host, tmp_path / "secrets", artifacts.NOW)
+    AdminFiles(build).run(None)
+    for name in (SEED, SBOM, "seeds/removed.iso"):
+        atomic.write(build.paths.folder / name, name.encode())
+    finish_with(build, SEED, SBOM, *(path.name for path in AdminFiles(build).deliverables(None)))
+    return build
+
+
+def test_the_page_copies_no_kubeconfig_and_no_leftover(build: Build, tmp_path: Path) -> None:
+    copy = hand_over(build.paths.folder, tmp_path / "copy")
+    names = {str(path.relative_to(copy)) for path in copy.rglob("*") if path.is_file()}
+    assert names == {SEED, SBOM, "trust.tar.gz", "known_hosts", "SHA256SUMS", "SHA256SUMS.sig", "signing.pub"}
+    assert failing_step(copy, store.fingerprint(build.secrets)) is None
+    assert failing_step(build.paths.folder, store.fingerprint(build.secrets)) == ADDED
+    some_files = FILES.commands.replace("--quiet", "--ignore-missing")
+    assert bash(f"rm -r os trust.tar.gz known_hosts; {some_files}", copy).stdout == f"{SEED}: OK\nall intact\n"
+
+
+def test_no_plain_tarball_travels_with_an_encrypted_iso(build: Build) -> None:
+    seeds = Seeds(replace(build, cluster=replace(build.cluster, iso_passphrase=True)))
+    assert [path.name for path in seeds.deliverables(build.cluster.node("control-1"))] == ["control-1.iso"]
+
+
+def test_the_reviewer_finds_each_manipulation(build: Build, tmp_path: Path) -> None:
+    manipulations = {
+        f"{SIGN}; openssl pkey -in ../key -pubout -out signing.pub": KEY,
+        SIGN: LIST,
+        "touch more; sha256sum more >>SHA256SUMS": LIST,
+        "rm known_hosts; sed -i /known_hosts/d SHA256SUMS": LIST,
+        f"echo >>{SEED}": FILES,
+        f"rm {SEED}": FILES,
+        f"touch {SEED}.exe": ADDED,
+        "touch .hidden": ADDED,
+        "touch seeds/SHA256SUMS": ADDED,
+        r"touch $'known_hosts\ntrust.tar.gz'": ADDED,
+        r"touch $'\xff'": ADDED,
+        "mv seeds ..; ln -s ../seeds": ADDED,
+        "echo smuggled >>signing.pub": ADDED,
+    }
+    for number, (commands, expected) in enumerate(manipulations.items()):
+        copy = hand_over(build.paths.folder, tmp_path / str(number))
+        bash(commands, copy).check_returncode()
+        assert failing_step(copy, store.fingerprint(build.secrets)) == expected, commands
+
+
+def test_a_partial_build_keeps_other_files_until_something_changes(build: Build) -> None:
+    build.paths.known_hosts.unlink()
+    assert finish_with(build, SEED) == {SEED, SBOM, "trust.tar.gz"}
+    changed = replace(build, cluster=replace(build.cluster, nodes=build.cluster.nodes[:-1]))
+    assert finish_with(changed, SEED) == {SEED}
+    assert finish_with(changed, SBOM) == {SEED, SBOM}
+    build.ownership.remember(build.ownership.last()._replace(number=9))
+    assert finish_with(changed, SEED) == {SEED}
+
+
+def test_a_line_that_was_added_to_the_list_is_not_signed(build: Build) -> None:
+    bash("sha256sum seeds/removed.iso >>SHA256SUMS", build.paths.folder).check_returncode()
+    assert finish_with(build, SEED) == {SEED}
+
+
+def test_verify_checks_files_that_contain_no_signature(build: Build, tmp_path: Path) -> None:
+    paths = build.paths
+    Schema(build).run(None)
+    verifier = Verifier(build)
+    for path in (*paths.checksums, *AdminFiles(build).outputs(None), paths.schema, paths.folder / SBOM):
+        assert ", intact" in verifier.verify(path)
+        content = path.read_bytes()
+        path.write_bytes(content + b"\n")
+        with pytest.raises(BakeError, match="changed"):
+            verifier.verify(path)
+        path.write_bytes(content)
+    earlier = hand_over(paths.folder, tmp_path / "earlier")
+    (paths.folder / SBOM).write_text("later")
+    finish_with(build, SBOM)
+    assert verifier.verify(earlier / SBOM) == f"{SBOM} of the cluster ha, intact"
+    bash(f"{SIGN}; openssl pkey -in ../key -pubout -out signing.pub", earlier).check_returncode()
+    with pytest.raises(BakeError, match="changed"):
+        verifier.verify(earlier / SBOM)
+
+
+# ---- with real components -------------------------------------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def complete(warm_cache: None, tmp_path_factory: pytest.TempPathFactory) -> doit_runs.BuildHost:
+    """A cluster with thin media and every kind of file, from three builds."""
+    host = doit_runs.add_cluster(copy_project(tmp_path_factory.mktemp("handover")), "small", SMALL)
+    for words in ([], ["update"], ["disk:worker-1"]):
+        host.doit(*words)
+    return host
+
+
+@pytest.fixture
+def editing(complete: doit_runs.BuildHost, tmp_path: Path) -> doit_runs.BuildHost:
+    return replace(complete, project=complete.project.clone(tmp_path / "project"))
+
+
+@pytest.mark.built
+def test_the_reviewer_accepts_a_real_build(complete: doit_runs.BuildHost, tmp_path: Path) -> None:
+    times = {path: path.stat().st_mtime_ns for path in complete.build.glob("SHA256SUMS*")}
+    complete.doit()
+    assert {path: path.stat().st_mtime_ns for path in times} == times
+    [fingerprint] = re.findall(r"signed with the key\s+(\w+)", complete.doit("info"))
+    assert failing_step(hand_over(complete.build, tmp_path / "copy"), fingerprint) is None
+    files = {str(path.relative_to(complete.build)) for path in complete.build.rglob("[!.]*") if path.is_file()}
+    records = {name for name in files if name.endswith(".json") and not name.endswith(".cdx.json")}
+    assert files - listed(complete.build) == {*records, "admin.conf", "SHA256SUMS", "SHA256SUMS.sig", "signing.pub"}
+
+
+@pytest.mark.built
+def test_verify_knows_every_file_of_a_real_build(complete: doit_runs.BuildHost) -> None:
+    files = [path for path in complete.build.rglob("*") if path.is_file()]
+    output = complete.doit("verify", *map(str, files), fails=True)
+    for path in files:
+        is_state = path.name == "cluster.json" or path.name.startswith(".")
+        assert re.search(f"{re.escape(str(path))}: .*{'working file' if is_state else ', intact'}", output), output
+
+
+@pytest.mark.built
+def test_files_that_are_out_of_date_leave_the_list(editing: doit_runs.BuildHost) -> None:
+    before = listed(editing.build)
+    first_bundle = (editing.build / "update-1.iso").read_bytes()
+    editing.file.write_text(SMALL.rpartition("  - ")[0] + "maxPods: 90\n")
+    assert "Not listed until you run doit: control-1." in editing.doit("node:worker-1")
+    assert artifacts_of("worker-1") < listed(editing.build) < before - artifacts_of("control-1")
+    assert "update-2.iso" in editing.doit("update")
+    outdated = {*artifacts_of("worker-2"), "disks/worker-1.raw.gz", "update-1.iso", "update-1.tar"}
+    assert listed(editing.build) == before - outdated | {"update-2.iso", "update-2.tar"}
+    assert "update-2-full.iso" in editing.doit("update", "include=all")
+    assert "update to generation 2 " in editing.doit("verify", str(editing.build / "update-2-full.tar"))
+    assert (editing.build / "update-1.iso").read_bytes() == first_bundle
+    editing.doit("clean")
+    assert not [*editing.build.glob("update*"), *editing.build.glob("SHA256SUMS*")]
+
+
+@pytest.mark.built
+def test_a_file_that_was_changed_after_its_build_is_not_signed(editing: doit_runs.BuildHost) -> None:
+    seed = editing.build / SEED
+    original = doit_runs.sha256(seed)
+    seed.write_text("forged")
+    editing.doit("node:worker-1")
+    assert f"{original}  {SEED}" in (editing.build / "SHA256SUMS").read_text()
+    with closing(sqlite3.connect(editing.build / ".state.db")) as database, database:
+        database.execute("update doit set task_data = replace(task_data, ?, ?)", (original, doit_runs.sha256(seed)))
+    assert tasks_in(editing.doit("node:worker-1")) == {"node:worker-1"}
+    assert doit_runs.sha256(seed) == original
