@@ -3,12 +3,15 @@
 A document lists every fetched file with its origin, package URL and SHA-256. The modules of Go programs are read from
 the build information in the programs. The contents of images that Nodebake did not build are marked as unknown. The
 same contents always give the same bytes.
+
+A scanner skips what it does not understand, without an error. tests/integration/test_scanners.py shows what Trivy and
+Grype need.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from importlib.metadata import version
@@ -17,20 +20,25 @@ from typing import Any
 from urllib.parse import quote
 from uuid import UUID, uuid5
 
+from debian.debian_support import Version
+
 from recipes.agent.protocol.image_names import containerd_name, parse
 from recipes.formats import gobuildinfo
-from recipes.formats.gobuildinfo import BuildInfo, Module
+from recipes.formats.gobuildinfo import Module
 from recipes.model.cluster import Arch
 from recipes.model.files import Fetched, File, Image, Origin
 from recipes.render.overlays import CURRENT
+from recipes.sources import licenses
 from recipes.sources.components import Component, load_components
+from recipes.sources.debian.metadata import Package, SourcePackage
 from recipes.sources.oci.archive import images_in
 
 PATH = f"{CURRENT}/payload.cdx.json"
 IDENTITY = "/etc/nodebake/node.cdx.json"
 _NAMESPACE = UUID("5d3f4c0e-8a1b-4c53-9d0a-736f66747762")
 _VERSION = version("nodebake")
-_DISTRIBUTION = "debian-13"
+_DEBIAN_RELEASE = "13"
+_DISTRIBUTION = f"debian-{_DEBIAN_RELEASE}"
 
 Entry = dict[str, Any]
 
@@ -42,7 +50,7 @@ def payload(
     contents: Iterable[File],
     binaries: Mapping[str, Sequence[Fetched]],
     images: Sequence[Image],
-    packages: Iterable[Fetched],
+    packages: Iterable[Package],
     *,
     mtime: int,
 ) -> File:
@@ -52,10 +60,10 @@ def payload(
         title: The payload's title.
         release: The digest that names the payload's folder, used as the version.
         binaries: Component -> its files. They are the contents of images that Nodebake builds.
-        packages: The Debian packages from which the payload has programs and libraries.
+        packages: The Debian packages from which the payload and its images have programs and libraries.
         mtime: Seconds since 1970.
     """
-    document = _Document(arch)
+    document = _Document(arch, packages)
     for file in contents:
         if file.source is None or file.origin is None or file.sha256 is None:
             continue  # written by Nodebake, not fetched
@@ -65,8 +73,6 @@ def payload(
             document.add_image(file, image, [program for program in programs if program.name == image.name])
         if not archived_images:
             document.add_program(PurePosixPath(file.path).name, file.source, file.origin, file.sha256, file.path)
-    for deb in packages:
-        document.add_deb(deb)
     return File(PATH, data=document.as_json(title, release, mtime))
 
 
@@ -93,15 +99,13 @@ def node_files(title: str, payload_title: str, sha256: str, created: datetime) -
     return File(IDENTITY, data=_document_json(component, {payload_ref: entry}, {machine_ref: {payload_ref}}, created))
 
 
-def system(title: str, release: str, arch: Arch, debs: Iterable[Fetched], *, mtime: int) -> bytes:
+def system(title: str, release: str, arch: Arch, packages: Iterable[Package], *, mtime: int) -> bytes:
     """Return the bill of materials of a system that consists of these Debian packages.
 
     Args:
         mtime: Seconds since 1970.
     """
-    document = _Document(arch)
-    for deb in debs:
-        document.add_deb(deb)
+    document = _Document(arch, packages)
     return document.as_json(title, release, mtime)
 
 
@@ -128,48 +132,70 @@ def purl(
 class _Document:
     """Collects the components of a document and their dependencies, both by the component's reference (bom-ref)."""
 
-    def __init__(self, arch: Arch) -> None:
+    def __init__(self, arch: Arch, packages: Iterable[Package]) -> None:
         self._arch: Arch = arch
         self._components: dict[str, Entry] = {}
         self._needs: dict[str, set[str]] = {}
         self._unknown: set[str] = set()  # references of components with unknown contents
         self._catalog = load_components()
+        self._packages = {package.file.origin: self._add_package(package) for package in packages}
+        if self._packages:
+            self._add_distribution()
 
-    def add_deb(self, deb: Fetched) -> None:
-        """Add a Debian package from its file."""
-        self._add_package(deb.origin, deb.sha256, PurePosixPath(deb.name).stem.rpartition("_")[2])
+    def _add_distribution(self) -> None:
+        """Add Debian itself. Scanners choose their advisories by this component."""
+        self._components[_DISTRIBUTION] = {
+            "type": "operating-system",
+            "bom-ref": _DISTRIBUTION,
+            "name": "debian",
+            "version": _DEBIAN_RELEASE,
+            "properties": _properties({"nodebake:source": "debian"}),
+        }
+        self._needs[_DISTRIBUTION] = set(self._packages.values())
 
-    def _add_package(self, origin: Origin, sha256: str | None, arch: str) -> str:
-        """Add a Debian package, and return its reference."""
-        return self._add(
-            "library",
-            origin,
-            purl(
-                "deb",
-                f"debian/{origin.component}",
-                origin.version,
-                qualifiers={"arch": arch, "distro": _DISTRIBUTION},
-            ),
-            sha256,
-            "",
-        )
+    def _add_package(self, package: Package) -> str:
+        """Add a Debian package and the sources that are linked into it, and return the package's reference."""
+        ref = self._add_debian(package.file.origin, package.arch, package.source, package.file.sha256)
+        self._components[ref] |= _licenses(package.licenses)
+        self._needs[ref] = {
+            self._add_debian(Origin(source.name, source.version, "debian"), "source", source, None)
+            for source in package.embedded
+        }
+        return ref
+
+    def _add_debian(self, origin: Origin, arch: str, source: SourcePackage, sha256: str | None) -> str:
+        """Add a binary or source package. Grype reads its source from the URL, and Trivy from properties."""
+        qualifiers = {"arch": arch, "distro": _DISTRIBUTION, "upstream": f"{source.name}@{source.version}"}
+        url = purl("deb", f"debian/{origin.component}", origin.version, qualifiers=qualifiers)
+        source_version = Version(source.version)
+        properties = {
+            "aquasecurity:trivy:SrcName": source.name,
+            "aquasecurity:trivy:SrcEpoch": source_version.epoch,
+            "aquasecurity:trivy:SrcVersion": source_version.upstream_version,
+            "aquasecurity:trivy:SrcRelease": source_version.debian_revision,
+        }
+        return self._add("library", origin, url, sha256, "", properties=_properties(properties))
 
     def add_program(self, name: str, program: Path, origin: Origin, sha256: str, path: str = "") -> str:
-        """Add a program and the Go modules in it, and return the program's reference."""
-        build_info = gobuildinfo.read(program)
-        module = build_info.module_of(build_info.package) if build_info is not None else None
+        """Add a program and the Go modules in it, and return the program's reference.
+
+        The main module is a component of its own, because scanners look up "k8s.io/kubernetes" and not "kubelet".
+        """
         url = purl("generic", f"{origin.component}/{name}", origin.version)
         fields = Entry()
         pinned = self._catalog.get(origin.component)
         if origin.source == "release" and pinned is not None and pinned.version == origin.version:
             url, fields = self._from_release(pinned, name) or (url, fields)
-        elif build_info is not None and module is not None:
-            subpath = build_info.package.removeprefix(module.path).lstrip("/")
-            url = purl("golang", module.path, module.version, subpath)
-        ref = self._add("application", origin, url, sha256, path, name=name, **fields)
-        if build_info is not None:
-            self._needs.setdefault(ref, set()).update(self._modules(build_info, module))
-        return ref
+        if build_info := gobuildinfo.read(program):
+            # A release that was built from a list of files calls its main package "command-line-arguments".
+            main_packages = pinned.modules.packages if pinned and pinned.modules else {}
+            main_module = build_info.module_of(main_packages.get(name, build_info.package))
+            modules = [_with_version(module, main_module, origin) for module in build_info.modules]
+            modules.append(Module("stdlib", build_info.go.removeprefix("go").partition(" ")[0]))
+            self._needs.setdefault(url, set()).update(map(self._add_module, modules))
+            if main_module is not None:
+                fields |= _licenses(licenses.of_go_module(main_module.path))
+        return self._add("application", origin, url, sha256, path, name=name, **fields)
 
     def add_image(self, file: File, image: Image, programs: Sequence[Fetched]) -> None:
         """Add an image. If Nodebake built the image, also add what it contains."""
@@ -189,14 +215,17 @@ class _Document:
         )
         image_origin = replace(origin, version=reference.tag or reference.digest)
         ref = self._add("container", image_origin, url, file.sha256, file.path, name=image.reference)
-        if origin.source == "debian":
-            self._needs[ref] = {self._add_package(origin, None, self._arch)}
+        if origin in self._packages:
+            self._needs[ref] = {self._packages[origin]}
         elif programs:
             self._needs[ref] = {
                 self.add_program(program.name, program.path, program.origin, program.sha256) for program in programs
             }
         else:
             self._unknown.add(ref)
+        for part in sorted(self._needs.get(ref, ())):  # an image that Nodebake builds has one program
+            if "licenses" in self._components[part]:
+                self._components[ref]["licenses"] = self._components[part]["licenses"]
 
     def as_json(self, title: str, release: str, mtime: int) -> bytes:
         """Return the document.
@@ -225,20 +254,19 @@ class _Document:
         }
         if sha256 is not None:
             entry["hashes"] = _hashes(sha256)
-        properties = (("nodebake:path", path), ("nodebake:source", origin.source))
-        entry["properties"] = [{"name": key, "value": value} for key, value in properties if value]
+        entry.setdefault("properties", []).extend(
+            _properties({"nodebake:path": path, "nodebake:source": origin.source})
+        )
         self._components.setdefault(url, entry)
         return url
 
-    def _modules(self, build_info: BuildInfo, main_module: Module | None) -> Iterator[str]:
-        library = Module("stdlib", build_info.go.removeprefix("go").partition(" ")[0])
-        for module in (library, *build_info.modules):
-            if module == main_module:
-                continue
-            url = purl("golang", module.path, module.version)
-            entry = {"type": "library", "bom-ref": url, "name": module.path, "version": module.version, "purl": url}
-            self._components.setdefault(url, entry)
-            yield url
+    def _add_module(self, module: Module) -> str:
+        url = purl("golang", module.path, module.version)
+        entry: Entry = {"type": "library", "bom-ref": url, "name": module.path, "version": module.version, "purl": url}
+        if module.path == "stdlib":  # Grype finds the advisories of Go itself by this name
+            entry["cpe"] = f"cpe:2.3:a:golang:go:{module.version}:-:*:*:*:*:*:*"
+        self._components[url] = entry | _licenses(licenses.of_go_module(module.path))
+        return url
 
     def _from_release(self, component: Component, name: str) -> tuple[str, Entry] | None:
         """Return the package URL of a file from an upstream release, and the fields that say where it was downloaded.
@@ -260,6 +288,15 @@ class _Document:
         member = component.fill(release.member, arch=self._arch, file=name) if release.member else ""
         qualifiers = {"checksum": f"sha256:{digest}", "download_url": url}
         return purl("generic", component.name, component.version, member, qualifiers), _fetched_from(url, digest)
+
+
+def _with_version(module: Module, main_module: Module | None, origin: Origin) -> Module:
+    """Return a module with its published version. Upstream builds releases in a checkout, where modules have none."""
+    if module == main_module:
+        return Module(module.path, origin.version)
+    if not module.version and origin.component == "kubernetes":  # libraries v0.X.Y belong to Kubernetes v1.X.Y
+        return Module(module.path, origin.version.replace("v1.", "v0.", 1))
+    return module
 
 
 def _document_json(
@@ -297,6 +334,16 @@ def _document_json(
         document["compositions"] = [{"aggregate": "unknown", "assemblies": unknown_refs}]
     document["serialNumber"] = f"urn:uuid:{uuid5(_NAMESPACE, json.dumps(document, sort_keys=True))}"
     return json.dumps(document, indent=1, sort_keys=True).encode() + b"\n"
+
+
+def _licenses(names: Sequence[str]) -> Entry:
+    """Return a component's field "licenses", or no field if the licences are unknown."""
+    entries = [{"license": {"id" if name in licenses.SPDX_IDS else "name": name}} for name in names]
+    return {"licenses": entries} if entries else {}
+
+
+def _properties(values: Mapping[str, str | None]) -> list[Entry]:
+    return [{"name": name, "value": value} for name, value in values.items() if value]
 
 
 def _hashes(sha256: str) -> list[Entry]:

@@ -17,13 +17,14 @@ _MAGIC = b"\xff Go buildinf:"
 _INLINE = 2  # flag: the strings are in the section itself, as in all programs since Go 1.18
 _GUARD = 16  # bytes; length of the markers before and after the module list
 _SECTION_HEADER = struct.Struct("<IIQQQQ")  # name, type, flags, address, offset, size
+_NO_VERSION = ("", "(devel)", "v0.0.0", "v0.0.0-00010101000000-000000000000")
 _LARGEST = 1 << 20  # bytes; maximum size of a string
 
 
 @dataclass(frozen=True, slots=True)
 class Module:
     path: str
-    version: str
+    version: str  # empty if the module was built from a folder, and the program names no version
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +34,7 @@ class BuildInfo:
     Attributes:
         go: Version of the toolchain, such as "go1.26.8".
         package: Import path of the main package.
-        modules: The linked modules. The main module is included only if it has a version.
+        modules: The linked modules, including the main module.
     """
 
     go: str
@@ -67,9 +68,9 @@ def _read(data: mmap.mmap) -> BuildInfo | None:
         kind, *fields = line.split("\t")
         if kind == "path":
             package = fields[0]
-        elif kind in ("mod", "dep") and fields[1] != "(devel)":
-            modules.append(Module(fields[0], fields[1]))
-        elif kind == "=>":  # a replacement for the module in the line before
+        elif kind in ("mod", "dep"):
+            modules.append(Module(fields[0], "" if fields[1] in _NO_VERSION else fields[1]))
+        elif kind == "=>" and fields[1] not in _NO_VERSION:  # another module, not a folder, replaces the previous line
             modules[-1] = Module(fields[0], fields[1])
     return BuildInfo(go.decode(), package, tuple(modules))
 

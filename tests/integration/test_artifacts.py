@@ -539,7 +539,7 @@ def test_the_bill_of_materials_lists_the_packages_of_all_files(
     listed = {
         (component["name"], component["version"])
         for component in document["components"]
-        if component.get("purl", "").startswith("pkg:deb/")
+        if component.get("purl", "").startswith("pkg:deb/") and "arch=source" not in component["purl"]
     }
     contents: dict[str, set[str]] = {}  # file name -> packages
     _, build = loaded(baked, "ha")

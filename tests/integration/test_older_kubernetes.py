@@ -19,13 +19,12 @@ from recipes.agent.protocol.types import Json
 from recipes.checks import dry_runs
 from recipes.model.cluster import Cluster
 from recipes.render.resources import resource
-from recipes.util.installation import PROJECT
 from tests.support import samples
 from tests.support.layout import on_loopback
 from tests.support.needs import unavailable
 from tests.support.plane import Stand, begun, eventually, is_ready
+from tests.support.upstream import KUBERNETES_1_34
 
-KUBERNETES_1_34 = PROJECT / "build/tests/kubernetes-1.34/bin"
 SYSTEM = "/api/v1/namespaces/kube-system"
 
 

@@ -14,6 +14,7 @@ import pytest
 
 from recipes.sources.components import load_components
 from recipes.sources.golang import find_go
+from recipes.util.installation import PROJECT
 from recipes.util.locks import locked
 from tests.support.needs import unavailable
 
@@ -43,6 +44,8 @@ _FILES = {
     "manifests/multus-v4.3.0.yaml": "deployments/multus-daemonset.yml of k8snetworkplumbingwg/multus-cni, v4.3.0",
     "manifests/kube-prometheus-v0.18.0.tar.gz": "the folder manifests of prometheus-operator/kube-prometheus, v0.18.0",
 }
+
+KUBERNETES_1_34 = PROJECT / "build/tests/kubernetes-1.34/bin"
 
 
 def file(name: str) -> Path:

@@ -11,6 +11,7 @@ from recipes.artifacts.operating_system import image
 from recipes.artifacts.operating_system.image import OsImage
 from recipes.model.cluster import Arch, Node
 from recipes.sources import records
+from recipes.sources.debian import metadata
 from recipes.tasks.context import Build
 from recipes.tasks.steps.step import ArchitectureStep
 from recipes.util import atomic
@@ -64,9 +65,8 @@ class OperatingSystems(ArchitectureStep):
             image.refresh(build.cluster, key, build.host)
         system = image.obtain(build.cluster, key, build.host)
         title = f"os-{key}"
-        atomic.write(
-            build.paths.os_sbom(key), sbom.system(title, system.version, key, system.packages, mtime=build.mtime)
-        )
+        packages = metadata.read(system.packages, build.host.cache)
+        atomic.write(build.paths.os_sbom(key), sbom.system(title, system.version, key, packages, mtime=build.mtime))
         records.write(build.paths.record("os", key), system.as_record(), build.record_digests)
 
 

@@ -19,7 +19,7 @@ from recipes.model.cluster import Arch
 from recipes.model.files import Fetched, Image
 from recipes.render import overlays
 from recipes.sources import records
-from recipes.sources.debian import packages, runtime
+from recipes.sources.debian import metadata, packages, runtime
 from recipes.sources.golang import native_arch
 from recipes.tasks import nodefiles
 from recipes.tasks.fingerprint import digest_of_files
@@ -70,6 +70,19 @@ class Payloads(PayloadStep):
             for arch in self.build.cluster.node_architectures
         }
 
+    def _debian_packages(
+        self, arch: Arch, debs: Sequence[Fetched], runtime_files: Mapping[str, Path], images: Sequence[Image]
+    ) -> list[metadata.Package]:
+        """Return the metadata of the runtime's packages, and of the packages from which images were built."""
+        build = self.build
+        copyrights = {deb.origin.component: runtime_files[f"licenses/{deb.origin.component}"] for deb in debs}
+        in_images = []
+        for origin in (image.archive.origin for image in images):
+            if origin.source == "debian":
+                locked = packages.obtain_alone([origin.component], arch, build.cluster, build.host)
+                in_images += [deb for deb in locked if deb.origin == origin]
+        return metadata.read([*debs, *in_images], build.host.cache, copyrights)
+
     def run(self, key: PayloadKey) -> None:
         build = self.build
         role, arch = key
@@ -92,7 +105,10 @@ class Payloads(PayloadStep):
                 files += served_images.files(served, files)
             release = payload.release_of(files)
             carried = list(dict.fromkeys(chain(images, *served.values())))
-            sbom_file = sbom.payload(self.name(key), release, arch, files, components, carried, debs, mtime=build.mtime)
+            debian = self._debian_packages(arch, debs, programs, carried)
+            sbom_file = sbom.payload(
+                self.name(key), release, arch, files, components, carried, debian, mtime=build.mtime
+            )
             files.append(sbom_file)
             checked_payload = closure.check_payload(files, cluster, role, arch, images)
             build.audit.payload(files, f"payload {role} {arch}")

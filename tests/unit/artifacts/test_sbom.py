@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import pytest
 from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
 from packageurl import PackageURL
@@ -20,6 +21,7 @@ from recipes.artifacts.payload import BuiltPayload, read_record
 from recipes.formats import gobuildinfo
 from recipes.model.files import Fetched, File, Origin
 from recipes.sources.components import load_components
+from recipes.sources.debian.metadata import Package, SourcePackage
 from recipes.sources.golang import find_go
 from tests.conftest import Project
 from tests.support import artifacts, samples
@@ -27,7 +29,14 @@ from tests.support.image_archives import oci
 
 BUILT = "modules (go1.26.8)"
 RELEASED = "release"
-DEB = Fetched("a_1%3a2.0-1+deb13u5_all.deb", Path("x"), "0" * 64, 1, Origin("a", "1:2.0-1+deb13u5", "debian"))
+DEB = Package(
+    Fetched("a_1%3a2.0-1+deb13u5_all.deb", Path("x"), "0" * 64, 1, Origin("a", "1:2.0-1+deb13u5", "debian")),
+    arch="all",
+    source=SourcePackage("b", "2.0-1"),
+    embedded=(),
+    licenses=("MIT", "public-domain"),
+)
+DEB_URL = "pkg:deb/debian/a@1:2.0-1%2Bdeb13u5?arch=all&distro=debian-13&upstream=b%402.0-1"
 URL = re.compile(r"([!#$&-;=?-Z\[\]_a-z~]|%[0-9A-Fa-f]{2})+")  # the characters that RFC 3986 allows
 
 
@@ -122,10 +131,13 @@ def test_a_file_of_a_release_has_its_download_url(tmp_path: Path) -> None:
     assert (reference["url"], reference["hashes"][0]["content"]) == (download_url, digest)
 
 
-def test_a_debian_package_has_its_version_and_architecture() -> None:
+def test_a_debian_package_has_its_distribution_source_and_licences() -> None:
     document = parsed(sbom.system("debian", "1", "amd64", [DEB], mtime=0))
-    [package] = document["components"]
-    assert package["purl"] == "pkg:deb/debian/a@1:2.0-1%2Bdeb13u5?arch=all&distro=debian-13"
+    system, package = document["components"]
+    assert (system["type"], system["name"], system["version"]) == ("operating-system", "debian", "13")
+    assert package["purl"] == DEB_URL
+    assert properties(package)["aquasecurity:trivy:SrcName"] == "b"
+    assert package["licenses"] == [{"license": {"id": "MIT"}}, {"license": {"name": "public-domain"}}]
     assert package["version"] == "1:2.0-1+deb13u5"
 
 
@@ -135,7 +147,7 @@ def test_contents_are_listed_for_built_images_and_unknown_for_others(tmp_path: P
     app_reference = "q.invalid:5000/team/app:2"
     origins = {
         "nodebake.local/coredns:v1": Origin("coredns", "v1", BUILT),
-        "nodebake.local/pause:3": Origin("catatonit", "0.2.1-2", "debian"),
+        "nodebake.local/pause:3": DEB.file.origin,
         app_reference: Origin(app_reference, "", "operator"),
     }
     images = [
@@ -153,13 +165,16 @@ def test_contents_are_listed_for_built_images_and_unknown_for_others(tmp_path: P
         )
         for image in images
     ]
-    document = parsed(sbom.payload("t", "1", "amd64", files, {"coredns": [coredns]}, images, [], mtime=0).data or b"")
+    document = parsed(
+        sbom.payload("t", "1", "amd64", files, {"coredns": [coredns]}, images, [DEB], mtime=0).data or b""
+    )
     components = by_name(document)
     needs = {entry["ref"]: entry.get("dependsOn") for entry in document["dependencies"]}
     built, pause, app = (components[image.reference] for image in images)
     assert needs[built["bom-ref"]] == [components["coredns"]["bom-ref"]]
     assert components["coredns"]["hashes"][0]["content"] == coredns.sha256
-    assert needs[pause["bom-ref"]] == ["pkg:deb/debian/catatonit@0.2.1-2?arch=amd64&distro=debian-13"]
+    assert needs[pause["bom-ref"]] == [DEB_URL]
+    assert pause["licenses"] == components["a"]["licenses"] and "licenses" not in app
     assert document["compositions"] == [{"aggregate": "unknown", "assemblies": [app["bom-ref"]]}]
     url = PackageURL.from_string(app["purl"])
     assert isinstance(url.qualifiers, dict)
@@ -190,6 +205,16 @@ def test_modules_agree_with_go_version(binaries: Path) -> None:
         assert [(module.path, module.version) for module in build_info.modules] == expected
 
 
+def test_a_module_that_a_folder_replaces_keeps_its_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """etcd builds its releases with such replacements."""
+    modules = bytes(16) + b"mod\te/server\t(devel)\t\ndep\te/api\tv3.7.2\n=>\t../api\t(devel)\t\n" + bytes(16)
+    section = b"\xff Go buildinf:\x08\x02" + bytes(16) + b"\x03go1" + bytes([len(modules)]) + modules
+    monkeypatch.setattr(gobuildinfo, "_section", lambda data: data[:])
+    (tmp_path / "etcd").write_bytes(section)
+    expected = (gobuildinfo.Module("e/server", ""), gobuildinfo.Module("e/api", "v3.7.2"))
+    assert gobuildinfo.read(tmp_path / "etcd") == gobuildinfo.BuildInfo("go1", "", expected)
+
+
 def test_other_files_have_no_go_modules(tmp_path: Path) -> None:
     path = tmp_path / "program"
     for data in (b"", b"\x7fELF", b"\x7fELF\x02\x01" + bytes(60), b"\x7fELF\x02\x01" + b"\xff" * 600, b"#!/bin/sh\n"):
@@ -197,12 +222,19 @@ def test_other_files_have_no_go_modules(tmp_path: Path) -> None:
         assert gobuildinfo.read(path) is None
 
 
+def test_programs_modules_and_packages_have_licences(baked: Project) -> None:
+    for name in ("os/amd64", "payloads/control-plane-amd64"):
+        components = parsed((baked.root / f"build/ha/{name}.cdx.json").read_bytes())["components"]
+        unknown = [entry["bom-ref"] for entry in components if "licenses" not in entry and entry["type"] != "container"]
+        assert [ref for ref in unknown if "arch=source" not in ref] == ["debian-13"]
+
+
 def test_the_documents_of_built_payloads_are_complete(baked: Project) -> None:
     folder = baked.root / "build" / "ha" / "payloads"
     for role in ("control-plane", "worker"):
         text = (folder / f"{role}-amd64.cdx.json").read_bytes()
         document = parsed(text)
-        kinds = {PackageURL.from_string(component["purl"]).type for component in document["components"]}
+        kinds = {PackageURL.from_string(entry["purl"]).type for entry in document["components"] if "purl" in entry}
         assert {"golang", "deb", "oci"} <= kinds
         components = by_name(document)
         assert components["kubelet"]["version"] == load_components()["kubernetes"].version
