@@ -9,14 +9,12 @@ from ipaddress import IPv4Address, IPv4Network
 from typing import NamedTuple
 
 from ...host.system import System
-from ...protocol import daemons, paths
+from ...protocol import daemons, paths, ports
 from . import kernel
 from .rules import Hook, IpProtocol, Packet
 from .topology import BRIDGE, TUNNEL, PodNetwork, Topology
 
 DNS_PORT = 53
-VXLAN_PORT = 8472
-_NTP_PORT = 123
 _READINESS_PORT = 8181  # of CoreDNS; stands for the ports of all pods
 _EVERYWHERE = IPv4Network("0.0.0.0/0")
 
@@ -63,34 +61,36 @@ def _between_machines(system: System, topology: Topology, unit_names: Collection
     has_etcd = "etcd.service" in unit_names
     members = _other_members(system, topology)
     own_address = None if is_balancer else topology.address  # clients of a load balancer use the virtual IP
-    tcp = IpProtocol.TCP
-    for is_needed, purpose, protocol, port, senders in (
-        ("kubelet.service" in unit_names, "kubectl logs and exec", tcp, daemons.KUBELET_PORT, topology.control_planes),
-        (has_tunnel, "the pod network", IpProtocol.UDP, VXLAN_PORT, peers),
-        (is_control_plane, "the API server", tcp, daemons.API_PORT, peers),
-        (is_control_plane, "images and updates", tcp, daemons.CONTENT_PORT, peers),
-        (is_balancer, "the API server", tcp, daemons.API_PORT, anybody),
-        (has_etcd, "etcd's clients", tcp, daemons.ETCD_CLIENT_PORT, topology.control_planes),
-        (has_etcd, "etcd's members", tcp, daemons.ETCD_PEER_PORT, members),
-        (has_etcd, "the state of etcd's members", tcp, daemons.ETCD_STATE_PORT, members),
-        ("nodebake-time.service" in unit_names, "the time server", IpProtocol.UDP, _NTP_PORT, anybody),
-        ("api-vip.service" in unit_names, "the virtual IP", IpProtocol.VRRP, None, _other_holders(system)),
+    for is_needed, port, senders in (
+        ("kubelet.service" in unit_names, ports.KUBELET, topology.control_planes),
+        (has_tunnel, ports.VXLAN, peers),
+        (is_control_plane, ports.API, peers),
+        (is_control_plane, ports.CONTENT, peers),
+        (is_balancer, ports.API, anybody),
+        (has_etcd, ports.ETCD_CLIENTS, topology.control_planes),
+        (has_etcd, ports.ETCD_PEERS, members),
+        (has_etcd, ports.ETCD_STATE, members),
+        ("nodebake-time.service" in unit_names, ports.NTP, anybody),
+        ("api-vip.service" in unit_names, ports.VRRP, _other_holders(system)),
     ):
+        protocol = IpProtocol[port.protocol]
         for sender in senders if is_needed else ():
-            packet = Packet(Hook.INPUT, protocol, port, sender, own_address, _interface_to(topology, sender))
-            permission = Permission(source=_subnet_of(topology, sender), protocol=protocol, port=port)
-            yield Flow(f"{_port_name(protocol, port)} from other machines (for {purpose})", packet, permission)
-    for is_needed, purpose, protocol, port, receivers in (
-        (is_control_plane, "kubectl logs and exec", tcp, daemons.KUBELET_PORT, peers),
-        (has_tunnel, "the pod network", IpProtocol.UDP, VXLAN_PORT, peers),
-        (True, "images and updates", tcp, daemons.CONTENT_PORT, topology.control_planes),
-        (has_etcd, "etcd's members", tcp, daemons.ETCD_PEER_PORT, members),
-        (has_etcd, "the state of etcd's members", tcp, daemons.ETCD_STATE_PORT, members),
+            packet = Packet(Hook.INPUT, protocol, port.number, sender, own_address, _interface_to(topology, sender))
+            permission = Permission(source=_subnet_of(topology, sender), protocol=protocol, port=port.number)
+            yield Flow(f"{port} from other machines (for {port.purpose})", packet, permission)
+    for is_needed, port, receivers in (
+        (is_control_plane, ports.KUBELET, peers),
+        (has_tunnel, ports.VXLAN, peers),
+        (True, ports.CONTENT, topology.control_planes),
+        (has_etcd, ports.ETCD_PEERS, members),
+        (has_etcd, ports.ETCD_STATE, members),
     ):
+        protocol = IpProtocol[port.protocol]
         for peer in receivers if is_needed else ():
-            packet = Packet(Hook.OUTPUT, protocol, port, topology.address, peer, outgoing=_interface_to(topology, peer))
-            permission = Permission(destination=_subnet_of(topology, peer), protocol=protocol, port=port)
-            yield Flow(f"{_port_name(protocol, port)} to other machines (for {purpose})", packet, permission)
+            interface = _interface_to(topology, peer)
+            packet = Packet(Hook.OUTPUT, protocol, port.number, topology.address, peer, outgoing=interface)
+            permission = Permission(destination=_subnet_of(topology, peer), protocol=protocol, port=port.number)
+            yield Flow(f"{port} to other machines (for {port.purpose})", packet, permission)
 
 
 def _between_pods(pods: PodNetwork) -> Iterator[Flow]:
@@ -122,10 +122,6 @@ def _between_pods_and_machines(topology: Topology, pods: PodNetwork) -> Iterator
     request = Packet(Hook.INPUT, tcp, daemons.API_PORT, pod, topology.address, BRIDGE, is_translated=True)
     permission = Permission(source=pods.network, protocol=tcp, port=daemons.API_PORT)
     yield Flow(f"TCP port {daemons.API_PORT} from pods (for the API server)", request, permission)
-
-
-def _port_name(protocol: IpProtocol, port: int | None) -> str:
-    return f"{protocol.name} port {port}" if port else protocol.name
 
 
 def _interface_to(topology: Topology, peer: IPv4Address | None) -> str | None:

@@ -21,10 +21,10 @@ from ...host.system import System
 from ...kube.as_node import connect_as_node, is_ready
 from ...kube.client import ApiError, Connection
 from ...kube.resources import NODES
-from ...protocol import paths
+from ...protocol import paths, ports
 from ...protocol.daemons import KUBELET_PORT
 from ...protocol.types import Json
-from .flows import DNS_PORT, VXLAN_PORT
+from .flows import DNS_PORT
 from .topology import Topology
 
 log = logging.getLogger(__name__)
@@ -145,7 +145,7 @@ def _explain(topology: Topology, fault: _Fault, nodes: str) -> str:
         traffic = "that port"
     else:
         symptom = f"cannot reach the DNS pods on {nodes} through the pod network"
-        traffic = f"UDP port {VXLAN_PORT}" if topology.pods and topology.pods.has_tunnel else "the addresses of pods"
+        traffic = str(ports.VXLAN) if topology.pods and topology.pods.has_tunnel else "the addresses of pods"
     return (
         f"{symptom}. The machines themselves answer. Run on {nodes}: sudo nodebake status. If that command names no"
         f" cause, allow {traffic} in the network between the machines. See {_RUNBOOK}"
