@@ -23,6 +23,7 @@ from recipes.tasks.steps.disks import Disks
 from recipes.tasks.steps.machines import Seeds
 from recipes.tasks.steps.operating_system import OperatingSystems
 from recipes.tasks.steps.payloads import Payloads, Volume
+from recipes.tasks.steps.report import Report
 from recipes.tasks.steps.settings import SettingsCheck
 from recipes.tasks.steps.sources import Binaries, Images, Packages
 from recipes.tasks.steps.update import UpdateBundle
@@ -43,7 +44,19 @@ lab = LabCommands(build, argument("images"))
 DOIT_CONFIG = {
     **runner.CONFIG,
     "dep_file": str(build.paths.folder / ".state.db"),
-    "default_tasks": ["binaries", "packages", "images", "os", "payload", "volume", "boot", "node", "admin", "schema"],
+    "default_tasks": [
+        "binaries",
+        "packages",
+        "images",
+        "os",
+        "payload",
+        "volume",
+        "boot",
+        "node",
+        "admin",
+        "report",
+        "schema",
+    ],
 }
 runner.Reporter.at_end = partial(finish, build)
 
@@ -96,13 +109,13 @@ def task_payload() -> Tasks:
 
 def task_node() -> Tasks:
     """build one machine's tarball and seed ISO"""
-    return tasks(seeds, needs=[payloads, systems], keys=machines("node", "disk", needed_by=["lab", "update"]))
+    return tasks(seeds, needs=[payloads, systems], keys=machines("node", "disk", needed_by=["lab", "report", "update"]))
 
 
 def task_update() -> Task:
     """write the update bundle for a running cluster: update-N.iso and .tar"""
     step = UpdateBundle(build, is_complete=argument("include", one_of=["all"]) is not None)
-    return task(step, after=["node", "volume", "boot", "admin"])
+    return task(step, after=["node", "volume", "boot", "admin", "report"])
 
 
 def task_disk() -> Tasks:
@@ -123,6 +136,11 @@ def task_boot() -> Tasks:
 def task_admin() -> Task:
     """write the administrators' files: kubeconfigs (admin.conf), trust.tar.gz, known_hosts"""
     return task(AdminFiles(build), after=["_store"])
+
+
+def task_report() -> Task:
+    """write report.html, which describes the cluster for reviewers"""
+    return task(Report(build), after=["node"])
 
 
 def task_schema() -> Task:

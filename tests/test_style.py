@@ -18,7 +18,7 @@ BIN = Path(sys.executable).parent
 # The folders of recipes/. A module imports only from its own folder and from those in lower rows.
 LAYERS = [
     ["tasks"],
-    ["lab"],
+    ["lab", "report"],
     ["checks"],
     ["artifacts"],
     ["render"],

@@ -167,11 +167,18 @@ class Audit:
 
     The search covers file names and contents. It finds the secrets of the cluster's store, and unknown data that looks
     like a secret. Each method raises BakeErrors with every violation.
+
+    Attributes:
+        kinds: The rows of TABLE for which this cluster has secrets. The operator's objects count as secret.
     """
 
     def __init__(self, cluster: Cluster, secrets: Secrets) -> None:
+        index, kinds = _index_of_secrets(cluster, secrets)
+        if cluster.extra_objects or cluster.helm_charts:
+            kinds.add(_OPERATOR_SECRETS)
+        self.kinds = [kind for kind in TABLE if kind in kinds]
         # Most node files are the same on thousands of machines.
-        self._search = lru_cache(maxsize=128)(_index_of_secrets(cluster, secrets).search)
+        self._search = lru_cache(maxsize=128)(index.search)
         self._joining = frozenset(node.name for node in cluster.kubelets if not node.denied)
 
     def payload(self, files: Iterable[File], name: str) -> None:
@@ -239,7 +246,8 @@ class Audit:
         )
 
 
-def _index_of_secrets(cluster: Cluster, secrets: Secrets) -> SecretIndex[Secret]:
+def _index_of_secrets(cluster: Cluster, secrets: Secrets) -> tuple[SecretIndex[Secret], set[Kind]]:
+    """Return an index of all secrets of a cluster, and their kinds."""
     numbers = {key: Secret(_ENCRYPTION) for key in secrets.encryption_keys.values()}
     numbers[secrets.serial_seed] = Secret(_SERIALS)
     keys = {
@@ -260,12 +268,11 @@ def _index_of_secrets(cluster: Cluster, secrets: Secrets) -> SecretIndex[Secret]
         texts[f"{user}:{password}".encode()] = Secret(_REGISTRY)
         if len(password) >= _MIN_PASSWORD_LENGTH:
             texts[password.encode()] = Secret(_REGISTRY)
-    return SecretIndex(
-        texts=texts,
-        numbers=numbers | {pki.private_number(pem): secret for pem, secret in keys.items()},
-        words={token.secret.encode(): Secret(_TOKEN, machine) for machine, token in secrets.tokens.items()},
-        blobs={_decoded_key(key.private): Secret(_SSH, machine) for machine, key in secrets.ssh_host_keys.items()},
-    )
+    numbers |= {pki.private_number(pem): secret for pem, secret in keys.items()}
+    words = {token.secret.encode(): Secret(_TOKEN, machine) for machine, token in secrets.tokens.items()}
+    blobs = {_decoded_key(key.private): Secret(_SSH, machine) for machine, key in secrets.ssh_host_keys.items()}
+    kinds = {secret.kind for values in (texts, numbers, words, blobs) for secret in values.values()}
+    return SecretIndex(texts=texts, numbers=numbers, words=words, blobs=blobs), kinds
 
 
 def _decoded_key(pem: bytes) -> bytes:

@@ -27,7 +27,7 @@ from recipes.util.errors import BakeError
 from recipes.util.locks import locked
 
 ENCRYPTED = "secrets.tar.age"
-_COMMITTED = (ENCRYPTED, "generation.json", "last-bake.json", "last-update.json")
+_COMMITTED = (ENCRYPTED, "generation.json", "last-bake.json", "last-report.json", "last-update.json")
 # These files are never encrypted. Neither are files whose names begin with a dot. The last two are in older stores.
 _PLAIN = frozenset((*_COMMITTED, "choices.json", "members.json"))
 # The lines that Nodebake writes into the store's files for git. An unencrypted store has only the line "*".

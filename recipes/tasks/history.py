@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import hmac
 from collections.abc import Iterable
 from functools import cache
 
@@ -14,7 +13,6 @@ from recipes.checks.changes import RestrictedValues
 from recipes.model.cluster import Arch, Role
 from recipes.tasks import inputs
 from recipes.tasks.context import Build
-from recipes.tasks.fingerprint import digest
 from recipes.util.locks import locked
 from recipes.util.statefile import StateFile
 
@@ -107,5 +105,4 @@ def _digest_of_inputs(build: Build) -> str:
     The digest is keyed, because it is committed and depends on Secrets. Otherwise a weak password could be guessed.
     """
     file = hashlib.sha256(build.cluster.file.read_bytes()).hexdigest()
-    unkeyed = digest({"code": build.code, "file": file, "objects": inputs.extra_objects(build)})
-    return hmac.new(build.secrets.serial_seed, unkeyed.encode(), "sha256").hexdigest()
+    return inputs.keyed_digest(build, {"code": build.code, "file": file, "objects": inputs.extra_objects(build)})

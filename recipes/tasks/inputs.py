@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 from recipes.artifacts import payload
 from recipes.artifacts.operating_system import media
@@ -29,16 +30,28 @@ from recipes.util.hashing import sha256_of
 def desired_state(build: Build) -> str:
     """Return a digest of everything that any machine gets. It is the same in all rounds of a key rotation.
 
-    The build host's paths and file times are left out, so that a moved project builds the same artifacts. The digest
-    is keyed, because it depends on passwords and the machines publish it.
+    The digest is keyed, because it depends on passwords and the machines publish it.
+    """
+    return keyed_digest(build, state_parts(build))
+
+
+def keyed_digest(build: Build, values: Mapping[str, object]) -> str:
+    """Return an HMAC-SHA256 (hex) of values that digest() takes. It does not help to guess a password among them."""
+    return hmac.new(build.newest_secrets.serial_seed, digest(values).encode(), "sha256").hexdigest()
+
+
+def state_parts(build: Build) -> dict[str, Any]:
+    """Return everything that any machine gets, with secrets. The report shows the names of the parts that change.
+
+    The build host's paths and file times are left out, so that a moved project builds the same artifacts.
     """
     cluster = build.cluster
     secrets = build.newest_secrets
     registries = tuple(replace(registry, ca=None, password_file=None) for registry in cluster.registries)
     registry_files = [path for registry in cluster.registries for path in (registry.ca, registry.password_file) if path]
     images = [build.paths.payload(*kind) for kind in cluster.payloads if build.paths.payload_record(*kind).exists()]
-    state = {
-        "code": build.code,
+    return {
+        "Nodebake's code": build.code,
         "cluster": replace(
             cluster,
             file=Path(),
@@ -49,19 +62,20 @@ def desired_state(build: Build) -> str:
             registries=registries,
             warnings=(),
         ),
-        "objects": extra_objects(build),
-        "charts": [(chart.title, pinned_digest(chart, build.host), _values(chart)) for chart in cluster.helm_charts],
+        "extraObjects": extra_objects(build),
+        "helmCharts": [
+            (chart.title, pinned_digest(chart, build.host), _values(chart)) for chart in cluster.helm_charts
+        ],
         "registry files": [path.read_bytes().hex() for path in registry_files],
         "overlays": digest_of_overlays(*(path.name for path in overlays.OVERLAYS.iterdir() if path.is_dir())),
         "payloads": [payload.read_record(path, "sha256") for path in images],
         "operating systems": os_versions(build),
         "shared keys": secrets.keys,
-        "own keys": [key.hex() for _, key in sorted(secrets.leaf_keys.items())],
-        "tokens": {name: token.id for name, token in secrets.tokens.items()},
-        "lives": dict(secrets.later),
-        "mtime": build.mtime,
+        "keys of machines and administrators": [key.hex() for _, key in sorted(secrets.leaf_keys.items())],
+        "bootstrap tokens": {name: token.id for name, token in secrets.tokens.items()},
+        "dates of keys": dict(secrets.later),
+        "time of files": build.mtime,
     }
-    return hmac.new(secrets.serial_seed, digest(state).encode(), "sha256").hexdigest()
 
 
 def os_versions(build: Build) -> dict[str, str]:

@@ -96,6 +96,10 @@ class Paths:
         return self.folder / "SHA256SUMS", self.folder / "SHA256SUMS.sig", self.folder / "signing.pub"
 
     @property
+    def report(self) -> Path:
+        return self.folder / "report.html"
+
+    @property
     def schema(self) -> Path:
         return self.build / "cluster-file.schema.json"
 

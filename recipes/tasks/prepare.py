@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import os
 import shutil
-from datetime import datetime
 from pathlib import Path
 
-from recipes.checks import effect, prerequisites
-from recipes.tasks import history, lock_file, secret_files
+from recipes.tasks import cluster_warnings, history, lock_file, secret_files
 from recipes.tasks.context import Build
 from recipes.tasks.steps.admin import admin_files
-from recipes.util.progress import abbreviate
 
 
 def prepare_build(build: Build) -> None:
@@ -37,11 +34,9 @@ def _remove_temporary_files(build: Build) -> None:
     # Path.glob() would be slow in folders with files of thousands of machines.
     folders = [folder for folder in build.paths.folder.iterdir() if folder.is_dir()]
     in_folders = [Path(entry) for folder in folders for entry in os.scandir(folder) if entry.name.startswith(".")]
-    others = [
-        path
-        for file in (*admin_files(build), *build.paths.checksums, build.paths.schema, build.host.choices.path)
-        for path in file.parent.glob(f".{file.name}.*")
-    ]
+    paths = build.paths
+    files = (*admin_files(build), *paths.checksums, paths.report, paths.schema, build.host.choices.path)
+    others = [path for file in files for path in file.parent.glob(f".{file.name}.*")]
     for path in {*in_folders, *others, *build.paths.folder.glob(".update-*")}:
         path.unlink()
     for folder in build.paths.folder.glob(".verify-*"):
@@ -50,10 +45,8 @@ def _remove_temporary_files(build: Build) -> None:
 
 def _warnings(build: Build, had_lock: bool) -> list[str]:
     warnings: list[str] = []
-    is_changed = history.check_changes(build) is not None
-    if is_changed and build.cluster.extra_objects and not build.cluster.helm_charts:  # else the step Charts checks them
-        warnings += prerequisites.check(build.cluster)
-        warnings += effect.warnings(build.cluster)
+    if history.check_changes(build) is not None:
+        warnings += cluster_warnings.about_objects(build)
     if build.ownership.is_restored():
         warnings.append(
             "the secret store is older than the last build, because it was restored from a backup. Machines and "
@@ -68,12 +61,4 @@ def _warnings(build: Build, had_lock: bool) -> list[str]:
         )
     warnings += build.cluster.warnings
     warnings += secret_files.warnings(build)
-    expired = [node.name for node in build.cluster.nodes if build.secrets.life(node.name).install_by <= build.now]
-    if expired:
-        has_date = isinstance(build.cluster.install_by, datetime)
-        remedy = "write a later installBy in the cluster file" if has_date else "run doit rekey NODE ..."
-        warnings.append(
-            f"installBy has passed for {abbreviate(expired)}. Their artifacts can renew running machines and repair "
-            f"control planes, but cannot install other machines or a new cluster. To install them, {remedy}"
-        )
-    return warnings
+    return warnings + cluster_warnings.about_deadlines(build)

@@ -8,6 +8,7 @@
 `python -m tests.bench media [ROUNDS]`: measure what the operating system adds to ISOs and builds.
 `python -m tests.bench scale`: build clusters of up to 5,000 machines.
 `python -m tests.bench workers [ROUNDS]`: compare the build of 5,000 workers with that of an earlier commit.
+`python -m tests.bench report`: measure how long the report of 5,000 workers takes to write and to open.
 `python -m tests.bench phases`: measure where a full build spends its time.
 `python -m tests.bench others [ROUNDS]`: compare the build with shell scripts that do the same work.
 `python -m tests.bench flood`: let 5,000 machines request their certificates.
@@ -39,6 +40,7 @@ from tests.bench import (
     media,
     others,
     phases,
+    report,
     rollout,
     scale,
     updates,
@@ -75,6 +77,9 @@ def main() -> None:
         return
     if sys.argv[1:2] == ["workers"]:
         workers.main(build_host(), int(sys.argv[2]) if len(sys.argv) > 2 else 3)
+        return
+    if sys.argv[1:2] == ["report"]:
+        report.main(build_host())
         return
     if sys.argv[1:2] == ["phases"]:
         phases.main(build_host())

@@ -87,7 +87,7 @@ def test_list_describes_each_task_and_generates_no_keys(tmp_path: Path) -> None:
     heading, _, *lines = project.doit("list").stdout.splitlines()
     assert heading.startswith("Nodebake's tasks for the cluster ha.")
     lines = [line for line in lines if not line.startswith(" ")]  # long descriptions are wrapped
-    assert [line.split()[0] for line in lines] == sorted([*KINDS, "charts", "lab", "lab:down", "update"])
+    assert [line.split()[0] for line in lines] == sorted([*KINDS, "charts", "lab", "lab:down", "report", "update"])
     assert all(len(line.split()) > 3 for line in lines), "each line has a description"
     assert not list(project.clusters.glob("*.secrets"))
 

@@ -59,7 +59,7 @@ def doit_page() -> str:
         "You can interrupt a build at any time, and the next one continues. Proxies and private CAs come from the\n"
         "usual environment variables. See also the [exit codes](exit-codes.md#doit).",
         "## Tasks",
-        "Without a task, `doit` builds all machines and the administrators' files. A task runs the tasks that it\n"
+        "Without a task, `doit` builds all machines, the administrators' files and the report. A task runs what it\n"
         "needs. `node:NAME` and `disk:NAME` build one machine.",
         _table("task", ((f"doit {name}", text) for name, text in doit_tasks().items())),
         "## Commands",

@@ -22,6 +22,7 @@ PACKAGES = {  # program -> Debian package
     "age": "age",
     "apt-ftparchive": "apt-utils",
     "bsdtar": "libarchive-tools",
+    "chromium": "chromium",
     "fsck.vfat": "dosfstools",
     "ip": "iproute2",
     "iptables": "iptables",

@@ -11,6 +11,7 @@ from recipes.render.addons.parts import READ, Inputs
 from recipes.render.resources import resource, rule
 from recipes.util.compact_json import Object
 
+SPEAKER_PORT = 7946  # MetalLB's default, TCP and UDP
 _HOME = addons.ADDRESSES.namespace
 _GROUP = "metallb.io"
 _CONTROLLER = "metallb-controller"

@@ -12,7 +12,7 @@ _NAME = addons.INGRESS.component
 _HOME = addons.INGRESS.namespace
 _GATEWAY = "gateway.networking.k8s.io"
 _WITH_STATUS = ("backendtlspolicies", "gatewayclasses", "gateways", "grpcroutes", "httproutes")
-_PORTS = {"web": 80, "websecure": 443}  # the same in the pod, because Traefik compares them with a Gateway's ports
+PORTS = {"web": 80, "websecure": 443}  # the same in the pod, because Traefik compares them with a Gateway's ports
 
 
 def is_replaced_by(item: Object) -> bool:
@@ -33,9 +33,9 @@ def objects(inputs: Inputs) -> list[Object]:
     arguments = [
         "--global.checkNewVersion=false",
         "--ping",
-        *(f"--entryPoints.{name}.address=:{port}" for name, port in _PORTS.items()),
+        *(f"--entryPoints.{name}.address=:{port}" for name, port in PORTS.items()),
         # Serve on until the address has moved to another node.
-        *(f"--entryPoints.{name}.transport.lifeCycle.requestAcceptGraceTimeout=5s" for name in _PORTS),
+        *(f"--entryPoints.{name}.transport.lifeCycle.requestAcceptGraceTimeout=5s" for name in PORTS),
         "--entryPoints.websecure.http.tls=true",
         f"--providers.kubernetesIngress.ingressEndpoint.publishedService={_HOME}/{_NAME}",
         f"--providers.kubernetesGateway.statusAddress.service.namespace={_HOME}",
@@ -49,7 +49,7 @@ def objects(inputs: Inputs) -> list[Object]:
         # Local keeps the addresses of clients. But it needs a replica in the network of the Service's address.
         "externalTrafficPolicy": "Local" if len(networks) == 1 else "Cluster",
         "selector": parts.selector(_NAME),
-        "ports": [{"name": name, "port": port} for name, port in _PORTS.items()],
+        "ports": [{"name": name, "port": port} for name, port in PORTS.items()],
     }
     ingress_class = {"controller": "traefik.io/ingress-controller"}
     return [

@@ -166,7 +166,7 @@ def finish(build: Build, selected: Sequence[str], receipts: Sequence[Mapping[str
         receipts: The values of the tasks that ran or were up to date, see handover.receipt().
     """
     kinds = {task.partition(":")[0] for task in selected}
-    if "lab" in selected or kinds & {"node", "disk", "update"}:
+    if "lab" in selected or kinds & {"node", "disk", "report", "update"}:
         history.remember(build)
         last_build.remember(build, _built_machines(build.cluster, selected))
     current = handover.digests_in(receipts)
@@ -184,6 +184,6 @@ def finish(build: Build, selected: Sequence[str], receipts: Sequence[Mapping[str
 def _built_machines(cluster: Cluster, selected: Sequence[str]) -> Sequence[Node]:
     """Return the machines whose tarballs are up to date after these tasks."""
     tasks = set(selected)
-    if tasks & {"node", "disk", "lab", "update"}:
+    if tasks & {"node", "disk", "lab", "report", "update"}:
         return cluster.nodes
     return [node for node in cluster.nodes if {f"node:{node.name}", f"disk:{node.name}"} & tasks]

@@ -78,6 +78,8 @@ def update(build: Build, iso: Path, tar: Path) -> str:
 def checksums(build: Build, listed: Collection[str]) -> str:
     """Describe SHA256SUMS, which lists these paths, and name the machines whose ISOs it lacks."""
     lines = [f"Files to hand over: {len(listed):,}, listed and signed in {_short(build.paths.checksums[0])}."]
+    if build.paths.report.name in listed:
+        lines.append(f"Open {_short(build.paths.report)} for an overview. It has no secret.")
     if missing := [node.name for node in build.cluster.nodes if f"seeds/{node.name}.iso" not in listed]:
         lines.append(f"Not listed until you run doit: {abbreviate(missing)}.")
     return "\n".join(lines)

@@ -20,10 +20,11 @@ from recipes.util import atomic
 from recipes.util.errors import BakeError
 
 _RECORD = ("charts", "images")
+_WARNINGS = ("charts", "warnings")
 
 
 class Charts(ClusterStep):
-    """Writes a record of the images that the charts need."""
+    """Writes records of the images that the charts need, and of the warnings about the charts."""
 
     uses_lock = True
 
@@ -43,12 +44,12 @@ class Charts(ClusterStep):
         }
 
     def outputs(self, key: None) -> Sequence[Path]:
-        return [self.build.paths.record(*_RECORD)]
+        return [self.build.paths.record(*_RECORD), self.build.paths.record(*_WARNINGS)]
 
     def is_intact(self, key: None) -> bool:
         build = self.build
         has_archives = all(charts.find(chart, build.host) for chart in build.cluster.helm_charts)
-        return has_archives and records.is_intact(build.paths.record(*_RECORD), build.record_digests)
+        return has_archives and all(records.is_intact(path, build.record_digests) for path in self.outputs(key))
 
     def run(self, key: None) -> None:
         cluster = self.build.cluster
@@ -62,9 +63,15 @@ class Charts(ClusterStep):
             images, warnings = chart_checks.check(cluster, archives, helm.path, folder)
         for warning in warnings:
             host.progress.warn(warning)
-        record = self.build.paths.record(*_RECORD)
-        atomic.write(record, json.dumps({name: chart.title for name, chart in images.items()}, sort_keys=True).encode())
-        records.remember(record, self.build.record_digests)
+        titles = {name: chart.title for name, chart in images.items()}
+        for record, content in zip(self.outputs(key), (titles, warnings), strict=True):
+            atomic.write(record, json.dumps(content, sort_keys=True).encode())
+            records.remember(record, self.build.record_digests)
+
+
+def warnings_of_charts(build: Build) -> list[str]:
+    """Return the warnings that the step has printed."""
+    return json.loads(build.record(*_WARNINGS).read_bytes()) if build.cluster.helm_charts else []
 
 
 def images_of_charts(build: Build) -> dict[str, HelmChart]:

@@ -68,6 +68,7 @@ class OperatingSystems(ArchitectureStep):
         packages = metadata.read(system.packages, build.host.cache)
         atomic.write(build.paths.os_sbom(key), sbom.system(title, system.version, key, packages, mtime=build.mtime))
         records.write(build.paths.record("os", key), system.as_record(), build.record_digests)
+        records.remember(build.paths.os_sbom(key), build.record_digests)
 
 
 def built_os(build: Build, arch: Arch) -> OsImage:

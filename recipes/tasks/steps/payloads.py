@@ -130,9 +130,9 @@ class Payloads(PayloadStep):
                 progress=build.host.progress,
                 record_extras={"closure": checked_payload.as_record(), "outline": outline(cluster, role)},
             )
-        for path in (paths.payload(*key), paths.payload_record(*key)):
-            records.remember(path, build.record_digests)
         atomic.write(paths.payload_sbom(*key), sbom_file.data or b"")
+        for path in self.outputs(key):
+            records.remember(path, build.record_digests)
 
 
 class Volume(ClusterStep):

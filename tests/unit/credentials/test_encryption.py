@@ -31,7 +31,7 @@ NOW = datetime(2026, 11, 23, 12, 0, tzinfo=UTC)
 CLUSTER = samples.single()
 LARGER = with_new_machines(CLUSTER)
 ROOT = Path(__file__).parents[3]
-PLAIN = {".gitignore", "generation.json", "last-bake.json", "last-update.json"}  # never encrypted
+PLAIN = {".gitignore", "generation.json", "last-bake.json", "last-report.json", "last-update.json"}  # never encrypted
 
 
 @pytest.fixture(scope="module")

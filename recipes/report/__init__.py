@@ -1,0 +1,1 @@
+"""report.html: one page that describes a build to the people who approve it."""

@@ -1,0 +1,82 @@
+"""List what expires, with the functions that give the certificates and tokens their dates."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+from cryptography import x509
+
+from recipes.credentials.profiles import AUTHORITIES, admin_owner, expiries, owner_word
+from recipes.credentials.store import Secrets
+from recipes.model.cluster import Cluster, Node, join_ranges
+from recipes.report.machines import grouped
+
+_MAX_TICKS = 6  # more years overlap on a phone
+
+
+class Lifetime(NamedTuple):
+    """One bar of the time line. Times are UTC."""
+
+    title: str
+    detail: str
+    start: datetime
+    end: datetime
+
+
+class Axis(NamedTuple):
+    """The period that the time line shows, in UTC."""
+
+    start: datetime
+    end: datetime
+
+    def percent(self, time: datetime) -> float:
+        """Return the position of a time, from 0 to 100. Times outside of the period are at its ends."""
+        return round(100 * min(max((time - self.start) / (self.end - self.start), 0), 1), 1)
+
+    def ticks(self) -> dict[int, float]:
+        """Return year -> position of its first day, for evenly spaced years."""
+        years = range(self.start.year + 1, self.end.year + 1)
+        return {year: self.percent(datetime(year, 1, 1, tzinfo=UTC)) for year in years[:: len(years) // _MAX_TICKS + 1]}
+
+
+def lifetimes(cluster: Cluster, secrets: Secrets) -> list[Lifetime]:
+    """Return everything with a date of expiry, the earliest first."""
+    authorities = ", ".join(spec.name for spec in AUTHORITIES)
+    issued = x509.load_pem_x509_certificate(secrets.authorities["kubernetes"].cert_pem).not_valid_before_utc
+    rows = [Lifetime("Certificate authorities", authorities, issued, secrets.authorities_end)]
+    for life, nodes in grouped(cluster.nodes, lambda node: secrets.life(node.name)).items():
+        names = "all machines" if len(nodes) == len(cluster.nodes) else join_ranges([node.name for node in nodes])
+        rows.append(
+            Lifetime("Time to install", f"with the bootstrap tokens, for {names}", life.generated, life.install_by)
+        )
+    for node in cluster.nodes:
+        if node.role != "worker":  # the cluster issues all certificates of workers
+            rows += _certificates(cluster, secrets, node.name, node)
+    for name in cluster.admins:
+        rows += _certificates(cluster, secrets, admin_owner(name), None)
+    rows += _operator_authorities(cluster)
+    return sorted(set(rows), key=lambda row: (row.end, row))
+
+
+def _certificates(cluster: Cluster, secrets: Secrets, owner: str, node: Node | None) -> Iterator[Lifetime]:
+    generated = secrets.life(owner).generated
+    dates = expiries(cluster, node, generated=generated, authorities_end=secrets.authorities_end)
+    if ends := [end for name, end in dates if not name.endswith("-ca")]:
+        detail = f"the first of {len(ends)} certificates" if len(ends) > 1 else "one certificate"
+        yield Lifetime(owner_word(owner), detail, generated, min(ends))
+
+
+def _operator_authorities(cluster: Cluster) -> Iterator[Lifetime]:
+    bundles = {("trustedCAs", pem) for node in cluster.nodes if node.system for pem in node.system.trusted_cas}
+    bundles |= {(registry.host, registry.ca.read_bytes()) for registry in cluster.registries if registry.ca}
+    for entry in json.loads(cluster.settings.authentication or "{}").get("jwt", ()):
+        bundles.add((entry["issuer"]["url"], entry["issuer"].get("certificateAuthority", "").encode()))
+    for use, pem in bundles:
+        with suppress(ValueError):  # an issuer needs no CA of its own
+            for certificate in x509.load_pem_x509_certificates(pem):
+                validity = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+                yield Lifetime(f"Your CA for {use}", certificate.subject.rfc4514_string(), *validity)

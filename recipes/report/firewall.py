@@ -1,0 +1,133 @@
+"""List the connections that a cluster needs, as rules for a firewall request.
+
+A role has a daemon if the role gets the daemon's layer of overlays/. Answers need no rules of their own.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+from urllib.parse import urlsplit
+
+from recipes.agent.protocol import ports
+from recipes.agent.protocol.image_names import server_of
+from recipes.agent.protocol.ports import Port
+from recipes.model.cluster import Cluster, Node
+from recipes.render.addons import addresses, ingress
+from recipes.render.overlays import layers
+from recipes.report.machines import ROLES, address_runs, by_role, grouped
+
+_BOTH = "TCP, UDP"
+_DNS = Port(_BOTH, 53, "DNS")
+_SSH = Port("TCP", 22, "SSH")
+_PODS = "pods"
+_VIRTUAL_IP = "virtual IP"
+_ADMINISTRATORS = "administrators"
+
+
+class Rule(NamedTuple):
+    """Connections to one port. The ends are names of address_groups(), addresses, host names or people."""
+
+    port: Port
+    sources: Sequence[str]
+    destinations: Sequence[str]
+
+
+def address_groups(cluster: Cluster) -> dict[str, list[str]]:
+    """Return name -> all addresses of the group. Consecutive addresses are written as FIRST-LAST."""
+    groups = {
+        f"{ROLES[role]}s": list(map(address_range, address_runs(nodes)))
+        for role, nodes in by_role(cluster.nodes).items()
+    }
+    if cluster.vip:
+        groups[_VIRTUAL_IP] = [str(cluster.vip)]
+    return {**groups, _PODS: [str(cluster.pod_subnet)]}
+
+
+def address_range(run: Sequence[Node]) -> str:
+    """Return the addresses of one result of address_runs()."""
+    return f"{run[0].address}-{run[-1].address}" if len(run) > 1 else str(run[0].address)
+
+
+def inside(cluster: Cluster) -> Iterator[Rule]:
+    """Yield the connections between the machines and pods of the cluster."""
+    everybody, kubelets, planes, members, holders = (
+        _with_layer(cluster, layer) for layer in ("common", "kubelet", "control-plane", "etcd", "virtual-address")
+    )
+    balancers = _groups_of(cluster.with_role("load-balancer"))
+    yield Rule(ports.API, [*balancers, *kubelets, _PODS], planes)
+    if balancers:
+        yield Rule(ports.API, kubelets, [_VIRTUAL_IP])
+    yield Rule(ports.CONTENT, everybody, planes)
+    yield Rule(ports.KUBELET, planes, kubelets)
+    if cluster.metrics:
+        yield Rule(ports.KUBELET._replace(purpose="kubectl top"), [*kubelets, _PODS], kubelets)
+    yield Rule(ports.ETCD_CLIENTS, sorted({*planes, *members}), members)
+    yield Rule(ports.ETCD_PEERS, members, members)
+    yield Rule(ports.ETCD_STATE, members, members)
+    if cluster.pod_network == "flannel" and cluster.flannel_backend == "vxlan":
+        yield Rule(ports.VXLAN, kubelets, kubelets)
+    elif cluster.pod_network == "flannel":
+        yield Rule(Port("any", None, ports.VXLAN.purpose), [*kubelets, _PODS], [_PODS])
+    if not cluster.ntp:
+        yield Rule(ports.NTP, everybody, planes)
+    if holders:
+        yield Rule(ports.VRRP, holders, holders)
+    if cluster.service_addresses:
+        yield Rule(Port(_BOTH, addresses.SPEAKER_PORT, "MetalLB's speakers"), kubelets, kubelets)
+
+
+def inbound(cluster: Cluster) -> Iterator[Rule]:
+    """Yield the connections from outside."""
+    planes = _groups_of(cluster.control_planes)
+    yield Rule(ports.API, [_ADMINISTRATORS], [*planes, _VIRTUAL_IP] if cluster.vip else planes)
+    if endpoint := cluster.control_plane_endpoint:
+        yield Rule(ports.API._replace(number=endpoint.port), [_ADMINISTRATORS], [endpoint.host])
+    if cluster.load_balancer == "external":
+        yield Rule(ports.API, ["your load balancer"], planes)
+    yield Rule(ports.CONTENT._replace(purpose="pushing images (optional)"), [_ADMINISTRATORS], planes)
+    if cluster.users:
+        yield Rule(_SSH, [_ADMINISTRATORS], _groups_of(cluster.nodes))
+    if cluster.ingress and cluster.service_addresses:
+        for number in ingress.PORTS.values():
+            yield Rule(Port("TCP", number, "ingress"), ["clients"], list(map(str, cluster.service_addresses)))
+
+
+def outbound(cluster: Cluster) -> Iterator[Rule]:
+    """Yield the connections to the servers that the cluster file names."""
+    kubelets = _groups_of(cluster.kubelets)
+    if cluster.load_balancer == "external":
+        yield _to_url(f"//{cluster.balancer_endpoint}", ports.API, kubelets)
+    if cluster.ntp:
+        yield Rule(ports.NTP, _groups_of(cluster.nodes), cluster.ntp)
+    for servers, nodes in grouped(cluster.nodes, lambda node: node.network.nameservers).items():
+        if servers:
+            yield Rule(_DNS, _groups_of(nodes), list(map(str, servers)))
+    for server in cluster.dns_upstream:
+        yield _to_url(f"//{server}", _DNS._replace(purpose="DNS for pods"), kubelets)
+    if cluster.payload_server and cluster.fetching:
+        yield _to_web_server(cluster.payload_server, "payloads", _groups_of(cluster.fetching))
+    for registry in cluster.registries:
+        for url in (*registry.mirrors, f"https://{server_of(registry.host)}"):
+            yield _to_web_server(url, f"images of {registry.host}", kubelets)
+    for entry in json.loads(cluster.settings.authentication or "{}").get("jwt", ()):
+        url = entry["issuer"].get("discoveryURL") or entry["issuer"]["url"]
+        yield _to_web_server(url, "OIDC", _groups_of(cluster.control_planes))
+
+
+def _groups_of(nodes: Sequence[Node]) -> list[str]:
+    return [f"{ROLES[role]}s" for role in by_role(nodes)]
+
+
+def _with_layer(cluster: Cluster, layer: str) -> list[str]:
+    return [f"{ROLES[role]}s" for role in by_role(cluster.nodes) if layer in layers(cluster, role)]
+
+
+def _to_web_server(url: str, purpose: str, sources: Sequence[str]) -> Rule:
+    return _to_url(url, Port("TCP", 80 if urlsplit(url).scheme == "http" else 443, purpose), sources)
+
+
+def _to_url(url: str, default: Port, sources: Sequence[str]) -> Rule:
+    parts = urlsplit(url)
+    return Rule(default._replace(number=parts.port or default.number), sources, [parts.hostname or ""])

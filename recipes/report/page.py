@@ -1,0 +1,81 @@
+"""Render the report: one HTML document without scripts and external files, which is also well-formed XML."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from jinja2 import Environment, FileSystemLoader, StrictUndefined
+
+from recipes.agent.protocol.generation import Generation
+from recipes.checks.secret_placement import Kind
+from recipes.credentials import store
+from recipes.model.cluster import Cluster, join_ranges
+from recipes.report import components, expiry, firewall, holders, machines
+from recipes.report.changes import Comparison
+from recipes.sources.components import components_of
+from recipes.util.errors import printable
+from recipes.util.progress import abbreviate
+
+TEMPLATES = Path(__file__).parent / "templates"
+
+
+def render(
+    cluster: Cluster,
+    secrets: store.Secrets,
+    *,
+    generation: Generation,
+    secret_kinds: Sequence[Kind],
+    contents: Sequence[components.Component],
+    warnings: Sequence[str],
+    comparison: Comparison,
+) -> str:
+    """Return the report. The same arguments give the same text.
+
+    Args:
+        secrets: Provides the dates. The templates do not get this object.
+        secret_kinds: The kinds of secrets that the cluster has.
+    """
+    environment = Environment(
+        loader=FileSystemLoader(TEMPLATES),
+        autoescape=True,
+        undefined=StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    environment.filters |= {
+        "abbreviate": abbreviate,
+        "address_range": firewall.address_range,
+        "attachments": machines.attachments,
+        "counted": _counted,
+        "dot_rows": machines.dot_rows,
+        "join_ranges": join_ranges,
+        "zone": machines.zone_of,
+    }
+    return environment.get_template("page.html.j2").render(
+        cluster=cluster,
+        generation=generation,
+        kubernetes=components_of(cluster)["kubernetes"].version,
+        role_names=machines.ROLES,
+        roles=machines.by_role(cluster.nodes),
+        drawing=machines.drawing(cluster),
+        inventory=machines.inventory(cluster),
+        redundancy=machines.redundancy(cluster),
+        outages=machines.outages(cluster),
+        lifetimes=expiry.lifetimes(cluster, secrets),
+        axis=expiry.Axis(secrets.generated, secrets.authorities_end),
+        rules={
+            "Inside the cluster": list(firewall.inside(cluster)),
+            "Into the cluster": list(firewall.inbound(cluster)),
+            "Out of the cluster": list(firewall.outbound(cluster)),
+        },
+        address_groups=firewall.address_groups(cluster),
+        holders=holders.matrix(cluster, secret_kinds),
+        components=components.tables(contents),
+        warnings=list(map(printable, warnings)),
+        comparison=comparison,
+    )
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count:,}\N{NO-BREAK SPACE}{noun}{'' if count == 1 else 's'}"

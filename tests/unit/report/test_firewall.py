@@ -1,0 +1,72 @@
+"""The report's firewall rules agree with the machines' configuration, the agent and the runbook."""
+
+from __future__ import annotations
+
+import re
+from ipaddress import IPv4Address
+
+import pytest
+
+from recipes.agent.protocol import ports
+from recipes.model.cluster import Cluster, Endpoint, Registry
+from recipes.model.settings import Settings
+from recipes.render.overlays import RUNBOOK
+from recipes.report import firewall, machines
+from tests.support import rendered, samples
+
+OWN_BALANCER = samples.ha(name="own", load_balancer="external", control_plane_endpoint=Endpoint("192.168.10.5", 443))
+
+
+def includes(cluster: Cluster, end: str, address: IPv4Address) -> bool:
+    ranges = [text.split("-") for text in firewall.address_groups(cluster).get(end, [end]) if "/" not in text]
+    return any(IPv4Address(bounds[0]) <= address <= IPv4Address(bounds[-1]) for bounds in ranges)
+
+
+@pytest.mark.parametrize(
+    "cluster", [samples.ha(), samples.external_etcd(), samples.balanced(), OWN_BALANCER], ids=lambda item: item.name
+)
+def test_each_endpoint_in_a_machines_files_is_allowed(cluster: Cluster) -> None:
+    rules = [*firewall.inside(cluster), *firewall.outbound(cluster)]
+    for node, *_ in machines.by_role(cluster.nodes).values():
+        text = "\n".join(rendered.texts(cluster, node).values())
+        endpoints = set(re.findall(r"(192\.168\.10\.\d+):(\d+)", text))
+        assert endpoints
+        for address, number in endpoints:
+            assert any(
+                rule.port.number == int(number)
+                and any(includes(cluster, end, node.address) for end in rule.sources)
+                and any(includes(cluster, end, IPv4Address(address)) for end in rule.destinations)
+                for rule in rules
+            ), f"{node.name} cannot reach {address}:{number}"
+
+
+def test_report_agent_and_runbook_have_the_same_ports() -> None:
+    of_agent = {port for port in vars(ports).values() if isinstance(port, ports.Port)}
+    assert {rule.port for rule in firewall.inside(samples.balanced())} == of_agent
+    rows = re.findall(r"^\| ([A-Z]+) (\d*)", (RUNBOOK / "use-a-host-firewall.md").read_text(), re.MULTILINE)
+    assert set(rows) == {(port.protocol, str(port.number or "")) for port in of_agent}
+
+
+def test_no_port_is_opened_without_need() -> None:
+    rules = list(firewall.inside(samples.ha(ntp=("time.test",), pod_network="none")))
+    assert {rule.port.protocol for rule in rules} == {"TCP"}
+    assert {rule.port.number for rule in rules if "workers" in rule.sources} == {6443, 6444}
+
+
+def test_servers_of_the_cluster_file_are_listed() -> None:
+    cluster = samples.ha(
+        ntp=("time.test",),
+        dns_upstream=("10.0.0.2", "10.0.0.3:5353"),
+        registries=(Registry("registry.test:5000", ("http://mirror.test/v2",)),),
+        settings=Settings(authentication='{"jwt": [{"issuer": {"url": "https://login.test/realm"}}]}'),
+    )
+    servers = " ".join(f"{rule.destinations[0]}:{rule.port.number}" for rule in firewall.outbound(cluster))
+    assert servers == "time.test:123 10.0.0.2:53 10.0.0.3:5353 mirror.test:80 registry.test:5000 login.test:443"
+
+
+def test_a_range_has_no_address_of_another_machine() -> None:
+    nodes = tuple(samples.node(f"worker-{host}", "worker", host) for host in (24, 21, 22))
+    assert firewall.address_groups(samples.ha(nodes=nodes))["workers"] == [
+        "192.168.10.21-192.168.10.22",
+        "192.168.10.24",
+    ]

@@ -1,0 +1,144 @@
+"""The report says what the artifacts contain, and reveals no secret."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+
+from recipes.credentials import certificates, tokens
+from recipes.report import holders, machines
+from recipes.tasks.steps.report import Report
+from recipes.util.errors import BakeError
+from tests.conftest import ROOT
+from tests.support import samples
+from tests.support.certificates import private_ca
+from tests.support.reports import ZONES, texts, write
+
+SEPARATE = (ROOT / "recipes/clusters/external-etcd.yaml").read_text()
+
+
+def test_the_readme_shows_the_top_of_a_real_report(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    html = write(tmp_path, ZONES).paths.report.read_text()
+    top = html[html.index("<html") : html.index('<p class="note">')]
+    top = re.sub(r"<meta .*\n| \([0-9a-f]{8}\)", "", top)  # the generation's digest depends on random keys
+    picture = (
+        '<svg xmlns="http://www.w3.org/2000/svg" width="602" height="672" viewBox="0 0 860 960">\n'
+        f'<foreignObject width="860" height="960">\n{top}</div></section></main></div></body></html>\n'
+        "</foreignObject>\n</svg>\n"
+    )
+    path = ROOT / ".github/report.svg"
+    if request.config.getoption("--update-golden"):
+        path.write_text(picture)
+    assert path.read_text() == picture, "to write the picture again: pytest --update-golden tests/unit/report"
+
+
+def test_a_zone_with_the_majority_must_not_fail(tmp_path: Path) -> None:
+    report = write(tmp_path, ZONES.replace("zone: west", "zone: north")).paths.report
+    assert texts(report, "machines")[1:4] == [
+        "Zone north fails 1 left stops",
+        "Zone south fails 2 left keeps working",
+        "Network 10.20.0.0/22 fails 0 left stops",
+    ]
+    write(tmp_path, ZONES.replace(", labels: {topology.kubernetes.io/zone: west}", ""))
+    assert "keeps working" not in report.read_text(), "control-3 may stand in any zone"
+
+
+@pytest.mark.parametrize(("members", "spare"), [(1, 0), (2, 0), (3, 1), (4, 1), (5, 2)])
+def test_the_quorum_is_a_majority(members: int, spare: int) -> None:
+    nodes = tuple(samples.node(f"etcd-{number}", "etcd", number + 1) for number in range(members))
+    assert machines.redundancy(samples.ha(nodes=nodes))[0].spare == spare
+
+
+def test_many_zones_of_workers_share_a_box() -> None:
+    labels = [(("topology.kubernetes.io/zone", f"rack-{number}"),) for number in range(25)]
+    workers = [samples.node(f"w-{at}", "worker", 30 + at, labels=label) for at, label in enumerate(labels)]
+    planes = list(samples.ha().control_planes)
+    [zones] = machines.drawing(samples.ha(nodes=(*planes, *workers))).values()
+    assert zones == {"": {"control-plane": planes}, "25 zones with only workers": {"worker": workers}}
+    assert sum(machines.dot_rows(4_999)) == 4_999
+
+
+def test_dates_are_those_of_the_certificates_and_tokens(tmp_path: Path) -> None:
+    authority, _ = private_ca(tmp_path, "registry.test")
+    build = write(tmp_path, f"{SEPARATE}registries: [{{host: registry.test, ca: {authority}}}]\n")
+    rows = "\n".join(texts(build.paths.report, "expiry", "li"))
+
+    def first_day(*pems: bytes) -> str:
+        return str(min(x509.load_pem_x509_certificate(pem).not_valid_after_utc for pem in pems).date())
+
+    [token_day] = set(re.findall(rb'"([\d-]{10})T', tokens.for_control_plane(build.cluster, build.secrets).data or b""))
+    expected = {
+        "Time to install": token_day.decode(),
+        "Certificate authorities": first_day(build.secrets.authorities["etcd"].cert_pem),
+        "Your CA for registry.test": first_day(authority.read_bytes()),
+    }
+    for node in (*build.cluster.control_planes, *build.cluster.etcd_members):
+        files = certificates.for_node(build.cluster, node, build.secrets)
+        expected[node.name] = first_day(*(file.data or b"" for file in files if file.path.endswith(".crt")))
+    for title, day in expected.items():
+        assert re.search(f"^{title} .* {day}$", rows, re.MULTILINE), title
+
+
+def test_a_role_is_named_as_holder_if_its_files_have_the_secret(tmp_path: Path) -> None:
+    build = write(tmp_path, SEPARATE)
+    matrix = holders.matrix(build.cluster, build.audit.kinds)
+    for column, (node, *_) in enumerate(machines.by_role(build.cluster.nodes).values()):
+        paths = {file.path for file in certificates.for_node(build.cluster, node, build.secrets) if file.mode == 0o600}
+        paths |= {tokens.PATH} if node.runs_kubelet else set()
+        assert {kind.locations[0].path for cells, kinds in matrix.items() for kind in kinds if cells[column]} == (
+            paths | {"/etc/kubernetes/encryption.yaml"} if node.role == "control-plane" else paths
+        )
+    assert "bootstrap token all its own" in texts(build.paths.report, "secrets")
+
+
+def test_changes_are_listed_and_survive_the_build_folder(tmp_path: Path) -> None:
+    report = write(tmp_path, ZONES).paths.report
+    assert texts(report, "changes") == []
+    edited = ZONES.replace("count: 24", "count: 8").replace("count: 48", "count: 60", 1)
+    edited = edited.replace("10.20.2.1,", "10.20.2.1, mtu: 9000, installDisk: {serial: S1},")
+    edited += "maxPods: 90\napiServer: {extraArgs: {cors-allowed-origins: confidential}}\n"
+    build = write(tmp_path, edited, openssl="3.5.2")
+    assert set(texts(report, "changes")) == {
+        "added north-49 to north-60 worker",
+        "changed south-1 to south-48 settings or keys",
+        "removed gpu-9 to gpu-24 worker",
+        "changed max pods 100 → 90",
+        "changed api server settings",
+        "changed bootstrap tokens",
+        "changed openssl 3.5.1 → 3.5.2",
+    }
+    html = report.read_text()
+    assert "confidential" not in html + (build.store_dir / "last-report.json").read_text()
+    clone = tmp_path / "clone"
+    shutil.copytree(build.store_dir, clone / build.store_dir.name)
+    assert write(clone, edited, openssl="3.5.2").paths.report.read_text() == html
+
+
+def test_warnings_are_text_without_paths_of_the_build_host(tmp_path: Path) -> None:
+    (tmp_path / "web.yaml").write_text(
+        "{apiVersion: v1, kind: Service, metadata: {name: web, namespace: default},"
+        " spec: {type: LoadBalancer, ports: [{port: 80}]}}"
+    )
+    build = write(tmp_path, f"{ZONES}extraObjects: [web.yaml]\n")
+    cluster = replace(build.cluster, warnings=("<script>alert(1)</script>",))
+    Report(replace(build, cluster=cluster, now=build.secrets.install_by)).run(None)
+    deadline, script, service, _ = texts(build.paths.report, "warnings", "p")
+    assert deadline.startswith("installBy has passed") and service.startswith("web.yaml:1: Service")
+    assert script == cluster.warnings[0]
+    assert not re.search(r'<script|<link|src=|url\(|@import|href="[^#]', build.paths.report.read_text())
+
+
+def test_a_secret_or_a_changed_bill_of_materials_fails_the_build(tmp_path: Path) -> None:
+    build = write(tmp_path, ZONES)
+    token = build.secrets.tokens["gpu-1"].bearer
+    with pytest.raises(BakeError, match="must not contain the bootstrap token of gpu-1"):
+        Report(replace(build, cluster=replace(build.cluster, warnings=(token,)))).run(None)
+    assert token not in build.paths.report.read_text()
+    build.paths.os_sbom("amd64").write_text('{"components": []}')
+    with pytest.raises(BakeError, match="has changed since"):
+        Report(build).run(None)
