@@ -38,13 +38,13 @@ class UnsignedFiles:
         if path.name in (sums.name, signature.name):
             return self._check_list(path)
         sha256 = _sha256(_read(path))
-        if sha256 in self._known:
-            return self._known[sha256]
         # A copy of an earlier build has its own list, at most one folder above the file.
         for folder in (*path.absolute().parents[:2], sums.parent):
             for name, listed in self._signed_list(folder).items():
                 if listed == sha256:
                     return f"{name} {self._intact}"
+        if sha256 in self._known:
+            return self._known[sha256]
         if self._is_working_file(path):
             raise BakeError(
                 "cannot verify this file: it is a working file of the build or the lab, and has no digest",
