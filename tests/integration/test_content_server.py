@@ -23,8 +23,9 @@ import pytest
 
 from recipes.agent.content.client import client_context
 from recipes.agent.content.request import AccessLevel, Request, Route
-from recipes.agent.content.server import ContentServer, Limits, tls_context
+from recipes.agent.content.server import ContentServer, tls_context
 from recipes.agent.content.store import RequestError
+from recipes.agent.host.connections import Limits
 from recipes.agent.protocol.daemons import CONTENT_PORT
 from recipes.credentials.profiles import CONTENT_CA, PKI
 from tests.support import samples

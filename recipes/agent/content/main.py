@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
+from ..host.connections import Limits
 from ..kube import api_servers
 from ..protocol import paths
 from ..protocol.daemons import CONTENT_PORT
@@ -24,7 +25,7 @@ from .registry import Registry
 from .relay import Relay
 from .replication import Replication
 from .request import AccessLevel, Request, Route
-from .server import ContentServer, Limits, tls_context
+from .server import ContentServer, tls_context
 from .store import Store
 from .store_api import StoreApi
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 import threading
 from http import HTTPStatus
 
+from ..host.connections import ConcurrencyLimit
 from .request import AccessLevel, Request, Route
-from .server import ConcurrencyLimit
 from .store import IMAGE, RequestError, Store
 
 

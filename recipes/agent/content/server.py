@@ -13,10 +13,7 @@ import logging
 import ssl
 import sys
 import threading
-import time
-from collections import Counter
 from collections.abc import Callable, Container, Iterable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
@@ -24,63 +21,16 @@ from typing import Any
 
 from cheroot.server import Gateway, HTTPConnection, HTTPRequest, HTTPServer
 
+from ..host.connections import ConcurrencyLimit, Input, Limits, UntrustedInput
 from ..protocol.administrators import ADMIN_USER
 from .request import AccessLevel, Peer, Request, Route, dispatch
 from .store import RequestError
 
 log = logging.getLogger(__name__)
 
-_UNTRUSTED_REQUEST_BYTES = 32 << 10  # headers and body together
 _HEADER_BYTES = 64 << 10
 _HEADER_COUNT = 100  # a parsed header needs about 20 times the memory of a short line
 _CHUNK_BYTES = 16 << 20  # cheroot holds each chunk of a body in memory
-
-
-@dataclass(frozen=True)
-class Limits:
-    """Limits for connections. Clients below AccessLevel.ADMINISTRATOR are untrusted.
-
-    Attributes:
-        connections: Open connections of all clients together.
-        connections_per_address: Open connections from one IP address.
-        handshake_s: Seconds for the whole TLS handshake.
-        untrusted_request_s: Seconds in which an untrusted client must send its whole request.
-        idle_s: Seconds for which a client may neither send nor receive.
-    """
-
-    connections: int = 4096
-    connections_per_address: int = 64
-    handshake_s: float = 10
-    untrusted_request_s: float = 10
-    idle_s: float = 60
-
-
-class ConcurrencyLimit:
-    """A limit for all clients together and for each address, so that one client cannot lock the others out.
-
-    The total does not apply to this machine, so that its own commands work during a flood.
-    """
-
-    def __init__(self, total: int, per_address: int) -> None:
-        self._total = total
-        self._per_address = per_address
-        self._active = Counter[str]()
-        self._lock = threading.Lock()
-
-    def acquire(self, address: str) -> bool:
-        """Count one more use by an IP address. Return False instead if a limit is reached."""
-        with self._lock:
-            is_full = self._active.total() >= self._total and address != "127.0.0.1"
-            if is_full or self._active[address] >= self._per_address:
-                return False
-            self._active[address] += 1
-            return True
-
-    def release(self, address: str) -> None:
-        with self._lock:
-            self._active[address] -= 1
-            if not self._active[address]:
-                del self._active[address]
 
 
 def tls_context(certificate: str | Path, key: str | Path, client_authorities: Iterable[str | Path]) -> ssl.SSLContext:
@@ -106,7 +56,7 @@ class ContentServer(HTTPServer):  # type: ignore[misc]
         routes: The requests that the server answers.
         check_administrator: Raises RequestError unless its argument is the user name of a current administrator.
         nodes: User names of the current nodes. They are looked up for each connection, which has one request.
-        limits: Limits for connections.
+        limits: Limits for connections. Clients below AccessLevel.ADMINISTRATOR are untrusted.
     """
 
     request_queue_size = 1024
@@ -209,7 +159,7 @@ class _TlsConnection(HTTPConnection):  # type: ignore[misc]
     def __init__(self, server: ContentServer, tls: ssl.SSLSocket, peer: Peer, limits: Limits) -> None:
         super().__init__(server, tls)
         self.peer = peer
-        self.rfile = _BoundedReader(_Input(tls) if peer.is_trusted else _UntrustedInput(tls, limits))
+        self.rfile = _BoundedReader(Input(tls) if peer.is_trusted else UntrustedInput(tls, limits))
         self.wfile = _Output(tls)
 
 
@@ -230,39 +180,6 @@ class _Output:
 
     def __init__(self, tls: ssl.SSLSocket) -> None:
         self.write = tls.sendall
-
-
-class _Input(io.RawIOBase):
-    """The bytes that a client sends."""
-
-    def __init__(self, tls: ssl.SSLSocket) -> None:
-        self._tls = tls
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        return self._tls.recv_into(buffer)
-
-
-class _UntrustedInput(_Input):
-    """The bytes of an untrusted client, which could otherwise send a huge request, or one byte in a minute."""
-
-    def __init__(self, tls: ssl.SSLSocket, limits: Limits) -> None:
-        super().__init__(tls)
-        self._idle_s = limits.idle_s
-        self._deadline = time.monotonic() + limits.untrusted_request_s
-        self._remaining_bytes = _UNTRUSTED_REQUEST_BYTES
-
-    def readinto(self, buffer: Any) -> int:
-        remaining_s = self._deadline - time.monotonic()
-        if self._remaining_bytes <= 0 or remaining_s <= 0:
-            raise ConnectionAbortedError("the request is too large or too slow")
-        self._tls.settimeout(remaining_s)
-        count = super().readinto(buffer)
-        self._tls.settimeout(self._idle_s)
-        self._remaining_bytes -= count
-        return count
 
 
 class _BoundedReader(io.BufferedReader):
