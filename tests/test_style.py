@@ -34,7 +34,7 @@ AGENT_LAYERS = [
     ["__main__"],
     ["cli"],
     ["update"],
-    ["install"],
+    ["install", "metrics"],
     ["status"],
     ["controller", "content", "etcd", "helpers"],
     ["kube"],

@@ -28,7 +28,7 @@ from recipes.formats import signed_tarball, targz
 from recipes.model.cluster import Arch, Cluster, HelmChart, Node, Role
 from recipes.model.distribution import Fetch
 from recipes.model.files import File
-from recipes.render import addons, machine, network, objects, operator_objects, overlays, registries
+from recipes.render import addons, machine, monitoring, network, objects, operator_objects, overlays, registries
 from recipes.util import compact_json
 from recipes.util.compact_json import Object
 
@@ -269,12 +269,13 @@ def _control_plane(
     kubelet_ca = secrets.trusted["kubelet-serving"]
     others = objects.other_objects(cluster, image)
     inputs = addons.Inputs(cluster, image, definitions, kubelet_ca, secrets.trusted["front-proxy"])
+    cluster_objects = [*objects.kubelet_serving_ca(kubelet_ca), *addons.objects(inputs, others), *others]
     documents = {
         "00-rights.yaml": compact_json.json_list(
             objects.rbac_objects(cluster, map(secrets.admin_user, cluster.admins))
         ),
         "10-cluster.yaml": compact_json.json_list(
-            [*objects.kubelet_serving_ca(kubelet_ca), *addons.objects(inputs, others), *others],
+            [*cluster_objects, *monitoring.objects(cluster, kubelet_ca, cluster_objects)],
             # The keyed digests also keep readers of the inventory from guessing a Secret by this file's SHA-256.
             digests=operator_objects.digests(cluster.extra_objects, cluster.kubernetes, secrets.serial_seed),
         ),

@@ -40,7 +40,7 @@ from recipes.util.errors import BakeError, BakeErrors
 ROLES: tuple[Holder, ...] = ("control-plane", "etcd-member", "worker", "load-balancer")
 _KUBELETS: tuple[Holder, ...] = ("control-plane", "worker")
 # These rules hold whatever the profile table says: only these CAs sign in the datacenter, only these machines have
-# private keys of certificates, and no machine has an administrator's key.
+# private keys of certificates other than that for metrics, and no machine has an administrator's key.
 _SIGNING_AUTHORITIES = ("kubernetes", "kubelet-serving")
 _HOLDERS_OF_KEYS: tuple[Holder, ...] = ("control-plane", "etcd-member")
 _NAME_OF_SECRET = re.compile(r"\.(?:key|p12|pfx|jks|kubeconfig)$|_key$|/id_[a-z0-9]+$|admin\.conf$")
@@ -105,7 +105,8 @@ def _kind_of_authority(spec: AuthoritySpec) -> Kind:
 def _kind_of_certificate(spec: CertificateSpec) -> Kind:
     path = f"{spec.path}.key" if spec.form == "pair" else f"{spec.path}.conf"
     is_admin = spec.organization == "system:masters" or spec.common_name.startswith(ADMIN_USER)
-    is_allowed = spec.holder in _HOLDERS_OF_KEYS and not is_admin
+    is_for_metrics = (spec.holder, spec.authority, spec.client) == ("without-kubelet", "kubelet-serving", False)
+    is_allowed = (spec.holder in _HOLDERS_OF_KEYS or is_for_metrics) and not is_admin
     return Kind(f"{spec.name} key", (SecretLocation(spec.holder, path),) if is_allowed else (), per_machine=True)
 
 

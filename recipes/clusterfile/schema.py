@@ -462,6 +462,9 @@ class ClusterFile(SystemSettings):
         [], max_length=MAX_ITEMS, description="Unused addresses of the nodes' network, for LoadBalancer Services"
     )
     ingress: bool = Field(False, description="Whether the cluster has a controller for Ingress and the Gateway API")
+    monitoring_namespace: Name | None = Field(
+        None, description="Namespace of your Prometheus. With this key, all machines serve metrics on TCP port 6445"
+    )
     extra_objects: list[ManifestEntryOrPath] = Field(
         [], description="Your own manifests, which the cluster applies: files or folders"
     )

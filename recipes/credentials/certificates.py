@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from recipes.agent.protocol import paths
 from recipes.agent.protocol.rotation import SERVICE_ACCOUNT
 from recipes.credentials import pki
 from recipes.credentials.kubeconfig import Credential, kubeconfig
@@ -38,8 +39,8 @@ _ADMIN = next(spec for spec in PROFILES if spec.holder == "build-host")
 def for_node(cluster: Cluster, node: Node, secrets: Secrets) -> list[File]:
     """Return a node's CA certificates, leaf certificates and private keys, sorted by path.
 
-    Only control planes and etcd members have leaf certificates. Only root can read a private key (mode
-    0600): systemd passes it to the daemons that need it.
+    Workers have no leaf certificates. Only root can read a private key (mode 0600), and passes it to the daemons that
+    need it.
     """
     files: list[File] = []
     for authority in AUTHORITIES:
@@ -51,7 +52,7 @@ def for_node(cluster: Cluster, node: Node, secrets: Secrets) -> list[File]:
             files.append(_file(secrets, authority.key, pair.key_pem, secret=True))
             # kube-controller-manager refuses to sign with a file that has two certificates.
             files.append(_file(secrets, f"{PKI}/{authority.name}-signer.crt", pair.cert_pem))
-    for spec in profiles_of(node):
+    for spec in profiles_of(cluster, node):
         key = secrets.leaf_keys[node.name, spec.name]
         certificate = _issue(cluster, node.name, spec, secrets, spec.sans.names(cluster, node) if spec.sans else ())
         if spec.name == "kube-apiserver":
@@ -72,6 +73,8 @@ def for_node(cluster: Cluster, node: Node, secrets: Secrets) -> list[File]:
             _file(secrets, f"{PKI}/sa.key", secrets.service_account.private_pem, secret=True),
             _file(secrets, WORKERS_KEY, secrets.update_keys[WORKERS], secret=True),
         ]
+    if node.role == "etcd" and cluster.monitoring_namespace:
+        files.append(_file(secrets, paths.METRICS_API_CA, secrets.trusted["kubernetes"]))
     if node.role != "worker":
         files.append(_file(secrets, UPDATE_KEY, secrets.update_keys[node.name], secret=True))
     if node.role in ("control-plane", "etcd"):

@@ -12,12 +12,13 @@ from datetime import datetime, timedelta
 from functools import cache
 from typing import Literal
 
+from recipes.agent.protocol import paths
 from recipes.agent.protocol.administrators import ADMIN_USER
 from recipes.model.addons import METRICS
 from recipes.model.cluster import Cluster, Node, Role
 
 Authority = Literal["kubernetes", "kubelet-serving", "etcd", "front-proxy"]
-Holder = Literal["control-plane", "worker", "load-balancer", "etcd", "etcd-member", "build-host"]
+Holder = Literal["control-plane", "worker", "load-balancer", "etcd", "etcd-member", "without-kubelet", "build-host"]
 Form = Literal["pair", "kubeconfig"]  # <path>.crt and <path>.key, or one kubeconfig file at <path>.conf
 
 # A certificate's notBefore is this much earlier than its key's generation, because a machine's clock may be slow.
@@ -107,6 +108,7 @@ class CertificateSpec:
     client: bool = False
     sans: Sans | None = None
     form: Form = "pair"
+    only_with_monitoring: bool = False
 
 
 def _api_server_names(cluster: Cluster, node: Node) -> tuple[str, ...]:
@@ -149,7 +151,7 @@ AUTHORITIES: tuple[AuthoritySpec, ...] = (
     ),
     AuthoritySpec(
         "kubelet-serving",
-        "kubelets' serving certificates",
+        "kubelets' serving certificates, and those for the metrics of other machines",
         (
             (f"{PKI}/kubelet-serving-ca.crt", ("control-plane",)),
             (f"{ETCD_PKI}/kubelet-serving-ca.crt", ("etcd-member",)),
@@ -300,6 +302,17 @@ PROFILES: tuple[CertificateSpec, ...] = (
         client=True,
         form="kubeconfig",
     ),
+    CertificateSpec(
+        "metrics",
+        "kubelet-serving",  # other machines serve metrics with their kubelet's certificate
+        "nodebake-metrics",
+        "port 6445, for Prometheus. Only with `monitoringNamespace`",
+        "without-kubelet",
+        paths.METRICS_KEY.removesuffix(".key"),
+        server=True,
+        sans=Sans("node address", lambda cluster, node: (str(node.address),)),
+        only_with_monitoring=True,
+    ),
 )
 
 
@@ -309,16 +322,19 @@ def holds(node: Node, holder: Holder) -> bool:
 
 
 def _holds(role: Role, runs_etcd: bool, holder: Holder) -> bool:
+    if holder == "without-kubelet":
+        return role in ("etcd", "load-balancer")
     return runs_etcd if holder == "etcd-member" else role == holder
 
 
-def profiles_of(node: Node) -> tuple[CertificateSpec, ...]:
-    return _profiles(node.role, node.runs_etcd)
+def profiles_of(cluster: Cluster, node: Node) -> tuple[CertificateSpec, ...]:
+    return _profiles(node.role, node.runs_etcd, cluster.monitoring_namespace is not None)
 
 
 @cache
-def _profiles(role: Role, runs_etcd: bool) -> tuple[CertificateSpec, ...]:
-    return tuple(spec for spec in PROFILES if _holds(role, runs_etcd, spec.holder))
+def _profiles(role: Role, runs_etcd: bool, has_monitoring: bool) -> tuple[CertificateSpec, ...]:
+    needed = [spec for spec in PROFILES if has_monitoring or not spec.only_with_monitoring]
+    return tuple(spec for spec in needed if _holds(role, runs_etcd, spec.holder))
 
 
 def leaf_end(cluster: Cluster, owner: str, spec: CertificateSpec, generated: datetime) -> datetime:
@@ -359,7 +375,9 @@ def expiries(
         for authority in AUTHORITIES
         if node is None or any(holds(node, holder) for _, holders in authority.certificates for holder in holders)
     ]
-    leaves = profiles_of(node) if node is not None else [spec for spec in PROFILES if spec.holder == "build-host"]
+    leaves = (
+        profiles_of(cluster, node) if node is not None else [spec for spec in PROFILES if spec.holder == "build-host"]
+    )
     owner = node.name if node is not None else ""
     return authorities + [
         (spec.name, min(leaf_end(cluster, owner, spec, generated), authorities_end)) for spec in leaves
@@ -372,7 +390,7 @@ def leaf_owners(cluster: Cluster) -> Iterator[tuple[str, CertificateSpec]]:
     The owner is a node's name or a result of admin_owner().
     """
     for node in cluster.nodes:
-        for spec in profiles_of(node):
+        for spec in profiles_of(cluster, node):
             yield node.name, spec
     for spec in PROFILES:
         if spec.holder == "build-host":

@@ -311,6 +311,7 @@ class Cluster:
     kube_proxy: bool = True  # False: the nodes have no kube-proxy
     settings: Settings = field(default_factory=Settings)
     kubernetes_version: str | None = None  # such as "v1.36.8"; None: the version in components.yaml
+    monitoring_namespace: str | None = None  # where Prometheus runs; None: the machines serve no metrics
     disk_encryption: bool = False
     iso_passphrase: bool = False
     operating_system: Literal["debian", "none"] = "debian"

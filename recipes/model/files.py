@@ -18,6 +18,7 @@ USERS: dict[str, int] = {
     "api-balancer": 806,
     "nodebake-time": 807,
     "nodebake-content": 808,
+    "nodebake-metrics": 809,
 }
 
 

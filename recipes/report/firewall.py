@@ -63,6 +63,10 @@ def inside(cluster: Cluster) -> Iterator[Rule]:
     yield Rule(ports.KUBELET, planes, kubelets)
     if cluster.metrics:
         yield Rule(ports.KUBELET._replace(purpose="kubectl top"), [*kubelets, _PODS], kubelets)
+    if cluster.monitoring_namespace:
+        yield Rule(ports.METRICS, [*kubelets, _PODS], everybody)
+        if cluster.etcd == "external":
+            yield Rule(ports.API._replace(purpose="checking Prometheus' token"), members, planes)
     yield Rule(ports.ETCD_CLIENTS, sorted({*planes, *members}), members)
     yield Rule(ports.ETCD_PEERS, members, members)
     yield Rule(ports.ETCD_STATE, members, members)

@@ -262,7 +262,7 @@ def requests(machines: int) -> list[str]:
         address = Address(IPv4Address(0xAC100800 + number), IPv4Network("172.16.0.0/16"))  # 172.16.8.0 and on
         network = cluster.nodes[0].network._replace(addresses=(address,))
         node = cluster.nodes[0]._replace(name=f"control-{number + 1}", network=network)
-        for spec in profiles_of(node):
+        for spec in profiles_of(cluster, node):
             uses = ",".join(use for use, wanted in (("serverAuth", spec.server), ("clientAuth", spec.client)) if wanted)
             names = spec.sans.names(cluster, node) if spec.sans is not None else ()
             sans = ",".join(f"{'IP' if name[0].isdigit() else 'DNS'}:{name}" for name in names)

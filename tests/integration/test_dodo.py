@@ -267,7 +267,7 @@ def test_info_describes_cluster_and_machines_and_generates_no_keys(tmp_path: Pat
     expiries = [
         *(rf"{name} +the cluster +{day}" for name in cas),
         rf"admin +admin\.conf +{day}",
-        *(rf"{spec.name} +control-1 +{day}" for spec in PROFILES if spec.holder != "build-host"),
+        *(rf"{spec.name} +control-1 +{day}" for spec in PROFILES if spec.name not in ("admin", "metrics")),
         rf"bootstrap token +control-1, worker-1, worker-2 +{day}",
         "kubelet certificates +control-1, worker-1, worker-2 +365 days, renew themselves",
     ]

@@ -103,6 +103,7 @@ VALUES: dict[str, Any] = {
     "media": "thin",
     "metrics": False,
     "mirrors": ["https://192.168.10.5"],
+    "monitoringNamespace": "monitoring",
     "mountPoint": "/srv/c",
     "mtu": 9000,
     "name": "other",

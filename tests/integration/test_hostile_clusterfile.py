@@ -60,6 +60,7 @@ SHARED: dict[str, Any] = {
     "debianMirror": "http://q-debian.test/debian",
     "storageClasses": ["q-class"],
     "localStorage": "/srv/q-claims",
+    "monitoringNamespace": "q-monitoring",
     "users": [{"name": "q_user", "sshAuthorizedKeys": [samples.SSH_KEY]}],
     "registries": [
         {

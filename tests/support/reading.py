@@ -83,6 +83,10 @@ def of_json(value: Any) -> Any:
     """Convert parsed JSON to a tree. Leave out sizes, which change with the content."""
     if isinstance(value, Mapping):
         tree = {key: of_json(item) for key, item in value.items() if key != "size"}
+        if value.get("kind") == "ConfigMap":
+            embedded = {name: text for name, text in value.get("data", {}).items() if name.endswith(".json")}
+            for name, text in embedded.items():
+                tree["data"][name] = of_json(json.loads(text, object_pairs_hook=_unique))
         if set(tree) == {"auth"}:  # a registry's user and password
             return base64.b64decode(tree["auth"]).decode().split(":", 1)
         if "ref" in tree and "dependsOn" in tree:  # a dependency in an SBOM; a dict compares without regard to order

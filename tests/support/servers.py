@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from socketserver import BaseServer
 
 Answer = Callable[["Request"], None]
 
@@ -87,7 +88,7 @@ class _Http(ThreadingHTTPServer):
 
 
 @contextmanager
-def answering(http: ThreadingHTTPServer) -> Iterator[None]:
+def answering(http: BaseServer) -> Iterator[None]:
     """Run an HTTP server in a thread until the block ends."""
     thread = threading.Thread(target=http.serve_forever, kwargs={"poll_interval": 0.02})
     thread.start()

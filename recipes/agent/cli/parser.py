@@ -304,6 +304,10 @@ def _add_daemon_programs(commands: _Commands) -> None:
     serve.add_argument("--api-certificate", type=Path, required=True, help="client certificate for the API server, PEM")
     serve.add_argument("--api-key", type=Path, required=True, help="key of the client certificate, PEM")
 
+    metrics = commands.add_program("serve-metrics", "metrics.server:main", "serve metrics to Prometheus")
+    metrics.add_argument("--address", required=True, help="IP address to listen on")
+    metrics.add_argument("--authority", type=Path, required=True, help="certificate of the API servers' CA, PEM")
+
     commands.add_program("follow-updates", "update.follower:main", "follow the cluster's rollouts")
     commands.add_program(
         "wait-until-current", "update.behind:wait_until_current", "wait while this control plane is behind the cluster"

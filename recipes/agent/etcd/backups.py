@@ -132,12 +132,21 @@ def state(system: System, now: datetime) -> tuple[str, list[str]]:
     """Return a line about this machine's backups for `nodebake status`, and warnings."""
     files = listed(system)
     line = f"{len(files)} on this machine, the newest is {files[max(files)]}" if files else "none yet"
-    with suppress(OSError):
-        last = max(files).time if files else datetime.fromtimestamp(system.path(paths.INSTALLED).stat().st_mtime, UTC)
-        if abs(now - last) > _OVERDUE:  # a time in the future would otherwise hide failures until that time
-            overdue = f"this machine has written no backup of etcd since {last:%Y-%m-%d %H:%M} UTC"
-            return line, [f"{overdue}. To write one, or to see why that fails: sudo nodebake backup"]
+    last = last_time(system)
+    if last and abs(now - last) > _OVERDUE:  # a time in the future would otherwise hide failures until that time
+        overdue = f"this machine has written no backup of etcd since {last:%Y-%m-%d %H:%M} UTC"
+        return line, [f"{overdue}. To write one, or to see why that fails: sudo nodebake backup"]
     return line, []
+
+
+def last_time(system: System) -> datetime | None:
+    """Return the time of this machine's newest backup, or else of its installation. None if it has neither."""
+    if files := listed(system):
+        return max(files).time
+    try:
+        return datetime.fromtimestamp(system.path(paths.INSTALLED).stat().st_mtime, UTC)
+    except OSError:
+        return None
 
 
 def _source(etcd: Etcd, urls: list[str]) -> tuple[str, int, int]:

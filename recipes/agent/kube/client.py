@@ -79,6 +79,14 @@ class Response(NamedTuple):
         return self.body
 
 
+def loopback_context() -> ssl.SSLContext:
+    """Return a TLS context that verifies nothing, for daemons on loopback that sign their own certificates."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context
+
+
 class Connection(http.client.HTTPConnection):
     """A connection for one thread. The first request opens it, and so does the first request after an error.
 

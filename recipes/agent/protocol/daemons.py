@@ -7,13 +7,18 @@ from typing import Literal, NamedTuple
 
 API_PORT = 6443
 CONTENT_PORT = 6444
+METRICS_PORT = 6445
+PROXY_METRICS_PORT = 10249
 KUBELET_PORT = 10250
+CONTROLLER_MANAGER_PORT = 10257
+SCHEDULER_PORT = 10259
 ETCD_CLIENT_PORT = 2379
 ETCD_PEER_PORT = 2380
 ETCD_METRICS_PORT = 2381
 ETCD_STATE_PORT = 2382  # nodebake-heal.service answers the other etcd machines
 NETWORK_POLICIES = "network-policies.service"
 CONTENT = "nodebake-content.service"
+METRICS = "nodebake-metrics.service"
 BALANCER = "api-balancer.service"
 CONTROLLER = "nodebake-controller.service"
 
@@ -46,12 +51,12 @@ DAEMONS = (
         "etcd.service", ETCD_METRICS_PORT, "/health", other_ports=(ETCD_CLIENT_PORT, ETCD_PEER_PORT, ETCD_STATE_PORT)
     ),
     Daemon("kube-apiserver.service", API_PORT, "/readyz", "verified"),
-    Daemon("kube-controller-manager.service", 10257, "/healthz", "unverified"),
-    Daemon("kube-scheduler.service", 10259, "/healthz", "unverified"),
+    Daemon("kube-controller-manager.service", CONTROLLER_MANAGER_PORT, "/healthz", "unverified"),
+    Daemon("kube-scheduler.service", SCHEDULER_PORT, "/healthz", "unverified"),
     Daemon(CONTENT, CONTENT_PORT, "/healthz", "unverified"),
     Daemon(BALANCER, API_PORT, "/readyz", "verified"),
     Daemon("kubelet.service", 10248, "/healthz", other_ports=(KUBELET_PORT,)),
-    Daemon("kube-proxy.service", 10256, "/healthz", other_ports=(10249,)),
+    Daemon("kube-proxy.service", 10256, "/healthz", other_ports=(PROXY_METRICS_PORT,)),
     Daemon("flanneld.service", 10271, "/healthz"),
     Daemon(NETWORK_POLICIES, 10272, "/metrics"),
 )

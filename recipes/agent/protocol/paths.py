@@ -104,6 +104,14 @@ CONTROLLER_STATUS = "/run/nodebake-controller/status.json"  # whether the cluste
 CHARTS_STATUS = "/run/nodebake-controller/charts.json"  # the Helm releases that do not follow the artifact yet
 CHARTS = "/etc/nodebake/charts"  # the archives and values of helmCharts; only on control planes
 
+# Metrics, only with monitoringNamespace
+
+METRICS_CERTIFICATE = "/etc/nodebake/metrics.crt"  # only on machines without a kubelet
+METRICS_KEY = "/etc/nodebake/metrics.key"
+METRICS_API_CA = "/etc/nodebake/api-ca.crt"  # only on etcd machines, which otherwise never connect to an API server
+METRICS_KEY_PAIR = "/run/nodebake-metrics/serving.pem"  # a copy of the certificate and its key for the server's user
+METRICS_SNAPSHOT = "/run/nodebake-metrics/agent.prom"
+
 # Updates
 
 SIGNING_PUBLIC_KEY = "/etc/nodebake/signing.pub"  # verifies artifacts and update bundles

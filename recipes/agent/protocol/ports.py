@@ -26,6 +26,7 @@ class Port(NamedTuple):
 
 API = Port("TCP", daemons.API_PORT, "the API server")
 CONTENT = Port("TCP", daemons.CONTENT_PORT, "images and updates")
+METRICS = Port("TCP", daemons.METRICS_PORT, "metrics for Prometheus")  # not checked: the cluster works without it
 KUBELET = Port("TCP", daemons.KUBELET_PORT, "kubectl logs and exec")
 ETCD_CLIENTS = Port("TCP", daemons.ETCD_CLIENT_PORT, "etcd's clients")
 ETCD_PEERS = Port("TCP", daemons.ETCD_PEER_PORT, "etcd's members")

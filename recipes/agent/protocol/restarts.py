@@ -20,7 +20,7 @@ from functools import cache, lru_cache
 from typing import NamedTuple
 
 from . import paths
-from .daemons import BALANCER, CONTENT, CONTROLLER, NETWORK_POLICIES, enabled_units
+from .daemons import BALANCER, CONTENT, CONTROLLER, METRICS, NETWORK_POLICIES, enabled_units
 
 AGENT = f"{paths.CURRENT_PAYLOAD}/agent"
 _UNITS = "/etc/systemd/system"
@@ -44,6 +44,8 @@ READ_AT_EACH_USE = (
     paths.PROGRAM_DIGESTS,
     paths.ADDON_LIST,
     paths.ETCD_BACKUP_KEY,
+    paths.METRICS_CERTIFICATE,
+    paths.METRICS_KEY,
     "/etc/nodebake/node.cdx.json",
     "/etc/nodebake/fetch-payload",
     "/etc/containerd/certs.d/*",  # containerd reads them for each pull
@@ -81,6 +83,7 @@ _UNNAMED_INPUTS: Mapping[str, Sequence[str]] = {
     NETWORK_POLICIES: (paths.KUBERNETES_CA, paths.KUBE_PROXY_KUBECONFIG),
     CONTENT: (paths.CONTENT_CA, paths.KUBERNETES_CA, paths.API_SERVERS, paths.SIGNING_PUBLIC_KEY),
     CONTROLLER: (paths.SIGNING_PUBLIC_KEY,),
+    METRICS: (paths.API_SERVERS,),
     "nodebake-update.service": (
         f"{paths.KUBERNETES_PKI}/*-ca.*",
         f"{paths.KUBERNETES_PKI}/*-etcd-client.*",

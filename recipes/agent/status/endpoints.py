@@ -17,7 +17,7 @@ from ..etcd.client import REPAIR_ETCD
 from ..host.system import System
 from ..kube import api_servers
 from ..kube.as_node import TIMEOUT_S, node_context, node_url
-from ..kube.client import Connection
+from ..kube.client import Connection, loopback_context
 from ..protocol import paths
 from ..protocol.daemons import DAEMONS, Daemon
 
@@ -116,7 +116,4 @@ def _tls_context(system: System, daemon: Daemon) -> ssl.SSLContext | None:
         return None
     if daemon.tls == "verified":
         return ssl.create_default_context(cafile=str(system.path(paths.KUBERNETES_CA)))
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # not verified: the connection is local and carries no secret
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
-    return context
+    return loopback_context()

@@ -24,6 +24,7 @@ from ..host.system import System
 from ..kube import api_servers
 from ..kube.backoff import RetryLoop
 from ..kube.client import ApiError
+from ..metrics.snapshot import Snapshot
 from ..protocol import paths, versions
 from ..protocol.errors import UpdateError
 from ..protocol.manifest import Manifest, report_token
@@ -58,6 +59,7 @@ def main() -> None:
     monitor = HealthMonitor(System(), console)
     loops = {"check for cluster updates": Follower(machine, monitor).reconcile}
     loops["check and show this machine's health"] = monitor.refresh
+    loops["collect this machine's metrics"] = Snapshot(System(), monitor).refresh
     loops["check which cluster this machine works for"] = guard_for(machine.role)
     if machine.role == "control-plane":
         loops["coordinate cluster updates"] = _LazyCoordinator(machine.node).reconcile

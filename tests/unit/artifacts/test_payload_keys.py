@@ -80,6 +80,7 @@ VALUES: dict[str, Any] = {
     "maxPods": 90,
     "media": "thin",
     "minSize": "100Gi",
+    "monitoringNamespace": "monitoring",
     "mtu": 9000,
     "name": "other",
     "nameservers": ["192.168.10.2"],

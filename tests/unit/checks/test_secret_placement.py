@@ -203,7 +203,7 @@ def test_keys_of_the_build_host_are_found_in_node_files(ha: BuildHost, monkeypat
     [etcd] = [spec for spec in PROFILES if spec.name == "etcd-client"]
     keys = {**ha.secrets.leaf_keys, (worker.name, "etcd-client"): ha.secrets.leaf_keys[plane.name, "etcd-client"]}
     broken = replace(ha, secrets=replace(ha.secrets, leaf_keys=keys))
-    monkeypatch.setattr(certificates, "profiles_of", lambda node: (replace(etcd, holder="worker"),))
+    monkeypatch.setattr(certificates, "profiles_of", lambda cluster, node: (replace(etcd, holder="worker"),))
     assert "/etc/etcd/pki/client.key: this file must not contain the etcd-client key of" in rejection(
         ha, worker, broken.node_files(worker)
     )
@@ -213,7 +213,7 @@ def test_keys_of_the_build_host_are_found_in_node_files(ha: BuildHost, monkeypat
     keys = {**ha.secrets.leaf_keys, (plane.name, "admin"): ha.secrets.leaf_keys[admin_owner("admin"), "admin"]}
     broken = replace(ha, secrets=replace(ha.secrets, leaf_keys=keys))
     where = replace(admin, holder="control-plane", path="/etc/kubernetes/admin")
-    monkeypatch.setattr(certificates, "profiles_of", lambda node: (where,))
+    monkeypatch.setattr(certificates, "profiles_of", lambda cluster, node: (where,))
     assert "/etc/kubernetes/admin.conf: this file must not contain the admin key" in rejection(
         ha, plane, broken.node_files(plane)
     )

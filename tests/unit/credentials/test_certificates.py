@@ -53,6 +53,8 @@ def pairs(cluster: Cluster, node: Node, secrets: Secrets) -> dict[str, tuple[byt
     files = by_path(cluster, node, secrets)
     result = {}
     for spec in PROFILES:
+        if spec.only_with_monitoring:
+            continue
         if spec.form == "pair":
             result[spec.name] = data(files[f"{spec.path}.crt"]), data(files[f"{spec.path}.key"])
         else:

@@ -85,7 +85,7 @@ def baked(cluster: Cluster, secrets: Secrets) -> Iterator[tuple[str, bytes]]:
 def test_baked_certificates_follow_rfc_5280(kind: str, key_type: KeyType, tmp_path: Path) -> None:
     cluster = replace(CLUSTERS[kind], key_type=key_type)
     checked = dict(baked(cluster, store.open(tmp_path / "s", cluster, now=NOW)))
-    leaves = sum(len(profiles_of(node)) for node in cluster.nodes)
+    leaves = sum(len(profiles_of(cluster, node)) for node in cluster.nodes)
     copies = sum(
         any(holds(node, holder) for holder in holders)
         for node in cluster.nodes

@@ -60,9 +60,9 @@ def test_everything_that_the_cluster_needs_is_generated(directory: Path) -> None
     assert secrets.install_by == secrets.generated + timedelta(days=90)
     assert set(secrets.authorities) == {"kubernetes", "kubelet-serving", "etcd", "front-proxy"}
     owners = {"control-1", "control-2", "control-3"}
-    expected = {(owner, spec.name) for owner in owners for spec in PROFILES if spec.name != "admin"} | {
-        (ADMIN, "admin")
-    }
+    expected = {
+        (owner, spec.name) for owner in owners for spec in PROFILES if spec.name not in ("admin", "metrics")
+    } | {(ADMIN, "admin")}
     assert set(secrets.leaf_keys) == expected
     assert len(set(secrets.leaf_keys.values())) == len(expected)
     assert len(secrets.encryption_keys[1]) == len(secrets.serial_seed) == 32

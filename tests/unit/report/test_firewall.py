@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from ipaddress import IPv4Address
 
 import pytest
@@ -42,7 +43,8 @@ def test_each_endpoint_in_a_machines_files_is_allowed(cluster: Cluster) -> None:
 
 def test_report_agent_and_runbook_have_the_same_ports() -> None:
     of_agent = {port for port in vars(ports).values() if isinstance(port, ports.Port)}
-    assert {rule.port for rule in firewall.inside(samples.balanced())} == of_agent
+    cluster = replace(samples.balanced(), monitoring_namespace="monitoring")
+    assert {rule.port for rule in firewall.inside(cluster)} == of_agent
     rows = re.findall(r"^\| ([A-Z]+) (\d*)", (RUNBOOK / "use-a-host-firewall.md").read_text(), re.MULTILINE)
     assert set(rows) == {(port.protocol, str(port.number or "")) for port in of_agent}
 

@@ -1,0 +1,51 @@
+"""The agent's metrics, and their text format (prometheus.io: "Exposition formats", version 0.0.4)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from enum import Enum
+from itertools import groupby
+from types import MappingProxyType
+from typing import NamedTuple
+
+CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+_ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
+
+
+class Gauge(Enum):
+    """A metric with its help text. Times are seconds since 1970."""
+
+    COLLECTION_TIMESTAMP_SECONDS = "Time at which the agent has collected these metrics."
+    HEALTHY = "1 if the machine's units run and their health endpoints answer, otherwise 0."
+    GENERATION = "Generation of the machine's node files."
+    HIGHEST_GENERATION = "Highest generation that the machine has had."
+    ROLLOUT_STATE = "1 for the state of the last rollout that the machine has received, 0 for the other states."
+    LAST_BACKUP_TIMESTAMP_SECONDS = "Time of the machine's newest backup of etcd, or of the installation without one."
+    ETCD_SIZE_BYTES = "Size of the database file of the machine's etcd member."
+    ETCD_QUOTA_BYTES = "Size at which etcd refuses writes."
+    CERTIFICATE_EXPIRY_TIMESTAMP_SECONDS = "Time at which a certificate on the machine expires."
+
+    @property
+    def metric(self) -> str:
+        """The name in Prometheus."""
+        return f"nodebake_{self.name.lower()}"
+
+
+class Sample(NamedTuple):
+    """One value of a gauge. The text format gets it as a whole number."""
+
+    gauge: Gauge
+    value: float
+    labels: Mapping[str, str] = MappingProxyType({})
+
+
+def exposition(samples: Iterable[Sample]) -> str:
+    """Return samples in the text format. The samples of one gauge must follow each other."""
+    lines = []
+    for gauge, group in groupby(samples, key=lambda sample: sample.gauge):
+        lines += [f"# HELP {gauge.metric} {gauge.value}", f"# TYPE {gauge.metric} gauge"]
+        for sample in group:
+            labels = ",".join(f'{name}="{text.translate(_ESCAPES)}"' for name, text in sample.labels.items())
+            series = f"{gauge.metric}{{{labels}}}" if labels else gauge.metric
+            lines.append(f"{series} {int(sample.value)}")
+    return "\n".join([*lines, ""])

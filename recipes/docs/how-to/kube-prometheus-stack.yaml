@@ -1,0 +1,106 @@
+# Values for the Helm chart kube-prometheus-stack. They are the same for every cluster: see monitor-the-cluster.md.
+
+# These daemons are not pods, so the chart's Services would find nothing. Their alerts and dashboards stay enabled.
+kubeControllerManager: {service: {enabled: false}, serviceMonitor: {enabled: false}}
+kubeEtcd: {service: {enabled: false}, serviceMonitor: {enabled: false}}
+kubeProxy: {service: {enabled: false}, serviceMonitor: {enabled: false}}
+kubeScheduler: {service: {enabled: false}, serviceMonitor: {enabled: false}}
+
+# CoreDNS needs no token, and would get it without TLS.
+coreDns: {serviceMonitor: {bearerTokenFile: ""}}
+
+prometheus:
+  prometheusSpec:
+    configMaps: [nodebake-metrics]
+    additionalScrapeConfigs:
+      - job_name: nodebake
+        metrics_path: /metrics
+        scheme: https
+        authorization: {credentials_file: /var/run/secrets/kubernetes.io/serviceaccount/token}
+        tls_config: {ca_file: /etc/prometheus/configmaps/nodebake-metrics/ca.crt}
+        file_sd_configs:
+          - files:
+              - /etc/prometheus/configmaps/nodebake-metrics/role-*.json
+      - job_name: kube-controller-manager
+        metrics_path: /metrics/kube-controller-manager
+        scheme: https
+        authorization: {credentials_file: /var/run/secrets/kubernetes.io/serviceaccount/token}
+        tls_config: {ca_file: /etc/prometheus/configmaps/nodebake-metrics/ca.crt}
+        file_sd_configs:
+          - files:
+              - /etc/prometheus/configmaps/nodebake-metrics/role-control-plane.json
+      - job_name: kube-etcd
+        metrics_path: /metrics/kube-etcd
+        scheme: https
+        authorization: {credentials_file: /var/run/secrets/kubernetes.io/serviceaccount/token}
+        tls_config: {ca_file: /etc/prometheus/configmaps/nodebake-metrics/ca.crt}
+        file_sd_configs:
+          - files:
+              - /etc/prometheus/configmaps/nodebake-metrics/etcd-members.json
+      - job_name: kube-proxy
+        metrics_path: /metrics/kube-proxy
+        scheme: https
+        authorization: {credentials_file: /var/run/secrets/kubernetes.io/serviceaccount/token}
+        tls_config: {ca_file: /etc/prometheus/configmaps/nodebake-metrics/ca.crt}
+        file_sd_configs:
+          - files:
+              - /etc/prometheus/configmaps/nodebake-metrics/role-control-plane.json
+              - /etc/prometheus/configmaps/nodebake-metrics/role-worker.json
+      - job_name: kube-scheduler
+        metrics_path: /metrics/kube-scheduler
+        scheme: https
+        authorization: {credentials_file: /var/run/secrets/kubernetes.io/serviceaccount/token}
+        tls_config: {ca_file: /etc/prometheus/configmaps/nodebake-metrics/ca.crt}
+        file_sd_configs:
+          - files:
+              - /etc/prometheus/configmaps/nodebake-metrics/role-control-plane.json
+
+additionalPrometheusRulesMap:
+  nodebake:
+    groups:
+      - name: nodebake
+        rules:
+          - record: nodebake:backup_age:seconds
+            expr: time() - nodebake_last_backup_timestamp_seconds
+          - record: nodebake:certificate_expiry:days
+            expr: min without (path) (nodebake_certificate_expiry_timestamp_seconds - time()) / 86400
+          - alert: NodebakeMetricsMissing
+            expr: up{job="nodebake"} == 0 or time() - nodebake_collection_timestamp_seconds > 300
+            for: 15m
+            labels: {severity: warning}
+            annotations:
+              summary: "{{ $labels.instance }} delivers no current metrics."
+              runbook_url: file:///opt/nodebake/runbook/repair-a-machine-after-an-alert.md
+          - alert: NodebakeMachineUnhealthy
+            expr: nodebake_healthy == 0
+            for: 15m
+            labels: {severity: warning}
+            annotations:
+              summary: "{{ $labels.instance }} is not healthy."
+              runbook_url: file:///opt/nodebake/runbook/repair-a-machine-after-an-alert.md
+          - alert: NodebakeRolloutPaused
+            expr: max without (instance) (nodebake_rollout_state{state=~"paused|rollback-paused"}) == 1
+            for: 15m
+            labels: {severity: warning}
+            annotations:
+              summary: "A rollout is paused, and waits for an administrator."
+              runbook_url: file:///opt/nodebake/runbook/update-the-cluster.md
+          - alert: NodebakeBackupOverdue
+            expr: abs(nodebake:backup_age:seconds) > 13 * 3600 # a date in the future would hide failures
+            labels: {severity: critical}
+            annotations:
+              summary: "{{ $labels.instance }} has written no backup of etcd for 13 hours."
+              runbook_url: file:///opt/nodebake/runbook/back-up-etcd.md
+          - alert: NodebakeEtcdNearlyFull
+            expr: nodebake_etcd_size_bytes / nodebake_etcd_quota_bytes >= 0.7
+            for: 15m
+            labels: {severity: warning}
+            annotations:
+              summary: "The database of etcd on {{ $labels.instance }} has reached 70% of its quota."
+              runbook_url: file:///opt/nodebake/runbook/make-room-in-etcds-database.md
+          - alert: NodebakeCertificateExpiring
+            expr: nodebake:certificate_expiry:days{renewal="manual"} < 90
+            labels: {severity: warning}
+            annotations:
+              summary: "A certificate on {{ $labels.instance }} expires within 90 days."
+              runbook_url: file:///opt/nodebake/runbook/renew-certificates.md

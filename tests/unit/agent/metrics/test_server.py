@@ -1,0 +1,93 @@
+"""The metrics server, with real TLS connections."""
+
+from __future__ import annotations
+
+import gzip
+import socket
+import ssl
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from functools import partial
+from http import HTTPStatus
+from pathlib import Path
+
+import pytest
+
+from recipes.agent.kube.client import Connection, Response
+from recipes.agent.metrics.access import Permissions
+from recipes.agent.metrics.server import MetricsServer, scrape
+from tests.support import servers
+from tests.support.certificates import private_ca
+
+METRICS = b"etcd_server_has_leader 1\n"
+
+
+@dataclass
+class Machine:
+    """A server's port and certificate, and the daemon behind the server."""
+
+    port: int
+    folder: Path
+    daemon: servers.Server
+
+    def renew(self) -> None:
+        pair = private_ca(self.folder, "127.0.0.1")
+        (self.folder / "serving.pem").write_bytes(b"".join(file.read_bytes() for file in pair))
+
+    def request(self, line: str = "GET /etcd", bearer: str = "good", encoding: str = "") -> Response:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.load_verify_locations(self.folder / "ca.pem")
+        method, path = line.split()
+        headers = {"Authorization": f"Bearer {bearer}", "Accept-Encoding": encoding}
+        with closing(Connection(f"https://127.0.0.1:{self.port}", context, 60)) as connection:
+            return connection.exchange(method, path, headers=headers)
+
+
+@pytest.fixture
+def machine(tmp_path: Path) -> Iterator[Machine]:
+    permissions = Permissions(lambda header: HTTPStatus.OK if header == "Bearer good" else HTTPStatus.FORBIDDEN)
+    with servers.serving() as daemon:
+        daemon.answers["/metrics"] = [servers.body(METRICS)]
+        sources = {"/etcd": partial(scrape, daemon.url)}
+        server = MetricsServer(("127.0.0.1", 0), tmp_path / "serving.pem", permissions, sources)
+        machine = Machine(server.server_address[1], tmp_path, daemon)
+        machine.renew()
+        with servers.answering(server):
+            yield machine
+
+
+def test_only_authorized_requests_for_metrics_reach_a_daemon(machine: Machine) -> None:
+    assert machine.request().body == METRICS
+    assert machine.request(bearer="").status == 401
+    assert machine.request(bearer="other").status == 403
+    assert machine.request("POST /etcd").status == 501
+    for path in ("/etcd/../v3/kv/range", "/etcd?a=b", f"{machine.daemon.url}/health"):
+        assert machine.request(f"GET {path}").status == 404
+    ((path, headers),) = machine.daemon.requests
+    assert path == "/metrics"
+    assert "Authorization" not in headers
+
+
+def test_metrics_are_compressed_on_request(machine: Machine) -> None:
+    assert gzip.decompress(machine.request(encoding="gzip").body) == METRICS
+
+
+def test_incomplete_metrics_are_an_error(machine: Machine) -> None:
+    machine.daemon.answers["/metrics"] = [servers.body(METRICS, cut=5)]
+    assert machine.request().status == 502
+
+
+def test_a_renewed_certificate_needs_no_restart(machine: Machine) -> None:
+    for _ in range(20):  # also more connections than one address may have at once
+        machine.renew()
+        assert machine.request().status == 200
+
+
+def test_silent_and_huge_requests_do_not_lock_prometheus_out(machine: Machine) -> None:
+    with pytest.raises((ConnectionError, ssl.SSLError)):
+        machine.request(bearer="a" * 60_000)
+    with ExitStack() as silent:
+        for _ in range(300):
+            silent.enter_context(socket.create_connection(("127.0.0.1", machine.port), 60, ("127.0.0.2", 0)))
+        assert machine.request().status == 200

@@ -1,0 +1,64 @@
+"""The objects and node files of monitoringNamespace, and the documents that describe the metrics."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import replace
+from pathlib import Path
+
+from cryptography import x509
+
+from recipes.agent.metrics.gauges import Gauge
+from recipes.agent.protocol import paths
+from recipes.credentials import certificates, store
+from recipes.render import monitoring
+from recipes.render.resources import ADDON_LABEL
+from tests.support import artifacts, prometheus, samples
+from tests.support.certificates import data
+from tests.support.runbook import DOCS
+
+CLUSTER = replace(samples.balanced(), monitoring_namespace="monitoring")
+
+
+def test_the_namespace_is_created_if_necessary_and_never_deleted() -> None:
+    assert monitoring.objects(samples.ha(), b"", []) == []
+    namespace, config_map = monitoring.objects(CLUSTER, b"", [])
+    assert ADDON_LABEL not in namespace["metadata"]["labels"]
+    assert ADDON_LABEL in config_map["metadata"]["labels"]
+    assert monitoring.objects(CLUSTER, b"", [namespace]) == [config_map]
+
+
+def test_5000_workers_fit_and_denied_machines_get_no_token() -> None:
+    worker = samples.node("w" * 63, "worker", 200)
+    cluster = replace(CLUSTER, nodes=(worker,) * 5000 + (worker._replace(denied=True),))
+    config_map = monitoring.objects(cluster, b"", [])[-1]
+    assert len(json.loads(config_map["data"]["role-worker.json"])) == 5000
+    assert len(json.dumps(config_map)) < 1 << 20
+
+
+def test_only_machines_without_a_kubelet_get_a_certificate_and_only_as_servers(tmp_path: Path) -> None:
+    before = store.open(tmp_path / "secrets", samples.balanced(), now=artifacts.NOW)
+    after = store.open(tmp_path / "secrets", CLUSTER, now=artifacts.NOW)
+    for node in CLUSTER.nodes:
+        old = certificates.for_node(samples.balanced(), node, before)
+        new = {file.path: file for file in certificates.for_node(CLUSTER, node, after) if file not in old}
+        assert list(new) == ([] if node.runs_kubelet else [paths.METRICS_CERTIFICATE, paths.METRICS_KEY])
+        if new:
+            extension = x509.load_pem_x509_certificate(
+                data(new[paths.METRICS_CERTIFICATE])
+            ).extensions.get_extension_for_class
+            assert list(extension(x509.ExtendedKeyUsage).value) == [x509.OID_SERVER_AUTH]
+            assert list(extension(x509.SubjectAlternativeName).value) == [x509.IPAddress(node.address)]
+
+
+def test_metrics_and_alerts_are_documented_and_have_their_runbook_pages() -> None:
+    page = (DOCS / "how-to/monitor-the-cluster.md").read_text()
+    metrics = {gauge.metric for gauge in Gauge}
+    assert set(re.findall(r"nodebake_\w+", page)) == metrics
+    assert set(re.findall(r"nodebake_\w+", prometheus.VALUES.read_text())) <= metrics
+    for rule in prometheus.own_rules()["groups"][0]["rules"]:
+        if "alert" in rule:
+            name = rule["annotations"]["runbook_url"].removeprefix(f"file://{paths.RUNBOOK}/")
+            assert (DOCS / "runbook" / name).is_file()
+            assert f"[`{rule['alert']}`](../runbook/{name})" in page
