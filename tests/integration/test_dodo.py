@@ -269,7 +269,7 @@ def test_info_describes_cluster_and_machines_and_generates_no_keys(tmp_path: Pat
         rf"admin +admin\.conf +{day}",
         *(rf"{spec.name} +control-1 +{day}" for spec in PROFILES if spec.name not in ("admin", "metrics")),
         rf"bootstrap token +control-1, worker-1, worker-2 +{day}",
-        "kubelet certificates +control-1, worker-1, worker-2 +365 days, renew themselves",
+        "kubelet certificates +control-1, worker-1, worker-2 +365 days, renewed",
     ]
     for line in expiries:
         assert re.search(f"^{line}$", output, re.MULTILINE), line

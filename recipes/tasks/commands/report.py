@@ -453,7 +453,7 @@ def _issued(build: Build, node: Node) -> list[tuple[str, str]]:
     days = build.cluster.validity.kubelet.days
     return [
         ("bootstrap token", _day(build.secrets.life(node.name).install_by)),
-        ("kubelet certificates", f"{days} days, renew themselves"),
+        ("kubelet certificates", f"{days} days, renewed"),
     ]
 
 
