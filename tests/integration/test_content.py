@@ -36,7 +36,7 @@ from recipes.agent.protocol.rollout import MachineReport, Phase, Rollout
 from recipes.agent.update import command, prepare
 from recipes.agent.update.bundle import Bundle
 from recipes.artifacts import seed
-from recipes.artifacts.update import LABEL, Update
+from recipes.artifacts.update import Update
 from recipes.checks.secret_placement import Audit
 from recipes.credentials import pki, store
 from recipes.credentials.profiles import CONTENT_CA, PKI, WORKERS
@@ -443,7 +443,7 @@ def read(content: bytes, key: Path) -> tuple[Bundle, dict[str, bytes]]:
 
 
 def test_the_iso_and_the_tar_archive_have_the_same_content(file: Path) -> None:
-    iso = seed.write_iso({file.name: file}, file.with_suffix(".iso"), label=LABEL, mtime=7).path
+    iso = seed.write_iso({file.name: file}, file.with_suffix(".iso"), label="nodebake-update", mtime=7).path
     bundle, blobs = read(iso.read_bytes(), file.with_name("signing.pub"))
     with tarfile.open(file) as tar:
         assert [part.read() for member in tar if (part := tar.extractfile(member))] == [
