@@ -36,7 +36,7 @@ from recipes.agent.protocol.rollout import MachineReport, Phase, Rollout
 from recipes.agent.update import command, prepare
 from recipes.agent.update.bundle import Bundle
 from recipes.artifacts import seed
-from recipes.artifacts.update import LABEL, Update
+from recipes.artifacts.update import Update
 from recipes.checks.secret_placement import Audit
 from recipes.credentials import pki, store
 from recipes.credentials.profiles import CONTENT_CA, PKI, WORKERS
@@ -99,6 +99,17 @@ def test_a_new_list_of_nodes_counts_without_a_restart(planes: list[Layout]) -> N
                     client(planes[0], user).send("GET", unknown_image)
     finally:
         write_atomic(file, listed)
+
+
+def test_a_machine_reports_only_its_own_health(planes: list[Layout]) -> None:
+    token = manifest.report_token(planes[1].path(paths.UPDATE_KEY).read_bytes())
+    senders = {"worker": client(planes[0], NODE), "plane": client(planes[0], "", token), "": client(planes[0], "")}
+    for label, sender in senders.items():
+        for name in ("worker-1", "worker-2", "control-2", "control-3", "unknown"):
+            sender.call("POST", f"/update/reports/{name}", {**asdict(MachineReport()), "problems": f"{label}\x1b"})
+        with pytest.raises(ContentError, match="access denied"):
+            sender.call("GET", "/health")
+    assert client(planes[0]).call("GET", "/health") == {"worker-1": "worker?", "control-2": "plane?"}
 
 
 def test_a_machine_refuses_an_update_whose_payload_nobody_has(planes: list[Layout]) -> None:
@@ -432,7 +443,7 @@ def read(content: bytes, key: Path) -> tuple[Bundle, dict[str, bytes]]:
 
 
 def test_the_iso_and_the_tar_archive_have_the_same_content(file: Path) -> None:
-    iso = seed.write_iso({file.name: file}, file.with_suffix(".iso"), label=LABEL, mtime=7).path
+    iso = seed.write_iso({file.name: file}, file.with_suffix(".iso"), label="nodebake-update", mtime=7).path
     bundle, blobs = read(iso.read_bytes(), file.with_name("signing.pub"))
     with tarfile.open(file) as tar:
         assert [part.read() for member in tar if (part := tar.extractfile(member))] == [

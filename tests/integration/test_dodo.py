@@ -86,7 +86,8 @@ def test_list_describes_each_task_and_generates_no_keys(tmp_path: Path) -> None:
     project = copy_project(tmp_path / "fresh")
     heading, _, *lines = project.doit("list").stdout.splitlines()
     assert heading.startswith("Nodebake's tasks for the cluster ha.")
-    assert [line.split()[0] for line in lines] == sorted([*KINDS, "charts", "lab", "lab:down", "update"])
+    lines = [line for line in lines if not line.startswith(" ")]  # long descriptions are wrapped
+    assert [line.split()[0] for line in lines] == sorted([*KINDS, "charts", "lab", "lab:down", "report", "update"])
     assert all(len(line.split()) > 3 for line in lines), "each line has a description"
     assert not list(project.clusters.glob("*.secrets"))
 
@@ -123,7 +124,7 @@ def test_a_build_ends_with_a_summary_and_the_next_steps(first: FirstBuild) -> No
     output = first.output
     for name in ("control-1", "worker-1", "worker-2"):
         row = next(line for line in output.splitlines() if line.startswith(f"{name} "))
-        until = r"20\d\d-\d\d-\d\d" if name == "control-1" else "issued when it joins"
+        until = r"20\d\d-\d\d-\d\d" if name == "control-1" else "automatic"
         assert re.fullmatch(
             rf"{name} +(control-plane|worker) +192\.168\.10\.\d+ +thin +[\d.]+ kB +[\d.]+ kB +{until}", row
         )
@@ -260,15 +261,15 @@ def test_info_describes_cluster_and_machines_and_generates_no_keys(tmp_path: Pat
     output = small.doit("info")
     for part in ("1 control-plane, 2 worker", "kubernetes", load_components()["kubernetes"].version, "Install by"):
         assert part in output
-    assert re.search(r"^operating system \(amd64\) +6\.\S+ +debian$", output, re.MULTILINE)
+    assert re.search(r"^operating system \(amd64\)\s+(6\.\S+ +debian|debian\s+6\.\S+)$", output, re.MULTILINE)
     cas = ("kubernetes-ca", "kubelet-serving-ca", "etcd-ca", "front-proxy-ca")
     day = r"20\d\d-\d\d-\d\d"
     expiries = [
         *(rf"{name} +the cluster +{day}" for name in cas),
         rf"admin +admin\.conf +{day}",
-        *(rf"{spec.name} +control-1 +{day}" for spec in PROFILES if spec.holder != "build-host"),
+        *(rf"{spec.name} +control-1 +{day}" for spec in PROFILES if spec.name not in ("admin", "metrics")),
         rf"bootstrap token +control-1, worker-1, worker-2 +{day}",
-        "kubelet certificates +control-1, worker-1, worker-2 +365 days after they are issued, renewed automatically",
+        "kubelet certificates +control-1, worker-1, worker-2 +365 days, renewed",
     ]
     for line in expiries:
         assert re.search(f"^{line}$", output, re.MULTILINE), line

@@ -120,6 +120,12 @@ def _add_status_commands(commands: _Commands) -> None:
         help="show problems, progress of first boot, services and certificates",
         epilog="Exit code: 0 installed and healthy, 1 not installed or not healthy, 2 wrong usage.",
     )
+    status.add_argument(
+        "--cluster",
+        dest="whole_cluster",
+        action="store_true",
+        help="on a control plane: show all machines in one table",
+    )
     status.add_argument("--json", dest="as_json", action="store_true", help="print JSON")
     commands.add(
         "health",
@@ -297,6 +303,10 @@ def _add_daemon_programs(commands: _Commands) -> None:
     serve.add_argument("--workers-key", type=Path, required=True, help="key that decrypts the workers' node files")
     serve.add_argument("--api-certificate", type=Path, required=True, help="client certificate for the API server, PEM")
     serve.add_argument("--api-key", type=Path, required=True, help="key of the client certificate, PEM")
+
+    metrics = commands.add_program("serve-metrics", "metrics.server:main", "serve metrics to Prometheus")
+    metrics.add_argument("--address", required=True, help="IP address to listen on")
+    metrics.add_argument("--authority", type=Path, required=True, help="certificate of the API servers' CA, PEM")
 
     commands.add_program("follow-updates", "update.follower:main", "follow the cluster's rollouts")
     commands.add_program(

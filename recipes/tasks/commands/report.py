@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from datetime import datetime
 from pathlib import Path
 
 from recipes.agent.protocol.rotation import CA
+from recipes.agent.protocol.tables import table
 from recipes.artifacts import disk, payload
 from recipes.artifacts.operating_system.image import OsImage
 from recipes.credentials import store
 from recipes.credentials.profiles import admin_owner, expiries, owner_word
 from recipes.model import addons, sizing
-from recipes.model.cluster import SCALES, Cluster, Node
+from recipes.model.cluster import ROLE_LABEL, SCALES, Cluster, Network, Node
 from recipes.render import operator_objects
 from recipes.render.addons import installed
 from recipes.sources.records import read_fetched, read_images
@@ -24,19 +25,6 @@ from recipes.util.progress import abbreviate, amount
 ROWS = 24  # machines in the largest table; a longer list is cut to half of this
 
 
-def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Return a table in plain text. Each column is as wide as its widest cell."""
-    lines = [list(head), *map(list, rows)]
-    widths = [max(len(line[column]) for line in lines) for column in range(len(head))]
-    filled = ([cell.ljust(width) for cell, width in zip(line, widths, strict=True)] for line in lines)
-    return "\n".join("  ".join(cells).rstrip() for cells in filled)
-
-
-def facts(*pairs: tuple[str, str]) -> list[str]:
-    """Return one line "name  value" for each pair, with aligned values."""
-    return table(pairs[0], pairs[1:]).splitlines()
-
-
 def summary(build: Build, nodes: Sequence[Node]) -> str:
     """Describe the built machines: artifacts, sizes, sources, expiry dates, and what to do next."""
 
@@ -44,7 +32,7 @@ def summary(build: Build, nodes: Sequence[Node]) -> str:
         sizes = _size(build.paths.tarball(node)), _size(build.paths.seed(node))
         return node.name, node.role, str(node.address), node.media, *sizes, _first_expiry(build, node)
 
-    head = ("MACHINE", "ROLE", "ADDRESS", "MEDIA", "TARBALL", "SEED", "CERTIFICATES EXPIRE")
+    head = ("MACHINE", "ROLE", "ADDRESS", "MEDIA", "TARBALL", "SEED", "RENEW BY")
     lines = [
         "",
         *_machine_table(head, nodes, row),
@@ -75,9 +63,8 @@ def disks(build: Build, nodes: Sequence[Node]) -> str:
     return "\n".join(lines)
 
 
-def update(build: Build) -> str:
+def update(build: Build, iso: Path, tar: Path) -> str:
     """Describe the update bundle, and how to use it."""
-    iso, tar = build.paths.updates
     boot = "\nWith thin media, use them together with this build's boot.iso." if BootMedia(build).keys() else ""
     return (
         f"\nWrote the update bundle {_short(iso)} ({_size(iso)}), and the same as {tar.name}.\n"
@@ -88,11 +75,21 @@ def update(build: Build) -> str:
     )
 
 
+def checksums(build: Build, listed: Collection[str]) -> str:
+    """Describe SHA256SUMS, which lists these paths, and name the machines whose ISOs it lacks."""
+    lines = [f"Files to hand over: {len(listed):,}, listed and signed in {_short(build.paths.checksums[0])}."]
+    if build.paths.report.name in listed:
+        lines.append(f"Open {_short(build.paths.report)} for an overview. It has no secret.")
+    if missing := [node.name for node in build.cluster.nodes if f"seeds/{node.name}.iso" not in listed]:
+        lines.append(f"Not listed until you run doit: {abbreviate(missing)}.")
+    return "\n".join(lines)
+
+
 def _machine_table(head: Sequence[str], nodes: Sequence[Node], row: Callable[[Node], Sequence[str]]) -> list[str]:
     """Return a table with one row for each machine, and a last line if the table is cut."""
     shown = nodes if len(nodes) <= ROWS else nodes[: ROWS // 2]
     hidden = len(nodes) - len(shown)
-    lines = [table(head, map(row, shown))]
+    lines = [table([head, *map(row, shown)])]
     if hidden:
         lines.append(f"... and {hidden} more machines")
     return lines
@@ -140,7 +137,7 @@ def rekeyed(build: Build, owners: Sequence[str], before: store.Secrets) -> str:
         steps.append("Only after the update has finished: replace all ISOs, and the administrators' kubeconfigs")
     elif machines:
         steps.append(f"{abbreviate(machines)}: use the new ISO for an installation")
-    lines = [table(("NEW KEYS FOR", "CERTIFICATES", "TOKEN", "INSTALL BY"), rows), "", "Next:"]
+    lines = [table([("NEW KEYS FOR", "CERTIFICATES", "TOKEN", "INSTALL BY"), *rows]), "", "Next:"]
     lines += [f"  {number}. {step}" for number, step in enumerate(steps, 1)]
     lines.append(f"Back up {_short(build.store_dir)} again.")
     if machines and CA not in kinds:
@@ -170,13 +167,13 @@ def cluster(build: Build) -> str:
         *_distribution(build),
     ]
     if not store.has_secrets(build.store_dir):
-        return "\n".join([*facts(*pairs), "", "Nothing is built yet. Run doit"])
+        return "\n".join([table(pairs), "", "Nothing is built yet. Run doit"])
     # Two administrators who build from copies of one secret store can compare this line.
     number, digest = build.ownership.last()
     pairs.append(("generation", f"{number} ({(digest or 'restored')[:8]})"))
-    lines = [*facts(*pairs), "", _install_by(build, cluster.nodes), _signing_key(build)]
-    lines += ["", table(("COMPONENT", "VERSION", "SOURCE"), _components(build))]
-    lines += ["", table(("CREDENTIAL", "OWNER", "EXPIRES"), _credentials(build))]
+    lines = [table(pairs), "", _install_by(build, cluster.nodes), _signing_key(build)]
+    lines += ["", table([("COMPONENT", "VERSION", "SOURCE"), *_components(build)])]
+    lines += ["", table([("CREDENTIAL", "OWNER", "EXPIRES"), *_credentials(build)])]
     return "\n".join(lines)
 
 
@@ -261,23 +258,63 @@ def _distribution(build: Build) -> list[tuple[str, str]]:
 
 
 def machine(build: Build, node: Node) -> str:
-    """Describe one machine for `doit info NODE`: its artifacts, their contents and sources, and expiry dates."""
-    lines = facts(
+    """Describe one machine for `doit info NODE`: its settings, artifacts, components and expiry dates."""
+    pairs = [
         ("machine", f"{node.name} ({node.role}, {node.arch}, media {node.media})"),
-        ("address", ", ".join(str(address) for address in node.network.addresses)),
-        ("matched by", ", ".join(link.mac or f"interface {link.name}" for link in node.network.links)),
+        *_listed("networks", [_network(network) for network in (node.network, *node.extra_networks)]),
+        *_node_settings(node),
         ("tarball", _file(build.paths.tarball(node))),
         ("seed", _file(build.paths.seed(node))),
         ("disk image", _file(build.paths.disk(node))),
         ("starts from", _boot_source(build, node)),
-    )
+    ]
+    lines = [table(pairs)]
     if not store.has_secrets(build.store_dir) or not build.paths.tarball(node).exists():
         return "\n".join([*lines, "", f"Not built yet. Run doit node:{node.name}"])
     lines += ["", _install_by(build, [node]), _signing_key(build)]
     if credentials := [*_expiries(build, node), *_issued(build, node)]:
-        lines += ["", table(("CREDENTIAL", "EXPIRES"), credentials)]
-    lines += ["", table(("COMPONENT", "VERSION", "SOURCE", "FILES", "SIZE"), _contents(build, node))]
+        lines += ["", table([("CREDENTIAL", "EXPIRES"), *credentials])]
+    lines += ["", table([("COMPONENT", "VERSION", "SOURCE", "FILES", "SIZE"), *_contents(build, node)])]
     return "\n".join(lines)
+
+
+def _listed(title: str, items: Sequence[str]) -> list[tuple[str, str]]:
+    """Return one row for each item. Only the first row has the title."""
+    first, *others = items or ["none"]
+    return [(title, first), *(("", item) for item in others)]
+
+
+def _network(network: Network) -> str:
+    cards = " and ".join(link.mac or f"interface {link.name}" for link in network.links) or "the first network's cards"
+    settings = {
+        "bond": network.bond,
+        "VLAN": network.vlan,
+        "MTU": network.mtu,
+        "gateway": network.gateway,
+        "DNS": " ".join(map(str, network.nameservers)),
+        "search": " ".join(network.search),
+    }
+    parts = [f"{' '.join(map(str, network.addresses))} on {cards}"]
+    parts += [f"{name} {value}" for name, value in settings.items() if value]
+    parts += [f"route to {route.to} via {route.via}" for route in network.routes]
+    return ", ".join(parts)
+
+
+def _node_settings(node: Node) -> list[tuple[str, str]]:
+    """Return rows with the labels, taints, volumes and data disks that the cluster file gives a machine."""
+    if not node.runs_kubelet:
+        return []
+    labels = {**dict(node.labels), f"{ROLE_LABEL}{node.role}": ""}
+    if node.storage:
+        labels["node-restriction.kubernetes.io/storage"] = node.storage
+    volumes = [f"{item.name}: {item.size} at {item.path}, class {item.storage_class}" for item in node.volumes]
+    data_disks = node.system.disks if node.system else ()
+    return [
+        *_listed("labels", [f"{name}={value}" for name, value in sorted(labels.items())]),
+        *_listed("taints", node.taints),
+        *_listed("volumes", volumes),
+        *_listed("data disks", [f"{item.device}: {item.filesystem} at {item.mount_point}" for item in data_disks]),
+    ]
 
 
 def _boot_source(build: Build, node: Node) -> str:
@@ -391,7 +428,7 @@ def _first_expiry(build: Build, node: Node) -> str:
     days = [day for name, day in _expiries(build, node) if not name.endswith("-ca")]
     if days:
         return min(days)
-    return "issued when it joins" if node.runs_kubelet else "-"
+    return "automatic" if node.runs_kubelet else "-"
 
 
 def _credentials(build: Build) -> Iterable[tuple[str, str, str]]:
@@ -416,7 +453,7 @@ def _issued(build: Build, node: Node) -> list[tuple[str, str]]:
     days = build.cluster.validity.kubelet.days
     return [
         ("bootstrap token", _day(build.secrets.life(node.name).install_by)),
-        ("kubelet certificates", f"{days} days after they are issued, renewed automatically"),
+        ("kubelet certificates", f"{days} days, renewed"),
     ]
 
 

@@ -19,6 +19,7 @@ from recipes.util import atomic
 class BootMedia(ArchitectureStep):
     """Writes boot.iso, and the iPXE script that starts it over the network."""
 
+    parallel = True
     uses_lock = False
 
     def keys(self) -> Sequence[Arch]:
@@ -30,6 +31,9 @@ class BootMedia(ArchitectureStep):
 
     def outputs(self, key: Arch) -> Sequence[Path]:
         return [self.build.paths.boot_iso(key), self.build.paths.ipxe_script(key)]
+
+    def deliverables(self, key: Arch) -> Sequence[Path]:
+        return self.outputs(key)
 
     def run(self, key: Arch) -> None:
         boot_files(self.build, key).write_iso(self.build.paths.boot_iso(key))

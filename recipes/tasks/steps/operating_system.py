@@ -11,6 +11,7 @@ from recipes.artifacts.operating_system import image
 from recipes.artifacts.operating_system.image import OsImage
 from recipes.model.cluster import Arch, Node
 from recipes.sources import records
+from recipes.sources.debian import metadata
 from recipes.tasks.context import Build
 from recipes.tasks.steps.step import ArchitectureStep
 from recipes.util import atomic
@@ -52,6 +53,9 @@ class OperatingSystems(ArchitectureStep):
     def outputs(self, key: Arch) -> Sequence[Path]:
         return [self.build.paths.record("os", key), self.build.paths.os_sbom(key)]
 
+    def deliverables(self, key: Arch) -> Sequence[Path]:
+        return [self.build.paths.os_sbom(key)]
+
     def is_intact(self, key: Arch) -> bool:
         return records.is_complete(self.build.paths.record("os", key), self.build.record_digests)
 
@@ -61,10 +65,10 @@ class OperatingSystems(ArchitectureStep):
             image.refresh(build.cluster, key, build.host)
         system = image.obtain(build.cluster, key, build.host)
         title = f"os-{key}"
-        atomic.write(
-            build.paths.os_sbom(key), sbom.system(title, system.version, key, system.packages, mtime=build.mtime)
-        )
+        packages = metadata.read(system.packages, build.host.cache)
+        atomic.write(build.paths.os_sbom(key), sbom.system(title, system.version, key, packages, mtime=build.mtime))
         records.write(build.paths.record("os", key), system.as_record(), build.record_digests)
+        records.remember(build.paths.os_sbom(key), build.record_digests)
 
 
 def built_os(build: Build, arch: Arch) -> OsImage:

@@ -22,7 +22,7 @@ class Step(ABC, Generic[Key]):
     """Builds one kind of artifact, once for each key.
 
     Attributes:
-        parallel: Whether processes may run it for several keys at a time.
+        parallel: Whether other processes may run it, at the same time as other tasks.
         uses_lock: Whether it reads and extends the lock file.
     """
 
@@ -58,6 +58,10 @@ class Step(ABC, Generic[Key]):
     @abstractmethod
     def outputs(self, key: Key) -> Sequence[Path]:
         """Return the files that run() writes. The first one changes whenever another one does."""
+
+    def deliverables(self, key: Key) -> Sequence[Path]:
+        """Return the files of the last run() that are handed over to a site. SHA256SUMS lists them."""
+        return []
 
     def is_intact(self, key: Key) -> bool:
         """Return whether the outputs are as run() wrote them, and what they refer to still exists."""
