@@ -55,7 +55,7 @@ CLUSTER = "ha"
 
 def main() -> None:
     if sys.argv[1:2] == ["boot"]:
-        boot.main(int(sys.argv[2]) if len(sys.argv) > 2 else 3, build_host())
+        boot.main(int(sys.argv[2]) if len(sys.argv) > 2 else 7, build_host())
         return
     if sys.argv[1:2] == ["installation"]:
         installation.main(build_host())

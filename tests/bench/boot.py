@@ -1,6 +1,6 @@
-"""Measure the time from power-on until all nodes are Ready. Compare it with a start by hand, and with kubeadm.
+"""Measure the time from power-on until all nodes are Ready, and compare it with kubeadm.
 
-All three are measured on the same machines of the lab, one after the other. README.md describes what is compared.
+Both are measured on the same machines of the lab, one after the other. README.md describes what is compared.
 """
 
 from __future__ import annotations
@@ -29,13 +29,14 @@ from recipes.lab.lab import Lab
 from recipes.lab.machine import Machine, wait
 from recipes.util.errors import BakeError
 from tests.bench import kubeadm, measure, table, watcher
-from tests.bench.measure import Goal
+from tests.bench.measure import Goal, Times
 from tests.conftest import ROOT, Project, copy_project
 from tests.lab import checks, workload
 from tests.lab.scenario import MESSAGES
 
-CLUSTERS = {"single": "one machine", "ha": "3 + 3 machines at once"}  # of tests/lab/clusters
-NO_ADDONS = "networkPolicy: false\nmetrics: false\nlocalStorage: false\n"  # the references do not have them either
+# File of tests/lab/clusters -> its title, and the goal as a multiple of kubeadm's time
+CLUSTERS = {"single": ("one machine", 0.85), "ha": ("3 + 3 machines at once", 1)}
+NO_ADDONS = "networkPolicy: false\nmetrics: false\nlocalStorage: false\n"  # kubeadm's cluster has none either
 MINUTES = 10  # time limit for a cluster
 # Step -> the first words of the message in the machine's journal that ends it, which is that of the next step.
 _STEPS = ("cloud-init", "medium", "verify", "identity", "payload", "machine", "place", "system")
@@ -45,13 +46,10 @@ MARKS = {
 }
 API = "units to API ready"
 READY = "API ready to all Ready"
-# Services that are started by hand, in this order. Nodes become Ready without kube-proxy and the import of images.
-WAVES = (
-    ("etcd", "containerd", "api-balancer", "api-vip"),
-    ("kube-apiserver",),
-    ("kube-controller-manager", "kube-scheduler", "nodebake-controller", "kubelet", "flanneld"),
+_SERVICES = (
+    "api-balancer api-vip containerd etcd flanneld kube-apiserver kube-controller-manager kube-proxy kube-scheduler"
+    " kubelet nodebake-content nodebake-controller nodebake-heal nodebake-update"
 )
-_UNNEEDED = ("nodebake-content", "nodebake-heal", "nodebake-update")  # only Nodebake pays for starting these
 _BOOTED = ("running\n", "degraded\n")
 # Replace the payload by plain files, so that only Nodebake pays for decompressing.
 _UNPACK = """
@@ -71,15 +69,14 @@ test ! -e /var/lib/etcd/member -a ! -e /var/lib/kubelet/pki
 class Boots:
     """The measurements of one cluster, one entry for each round.
 
-    power_on, by_hand, kubeadm: seconds
-    processor: processor seconds of all machines, from power-on and by hand
-    steps: seconds of each step
+    Attributes:
+        nodebake: Nodebake's clusters.
+        kubeadm: kubeadm's clusters.
+        steps: Seconds of each of Nodebake's steps.
     """
 
-    power_on: list[float] = field(default_factory=list)
-    by_hand: list[float] = field(default_factory=list)
-    kubeadm: list[float] = field(default_factory=list)
-    processor: list[tuple[float, float]] = field(default_factory=list)
+    nodebake: list[Times] = field(default_factory=list)
+    kubeadm: list[Times] = field(default_factory=list)
     steps: list[Mapping[str, float]] = field(default_factory=list)
 
 
@@ -118,25 +115,22 @@ def measured(project: Project, name: str, rounds: int) -> Boots:
             for node in cluster.nodes:
                 lab.machine(node.name)
             measure.sync_pending()
-            total, work, steps = power_on(lab)
-            boots.power_on.append(total)
+            times, steps = power_on(lab)
+            boots.nodebake.append(times)
             boots.steps.append(steps)
-            seconds, least = by_hand(lab)
-            boots.by_hand.append(seconds)
-            boots.processor.append((work, least))
             boots.kubeadm.append(with_kubeadm(lab, built))
-        times = f"{total:.1f} s from power-on, {seconds:.1f} s by hand, {boots.kubeadm[-1]:.1f} s with kubeadm"
-        print(f"{name} {number + 1} of {rounds}: {times}", file=sys.stderr, flush=True)
+        result = f"{times.elapsed:.1f} s, with kubeadm {boots.kubeadm[-1].elapsed:.1f} s"
+        print(f"{name} {number + 1} of {rounds}: {result}", file=sys.stderr, flush=True)
     return boots
 
 
-# ---- from power-on
+# ---- Nodebake
 
 
-def power_on(lab: Lab) -> tuple[float, float, Mapping[str, float]]:
+def power_on(lab: Lab) -> tuple[Times, Mapping[str, float]]:
     """Switch all machines on, and wait until first boot has ended on all of them.
 
-    Return the seconds until all nodes are Ready, the processor time until then, and the seconds of each step.
+    Return the times until all nodes are Ready, and the seconds of each step.
     """
     with watching(lab) as watch:
         started = time.time()
@@ -146,7 +140,7 @@ def power_on(lab: Lab) -> tuple[float, float, Mapping[str, float]]:
         work = cgroups.cpu_time(lab.folder.name)
     checks.wait_installed(lab, 60 * MINUTES)
     journals = [journal(machine) for machine in lab.machines.values()]
-    return seen[-1][1] - started, work, steps_of(started, journals, seen)
+    return Times(seen[-1][1] - started, work), steps_of(started, journals, seen)
 
 
 def journal(machine: Machine) -> list[tuple[float, str]]:
@@ -177,35 +171,33 @@ def steps_of(
     return {**steps, API: api - reached, READY: seen[-1][1] - api}
 
 
-# ---- by hand
+# ---- kubeadm
 
 
-def by_hand(lab: Lab) -> tuple[float, float]:
-    """Start the cluster's services on the same machines, which are installed but have no data of the cluster.
+def with_kubeadm(lab: Lab, built: Path) -> Times:
+    """Prepare the same machines for kubeadm, and return the times from power-on until all nodes are Ready.
 
-    Return the seconds until all nodes are Ready, and the processor time until then.
+    Args:
+        built: From kubeadm.build().
     """
     everyone = list(lab.machines.values())
+    certificate = kubeadm.administrator(lab)
     together(everyone, lambda machine: machine.run(_UNPACK, timeout=300))
     together(everyone, switch_on_empty)
+    together(everyone, partial(kubeadm.prepare, lab, built))
     measure.sync_pending()
-    time.sleep(3)
-    with watching(lab) as watch:
+    with watching(lab, certificate) as watch:
         started = time.time()
-        before = cgroups.cpu_time(lab.folder.name)
-        first, second, third = WAVES
-        together(everyone, lambda machine: start(machine, first))
-        together(everyone, lambda machine: start(machine, second))
-        # An API server that has started is not ready yet: what came now would fail, and be started again later.
-        watch.wait({"API"})
-        together(everyone, lambda machine: start(machine, third))
+        earlier_work = cgroups.cpu_time(lab.folder.name)
+        for machine in everyone:
+            machine.power_on()
         ready = watch.wait(node_names(lab))[-1][1]
-        return ready - started, cgroups.cpu_time(lab.folder.name) - before
+        return Times(ready - started, cgroups.cpu_time(lab.folder.name) - earlier_work)
 
 
 def switch_on_empty(machine: Machine) -> None:
     """Restart a machine without any service of the cluster, and remove the cluster's data."""
-    names = " ".join(f"{name}.service" for name in [*sum(WAVES, ()), "kube-proxy", *_UNNEEDED])
+    names = " ".join(f"{name}.service" for name in _SERVICES.split())
     # The kubelet's unit starts nodebake-images.service.
     machine.run(
         "mkdir -p /etc/systemd/system/nodebake-images.service.d; systemctl disable nodebake-images.timer 2>/dev/null"
@@ -222,37 +214,9 @@ def switch_on_empty(machine: Machine) -> None:
     machine.run(_WIPE)
 
 
-def start(machine: Machine, wave: Sequence[str]) -> None:
-    """Start the units of a wave that the machine has, and wait until they run. systemd restarts those that fail."""
-    units = " ".join(f"{name}.service" for name in wave)
-    machine.run(
-        f"cd /etc/systemd/system; found=$(ls {units} 2>/dev/null); systemctl start $found", check=False, timeout=120
-    )
-
-
 def together(machines: Sequence[Machine], work: Callable[[Machine], object]) -> None:
     with ThreadPoolExecutor(len(machines)) as pool:
         list(pool.map(work, machines))
-
-
-# ---- kubeadm
-
-
-def with_kubeadm(lab: Lab, built: Path) -> float:
-    """Prepare the same machines for kubeadm, and return the seconds from power-on until all nodes are Ready.
-
-    built: from kubeadm.build()
-    """
-    everyone = list(lab.machines.values())
-    certificate = kubeadm.administrator(lab)
-    together(everyone, switch_on_empty)
-    together(everyone, partial(kubeadm.prepare, lab, built))
-    measure.sync_pending()
-    with watching(lab, certificate) as watch:
-        started = time.time()
-        for machine in everyone:
-            machine.power_on()
-        return watch.wait(node_names(lab))[-1][1] - started
 
 
 # ---- watching
@@ -306,14 +270,11 @@ def node_names(lab: Lab) -> set[str]:
 
 def summed_up(boots: Mapping[str, Boots]) -> tuple[list[Goal], dict[str, dict[str, float]]]:
     """Return the rows of the table, and the steps of each cluster. All times are medians."""
-    goals = [
-        Goal(f"power-on to all Ready, {title}", median(boots[name].power_on), median(times), limit, against)
-        for name, title in CLUSTERS.items()
-        for times, limit, against in (
-            (boots[name].by_hand, 1.3, "its components started by hand"),
-            (boots[name].kubeadm, 1, "kubeadm on a prepared disk"),
-        )
-    ]
+    goals = []
+    for name, (title, limit) in CLUSTERS.items():
+        nodebake = median(times.elapsed for times in boots[name].nodebake)
+        reference = median(times.elapsed for times in boots[name].kubeadm)
+        goals.append(Goal(f"power-on to all Ready, {title}", nodebake, reference, limit, "kubeadm on a prepared disk"))
     steps = {
         name: {step: median(times[step] for times in boot.steps) for step in boot.steps[0]}
         for name, boot in boots.items()
@@ -325,10 +286,9 @@ def processor(boots: Mapping[str, Boots]) -> list[str]:
     """Return one line for each cluster that compares the processor times."""
     lines = []
     for name, boot in boots.items():
-        work, least = (median(round_[side] for round_ in boot.processor) for side in (0, 1))
-        lines.append(
-            f"{name}: {work:.1f} s of processor until all are Ready, by hand {least:.1f} s: {work / least:.2f}x"
-        )
+        nodebake = median(times.processor for times in boot.nodebake)
+        reference = median(times.processor for times in boot.kubeadm)
+        lines.append(f"{name}: {nodebake:.1f} s of processor time until all are Ready, with kubeadm {reference:.1f} s")
     return lines
 
 

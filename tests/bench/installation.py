@@ -7,12 +7,12 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import NamedTuple
 
 from recipes.lab import host
 from recipes.lab.background import ready_nodes
 from recipes.lab.container import Container
 from recipes.lab.lab import Lab
+from tests.bench.measure import Times
 from tests.conftest import ROOT
 from tests.lab.scenario import BOOT, Baker, install, power_on, switched_on
 from tests.lab.server import Server, server
@@ -21,13 +21,6 @@ from tests.lab.server_steps import CLUSTER, CONTROL_PLANE, WORKER
 GOAL = 1.6
 WRITTEN = "worker-2"  # the machine with the disk image
 _NODE = f'  - {{name: {WRITTEN}, role: worker, address: 192.168.10.22, mac: "52:54:00:00:10:16"}}\n'
-
-
-class Times(NamedTuple):
-    """Seconds from power-on to Ready: on the clock, and of the emulator's processor time."""
-
-    elapsed: float
-    processor: float
 
 
 def main(build_host: str) -> None:

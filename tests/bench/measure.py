@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from recipes.util import filecopy
 from recipes.util.workers import CORES
@@ -23,6 +24,13 @@ class Run:
     seconds: float
     processor: float
     peak: int
+
+
+class Times(NamedTuple):
+    """Seconds from power-on to Ready: on the clock, and of the machines' processor time."""
+
+    elapsed: float
+    processor: float
 
 
 @dataclass(frozen=True)

@@ -23,6 +23,7 @@ from recipes.artifacts.seed import FIRST_BOOT
 from recipes.render import overlays
 from tests.bench import boot, watcher
 from tests.bench.boot import Boots, Watch
+from tests.bench.measure import Times
 from tests.lab.scenario import MESSAGES
 
 
@@ -61,13 +62,14 @@ def test_an_api_that_is_ready_before_the_last_unit_is_started_takes_no_time_of_i
 
 def test_the_table_has_medians() -> None:
     steps = {"one": 1.0, "two": 2.0}
-    work = [(16.0, 9.0), (15.0, 10.0), (14.0, 11.0)]
-    boots = {name: Boots([20.0, 90.0, 26.0], [20.0, 10.0, 30.0], [52.0], work, [steps] * 3) for name in boot.CLUSTERS}
+    nodebake = [Times(20, 16), Times(90, 15), Times(26, 14)]
+    kubeadm = [Times(10, 9), Times(28, 10), Times(52, 11)]
+    boots = {name: Boots(nodebake, kubeadm, [steps] * 3) for name in boot.CLUSTERS}
     text = boot.markdown(*boot.summed_up(boots), boot.processor(boots), 3, "a build host")
-    assert "| power-on to all Ready, one machine | 26.00 s | 20.00 s (its components started by hand) | 1.30x |" in text
-    assert "| 26.00 s | 52.00 s (kubeadm on a prepared disk) | 0.50x | <= 1x | met |" in text
+    assert "one machine | 26.00 s | 28.00 s (kubeadm on a prepared disk) | 0.93x | <= 0.85x | **missed** |" in text
+    assert "machines at once | 26.00 s | 28.00 s (kubeadm on a prepared disk) | 0.93x | <= 1x | met |" in text
     assert "| two | 2.00 s | 2.00 s |" in text
-    assert "- single: 15.0 s of processor until all are Ready, by hand 10.0 s: 1.50x" in text
+    assert "- single: 15.0 s of processor time until all are Ready, with kubeadm 10.0 s" in text
 
 
 def test_the_watch_waits_for_names(tmp_path: Path) -> None:
