@@ -21,6 +21,7 @@ from ..content.index import REBOOT, parse_entries
 from ..etcd import backups
 from ..host import generations, identity
 from ..host.system import System
+from ..kube.backoff import RetryLoop
 from ..kube.client import ApiError
 from ..protocol import rotation
 from ..protocol.errors import UpdateError
@@ -36,6 +37,7 @@ from .scheduler import abbreviate
 log = logging.getLogger(__name__)
 
 _NOT_STARTED = "the machines were checked, but the rollout was not started"
+_RETRY_S = 60
 
 
 @dataclass(frozen=True)
@@ -328,7 +330,7 @@ def _wait_until_prepared(config_map: RolloutConfigMap, content: Client, offer: R
     task = "report" if offer.is_reboot else "download and check the update"
     last_line = ""
     while True:
-        reports = coordinator.fetch_reports(content, _require_offer(config_map.read(), offer))
+        reports = _fetch_reports(config_map, content, offer)
         busy = [name for name, report in reports.items() if report.phase in (Phase.PREPARING, Phase.ACTIVATING)]
         if not busy:
             return reports
@@ -339,6 +341,19 @@ def _wait_until_prepared(config_map: RolloutConfigMap, content: Client, offer: R
             print(line)
             last_line = line
         time.sleep(max(0.5, len(reports) / 1000))
+
+
+def _fetch_reports(config_map: RolloutConfigMap, content: Client, offer: Rollout) -> dict[str, MachineReport]:
+    """Try again for a while: the downloads keep this control plane busy, and an error would discard them all."""
+    retries = RetryLoop("read the machines' reports", maximum=3)
+    deadline = time.monotonic() + _RETRY_S
+    while True:
+        try:
+            return coordinator.fetch_reports(content, _require_offer(config_map.read(), offer))
+        except (ApiError, OSError) as error:
+            if time.monotonic() > deadline:
+                raise
+            time.sleep(retries.failed(error))
 
 
 def _ask_for_confirmation(action: str) -> None:

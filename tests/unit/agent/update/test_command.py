@@ -1,0 +1,34 @@
+"""Test how `nodebake update BUNDLE` waits for the machines."""
+
+from __future__ import annotations
+
+import itertools
+from unittest.mock import Mock
+
+import pytest
+
+from recipes.agent.content.client import ContentError
+from recipes.agent.protocol.rollout import MachineReport, Phase, Rollout
+from recipes.agent.update import command
+
+OFFER = Rollout("digest", 7, 1.0, 10, 600)
+NO_ANSWER = ContentError("the handshake has timed out")
+
+
+def wait_until_prepared(monkeypatch: pytest.MonkeyPatch, *answers: object) -> dict[str, MachineReport]:
+    """Let the content service give these answers. Each look at the clock takes 10 seconds."""
+    monkeypatch.setattr(command, "time", Mock(monotonic=Mock(side_effect=itertools.count(0, 10))))
+    monkeypatch.setattr("recipes.agent.update.coordinator.fetch_reports", Mock(side_effect=answers))
+    return command._wait_until_prepared(Mock(read=lambda: OFFER), Mock(), OFFER)
+
+
+def test_a_busy_control_plane_does_not_end_the_preparation(monkeypatch: pytest.MonkeyPatch) -> None:
+    preparing = {"worker-1": MachineReport(phase=Phase.PREPARING)}
+    ready = {"worker-1": MachineReport(phase=Phase.READY)}
+    failures = [NO_ANSWER] * 5
+    assert wait_until_prepared(monkeypatch, *failures, preparing, *failures, ready) == ready
+
+
+def test_a_control_plane_that_stays_silent_ends_the_preparation(monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(ContentError, match="timed out"):
+        wait_until_prepared(monkeypatch, *[NO_ANSWER] * 20, {})
