@@ -36,10 +36,13 @@ _WANTS = "/etc/systemd/system/multi-user.target.wants"
 # A power cut can also leave the network configuration empty. cloud-init writes it only for a new instance, and before
 # this script runs. So the script deletes the instance ID, and reboots.
 _NETWORK_FOLDERS = "/etc/netplan /etc/systemd/network /etc/network/interfaces.d"  # one for each of Debian's renderers
+# These files would stay empty, because their writers keep a file that exists. For systemd, an empty unit is masked.
+_WRITTEN_ONCE = f"/etc/ssh/ssh_host_* /etc/iscsi/initiatorname.iscsi /etc/systemd/system/{_UNIT}"
 _REPEAT_AFTER_POWER_CUT = f"""\
 cd /var/lib/cloud/instance/sem || exit 0
 test -e config_scripts_user && test -e {_WANTS}/{_UNIT} && exit 0
 rm -f config_*
+if find {_WRITTEN_ONCE} -type f -empty -print -delete 2>&- | grep -q .; then systemctl daemon-reload; fi
 if find {_NETWORK_FOLDERS} -name '*cloud-init*' -type f -empty -print -delete 2>&- | grep -q .; then
   echo "nodebake: the network configuration is empty after a power cut; rebooting to write it again"
   rm -f /var/lib/cloud/data/instance-id

@@ -199,6 +199,22 @@ def test_cloud_init_repeats_its_modules_until_it_has_enabled_first_boot(
     assert len([*marks.iterdir()]) == (3 if is_enabled and last_module == "scripts_user" else 0)
 
 
+@pytest.mark.parametrize("content", ["", "complete"])
+@pytest.mark.parametrize(
+    "name", ["ssh/ssh_host_ed25519_key", "iscsi/initiatorname.iscsi", "systemd/system/nodebake-first-boot.service"]
+)
+def test_a_file_that_a_power_cut_has_emptied_is_removed(tmp_path: Path, name: str, content: str) -> None:
+    ((shell, option, script),) = user_data(samples.ha())["bootcmd"]
+    script = re.sub(r"(?<= )/", f"{tmp_path}/", script).replace("systemctl", "echo")
+    (tmp_path / "var/lib/cloud/instance/sem").mkdir(parents=True)
+    file = tmp_path / "etc" / name
+    file.parent.mkdir(parents=True)
+    file.write_text(content)
+    output = subprocess.check_output([shell, "-eu", option, script], text=True)
+    assert file.exists() == bool(content)
+    assert output == ("" if content else "daemon-reload\n")
+
+
 @pytest.mark.parametrize("content", ["", "configuration"])
 @pytest.mark.parametrize(
     "name",
