@@ -10,7 +10,7 @@ import pytest
 
 from recipes.installer.layout import ESP_SIZE, ROOT_NAME, TARBALL
 from recipes.lab.container import Container
-from tests.lab.checks import wait_ready
+from tests.lab.checks import wait_machine_installed, wait_ready
 from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, power_on, switched_on
 from tests.lab.server import Server, server
@@ -49,7 +49,7 @@ def test_from_a_disk_image_to_a_healthy_node(bake: Baker, tmp_path: Path) -> Non
         os.truncate(disk, SIZE)
         power_on(lab)
         machine.expect("first-boot: checking that this machine is worker-1", 1200)
-        machine.expect("is up and healthy", 1200)
+        wait_machine_installed(machine, BOOT)
         wait_ready(lab, BOOT)
         check_console(machine, tmp_path)
 

@@ -111,8 +111,10 @@ class Site:
         self.write_drop_in(
             unit, f"[Service]\nTimeoutStartSec=infinity\nExecStartPre=sh -c '! {IN_TRIAL} || sleep infinity'\n"
         )
-        yield
-        self.write_drop_in(unit, "")
+        try:
+            yield
+        finally:
+            self.write_drop_in(unit, "")
 
 
 @pytest.fixture(scope="module")
@@ -152,6 +154,7 @@ def test_an_installation_ends_healthy_after_power_cuts(empty_site: Site) -> None
         site.cut_power()
     site.wait_until_installed()
     check_the_servers(site.lab)
+    site.worker.run("grep ^InitiatorName= /etc/iscsi/initiatorname.iscsi")
 
 
 def test_a_kernel_that_does_not_load_ends_in_the_old_slot(site: Site) -> None:
@@ -181,24 +184,26 @@ def test_a_hang_ends_in_the_old_slot(site: Site) -> None:
 def test_an_unhealthy_node_ends_in_the_old_slot(site: Site) -> None:
     old, _ = site.bring_other_image()
     with site.blocked_in_trials("kubelet.service", watchdog_seconds=999):
-        site.start(timeout=60)
+        site.start(timeout=120)  # also the limit for the drain
         site.expect("the change has failed")
         site.expect("restarting this machine")
-        site.assert_ends("the machine was not healthy after 60 s", old)
+        site.assert_ends("the machine was not healthy after 120 s", old)
 
 
 def test_an_update_ends_healthy_after_power_cuts(site: Site) -> None:
     old, new = site.bring_other_image()
     # The first cut comes when a part of the slot is on the disk.
     image = f"{paths.ESP_MOUNT}/os/{new}/os.img"
-    watch = f"until test -s {image} -a {image} -nt /run/now; do sleep 0.1; done; echo '<2>half written' >/dev/kmsg"
+    watch = f"until test -s {image} -a {image} -nt /run/now; do sleep 0.1; done"
+    watch += f"; sync {image}; echo '<2>half written' >/dev/kmsg"
     site.worker.run("cat >/run/now && systemd-run sh /run/now", stdin=watch)
     site.start()
     site.expect("half written")
     site.cut_power()
     site.expect("restarting this machine")
     site.cut_power()
-    wait(lambda: site.worker.run(IN_TRIAL), SECONDS, "the trial runs", 5)
+    site.expect(f"starting slot {new}")
+    site.expect("login: ")
     site.cut_power()
     site.expect(f"starting slot {old}")
     site.cut_power()
