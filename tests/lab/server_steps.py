@@ -6,7 +6,7 @@ import json
 import time
 
 from recipes.agent.protocol import os_image, paths
-from recipes.agent.protocol.rollout import Rollout, RolloutState
+from recipes.agent.protocol.rollout import Phase, Rollout, RolloutState
 from recipes.lab import media
 from recipes.lab.lab import Lab
 from recipes.lab.machine import Machine, wait
@@ -76,11 +76,11 @@ def update_the_operating_system(lab: Lab, project: Project) -> None:
     plane = lab.machine(CONTROL_PLANE)
     plane.insert(bundle)
     _start_rollout(plane, f"/dev/disk/by-label/{media.label(bundle)}")
-    _wait_for_rollout(plane)
+    _wait_for_rollout(plane, len(lab.machines))
     for machine in servers(lab):
         assert "nodebake.slot=b" in _output(machine, "cat /proc/cmdline")
         assert _output(machine, f"cat {os_image.VERSION_FILE}") != old_version
-        machine.run("tree --version")
+        _output(machine, "tree --version")
     assert old_boot in _wait_for_pod(lab)
 
 
@@ -96,15 +96,17 @@ def _start_rollout(plane: Machine, device: str) -> None:
     raise AssertionError(output)
 
 
-def _wait_for_rollout(plane: Machine) -> None:
+def _wait_for_rollout(plane: Machine, machines: int) -> None:
     """Wait until the rollout has finished. Read its file, because starting the agent is slow in an emulator."""
 
     def ended() -> Rollout | None:
         rollout = Rollout.parse(json.loads(plane.run("cat", paths.LAST_ROLLOUT).stdout))
         print(time.strftime("%T"), rollout.summary, flush=True)
+        if rollout.state == RolloutState.FINISHED:  # a busy worker can count as offline, and is updated later
+            return rollout if rollout.counts == {Phase.DONE: machines} else None
         return None if rollout.is_running or rollout.state == RolloutState.OFFERED else rollout
 
-    rollout = wait(ended, 3600, "the rollout has ended", _POLL_SECONDS)
+    rollout = wait(ended, BOOT * plane.timeout_factor, "the rollout has ended", _POLL_SECONDS)
     assert rollout and rollout.state == RolloutState.FINISHED, rollout
 
 

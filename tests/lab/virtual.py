@@ -284,16 +284,16 @@ class VirtualMachine(EmulatedMachine):
         return ["-kernel", self._base.kernel, "-initrd", self._base.initrd, "-append", line, *drives]
 
 
-class SlowVirtualMachine(VirtualMachine):
-    """A virtual machine whose clock runs at a fifth of the real speed.
+class SlowClock(EmulatedMachine):
+    """A mixin for machines whose clock runs at a fifth of the real speed.
 
-    It is for labs with more work than the host's cores can emulate. At full speed, the API server and etcd would exceed
-    their timeouts. power_on() sets each machine's clock so that all machines have about the same time.
+    At full speed, an emulated API server exceeds the fixed time limits of its start, and exits. power_on() sets each
+    machine's clock so that all machines of a lab have about the same time.
     """
 
     slowdown = 5
-    processors = 1  # emulating two takes a quarter more processor time
-    timeout_factor = VirtualMachine.timeout_factor * slowdown
+    timeout_factor = EmulatedMachine.timeout_factor * slowdown
+    poll_interval = EmulatedMachine.poll_interval * slowdown
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -303,6 +303,10 @@ class SlowVirtualMachine(VirtualMachine):
         now = self._created + (time.time() - self._created) / self.slowdown
         self.clock = datetime.fromtimestamp(now, UTC).strftime("%FT%T")
         return super()._boot()
+
+
+class SlowVirtualMachine(SlowClock, VirtualMachine):
+    processors = 1  # emulating two takes a quarter more processor time
 
 
 def virtual(lab: Lab, name: str) -> VirtualMachine:
