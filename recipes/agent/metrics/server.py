@@ -53,7 +53,12 @@ def main(address: str, authority: Path) -> NoReturn:
         authority: File with the CA certificate of the API servers.
     """
     servers = api_servers.listed(Path(paths.API_SERVERS).read_text())
-    permissions = access.Permissions(partial(access.review, servers, ssl.create_default_context(cafile=authority)))
+
+    def review(authorization: str) -> HTTPStatus:
+        # A rollback can restore this unit without its credentials. Reading them at the start would then fail forever.
+        return access.review(servers, ssl.create_default_context(cafile=authority), authorization)
+
+    permissions = access.Permissions(review)
     sources: dict[str, Source] = {path: partial(scrape, url) for path, url in _DAEMONS.items()}
     sources["/metrics"] = lambda _: Response(HTTPStatus.OK, Path(paths.METRICS_SNAPSHOT).read_bytes())
     server = MetricsServer((address, daemons.METRICS_PORT), Path(paths.METRICS_KEY_PAIR), permissions, sources)

@@ -16,7 +16,8 @@ import pytest
 
 from recipes.agent.kube.client import Connection, Response
 from recipes.agent.metrics.access import Permissions
-from recipes.agent.metrics.server import MetricsServer, scrape
+from recipes.agent.metrics.server import MetricsServer, main, scrape
+from recipes.agent.protocol import daemons, paths
 from tests.support import servers
 from tests.support.certificates import private_ca
 
@@ -91,3 +92,19 @@ def test_silent_and_huge_requests_do_not_lock_prometheus_out(machine: Machine) -
         for _ in range(300):
             silent.enter_context(socket.create_connection(("127.0.0.1", machine.port), 60, ("127.0.0.2", 0)))
         assert machine.request().status == 200
+
+
+def test_the_server_runs_without_its_credentials(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A rollback restores the unit, but not the credentials that an update has removed."""
+
+    def stop(server: MetricsServer) -> None:
+        server.server_close()
+        raise SystemExit
+
+    (tmp_path / "api-servers").write_text("")
+    monkeypatch.setattr(paths, "API_SERVERS", str(tmp_path / "api-servers"))
+    monkeypatch.setattr(paths, "METRICS_KEY_PAIR", str(tmp_path / "missing.pem"))
+    monkeypatch.setattr(daemons, "METRICS_PORT", 0)
+    monkeypatch.setattr(MetricsServer, "handle_request", stop)
+    with pytest.raises(SystemExit):
+        main("127.0.0.1", tmp_path / "missing.crt")
