@@ -63,9 +63,14 @@ def run_scenarios(promtool: Path, folder: Path, rules: dict[str, Any], *scenario
 def test_each_alert_fires_only_beyond_its_threshold(promtool: Path, tmp_path: Path) -> None:
     rules = prometheus.own_rules()
     assert {rule["alert"] for rule in rules["groups"][0]["rules"] if "alert" in rule} == {case[0] for case in CASES}
+    others = {
+        **HARMLESS,
+        'up{job="kube-scheduler"}': "1+0x20",  # makes the machine of CASES a control plane
+        'nodebake_rollout_state{state="paused",instance="outdated-worker"}': "1+0x20",
+    }
     scenarios = []
     for alert, series, good, bad in CASES:
-        scenarios += [scenario({**HARMLESS, series: good}), scenario({**HARMLESS, series: bad}, alert)]
+        scenarios += [scenario({**others, series: good}), scenario({**others, series: bad}, alert)]
     run_scenarios(promtool, tmp_path, rules, *scenarios)
 
 

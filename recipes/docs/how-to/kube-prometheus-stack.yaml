@@ -79,7 +79,11 @@ additionalPrometheusRulesMap:
               summary: "{{ $labels.instance }} is not healthy."
               runbook_url: file:///opt/nodebake/runbook/repair-a-machine-after-an-alert.md
           - alert: NodebakeRolloutPaused
-            expr: max without (instance) (nodebake_rollout_state{state=~"paused|rollback-paused"}) == 1
+            # Only control planes count, which the job kube-scheduler lists. Other machines can keep an outdated state.
+            expr: >-
+              max without (instance) (
+                nodebake_rollout_state{state=~"paused|rollback-paused"} and on (instance) up{job="kube-scheduler"}
+              ) == 1
             for: 15m
             labels: {severity: warning}
             annotations:
