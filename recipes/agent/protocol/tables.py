@@ -13,7 +13,7 @@ from itertools import zip_longest
 
 WIDTH = 80  # columns of a serial console, and of a BMC's text screen
 _GAP = "  "
-_NARROWEST_TEXT = 26  # columns; a shorter cell is not wrapped
+_READABLE_TEXT = 26  # columns; a sentence gets fewer only after all longer words have left their columns
 
 
 def table(rows: Iterable[Sequence[str]], *, indent: int = 0) -> str:
@@ -35,13 +35,14 @@ def lay_out(rows: Iterable[Sequence[str]], *, indent: int = 0) -> list[list[str]
 
 
 def _column_widths(columns: Sequence[Sequence[str]], room: int) -> list[int]:
-    # For each column, the widths that its cells need, in ascending order. The widest cells leave the columns first.
-    needs = [sorted({0, *map(_least_width, column)}) for column in columns]
+    # For each column, the widths that its cells need, in ascending order. The widest cells give way first: a sentence
+    # shrinks to its longest word, and then leaves the column.
+    needs = [sorted({0, *map(_longest_word, column), *map(_readable_width, column)}) for column in columns]
     while _line_length([need[-1] for need in needs]) > room:
         max(needs, key=lambda need: need[-1]).pop()
     widths = [need[-1] for need in needs]
     for index, column in enumerate(columns):
-        unwrapped = max((len(cell) for cell in column if _least_width(cell) <= widths[index]), default=0)
+        unwrapped = max((len(cell) for cell in column if _longest_word(cell) <= widths[index]), default=0)
         widths[index] = min(unwrapped, widths[index] + room - _line_length(widths))
     return widths
 
@@ -52,22 +53,26 @@ def _row_lines(row: Sequence[str], widths: Sequence[int], room: int) -> list[str
     below: list[str] = []
     columns = []
     for index, (cell, width) in enumerate(zip(row, widths, strict=True)):
-        fits = _least_width(cell) <= width
+        fits = _longest_word(cell) <= width
         if width:
             columns.append(_wrap(cell, width) if fits else [])
         if not fits and index == 0:
             above = _wrap(cell, room)
         elif not fits:
             column_start = _line_length(widths[:index]) + len(_GAP)
-            margin = max(len(_GAP), min(column_start, room - _least_width(cell)))
+            margin = max(len(_GAP), min(column_start, room - _readable_width(cell)))
             below += [" " * margin + line for line in _wrap(cell, room - margin)]
     used_widths = [width for width in widths if width]
     lines = [_GAP.join(map(str.ljust, parts, used_widths)) for parts in zip_longest(*columns, fillvalue="")]
     return [*above, *lines, *below]
 
 
-def _least_width(cell: str) -> int:
-    return max([min(len(cell), _NARROWEST_TEXT), *map(len, cell.split())])
+def _readable_width(cell: str) -> int:
+    return max(min(len(cell), _READABLE_TEXT), _longest_word(cell))
+
+
+def _longest_word(cell: str) -> int:
+    return max(map(len, cell.split()), default=0)
 
 
 def _line_length(widths: Sequence[int]) -> int:

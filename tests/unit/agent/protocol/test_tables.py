@@ -42,3 +42,16 @@ def test_a_long_name_gets_its_own_line_and_moves_no_other_row() -> None:
         "other  etcd",
         name.rjust(80),
     ]
+
+
+def test_a_sentence_gets_narrower_before_it_leaves_its_column() -> None:
+    rows = [
+        ("control-plane-rack-01", "control-plane", "healthy", "Ready", "v1.37.1"),
+        ("worker-1", "worker", "not healthy", "NotReady, DiskPressure, cordoned", "v1.37.1"),
+    ]
+    assert table(rows).splitlines() == [
+        "control-plane-rack-01  control-plane  healthy      Ready                 v1.37.1",
+        "worker-1               worker         not healthy  NotReady,             v1.37.1",
+        "                                                   DiskPressure,",
+        "                                                   cordoned",
+    ]
