@@ -218,6 +218,30 @@ def copy_project(root: Path) -> Project:
     return Project(root)
 
 
+def remove_folder(folder: Path) -> None:
+    """Remove a folder if it exists, with its read-only subfolders.
+
+    Files keep their modes, because they may be hard links into another project. Symbolic links are not followed.
+    """
+    for parent, names, _ in os.walk(folder):
+        for name in names:
+            if not Path(parent, name).is_symlink():
+                Path(parent, name).chmod(0o700)
+    if folder.exists():
+        shutil.rmtree(folder)
+
+
+@pytest.fixture(scope="module")
+def module_path(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Path]:
+    """A folder for the large fixtures of one test file, which is removed after the file's last test.
+
+    Other folders of tmp_path_factory stay until the run ends. With real artifacts, they would fill the disk.
+    """
+    folder = tmp_path_factory.mktemp(request.path.stem)
+    yield folder
+    remove_folder(folder)
+
+
 def shared_folder(tmp_path_factory: pytest.TempPathFactory, name: str, fill: Callable[[Path], None]) -> Path:
     """Return a folder that all workers of this run share. The first worker fills it, while the others wait."""
     base = tmp_path_factory.getbasetemp()
@@ -258,9 +282,11 @@ def warm_cache(request: pytest.FixtureRequest) -> None:
 
 
 @pytest.fixture
-def rebaking(baked: Project, tmp_path: Path) -> Project:
+def rebaking(baked: Project, tmp_path: Path) -> Iterator[Project]:
     """A copy of the baked project that a test may change, with its secret store and build state."""
-    return baked.clone(tmp_path / "copy")
+    project = baked.clone(tmp_path / "copy")
+    yield project
+    remove_folder(project.root / "build")  # pytest keeps the folder of a failed test, and a few of them fill the disk
 
 
 @pytest.fixture(scope="session")

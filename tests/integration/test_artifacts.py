@@ -98,8 +98,8 @@ class Thin:
 
 
 @pytest.fixture(scope="module")
-def thin(baked: Project, tmp_path_factory: pytest.TempPathFactory) -> Thin:
-    project = copy_project(tmp_path_factory.mktemp("thin"))
+def thin(baked: Project, module_path: Path) -> Thin:
+    project = copy_project(module_path / "thin")
     thin_media = Thin(project)
     make_app(project.clusters / "app.tar")
     (project.clusters / "puller.password").write_text(f"{PASSWORD}\n")
@@ -162,6 +162,7 @@ class Machine:
 
 
 def unpacked(tarball: Path, folder: Path, unsquashfs: list[str]) -> Machine:
+    folder.mkdir()
     subprocess.run(["tar", "-xf", tarball, "-C", folder], check=True)
     output(*unsquashfs, "-no-progress", "-quiet", "-d", folder / "image", folder / "payload.img")
     (folder / "payload.img").unlink()
@@ -172,13 +173,13 @@ def unpacked(tarball: Path, folder: Path, unsquashfs: list[str]) -> Machine:
 
 
 @pytest.fixture(scope="module")
-def plane(baked: Project, tmp_path_factory: pytest.TempPathFactory, unsquashfs: list[str]) -> Machine:
-    return unpacked(ha(baked) / "nodes" / "control-1.tar", tmp_path_factory.mktemp("control-1"), unsquashfs)
+def plane(baked: Project, module_path: Path, unsquashfs: list[str]) -> Machine:
+    return unpacked(ha(baked) / "nodes" / "control-1.tar", module_path / "control-1", unsquashfs)
 
 
 @pytest.fixture(scope="module")
-def worker(baked: Project, tmp_path_factory: pytest.TempPathFactory, unsquashfs: list[str]) -> Machine:
-    return unpacked(ha(baked) / "nodes" / "worker-1.tar", tmp_path_factory.mktemp("worker-1"), unsquashfs)
+def worker(baked: Project, module_path: Path, unsquashfs: list[str]) -> Machine:
+    return unpacked(ha(baked) / "nodes" / "worker-1.tar", module_path / "worker-1", unsquashfs)
 
 
 def ha(baked: Project) -> Path:
@@ -718,7 +719,7 @@ class Parts:
 
 
 @pytest.fixture(scope="module")
-def parts(baked: Project, tmp_path_factory: pytest.TempPathFactory) -> Parts:
+def parts(baked: Project, module_path: Path) -> Parts:
     cluster, build = loaded(baked, "ha")
     node = cluster.control_planes[0]
     by_component: dict[str, list[Fetched]] = {}
@@ -726,7 +727,7 @@ def parts(baked: Project, tmp_path_factory: pytest.TempPathFactory) -> Parts:
         by_component.setdefault(file.origin.component, []).append(file)
     images = read_images(build.record("images", "amd64"))
     archive, *_ = read_fetched(build.record("packages", "control-plane-amd64"))
-    programs = runtime.extract(archive.path, tmp_path_factory.mktemp("runtime"))
+    programs = runtime.extract(archive.path, module_path / "runtime")
     contents = payload.files(cluster.payload_view, node.role, node.arch, by_component, images, programs)
     built = nodefiles.built_payload(build, node.role, node.arch)
     node_files = [*nodefiles.settings(build, node.role, node.arch), *nodefiles.render(build, node, built)]

@@ -31,8 +31,8 @@ def run(*command: str | Path) -> bytes:
 
 
 @pytest.fixture(scope="module")
-def small(warm_cache: None, tmp_path_factory: pytest.TempPathFactory) -> BuildHost:
-    small = add_cluster(copy_project(tmp_path_factory.mktemp("disks")), "small", SMALL)
+def small(warm_cache: None, module_path: Path) -> BuildHost:
+    small = add_cluster(copy_project(module_path), "small", SMALL)
     assert f"{IMAGE} | sudo dd of=/dev/sdX" in small.doit("disk:worker-1")
     small.project.share_choices("small")
     return small

@@ -40,8 +40,8 @@ pytestmark = pytest.mark.built
 
 
 @pytest.fixture(scope="module")
-def project(warm_cache: None, tmp_path_factory: pytest.TempPathFactory) -> Project:
-    return copy_project(tmp_path_factory.mktemp("graph"))
+def project(warm_cache: None, module_path: Path) -> Project:
+    return copy_project(module_path)
 
 
 @dataclass(frozen=True)

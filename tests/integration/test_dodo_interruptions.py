@@ -14,6 +14,7 @@ import termios
 import time
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
+from pathlib import Path
 
 import pytest
 
@@ -49,8 +50,8 @@ pytestmark = pytest.mark.built
 
 
 @pytest.fixture(scope="module")
-def project(warm_cache: None, tmp_path_factory: pytest.TempPathFactory) -> Project:
-    return copy_project(tmp_path_factory.mktemp("graph"))
+def project(warm_cache: None, module_path: Path) -> Project:
+    return copy_project(module_path)
 
 
 @pytest.fixture(scope="module")

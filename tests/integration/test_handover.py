@@ -155,9 +155,9 @@ def test_verify_checks_files_that_contain_no_signature(build: Build, tmp_path: P
 
 
 @pytest.fixture(scope="module")
-def complete(warm_cache: None, tmp_path_factory: pytest.TempPathFactory) -> doit_runs.BuildHost:
+def complete(warm_cache: None, module_path: Path) -> doit_runs.BuildHost:
     """A cluster with thin media and every kind of file, from three builds."""
-    host = doit_runs.add_cluster(copy_project(tmp_path_factory.mktemp("handover")), "small", SMALL)
+    host = doit_runs.add_cluster(copy_project(module_path), "small", SMALL)
     for words in ([], ["update"], ["disk:worker-1"]):
         host.doit(*words)
     return host

@@ -39,13 +39,12 @@ class Operator:
 
 
 @pytest.fixture(scope="module")
-def operator(warm_cache: None, tmp_path_factory: pytest.TempPathFactory) -> Operator:
+def operator(warm_cache: None, module_path: Path) -> Operator:
     """The operator has built the cluster and an update with an encrypted store, and has committed everything."""
-    folder = tmp_path_factory.mktemp("operator")
-    identity = folder / "identity"
+    identity = module_path / "identity"
     identity.touch(0o600)
     identity.write_text(f"{pyrage.x25519.Identity.generate()}\n")
-    host = add_cluster(copy_project(folder / "project"), "site", SITE)
+    host = add_cluster(copy_project(module_path / "project"), "site", SITE)
     key = f"key={identity}"
     host.doit("encrypt", key)
     host.doit(key)

@@ -165,14 +165,14 @@ class BuildHost:
 
 
 @pytest.fixture(scope="module", params=["plain", "encrypted"])
-def build_host(warm_cache: None, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> BuildHost:
+def build_host(warm_cache: None, module_path: Path, request: pytest.FixtureRequest) -> BuildHost:
     """A build host after one build that worked, one that failed by a defect, and one with a damaged secret store.
 
     plain: all machines. encrypted: one machine and admin.conf, with a store that was encrypted before the first build.
     """
-    folder = tmp_path_factory.mktemp("secrecy")
+    folder: Path = module_path / request.param
     for name in ("project", "home", "tmp"):
-        (folder / name).mkdir()
+        (folder / name).mkdir(parents=True)
     key = folder / "key" if request.param == "encrypted" else None
     result = BuildHost(folder, copy_project(folder / "project"), key)
     result.project.remember("canary")

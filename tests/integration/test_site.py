@@ -79,8 +79,8 @@ def artifacts(build: Path) -> dict[str, str]:
 
 
 @pytest.fixture(scope="module")
-def installation(warm_cache: None, tmp_path_factory: pytest.TempPathFactory) -> Installation:
-    folder = tmp_path_factory.mktemp("wheel")
+def installation(warm_cache: None, module_path: Path) -> Installation:
+    folder = module_path / "wheel"
     checkout = copy_project(folder / "checkout").root
     for name in ("README.md", ".gitignore"):
         shutil.copy(ROOT / name, checkout)
