@@ -1,7 +1,7 @@
 """Write SHA256SUMS, its signature and the public key, with which a reviewer checks the files that enter a site.
 
 Each task hashes its files right after it has written them, and doit keeps this receipt with the task's state. The list
-is made of receipts, never of the folder's content. So no build reads an unchanged file again, and no build signs a file
+is made of receipts, never of the folder's content. So no file is read again for the list, and no build signs a file
 that was changed or added afterwards. recipes/docs/how-to/hand-over-media.md has the reviewer's side.
 """
 
@@ -25,19 +25,28 @@ def receipt(build: Build, paths: Sequence[Path]) -> dict[str, str]:
     """Hash files that were just written into the cluster's build folder.
 
     Returns:
-        Their lines of SHA256SUMS as "checksums", with a "mac" because other programs can change doit's state. The
-        receipt of no files is empty.
+        Their lines of SHA256SUMS as "checksums". The receipt of no files is empty.
     """
     if not paths:
         return {}
     names = [str(path).removeprefix(f"{build.paths.folder}/") for path in paths]
-    lines = _format(dict(zip(names, sha256_of_each(paths), strict=True)))
-    return {"checksums": lines, "mac": _mac(build, lines)}
+    return {"checksums": _format(dict(zip(names, sha256_of_each(paths), strict=True)))}
 
 
-def is_forged(build: Build, stored: Mapping[str, str]) -> bool:
-    """Return whether a stored receipt has checksums that no build of this cluster has computed."""
-    return "checksums" in stored and stored.get("mac") != _mac(build, stored["checksums"])
+def seal(build: Build, values: Mapping[str, str], inputs_digest: str) -> dict[str, str]:
+    """Return the "mac" to store with the receipt among a task's values, or nothing if the task has no receipt.
+
+    Other programs can change doit's state. The MAC covers the task's inputs, so an earlier receipt cannot be replayed.
+    """
+    if "checksums" not in values:
+        return {}
+    message = f"receipt\n{inputs_digest}\n{values['checksums']}"
+    return {"mac": hmac.digest(build.secrets.serial_seed, message.encode(), "sha256").hex()}
+
+
+def is_forged(build: Build, stored: Mapping[str, str], inputs_digest: str) -> bool:
+    """Return whether a stored receipt has checksums that no build of this cluster has computed for these inputs."""
+    return stored.get("mac") != seal(build, stored, inputs_digest).get("mac")
 
 
 def digests_in(receipts: Iterable[Mapping[str, str]]) -> dict[str, str]:
@@ -85,10 +94,6 @@ def _identity(build: Build, text: bytes) -> str:
 
 def _format(digests: Mapping[str, str]) -> str:
     return "".join(f"{sha256}  {name}\n" for name, sha256 in sorted(digests.items()))
-
-
-def _mac(build: Build, lines: str) -> str:
-    return hmac.digest(build.secrets.serial_seed, f"receipt\n{lines}".encode(), "sha256").hex()
 
 
 def _content(path: Path) -> bytes:

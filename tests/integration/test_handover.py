@@ -10,12 +10,14 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from doit.task import Stream, dict_to_task
 
 from recipes.credentials import store
 from recipes.sources.build_host import BuildHost
 from recipes.tasks import handover
 from recipes.tasks.commands.verify import Verifier
 from recipes.tasks.context import Build
+from recipes.tasks.doit_plugin.tasks import Task, task, tasks
 from recipes.tasks.steps.admin import AdminFiles, Schema
 from recipes.tasks.steps.machines import Seeds
 from recipes.util import atomic
@@ -129,6 +131,35 @@ def test_a_partial_build_keeps_other_files_until_something_changes(build: Build)
 def test_a_line_that_was_added_to_the_list_is_not_signed(build: Build) -> None:
     bash("sha256sum seeds/removed.iso >>SHA256SUMS", build.paths.folder).check_returncode()
     assert finish_with(build, SEED) == {SEED}
+
+
+def values_after(definition: Task, stored: dict[str, str]) -> dict[str, str]:
+    """Run a task unless its stored values say that it is up to date. Return the values that doit then has."""
+    doit_task = dict_to_task({"name": "admin", **definition})
+    [is_up_to_date] = definition["uptodate"]
+    if is_up_to_date(doit_task, stored):
+        return stored
+    assert doit_task.execute(Stream(0)) is None
+    doit_task.save_extra_values()
+    return dict(doit_task.values)
+
+
+def test_a_receipt_for_other_inputs_is_not_accepted(build: Build) -> None:
+    earlier = values_after(task(AdminFiles(build)), {})
+    assert values_after(task(AdminFiles(build)), earlier) is earlier
+    step = AdminFiles(replace(build, cluster=replace(build.cluster, nodes=build.cluster.nodes[:-1])))
+    current = values_after(task(step), earlier)
+    assert current["checksums"] != earlier["checksums"]
+    assert values_after(task(step), {**earlier, "inputs": current["inputs"]}) == current
+
+
+def test_a_receipt_for_other_outputs_of_earlier_steps_is_not_accepted(build: Build) -> None:
+    [definition] = tasks(AdminFiles(build), needs=[Schema(build)])
+    atomic.write(build.paths.schema, b"earlier")
+    earlier = values_after(definition, {})
+    assert values_after(definition, earlier) is earlier
+    atomic.write(build.paths.schema, b"later")
+    assert values_after(definition, earlier) is not earlier
 
 
 def test_verify_checks_files_that_contain_no_signature(build: Build, tmp_path: Path) -> None:

@@ -14,6 +14,7 @@ from recipes.tasks.doit_plugin.errors import error_message
 from recipes.tasks.fingerprint import digest
 from recipes.tasks.steps.step import Step
 from recipes.util.errors import BakeError
+from recipes.util.hashing import sha256_of
 
 Task = dict[str, Any]
 Tasks = Iterator[Task]
@@ -44,12 +45,13 @@ def _task(step: Step[Any], key: Any, needs: Sequence[Step[Any]], after: Sequence
     actions = [action(_run, step, key)]
     if step.uses_lock:
         actions.append(action(step.build.remember_lock))
+    needed_files = [_first_output(earlier, earlier_key) for earlier in needs for earlier_key in earlier.keys_for(key)]
     return {
         "actions": actions,
         "task_dep": list(after),
-        "file_dep": [_first_output(earlier, earlier_key) for earlier in needs for earlier_key in earlier.keys_for(key)],
+        "file_dep": needed_files,
         "targets": list(step.outputs(key)),
-        "uptodate": [_UpToDate(step, key)],
+        "uptodate": [_UpToDate(step, key, needed_files)],
         "clean": True,
         "meta": PARALLEL if step.parallel else None,
     }
@@ -71,17 +73,21 @@ class _UpToDate:
     doit calls the check just before it would run the task, when everything that the task depends on has run.
     """
 
-    def __init__(self, step: Step[Any], key: Any) -> None:
+    def __init__(self, step: Step[Any], key: Any, needed_files: Sequence[Path]) -> None:
         self._step = step
         self._key = key
+        self._needed_files = needed_files
 
     def __call__(self, task: Any, values: dict[str, Any]) -> bool:
         inputs = self._step.inputs(self._key)
         if inputs is None:
             return False
-        current = digest({"code": self._step.build.code, **inputs})
-        task.value_savers.append(lambda: {"inputs": current})
-        if values.get("inputs") != current or handover.is_forged(self._step.build, values):
+        build = self._step.build
+        # doit compares these files too, but no MAC covers its record of them. It also reports those that are missing.
+        needed = [sha256_of(path) for path in self._needed_files if path.exists()]
+        current = digest({"code": build.code, "needed files": needed, **inputs})
+        task.value_savers.append(lambda: {"inputs": current, **handover.seal(build, task.values, current)})
+        if values.get("inputs") != current or handover.is_forged(build, values, current):
             return False
         return self._step.is_intact(self._key)
 
