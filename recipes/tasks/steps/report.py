@@ -75,14 +75,15 @@ class Report(ClusterStep):
         generation = history.generation(build)
         record = StateFile(build.store_dir / "last-report.json")
         last = record.section("report")
-        if last.get("generation") != str(generation):  # the same generation keeps its list of changes
+        if last.get("digest") != generation.digest:  # round= and after= change the number, but not the state
             facts = changes.facts(
                 inputs.state_parts(build),
-                build.secrets,
+                build.newest_secrets,
                 contents,
                 conceal=lambda value: inputs.keyed_digest(build, {"value": value})[:16],
             )
             last = {
+                "digest": generation.digest,
                 "generation": str(generation),
                 "facts": facts,
                 "since": last.get("generation"),

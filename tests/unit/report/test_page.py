@@ -12,6 +12,7 @@ from cryptography import x509
 
 from recipes.credentials import certificates, tokens
 from recipes.report import holders, machines
+from recipes.tasks import history
 from recipes.tasks.steps.report import Report
 from recipes.util.errors import BakeError
 from tests.conftest import ROOT
@@ -117,6 +118,13 @@ def test_changes_are_listed_and_survive_the_build_folder(tmp_path: Path) -> None
     clone = tmp_path / "clone"
     shutil.copytree(build.store_dir, clone / build.store_dir.name)
     assert write(clone, edited, openssl="3.5.2").paths.report.read_text() == html
+
+
+def test_another_number_for_the_same_state_keeps_the_changes(tmp_path: Path) -> None:
+    write(tmp_path, ZONES)
+    build = write(tmp_path, f"{ZONES}maxPods: 90\n")
+    Report(replace(build, after=history.generation(build).number)).run(None)
+    assert texts(build.paths.report, "changes") == ["changed max pods 100 → 90"]
 
 
 def test_warnings_are_text_without_paths_of_the_build_host(tmp_path: Path) -> None:
