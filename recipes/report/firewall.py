@@ -16,7 +16,7 @@ from recipes.agent.protocol.ports import Port
 from recipes.model.cluster import Cluster, Node
 from recipes.render.addons import addresses, ingress
 from recipes.render.overlays import layers
-from recipes.report.machines import ROLES, address_runs, by_role, grouped
+from recipes.report.machines import ROLES, address_runs, by_role, grouped, without_denied
 
 _BOTH = "TCP, UDP"
 _DNS = Port(_BOTH, 53, "DNS")
@@ -35,9 +35,9 @@ class Rule(NamedTuple):
 
 
 def address_groups(cluster: Cluster) -> dict[str, list[str]]:
-    """Return name -> all addresses of the group. Consecutive addresses are written as FIRST-LAST."""
+    """Return name -> addresses, except of denied machines. Consecutive addresses are written as FIRST-LAST."""
     groups = {
-        f"{ROLES[role]}s": list(map(address_range, address_runs(nodes)))
+        f"{ROLES[role]}s": list(map(address_range, address_runs(without_denied(nodes))))
         for role, nodes in by_role(cluster.nodes).items()
     }
     if cluster.vip:

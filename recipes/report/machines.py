@@ -23,7 +23,7 @@ _MAX_WORKER_AREAS = 3  # networks, or zones of one network, that have only worke
 
 
 class Redundancy(NamedTuple):
-    """The machines of one role, and how many of them the Kubernetes API needs."""
+    """The machines of one role that are not denied, and how many machines the Kubernetes API needs."""
 
     noun: str
     nodes: Sequence[Node]
@@ -31,7 +31,7 @@ class Redundancy(NamedTuple):
 
     @property
     def spare(self) -> int:
-        return len(self.nodes) - self.needed
+        return max(len(self.nodes) - self.needed, 0)
 
 
 class Outage(NamedTuple):
@@ -54,6 +54,10 @@ def by_role(nodes: Iterable[Node]) -> dict[Role, list[Node]]:
     """Return the machines of each role that has any, in the order of ROLES."""
     groups = grouped(nodes, lambda node: node.role)
     return {role: groups[role] for role in ROLES if role in groups}
+
+
+def without_denied(nodes: Iterable[Node]) -> list[Node]:
+    return [node for node in nodes if not node.denied]
 
 
 def zone_of(node: Node) -> str:
@@ -125,8 +129,9 @@ def redundancy(cluster: Cluster) -> list[Redundancy]:
     """Return what the API needs: first a majority of etcd's members, then one machine of each other role."""
     members = cluster.etcd_members
     others = by_role(node for node in cluster.nodes if node.role != "worker" and not node.runs_etcd)
-    quorum = Redundancy(ROLES[members[0].role], members, len(members) // 2 + 1)
-    return [quorum, *(Redundancy(ROLES[role], nodes, 1) for role, nodes in others.items())]
+    majority = len(members) // 2 + 1  # a denied machine is still a member of etcd
+    quorum = Redundancy(ROLES[members[0].role], without_denied(members), majority)
+    return [quorum, *(Redundancy(ROLES[role], without_denied(nodes), 1) for role, nodes in others.items())]
 
 
 def outages(cluster: Cluster) -> list[Outage]:

@@ -72,3 +72,8 @@ def test_a_range_has_no_address_of_another_machine() -> None:
         "192.168.10.21-192.168.10.22",
         "192.168.10.24",
     ]
+
+
+def test_a_denied_machine_is_in_no_group() -> None:
+    nodes = tuple(samples.node(f"control-{host}", "control-plane", host, denied=host == 12) for host in (11, 12, 13))
+    assert firewall.address_groups(samples.ha(nodes=nodes))["control planes"] == ["192.168.10.11", "192.168.10.13"]

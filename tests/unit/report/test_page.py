@@ -55,6 +55,15 @@ def test_the_quorum_is_a_majority(members: int, spare: int) -> None:
     assert machines.redundancy(samples.ha(nodes=nodes))[0].spare == spare
 
 
+def test_a_denied_control_plane_is_no_spare(tmp_path: Path) -> None:
+    report = write(tmp_path, f"{ZONES}denied: [control-3]\n").paths.report
+    assert "0 of 2 control planes The quorum of etcd needs 2." in texts(report, "machines", "li")
+    assert texts(report, "machines")[1] == "Zone north fails 1 left stops"
+    nodes = tuple(node._replace(denied=node.name != "control-1") for node in samples.ha().control_planes)
+    [quorum] = machines.redundancy(samples.ha(nodes=nodes))
+    assert (quorum.needed, quorum.spare) == (2, 0)
+
+
 def test_many_zones_of_workers_share_a_box() -> None:
     labels = [(("topology.kubernetes.io/zone", f"rack-{number}"),) for number in range(25)]
     workers = [samples.node(f"w-{at}", "worker", 30 + at, labels=label) for at, label in enumerate(labels)]
