@@ -67,7 +67,7 @@ def state_parts(build: Build) -> dict[str, Any]:
             (chart.title, pinned_digest(chart, build.host), _values(chart)) for chart in cluster.helm_charts
         ],
         "registry files": [path.read_bytes().hex() for path in registry_files],
-        "overlays": digest_of_overlays(*(path.name for path in overlays.OVERLAYS.iterdir() if path.is_dir())),
+        "overlays": digest_of_overlays("."),
         "payloads": [payload.read_record(path, "sha256") for path in images],
         "operating systems": os_versions(build),
         "shared keys": secrets.keys,
@@ -143,4 +143,4 @@ def registry_passwords(build: Build) -> Sequence[object]:
 
 
 def digest_of_overlays(*names: str) -> str:
-    return digest_of_files(overlays.inputs(names), overlays.OVERLAYS)
+    return digest_of_files(overlays.inputs(names, overlays.OVERLAYS), overlays.OVERLAYS)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import sqlite3
 import subprocess
 from contextlib import closing
@@ -13,6 +14,7 @@ import pytest
 from doit.task import Stream, dict_to_task
 
 from recipes.credentials import store
+from recipes.render import overlays
 from recipes.sources.build_host import BuildHost
 from recipes.tasks import handover
 from recipes.tasks.commands.verify import Verifier
@@ -126,6 +128,17 @@ def test_a_partial_build_keeps_other_files_until_something_changes(build: Build)
     assert finish_with(changed, SBOM) == {SEED, SBOM}
     build.ownership.remember(build.ownership.last()._replace(number=9))
     assert finish_with(changed, SEED) == {SEED}
+
+
+@pytest.mark.parametrize("name", ["media-grub.cfg", "packages.yaml"])
+def test_a_partial_build_notices_files_at_the_top_of_overlays(
+    build: Build, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.setattr(overlays, "OVERLAYS", shutil.copytree(overlays.OVERLAYS, tmp_path / "overlays"))
+    assert SBOM in finish_with(replace(build), SEED)  # a new Build has no cached digests
+    with (overlays.OVERLAYS / name).open("a") as file:
+        file.write("# changed\n")
+    assert finish_with(replace(build), SEED) == {SEED}
 
 
 def test_a_line_that_was_added_to_the_list_is_not_signed(build: Build) -> None:
