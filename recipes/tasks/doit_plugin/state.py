@@ -17,6 +17,7 @@ from recipes.util import atomic
 from recipes.util.hashing import sha256_of
 
 COMMIT_INTERVAL = 2.0  # seconds between two commits of the state; SIGKILL loses the work since the last one
+_LOCK_TIMEOUT = 600  # seconds that one connection waits for the other, whose write a busy disk can stall
 
 
 class State(SqliteDB):  # type: ignore[misc]
@@ -40,6 +41,7 @@ class State(SqliteDB):  # type: ignore[misc]
 
     def _sqlite3(self, name: str) -> sqlite3.Connection:
         connection: sqlite3.Connection = super()._sqlite3(name)
+        connection.execute(f"pragma busy_timeout={_LOCK_TIMEOUT * 1000}")
         connection.execute("pragma journal_mode=wal")
         connection.execute("pragma synchronous=off")
         return connection

@@ -62,3 +62,16 @@ def test_all_tasks_can_be_forgotten(state: State) -> None:
     reopened.remove_all()
     reopened.dump()
     assert stored_tasks(state) == set()
+
+
+def test_a_task_begins_after_a_slow_commit(state: State) -> None:
+    with closing(sqlite3.connect(state.name, check_same_thread=False)) as committer:
+        committer.execute("insert into doit values ('first', '{}')")
+        slow_disk = threading.Timer(6, committer.commit)  # by default, a connection waits for 5 s
+        slow_disk.start()
+        try:
+            state.remove("first")
+        finally:
+            slow_disk.join()
+    state.dump()
+    assert stored_tasks(state) == set()
