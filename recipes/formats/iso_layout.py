@@ -25,6 +25,7 @@ import pycdlib.pycdlib
 import pycdlib.utils
 
 from recipes.formats.iso import BLOCK, EFI_IMAGE, EFI_TYPE, master_boot_record
+from recipes.util.atomic import disk_errors
 
 _SYSTEM_AREA = 16 * BLOCK  # bytes before the volume descriptors (ECMA-119, 6.2.1)
 
@@ -60,9 +61,12 @@ def lay_out(members: tuple[Member, ...], *, label: str, mtime: int) -> Layout:
         members: In the order of their contents, except that EFI_IMAGE comes first.
         label: The volume label.
         mtime: Seconds since 1970.
+
+    Raises:
+        BakeError: The folder for temporary files is full or read-only.
     """
     iso_paths = {member.name: _iso_path(member.name, number) for number, member in enumerate(members)}
-    with _pinned_clock(mtime), tempfile.TemporaryFile() as sparse:
+    with _pinned_clock(mtime), disk_errors(Path(tempfile.gettempdir())), tempfile.TemporaryFile() as sparse:
         iso = pycdlib.PyCdlib()
         iso.new(interchange_level=3, joliet=3, rock_ridge="1.09", vol_ident=label, app_ident_str="NODEBAKE")
         for folder in sorted({folder for name in iso_paths for folder in Path(name).parents[:-1]}):

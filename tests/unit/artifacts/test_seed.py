@@ -6,8 +6,10 @@ import json
 import os
 import re
 import subprocess
+import tempfile
 import time
 from dataclasses import replace
+from functools import partial
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Any
@@ -19,6 +21,7 @@ from recipes.artifacts import seed
 from recipes.formats import iso_layout
 from recipes.formats.iso import read as read_volume
 from recipes.model.cluster import Cluster, Link, Network, Node
+from recipes.util.errors import BakeError
 from tests.support import artifacts, samples
 from tests.support.needs import require
 
@@ -82,6 +85,14 @@ def test_the_iso_contains_the_tarball_unchanged(tmp_path: Path) -> None:
     out = subprocess.run(["bsdtar", "-xOf", path, "node.tar"], capture_output=True, check=True).stdout
     assert out == (tmp_path / "node.tar").read_bytes()
     assert path.stat().st_mode & 0o777 == 0o600
+
+
+def test_a_full_temporary_folder_is_an_error_for_the_user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    iso_layout.lay_out.cache_clear()
+    monkeypatch.setattr(tempfile, "TemporaryFile", partial(Path("/dev/full").open, "r+b"))
+    with pytest.raises(BakeError, match="the disk is full") as raised:
+        iso(tmp_path)
+    assert str(raised.value).startswith(tempfile.gettempdir())
 
 
 def test_isos_are_reproducible_at_any_time_and_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
