@@ -13,6 +13,7 @@ from fnmatch import fnmatchcase
 from typing import Any, Final
 
 from recipes.clusterfile import settings_tables as tables
+from recipes.clusterfile.fields import Malformed, url
 from recipes.clusterfile.reachability import Finding, Loc
 from recipes.clusterfile.schema import ClusterFile, MachineEntry
 from recipes.model.settings import Settings, merge
@@ -128,6 +129,11 @@ def _value(component: str, path: Loc, value: object, loc: Loc) -> Iterator[Findi
             problem = f"{name} is {text}, which some YAML readers read as {value.meaning}"
             yield Finding(problem, f'Write true, false, a decimal number, or "{text}" with quotes.', loc)
             return
+    if component == "authentication" and name in ("jwt.issuer.url", "jwt.issuer.discoveryURL"):
+        try:
+            url(text)  # kube-apiserver accepts ports that do not exist
+        except Malformed as error:
+            yield Finding(error.problem, error.remedy, loc)
     keys = tables.KUBELET_KEYS.get(str(path[0])) if component == "kubelet" and len(path) > 1 else None
     if keys and path[1] not in keys:
         close = difflib.get_close_matches(str(path[1]), keys, n=1)

@@ -18,6 +18,7 @@ from tests.support.rendered import texts
 
 DROP_IN = "/etc/kubernetes/kubelet.conf.d/20-cluster-file.conf"
 API_SERVER = "/etc/systemd/system/kube-apiserver.service"
+ISSUER = "apiServer: {authentication: {jwt: [{issuer: {%s}}]}}"
 
 
 def flag(component: str, text: str) -> str:
@@ -61,6 +62,8 @@ MISTAKES = [
     (flag("etcd", "auto-compaction-retention: 1d"), "1d", "cannot set", "30m"),
     ("etcd: {extraArg: {}}", "extraArg", "unknown key", "Did you mean extraArgs?"),
     ("apiServer: {authentication: {anonymous: {}}}", "anonymous", "Nodebake manages", "load balancers"),
+    (ISSUER % "url: 'https://sso.example:99999'", "'", "is not a URL", "Write it like"),
+    (ISSUER % "discoveryURL: 'https://sso.example:x'", "'", "is not a URL", "Write it like"),
     (field("kubelet", "maxPods: 9"), "maxPods", "Nodebake manages", "maxPods of the cluster"),
     (field("kubelet", "serializeImagePulls: no"), "no", "read as true or false", "Write true, false"),
     (field("kubelet", "eventBurst: null"), "null", "has no value", "remove the key"),
