@@ -462,7 +462,10 @@ def test_rejected_requests_do_not_flush_the_second_log(tmp_path: Path) -> None:
     def copied(user: str) -> int:
         """Return the number of this user's lines in the copies."""
         files = tmp_path.glob("kept-audit.log*")
-        return sum(file.read_text().count(f'"username": "{user}"') for file in files)
+        try:
+            return sum(file.read_text().count(f'"username": "{user}"') for file in files)
+        except FileNotFoundError:  # the program has just rotated its files
+            return copied(user)
 
     @contextmanager
     def running() -> Iterator[None]:
