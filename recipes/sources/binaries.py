@@ -48,7 +48,7 @@ from recipes.util.workers import CORES
 
 MODULES = Path(__file__).parent / "modules"
 PINS = MODULES / "pins.yaml"
-SECONDS_PER_PACKAGE = 0.17  # on one core; measured: all components, 5,543 packages, take 8 minutes on 2 idle cores
+SECONDS_PER_PACKAGE = 0.35  # on one core; measured: the sample's 7,523 packages take 22 minutes on 2 idle cores
 
 HeadersDirectory = Path | Callable[[], Path] | None
 Pins = Mapping[str, Mapping[str, Mapping[str, Mapping[str, str]]]]  # see load_pins()
