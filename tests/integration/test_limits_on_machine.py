@@ -55,8 +55,17 @@ def stand(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
         server.until_true(lambda: is_ready(stand.admin), "ready")
         with stand.daemon(stand.artifact(1)):
             eventually(lambda: "worker-2" in stand.brought(), "the tokens are there")
+            eventually(lambda: may_request(stand), "the permissions are there")
         stand.register("worker-1")
         yield stand
+
+
+def may_request(stand: Stand) -> bool:
+    try:
+        stand.as_machine("POST", f"{REQUESTS}?dryRun=All", request(), stand.bearer("worker-2"), None)
+    except urllib.error.HTTPError:
+        return False
+    return True
 
 
 def event(text: str) -> dict[str, Any]:
