@@ -467,7 +467,13 @@ def ssh_key(text: str) -> str:
 
 
 def url(text: str) -> str:
-    """Parse an http(s) URL without credentials, which would end up in logs and manifests."""
+    """Parse the http(s) URL of another computer."""
+    host(host_of_url(text))
+    return text
+
+
+def host_of_url(text: str) -> str:
+    """Return the host of an http(s) URL. Credentials are refused, because they would end up in logs and manifests."""
     remedy = "Write it like https://mirror.example.internal/path."
     try:
         parts = urlsplit(text)
@@ -478,8 +484,7 @@ def url(text: str) -> str:
         raise Malformed(f"{_quote(text)} is not a URL", remedy)
     if "@" in parts.netloc:
         raise Malformed("the URL contains credentials", "Remove them. For a registry, use username and passwordFile.")
-    host(parts.hostname or "")
-    return text
+    return parts.hostname or ""
 
 
 def registry_user(text: str) -> str:

@@ -13,7 +13,7 @@ from fnmatch import fnmatchcase
 from typing import Any, Final
 
 from recipes.clusterfile import settings_tables as tables
-from recipes.clusterfile.fields import Malformed, url
+from recipes.clusterfile.fields import Malformed, host_of_url
 from recipes.clusterfile.reachability import Finding, Loc
 from recipes.clusterfile.schema import ClusterFile, MachineEntry
 from recipes.model.settings import Settings, merge
@@ -131,7 +131,7 @@ def _value(component: str, path: Loc, value: object, loc: Loc) -> Iterator[Findi
             return
     if component == "authentication" and name in ("jwt.issuer.url", "jwt.issuer.discoveryURL"):
         try:
-            url(text)  # kube-apiserver accepts ports that do not exist
+            host_of_url(text)  # kube-apiserver accepts ports that do not exist
         except Malformed as error:
             yield Finding(error.problem, error.remedy, loc)
     keys = tables.KUBELET_KEYS.get(str(path[0])) if component == "kubelet" and len(path) > 1 else None
