@@ -1,6 +1,6 @@
 """Shared fixtures: copies of this project in temporary folders, in which whole clusters are baked from real components.
 
-All copies use this project's cache of components (build/downloads), because filling it takes half an hour.
+All copies use this project's cache of components (build/downloads), because filling it takes 20 minutes.
 build/tests/components.lock is a lock file with the versions that are in the cache.
 """
 

@@ -26,6 +26,7 @@ from recipes.sources.components import COMPONENTS, Component
 from recipes.sources.debian.packages import seccomp_headers
 from recipes.sources.download import fetch
 from recipes.sources.golang import (
+    COMPILER_FLAGS,
     Build,
     Toolchain,
     find_c_compiler,
@@ -48,7 +49,7 @@ from recipes.util.workers import CORES
 
 MODULES = Path(__file__).parent / "modules"
 PINS = MODULES / "pins.yaml"
-SECONDS_PER_PACKAGE = 0.35  # on one core; measured: the sample's 7,523 packages take 22 minutes on 2 idle cores
+SECONDS_PER_PACKAGE = 0.3  # on one core; measured: the sample's components take 18 minutes on 2 idle cores
 
 HeadersDirectory = Path | Callable[[], Path] | None
 Pins = Mapping[str, Mapping[str, Mapping[str, Mapping[str, str]]]]  # see load_pins()
@@ -402,7 +403,7 @@ def _changed_files(digests: Mapping[str, str], expected: Mapping[str, str]) -> s
 
 
 def _inputs(component: Component, arch: Arch) -> str:
-    """Return a digest of the component's definition: its entry in components.yaml, its go.mod and its go.sum.
+    """Return a digest of the component's entry in components.yaml, its files in modules/, and the compiler's flags.
 
     Besides the toolchain, only these decide the bytes of the files.
     """
@@ -410,10 +411,11 @@ def _inputs(component: Component, arch: Arch) -> str:
     del definition["release"]["checksums"]  # it only says where the digests are
     del definition["is_pinned"]  # the digests show it
     del definition["definitions"]  # not part of any program
-    digest = hashlib.sha256(json.dumps([definition, arch], sort_keys=True).encode())
-    for name in ("go.mod", "go.sum") if component.is_pinned else ():  # other versions generate both files
-        path = MODULES / component.name / name
-        digest.update(path.read_bytes() if path.exists() else b"-")
+    digest = hashlib.sha256(json.dumps([definition, arch, COMPILER_FLAGS], sort_keys=True).encode())
+    if component.is_pinned:  # other versions generate their go.mod and go.sum
+        for name in ("go.mod", "go.sum", *(f"{file}.go" for file in component.files)):
+            path = MODULES / component.name / name
+            digest.update(path.read_bytes() if path.exists() else b"-")
     return digest.hexdigest()[:32]
 
 
@@ -547,7 +549,7 @@ def _compile(
 def _go_builds(component: Component, module: Path) -> Iterator[tuple[Build, list[str]]]:
     """Yield each `go build` of the component, with the names of the resulting files.
 
-    Files with the same build tags are built together.
+    Files with the same build tags are built together. FILE.go beside go.mod replaces upstream's main package of FILE.
     """
     recipe = component.modules
     if recipe is None:
@@ -557,13 +559,13 @@ def _go_builds(component: Component, module: Path) -> Iterator[tuple[Build, list
     for name in component.files:
         by_tags.setdefault(recipe.tags + recipe.more_tags.get(name, ()), []).append(name)
     for tags, names in by_tags.items():
-        packages = [recipe.packages[name] for name in names]
+        packages = [f"{name}.go" if (module / f"{name}.go").exists() else recipe.packages[name] for name in names]
         yield Build(module, packages, tags, stamps), names
 
 
 def _program_name(package: str) -> str:
-    """Return the file name that go gives the program: the last part of the package path, without a major version."""
-    return re.sub(r"/v\d+$", "", package).rpartition("/")[2]
+    """Return the file name that go gives the program: the last part of the path, without major version or ".go"."""
+    return re.sub(r"(/v\d+|\.go)$", "", package).rpartition("/")[2]
 
 
 def _check_version(component: Component, name: str, program: Path) -> None:

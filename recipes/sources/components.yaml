@@ -11,7 +11,7 @@
 #   checksums  URL of upstream's list of SHA-256 digests, relative to url. For `doit bump` and kubernetesVersion.
 # modules    Go modules to build the same version from, with modules/<component>/go.mod and go.sum. Nodebake uses them if
 #            the release cannot be downloaded, or if `doit source=modules` requires it.
-#   packages   the main package of each file
+#   packages   the main package of each file. For a component with one file, modules/<component>/<file>.go can replace it.
 #   tags       build tags of upstream's release; more_tags adds tags for single files
 #   stamp      Go variables that the linker sets, so that programs report their version
 #   cgo        architectures for which a C compiler is needed

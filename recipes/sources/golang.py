@@ -21,9 +21,13 @@ from pathlib import Path
 from recipes.model.cluster import Arch
 from recipes.sources.http_client import Unreachable
 from recipes.util.errors import BakeError
+from recipes.util.workers import CORES
 
 OLDEST_GO = (1, 26, 8)  # required by containerd 2.3.6
 TRIPLETS: dict[Arch, str] = {"amd64": "x86_64-linux-gnu", "arm64": "aarch64-linux-gnu"}
+# The linker drops all debug information (-w), so the compiler need not write any. Other flags need new pins.
+COMPILER_FLAGS = ("-trimpath", "-gcflags=all=-dwarf=false")
+_PARALLEL_DOWNLOADS = 16
 # The only Go settings that are taken from the user: where modules come from, and where the caches are. Other settings
 # could change the bytes of the programs.
 USER_SETTINGS = (
@@ -199,7 +203,7 @@ class Build:
             # The build ID of a cgo program depends on the paths of the compiler and the headers. An empty build ID
             # keeps the bytes independent of these paths.
             ldflags += " -linkmode external -extldflags -static -buildid="
-        return ["-trimpath", "-tags", ",".join(self.tags), "-ldflags", ldflags]
+        return [*COMPILER_FLAGS, "-tags", ",".join(self.tags), "-ldflags", ldflags]
 
 
 def find_packages(
@@ -222,6 +226,7 @@ def find_packages(
         BakeError: go fails, or the sources of a module do not match go.sum.
     """
     environment = _environment(toolchain, scratch)
+    environment["GOMAXPROCS"] = str(_PARALLEL_DOWNLOADS)  # go has no other setting for this
     listing = [str(toolchain.go.program), "list", "-deps", "-f", _PACKAGE, *build.flags(toolchain), *build.packages]
     lines = _run(listing, build.module, environment, title, _DOWNLOADING, downloaded).splitlines()
     packages = [line.split("\t") for line in lines]
@@ -242,9 +247,12 @@ def go_build(build: Build, toolchain: Toolchain, scratch: Path, compiled: Callab
         title: Name of the component in messages.
     """
     environment = _environment(toolchain, scratch)
+    # Each core runs a compiler (-p). If each of them also had a thread for each core, they would slow each other down.
+    environment["GOMAXPROCS"] = str(max(1, CORES // 2))
     binaries = scratch / "bin"
     binaries.mkdir()
-    command = [str(toolchain.go.program), "build", "-v", *build.flags(toolchain), "-o", f"{binaries}/", *build.packages]
+    options = ["-v", f"-p={CORES}", *build.flags(toolchain), "-o", f"{binaries}/"]
+    command = [str(toolchain.go.program), "build", *options, *build.packages]
     _run(command, build.module, environment, title, _COMPILING, compiled)
     return binaries
 
@@ -433,9 +441,10 @@ def _environment(toolchain: Toolchain, scratch: Path) -> dict[str, str]:
         "GOARM64": "v8.0",
         "CGO_ENABLED": "0",
         "GOTMPDIR": str(temporary),
-        # Let Go's compiler collect garbage less often. The output does not change. Building etcdctl takes a sixth less
-        # processor time. The largest link, that of kube-apiserver, needs 2.4 GB of memory instead of 2.2 GB.
-        "GOGC": "400",
+        # Most compilers end before they have used this much memory, and so never collect garbage. The limit is soft:
+        # the largest link, that of kube-apiserver, needs 2.5 GB. The output does not change.
+        "GOGC": "off",
+        "GOMEMLIMIT": "1GiB",
         "LC_ALL": "C",
         **(_cgo(toolchain.compiler, toolchain.arch, scratch, toolchain.headers) if toolchain.compiler else {}),
     }

@@ -36,6 +36,14 @@ def medians(compared: Sequence[Project], build: Callable[[Project], Run], rounds
     ]
 
 
+def resources(now: Run, before: Run) -> list[str]:
+    """Return a Markdown list that compares the processor time and the memory of two builds."""
+    return [
+        f"- processor time: {now.processor:.1f} s, against {before.processor:.1f} s",
+        f"- peak memory: {now.peak / 1e6:.0f} MB, against {before.peak / 1e6:.0f} MB",
+    ]
+
+
 def _check_out(commit: str, root: Path) -> Project:
     """Write the project as it was at a commit to a new folder."""
     (root / "build").mkdir(parents=True)

@@ -20,8 +20,7 @@ def main(build_host: str, rounds: int) -> None:
         "",
         f"Medians of {rounds} rounds; {build_host}.",
         "",
-        f"- processor time: {now.processor:.1f} s, against {before.processor:.1f} s",
-        f"- peak memory: {now.peak / 1e6:.0f} MB, against {before.peak / 1e6:.0f} MB",
+        *commits.resources(now, before),
     ]
     text = "\n".join(lines) + "\n"
     (commits.FOLDER / "workers.md").write_text(text)

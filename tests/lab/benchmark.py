@@ -14,7 +14,7 @@ from recipes.lab import host
 from recipes.lab.container import Container
 from recipes.lab.host import LAB, LabError
 from recipes.lab.lab import Lab
-from recipes.sources.golang import find_go
+from recipes.sources.golang import COMPILER_FLAGS, find_go
 from recipes.util.locks import locked
 from tests.lab.scenario import report
 from tests.support.runbook import REFERENCE
@@ -87,7 +87,7 @@ def obtain(folder: Path = LAB / "kube-bench") -> Path:
                 "build",
                 "-C",
                 module["Dir"],
-                "-trimpath",
+                *COMPILER_FLAGS,
                 "-buildvcs=false",
                 "-o",
                 part / "kube-bench",

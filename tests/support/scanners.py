@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from recipes.sources.binaries import MODULES
-from recipes.sources.golang import find_go
+from recipes.sources.golang import COMPILER_FLAGS, find_go
 from tests.support.needs import unavailable
 
 DATE = "2026-01-01T00:00:00Z"
@@ -66,7 +66,7 @@ def trivy(document: Path, advisories: Sequence[Advisory], home: Path) -> Finding
     folder.mkdir(parents=True)
     (folder / "metadata.json").write_text(json.dumps({"Version": 2, "UpdatedAt": DATE, "DownloadedAt": DATE}))
     subprocess.run(
-        [find_go().program, "run", "-trimpath", Path(__file__).with_name("trivy_database.go"), folder / "trivy.db"],
+        [find_go().program, "run", *COMPILER_FLAGS, Path(__file__).with_name("trivy_database.go"), folder / "trivy.db"],
         cwd=MODULES / "etcd",  # its go.sum pins bbolt
         env=os.environ | {"CGO_ENABLED": "0"},
         input=json.dumps(rows).encode(),

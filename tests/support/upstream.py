@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from recipes.sources.components import load_components
-from recipes.sources.golang import find_go
+from recipes.sources.golang import COMPILER_FLAGS, find_go
 from recipes.util.installation import PROJECT
 from recipes.util.locks import locked
 from tests.support.needs import unavailable
@@ -101,7 +101,7 @@ def _build(name: str, module: Path, *arguments: str) -> Path:
     partial = _PROGRAMS / f"{name}.part"
     with locked(_PROGRAMS / f"{name}.lock"):
         if not target.exists():
-            _go(module, "build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w", f"-o={partial}", *arguments)
+            _go(module, "build", *COMPILER_FLAGS, "-buildvcs=false", "-ldflags=-s -w", f"-o={partial}", *arguments)
             partial.rename(target)
     return target
 

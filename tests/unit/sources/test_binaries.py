@@ -474,6 +474,25 @@ def test_a_pinned_digest_is_required(tmp_path: Path, module: Path, go: golang.Go
     assert other.origin.source.endswith("not pinned)")
 
 
+def test_a_go_file_replaces_upstreams_main_package(tmp_path: Path, module: Path, go: golang.Go) -> None:
+    upstream, _ = build_from_modules(tmp_path, tool("0" * 64))
+    (module / "tool.go").write_text(MAIN.replace('"tool"', '"a smaller tool"'))
+    replaced, _ = build_from_modules(tmp_path, tool("0" * 64))
+    assert b"a smaller tool" not in upstream.path.read_bytes()
+    assert b"a smaller tool" in replaced.path.read_bytes()
+
+
+def test_other_compiler_flags_replace_the_files_of_a_cluster(
+    tmp_path: Path, module: Path, go: golang.Go, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before, _ = build_from_modules(tmp_path, tool("0" * 64))
+    flags = (*golang.COMPILER_FLAGS, "-gcflags=-N")
+    monkeypatch.setattr(golang, "COMPILER_FLAGS", flags)
+    monkeypatch.setattr(binaries, "COMPILER_FLAGS", flags)
+    after, _ = build_from_modules(tmp_path, tool("0" * 64), source=None)
+    assert after.sha256 != before.sha256
+
+
 def test_a_wrong_version_stamp_is_an_error(tmp_path: Path, module: Path, go: golang.Go) -> None:
     component = tool("0" * 64)
     assert component.modules
