@@ -39,6 +39,7 @@ def first_control_plane(bake: Baker) -> Iterator[Operator]:
     project.remember("life")
     file = project.clusters / "life.yaml"
     write_cluster(file, *NUMBERS)
+    project.doit("os", f"cluster={file}")  # the lab mounts it before the page builds the cluster
     with Lab(project.root / "build/life", validation.load(file, now=datetime.now(UTC))) as lab:
         write_cluster(file, "control-1", "worker-1")
         operator = Operator(lab, project)
