@@ -6,6 +6,7 @@ build/tests/components.lock is a lock file with the versions that are in the cac
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import shutil
@@ -81,6 +82,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if config.option.record:
         config.pluginmanager.register(results.Recorder())
     config.option.loadscopereorder = False  # xdist would leave files with a few slow tests for the end
+    gc.set_threshold(50_000)  # with Python's default, collections take a tenth of pytest's own processor time
 
 
 def selects_built_tests(config: pytest.Config) -> bool:

@@ -129,10 +129,11 @@ def test_variables_are_named_for_what_they_hold() -> None:
     assert [f"{place(path, line)}: {name}" for path, line, name in variables if name in VAGUE_NAMES] == []
 
 
+@cache
 def imports_of(path: Path) -> set[str]:
     """The modules of ours that a file imports, inside functions too, without the leading `recipes.`."""
     imports: set[str] = set()
-    for statement in ast.walk(ast.parse(path.read_text())):
+    for statement in ast.walk(python_programs()[path]):
         if isinstance(statement, ast.Import):
             imports |= {
                 alias.name.removeprefix("recipes.") for alias in statement.names if alias.name.startswith("recipes.")

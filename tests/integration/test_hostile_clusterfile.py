@@ -13,6 +13,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass, fields, is_dataclass, replace
 from datetime import UTC, datetime
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +32,8 @@ from recipes.formats import targz
 from recipes.model import distribution
 from recipes.model.cluster import Cluster
 from recipes.model.files import File
+from recipes.render import overlays
+from recipes.sources import components
 from recipes.util.errors import BakeError, BakeErrors, Location
 from tests.support import artifacts, reading, samples
 from tests.support.artifacts import ADDON_IMAGES
@@ -384,6 +387,18 @@ class Harmless:
     cluster: Cluster
     secrets: store.Secrets
     machines: dict[str, Any]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _read_sources_once() -> Iterator[None]:
+    """Keep the lists of components and templates, which are the same for each of the many clusters."""
+    walk = overlays._walk
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(components, "load_components", components.load_components().copy)
+        patch.setattr(overlays, "_walk", cache(lambda tree: list(walk(tree))))
+        patch.setattr(overlays, "_target", cache(overlays._target))
+        patch.setattr(overlays, "_template", cache(overlays._template))
+        yield
 
 
 @pytest.fixture(scope="module")

@@ -18,6 +18,7 @@ import urllib.request
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import cache
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Any, cast
@@ -239,21 +240,21 @@ def test_every_file_parses(cluster: Cluster, node: Node) -> None:
             json.loads(text)
 
 
+@cache  # most programs are the same on all machines
+def shellcheck(program: str) -> subprocess.CompletedProcess[str]:
+    command = [str(Path(sys.executable).with_name("shellcheck")), "--shell=sh", "--exclude=SC2034", "-"]
+    return subprocess.run(command, input=program, capture_output=True, text=True)
+
+
 @every_machine
-def test_shell_programs_are_clean(cluster: Cluster, node: Node, tmp_path: Path) -> None:
-    programs = []
-    for path, text in texts(cluster, node).items():
-        if text.startswith("#!/bin/sh") or path.endswith((".sh", "node.env")):
-            target = tmp_path / path.replace("/", "_")
-            target.write_text(text)
-            programs.append(target)
-    result = subprocess.run(
-        [Path(sys.executable).with_name("shellcheck"), "--shell=sh", "--exclude=SC2034", *programs],
-        capture_output=True,
-        text=True,
-    )
-    assert programs
-    assert result.returncode == 0, result.stdout
+def test_shell_programs_are_clean(cluster: Cluster, node: Node) -> None:
+    results = {
+        path: shellcheck(text)
+        for path, text in texts(cluster, node).items()
+        if text.startswith("#!/bin/sh") or path.endswith((".sh", "node.env"))
+    }
+    assert results
+    assert {path: result.stdout for path, result in results.items() if result.returncode} == {}
 
 
 @every_machine
