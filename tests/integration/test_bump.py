@@ -133,6 +133,7 @@ def test_every_file_gets_the_new_version(project: Project, upstream: Server) -> 
     assert not choices.exists() or "tool" not in choices.read_text(), "the cluster's own source must not change"
 
 
+@pytest.mark.built
 def test_an_image_gets_the_digest_of_its_index(project: Project, upstream: Server) -> None:
     platforms = [{"digest": "x", "platform": {"os": "linux", "architecture": arch}} for arch in ("amd64", "arm64")]
     for tag, manifests in {"3.11": platforms, "3.12": platforms[:1]}.items():
@@ -145,6 +146,7 @@ def test_an_image_gets_the_digest_of_its_index(project: Project, upstream: Serve
     assert (project.root / "recipes/sources/components.yaml").read_text() == expected
 
 
+@pytest.mark.built
 @pytest.mark.parametrize(
     ("words", "message"),
     [
