@@ -39,7 +39,7 @@ from recipes.util.errors import BakeErrors
 from recipes.util.progress import Lines
 from recipes.util.statefile import StateFile
 from tests.conftest import Project, copy_project
-from tests.support.needs import require
+from tests.support.needs import require, unavailable
 from tests.support.samples import SSH_KEY
 
 pytestmark = pytest.mark.built
@@ -660,7 +660,7 @@ def test_cloud_init_accepts_the_documents_of_all_machines(baked: Project, thin: 
     require("bsdtar", "cloud-init")
     python = "/usr/bin/python3"
     if subprocess.run([python, "-c", "import cloudinit.config.schema"], capture_output=True).returncode != 0:
-        pytest.skip("cloud-init's Python modules are not installed")
+        unavailable("cloud-init's Python modules are not installed")
     version = subprocess.run(["cloud-init", "--version"], capture_output=True, text=True)
     old = int((version.stdout + version.stderr).split()[-1].split(".")[0]) < 23
     documents = []

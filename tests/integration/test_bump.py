@@ -16,6 +16,7 @@ from recipes.sources.golang import find_go
 from recipes.tasks.commands.bump import pins_as_text, replace_files
 from recipes.util.errors import BakeError
 from tests.conftest import Project, copy_project
+from tests.support.needs import unavailable
 from tests.support.servers import Server, body, serving
 
 COMPONENTS = """\
@@ -65,7 +66,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Project:
     try:
         find_go()
     except BakeError as error:
-        pytest.skip(f"needs Go: {error}")
+        unavailable(f"needs Go: {error}")
     proxy = tmp_path / "proxy/example.invalid/tool/@v"
     proxy.mkdir(parents=True)
     for version in ("v1.0.0", "v1.1.0"):

@@ -29,10 +29,7 @@ from tests.support import samples
 from tests.support.progress import RecordedProgress
 
 pytestmark = pytest.mark.built  # apt verifies a package index in nearly every test
-needs_apt = pytest.mark.skipif(
-    any(shutil.which(program) is None for program in ("apt-get", "dpkg-deb", "gpg")),
-    reason="needs apt, dpkg-deb and gpg",
-)
+needs_apt = pytest.mark.needs("apt-get", "dpkg-deb", "gpg")
 
 
 @dataclass

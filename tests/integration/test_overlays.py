@@ -753,7 +753,7 @@ def _missing(configured: object, dumped: object, path: str = "") -> list[str]:
     ]
 
 
-needs_haproxy = pytest.mark.skipif(not Path("/usr/sbin/haproxy").exists(), reason="needs Debian's haproxy")
+needs_haproxy = pytest.mark.needs("haproxy")
 
 
 @needs_haproxy
@@ -800,10 +800,7 @@ def test_haproxy_takes_its_configuration(cluster: Cluster, node: Node, tmp_path:
     assert (result.returncode, "WARNING" in result.stderr + result.stdout) == (0, False), result.stderr
 
 
-@pytest.mark.skipif(
-    not Path("/usr/sbin/keepalived").exists() or os.geteuid() != 0,
-    reason="needs Debian's keepalived, and root: it looks at who owns the programs that it calls",
-)
+@pytest.mark.needs("keepalived", "root")  # keepalived checks who owns the programs that it calls
 @every_machine
 def test_keepalived_takes_its_configuration(cluster: Cluster, node: Node, tmp_path: Path) -> None:
     text = texts(cluster, node).get("/etc/nodebake/keepalived.conf")

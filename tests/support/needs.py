@@ -21,6 +21,7 @@ PACKAGES = {  # program -> Debian package
     "aarch64-linux-gnu-gcc": "gcc-aarch64-linux-gnu libc6-dev-arm64-cross",
     "age": "age",
     "apt-ftparchive": "apt-utils",
+    "apt-get": "apt",
     "bsdtar": "libarchive-tools",
     "chromium": "chromium",
     "fsck.vfat": "dosfstools",

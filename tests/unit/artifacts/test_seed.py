@@ -23,7 +23,7 @@ from recipes.formats.iso import read as read_volume
 from recipes.model.cluster import Cluster, Link, Network, Node
 from recipes.util.errors import BakeError
 from tests.support import artifacts, samples
-from tests.support.needs import require
+from tests.support.needs import require, unavailable
 
 NAMES = {
     "user-data",
@@ -351,9 +351,9 @@ Renderer({settings}).render_network_state(state, target=target)
 def test_cloud_init_s_renderers_accept_the_network_configuration(tmp_path: Path, renderer: str, settings: str) -> None:
     system = "/usr/bin/python3"
     if not Path(system).exists() or subprocess.run([system, "-c", "import cloudinit"], capture_output=True).returncode:
-        pytest.skip("cloud-init's Python modules are not installed: apt install cloud-init")
+        unavailable("cloud-init's Python modules are not installed: apt install cloud-init")
     if renderer == "networkd" and os.geteuid() != 0:
-        pytest.skip("cloud-init's networkd renderer changes the owner of its files: run this test as root")
+        unavailable("cloud-init's networkd renderer changes the owner of its files: run this test as root")
     cluster, node = with_network(BONDED)
     for config in (network(cluster, node), network(cluster, cluster.workers[0])):
         program = RENDER.format(renderer=renderer, folder=str(tmp_path), settings=settings)

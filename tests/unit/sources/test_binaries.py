@@ -32,6 +32,7 @@ from recipes.sources.unpack import unpack
 from recipes.util.errors import BakeError
 from recipes.util.statefile import StateFile
 from recipes.util.workers import CORES
+from tests.support.needs import unavailable
 from tests.support.sources import RecordedProgress, messages, new_run, sha256, tar_gz
 
 RELEASES = "https://releases.invalid/v1.2.3"
@@ -55,7 +56,7 @@ def go() -> golang.Go:
     try:
         return find_go()
     except BakeError as missing:
-        pytest.skip(f"no Go here: {missing}")
+        unavailable(f"no Go here: {missing}")
 
 
 def publish(folder: Path, name: str, data: bytes) -> str:
@@ -426,7 +427,7 @@ def test_builds_are_reproducible(tmp_path: Path, module: Path, go: golang.Go, mo
     try:
         compiler = find_c_compiler(arch).program
     except BakeError as missing:
-        pytest.skip(f"no C compiler here: {missing}")
+        unavailable(f"no C compiler here: {missing}")
     headers = static_library(tmp_path / "headers", compiler)
     [first] = obtain(component, arch, new_run(tmp_path / "one", source="modules"), headers=headers)
     shutil.copytree(module, tmp_path / "it's elsewhere/tool")

@@ -17,6 +17,7 @@ from recipes.agent.protocol import os_image, paths
 from recipes.agent.status import console, health
 from recipes.agent.status.monitor import HealthMonitor
 from recipes.render.overlays import OVERLAYS
+from tests.support.needs import unavailable
 
 LINKS = [
     {"ifname": "lo", "addr_info": [{"local": "127.0.0.1", "scope": "host"}]},
@@ -50,7 +51,7 @@ class Screen:
     def refreshed(self) -> str:
         """Return what agetty prints, without colours."""
         self.monitor.refresh()
-        agetty = shutil.which("agetty", path="/usr/sbin:/sbin") or pytest.skip("agetty is missing")
+        agetty = shutil.which("agetty", path="/usr/sbin:/sbin") or unavailable("agetty is missing")
         command = [agetty, "--issue-file", str(self.system.path(paths.CONSOLE_TEXT)), "--show-issue"]
         controller, terminal = os.openpty()
         with os.fdopen(controller), os.fdopen(terminal):

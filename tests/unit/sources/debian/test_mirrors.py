@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from recipes.sources.debian import mirrors
+from tests.support.needs import unavailable
 
 
 def test_mirrors_are_found_in_all_formats_of_apts_sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -45,7 +46,7 @@ def test_mirrors_are_found_in_all_formats_of_apts_sources(tmp_path: Path, monkey
 
 def test_only_the_connection_settings_of_apt_are_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if shutil.which("apt-config") is None:
-        pytest.skip("needs apt")
+        unavailable("needs apt")
     config = tmp_path / "apt.conf"
     config.write_text('Acquire::http::Proxy "http://127.0.0.1:3142";\nAPT::Install-Recommends "true";\n')
     monkeypatch.setenv("APT_CONFIG", str(config))
