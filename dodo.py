@@ -6,31 +6,31 @@ cluster file as the default.
 """
 
 from functools import partial
-from pathlib import Path
 
-from recipes.tasks.arguments import read_build, requested_machines, wants_debian_updates
-from recipes.tasks.commands.lab import LabCommands
-from recipes.tasks.commands.main import finish
-from recipes.tasks.debian_versions import lock_debian_versions
-from recipes.tasks.doit_plugin import runner
-from recipes.tasks.doit_plugin.loader import argument
-from recipes.tasks.doit_plugin.main import ensure_main
-from recipes.tasks.doit_plugin.tasks import Task, Tasks, action, task, tasks
-from recipes.tasks.prepare import prepare_build
-from recipes.tasks.steps.admin import AdminFiles, Schema
-from recipes.tasks.steps.boot_media import BootMedia
-from recipes.tasks.steps.charts import Charts
-from recipes.tasks.steps.disks import Disks
-from recipes.tasks.steps.machines import Seeds
-from recipes.tasks.steps.operating_system import OperatingSystems
-from recipes.tasks.steps.payloads import Payloads, Volume
-from recipes.tasks.steps.report import Report
-from recipes.tasks.steps.settings import SettingsCheck
-from recipes.tasks.steps.sources import Binaries, Images, Packages
-from recipes.tasks.steps.update import UpdateBundle
+from nodebake.builder.tasks.arguments import read_build, requested_machines, wants_debian_updates
+from nodebake.builder.tasks.commands.lab import LabCommands
+from nodebake.builder.tasks.commands.main import finish
+from nodebake.builder.tasks.debian_versions import lock_debian_versions
+from nodebake.builder.tasks.doit_plugin import runner
+from nodebake.builder.tasks.doit_plugin.loader import argument
+from nodebake.builder.tasks.doit_plugin.main import ensure_main
+from nodebake.builder.tasks.doit_plugin.tasks import Task, Tasks, action, task, tasks
+from nodebake.builder.tasks.prepare import prepare_build
+from nodebake.builder.tasks.steps.admin import AdminFiles, Schema
+from nodebake.builder.tasks.steps.boot_media import BootMedia
+from nodebake.builder.tasks.steps.charts import Charts
+from nodebake.builder.tasks.steps.disks import Disks
+from nodebake.builder.tasks.steps.machines import Seeds
+from nodebake.builder.tasks.steps.operating_system import OperatingSystems
+from nodebake.builder.tasks.steps.payloads import Payloads, Volume
+from nodebake.builder.tasks.steps.report import Report
+from nodebake.builder.tasks.steps.settings import SettingsCheck
+from nodebake.builder.tasks.steps.sources import Binaries, Images, Packages
+from nodebake.builder.tasks.steps.update import UpdateBundle
+from nodebake.builder.util.installation import RECIPES
 
 ensure_main()
-build = read_build(default=Path(__file__).parent / "recipes/clusters/ha.yaml")
+build = read_build(default=RECIPES / "clusters/ha.yaml")
 machines = partial(requested_machines, build)
 binaries = Binaries(build)
 packages = Packages(build)

@@ -23,16 +23,16 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from recipes.agent.host.log import AGENT_LOGGER
-from recipes.formats import squashfs
-from recipes.sources.build_host import BuildHost
-from recipes.sources.debian import packages
-from recipes.sources.golang import native_arch
-from recipes.sources.records import read_fetched
-from recipes.tasks import lock_file, ownership
-from recipes.util.locks import locked
-from recipes.util.progress import Lines
-from recipes.util.statefile import StateFile
+from nodebake.agent.host.log import AGENT_LOGGER
+from nodebake.builder.formats import squashfs
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.debian import packages
+from nodebake.builder.sources.golang import native_arch
+from nodebake.builder.sources.records import read_fetched
+from nodebake.builder.tasks import lock_file, ownership
+from nodebake.builder.util.locks import locked
+from nodebake.builder.util.progress import Lines
+from nodebake.builder.util.statefile import StateFile
 from tests.support import results, samples
 from tests.support.needs import programs_required, require
 
@@ -173,7 +173,7 @@ class Project:
         """Return doit's command line. `update` asks no mirror unless the test names `os=`: that would be slow."""
         if "update" in words and not any(word.startswith("os=") for word in words):
             words = (*words, "os=locked")
-        return [sys.executable, "-m", "doit", *words]
+        return ["env", f"PYTHONPATH={self.root}/recipes", sys.executable, "-m", "doit", *words]
 
     def lock(self, cluster: str) -> StateFile:
         return lock_file.beside(self.clusters / f"{cluster}.yaml")

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
-from recipes.sources.components import load_components
-from recipes.tasks.arguments import ARGUMENTS
+from nodebake.builder.sources.components import load_components
+from nodebake.builder.tasks.arguments import ARGUMENTS
+from nodebake.protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
 from tests.support import command_reference
 from tests.support.runbook import DOCS, REFERENCE, RUNBOOK, steps
 

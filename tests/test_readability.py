@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parent.parent
-STANDALONE = "recipes/agent/install/fetch.py"  # runs before the payload is there, and cannot import the agent
+STANDALONE = "recipes/nodebake/agent/install/fetch.py"  # runs before the payload is there, and cannot import the agent
 
 
 @cache
@@ -94,7 +94,9 @@ def test_docstrings_have_sections() -> None:
 
 def agent_classes() -> list[ast.ClassDef]:
     return [
-        node for file, node in syntax_nodes("recipes/agent") if isinstance(node, ast.ClassDef) and file != STANDALONE
+        node
+        for file, node in syntax_nodes("recipes/nodebake/agent")
+        if isinstance(node, ast.ClassDef) and file != STANDALONE
     ]
 
 
@@ -118,6 +120,6 @@ def test_the_agent_has_one_base_exception() -> None:
     ],
 )
 def test_one_module_of_the_agent_has_each_mechanism(call: str, home: str) -> None:
-    calls = [(file, node) for file, node in syntax_nodes("recipes/agent") if isinstance(node, ast.Call)]
+    calls = [(file, node) for file, node in syntax_nodes("recipes/nodebake/agent") if isinstance(node, ast.Call)]
     callers = {file for file, node in calls if ast.unparse(node.func) == call}
-    assert callers - {STANDALONE} == {f"recipes/agent/{home}"}
+    assert callers - {STANDALONE} == {f"recipes/nodebake/agent/{home}"}

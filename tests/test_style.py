@@ -29,7 +29,7 @@ LAYERS = [
     ["installer"],
     ["agent"],
 ]
-# The folders of recipes/agent/, with the same rule.
+# The folders of recipes/nodebake/agent/, with the same rule.
 AGENT_LAYERS = [
     ["__main__"],
     ["cli"],

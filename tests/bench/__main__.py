@@ -27,8 +27,8 @@ import tempfile
 from pathlib import Path
 from statistics import median
 
-from recipes.sources import records
-from recipes.util.workers import CORES
+from nodebake.builder.sources import records
+from nodebake.builder.util.workers import CORES
 from tests.bench import (
     addons,
     boot,

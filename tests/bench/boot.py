@@ -22,12 +22,12 @@ from statistics import median
 
 import yaml
 
-from recipes.clusterfile import validation
-from recipes.lab import cgroups, host
-from recipes.lab.host import LabError
-from recipes.lab.lab import Lab
-from recipes.lab.machine import Machine, wait
-from recipes.util.errors import BakeError
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.lab import cgroups, host
+from nodebake.builder.lab.host import LabError
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import Machine, wait
+from nodebake.builder.util.errors import BakeError
 from tests.bench import kubeadm, measure, table, watcher
 from tests.bench.measure import Goal, Times
 from tests.conftest import ROOT, Project, copy_project

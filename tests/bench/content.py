@@ -21,11 +21,11 @@ from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
-from recipes.agent.content.client import client_context, parts_of
-from recipes.agent.protocol.daemons import CONTENT_PORT
-from recipes.agent.protocol.rollout import MachineReport
-from recipes.credentials.profiles import CONTENT_CA
-from recipes.model import sizing
+from nodebake.agent.content.client import client_context, parts_of
+from nodebake.builder.credentials.profiles import CONTENT_CA
+from nodebake.builder.model import sizing
+from nodebake.protocol.daemons import CONTENT_PORT
+from nodebake.protocol.rollout import MachineReport
 from tests.support import samples
 from tests.support.content import client, serving
 from tests.support.layout import Layout, on_loopback

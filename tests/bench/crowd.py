@@ -18,10 +18,10 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import median
 
-from recipes.lab import host
-from recipes.lab.namespaces import Namespaces
-from recipes.model import sizing
-from recipes.render import overlays
+from nodebake.builder.lab import host
+from nodebake.builder.lab.namespaces import Namespaces
+from nodebake.builder.model import sizing
+from nodebake.builder.render import overlays
 from tests.conftest import ROOT
 
 MACHINES = 500

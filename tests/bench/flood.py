@@ -29,9 +29,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from recipes.model.cluster import Address, Cluster, Network, Node
-from recipes.sources import records
-from recipes.sources.golang import native_arch
+from nodebake.builder.model.cluster import Address, Cluster, Network, Node
+from nodebake.builder.sources import records
+from nodebake.builder.sources.golang import native_arch
 from tests.bench import table
 from tests.bench.measure import Goal
 from tests.conftest import ROOT, copy_project

@@ -8,11 +8,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from recipes.formats import squashfs
-from recipes.sources.build_host import BuildHost
-from recipes.sources.debian import packages
-from recipes.sources.golang import native_arch
-from recipes.util.progress import Lines
+from nodebake.builder.formats import squashfs
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.debian import packages
+from nodebake.builder.sources.golang import native_arch
+from nodebake.builder.util.progress import Lines
 from tests.conftest import Project
 from tests.support import samples
 

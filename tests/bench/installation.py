@@ -8,10 +8,10 @@ import tempfile
 import time
 from pathlib import Path
 
-from recipes.lab import host
-from recipes.lab.background import ready_nodes
-from recipes.lab.container import Container
-from recipes.lab.lab import Lab
+from nodebake.builder.lab import host
+from nodebake.builder.lab.background import ready_nodes
+from nodebake.builder.lab.container import Container
+from nodebake.builder.lab.lab import Lab
 from tests.bench.measure import Times
 from tests.conftest import ROOT
 from tests.lab.scenario import BOOT, Baker, install, power_on, switched_on

@@ -7,8 +7,8 @@ import sys
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from recipes.credentials import pki
-from recipes.credentials.profiles import KeyPair
+from nodebake.builder.credentials import pki
+from nodebake.builder.credentials.profiles import KeyPair
 
 
 def main(cas: Path, requests: Path, out: Path) -> None:

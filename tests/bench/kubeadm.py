@@ -14,19 +14,19 @@ from typing import Any
 
 import yaml
 
-from recipes.agent.kube import client_certificates
-from recipes.artifacts import seed
-from recipes.lab import host
-from recipes.lab.lab import Lab
-from recipes.lab.machine import Machine
-from recipes.model.cluster import Cluster, Node
-from recipes.sources import binaries, golang
-from recipes.sources.build_host import BuildHost
-from recipes.sources.components import load_components
-from recipes.sources.oci.archive import Member, build_image
-from recipes.sources.records import read_fetched
-from recipes.util.progress import Lines
-from recipes.util.statefile import StateFile
+from nodebake.agent.kube import client_certificates
+from nodebake.builder.artifacts import seed
+from nodebake.builder.lab import host
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import Machine
+from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.builder.sources import binaries, golang
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.components import load_components
+from nodebake.builder.sources.oci.archive import Member, build_image
+from nodebake.builder.sources.records import read_fetched
+from nodebake.builder.util.progress import Lines
+from nodebake.builder.util.statefile import StateFile
 
 _PACKAGE = "k8s.io/kubernetes/cmd/kubeadm"
 _STATIC_PODS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler")

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from recipes.util import filecopy
-from recipes.util.workers import CORES
+from nodebake.builder.util import filecopy
+from nodebake.builder.util.workers import CORES
 
 
 @dataclass(frozen=True)

@@ -15,10 +15,10 @@ from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from statistics import median
 
-from recipes.credentials import pki
-from recipes.credentials.profiles import AUTHORITIES, profiles_of
-from recipes.formats import signed_tarball
-from recipes.model.cluster import Address
+from nodebake.builder.credentials import pki
+from nodebake.builder.credentials.profiles import AUTHORITIES, profiles_of
+from nodebake.builder.formats import signed_tarball
+from nodebake.builder.model.cluster import Address
 from tests.bench import images, measure, scale, table
 from tests.bench.measure import Goal, Run
 from tests.conftest import ROOT, Project, copy_project

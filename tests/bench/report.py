@@ -10,9 +10,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 from statistics import median
 
-from recipes.tasks import history
-from recipes.tasks.context import Build
-from recipes.tasks.steps.report import Report
+from nodebake.builder.tasks import history
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.steps.report import Report
 from tests.bench import commits, scale, table
 from tests.bench.measure import Goal, Run
 from tests.conftest import copy_project

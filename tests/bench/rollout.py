@@ -24,12 +24,17 @@ from functools import partial
 from math import ceil, inf
 from pathlib import Path
 
-from recipes.agent.content.client import Client, ContentError, client_context
-from recipes.agent.kube.resources import CONFIG_MAPS, NODES
-from recipes.agent.protocol import paths
-from recipes.agent.protocol.generation import Generation, Lineage
-from recipes.agent.protocol.manifest import Manifest, Target
-from recipes.agent.protocol.rollout import (
+from nodebake.agent.content.client import Client, ContentError, client_context
+from nodebake.agent.kube.resources import CONFIG_MAPS, NODES
+from nodebake.agent.update import assessment, scheduler
+from nodebake.builder.artifacts import payload
+from nodebake.builder.credentials import store
+from nodebake.builder.credentials.profiles import CONTENT_CA, PKI
+from nodebake.builder.render import overlays
+from nodebake.protocol import paths
+from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.manifest import Manifest, Target
+from nodebake.protocol.rollout import (
     CONFIG_MAP,
     WORKING_STATES,
     MachineReport,
@@ -38,12 +43,7 @@ from recipes.agent.protocol.rollout import (
     RolloutState,
     poll_interval,
 )
-from recipes.agent.protocol.rotation import Keys
-from recipes.agent.update import assessment, scheduler
-from recipes.artifacts import payload
-from recipes.credentials import store
-from recipes.credentials.profiles import CONTENT_CA, PKI
-from recipes.render import overlays
+from nodebake.protocol.rotation import Keys
 from tests.bench import flood, table
 from tests.bench.measure import Goal
 from tests.conftest import ROOT
@@ -172,7 +172,7 @@ def measure(stand: plane.Stand, activation_s: float) -> tuple[list[Goal], dict[s
 
 
 def _prepare_cluster(stand: plane.Stand) -> None:
-    """Apply the objects, register the Nodes, and let Python import the control plane's agent as `recipes.agent`."""
+    """Apply the objects, register the Nodes, and let Python import the control plane's agent as `nodebake.agent`."""
     artifact = stand.artifact(1)
     shutil.copytree(artifact, stand.machine.path("/etc/nodebake"), dirs_exist_ok=True)
     stand.machine.path(paths.SIGNING_PUBLIC_KEY).write_bytes(stand.secrets.signing.public_pem)
@@ -182,7 +182,7 @@ def _prepare_cluster(stand: plane.Stand) -> None:
         stand.admin.call("POST", NODES, {"metadata": {"name": node.name}})
     current = stand.machine.path(overlays.CURRENT)
     (current / "__init__.py").touch()
-    (stand.folder / "recipes").symlink_to(current)
+    (stand.folder / "nodebake").symlink_to(current / "nodebake")
 
 
 def _upload_manifest(stand: plane.Stand) -> str:

@@ -9,12 +9,12 @@ import tempfile
 import time
 from pathlib import Path
 
-from recipes.agent.content.client import local_client
-from recipes.agent.protocol import paths
-from recipes.agent.protocol.rollout import Rollout
-from recipes.agent.update import command, follower, transitions
-from recipes.agent.update.coordinator import Coordinator
-from recipes.agent.update.rollout_configmap import RolloutConfigMap
+from nodebake.agent.content.client import local_client
+from nodebake.agent.update import command, follower, transitions
+from nodebake.agent.update.coordinator import Coordinator
+from nodebake.agent.update.rollout_configmap import RolloutConfigMap
+from nodebake.protocol import paths
+from nodebake.protocol.rollout import Rollout
 
 
 def coordinate(name: str) -> None:

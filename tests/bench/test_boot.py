@@ -18,9 +18,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from recipes.agent.status.first_boot import STEPS
-from recipes.artifacts.seed import FIRST_BOOT
-from recipes.render import overlays
+from nodebake.agent.status.first_boot import STEPS
+from nodebake.builder.artifacts.seed import FIRST_BOOT
+from nodebake.builder.render import overlays
 from tests.bench import boot, watcher
 from tests.bench.boot import Boots, Watch
 from tests.bench.measure import Times

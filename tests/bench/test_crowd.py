@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from recipes.lab import host
+from nodebake.builder.lab import host
 from tests.bench import crowd
 from tests.bench.crowd import Result, Way
 from tests.support.needs import unavailable

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from recipes.formats import signed_tarball, targz
-from recipes.model.files import File
+from nodebake.builder.formats import signed_tarball, targz
+from nodebake.builder.model.files import File
 from tests.bench import others
 from tests.conftest import ROOT
 

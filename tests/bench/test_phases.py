@@ -15,8 +15,8 @@ from tests.conftest import ROOT
 DODO = """\
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
-from recipes.util.hashing import hash_all
-from recipes.credentials.pki import new_keys
+from nodebake.builder.util.hashing import hash_all
+from nodebake.builder.credentials.pki import new_keys
 
 def others():
     with ProcessPoolExecutor(1, get_context("fork")) as pool:

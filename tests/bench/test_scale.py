@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from pathlib import Path
 
-from recipes.clusterfile import validation
-from recipes.model.cluster import Cluster
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.model.cluster import Cluster
 from tests.bench import scale
 from tests.bench.measure import Run
 from tests.conftest import copy_project

@@ -9,8 +9,8 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from recipes.lab import host
-from recipes.lab.lab import Lab
+from nodebake.builder.lab import host
+from nodebake.builder.lab.lab import Lab
 from tests.conftest import ROOT, Project
 from tests.lab import checks
 from tests.lab.scenario import BOOT, Baker, install, switched_on, wait_healthy

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from recipes.agent.metrics.gauges import Gauge, Sample, exposition
-from recipes.render import monitoring
+from nodebake.agent.metrics.gauges import Gauge, Sample, exposition
+from nodebake.builder.render import monitoring
 from tests.support import prometheus, samples
 
 pytestmark = pytest.mark.built

@@ -22,9 +22,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from recipes.agent.kube import api_servers
-from recipes.agent.kube.api_servers import ApiServer
-from recipes.agent.protocol import paths
+from nodebake.agent.kube import api_servers
+from nodebake.agent.kube.api_servers import ApiServer
+from nodebake.protocol import paths
 from tests.support import samples
 from tests.support.rendered import texts
 

@@ -23,22 +23,22 @@ from typing import Any, cast
 import pytest
 import yaml
 
-from recipes.agent.protocol.generation import Generation, Lineage
-from recipes.artifacts import payload
-from recipes.checks import closure
-from recipes.clusterfile import validation
-from recipes.credentials import store
-from recipes.model.cluster import Arch, Cluster, Node
-from recipes.model.files import USERS, Fetched, File, Image
-from recipes.sources.build_host import BuildHost
-from recipes.sources.components import load_components
-from recipes.sources.debian import runtime
-from recipes.sources.records import read_fetched, read_images
-from recipes.tasks import nodefiles
-from recipes.tasks.context import Build
-from recipes.util.errors import BakeErrors
-from recipes.util.progress import Lines
-from recipes.util.statefile import StateFile
+from nodebake.builder.artifacts import payload
+from nodebake.builder.checks import closure
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.credentials import store
+from nodebake.builder.model.cluster import Arch, Cluster, Node
+from nodebake.builder.model.files import USERS, Fetched, File, Image
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.components import load_components
+from nodebake.builder.sources.debian import runtime
+from nodebake.builder.sources.records import read_fetched, read_images
+from nodebake.builder.tasks import nodefiles
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.util.errors import BakeErrors
+from nodebake.builder.util.progress import Lines
+from nodebake.builder.util.statefile import StateFile
+from nodebake.protocol.generation import Generation, Lineage
 from tests.conftest import Project, copy_project
 from tests.support.needs import require, unavailable
 from tests.support.samples import SSH_KEY
@@ -483,7 +483,7 @@ DEBIAN_PROGRAMS = {
     "ip": ["-V"],
     "keepalived": ["--version"],
     "nft": ["--version"],
-    "python3.13": ["-BI", "/opt/nodebake/current/agent", "--help"],
+    "python3.13": ["-BI", "/opt/nodebake/current/nodebake/agent", "--help"],
     "xtables-nft-multi": ["iptables", "-m", "comment", "--help"],
 }
 MODULES = "import ssl, sqlite3, urllib.request, cryptography.x509; print(ssl.create_default_context())"

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 import yaml
 
-from recipes.sources import binaries
-from recipes.sources.golang import find_go
-from recipes.tasks.commands.bump import pins_as_text, replace_files
-from recipes.util.errors import BakeError
+from nodebake.builder.sources import binaries
+from nodebake.builder.sources.golang import find_go
+from nodebake.builder.tasks.commands.bump import pins_as_text, replace_files
+from nodebake.builder.util.errors import BakeError
 from tests.conftest import Project, copy_project
 from tests.support.needs import unavailable
 from tests.support.servers import Server, body, serving
@@ -80,7 +80,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Project:
         monkeypatch.setenv(name, value)
     (tmp_path / "copy").mkdir()
     project = copy_project(tmp_path / "copy")
-    sources = project.root / "recipes/sources"
+    sources = project.root / "recipes/nodebake/builder/sources"
     (sources / "components.yaml").write_text(COMPONENTS)
     (sources / "modules/pins.yaml").write_text(PINS)
     (sources / "modules/tool").mkdir()
@@ -109,7 +109,7 @@ def contents(project: Project) -> dict[Path, bytes]:
 @pytest.mark.built
 def test_every_file_gets_the_new_version(project: Project, upstream: Server) -> None:
     output = project.doit("bump", "tool", "v1.1.0", f"mirror={upstream.url}").stdout
-    sources = project.root / "recipes/sources"
+    sources = project.root / "recipes/nodebake/builder/sources"
     expected = COMPONENTS.replace("version: v1.0.0", "version: v1.1.0")
     expected = expected.replace("a" * 64, sha256("v1.1.0amd64")).replace("b" * 64, sha256("v1.1.0arm64"))
     assert (sources / "components.yaml").read_text() == expected
@@ -144,7 +144,7 @@ def test_an_image_gets_the_digest_of_its_index(project: Project, upstream: Serve
     assert "not for linux/arm64" in output
     project.doit("bump", "pause", "3.11", f"mirror={upstream.url}")
     expected = COMPONENTS.replace('"3.10"', '"3.11"').replace("c" * 64, sha256(json.dumps({"manifests": platforms})))
-    assert (project.root / "recipes/sources/components.yaml").read_text() == expected
+    assert (project.root / "recipes/nodebake/builder/sources/components.yaml").read_text() == expected
 
 
 @pytest.mark.built

@@ -16,13 +16,13 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.protocol import paths
-from recipes.agent.protocol.generation import Lineage
-from recipes.agent.protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT
-from recipes.agent.update.bundle import Bundle
-from recipes.artifacts.update import Update
-from recipes.credentials import store
-from recipes.render import overlays
+from nodebake.agent.update.bundle import Bundle
+from nodebake.builder.artifacts.update import Update
+from nodebake.builder.credentials import store
+from nodebake.builder.render import overlays
+from nodebake.protocol import paths
+from nodebake.protocol.generation import Lineage
+from nodebake.protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT
 from tests.support import artifacts, samples
 from tests.support.content import client, serving
 from tests.support.generations import FIRST, FORK, NEWEST
@@ -76,7 +76,7 @@ def rotated(folder: Path, binaries: Path, kinds: Sequence[str]) -> Iterator[Site
 
 def call(machine: Layout, code: str) -> None:
     """Run Python code with the machine's copy of the agent."""
-    imports = "from agent.protocol import manifest; from agent.update.catch_up import *"
+    imports = "from nodebake.protocol import manifest; from nodebake.agent.update.catch_up import *"
     environment = {"PATH": f"{machine.path('/bin')}:{os.environ['PATH']}"}
     command = [sys.executable, "-Bc", f"{imports}; {code}"]
     subprocess.run(command, cwd=machine.path(overlays.CURRENT), env=environment, check=True)
@@ -120,7 +120,7 @@ def finish_update(site: Site) -> Bundle:
     content.call("PUT", "/entries/update/offered", [bundle.digest, *bundle.manifest.sizes])
     call(
         site.peer,
-        f"import agent.content.client as content, agent.update.catch_up as module;"
+        f"import nodebake.agent.content.client as content, nodebake.agent.update.catch_up as module;"
         f"context = content.client_context(paths.CONTENT_CERTIFICATE, paths.CONTENT_KEY);"
         f"module.local_client = lambda seconds: Client('{site.peer.node.address}', context, seconds);"
         f"record_finished({bundle.digest!r}, manifest.parse({bundle.signed_manifest!r}))",

@@ -10,11 +10,11 @@ from typing import Any, cast
 
 import pytest
 
-from recipes.checks import charts
-from recipes.clusterfile import validation
-from recipes.sources.components import load_components
-from recipes.util.errors import BakeError
-from recipes.util.hashing import sha256_of
+from nodebake.builder.checks import charts
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.sources.components import load_components
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import sha256_of
 from tests.conftest import Project, copy_project
 from tests.support import upstream
 from tests.support.build_host import FILE, NOW, Host
@@ -151,7 +151,7 @@ def publish_helm(project: Project, mirror: Path) -> None:
     release.parent.mkdir(parents=True)
     tar_of(mirror / "helm.tar", {"linux-amd64/helm": upstream.helm().read_bytes()})
     release.write_bytes(gzip.compress((mirror / "helm.tar").read_bytes(), 0, mtime=0))
-    components = project.root / "recipes/sources/components.yaml"
+    components = project.root / "recipes/nodebake/builder/sources/components.yaml"
     pinned = cast(Any, helm.release.sha256)["amd64"][""]
     components.write_text(components.read_text().replace(pinned, sha256_of(release)))
 

@@ -23,22 +23,22 @@ from typing import Any, cast
 
 import pytest
 
-from recipes.agent.controller.charts import ledger
-from recipes.agent.controller.charts.helm import Helm
-from recipes.agent.controller.charts.records import HelmError, ReleaseRecords
-from recipes.agent.controller.charts.releases import HelmRelease
-from recipes.agent.kube.client import MERGE, Api, ApiError
-from recipes.agent.kube.client_certificates import Identity
-from recipes.agent.kube.resources import CONFIG_MAPS
-from recipes.agent.protocol.generation import Generation
-from recipes.agent.protocol.helm_records import POLICY, REVISION_LABEL
-from recipes.agent.protocol.rollout import Rollout, Trigger
-from recipes.agent.protocol.types import Json
-from recipes.agent.update import commit, transitions
-from recipes.model.cluster import HelmChart
-from recipes.render.resources import RBAC, resource, rule
-from recipes.util.errors import Location
-from recipes.util.hashing import sha256_of
+from nodebake.agent.controller.charts import ledger
+from nodebake.agent.controller.charts.helm import Helm
+from nodebake.agent.controller.charts.records import HelmError, ReleaseRecords
+from nodebake.agent.controller.charts.releases import HelmRelease
+from nodebake.agent.kube.client import MERGE, Api, ApiError
+from nodebake.agent.kube.client_certificates import Identity
+from nodebake.agent.kube.resources import CONFIG_MAPS
+from nodebake.agent.update import commit, transitions
+from nodebake.builder.model.cluster import HelmChart
+from nodebake.builder.render.resources import RBAC, resource, rule
+from nodebake.builder.util.errors import Location
+from nodebake.builder.util.hashing import sha256_of
+from nodebake.protocol.generation import Generation
+from nodebake.protocol.helm_records import POLICY, REVISION_LABEL
+from nodebake.protocol.rollout import Rollout, Trigger
+from nodebake.protocol.types import Json
 from tests.support import samples, upstream
 from tests.support.charts import job, package
 from tests.support.layout import Running, on_loopback

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.tasks.commands.new import create_site
+from nodebake.builder.tasks.commands.new import create_site
 
 CANDIDATES = {
     "doit no": ["node", "node:"],
@@ -35,8 +35,8 @@ CANDIDATES = {
 # One process saves the time for the imports.
 PROGRAM = """\
 import json, sys
-from recipes.tasks.doit_plugin.completion import complete
-from recipes.tasks.doit_plugin.main import Main
+from nodebake.builder.tasks.doit_plugin.completion import complete
+from nodebake.builder.tasks.doit_plugin.main import Main
 Main.has_started = True
 answers = {}
 for line in sys.argv[1:]:
@@ -54,7 +54,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2] / "recipes"))
     monkeypatch.setenv("TERM", "xterm")
     return tmp_path
 

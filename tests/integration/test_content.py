@@ -20,28 +20,28 @@ from unittest.mock import Mock
 import pyrage
 import pytest
 
-from recipes.agent.content import images
-from recipes.agent.content.client import ContentError
-from recipes.agent.content.index import LOSS_MARKER
-from recipes.agent.content.replication import Replication
-from recipes.agent.content.store import RequestError, Store
-from recipes.agent.host.files import write_atomic
-from recipes.agent.host.system import CommandResult, System
-from recipes.agent.install import fetch, share_payloads
-from recipes.agent.protocol import manifest, paths
-from recipes.agent.protocol.errors import AgentError, InstallError, UpdateError
-from recipes.agent.protocol.exit_codes import ExitCode
-from recipes.agent.protocol.generation import Generation, Lineage
-from recipes.agent.protocol.rollout import MachineReport, Phase, Rollout
-from recipes.agent.protocol.rotation import Keys
-from recipes.agent.update import command, prepare
-from recipes.agent.update.bundle import Bundle
-from recipes.artifacts import seed
-from recipes.artifacts.update import Update
-from recipes.checks.secret_placement import Audit
-from recipes.credentials import pki, store
-from recipes.credentials.profiles import CONTENT_CA, PKI, WORKERS
-from recipes.model.files import File
+from nodebake.agent.content import images
+from nodebake.agent.content.client import ContentError
+from nodebake.agent.content.index import LOSS_MARKER
+from nodebake.agent.content.replication import Replication
+from nodebake.agent.content.store import RequestError, Store
+from nodebake.agent.host.files import write_atomic
+from nodebake.agent.host.system import CommandResult, System
+from nodebake.agent.install import fetch, share_payloads
+from nodebake.agent.update import command, prepare
+from nodebake.agent.update.bundle import Bundle
+from nodebake.builder.artifacts import seed
+from nodebake.builder.artifacts.update import Update
+from nodebake.builder.checks.secret_placement import Audit
+from nodebake.builder.credentials import pki, store
+from nodebake.builder.credentials.profiles import CONTENT_CA, PKI, WORKERS
+from nodebake.builder.model.files import File
+from nodebake.protocol import manifest, paths
+from nodebake.protocol.errors import AgentError, InstallError, UpdateError
+from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.rollout import MachineReport, Phase, Rollout
+from nodebake.protocol.rotation import Keys
 from tests.lab.workload import write_image
 from tests.support import artifacts, samples
 from tests.support.content import client, serving
@@ -229,7 +229,7 @@ def test_an_entry_is_not_written_until_all_of_it_fits(
 
 
 def test_a_failed_download_is_not_repeated_at_each_pull(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("recipes.agent.kube.backoff.time", Mock(monotonic=lambda: 0))
+    monkeypatch.setattr("nodebake.agent.kube.backoff.time", Mock(monotonic=lambda: 0))
     digest = "0" * 64
     peer = Mock()
     peer.send.return_value = json.dumps({"bundle": [1, digest, {digest: 5}]}).encode()

@@ -21,13 +21,13 @@ from http import HTTPStatus
 
 import pytest
 
-from recipes.agent.content.client import client_context
-from recipes.agent.content.request import AccessLevel, Request, Route
-from recipes.agent.content.server import ContentServer, tls_context
-from recipes.agent.content.store import RequestError
-from recipes.agent.host.connections import Limits
-from recipes.agent.protocol.daemons import CONTENT_PORT
-from recipes.credentials.profiles import CONTENT_CA, PKI
+from nodebake.agent.content.client import client_context
+from nodebake.agent.content.request import AccessLevel, Request, Route
+from nodebake.agent.content.server import ContentServer, tls_context
+from nodebake.agent.content.store import RequestError
+from nodebake.agent.host.connections import Limits
+from nodebake.builder.credentials.profiles import CONTENT_CA, PKI
+from nodebake.protocol.daemons import CONTENT_PORT
 from tests.support import samples
 from tests.support.content import certificate, client, serving
 from tests.support.layout import Layout, on_loopback

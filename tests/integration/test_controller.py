@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import NameOID
 
-from recipes.agent.controller import (
+from nodebake.agent.controller import (
     bootstrap_tokens,
     csr_approver,
     csr_rules,
@@ -36,18 +36,18 @@ from recipes.agent.controller import (
     inventory_configmap,
     node_labels,
 )
-from recipes.agent.controller.csr_rules import Decision
-from recipes.agent.helpers import wait_for_api
-from recipes.agent.kube import client_certificates, workqueue
-from recipes.agent.kube.backoff import KeyedBackoff
-from recipes.agent.kube.client import MERGE, Api, ApiError
-from recipes.agent.kube.informer import Informer
-from recipes.agent.kube.resources import CONFIG_MAPS, NODES
-from recipes.agent.protocol.descent import REPAIR
-from recipes.agent.protocol.types import Json
-from recipes.checks import pod_security
-from recipes.credentials import store
-from recipes.model.cluster import Cluster, LocalVolume, ManifestFile
+from nodebake.agent.controller.csr_rules import Decision
+from nodebake.agent.helpers import wait_for_api
+from nodebake.agent.kube import client_certificates, workqueue
+from nodebake.agent.kube.backoff import KeyedBackoff
+from nodebake.agent.kube.client import MERGE, Api, ApiError
+from nodebake.agent.kube.informer import Informer
+from nodebake.agent.kube.resources import CONFIG_MAPS, NODES
+from nodebake.builder.checks import pod_security
+from nodebake.builder.credentials import store
+from nodebake.builder.model.cluster import Cluster, LocalVolume, ManifestFile
+from nodebake.protocol.descent import REPAIR
+from nodebake.protocol.types import Json
 from tests.support import samples
 from tests.support.layout import on_loopback
 from tests.support.plane import (

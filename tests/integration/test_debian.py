@@ -17,16 +17,16 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.model.cluster import Cluster
-from recipes.model.files import Origin
-from recipes.sources.build_host import BuildHost
-from recipes.sources.debian import apt, mirrors, packages, versions
-from recipes.sources.debian.packages import Request
-from recipes.sources.download import WrongBytes
-from recipes.sources.http_client import NotServed
-from recipes.util.errors import BakeError
-from recipes.util.hashing import hash_file
-from recipes.util.statefile import StateFile
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.model.files import Origin
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.debian import apt, mirrors, packages, versions
+from nodebake.builder.sources.debian.packages import Request
+from nodebake.builder.sources.download import WrongBytes
+from nodebake.builder.sources.http_client import NotServed
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import hash_file
+from nodebake.builder.util.statefile import StateFile
 from tests.support import samples
 from tests.support.progress import RecordedProgress
 

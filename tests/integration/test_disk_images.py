@@ -11,9 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.protocol import os_image
-from recipes.installer import layout
-from recipes.sources.records import read_fetched
+from nodebake.builder.sources.records import read_fetched
+from nodebake.protocol import disk_layout, os_image
 from tests.conftest import copy_project
 from tests.support.cluster_files import SMALL
 from tests.support.doit_runs import BuildHost, add_cluster, edited, sha256, tasks_in
@@ -56,7 +55,7 @@ def test_the_esp_is_that_of_an_installed_machine(small: BuildHost, raw: Path, tm
     run("mcopy", "-s", "-i", partition, "::*", tmp_path)
     [marker] = re.findall("marker=(.+)", run("bsdtar", "-xOf", seed_of(small), "valid-for").decode())
     assert (tmp_path / marker).exists()
-    assert esp["name"] == layout.esp_name(marker)
+    assert esp["name"] == disk_layout.esp_name(marker)
     assert b"\ngood=a\n" in (tmp_path / os_image.ENVIRONMENT).read_bytes()
     assert {path.name for path in tmp_path.glob("EFI/*/*")} == {"BOOTX64.EFI", "grubx64.efi", "grub.cfg"}
     digests = {file.name: file.sha256 for file in read_fetched(small.build / "os/amd64.json")}
@@ -69,11 +68,14 @@ def seed_of(small: BuildHost) -> Path:
 
 
 def test_the_root_partition_has_the_files_of_the_seed(small: BuildHost, raw: Path) -> None:
-    root = f"{raw}?offset={MIB + layout.ESP_SIZE}"
+    root = f"{raw}?offset={MIB + disk_layout.ESP_SIZE}"
     run("e2fsck", "-fn", root)
-    for path in (layout.TARBALL, *(f"var/lib/cloud/seed/nocloud/{name}" for name in layout.CLOUD_INIT_DOCUMENTS)):
+    for path in (
+        disk_layout.TARBALL,
+        *(f"var/lib/cloud/seed/nocloud/{name}" for name in disk_layout.CLOUD_INIT_DOCUMENTS),
+    ):
         assert run("debugfs", "-R", f"cat {path}", root) == run("bsdtar", "-xOf", seed_of(small), Path(path).name)
-    listing = run("debugfs", "-R", f"ls -p {Path(layout.TARBALL).parent}", root).decode()
+    listing = run("debugfs", "-R", f"ls -p {Path(disk_layout.TARBALL).parent}", root).decode()
     assert re.findall(r"^/\d+/(\d+/\d+/\d+)/", listing, re.MULTILINE) == ["040700/0/0", "040755/0/0", "100400/0/0"]
 
 

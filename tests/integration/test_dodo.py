@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from recipes.credentials.profiles import PROFILES
-from recipes.sources.components import load_components
+from nodebake.builder.credentials.profiles import PROFILES
+from nodebake.builder.sources.components import load_components
 from tests.conftest import Project, copy_project
 from tests.support.cluster_files import SMALL
 from tests.support.doit_runs import (
@@ -540,7 +540,7 @@ def test_changed_code_rebuilds_a_worker_with_the_same_bytes(editing: BuildHost) 
     """The changed code affects only control planes."""
     digests = editing.digests()
     times = editing.times()
-    recipe = editing.project.root / "recipes/render/objects.py"
+    recipe = editing.project.root / "recipes/nodebake/builder/render/objects.py"
     with edited(recipe, lambda text: text.replace('"cpu": "100m"', '"cpu": "101m"')):
         output = editing.doit("node:worker-1")
         assert {"payload:worker-amd64", "node:worker-1"} <= tasks_in(output)

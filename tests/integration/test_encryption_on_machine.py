@@ -8,14 +8,14 @@ from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
-from recipes.agent.etcd.client import Credentials, Etcd
-from recipes.agent.kube.client import Api, ApiError
-from recipes.agent.kube.client_certificates import Authority, Identity
-from recipes.agent.protocol.rotation import ENCRYPTION
-from recipes.agent.update import key_rotation
-from recipes.credentials import rotation, store
-from recipes.credentials.profiles import ETCD_PKI, PKI
-from recipes.render import objects
+from nodebake.agent.etcd.client import Credentials, Etcd
+from nodebake.agent.kube.client import Api, ApiError
+from nodebake.agent.kube.client_certificates import Authority, Identity
+from nodebake.agent.update import key_rotation
+from nodebake.builder.credentials import rotation, store
+from nodebake.builder.credentials.profiles import ETCD_PKI, PKI
+from nodebake.builder.render import objects
+from nodebake.protocol.rotation import ENCRYPTION
 from tests.support import samples
 from tests.support.layout import Layout, on_loopback
 

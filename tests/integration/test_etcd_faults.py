@@ -24,10 +24,10 @@ from typing import NamedTuple
 
 import pytest
 
-from recipes.agent.etcd.client import EtcdError
-from recipes.agent.etcd.member import data
-from recipes.agent.host.files import write_atomic
-from recipes.agent.protocol import paths
+from nodebake.agent.etcd.client import EtcdError
+from nodebake.agent.etcd.member import data
+from nodebake.agent.host.files import write_atomic
+from nodebake.protocol import paths
 from tests.support import samples, shifted_clock
 from tests.support.layout import on_loopback
 from tests.support.members import Members

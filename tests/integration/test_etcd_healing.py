@@ -18,12 +18,12 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.etcd import database, retention
-from recipes.agent.etcd.client import EtcdError, revision_of
-from recipes.agent.etcd.member import data, removal, replay
-from recipes.agent.protocol import paths
-from recipes.credentials import pki, store
-from recipes.render import objects
+from nodebake.agent.etcd import database, retention
+from nodebake.agent.etcd.client import EtcdError, revision_of
+from nodebake.agent.etcd.member import data, removal, replay
+from nodebake.builder.credentials import pki, store
+from nodebake.builder.render import objects
+from nodebake.protocol import paths
 from tests.support import samples
 from tests.support.layout import on_loopback
 from tests.support.members import Members

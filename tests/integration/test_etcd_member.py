@@ -12,10 +12,18 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from recipes.agent.etcd.client import Credentials
-from recipes.agent.etcd.member import peers
-from recipes.agent.etcd.member.state import Answer, ListedMember, MemberRecord, MemberState, Origin, Quorum, parse_state
-from recipes.agent.protocol.daemons import ETCD_STATE_PORT
+from nodebake.agent.etcd.client import Credentials
+from nodebake.agent.etcd.member import peers
+from nodebake.agent.etcd.member.state import (
+    Answer,
+    ListedMember,
+    MemberRecord,
+    MemberState,
+    Origin,
+    Quorum,
+    parse_state,
+)
+from nodebake.protocol.daemons import ETCD_STATE_PORT
 from tests.support import samples
 from tests.support.layout import Layout, on_loopback
 from tests.support.members import credentials

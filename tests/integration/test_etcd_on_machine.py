@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
-from recipes.agent.etcd import client as etcd
-from recipes.agent.etcd import maintenance
-from recipes.agent.etcd.client import REPAIR_ETCD, Database, Etcd, EtcdError
-from recipes.agent.etcd.maintenance import maintain, repair
+from nodebake.agent.etcd import client as etcd
+from nodebake.agent.etcd import maintenance
+from nodebake.agent.etcd.client import REPAIR_ETCD, Database, Etcd, EtcdError
+from nodebake.agent.etcd.maintenance import maintain, repair
 from tests.support import samples
 from tests.support.layout import Layout, on_loopback
 from tests.support.members import credentials

@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from recipes.checks import changes
-from recipes.clusterfile import schema, validation
-from recipes.model.cluster import Cluster
-from recipes.model.history import History
-from recipes.tasks import facts
-from recipes.tasks.commands import diff
-from recipes.tasks.last_build import LastBuild
-from recipes.util.errors import BakeErrors
+from nodebake.builder.checks import changes
+from nodebake.builder.clusterfile import schema, validation
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.model.history import History
+from nodebake.builder.tasks import facts
+from nodebake.builder.tasks.commands import diff
+from nodebake.builder.tasks.last_build import LastBuild
+from nodebake.builder.util.errors import BakeErrors
 from tests.support import charts, samples
 from tests.support.build_host import NOW, Host
 from tests.support.certificates import private_ca
@@ -179,8 +179,8 @@ CONDITIONS: dict[str, dict[str, Any]] = {
 }
 # Keys that are not changed here, with the reason
 EXEMPT = {
-    "name": "another name is another cluster: see tests/unit/tasks/test_ownership.py",
-    "etcd.topology": "needs other machines too: see tests/unit/checks/test_changes.py",
+    "name": "another name is another cluster: see tests/unit/builder/tasks/test_ownership.py",
+    "etcd.topology": "needs other machines too: see tests/unit/builder/checks/test_changes.py",
     "machineNetwork.links.mac": "is never valid",
     "pools.links.mac": "is never valid",
     "nodes.extraNetworks.firstAddress": "is never valid",

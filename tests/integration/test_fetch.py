@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.install.fetch import FetchExitCode
-from recipes.agent.protocol.exit_codes import ExitCode
+from nodebake.agent.install.fetch import FetchExitCode
+from nodebake.protocol.exit_codes import ExitCode
 from tests.support import servers
 from tests.support.servers import Server, body, status
 
-PROGRAM = Path(__file__).parents[2] / "recipes/agent/install/fetch.py"
+PROGRAM = Path(__file__).parents[2] / "recipes/nodebake/agent/install/fetch.py"
 DAMAGED = 65
 MISSING = 66
 FULL = 73

@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 import pytest
 
-from recipes.artifacts.seed import FIRST_BOOT
-from recipes.credentials import store
-from recipes.formats import signed_tarball
-from recipes.render import overlays
+from nodebake.builder.artifacts.seed import FIRST_BOOT
+from nodebake.builder.credentials import store
+from nodebake.builder.formats import signed_tarball
+from nodebake.builder.render import overlays
 from tests.support import artifacts, samples
 
 PROGRAM = overlays.OVERLAYS / "common" / FIRST_BOOT

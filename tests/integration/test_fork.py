@@ -13,19 +13,19 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.controller.bootstrap_tokens import SECRETS
-from recipes.agent.kube.client import Api, ApiError
-from recipes.agent.kube.client_certificates import Identity
-from recipes.agent.protocol import facts, paths
-from recipes.agent.protocol.descent import Head
-from recipes.agent.protocol.facts import REVOKED, Topic
-from recipes.artifacts import node as nodes
-from recipes.artifacts.payload import BuiltPayload
-from recipes.artifacts.update import Update
-from recipes.credentials import store
-from recipes.credentials.profiles import admin_owner
-from recipes.model.files import File
-from recipes.render import overlays
+from nodebake.agent.controller.bootstrap_tokens import SECRETS
+from nodebake.agent.kube.client import Api, ApiError
+from nodebake.agent.kube.client_certificates import Identity
+from nodebake.builder.artifacts import node as nodes
+from nodebake.builder.artifacts.payload import BuiltPayload
+from nodebake.builder.artifacts.update import Update
+from nodebake.builder.credentials import store
+from nodebake.builder.credentials.profiles import admin_owner
+from nodebake.builder.model.files import File
+from nodebake.builder.render import overlays
+from nodebake.protocol import facts, paths
+from nodebake.protocol.descent import Head
+from nodebake.protocol.facts import REVOKED, Topic
 from tests.support import samples
 from tests.support.content import serving
 from tests.support.generations import ADOPTION, FIRST, FORK, NEWEST
@@ -39,10 +39,10 @@ PRELUDE = """
 import sys
 from pathlib import Path
 from unittest.mock import Mock
-from agent.host import generations
-from agent.host.system import System
-from agent.install import cluster_head, descent_check
-from agent.update import behind, command
+from nodebake.agent.host import generations
+from nodebake.agent.host.system import System
+from nodebake.agent.install import cluster_head, descent_check
+from nodebake.agent.update import behind, command
 sys.excepthook = lambda kind, error, traceback: print(kind.__name__, error)
 """
 # No followers run here. The command's own checks, its questions and its writes to etcd are real.

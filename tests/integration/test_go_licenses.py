@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 import yaml
 
-from recipes.sources.binaries import MODULES
-from recipes.sources.golang import find_go
-from recipes.sources.licenses import GO_LICENSES
-from recipes.util.hashing import hash_file
+from nodebake.builder.sources.binaries import MODULES
+from nodebake.builder.sources.golang import find_go
+from nodebake.builder.sources.licenses import GO_LICENSES
+from nodebake.builder.util.hashing import hash_file
 from tests.support import scanners
 
 REMEDY = "To write the table again: pytest --update-golden -m long tests/integration/test_go_licenses.py"

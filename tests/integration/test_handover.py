@@ -13,18 +13,18 @@ from pathlib import Path
 import pytest
 from doit.task import Stream, dict_to_task
 
-from recipes.render import overlays
-from recipes.sources.build_host import BuildHost
-from recipes.tasks import handover
-from recipes.tasks.commands.verify import Verifier
-from recipes.tasks.context import Build
-from recipes.tasks.doit_plugin.tasks import Task, task, tasks
-from recipes.tasks.steps.admin import AdminFiles, Schema
-from recipes.tasks.steps.machines import Seeds
-from recipes.util import atomic
-from recipes.util.errors import BakeError
-from recipes.util.progress import Lines
-from recipes.util.statefile import StateFile
+from nodebake.builder.render import overlays
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.tasks import handover
+from nodebake.builder.tasks.commands.verify import Verifier
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.doit_plugin.tasks import Task, task, tasks
+from nodebake.builder.tasks.steps.admin import AdminFiles, Schema
+from nodebake.builder.tasks.steps.machines import Seeds
+from nodebake.builder.util import atomic
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.progress import Lines
+from nodebake.builder.util.statefile import StateFile
 from tests.conftest import copy_project
 from tests.support import artifacts, doit_runs, runbook, samples
 from tests.support.cluster_files import SMALL

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.tasks.commands.new import create_site
+from nodebake.builder.tasks.commands.new import create_site
 
 # Start doit as its script does, once for each command line. One process saves the time for the imports.
 PROGRAM = """\
@@ -42,7 +42,7 @@ def outputs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     done = subprocess.run(
         [sys.executable, "-u", "-c", PROGRAM, *lines],
         cwd=site,
-        env={"XDG_CACHE_HOME": str(site / "cache"), "PYTHONPATH": str(Path(__file__).parents[2])},
+        env={"XDG_CACHE_HOME": str(site / "cache"), "PYTHONPATH": str(Path(__file__).parents[2] / "recipes")},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from recipes.agent.protocol import paths
+from nodebake.protocol import paths
 from tests.support import namespaces
 from tests.support.firewalls import ONLY_SSH, remedies
 from tests.support.namespaces import Host, connects

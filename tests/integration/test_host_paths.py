@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 import yaml
 
-from recipes.model.cluster import Cluster
-from recipes.sources.components import load_components
-from recipes.util.compact_json import Object
-from recipes.util.portable_yaml import LOADER
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.sources.components import load_components
+from nodebake.builder.util.compact_json import Object
+from nodebake.builder.util.portable_yaml import LOADER
 from tests.support import samples, upstream
 from tests.support.rendered import texts
 from tests.support.runbook import REFERENCE

@@ -25,27 +25,27 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from recipes.agent.protocol import untrusted
-from recipes.agent.protocol.untrusted import InvalidArchive
-from recipes.artifacts import tarball
-from recipes.formats import iso, signed_tarball
-from recipes.model.cluster import ManifestFile
-from recipes.model.files import Fetched, Origin
-from recipes.model.kubernetes import minor_version
-from recipes.render import objects, operator_objects
-from recipes.sources import images
-from recipes.sources.build_host import BuildHost
-from recipes.sources.cache import Cache
-from recipes.sources.debian import packages
-from recipes.sources.debian.apt import Deb
-from recipes.sources.download import NETWORK_CHUNK, WrongBytes, fetch
-from recipes.sources.http_client import NotServed, Unreachable
-from recipes.sources.oci.pull import pull_image
-from recipes.sources.retries import RetryPolicy
-from recipes.sources.unpack import unpack
-from recipes.util.errors import BakeError
-from recipes.util.progress import Lines
-from recipes.util.statefile import StateFile
+from nodebake.builder.artifacts import tarball
+from nodebake.builder.formats import iso, signed_tarball
+from nodebake.builder.model.cluster import ManifestFile
+from nodebake.builder.model.files import Fetched, Origin
+from nodebake.builder.model.kubernetes import minor_version
+from nodebake.builder.render import objects, operator_objects
+from nodebake.builder.sources import images
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.cache import Cache
+from nodebake.builder.sources.debian import packages
+from nodebake.builder.sources.debian.apt import Deb
+from nodebake.builder.sources.download import NETWORK_CHUNK, WrongBytes, fetch
+from nodebake.builder.sources.http_client import NotServed, Unreachable
+from nodebake.builder.sources.oci.pull import pull_image
+from nodebake.builder.sources.retries import RetryPolicy
+from nodebake.builder.sources.unpack import unpack
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.progress import Lines
+from nodebake.builder.util.statefile import StateFile
+from nodebake.protocol import untrusted
+from nodebake.protocol.untrusted import InvalidArchive
 from tests.support import samples
 from tests.support.image_archives import docker, oci, tar_of
 from tests.support.servers import Request, Server, serving, status
@@ -452,7 +452,7 @@ def test_a_password_is_never_sent_in_the_clear(server: Server, tmp_path: Path, m
     def refuse(*_: object, **__: object) -> None:
         raise refusal
 
-    monkeypatch.setattr("recipes.sources.oci.registry.fetch", refuse)
+    monkeypatch.setattr("nodebake.builder.sources.oci.registry.fetch", refuse)
     with pytest.raises(NotServed, match="without encryption"):
         pull_image("q.invalid/a", ZEROS, "amd64", new_build_host(tmp_path), credentials=("robot", "hunter2"))
     assert server.requests == []
@@ -475,7 +475,7 @@ def test_an_invalid_token_response_is_an_error(
     def refuse(*_: object, **__: object) -> None:
         raise NotServed("no", status=401, challenge=f'Bearer realm="{server.url}/token"', where="https://q.invalid/v2/")
 
-    monkeypatch.setattr("recipes.sources.oci.registry.fetch", refuse)
+    monkeypatch.setattr("nodebake.builder.sources.oci.registry.fetch", refuse)
     with fail_if_endless(), pytest.raises(NotServed, match="cannot get a token"):
         pull_image("q.invalid/a", ZEROS, "amd64", new_build_host(tmp_path))
 
@@ -564,7 +564,7 @@ def test_any_bytes_as_a_package(data: bytes, work_dir: Path) -> None:
 @few
 @given(changes=st.lists(st.tuples(st.integers(0, 8191), st.binary(min_size=1, max_size=40)), min_size=1, max_size=5))
 def test_any_iso_volume(changes: list[tuple[int, bytes]], work_dir: Path) -> None:
-    from recipes.artifacts import seed
+    from nodebake.builder.artifacts import seed
 
     path = work_dir / "good.iso"
     if not path.exists():

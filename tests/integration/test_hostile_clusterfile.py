@@ -22,19 +22,19 @@ import yaml
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from recipes.agent.protocol.generation import Generation, Lineage
-from recipes.artifacts import node, seed
-from recipes.artifacts.payload import BuiltPayload
-from recipes.clusterfile import validation
-from recipes.clusterfile.fields import taint
-from recipes.credentials import certificates, store
-from recipes.formats import targz
-from recipes.model import distribution
-from recipes.model.cluster import Cluster
-from recipes.model.files import File
-from recipes.render import overlays
-from recipes.sources import components
-from recipes.util.errors import BakeError, BakeErrors, Location
+from nodebake.builder.artifacts import node, seed
+from nodebake.builder.artifacts.payload import BuiltPayload
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.clusterfile.fields import taint
+from nodebake.builder.credentials import certificates, store
+from nodebake.builder.formats import targz
+from nodebake.builder.model import distribution
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.model.files import File
+from nodebake.builder.render import overlays
+from nodebake.builder.sources import components
+from nodebake.builder.util.errors import BakeError, BakeErrors, Location
+from nodebake.protocol.generation import Generation, Lineage
 from tests.support import artifacts, reading, samples
 from tests.support.artifacts import ADDON_IMAGES
 

@@ -18,13 +18,13 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.host.files import write_atomic
-from recipes.agent.protocol import paths
-from recipes.agent.protocol.image_names import NAME, REF_NAME, containerd_name
-from recipes.artifacts import served_images
-from recipes.model.cluster import Registry
-from recipes.model.files import Fetched, Image, Origin
-from recipes.render import overlays, registries
+from nodebake.agent.host.files import write_atomic
+from nodebake.builder.artifacts import served_images
+from nodebake.builder.model.cluster import Registry
+from nodebake.builder.model.files import Fetched, Image, Origin
+from nodebake.builder.render import overlays, registries
+from nodebake.protocol import paths
+from nodebake.protocol.image_names import NAME, REF_NAME, containerd_name
 from tests.support import content as service
 from tests.support import samples
 from tests.support.artifacts import Parts

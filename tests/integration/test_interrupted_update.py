@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.cli import parser
-from recipes.agent.install import main
-from recipes.agent.protocol.paths import INSTALLED, PENDING_ARTIFACT
+from nodebake.agent.cli import parser
+from nodebake.agent.install import main
+from nodebake.protocol.paths import INSTALLED, PENDING_ARTIFACT
 from tests.support.machine import Killed, Machine, power_failure, without_host
 
 

@@ -14,19 +14,19 @@ from pathlib import Path
 import pyrage
 import pytest
 
-from recipes.agent.protocol.errors import AgentError
-from recipes.agent.protocol.rotation import KINDS
-from recipes.artifacts import seed
-from recipes.artifacts.operating_system import installer
-from recipes.credentials import passphrases, recovery, store
-from recipes.formats import iso, signed_tarball
-from recipes.installer import encryption, passphrase
-from recipes.installer.console import Console
-from recipes.installer.seed import Seed
-from recipes.tasks.commands import main
-from recipes.tasks.commands.verify import Verifier
-from recipes.tasks.context import Build
-from recipes.util.errors import BakeError
+from nodebake.builder.artifacts import seed
+from nodebake.builder.artifacts.operating_system import installer
+from nodebake.builder.credentials import passphrases, recovery, store
+from nodebake.builder.formats import iso, signed_tarball
+from nodebake.builder.tasks.commands import main
+from nodebake.builder.tasks.commands.verify import Verifier
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.util.errors import BakeError
+from nodebake.installer import encryption, passphrase
+from nodebake.installer.console import Console
+from nodebake.installer.seed import Seed
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.rotation import KINDS
 from tests.support import artifacts, cluster_files, samples
 from tests.support.build_host import FILE, NOW, Host
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from recipes.render import overlays
+from nodebake.builder.render import overlays
 
 PROGRAM = overlays.OVERLAYS / "kubelet/usr/local/lib/nodebake/relink-certificates"
 

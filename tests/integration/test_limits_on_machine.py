@@ -24,16 +24,16 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from recipes.agent.controller import quotas
-from recipes.agent.host.files import write_atomic
-from recipes.agent.host.system import System
-from recipes.agent.kube import client_certificates
-from recipes.agent.kube.client import APPLY, MERGE, Api, ApiError
-from recipes.agent.protocol.types import Json
-from recipes.agent.status import node_condition
-from recipes.agent.status.network.probes import ProbeTarget, find_targets
-from recipes.agent.status.network.topology import Topology
-from recipes.render import overlays
+from nodebake.agent.controller import quotas
+from nodebake.agent.host.files import write_atomic
+from nodebake.agent.host.system import System
+from nodebake.agent.kube import client_certificates
+from nodebake.agent.kube.client import APPLY, MERGE, Api, ApiError
+from nodebake.agent.status import node_condition
+from nodebake.agent.status.network.probes import ProbeTarget, find_targets
+from nodebake.agent.status.network.topology import Topology
+from nodebake.builder.render import overlays
+from nodebake.protocol.types import Json
 from tests.support import samples
 from tests.support.layout import on_loopback
 from tests.support.plane import CLIENT, KEY, Stand, begun, eventually, is_ready, request_pem

@@ -20,11 +20,11 @@ from pathlib import Path
 
 import pytest
 
-from recipes.credentials import store
-from recipes.formats import signed_tarball, targz
-from recipes.lab import host
-from recipes.model.cluster import Cluster, Node
-from recipes.model.files import File
+from nodebake.builder.credentials import store
+from nodebake.builder.formats import signed_tarball, targz
+from nodebake.builder.lab import host
+from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.builder.model.files import File
 from tests.lab import rootfs
 from tests.support import artifacts, samples, servers
 from tests.support.needs import unavailable
@@ -127,7 +127,7 @@ def tarballs(tmp_path_factory: pytest.TempPathFactory, parts: artifacts.Parts) -
     cluster = samples.ha()
     worker = cluster.workers[0]
     with pytest.MonkeyPatch.context() as patch:  # without a server to fetch from, like a cluster's only control plane
-        patch.setattr("recipes.model.distribution.fetch", lambda *arguments, **options: None)
+        patch.setattr("nodebake.builder.model.distribution.fetch", lambda *arguments, **options: None)
         thin = bake(folder / "now", cluster, worker._replace(media="thin"), parts)
     arm_parts = artifacts.Parts(folder / "parts", "arm64")
     return {
@@ -175,7 +175,7 @@ def machine(tmp_path: Path, tarballs: dict[str, Path]) -> Iterator[Machine]:
 
 def started(done: subprocess.CompletedProcess[str]) -> str:
     """Return the arguments with which first boot has started the agent."""
-    match = re.search(r"^agent: -BI /opt/nodebake/[0-9a-f]{16}/agent (.*)$", done.stdout, re.MULTILINE)
+    match = re.search(r"^agent: -BI /opt/nodebake/[0-9a-f]{16}/nodebake/agent (.*)$", done.stdout, re.MULTILINE)
     assert done.returncode == 0 and match, done.stdout + done.stderr
     return match[1]
 

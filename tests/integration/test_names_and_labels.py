@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.controller import csr_rules
-from recipes.agent.kube.client import MERGE
-from recipes.agent.kube.client_certificates import Authority, issue
-from recipes.agent.kube.resources import NODES
-from recipes.credentials import certificates
-from recipes.util.errors import BakeError
+from nodebake.agent.controller import csr_rules
+from nodebake.agent.kube.client import MERGE
+from nodebake.agent.kube.client_certificates import Authority, issue
+from nodebake.agent.kube.resources import NODES
+from nodebake.builder.credentials import certificates
+from nodebake.builder.util.errors import BakeError
 from tests.conftest import copy_project
 from tests.support import plane
 from tests.support.build_host import FILE, Host

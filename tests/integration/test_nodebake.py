@@ -32,24 +32,24 @@ from typing import Any
 
 import pytest
 
-from recipes.agent.cli import apply
-from recipes.agent.cli import main as program
-from recipes.agent.cli import status as status_commands
-from recipes.agent.host import systemd
-from recipes.agent.host.identity import identity
-from recipes.agent.host.log import AGENT_LOGGER
-from recipes.agent.host.system import System, run
-from recipes.agent.kube import api_servers
-from recipes.agent.protocol import paths
-from recipes.agent.protocol.daemons import DAEMONS, Daemon
-from recipes.agent.status import collect, diagnose, endpoints, etcd_disk, health
-from recipes.agent.status import terminal as report
-from recipes.agent.status.first_boot import read_progress
-from recipes.agent.status.redact import REDACTED, Redactor
-from recipes.credentials import certificates, store
-from recipes.model import sizing
-from recipes.model.cluster import Cluster, Node, Registry
-from recipes.render import overlays
+from nodebake.agent.cli import apply
+from nodebake.agent.cli import main as program
+from nodebake.agent.cli import status as status_commands
+from nodebake.agent.host import systemd
+from nodebake.agent.host.identity import identity
+from nodebake.agent.host.log import AGENT_LOGGER
+from nodebake.agent.host.system import System, run
+from nodebake.agent.kube import api_servers
+from nodebake.agent.status import collect, diagnose, endpoints, etcd_disk, health
+from nodebake.agent.status import terminal as report
+from nodebake.agent.status.first_boot import read_progress
+from nodebake.agent.status.redact import REDACTED, Redactor
+from nodebake.builder.credentials import certificates, store
+from nodebake.builder.model import sizing
+from nodebake.builder.model.cluster import Cluster, Node, Registry
+from nodebake.builder.render import overlays
+from nodebake.protocol import paths
+from nodebake.protocol.daemons import DAEMONS, Daemon
 from tests.support import artifacts, samples
 from tests.support.layout import Layout, on_loopback
 from tests.support.needs import require
@@ -1064,7 +1064,7 @@ def test_status_lists_what_only_root_can_read(plane: Baked, tmp_path: Path) -> N
     script = f"""
 import functools, pathlib, sys
 sys.path.insert(0, {str(tmp_path)!r})
-from agent.cli import main, status
+from nodebake.agent.cli import main, status
 status.System = functools.partial(status.System, pathlib.Path({str(plane.root)!r}))
 sys.exit(main.main(["status"]))
 """
@@ -1338,7 +1338,7 @@ def test_text_that_looks_like_a_secret_is_removed(text: str, left: str) -> None:
 
 
 def test_overlays_contain_no_python_programs() -> None:
-    """They belong into recipes/agent, where they are linted, typed and tested."""
+    """They belong into recipes/nodebake/agent, where they are linted, typed and tested."""
     paths = [path for path in overlays.OVERLAYS.rglob("*") if path.is_file()]
     assert [path for path in paths if re.match(rb"#!.*python", path.read_bytes()[:80])] == []
 
@@ -1350,7 +1350,7 @@ def test_the_program_writes_no_compiled_files(worker: Baked) -> None:
         return sorted((str(path), path.lstat().st_mtime) for path in worker.root.rglob("*"))
 
     before = tree()
-    installed = [*NODEBAKE[:2], f"{worker.root}{overlays.CURRENT}/agent"]
+    installed = [*NODEBAKE[:2], f"{worker.root}{overlays.CURRENT}/nodebake/agent"]
     result = subprocess.run([*installed, "status"], capture_output=True, text=True)
     assert "not healthy" in result.stdout
     assert nodebake_at(worker.root, "status", fails=1).startswith("worker-1: worker")

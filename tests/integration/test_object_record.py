@@ -15,32 +15,32 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.controller import object_record
-from recipes.agent.controller.inventory import read_artifact
-from recipes.agent.controller.object_record import AppliedObject, ObjectRecord
-from recipes.agent.controller.recorded_apply import RecordedApply
-from recipes.agent.etcd.client import API_SERVER, Credentials, Etcd
-from recipes.agent.etcd.member import removal
-from recipes.agent.kube.client import MERGE, ApiError
-from recipes.agent.kube.resources import CONFIG_MAPS
-from recipes.agent.protocol import paths
-from recipes.agent.protocol.consent import RESTORE_STEP
-from recipes.agent.protocol.generation import Generation, Lineage
-from recipes.agent.protocol.rollout import CONFIG_MAP, Rollout, Trigger
-from recipes.agent.protocol.rotation import Keys
-from recipes.agent.protocol.types import Json
-from recipes.agent.update import commit, removal_plan
-from recipes.agent.update.bundle import Bundle
-from recipes.agent.update.removal_plan import RemovalPlan
-from recipes.artifacts import node as nodes
-from recipes.artifacts.payload import BuiltPayload
-from recipes.artifacts.update import Update
-from recipes.credentials.profiles import update_owner
-from recipes.formats.kubeyaml import Manifest
-from recipes.model.cluster import Cluster, ManifestFile
-from recipes.render import operator_objects
-from recipes.render.resources import resource
-from recipes.util.errors import BakeError, Location
+from nodebake.agent.controller import object_record
+from nodebake.agent.controller.inventory import read_artifact
+from nodebake.agent.controller.object_record import AppliedObject, ObjectRecord
+from nodebake.agent.controller.recorded_apply import RecordedApply
+from nodebake.agent.etcd.client import API_SERVER, Credentials, Etcd
+from nodebake.agent.etcd.member import removal
+from nodebake.agent.kube.client import MERGE, ApiError
+from nodebake.agent.kube.resources import CONFIG_MAPS
+from nodebake.agent.update import commit, removal_plan
+from nodebake.agent.update.bundle import Bundle
+from nodebake.agent.update.removal_plan import RemovalPlan
+from nodebake.builder.artifacts import node as nodes
+from nodebake.builder.artifacts.payload import BuiltPayload
+from nodebake.builder.artifacts.update import Update
+from nodebake.builder.credentials.profiles import update_owner
+from nodebake.builder.formats.kubeyaml import Manifest
+from nodebake.builder.model.cluster import Cluster, ManifestFile
+from nodebake.builder.render import operator_objects
+from nodebake.builder.render.resources import resource
+from nodebake.builder.util.errors import BakeError, Location
+from nodebake.protocol import paths
+from nodebake.protocol.consent import RESTORE_STEP
+from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.rollout import CONFIG_MAP, Rollout, Trigger
+from nodebake.protocol.rotation import Keys
+from nodebake.protocol.types import Json
 from tests.support import samples
 from tests.support.layout import IMAGES, on_loopback
 from tests.support.plane import OBJECT_RECORD, Stand, begun, is_ready
@@ -242,8 +242,8 @@ def test_a_tenants_owner_references_block_nothing_and_keep_no_permission(plane: 
 
 
 def test_a_refused_object_keeps_no_binding_and_is_reported(plane: Stand, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("recipes.agent.update.masters.connect", lambda: nullcontext(plane.control_plane))
-    monkeypatch.setattr("recipes.agent.update.removals._DELETION_S", 0)
+    monkeypatch.setattr("nodebake.agent.update.masters.connect", lambda: nullcontext(plane.control_plane))
+    monkeypatch.setattr("nodebake.agent.update.removals._DELETION_S", 0)
     monkeypatch.setattr(commit, "catch_up", Mock())
     monkeypatch.setattr(commit, "_retire_members", Mock(return_value={}))
     group = "rbac.authorization.k8s.io"
@@ -332,10 +332,10 @@ def test_the_plan_names_what_a_bundle_removes(plane: Stand, tmp_path: Path, monk
     monkeypatch.setattr(paths, "PROGRAMS", Path(str(shutil.which("age"))).parent)
     credentials = Credentials(*(plane.machine.path(str(path)) for path in astuple(API_SERVER)))
     etcd = Etcd(credentials, f"https://{node.address}:2379")
-    monkeypatch.setattr("recipes.agent.install.cluster_head.ask_etcd", lambda system: (etcd, None))
-    monkeypatch.setattr("recipes.agent.update.masters.connect", lambda: nullcontext(plane.control_plane))
+    monkeypatch.setattr("nodebake.agent.install.cluster_head.ask_etcd", lambda system: (etcd, None))
+    monkeypatch.setattr("nodebake.agent.update.masters.connect", lambda: nullcontext(plane.control_plane))
     monkeypatch.setattr(commit, "catch_up", Mock())
-    monkeypatch.setattr("recipes.agent.update.removals._DELETION_S", 0)
+    monkeypatch.setattr("nodebake.agent.update.removals._DELETION_S", 0)
     with (tmp_path / "update.tar").open("rb") as file:
         bundle = Bundle(file, tmp_path / "public.pem")
         earlier = removal_plan.create(bundle, bundle.manifest, node.name)

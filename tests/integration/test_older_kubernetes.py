@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.controller import quotas
-from recipes.agent.kube.client import MERGE, ApiError
-from recipes.agent.kube.resources import CONFIG_MAPS
-from recipes.agent.protocol.rollout import PROBE_LABEL
-from recipes.agent.protocol.types import Json
-from recipes.checks import dry_runs
-from recipes.model.cluster import Cluster
-from recipes.render.resources import resource
+from nodebake.agent.controller import quotas
+from nodebake.agent.kube.client import MERGE, ApiError
+from nodebake.agent.kube.resources import CONFIG_MAPS
+from nodebake.builder.checks import dry_runs
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.render.resources import resource
+from nodebake.protocol.rollout import PROBE_LABEL
+from nodebake.protocol.types import Json
 from tests.support import samples
 from tests.support.layout import on_loopback
 from tests.support.needs import unavailable

@@ -14,17 +14,17 @@ from pathlib import Path
 
 import pytest
 
-from recipes.artifacts.operating_system import image
-from recipes.artifacts.operating_system.image import OsImage
-from recipes.render import overlays
-from recipes.sources.build_host import BuildHost
-from recipes.sources.debian import runtime
-from recipes.sources.debian.packages import SECTION
-from recipes.sources.debian.versions import debian_versions
-from recipes.sources.records import read_fetched
-from recipes.util.errors import BakeError
-from recipes.util.progress import Lines
-from recipes.util.statefile import StateFile
+from nodebake.builder.artifacts.operating_system import image
+from nodebake.builder.artifacts.operating_system.image import OsImage
+from nodebake.builder.render import overlays
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.debian import runtime
+from nodebake.builder.sources.debian.packages import SECTION
+from nodebake.builder.sources.debian.versions import debian_versions
+from nodebake.builder.sources.records import read_fetched
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.progress import Lines
+from nodebake.builder.util.statefile import StateFile
 from tests.conftest import ROOT, Project
 from tests.support import samples
 

@@ -29,11 +29,11 @@ import yaml
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from recipes.credentials import pki
-from recipes.credentials.profiles import KeyPair
-from recipes.model.cluster import Cluster, LocalVolume, Node, Role, scale_of
-from recipes.model.files import File
-from recipes.render import objects, overlays
+from nodebake.builder.credentials import pki
+from nodebake.builder.credentials.profiles import KeyPair
+from nodebake.builder.model.cluster import Cluster, LocalVolume, Node, Role, scale_of
+from nodebake.builder.model.files import File
+from nodebake.builder.render import objects, overlays
 from tests.support import samples
 from tests.support.layout import IMAGES, Layout, Running, node_files, on_loopback, payload
 from tests.support.rendered import texts

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from recipes.agent.kube.client import MERGE, Api, ApiError
-from recipes.agent.kube.client_certificates import Identity
-from recipes.agent.kube.resources import CONFIG_MAPS
-from recipes.agent.protocol.types import Json
+from nodebake.agent.kube.client import MERGE, Api, ApiError
+from nodebake.agent.kube.client_certificates import Identity
+from nodebake.agent.kube.resources import CONFIG_MAPS
+from nodebake.protocol.types import Json
 from tests.support import samples
 from tests.support.layout import on_loopback
 from tests.support.plane import Stand, begun, is_ready

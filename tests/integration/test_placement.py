@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from recipes.agent.kube.client import MERGE, Api, ApiError
-from recipes.agent.kube.client_certificates import Identity
-from recipes.agent.kube.resources import NODES
-from recipes.agent.protocol.rollout import PROBE_LABEL
-from recipes.agent.protocol.types import Json
-from recipes.render.resources import RBAC, rule
+from nodebake.agent.kube.client import MERGE, Api, ApiError
+from nodebake.agent.kube.client_certificates import Identity
+from nodebake.agent.kube.resources import NODES
+from nodebake.builder.render.resources import RBAC, rule
+from nodebake.protocol.rollout import PROBE_LABEL
+from nodebake.protocol.types import Json
 from tests.support import samples
 from tests.support.layout import on_loopback
 from tests.support.plane import Stand, begun, eventually, is_ready

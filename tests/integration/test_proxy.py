@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.etcd import client as etcd
-from recipes.agent.host.files import write_atomic
-from recipes.agent.protocol import paths
-from recipes.render import overlays, registries
+from nodebake.agent.etcd import client as etcd
+from nodebake.agent.host.files import write_atomic
+from nodebake.builder.render import overlays, registries
+from nodebake.protocol import paths
 from tests.support import content, samples
 from tests.support.layout import Layout, on_loopback
 from tests.support.servers import Server, serving

@@ -16,18 +16,18 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.host.identity import Machine
-from recipes.agent.host.system import System
-from recipes.agent.kube.client import MERGE, Api, Connection
-from recipes.agent.kube.client_certificates import Identity
-from recipes.agent.kube.resources import CONFIG_MAPS, NODES
-from recipes.agent.protocol.generation import Generation
-from recipes.agent.protocol.rollout import CONFIG_MAP, PROBE, PROBE_LABEL, MachineReport, Phase, Rollout, RolloutState
-from recipes.agent.protocol.rotation import SERVICE_ACCOUNT, Keys, RotationStep
-from recipes.agent.protocol.types import Json
-from recipes.agent.update import commit, drain, key_rotation, probe, transitions
-from recipes.agent.update.coordinator import Coordinator
-from recipes.agent.update.rollout_configmap import RolloutConfigMap
+from nodebake.agent.host.identity import Machine
+from nodebake.agent.host.system import System
+from nodebake.agent.kube.client import MERGE, Api, Connection
+from nodebake.agent.kube.client_certificates import Identity
+from nodebake.agent.kube.resources import CONFIG_MAPS, NODES
+from nodebake.agent.update import commit, drain, key_rotation, probe, transitions
+from nodebake.agent.update.coordinator import Coordinator
+from nodebake.agent.update.rollout_configmap import RolloutConfigMap
+from nodebake.protocol.generation import Generation
+from nodebake.protocol.rollout import CONFIG_MAP, PROBE, PROBE_LABEL, MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol.rotation import SERVICE_ACCOUNT, Keys, RotationStep
+from nodebake.protocol.types import Json
 from tests.support import samples
 from tests.support.layout import on_loopback
 from tests.support.plane import Stand, begun, is_ready
@@ -111,8 +111,8 @@ def cluster(stand: Stand, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> It
     identity = Identity(stand.authority, tmp_path / "update.pem", "nodebake:update")
     api = Api(stand.server, stand.authority.certificate, identity)
     machines = dict.fromkeys(WORKERS, Mock(role="worker"))
-    monkeypatch.setattr("recipes.agent.update.rollout_configmap.Api", Mock(return_value=api))
-    monkeypatch.setattr("recipes.agent.update.coordinator.verify_manifest", Mock(return_value=Mock(machines=machines)))
+    monkeypatch.setattr("nodebake.agent.update.rollout_configmap.Api", Mock(return_value=api))
+    monkeypatch.setattr("nodebake.agent.update.coordinator.verify_manifest", Mock(return_value=Mock(machines=machines)))
     for name in WORKERS:
         stand.admin.call("POST", NODES, {"metadata": {"name": name}})
     with closing(api):
@@ -244,7 +244,7 @@ def node_probe(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     context = ssl.create_default_context(cafile=stand.authority.certificate)
     context.load_cert_chain(identity.file)
     monkeypatch.setattr(probe, "connect_as_node", lambda *_: closing(Connection(stand.server, context, 60)))
-    monkeypatch.setattr("recipes.agent.host.identity.identity", lambda system: Machine(node="worker-1"))
+    monkeypatch.setattr("nodebake.agent.host.identity.identity", lambda system: Machine(node="worker-1"))
     cluster.set_status(f"{NODES}/worker-1", {"conditions": READY["conditions"], "allocatable": {"pods": "2"}})
     send_heartbeat(cluster, 0)
     return probe.Probe(System())

@@ -17,23 +17,23 @@ from typing import Any
 import pytest
 import yaml
 
-from recipes.agent.content import images
-from recipes.agent.content.client import Client, ContentError, client_context
-from recipes.agent.controller.inventory import read_artifact
-from recipes.agent.controller.recorded_apply import RecordedApply
-from recipes.agent.controller.server_side_apply import ServerSideApply
-from recipes.agent.host.files import write_atomic
-from recipes.agent.kube import client_certificates
-from recipes.agent.kube.client import APPLY, MERGE, ApiError
-from recipes.agent.protocol import paths
-from recipes.agent.protocol.errors import AgentError
-from recipes.agent.protocol.types import Json
-from recipes.checks import changes
-from recipes.credentials import certificates, store
-from recipes.credentials.profiles import CONTENT_CA, admin_owner
-from recipes.model.cluster import Cluster, ManifestFile
-from recipes.render import kinds
-from recipes.render.resources import ADDON_LABEL, resource
+from nodebake.agent.content import images
+from nodebake.agent.content.client import Client, ContentError, client_context
+from nodebake.agent.controller.inventory import read_artifact
+from nodebake.agent.controller.recorded_apply import RecordedApply
+from nodebake.agent.controller.server_side_apply import ServerSideApply
+from nodebake.agent.host.files import write_atomic
+from nodebake.agent.kube import client_certificates
+from nodebake.agent.kube.client import APPLY, MERGE, ApiError
+from nodebake.builder.checks import changes
+from nodebake.builder.credentials import certificates, store
+from nodebake.builder.credentials.profiles import CONTENT_CA, admin_owner
+from nodebake.builder.model.cluster import Cluster, ManifestFile
+from nodebake.builder.render import kinds
+from nodebake.builder.render.resources import ADDON_LABEL, resource
+from nodebake.protocol import paths
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.types import Json
 from tests.lab.workload import write_image
 from tests.support import samples
 from tests.support.content import client, serving

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from packageurl import PackageURL
 
-from recipes.artifacts import sbom
-from recipes.model.files import File, Origin
-from recipes.sources.records import read_fetched
+from nodebake.builder.artifacts import sbom
+from nodebake.builder.model.files import File, Origin
+from nodebake.builder.sources.records import read_fetched
 from tests.conftest import Project
 from tests.support import scanners
 from tests.support.needs import unavailable

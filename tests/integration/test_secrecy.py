@@ -20,10 +20,10 @@ import pyrage
 import pytest
 import yaml
 
-from recipes.clusterfile import validation
-from recipes.credentials import pki, store
-from recipes.credentials.encryption import ENCRYPTED, Key
-from recipes.credentials.store import Secrets
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.credentials import pki, store
+from nodebake.builder.credentials.encryption import ENCRYPTED, Key
+from nodebake.builder.credentials.store import Secrets
 from tests.conftest import ROOT, Project, copy_project
 from tests.support.samples import SSH_KEY
 from tests.support.secret_values import PASSWORD, forms, values
@@ -193,7 +193,7 @@ def build_host(warm_cache: None, module_path: Path, request: pytest.FixtureReque
     for tarball in (result.project.root / "build/canary/nodes").iterdir():
         tarball.unlink()
     (result.project.root / "build/canary/admin.conf").unlink()
-    broken = result.project.root / "recipes/formats/targz.py"
+    broken = result.project.root / "recipes/nodebake/builder/formats/targz.py"
     broken.write_text(f"{broken.read_text()}\n\n{DEFECT}")
     assert result.doit("node:worker-1") != 0
     damaged = result.store / ("tokens.json" if key is None else ENCRYPTED)

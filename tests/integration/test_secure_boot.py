@@ -11,10 +11,10 @@ from uuid import UUID
 import pytest
 from cryptography import x509
 
-from recipes.agent.host import authenticode, secure_boot
-from recipes.agent.host.system import System
-from recipes.agent.protocol import os_image, paths
-from recipes.sources.records import read_fetched
+from nodebake.agent.host import authenticode, secure_boot
+from nodebake.agent.host.system import System
+from nodebake.builder.sources.records import read_fetched
+from nodebake.protocol import os_image, paths
 from tests.conftest import Project
 from tests.support.needs import unavailable
 

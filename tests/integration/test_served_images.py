@@ -14,17 +14,17 @@ from pathlib import Path
 import pytest
 import zstandard
 
-from recipes.agent.content import images as added
-from recipes.agent.content.client import ContentError
-from recipes.agent.protocol.errors import AgentError
-from recipes.artifacts import served_images
-from recipes.credentials.profiles import CONTENT_CA, PKI
-from recipes.model.files import Image
-from recipes.sources import images as baked
-from recipes.sources.build_host import BuildHost
-from recipes.util.errors import BakeError
-from recipes.util.progress import Lines
-from recipes.util.statefile import StateFile
+from nodebake.agent.content import images as added
+from nodebake.agent.content.client import ContentError
+from nodebake.builder.artifacts import served_images
+from nodebake.builder.credentials.profiles import CONTENT_CA, PKI
+from nodebake.builder.model.files import Image
+from nodebake.builder.sources import images as baked
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.progress import Lines
+from nodebake.builder.util.statefile import StateFile
+from nodebake.protocol.errors import AgentError
 from tests.lab.workload import write_image
 from tests.support import samples
 from tests.support.content import certificate, client, serving

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from recipes.checks import settings
-from recipes.util.errors import BakeError, BakeErrors, Location
+from nodebake.builder.checks import settings
+from nodebake.builder.util.errors import BakeError, BakeErrors, Location
 from tests.conftest import Project, copy_project
 from tests.support import oidc, plane, samples
 from tests.support.cluster_files import cluster, load

@@ -209,7 +209,7 @@ def test_messages_do_not_assume_the_checkout(installation: Installation, sites: 
 def test_the_lab_of_a_wheel_has_its_programs_and_keeps_its_disks_in_the_site(
     installation: Installation, tmp_path: Path
 ) -> None:
-    code = "from recipes.lab import container, host; print(host.LAB); print(container.SHIMS)"
+    code = "from nodebake.builder.lab import container, host; print(host.LAB); print(container.SHIMS)"
     disks, shims = map(Path, installation.run(tmp_path, "python", "-c", code).splitlines())
     assert disks == tmp_path / "build/lab"
     assert shims.is_relative_to(installation.venv) and os.access(shims / "usr/local/sbin/mount", os.X_OK)

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 import yaml
 
-from recipes.artifacts import node as node_recipe
-from recipes.artifacts.charts import RELEASES
-from recipes.checks import closure
-from recipes.tasks import nodefiles
-from recipes.tasks.commands.validate import run_checks
-from recipes.tasks.prepare import prepare_build
+from nodebake.builder.artifacts import node as node_recipe
+from nodebake.builder.artifacts.charts import RELEASES
+from nodebake.builder.checks import closure
+from nodebake.builder.tasks import nodefiles
+from nodebake.builder.tasks.commands.validate import run_checks
+from nodebake.builder.tasks.prepare import prepare_build
 from tests.support import artifacts, charts, samples
 from tests.support.build_host import Host
 from tests.support.certificates import private_ca

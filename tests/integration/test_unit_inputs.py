@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from recipes.agent.protocol import paths, restarts
+from nodebake.protocol import paths, restarts
 from tests.support import samples
 from tests.support.layout import Layout, on_loopback
 

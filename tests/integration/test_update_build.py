@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.protocol.manifest import Manifest
-from recipes.agent.update.bundle import Bundle
+from nodebake.agent.update.bundle import Bundle
+from nodebake.protocol.manifest import Manifest
 from tests.conftest import Project, copy_project
 from tests.support.doit_runs import last_bundle
 

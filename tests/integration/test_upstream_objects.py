@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from recipes.checks import prerequisites
-from recipes.clusterfile import validation
-from recipes.render import kinds, operator_objects
-from recipes.sources import definitions
-from recipes.sources.components import load_components
-from recipes.util.errors import BakeErrors, Location
+from nodebake.builder.checks import prerequisites
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.render import kinds, operator_objects
+from nodebake.builder.sources import definitions
+from nodebake.builder.sources.components import load_components
+from nodebake.builder.util.errors import BakeErrors, Location
 from tests.support import upstream
 from tests.support.build_host import FILE, NOW, Host
 

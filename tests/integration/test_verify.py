@@ -16,27 +16,27 @@ from pathlib import Path
 import pycdlib
 import pytest
 
-from recipes.agent.protocol import os_image
-from recipes.agent.protocol.generation import Generation, Lineage
-from recipes.artifacts import payload, seed, update
-from recipes.artifacts.operating_system import installer
-from recipes.artifacts.operating_system.image import OsImage
-from recipes.artifacts.operating_system.media import BootFiles
-from recipes.credentials import store
-from recipes.formats import signed_gzip, signed_tarball, targz
-from recipes.formats.iso import EFI_IMAGE
-from recipes.model.cluster import Cluster, Node
-from recipes.model.files import Fetched, Origin
-from recipes.sources import records
-from recipes.sources.build_host import BuildHost
-from recipes.tasks.commands.verify import Verifier
-from recipes.tasks.context import Build
-from recipes.tasks.steps import disks
-from recipes.tasks.steps.operating_system import built_os
-from recipes.util.errors import BakeError
-from recipes.util.hashing import hash_file
-from recipes.util.progress import Lines
-from recipes.util.statefile import StateFile
+from nodebake.builder.artifacts import payload, seed, update
+from nodebake.builder.artifacts.operating_system import installer
+from nodebake.builder.artifacts.operating_system.image import OsImage
+from nodebake.builder.artifacts.operating_system.media import BootFiles
+from nodebake.builder.credentials import store
+from nodebake.builder.formats import signed_gzip, signed_tarball, targz
+from nodebake.builder.formats.iso import EFI_IMAGE
+from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.builder.model.files import Fetched, Origin
+from nodebake.builder.sources import records
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.tasks.commands.verify import Verifier
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.steps import disks
+from nodebake.builder.tasks.steps.operating_system import built_os
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import hash_file
+from nodebake.builder.util.progress import Lines
+from nodebake.builder.util.statefile import StateFile
+from nodebake.protocol import os_image
+from nodebake.protocol.generation import Generation, Lineage
 from tests.conftest import Project
 from tests.support import artifacts, samples
 

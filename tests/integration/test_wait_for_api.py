@@ -17,9 +17,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from recipes.agent.helpers import wait_for_api
-from recipes.agent.kube.client import Response
-from recipes.agent.protocol import paths
+from nodebake.agent.helpers import wait_for_api
+from nodebake.agent.kube.client import Response
+from nodebake.protocol import paths
 
 NOBODY = None
 

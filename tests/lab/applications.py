@@ -12,8 +12,8 @@ import shutil
 import tarfile
 from pathlib import Path
 
-from recipes.agent.protocol.image_names import containerd_name
-from recipes.render.resources import resource
+from nodebake.builder.render.resources import resource
+from nodebake.protocol.image_names import containerd_name
 from tests.lab import rootfs
 from tests.lab.workload import write_image
 from tests.support import upstream

@@ -10,12 +10,12 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
-from recipes.lab import host
-from recipes.lab.container import Container
-from recipes.lab.host import LAB, LabError
-from recipes.lab.lab import Lab
-from recipes.sources.golang import COMPILER_FLAGS, find_go
-from recipes.util.locks import locked
+from nodebake.builder.lab import host
+from nodebake.builder.lab.container import Container
+from nodebake.builder.lab.host import LAB, LabError
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.sources.golang import COMPILER_FLAGS, find_go
+from nodebake.builder.util.locks import locked
 from tests.lab.scenario import report
 from tests.support.runbook import REFERENCE
 

@@ -7,9 +7,9 @@ import time
 from dataclasses import dataclass, field
 from typing import Any
 
-from recipes.lab.background import ready_nodes
-from recipes.lab.lab import Lab
-from recipes.lab.machine import Machine
+from nodebake.builder.lab.background import ready_nodes
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import Machine
 from tests.lab import workload
 
 measurements: list[str] = []  # measurements of this run, for the end of pytest's report

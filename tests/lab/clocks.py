@@ -6,8 +6,8 @@ import json
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from recipes.lab.lab import Lab
-from recipes.lab.machine import Machine
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import Machine
 from tests.lab.checks import Clock
 from tests.lab.scenario import report_times
 from tests.lab.virtual import VirtualMachine

@@ -6,7 +6,7 @@ from collections.abc import Generator
 
 import pytest
 
-from recipes.lab import host, lab
+from nodebake.builder.lab import host, lab
 from tests.lab import checks, rootfs
 from tests.lab.scenario import bake  # noqa: F401 # a fixture
 from tests.support.needs import unavailable

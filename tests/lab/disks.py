@@ -6,9 +6,9 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from recipes.lab import host
-from recipes.lab.host import LAB, Argument
-from recipes.util.locks import locked
+from nodebake.builder.lab import host
+from nodebake.builder.lab.host import LAB, Argument
+from nodebake.builder.util.locks import locked
 
 SIZE = 8 << 30  # bytes; the file is sparse
 _START = 1 << 20  # bytes; start of the partition

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import yaml
 
-from recipes.lab.lab import Lab
+from nodebake.builder.lab.lab import Lab
 
 _WRITER = Path(__file__).with_name("writer.py")
 _TIMEOUT_S = 120

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from recipes.lab.host import Argument
-from recipes.lab.lab import Lab
-from recipes.lab.machine import wait
+from nodebake.builder.lab.host import Argument
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import wait
 from tests.lab import rootfs
 
 _CONFIGURATION = """

@@ -8,7 +8,7 @@ import subprocess
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from recipes.lab.lab import Lab
+from nodebake.builder.lab.lab import Lab
 from tests.conftest import Project
 from tests.lab.updates import BUNDLE, WHOLE, carry
 from tests.support import runbook

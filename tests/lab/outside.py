@@ -6,8 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from recipes.lab import host
-from recipes.lab.machine import wait
+from nodebake.builder.lab import host
+from nodebake.builder.lab.machine import wait
 
 GATEWAY = """
 set -e

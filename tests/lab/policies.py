@@ -6,9 +6,9 @@ import json
 from dataclasses import dataclass
 from typing import Any
 
-from recipes.lab.lab import Lab
-from recipes.lab.machine import Machine
-from recipes.render.resources import resource
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import Machine
+from nodebake.builder.render.resources import resource
 from tests.lab import checks, workload
 
 PORTS = (80, 81)

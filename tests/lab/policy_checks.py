@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from recipes.lab.lab import Lab
-from recipes.lab.machine import Machine
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import Machine
 from tests.lab import checks
 from tests.lab.policies import Pods, policy, start_pods
 from tests.lab.scenario import report, run_steps

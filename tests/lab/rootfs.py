@@ -14,10 +14,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from recipes.lab import host
-from recipes.lab.host import LAB, Argument, LabError
-from recipes.model.cluster import Arch
-from recipes.util.locks import locked
+from nodebake.builder.lab import host
+from nodebake.builder.lab.host import LAB, Argument, LabError
+from nodebake.builder.model.cluster import Arch
+from nodebake.builder.util.locks import locked
 
 PROGRAMS = {"apt-get": "apt", "mmdebstrap": "mmdebstrap"}  # program -> Debian package
 KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")

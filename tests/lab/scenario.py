@@ -20,12 +20,12 @@ from typing import Any, TypeVar
 import pytest
 import yaml
 
-from recipes.agent.protocol import paths
-from recipes.agent.status.first_boot import STEPS
-from recipes.clusterfile import validation
-from recipes.lab.container import Container
-from recipes.lab.lab import Lab
-from recipes.lab.machine import Machine
+from nodebake.agent.status.first_boot import STEPS
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.lab.container import Container
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import Machine
+from nodebake.protocol import paths
 from tests.conftest import Project, copy_project
 from tests.lab import checks, rootfs, workload
 from tests.lab.checks import Clock, check_cluster, get, items, wait_installed, wait_ready

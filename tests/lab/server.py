@@ -13,14 +13,14 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal
 
-from recipes.clusterfile import validation
-from recipes.lab import host
-from recipes.lab.host import Argument, LabError
-from recipes.lab.lab import Lab
-from recipes.lab.machine import wait
-from recipes.lab.namespaces import Namespaces
-from recipes.lab.network import Switch
-from recipes.model.cluster import Arch, Node
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.lab import host
+from nodebake.builder.lab.host import Argument, LabError
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import wait
+from nodebake.builder.lab.namespaces import Namespaces
+from nodebake.builder.lab.network import Switch
+from nodebake.builder.model.cluster import Arch, Node
 from tests.conftest import Project
 from tests.lab import rootfs
 from tests.lab.virtual import EmulatedMachine

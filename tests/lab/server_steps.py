@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 import time
 
-from recipes.agent.protocol import os_image, paths
-from recipes.agent.protocol.rollout import Phase, Rollout, RolloutState
-from recipes.lab import media
-from recipes.lab.lab import Lab
-from recipes.lab.machine import Machine, wait
+from nodebake.builder.lab import media
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import Machine, wait
+from nodebake.protocol import os_image, paths
+from nodebake.protocol.rollout import Phase, Rollout, RolloutState
 from tests.conftest import Project
 from tests.lab import checks, nfs, updates, workload
 from tests.lab.scenario import BOOT, power_on, report_times

@@ -10,10 +10,10 @@ import sys
 import time
 from pathlib import Path
 
-from recipes.lab import host
-from recipes.lab.lab import Lab
-from recipes.model import addons
-from recipes.render.resources import resource
+from nodebake.builder.lab import host
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.model import addons
+from nodebake.builder.render.resources import resource
 from tests.lab import checks, workload
 from tests.lab.checks import apply, get, items
 from tests.lab.operators import Operator

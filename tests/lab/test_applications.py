@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from recipes.lab.lab import Lab
-from recipes.render.resources import resource
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.render.resources import resource
 from tests.lab import applications, checks
 from tests.lab.checks import get
 from tests.lab.scenario import BOOT, Baker, install, run_steps, status, switched_on

@@ -13,12 +13,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from recipes.agent.protocol import paths
-from recipes.agent.status.first_boot import STEPS
-from recipes.artifacts import payload
-from recipes.lab import host
-from recipes.lab.lab import Lab
-from recipes.lab.machine import Machine
+from nodebake.agent.status.first_boot import STEPS
+from nodebake.builder.artifacts import payload
+from nodebake.builder.lab import host
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import Machine
+from nodebake.protocol import paths
 from tests.conftest import Project
 from tests.lab import checks
 from tests.lab.checks import get

@@ -6,9 +6,9 @@ from datetime import UTC, datetime
 
 import pytest
 
-from recipes.clusterfile import validation
-from recipes.lab.container import Container
-from recipes.lab.lab import Lab
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.lab.container import Container
+from nodebake.builder.lab.lab import Lab
 from tests.lab import checks
 from tests.lab.checks import Clock, get, items, wait_machine_installed, wait_ready
 from tests.lab.scenario import BOOT, Baker, report_times

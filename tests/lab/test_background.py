@@ -17,10 +17,10 @@ from pathlib import Path
 
 import pytest
 
-from recipes.clusterfile import validation
-from recipes.lab import background, host
-from recipes.lab.host import LabError
-from recipes.lab.machine import wait
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.lab import background, host
+from nodebake.builder.lab.host import LabError
+from nodebake.builder.lab.machine import wait
 from tests.conftest import Project, copy_project
 from tests.lab import workload
 from tests.lab.outside import Host
@@ -99,7 +99,7 @@ class Trial:
                 line = path.read_bytes().replace(b"\0", b" ").decode(errors="replace")
             except (FileNotFoundError, ProcessLookupError):
                 continue
-            if "recipes.lab.background" in line and str(self.folder.parent) in line:
+            if "nodebake.builder.lab.background" in line and str(self.folder.parent) in line:
                 lines.append(line)
         return lines
 

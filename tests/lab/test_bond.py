@@ -12,8 +12,8 @@ from subprocess import CompletedProcess
 
 import pytest
 
-from recipes.clusterfile import validation
-from recipes.lab.lab import Lab
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.lab.lab import Lab
 from tests.conftest import Project
 from tests.lab import checks, trunk_port, workload
 from tests.lab.scenario import BOOT, Baker, install, run_steps, wait_healthy

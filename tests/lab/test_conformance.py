@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.lab.container import Container
+from nodebake.builder.lab.container import Container
 from tests.lab import checks, workload
 from tests.lab.scenario import BOOT, Baker, power_on, report, switched_on
 from tests.lab.virtual import VirtualMachine

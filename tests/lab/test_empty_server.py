@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from recipes.lab.container import Container
+from nodebake.builder.lab.container import Container
 from tests.lab import server_steps as steps
 from tests.lab.scenario import Baker, run_steps, switched_on
 from tests.lab.server import Server

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.formats import iso
+from nodebake.builder.formats import iso
 from tests.lab.scenario import Baker
 from tests.lab.server import FAILURES, Server, alone
 from tests.support.runbook import steps

@@ -6,7 +6,7 @@ import re
 import shutil
 from functools import partial
 
-from recipes.lab.lab import Lab
+from nodebake.builder.lab.lab import Lab
 from tests.lab import checks, workload
 from tests.lab.operators import Operator
 from tests.lab.scenario import Baker, install, power_on, run_steps, switched_on

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import date, timedelta
 from functools import partial
 
-from recipes.lab.machine import Machine
+from nodebake.builder.lab.machine import Machine
 from tests.lab import benchmark, checks, workload
 from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, etcdctl, install, power_on, run_steps, switched_on

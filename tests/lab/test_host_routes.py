@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from recipes.lab import host
-from recipes.lab.machine import wait
+from nodebake.builder.lab import host
+from nodebake.builder.lab.machine import wait
 from tests.conftest import ROOT
 from tests.lab.outside import CONNECT, Host
 
@@ -21,8 +21,8 @@ from tests.lab.outside import CONNECT, Host
 LAB = """
 import sys
 from pathlib import Path
-from recipes.lab import host_routes
-from recipes.lab.lab import Lab
+from nodebake.builder.lab import host_routes
+from nodebake.builder.lab.lab import Lab
 from tests.support.samples import two_machines
 
 host_routes.check(two_machines())

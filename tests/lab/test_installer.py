@@ -14,17 +14,17 @@ from typing import Any
 
 import pytest
 
-from recipes.artifacts import seed
-from recipes.artifacts.operating_system import installer
-from recipes.artifacts.operating_system.image import OsImage
-from recipes.clusterfile import validation
-from recipes.formats.iso import EFI_IMAGE
-from recipes.installer.settings import ARCHIVE, DiskRule
-from recipes.lab import host
-from recipes.lab.lab import Lab
-from recipes.lab.machine import wait
-from recipes.model.cluster import Arch
-from recipes.sources import records
+from nodebake.builder.artifacts import seed
+from nodebake.builder.artifacts.operating_system import installer
+from nodebake.builder.artifacts.operating_system.image import OsImage
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.formats.iso import EFI_IMAGE
+from nodebake.builder.lab import host
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import wait
+from nodebake.builder.model.cluster import Arch
+from nodebake.builder.sources import records
+from nodebake.protocol.installer_settings import ARCHIVE, DiskRule
 from tests.lab.scenario import Baker, temporary_baker
 from tests.lab.server import FAILURES, Disk, Server, server
 from tests.support import artifacts

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.protocol import os_image
-from recipes.installer.disks import unfinished_mark
-from recipes.sources import records
+from nodebake.builder.sources import records
+from nodebake.installer.disks import unfinished_mark
+from nodebake.protocol import os_image
 from tests.lab.scenario import Baker
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
@@ -42,7 +42,7 @@ cp -a /dev/null $device root/dev
 mount --bind -o ro /sys root/sys
 mount --bind -o ro "$1" root/mnt
 PYTHONPATH=/mnt chroot root /usr/bin/python3 -Bc "
-from recipes.installer.disks import scan
+from nodebake.installer.disks import scan
 for disk in scan(['$device']): print(disk.content.name, disk.owner, disk.summary, sep=',')"
 """
 

@@ -13,14 +13,14 @@ from pathlib import Path
 
 import pytest
 
-from recipes.artifacts import seed
-from recipes.lab import cgroups, host, runs
-from recipes.lab import lab as labs
-from recipes.lab.host import LabError
-from recipes.lab.lab import Lab
-from recipes.lab.machine import Machine, WentOff, wait
-from recipes.lab.packet_filter import Stray
-from recipes.model.cluster import Cluster, Node
+from nodebake.builder.artifacts import seed
+from nodebake.builder.lab import cgroups, host, runs
+from nodebake.builder.lab import lab as labs
+from nodebake.builder.lab.host import LabError
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import Machine, WentOff, wait
+from nodebake.builder.lab.packet_filter import Stray
+from nodebake.builder.model.cluster import Cluster, Node
 from tests.conftest import copy_project
 from tests.lab import rootfs
 from tests.support import samples
@@ -351,7 +351,7 @@ def test_a_failed_program_is_reported_with_its_output(lab: Lab) -> None:
 _OTHER = """
 import sys, time
 from pathlib import Path
-from recipes.lab.lab import Lab
+from nodebake.builder.lab.lab import Lab
 from tests.support.samples import two_machines
 
 with Lab(Path(sys.argv[1]), two_machines()) as lab:

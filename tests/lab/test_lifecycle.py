@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.protocol import paths
-from recipes.agent.protocol.exit_codes import ExitCode
-from recipes.lab.lab import Lab
+from nodebake.builder.lab.lab import Lab
+from nodebake.protocol import paths
+from nodebake.protocol.exit_codes import ExitCode
 from tests.conftest import Project
 from tests.lab import checks, workload
 from tests.lab.ledger import Ledger

@@ -14,11 +14,11 @@ from pathlib import Path
 
 import pytest
 
-from recipes.artifacts import seed
-from recipes.lab.container import Container
-from recipes.lab.lab import Lab
-from recipes.lab.machine import Machine
-from recipes.render.resources import resource
+from nodebake.builder.artifacts import seed
+from nodebake.builder.lab.container import Container
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import Machine
+from nodebake.builder.render.resources import resource
 from tests.lab import checks, rootfs, workload
 from tests.lab.checks import get, wait_ready
 from tests.lab.policy_checks import check_policies

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from recipes.lab.lab import Lab
+from nodebake.builder.lab.lab import Lab
 from tests.lab import checks
 from tests.lab.checks import Clock, get, wait_ready
 from tests.lab.clocks import check_shifted_clock

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.lab.lab import Lab, running
+from nodebake.builder.lab.lab import Lab, running
 from tests.bench import crowd
 from tests.lab import rootfs
 from tests.lab.scenario import Baker

@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
-from recipes.agent.protocol import paths
-from recipes.agent.status.first_boot import STEPS
-from recipes.lab.container import Container
-from recipes.lab.lab import Lab
-from recipes.lab.machine import wait
+from nodebake.agent.status.first_boot import STEPS
+from nodebake.builder.lab.container import Container
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import wait
+from nodebake.protocol import paths
 from tests.conftest import Project
 from tests.lab import updates
 from tests.lab.checks import get

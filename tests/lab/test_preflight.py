@@ -11,8 +11,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from recipes.agent.status.first_boot import STEPS
-from recipes.lab.machine import Machine
+from nodebake.agent.status.first_boot import STEPS
+from nodebake.builder.lab.machine import Machine
 from tests.lab.scenario import Baker, switched_on
 from tests.lab.virtual import VirtualMachine, virtual
 

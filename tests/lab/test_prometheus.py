@@ -14,11 +14,11 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from urllib.parse import quote
 
-from recipes.agent.etcd.retention import Backup
-from recipes.agent.protocol import paths
-from recipes.lab.lab import Lab
-from recipes.lab.machine import wait
-from recipes.render.resources import resource
+from nodebake.agent.etcd.retention import Backup
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import wait
+from nodebake.builder.render.resources import resource
+from nodebake.protocol import paths
 from tests.lab import workload
 from tests.lab.checks import apply, fetch_from_machine, get
 from tests.lab.operators import Operator

@@ -9,9 +9,9 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
-from recipes.agent.protocol import paths
-from recipes.lab.lab import Lab
-from recipes.render.resources import resource
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.render.resources import resource
+from nodebake.protocol import paths
 from tests.conftest import Project
 from tests.lab import checks, updates, workload
 from tests.lab.checks import get

@@ -8,11 +8,11 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 
-from recipes.agent.etcd import backups
-from recipes.agent.protocol import paths
-from recipes.clusterfile import validation
-from recipes.lab.lab import Lab
-from recipes.lab.machine import Machine
+from nodebake.agent.etcd import backups
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import Machine
+from nodebake.protocol import paths
 from tests.lab import checks, updates
 from tests.lab.checks import get, items
 from tests.lab.operators import Operator, Procedure

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from recipes.lab.background import ready_nodes
-from recipes.lab.lab import Lab
+from nodebake.builder.lab.background import ready_nodes
+from nodebake.builder.lab.lab import Lab
 from tests.lab import benchmark, checks, rootfs
 from tests.lab.checks import items
 from tests.lab.scenario import (

@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 import yaml
 
-from recipes.clusterfile import validation
-from recipes.formats.signed_tarball import NODE
-from recipes.lab import host, media
-from recipes.lab.background import ready_nodes
-from recipes.lab.host import Argument
-from recipes.lab.lab import Lab
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.formats.signed_tarball import NODE
+from nodebake.builder.lab import host, media
+from nodebake.builder.lab.background import ready_nodes
+from nodebake.builder.lab.host import Argument
+from nodebake.builder.lab.lab import Lab
 from tests.lab import checks
 from tests.lab.checks import get, items, wait_ready
 from tests.lab.scenario import BOOT, Baker, power_on, report

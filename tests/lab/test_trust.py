@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from recipes.artifacts import seed
-from recipes.lab import media
-from recipes.lab.container import Container
-from recipes.lab.host import Argument
-from recipes.lab.lab import Lab
-from recipes.lab.machine import Machine
-from recipes.lab.namespaces import Namespaces
-from recipes.lab.network import Switch
-from recipes.model.cluster import Node
+from nodebake.builder.artifacts import seed
+from nodebake.builder.lab import media
+from nodebake.builder.lab.container import Container
+from nodebake.builder.lab.host import Argument
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import Machine
+from nodebake.builder.lab.namespaces import Namespaces
+from nodebake.builder.lab.network import Switch
+from nodebake.builder.model.cluster import Node
 from tests.conftest import Project
 from tests.lab.checks import wait_machine_installed
 from tests.lab.scenario import BOOT, Baker, Debian13, shorten_wait_for_network, switched_on

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 
-from recipes.lab.lab import Lab
-from recipes.render.resources import resource
-from recipes.sources.components import load_components
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.render.resources import resource
+from nodebake.builder.sources.components import load_components
 from tests.lab import checks, updates, workload
 from tests.lab.checks import items
 from tests.lab.older_kubernetes import OLD, OLDEST, bake_at

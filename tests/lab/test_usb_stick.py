@@ -6,9 +6,9 @@ from datetime import UTC, datetime
 
 import pytest
 
-from recipes.clusterfile import validation
-from recipes.formats.iso import BLOCK
-from recipes.lab.lab import Lab
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.formats.iso import BLOCK
+from nodebake.builder.lab.lab import Lab
 from tests.lab.scenario import Baker, wait_console
 from tests.lab.server import FAILURES, alone
 from tests.lab.virtual import VirtualMachine, virtual

@@ -8,11 +8,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from recipes.agent.protocol import paths
-from recipes.agent.protocol.daemons import enabled_units
-from recipes.agent.protocol.restarts import HOST_UNITS
-from recipes.lab.lab import Lab
-from recipes.lab.machine import Machine, wait
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import Machine, wait
+from nodebake.protocol import paths
+from nodebake.protocol.daemons import enabled_units
+from nodebake.protocol.restarts import HOST_UNITS
 from tests.conftest import Project
 from tests.lab.scenario import BOOT
 from tests.support.doit_runs import last_bundle

@@ -19,14 +19,14 @@ from pathlib import Path
 from subprocess import CompletedProcess
 from typing import Any, ClassVar
 
-from recipes.lab import host, media, namespaces
-from recipes.lab.host import LAB, PATH, Argument, LabError
-from recipes.lab.lab import Lab
-from recipes.lab.machine import Machine
-from recipes.lab.namespaces import Namespaces
-from recipes.lab.network import Switch
-from recipes.model.cluster import Arch, Node
-from recipes.util.locks import locked
+from nodebake.builder.lab import host, media, namespaces
+from nodebake.builder.lab.host import LAB, PATH, Argument, LabError
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import Machine
+from nodebake.builder.lab.namespaces import Namespaces
+from nodebake.builder.lab.network import Switch
+from nodebake.builder.model.cluster import Arch, Node
+from nodebake.builder.util.locks import locked
 from tests.lab import disks, rootfs
 from tests.lab.rootfs import Root
 

@@ -12,14 +12,14 @@ import tarfile
 from datetime import UTC, datetime
 from pathlib import Path
 
-from recipes.agent.protocol.generation import Generation, Lineage
-from recipes.artifacts import node as nodes
-from recipes.artifacts import payload
-from recipes.artifacts.payload import BuiltPayload
-from recipes.credentials import store
-from recipes.model import distribution
-from recipes.model.cluster import Arch, Cluster, Node
-from recipes.model.files import Fetched, File, Image, Origin
+from nodebake.builder.artifacts import node as nodes
+from nodebake.builder.artifacts import payload
+from nodebake.builder.artifacts.payload import BuiltPayload
+from nodebake.builder.credentials import store
+from nodebake.builder.model import distribution
+from nodebake.builder.model.cluster import Arch, Cluster, Node
+from nodebake.builder.model.files import Fetched, File, Image, Origin
+from nodebake.protocol.generation import Generation, Lineage
 from tests.support.image_archives import oci
 
 NOW = datetime(2026, 11, 1, 12, 0, tzinfo=UTC)

@@ -9,14 +9,14 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from recipes.clusterfile import validation
-from recipes.credentials import store
-from recipes.sources.build_host import BuildHost
-from recipes.sources.debian.apt import Deb
-from recipes.tasks import history, lock_file
-from recipes.tasks.context import Build
-from recipes.tasks.prepare import prepare_build
-from recipes.util.progress import Lines
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.credentials import store
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.debian.apt import Deb
+from nodebake.builder.tasks import history, lock_file
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.prepare import prepare_build
+from nodebake.builder.util.progress import Lines
 
 NOW = datetime(2026, 12, 1, tzinfo=UTC)
 FILE = """\

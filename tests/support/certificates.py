@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from recipes.model.files import File
+from nodebake.builder.model.files import File
 
 
 def private_ca(folder: Path, name: str) -> tuple[Path, Path]:

@@ -8,7 +8,7 @@ import json
 import tarfile
 from pathlib import Path
 
-from recipes.agent.protocol.image_names import parse, server_of
+from nodebake.protocol.image_names import parse, server_of
 from tests.support.image_archives import MANIFEST
 
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from recipes.clusterfile import validation
-from recipes.model.cluster import Cluster
-from recipes.util.errors import BakeErrors, Location
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.util.errors import BakeErrors, Location
 
 NOW = datetime(2026, 11, 23, 12, tzinfo=UTC)
 SMALL = """\

@@ -15,9 +15,9 @@ from collections.abc import Iterable, Iterator
 from functools import cache
 from pathlib import Path
 
-from recipes.agent.cli import parser as agent_parser
-from recipes.tasks.arguments import ARGUMENTS
-from recipes.tasks.commands.new import SETTINGS
+from nodebake.agent.cli import parser as agent_parser
+from nodebake.builder.tasks.arguments import ARGUMENTS
+from nodebake.builder.tasks.commands.new import SETTINGS
 
 ROOT = Path(__file__).parents[2]
 FIRST_BOOT = ROOT / "overlays/common/opt/nodebake/first-boot"
@@ -40,7 +40,7 @@ def doit_commands() -> dict[str, tuple[str, str]]:
     """Return the usage and the description of each command, by name."""
     # In another process, because the import changes doit and the garbage collector.
     program = (
-        "import json; from recipes.tasks.doit_plugin.main import Main; "
+        "import json; from nodebake.builder.tasks.doit_plugin.main import Main; "
         "print(json.dumps([(cls.get_name(), cls.doc_usage, cls.doc_purpose) for cls in Main.DOIT_CMDS]))"
     )
     output = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, check=True).stdout

@@ -7,9 +7,9 @@ from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from recipes.agent.content.client import Client, client_context
-from recipes.agent.kube.client_certificates import Authority, issue
-from recipes.credentials.profiles import CONTENT_CA, PKI
+from nodebake.agent.content.client import Client, client_context
+from nodebake.agent.kube.client_certificates import Authority, issue
+from nodebake.builder.credentials.profiles import CONTENT_CA, PKI
 from tests.support.layout import Layout, Running
 
 

@@ -13,9 +13,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from itertools import count
 
-from recipes.agent.etcd.client import EtcdError
-from recipes.agent.etcd.member import recovery
-from recipes.agent.etcd.member.decide import (
+from nodebake.agent.etcd.client import EtcdError
+from nodebake.agent.etcd.member import recovery
+from nodebake.agent.etcd.member.decide import (
     Enrol,
     KeepRunning,
     Promote,
@@ -28,8 +28,8 @@ from recipes.agent.etcd.member.decide import (
     Wait,
     decide,
 )
-from recipes.agent.etcd.member.recovery import Candidate, CandidateKind, RecoveryPlan
-from recipes.agent.etcd.member.state import (
+from nodebake.agent.etcd.member.recovery import Candidate, CandidateKind, RecoveryPlan
+from nodebake.agent.etcd.member.state import (
     Answer,
     ListedMember,
     MemberRecord,

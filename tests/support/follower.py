@@ -7,15 +7,15 @@ from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
-from recipes.agent.host.identity import Machine
-from recipes.agent.protocol import paths
-from recipes.agent.protocol.generation import Generation, Lineage
-from recipes.agent.protocol.manifest import Manifest, Target
-from recipes.agent.protocol.restarts import Impact
-from recipes.agent.protocol.rollout import Assignment, MachineReport, Rollout, RolloutState
-from recipes.agent.protocol.rotation import Keys
-from recipes.agent.update import activation
-from recipes.agent.update.follower import Follower
+from nodebake.agent.host.identity import Machine
+from nodebake.agent.update import activation
+from nodebake.agent.update.follower import Follower
+from nodebake.protocol import paths
+from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.manifest import Manifest, Target
+from nodebake.protocol.restarts import Impact
+from nodebake.protocol.rollout import Assignment, MachineReport, Rollout, RolloutState
+from nodebake.protocol.rotation import Keys
 
 VERSIONS = {"kubernetes": "v1.37.1", "etcd": "v3.6.5", "runc": "v1.5.1"}
 TARGET = Target("worker", "amd64", "10.0.0.2", "new-files", "tarball", "payload", "new", 0, 9, "")

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from recipes.agent.protocol import facts
-from recipes.agent.protocol.descent import Head
-from recipes.agent.protocol.facts import REVOKED, Topic
-from recipes.agent.protocol.generation import Generation, Lineage
+from nodebake.protocol import facts
+from nodebake.protocol.descent import Head
+from nodebake.protocol.facts import REVOKED, Topic
+from nodebake.protocol.generation import Generation, Lineage
 
 
 def child(parent: Head, number: int, admin: str = "", *, after: Head | None = None) -> Head:

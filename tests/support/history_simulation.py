@@ -18,15 +18,15 @@ from typing import Any
 import pyrage
 import pytest
 
-from recipes.agent.protocol import consent, descent
-from recipes.agent.protocol.descent import Head
-from recipes.agent.protocol.errors import UpdateError
-from recipes.agent.protocol.rollout import TRANSITIONS, Rollout, RolloutState, Trigger
-from recipes.agent.update import transitions
-from recipes.credentials import encryption
-from recipes.tasks import history
-from recipes.tasks.commands import main
-from recipes.util.errors import BakeError
+from nodebake.agent.update import transitions
+from nodebake.builder.credentials import encryption
+from nodebake.builder.tasks import history
+from nodebake.builder.tasks.commands import main
+from nodebake.builder.util.errors import BakeError
+from nodebake.protocol import consent, descent
+from nodebake.protocol.descent import Head
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.rollout import TRANSITIONS, Rollout, RolloutState, Trigger
 from tests.support import samples
 from tests.support.build_host import FILE, Host
 

@@ -8,11 +8,11 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 
-from recipes.artifacts import seed
-from recipes.artifacts.operating_system import installer
-from recipes.credentials import store
-from recipes.formats import signed_tarball
-from recipes.model.cluster import Cluster, Node
+from nodebake.builder.artifacts import seed
+from nodebake.builder.artifacts.operating_system import installer
+from nodebake.builder.credentials import store
+from nodebake.builder.formats import signed_tarball
+from nodebake.builder.model.cluster import Cluster, Node
 
 LIFE = store.Life(datetime.now(UTC) - timedelta(days=1), datetime.now(UTC) + timedelta(days=1))
 

@@ -22,12 +22,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 from secrets import randbelow
 
-from recipes.artifacts import served_images
-from recipes.artifacts.node import content_users
-from recipes.credentials import certificates, store, tokens
-from recipes.model.cluster import Cluster, Node, Role
-from recipes.model.files import File
-from recipes.render import objects, overlays
+from nodebake.builder.artifacts import served_images
+from nodebake.builder.artifacts.node import content_users
+from nodebake.builder.credentials import certificates, store, tokens
+from nodebake.builder.model.cluster import Cluster, Node, Role
+from nodebake.builder.model.files import File
+from nodebake.builder.render import objects, overlays
 from tests.support import samples
 
 IMAGES = {"pause": "registry.k8s.io/pause:3.10.2", "coredns": "registry.k8s.io/coredns/coredns:v1.14.6"}
@@ -114,7 +114,7 @@ class Layout:
             link.unlink(missing_ok=True)
             link.symlink_to(shutil.which(program, path=f"{binaries}:{os.environ['PATH']}") or program)
         # There is no payload with a Python of its own.
-        command = f'#!/bin/sh\nexec {sys.executable} -BI {self.path(overlays.CURRENT)}/agent "$@"\n'
+        command = f'#!/bin/sh\nexec {sys.executable} -BI {self.path(overlays.CURRENT)}/nodebake/agent "$@"\n'
         self.path("/usr/local/bin/nodebake").write_text(command)
         for unit in self.path("/etc/systemd/system").glob("*.service"):
             for name, source in re.findall(r"^LoadCredential=(.*):(.*)$", unit.read_text(), re.MULTILINE):

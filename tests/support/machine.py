@@ -13,14 +13,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.cli import main as cli
-from recipes.agent.host import files
-from recipes.agent.host.system import System
-from recipes.agent.install import main
-from recipes.agent.install.artifact import Artifact
-from recipes.agent.install.preflight import PROGRAMS
-from recipes.agent.protocol.paths import CURRENT_PAYLOAD, FIRST_BOOT, INSTALLED, PAYLOAD_MOUNTS
-from recipes.agent.status import etcd_disk
+from nodebake.agent.cli import main as cli
+from nodebake.agent.host import files
+from nodebake.agent.host.system import System
+from nodebake.agent.install import main
+from nodebake.agent.install.artifact import Artifact
+from nodebake.agent.install.preflight import PROGRAMS
+from nodebake.agent.status import etcd_disk
+from nodebake.protocol.paths import CURRENT_PAYLOAD, FIRST_BOOT, INSTALLED, PAYLOAD_MOUNTS
 
 Files = Mapping[str, str | Path]  # path on the machine -> content, or target of a symbolic link
 UNITS = "/etc/systemd/system"

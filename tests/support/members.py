@@ -14,10 +14,10 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
-from recipes.agent.etcd.client import Credentials, Etcd, EtcdError
-from recipes.agent.host.files import write_atomic
-from recipes.agent.protocol import paths
-from recipes.model.cluster import Cluster
+from nodebake.agent.etcd.client import Credentials, Etcd, EtcdError
+from nodebake.agent.host.files import write_atomic
+from nodebake.builder.model.cluster import Cluster
+from nodebake.protocol import paths
 from tests.support.layout import Layout
 from tests.support.layout import Running as Process
 from tests.support.plane import eventually

@@ -20,14 +20,14 @@ from pathlib import Path
 from typing import Any, TypeVar
 from unittest import mock
 
-from recipes.agent.etcd import client as etcd
-from recipes.agent.host import systemd
-from recipes.agent.host.system import System
-from recipes.agent.host.systemd import Unit
-from recipes.agent.kube import api_servers
-from recipes.agent.protocol import paths
-from recipes.agent.status import collect, endpoints, health
-from recipes.agent.status.network import checks, probes, settings, topology
+from nodebake.agent.etcd import client as etcd
+from nodebake.agent.host import systemd
+from nodebake.agent.host.system import System
+from nodebake.agent.host.systemd import Unit
+from nodebake.agent.kube import api_servers
+from nodebake.agent.status import collect, endpoints, health
+from nodebake.agent.status.network import checks, probes, settings, topology
+from nodebake.protocol import paths
 
 _T = TypeVar("_T")
 _ROOT = Path(__file__).parents[2]

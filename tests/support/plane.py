@@ -32,22 +32,22 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from recipes.agent.controller import bootstrap_tokens, csr_approver, csr_rules, object_record
-from recipes.agent.controller import inventory_configmap as record
-from recipes.agent.controller.node_labels import MARKER
-from recipes.agent.host.files import write_atomic
-from recipes.agent.kube import client_certificates
-from recipes.agent.kube.client import MERGE, Api, ApiError
-from recipes.agent.kube.resources import CONFIG_MAPS, NODES
-from recipes.agent.protocol.generation import Generation, Lineage
-from recipes.agent.protocol.types import Json
-from recipes.artifacts import node as nodes
-from recipes.artifacts.charts import Package
-from recipes.artifacts.payload import BuiltPayload
-from recipes.credentials import store
-from recipes.model.cluster import Cluster, Node
-from recipes.render import overlays
-from recipes.util.hashing import sha256_of
+from nodebake.agent.controller import bootstrap_tokens, csr_approver, csr_rules, object_record
+from nodebake.agent.controller import inventory_configmap as record
+from nodebake.agent.controller.node_labels import MARKER
+from nodebake.agent.host.files import write_atomic
+from nodebake.agent.kube import client_certificates
+from nodebake.agent.kube.client import MERGE, Api, ApiError
+from nodebake.agent.kube.resources import CONFIG_MAPS, NODES
+from nodebake.builder.artifacts import node as nodes
+from nodebake.builder.artifacts.charts import Package
+from nodebake.builder.artifacts.payload import BuiltPayload
+from nodebake.builder.credentials import store
+from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.builder.render import overlays
+from nodebake.builder.util.hashing import sha256_of
+from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.types import Json
 from tests.support.layout import IMAGES, Layout, Running
 
 CLIENT = csr_rules.CLIENT_SIGNER

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from recipes.util.progress import Advance, Unit
+from nodebake.builder.util.progress import Advance, Unit
 
 
 @dataclass

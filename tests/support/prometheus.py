@@ -9,7 +9,7 @@ from typing import Any
 
 import yaml
 
-from recipes.util.portable_yaml import LOADER
+from nodebake.builder.util.portable_yaml import LOADER
 from tests.support import upstream
 from tests.support.runbook import DOCS
 

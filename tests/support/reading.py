@@ -19,8 +19,8 @@ from typing import Any
 import yaml
 from cryptography import x509
 
-from recipes.model.files import File
-from recipes.util import portable_yaml
+from nodebake.builder.model.files import File
+from nodebake.builder.util import portable_yaml
 
 YAML = re.compile(r"/etc/(kubernetes|nodebake/objects)/.*\.(yaml|conf)|(user|meta)-data|network-config")
 INI = re.compile(r"/etc/systemd/.*\.(service|timer|conf)")

@@ -7,11 +7,11 @@ from dataclasses import asdict
 from pathlib import Path
 from unittest.mock import patch
 
-from recipes.agent.controller.inventory import read_artifact
-from recipes.agent.kube.resources import CONFIG_MAPS
-from recipes.agent.protocol.rollout import CONFIG_MAP, Rollout, Trigger
-from recipes.agent.update import removals, transitions
-from recipes.agent.update.removal_plan import RemovalPlan
+from nodebake.agent.controller.inventory import read_artifact
+from nodebake.agent.kube.resources import CONFIG_MAPS
+from nodebake.agent.update import removals, transitions
+from nodebake.agent.update.removal_plan import RemovalPlan
+from nodebake.protocol.rollout import CONFIG_MAP, Rollout, Trigger
 from tests.support.plane import Stand
 
 

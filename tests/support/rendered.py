@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from recipes.model.cluster import Cluster, Node
+from nodebake.builder.model.cluster import Cluster, Node
 from tests.support.layout import node_files, payload
 
 

@@ -6,11 +6,11 @@ import json
 from pathlib import Path
 from xml.etree import ElementTree
 
-from recipes.sources import records
-from recipes.tasks.context import Build
-from recipes.tasks.prepare import prepare_build
-from recipes.tasks.steps.report import Report
-from recipes.util import atomic
+from nodebake.builder.sources import records
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.prepare import prepare_build
+from nodebake.builder.tasks.steps.report import Report
+from nodebake.builder.util import atomic
 from tests.support.build_host import Host, lock_openssl
 
 ZONES = """\

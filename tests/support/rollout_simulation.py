@@ -12,12 +12,15 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from recipes.agent.protocol import versions
-from recipes.agent.protocol.errors import UpdateError
-from recipes.agent.protocol.generation import Generation, Lineage
-from recipes.agent.protocol.manifest import Manifest, OsTarget, Target
-from recipes.agent.protocol.restarts import Impact
-from recipes.agent.protocol.rollout import (
+from nodebake.agent.update import assessment, scheduler, transitions
+from nodebake.agent.update.activation import Action, Activation, ActivationPhase
+from nodebake.agent.update.assessment import LocalState
+from nodebake.protocol import versions
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.manifest import Manifest, OsTarget, Target
+from nodebake.protocol.restarts import Impact
+from nodebake.protocol.rollout import (
     TRANSITIONS,
     Assignment,
     MachineReport,
@@ -26,10 +29,7 @@ from recipes.agent.protocol.rollout import (
     RolloutState,
     WaitingFor,
 )
-from recipes.agent.protocol.rotation import CA, Keys, RotationStep
-from recipes.agent.update import assessment, scheduler, transitions
-from recipes.agent.update.activation import Action, Activation, ActivationPhase
-from recipes.agent.update.assessment import LocalState
+from nodebake.protocol.rotation import CA, Keys, RotationStep
 
 TICK_S = 10
 TIMEOUT_S = 60

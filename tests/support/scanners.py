@@ -12,8 +12,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from recipes.sources.binaries import MODULES
-from recipes.sources.golang import COMPILER_FLAGS, find_go
+from nodebake.builder.sources.binaries import MODULES
+from nodebake.builder.sources.golang import COMPILER_FLAGS, find_go
 from tests.support.needs import unavailable
 
 DATE = "2026-01-01T00:00:00Z"

@@ -6,7 +6,7 @@ import base64
 from collections.abc import Iterator
 from functools import cache
 
-from recipes.credentials import pki, store
+from nodebake.builder.credentials import pki, store
 
 PASSWORD = "long-enough-password"
 

@@ -11,10 +11,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from recipes.sources.build_host import BuildHost
-from recipes.sources.retries import RetryPolicy
-from recipes.util.progress import Advance, Unit
-from recipes.util.statefile import StateFile
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.retries import RetryPolicy
+from nodebake.builder.util.progress import Advance, Unit
+from nodebake.builder.util.statefile import StateFile
 
 
 class RecordedProgress:

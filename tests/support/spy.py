@@ -54,5 +54,5 @@ def spy(folder: Path) -> Callable[[str, tuple[Any, ...]], None]:
 if __name__ == "__main__":
     sys.addaudithook(spy(Path(sys.argv[1])))
     sys.argv = ["doit", *sys.argv[2:]]
-    sys.path[0] = ""
+    sys.path[0] = str(Path.cwd() / "recipes")
     runpy.run_module("doit", run_name="__main__", alter_sys=True)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from recipes.checks.secret_placement import ROLES, TABLE, Kind
-from recipes.credentials.profiles import AUTHORITIES, PROFILES, Holder
-from recipes.model.cluster import SCALES
-from recipes.model.sizing import (
+from nodebake.builder.checks.secret_placement import ROLES, TABLE, Kind
+from nodebake.builder.credentials.profiles import AUTHORITIES, PROFILES, Holder
+from nodebake.builder.model.cluster import SCALES
+from nodebake.builder.model.sizing import (
     MACHINES,
     NODE_OBJECT,
     SIZES,

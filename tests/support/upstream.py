@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from recipes.sources.components import load_components
-from recipes.sources.golang import COMPILER_FLAGS, find_go
-from recipes.util.installation import PROJECT
-from recipes.util.locks import locked
+from nodebake.builder.sources.components import load_components
+from nodebake.builder.sources.golang import COMPILER_FLAGS, find_go
+from nodebake.builder.util.installation import PROJECT
+from nodebake.builder.util.locks import locked
 from tests.support.needs import unavailable
 
 _ROOT = Path(__file__).parents[2]
@@ -90,7 +90,9 @@ def kubernetes_program(main: Path) -> Path:
     assert kubernetes is not None
     tags = ",".join(kubernetes.tags)  # with other tags, Go cannot reuse the packages that it compiled for Kubernetes
     with tempfile.TemporaryDirectory() as temporary:
-        module = shutil.copytree(_ROOT / "recipes/sources/modules/kubernetes", Path(temporary) / "module")
+        module = shutil.copytree(
+            _ROOT / "recipes/nodebake/builder/sources/modules/kubernetes", Path(temporary) / "module"
+        )
         shutil.copy(main, module)
         digest = hashlib.sha256(main.read_bytes() + (module / "go.sum").read_bytes()).hexdigest()
         return _build(f"{main.stem}-{digest[:12]}", module, "-mod=mod", f"-tags={tags}", ".")

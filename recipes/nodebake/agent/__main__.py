@@ -1,4 +1,4 @@
-"""Run the agent from its folder: `/opt/nodebake/current/bin/python3.13 -BI /opt/nodebake/current/agent COMMAND`."""
+"""Run the agent from its folder, which need not be on Python's path: `python3 -BI FOLDER COMMAND`."""
 
 from __future__ import annotations
 
@@ -7,5 +7,5 @@ from importlib import import_module
 from pathlib import Path
 
 if __name__ == "__main__":
-    sys.path[0] = str(Path(__file__).resolve().parent.parent)  # makes this folder importable as the package `agent`
-    sys.exit(import_module("agent.cli.main").main())
+    sys.path[0] = str(Path(__file__).resolve().parents[2])
+    sys.exit(import_module("nodebake.agent.cli.main").main())

@@ -1,5 +1,5 @@
 """The entry point of nodebake-installer.service."""
 
-from recipes.installer.main import main
+from nodebake.installer.main import main
 
 main()

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from recipes.agent.protocol.errors import AgentError
+from nodebake.protocol.errors import AgentError
 
 _WIDTH = 79  # characters
 _BAR_WIDTH = 20

@@ -11,7 +11,7 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from recipes.installer.programs import run
+from nodebake.installer.programs import run
 
 MBR_BYTES = 512
 _UNFINISHED = b"Unfinished installation of Nodebake: "

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from recipes.agent.protocol.errors import AgentError
-from recipes.installer.programs import reported_as, run
+from nodebake.installer.programs import reported_as, run
+from nodebake.protocol.errors import AgentError
 
 _TPM = Path("/dev/tpmrm0")
 _LETTERS = "cbdefghijklnrtuv"  # see --recovery-key in systemd-cryptenroll(1)

@@ -10,10 +10,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from recipes.agent.protocol import os_image, paths
-from recipes.agent.protocol.errors import AgentError
-from recipes.installer.disks import Esp
-from recipes.installer.programs import run
+from nodebake.installer.disks import Esp
+from nodebake.installer.programs import run
+from nodebake.protocol import os_image, paths
+from nodebake.protocol.errors import AgentError
 
 _LABEL = "Nodebake"
 # If the entry in BootNext fails, the firmware starts the ISO again. This variable counts such restarts.

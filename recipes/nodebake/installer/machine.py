@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from recipes.agent.protocol.errors import AgentError
-from recipes.installer.seed import Seed
+from nodebake.installer.seed import Seed
+from nodebake.protocol.errors import AgentError
 
 _CLOCK_TOLERANCE = 3600  # seconds: certificates are valid from one hour before the build
 _SET_CLOCK = "set the clock in the firmware's setup, in UTC"

@@ -10,16 +10,16 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-from recipes.agent.protocol import os_image
-from recipes.agent.protocol.errors import AgentError
-from recipes.installer import disks, encryption, firmware, layout, passphrase, seed, writing
-from recipes.installer.console import Console
-from recipes.installer.disks import Disk, Esp
-from recipes.installer.machine import Machine
-from recipes.installer.policy import Policy
-from recipes.installer.programs import mounted, reported_as
-from recipes.installer.seed import Seed
-from recipes.installer.settings import Settings
+from nodebake.installer import disks, encryption, firmware, passphrase, seed, writing
+from nodebake.installer.console import Console
+from nodebake.installer.disks import Disk, Esp
+from nodebake.installer.machine import Machine
+from nodebake.installer.policy import Policy
+from nodebake.installer.programs import mounted, reported_as
+from nodebake.installer.seed import Seed
+from nodebake.protocol import disk_layout, os_image
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.installer_settings import Settings
 
 _BOOT_FILES = Path("/")
 _MEDIA = Path("/media")
@@ -111,7 +111,7 @@ def _scan() -> list[Disk]:
 def _policy(drives: Sequence[Disk], settings: Settings, *, reinstall: bool) -> Policy:
     link_target = settings.rule.path and os.path.realpath(settings.rule.path)
     data_disks = [os.path.realpath(device) for device in settings.data_disks]
-    return Policy(drives, settings.rule, data_disks, layout.esp_name(settings.marker), reinstall, link_target)
+    return Policy(drives, settings.rule, data_disks, disk_layout.esp_name(settings.marker), reinstall, link_target)
 
 
 def _pass_on(console: Console, esps: Sequence[Esp]) -> None:
@@ -147,18 +147,18 @@ def _install(console: Console, plan: Plan) -> None:
     target = plan.target
     marker = plan.seed.settings.marker
     slot = {name: _BOOT_FILES / name for name in os_image.SLOT_FILES}
-    esp = layout.esp_files(marker, Path(os_image.ESP_TEMPLATE), slot)
-    root = layout.root_files(plan.seed.documents, plan.seed.tarball)
+    esp = disk_layout.esp_files(marker, Path(os_image.ESP_TEMPLATE), slot)
+    root = disk_layout.root_files(plan.seed.documents, plan.seed.tarball)
     if plan.seed.payload:
-        root[layout.PAYLOAD] = plan.seed.payload
+        root[disk_layout.PAYLOAD] = plan.seed.payload
     if recipient := plan.seed.settings.recovery_recipient:
-        root[layout.NEW_RECOVERY_KEY], esp[os_image.RECOVERY_KEY] = encryption.new_recovery_key(recipient)
-    layout.write_definitions(_DEFINITIONS, marker, esp, root)
+        root[disk_layout.NEW_RECOVERY_KEY], esp[os_image.RECOVERY_KEY] = encryption.new_recovery_key(recipient)
+    disk_layout.write_definitions(_DEFINITIONS, marker, esp, root)
     size = sum(file.stat().st_size for file in (esp | root).values() if isinstance(file, Path))
 
     console.step(3, f"writing {target.path}")
     with reported_as(f"cannot write {target.path}", _CHECK_DISK), console.progress(size, target.bytes_written):
-        written = writing.write(target.path, layout.esp_name(marker), _DEFINITIONS)
+        written = writing.write(target.path, disk_layout.esp_name(marker), _DEFINITIONS)
 
     console.step(4, f"reading {target.path} back")
     with reported_as(f"cannot read {target.path} back", _CHECK_DISK), console.progress(size, target.bytes_read):

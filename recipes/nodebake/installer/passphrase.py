@@ -7,10 +7,10 @@ import re
 import subprocess
 from pathlib import Path
 
-from recipes.agent.protocol.errors import AgentError
-from recipes.installer.console import Console
-from recipes.installer.seed import COPY_AGAIN, Seed
-from recipes.installer.settings import ENCRYPTED_TARBALL, PAYLOAD
+from nodebake.installer.console import Console
+from nodebake.installer.seed import COPY_AGAIN, Seed
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.installer_settings import ENCRYPTED_TARBALL, PAYLOAD
 
 
 def unlock(console: Console, seed: Seed, target: Path) -> Seed:

@@ -6,9 +6,9 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from recipes.agent.protocol.errors import AgentError
-from recipes.installer.disks import Content, Disk
-from recipes.installer.settings import DiskRule
+from nodebake.installer.disks import Content, Disk
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.installer_settings import DiskRule
 
 _EXTERNAL = ("usb", "fc", "fcoe", "iscsi")  # such a disk may belong to somebody else, even if it is empty
 _DATA_DISK_LABEL = re.compile(r"nb-[0-9a-f]{9}")  # see render/machine.py. The device's name may have changed since

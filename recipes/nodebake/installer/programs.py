@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from recipes.agent.protocol.errors import AgentError
+from nodebake.protocol.errors import AgentError
 
 
 def run(*command: str | Path) -> str:

@@ -15,13 +15,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from recipes.agent.protocol.errors import AgentError
-from recipes.installer.disks import Content, Disk
-from recipes.installer.layout import CLOUD_INIT_DOCUMENTS
-from recipes.installer.programs import run
-from recipes.installer.settings import BOOT_FILES, Settings
+from nodebake.installer.disks import Content, Disk
+from nodebake.installer.programs import run
+from nodebake.protocol.disk_layout import CLOUD_INIT_DOCUMENTS
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.installer_settings import BOOT_FILES, VERIFIER, Settings
 
-VERIFIER = Path("/installer/first-boot")  # the installer's own copy
 COPY_AGAIN = "copy the ISO from the build host again, and restart. To check a copy there: doit verify FILE"
 _SIGNED = (*CLOUD_INIT_DOCUMENTS, "valid-for")
 _LARGEST_DOCUMENT = 4 << 20  # bytes

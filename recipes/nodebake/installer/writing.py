@@ -14,9 +14,10 @@ from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import NamedTuple
 
-from recipes.installer import disks, encryption, layout
-from recipes.installer.programs import mounted, run
-from recipes.installer.seed import Seed
+from nodebake.installer import disks, encryption
+from nodebake.installer.programs import mounted, run
+from nodebake.installer.seed import Seed
+from nodebake.protocol import disk_layout
 
 _MOUNT_POINT = Path("/written")
 _CHUNK = 1 << 20  # bytes
@@ -38,7 +39,7 @@ class Written(NamedTuple):
     esp: Partition
     root: Partition
 
-    def read_back(self, esp: layout.Files, root: layout.Files, seed: Seed) -> None:
+    def read_back(self, esp: disk_layout.Files, root: disk_layout.Files, seed: Seed) -> None:
         """Raise OSError unless the partitions have these files."""
         with self._uncached(self.esp) as device, mounted(device, "vfat", _MOUNT_POINT) as folder:
             compare(folder, esp)
@@ -47,9 +48,11 @@ class Written(NamedTuple):
             encryption.unlocked(partition) if seed.settings.recovery_recipient else nullcontext(partition) as device,
             mounted(device, "ext4", _MOUNT_POINT) as folder,
         ):
-            compare(folder, {name: root[name] for name in root if name not in (layout.TARBALL, layout.PAYLOAD)})
+            compare(
+                folder, {name: root[name] for name in root if name not in (disk_layout.TARBALL, disk_layout.PAYLOAD)}
+            )
             # The tarball may not fit into memory, so its copy came from the drive, and needs its own verification.
-            if not seed.is_own_tarball(folder / layout.TARBALL, seed.payload and folder / layout.PAYLOAD):
+            if not seed.is_own_tarball(folder / disk_layout.TARBALL, seed.payload and folder / disk_layout.PAYLOAD):
                 raise OSError("node.tar differs from the original")
 
     def commit(self) -> None:
@@ -69,7 +72,7 @@ class Written(NamedTuple):
 
 
 def write(device: str, owner: str, definitions: Path) -> Written:
-    """Overwrite a disk with the partitions from layout.write_definitions(), or raise OSError."""
+    """Overwrite a disk with the partitions from disk_layout.write_definitions(), or raise OSError."""
     mark = disks.unfinished_mark(owner)
     _replace_mbr(device, mark)
     # Discarding would remove the mark. In an initrd, the default root is /sysroot.

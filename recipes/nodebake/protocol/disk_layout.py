@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from recipes.agent.protocol import os_image, paths
+from nodebake.protocol import os_image, paths
 
 Files = dict[str, bytes | Path]  # path in a partition -> content, or the file to copy
 

@@ -6,13 +6,14 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from recipes.agent.protocol import os_image
+from nodebake.protocol import os_image
 
 ARCHIVE = "installer.img"
 BOOT_FILES = (*os_image.SLOT_FILES, ARCHIVE)  # the media's GRUB puts them into the root folder of the initrd
 # A seed with a passphrase has these files in place of node.tar. The tarball has no payload, so it fits into memory.
 ENCRYPTED_TARBALL = "node.tar.age"
 PAYLOAD = "payload.img"  # not on thin media
+VERIFIER = "/installer/first-boot"  # the installer's own copy
 SMALLEST_DISK = 8 << 30  # bytes
 
 

@@ -24,7 +24,7 @@ from typing import NamedTuple
 from . import paths
 from .daemons import BALANCER, CONTENT, CONTROLLER, METRICS, NETWORK_POLICIES, enabled_units
 
-AGENT = f"{paths.CURRENT_PAYLOAD}/agent"
+AGENT = f"{paths.CURRENT_PAYLOAD}/nodebake"
 _UNITS = "/etc/systemd/system"
 _API_SERVER = "kube-apiserver.service"
 

@@ -1,4 +1,4 @@
-"""The state of the cluster's shared keys. recipes/credentials/rotation.py explains the three steps of a rotation."""
+"""The state of the cluster's shared keys. builder/credentials/rotation.py explains the three steps of a rotation."""
 
 from __future__ import annotations
 

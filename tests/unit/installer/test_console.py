@@ -2,8 +2,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from recipes.agent.protocol.errors import AgentError
-from recipes.installer.console import Console, progress_line
+from nodebake.installer.console import Console, progress_line
+from nodebake.protocol.errors import AgentError
 
 
 def test_each_console_shows_an_error_once_and_without_control_characters(tmp_path: Path) -> None:

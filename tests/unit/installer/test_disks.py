@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from recipes.installer import disks
-from recipes.installer.disks import Content
+from nodebake.installer import disks
+from nodebake.installer.disks import Content
 
 BLANK = "echo label: gpt | sfdisk disk"
 

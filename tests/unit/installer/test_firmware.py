@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.host.firmware import confirm_start
-from recipes.agent.host.system import System
-from recipes.agent.protocol import paths
-from recipes.agent.protocol.errors import AgentError
-from recipes.installer import firmware
-from recipes.installer.disks import Esp
+from nodebake.agent.host.firmware import confirm_start
+from nodebake.agent.host.system import System
+from nodebake.installer import firmware
+from nodebake.installer.disks import Esp
+from nodebake.protocol import paths
+from nodebake.protocol.errors import AgentError
 
 ESP = Esp("/dev/sda", 1, "0f0e0d0c-0000-4000-8000-000000000001")
 LISTING = f"""\

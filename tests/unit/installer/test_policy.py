@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from recipes.agent.protocol.errors import AgentError
-from recipes.installer.disks import Content, Disk
-from recipes.installer.policy import Policy
-from recipes.installer.settings import DiskRule
+from nodebake.installer.disks import Content, Disk
+from nodebake.installer.policy import Policy
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.installer_settings import DiskRule
 
 GIB = 1 << 30
 LINK = "/dev/disk/by-id/"

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from recipes.agent.protocol.errors import AgentError
-from recipes.artifacts.seed import FIRST_BOOT
-from recipes.installer import seed
-from recipes.installer.machine import Machine
-from recipes.installer.settings import BOOT_FILES
-from recipes.render import overlays
+from nodebake.builder.artifacts.seed import FIRST_BOOT
+from nodebake.builder.render import overlays
+from nodebake.installer import seed
+from nodebake.installer.machine import Machine
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.installer_settings import BOOT_FILES
 from tests.support import artifacts
 from tests.support.cluster_files import cluster, load, node
 from tests.support.installer import seed_documents

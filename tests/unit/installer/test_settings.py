@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from recipes.artifacts.operating_system import installer
-from recipes.installer.settings import DiskRule, Settings
+from nodebake.builder.artifacts.operating_system import installer
+from nodebake.protocol.installer_settings import DiskRule, Settings
 from tests.support import artifacts
 from tests.support.cluster_files import cluster, errors, load, node
 

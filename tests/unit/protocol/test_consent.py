@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from recipes.agent.protocol import consent
-from recipes.agent.protocol.rollout import TRANSITIONS, Rollout, RolloutState, Trigger
-from recipes.agent.update import transitions
+from nodebake.agent.update import transitions
+from nodebake.protocol import consent
+from nodebake.protocol.rollout import TRANSITIONS, Rollout, RolloutState, Trigger
 
 NAMED = {"Secret shop/login": "uid", "Helm release shop/database": "", "etcd member 10.0.0.3": ""}
 STARTED = transitions.confirm(transitions.start(Rollout("last", 7, 1.0, 10, 60), 0), NAMED, 100)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from recipes.agent.protocol.descent import Head, artifact_refusal, bundle_refusal, combine, describe, refusal
-from recipes.agent.protocol.facts import FIXED, REVOKED, Topic
+from nodebake.protocol.descent import Head, artifact_refusal, bundle_refusal, combine, describe, refusal
+from nodebake.protocol.facts import FIXED, REVOKED, Topic
 from tests.support.generations import ADOPTION, FIRST, FORK, NEWEST, REKEYED, child
 
 ID = NEWEST.generation.digest

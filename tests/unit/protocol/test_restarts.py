@@ -17,15 +17,15 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.protocol import paths, restarts
-from recipes.agent.protocol.daemons import enabled_units
-from recipes.agent.protocol.restarts import Content, Files
-from recipes.artifacts import payload
-from recipes.credentials import rotation, store
-from recipes.model.cluster import Cluster, Registry
-from recipes.model.machine import MachineSettings, OperatorFile
-from recipes.model.settings import Settings
-from recipes.render import overlays
+from nodebake.builder.artifacts import payload
+from nodebake.builder.credentials import rotation, store
+from nodebake.builder.model.cluster import Cluster, Registry
+from nodebake.builder.model.machine import MachineSettings, OperatorFile
+from nodebake.builder.model.settings import Settings
+from nodebake.builder.render import overlays
+from nodebake.protocol import paths, restarts
+from nodebake.protocol.daemons import enabled_units
+from nodebake.protocol.restarts import Content, Files
 from tests.conftest import ROOT
 from tests.support import artifacts, samples
 
@@ -281,7 +281,7 @@ class Module:
 def read_module(name: str) -> Module:
     file = ROOT / f"{name.replace('.', '/')}.py"
     module = Module(set(), set(), set())
-    if not file.exists() or name.removeprefix("recipes.agent.").startswith(STATELESS):
+    if not file.exists() or name.removeprefix("nodebake.agent.").startswith(STATELESS):
         return module
     source = file.read_text()
     module.variables.update(re.findall(r'os\.environ(?:\[|\.get\()["\'](\w+)', source))
@@ -305,7 +305,7 @@ def agent_code(files: Files) -> Iterator[tuple[str, Module]]:
     programs = dict(re.findall(r'add_program\(\s*"([\w-]+)",\s*"([\w.]+):', parser))
     for unit in enabled_units("\n".join(files)):
         commands = re.findall(rf"^Exec.*{paths.NODEBAKE} ([\w-]+)", files[f"{UNITS}/{unit}"].text, re.MULTILINE)
-        waiting = {f"recipes.agent.{programs[command]}" for command in commands}
+        waiting = {f"nodebake.agent.{programs[command]}" for command in commands}
         visited = set()
         while waiting:
             name = waiting.pop()

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.protocol import manifest
-from recipes.agent.protocol.generation import Generation, Lineage
-from recipes.agent.protocol.rollout import (
+from nodebake.protocol import manifest
+from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.rollout import (
     TRANSITIONS,
     Assignment,
     MachineReport,
@@ -21,9 +21,9 @@ from recipes.agent.protocol.rollout import (
     Trigger,
     WaitingFor,
 )
-from recipes.agent.protocol.rotation import CA, Keys, RotationStep
+from nodebake.protocol.rotation import CA, Keys, RotationStep
 
-PAGE = Path(__file__).parents[4] / "recipes/docs/explanation/rollouts.md"
+PAGE = Path(__file__).parents[3] / "recipes/docs/explanation/rollouts.md"
 
 
 def test_the_diagram_equals_the_table_of_transitions() -> None:

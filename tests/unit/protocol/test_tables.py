@@ -7,7 +7,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from recipes.agent.protocol.tables import lay_out, table
+from nodebake.protocol.tables import lay_out, table
 
 WORDS = st.integers(1, 100).map(lambda length: ("ab-" * 40)[:length])
 CELLS = st.lists(WORDS, max_size=3).map(" ".join)

@@ -6,9 +6,9 @@ from contextlib import nullcontext
 
 import pytest
 
-from recipes.agent.protocol import versions
-from recipes.agent.protocol.errors import UpdateError
-from recipes.agent.update import preflight
+from nodebake.agent.update import preflight
+from nodebake.protocol import versions
+from nodebake.protocol.errors import UpdateError
 
 OLD = {"kubernetes": "v1.36.8", "etcd": "v3.6.5", "runc": "v1.5.1", "dnsDomain": "cluster.local"}
 

@@ -8,13 +8,14 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from nodebake.protocol import descent, paths
+from nodebake.protocol.daemons import FIRST_BOOT_UNIT
+from nodebake.protocol.errors import UsageError
+from nodebake.protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
+
 from ..host.files import write_atomic
 from ..host.system import System
 from ..install import transient_unit
-from ..protocol import descent, paths
-from ..protocol.daemons import FIRST_BOOT_UNIT
-from ..protocol.errors import UsageError
-from ..protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
 from ..status import cluster_objects
 
 log = logging.getLogger(__name__)

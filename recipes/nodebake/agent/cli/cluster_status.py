@@ -16,13 +16,14 @@ from dataclasses import asdict, dataclass
 from enum import StrEnum
 from pathlib import Path
 
+from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.tables import table
+from nodebake.protocol.types import Json
+
 from ..host.system import System
 from ..kube.as_node import is_ready
 from ..kube.client import ApiError
 from ..kube.resources import NODES
-from ..protocol.exit_codes import ExitCode
-from ..protocol.tables import table
-from ..protocol.types import Json
 from ..update import machine_list
 from ..update.scheduler import abbreviate
 from .requirements import local_content_service

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from nodebake.protocol import paths
+
 from ..etcd import backups, maintenance
 from ..etcd import client as etcd
 from ..etcd.member.recover import recover as recover_cluster
 from ..host import identity
 from ..host.system import System
-from ..protocol import paths
 from .requirements import require_etcd_key
 
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from nodebake.protocol.tables import table
+
 from ..content import images
-from ..protocol.tables import table
 from .requirements import local_content_service
 
 

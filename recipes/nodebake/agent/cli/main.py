@@ -10,9 +10,10 @@ import sys
 from collections.abc import Sequence
 from importlib import import_module
 
+from nodebake.protocol.errors import AgentError, InstallError
+from nodebake.protocol.exit_codes import ExitCode
+
 from ..host.log import configure
-from ..protocol.errors import AgentError, InstallError
-from ..protocol.exit_codes import ExitCode
 from . import parser
 
 log = logging.getLogger(__name__)

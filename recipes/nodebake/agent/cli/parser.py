@@ -14,8 +14,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from nodebake.protocol import paths
+
 from ..host.log import DEBUG_VARIABLE
-from ..protocol import paths
 from . import version
 
 _DEBUG_HELP = f"also log debug messages and tracebacks, like {DEBUG_VARIABLE}=1"

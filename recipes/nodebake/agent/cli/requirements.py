@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from nodebake.protocol.errors import UsageError
+
 from ..content.client import Client, local_client
-from ..protocol.errors import UsageError
 
 
 def local_content_service(timeout_s: float = 3600) -> Client:

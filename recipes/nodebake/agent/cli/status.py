@@ -10,11 +10,12 @@ import os
 from datetime import UTC, datetime
 from pathlib import Path
 
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.exit_codes import ExitCode
+
 from ..host import systemd
 from ..host.system import System
 from ..kube.client import ApiError
-from ..protocol.errors import AgentError
-from ..protocol.exit_codes import ExitCode
 from ..status import collect, node_condition, terminal
 from ..status.health import find_problems
 from ..status.network import checks as network_checks

@@ -7,8 +7,9 @@ import signal
 import sys
 from pathlib import Path
 
-from ..protocol.errors import UsageError
-from ..protocol.exit_codes import ExitCode
+from nodebake.protocol.errors import UsageError
+from nodebake.protocol.exit_codes import ExitCode
+
 from ..update import progress
 from .requirements import local_content_service
 

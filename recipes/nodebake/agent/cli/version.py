@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..protocol import paths
+from nodebake.protocol import paths
 
 VERSION = "0.1.0"  # a test compares it with pyproject.toml, which is not on the machines
 

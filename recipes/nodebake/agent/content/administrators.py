@@ -12,9 +12,10 @@ import ssl
 from contextlib import closing
 from http import HTTPStatus
 
+from nodebake.protocol.administrators import ADMIN_BINDING
+from nodebake.protocol.daemons import API_PORT
+
 from ..kube.client import ApiError, Connection
-from ..protocol.administrators import ADMIN_BINDING
-from ..protocol.daemons import API_PORT
 from .store import RequestError
 
 log = logging.getLogger(__name__)

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from ..protocol import image_catalog
-from ..protocol.image_archive import Span, parts_at
+from nodebake.protocol import image_catalog
+from nodebake.protocol.image_archive import Span, parts_at
+
 from .node_users import NodeUsers
 from .request import AccessLevel, Peer, Request
 

@@ -7,9 +7,10 @@ from http import HTTPStatus
 from pathlib import Path
 from threading import Lock
 
+from nodebake.protocol import manifest
+
 from ..host import generations
 from ..host.system import System
-from ..protocol import manifest
 from .index import FINISHED, OFFERED, STARTED
 from .request import AccessLevel, Request, Route
 from .store import Store

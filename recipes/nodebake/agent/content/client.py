@@ -13,10 +13,11 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import IO, Any
 
+from nodebake.protocol import paths
+from nodebake.protocol.daemons import CONTENT_PORT
+from nodebake.protocol.errors import AgentError
+
 from ..kube.client import Connection
-from ..protocol import paths
-from ..protocol.daemons import CONTENT_PORT
-from ..protocol.errors import AgentError
 
 log = logging.getLogger(__name__)
 

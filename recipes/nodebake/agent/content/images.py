@@ -7,11 +7,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from urllib.parse import quote
 
-from ..protocol import image_names, paths
-from ..protocol.errors import AgentError
-from ..protocol.image_archive import SAVE_AGAIN, Span, check_architectures, parts_at, read_archive
-from ..protocol.types import Json
-from ..protocol.untrusted import InvalidArchive, inflated
+from nodebake.protocol import image_names, paths
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.image_archive import SAVE_AGAIN, Span, check_architectures, parts_at, read_archive
+from nodebake.protocol.types import Json
+from nodebake.protocol.untrusted import InvalidArchive, inflated
+
 from .client import Client
 from .index import LOSS_MARKER, parse_entries
 from .store import IMAGE

@@ -11,10 +11,11 @@ from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
+from nodebake.protocol import paths
+from nodebake.protocol.daemons import CONTENT_PORT
+
 from ..host.connections import Limits
 from ..kube import api_servers
-from ..protocol import paths
-from ..protocol.daemons import CONTENT_PORT
 from . import administrators
 from .baked_images import BakedImages
 from .bundles import BundleList, send_generation

@@ -18,11 +18,12 @@ from http import HTTPStatus
 from itertools import islice
 from urllib.parse import urlencode
 
-from ..protocol import image_names
-from ..protocol.daemons import CONTENT_PORT
-from ..protocol.image_archive import OCI, architecture_of, check_architectures
-from ..protocol.types import Json
-from ..protocol.untrusted import InvalidArchive
+from nodebake.protocol import image_names
+from nodebake.protocol.daemons import CONTENT_PORT
+from nodebake.protocol.image_archive import OCI, architecture_of, check_architectures
+from nodebake.protocol.types import Json
+from nodebake.protocol.untrusted import InvalidArchive
+
 from .baked_images import BakedImages
 from .replication import Replication
 from .request import AccessLevel, Request, Route

@@ -14,12 +14,13 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import NamedTuple
 
+from nodebake.protocol import manifest
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.manifest import Manifest, Target
+from nodebake.protocol.rollout import MAX_PROBLEM_LENGTH, MachineReport, Phase, Rollout, poll_interval
+
 from ..host.crypto import decrypt
 from ..host.log import printable
-from ..protocol import manifest
-from ..protocol.errors import UpdateError
-from ..protocol.manifest import Manifest, Target
-from ..protocol.rollout import MAX_PROBLEM_LENGTH, MachineReport, Phase, Rollout, poll_interval
 from .node_users import NodeUsers
 from .request import AccessLevel, Request, Route
 from .store import RequestError, Store

@@ -14,7 +14,8 @@ from urllib.parse import parse_qsl, urlsplit
 
 from cheroot.server import HTTPRequest
 
-from ..protocol.image_archive import Span, parts_at
+from nodebake.protocol.image_archive import Span, parts_at
+
 from .store import RequestError, Store
 
 log = logging.getLogger(__name__)

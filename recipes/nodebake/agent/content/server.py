@@ -21,8 +21,9 @@ from typing import Any
 
 from cheroot.server import Gateway, HTTPConnection, HTTPRequest, HTTPServer
 
+from nodebake.protocol.administrators import ADMIN_USER
+
 from ..host.connections import ConcurrencyLimit, Input, Limits, UntrustedInput
-from ..protocol.administrators import ADMIN_USER
 from .request import AccessLevel, Peer, Request, Route, dispatch
 from .store import RequestError
 

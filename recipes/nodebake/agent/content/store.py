@@ -23,9 +23,10 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import IO, NoReturn
 
+from nodebake.protocol import paths
+from nodebake.protocol.errors import AgentError
+
 from ..host.files import rename_durably
-from ..protocol import paths
-from ..protocol.errors import AgentError
 from .client import parts_of
 from .index import Entry, Index
 

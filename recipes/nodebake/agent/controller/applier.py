@@ -27,6 +27,9 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import NoReturn
 
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.types import Json
+
 from ..host.files import write_atomic
 from ..host.log import printable
 from ..kube.backoff import KeyedBackoff, RetryLoop
@@ -34,8 +37,6 @@ from ..kube.client import Api, ApiError, is_unavailable
 from ..kube.client_certificates import Authority, Identity
 from ..kube.events import warn
 from ..kube.resources import NAMESPACE
-from ..protocol.errors import AgentError
-from ..protocol.types import Json
 from . import inventory_configmap, pending_removals
 from .apply_report import ApplyReport, compare, describe_refusal
 from .inventory import DesiredState, Inventory, file_stamps, read_artifact

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ..protocol.descent import REPAIR
+from nodebake.protocol.descent import REPAIR
+
 from .inventory import Inventory
 from .inventory_configmap import InventoryRecord
 

@@ -21,11 +21,12 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import NoReturn
 
+from nodebake.protocol.types import Json
+
 from ..kube.client import Api, ApiError
 from ..kube.informer import Informer
 from ..kube.resources import NAMESPACE, NODES
 from ..kube.workqueue import WorkQueue
-from ..protocol.types import Json
 from . import inventory_configmap
 from .applier import Applier
 from .csr_approver import FIRST_KEY

@@ -21,12 +21,13 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import NoReturn
 
+from nodebake.protocol.types import Json
+
 from ..host.log import printable
 from ..kube.client import MERGE, METADATA, Api, ApiError
 from ..kube.informer import Informer
 from ..kube.resources import NAMESPACE, NODES
 from ..kube.workqueue import WorkQueue
-from ..protocol.types import Json
 from .csr_rules import CLIENT_SIGNER, SERVING_SIGNER, Csr, Decision, TokenBinding, Verdict, decide
 from .inventory import Inventory
 

@@ -19,9 +19,10 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cryptography.x509.oid import NameOID
 
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.types import Json
+
 from ..host.log import printable
-from ..protocol.errors import AgentError
-from ..protocol.types import Json
 from .inventory import Inventory, Kubelet
 
 CLIENT_SIGNER = "kubernetes.io/kube-apiserver-client-kubelet"

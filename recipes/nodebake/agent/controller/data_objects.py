@@ -9,8 +9,9 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator
 
+from nodebake.protocol.types import Json
+
 from ..kube.client import METADATA_LIST, Api, ApiError
-from ..protocol.types import Json
 from .inventory import title
 from .server_side_apply import ServerSideApply
 

@@ -14,12 +14,13 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, Literal
 
+from nodebake.protocol.descent import Relation, relation
+from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.types import Json
+
 from ..host import generations
 from ..host.system import System
 from ..kube.resources import ROLE
-from ..protocol.descent import Relation, relation
-from ..protocol.generation import Generation, Lineage
-from ..protocol.types import Json
 
 STORAGE_LABEL = "node-restriction.kubernetes.io/storage"
 _RBAC_FILE = "00-rights.yaml"

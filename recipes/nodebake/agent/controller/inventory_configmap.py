@@ -18,9 +18,10 @@ import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from nodebake.protocol.types import Json
+
 from ..kube.client import Api, ApiError
 from ..kube.resources import CONFIG_MAPS, NAMESPACE
-from ..protocol.types import Json
 from .inventory import Inventory, parse
 
 NAME = "nodebake-inventory"

@@ -14,12 +14,13 @@ from pathlib import Path
 from types import FrameType
 from typing import NoReturn
 
+from nodebake.protocol.exit_codes import ExitCode
+
 from ..kube.backoff import RetryLoop
 from ..kube.client import METADATA, METADATA_LIST, Api, ApiError
 from ..kube.client_certificates import Authority, Identity
 from ..kube.informer import Informer
 from ..kube.resources import CONFIG_MAPS, NODES
-from ..protocol.exit_codes import ExitCode
 from . import inventory_configmap, quotas
 from .applier import CONTROLLER_USER, Applier, ControllerConfig
 from .bootstrap_tokens import SECRETS, TOKEN_SELECTOR, CachedToken, TokenManager, cache_token

@@ -16,11 +16,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NoReturn
 
+from nodebake.protocol.types import Json
+
 from ..kube.client import MERGE, Api, ApiError
 from ..kube.informer import Informer
 from ..kube.resources import NODES, ROLE
 from ..kube.workqueue import WorkQueue
-from ..protocol.types import Json
 from .inventory import STORAGE_LABEL, Inventory, Kubelet
 
 log = logging.getLogger(__name__)

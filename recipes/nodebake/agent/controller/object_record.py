@@ -17,9 +17,10 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import NamedTuple
 
+from nodebake.protocol.types import Json
+
 from ..kube.client import Api, ApiError
 from ..kube.resources import CONFIG_MAPS
-from ..protocol.types import Json
 from .inventory import title
 from .inventory_configmap import pack, unpack
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from itertools import islice
 
+from nodebake.protocol import consent
+
 from ..kube.client import Api, ApiError
-from ..protocol import consent
 from . import object_record, prune
 from .charts import ledger, releases
 from .inventory import Inventory

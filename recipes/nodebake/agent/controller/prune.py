@@ -5,9 +5,10 @@ from __future__ import annotations
 import logging
 from http import HTTPStatus
 
+from nodebake.protocol.consent import RELEASE
+from nodebake.protocol.types import Json
+
 from ..kube.client import MERGE, METADATA, Api, ApiError
-from ..protocol.consent import RELEASE
-from ..protocol.types import Json
 from . import data_objects
 from .charts import ledger
 from .charts.last_revision import LastRevision

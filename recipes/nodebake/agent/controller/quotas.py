@@ -2,7 +2,7 @@
 
 Kubernetes has no quota for these kinds. So anybody with one machine's bootstrap token or certificate could create
 objects until etcd is full and refuses all writes. The controller lists machines with too many objects in a variable of
-an admission policy (recipes/render/admission.py), which refuses further writes of the listed machines.
+an admission policy (recipes/nodebake/builder/render/admission.py), which refuses further writes of the listed machines.
 
 CertificateSigningRequests count together with the PodCertificateRequests that a kubelet creates for its pods.
 kube-controller-manager deletes undecided requests after a day, and all others within two hours.
@@ -19,10 +19,11 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any, NamedTuple, NoReturn
 
+from nodebake.protocol.types import Json
+
 from ..kube.client import MERGE, Api
 from ..kube.informer import Informer
 from ..kube.workqueue import WorkQueue
-from ..protocol.types import Json
 from .csr_rules import BOOTSTRAP_USER_PREFIX, NODE_USER_PREFIX
 
 log = logging.getLogger(__name__)

@@ -11,13 +11,14 @@ from collections.abc import Callable
 from contextlib import closing
 from typing import NoReturn
 
+from nodebake.protocol.administrators import ADMIN_BINDING, ADMIN_USER
+from nodebake.protocol.facts import REVOKED, Facts, Topic
+
 from ..host import generations
 from ..host.system import System
 from ..kube.backoff import RetryLoop
 from ..kube.client import Api
 from ..kube.client_certificates import Identity
-from ..protocol.administrators import ADMIN_BINDING, ADMIN_USER
-from ..protocol.facts import REVOKED, Facts, Topic
 from .applier import ControllerConfig
 from .inventory_configmap import InventoryRecord
 

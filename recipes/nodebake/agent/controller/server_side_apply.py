@@ -5,9 +5,10 @@ from __future__ import annotations
 import logging
 from urllib.parse import quote
 
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.types import Json
+
 from ..kube.client import APPLY, METADATA, Api, ApiError
-from ..protocol.errors import AgentError
-from ..protocol.types import Json
 
 log = logging.getLogger(__name__)
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 
+from nodebake.protocol import consent
+from nodebake.protocol.rollout import CONFIG_MAP, Rollout
+
 from ..kube.client import METADATA_LIST, Api
 from ..kube.resources import CONFIG_MAPS
-from ..protocol import consent
-from ..protocol.rollout import CONFIG_MAP, Rollout
 
 # The resourceVersion of a list is etcd's current revision, unlike that of an object.
 _QUERY = {"fieldSelector": f"metadata.name={CONFIG_MAP}"}

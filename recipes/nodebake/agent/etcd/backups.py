@@ -20,9 +20,10 @@ from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from nodebake.protocol import paths
+
 from ..host.files import rename_durably, write_atomic
 from ..host.system import System
-from ..protocol import paths
 from . import database, retention
 from .client import API_SERVER, CLIENT, OWN_URL, Etcd, EtcdError, revision_of, run_tool
 from .retention import Backup

@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..protocol import paths
-from ..protocol.daemons import ETCD_CLIENT_PORT, ETCD_METRICS_PORT
-from ..protocol.errors import AgentError
+from nodebake.protocol import paths
+from nodebake.protocol.daemons import ETCD_CLIENT_PORT, ETCD_METRICS_PORT
+from nodebake.protocol.errors import AgentError
 
 log = logging.getLogger(__name__)
 

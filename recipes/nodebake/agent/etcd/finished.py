@@ -12,10 +12,11 @@ import zlib
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-from ..protocol.descent import Head
-from ..protocol.generation import Generation
-from ..protocol.rotation import Keys, RotationStep
-from ..protocol.versions import Versions
+from nodebake.protocol.descent import Head
+from nodebake.protocol.generation import Generation
+from nodebake.protocol.rotation import Keys, RotationStep
+from nodebake.protocol.versions import Versions
+
 from .client import Etcd, EtcdError
 
 _HEAD = "/nodebake/generation"  # compressed, because the facts of 5,000 machines approach etcd's limit for a value

@@ -12,12 +12,13 @@ import select
 from collections.abc import Callable
 from pathlib import Path
 
+from nodebake.protocol import paths
+from nodebake.protocol.daemons import CONTROLLER
+
 from ..host.files import write_atomic
 from ..host.system import System, run
 from ..kube.as_node import connect_as_node
 from ..kube.client import ApiError
-from ..protocol import paths
-from ..protocol.daemons import CONTROLLER
 
 log = logging.getLogger(__name__)
 

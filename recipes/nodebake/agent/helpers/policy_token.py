@@ -11,12 +11,13 @@ import shutil
 import time
 from http import HTTPStatus
 
+from nodebake.protocol import paths
+
 from ..host.files import write_atomic
 from ..host.system import System
 from ..kube.as_node import connect_as_node
 from ..kube.backoff import Backoff
 from ..kube.client import ApiError
-from ..protocol import paths
 from .wait_for_api import WaitLog
 
 _TOKEN_REQUEST = "/api/v1/namespaces/nodebake-policies/serviceaccounts/network-policies/token"  # noqa: S105 - a URL path

@@ -13,9 +13,10 @@ from pathlib import Path
 
 from cryptography import x509
 
+from nodebake.protocol import paths
+
 from ..host.files import set_link, write_atomic
 from ..kube.client_certificates import AUTHORITY, issue
-from ..protocol import paths
 from . import wait_for_api
 
 log = logging.getLogger(__name__)

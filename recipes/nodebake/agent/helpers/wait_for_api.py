@@ -16,11 +16,12 @@ from http import HTTPStatus
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from nodebake.protocol import paths
+from nodebake.protocol.daemons import API_PORT
+
 from ..kube import api_servers
 from ..kube.backoff import Backoff
 from ..kube.client import Connection, Response
-from ..protocol import paths
-from ..protocol.daemons import API_PORT
 
 log = logging.getLogger(__name__)
 

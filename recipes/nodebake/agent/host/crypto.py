@@ -8,8 +8,9 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
-from ..protocol import manifest, paths
-from ..protocol.errors import UpdateError
+from nodebake.protocol import manifest, paths
+from nodebake.protocol.errors import UpdateError
+
 from .system import run
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 
-from ..protocol import paths
+from nodebake.protocol import paths
+
 from .system import System, run
 
 log = logging.getLogger(__name__)

@@ -6,9 +6,10 @@ the copy of the cluster's generation, because a machine that is cut off cannot k
 
 from __future__ import annotations
 
-from ..protocol import paths
-from ..protocol.descent import MAX_BYTES, Head
-from ..protocol.generation import Generation
+from nodebake.protocol import paths
+from nodebake.protocol.descent import MAX_BYTES, Head
+from nodebake.protocol.generation import Generation
+
 from .files import write_atomic
 from .system import System
 

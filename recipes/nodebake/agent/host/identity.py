@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 
-from ..protocol import paths
+from nodebake.protocol import paths
+
 from . import generations
 from .system import System
 

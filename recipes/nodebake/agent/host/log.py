@@ -11,7 +11,7 @@ import logging
 import os
 import sys
 
-from ..protocol.errors import AgentError
+from nodebake.protocol.errors import AgentError
 
 AGENT_LOGGER = __name__.removesuffix(".host.log")  # the parent of the loggers of all modules
 DEBUG_VARIABLE = "NODEBAKE_DEBUG"

@@ -8,7 +8,8 @@ import struct
 from collections.abc import Iterator
 from uuid import UUID
 
-from ..protocol import paths
+from nodebake.protocol import paths
+
 from . import authenticode
 from .system import System
 

@@ -16,8 +16,9 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from ..protocol import os_image, paths
-from ..protocol.errors import UpdateError
+from nodebake.protocol import os_image, paths
+from nodebake.protocol.errors import UpdateError
+
 from . import files, secure_boot
 from .system import System, run
 

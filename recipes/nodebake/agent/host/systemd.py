@@ -6,8 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from ..protocol import paths
-from ..protocol.daemons import enabled_units
+from nodebake.protocol import paths
+from nodebake.protocol.daemons import enabled_units
+
 from .system import System, run
 
 STARTING = "is starting"

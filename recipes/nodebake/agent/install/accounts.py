@@ -10,11 +10,12 @@ import logging
 import os
 from pathlib import Path
 
+from nodebake.protocol import paths
+from nodebake.protocol.errors import InstallError
+from nodebake.protocol.exit_codes import ExitCode
+
 from ..host import files
 from ..host.system import System, run
-from ..protocol import paths
-from ..protocol.errors import InstallError
-from ..protocol.exit_codes import ExitCode
 
 log = logging.getLogger(__name__)
 

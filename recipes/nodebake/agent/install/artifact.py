@@ -6,10 +6,11 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
+from nodebake.protocol import paths
+from nodebake.protocol.daemons import enabled_units
+
 from ..host import files
 from ..host.system import System
-from ..protocol import paths
-from ..protocol.daemons import enabled_units
 
 
 @dataclass(frozen=True)

@@ -7,10 +7,11 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from nodebake.protocol import paths, restarts, versions
+from nodebake.protocol.restarts import Content, Impact
+
 from ..host import files, identity
 from ..host.system import System
-from ..protocol import paths, restarts, versions
-from ..protocol.restarts import Content, Impact
 from . import payloads, write_files
 from .artifact import Artifact
 

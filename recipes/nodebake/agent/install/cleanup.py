@@ -5,8 +5,9 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
+from nodebake.protocol import paths
+
 from ..host.system import System
-from ..protocol import paths
 
 log = logging.getLogger(__name__)
 

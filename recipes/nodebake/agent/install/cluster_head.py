@@ -10,14 +10,15 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 
+from nodebake.protocol import paths
+from nodebake.protocol.descent import Head, combine
+
 from ..content.client import Client, client_context
 from ..etcd import client as etcd
 from ..etcd import finished
 from ..host import generations, identity
 from ..host.system import System
 from ..kube import api_servers
-from ..protocol import paths
-from ..protocol.descent import Head, combine
 
 log = logging.getLogger(__name__)
 

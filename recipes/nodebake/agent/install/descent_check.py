@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from nodebake.protocol import descent, paths
+
 from ..host import generations
 from ..host.system import System
-from ..protocol import descent, paths
 from . import cluster_head
 
 

@@ -11,11 +11,12 @@ import os
 import shutil
 from typing import NamedTuple
 
+from nodebake.protocol import paths
+from nodebake.protocol.errors import InstallError
+from nodebake.protocol.exit_codes import ExitCode
+
 from ..host import files
 from ..host.system import System, run
-from ..protocol import paths
-from ..protocol.errors import InstallError
-from ..protocol.exit_codes import ExitCode
 from .payloads import UNIT_FOLDER
 
 log = logging.getLogger(__name__)

@@ -11,11 +11,12 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from nodebake.protocol import paths, restarts
+from nodebake.protocol.errors import InstallError
+from nodebake.protocol.exit_codes import ExitCode
+
 from ..host import files
 from ..host.system import System, run
-from ..protocol import paths, restarts
-from ..protocol.errors import InstallError
-from ..protocol.exit_codes import ExitCode
 from .artifact import Artifact, files_below
 from .write_files import installed_files
 

@@ -11,14 +11,15 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from nodebake.protocol import paths
+from nodebake.protocol.daemons import CONTENT, CONTROLLER
+from nodebake.protocol.errors import InstallError
+from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.restarts import HOST_UNITS, Impact
+
 from ..host import files, generations
 from ..host.identity import environment, identity
 from ..host.system import System
-from ..protocol import paths
-from ..protocol.daemons import CONTENT, CONTROLLER
-from ..protocol.errors import InstallError
-from ..protocol.exit_codes import ExitCode
-from ..protocol.restarts import HOST_UNITS, Impact
 from ..status import etcd_disk
 from ..status.first_boot import StepEvent
 from ..status.network import checks as network_checks

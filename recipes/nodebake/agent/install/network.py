@@ -14,13 +14,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from nodebake.protocol import paths
+from nodebake.protocol.errors import InstallError
+from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.restarts import DEVICE_BOUND_UNITS
+
 from ..host import files, identity
 from ..host.system import System, run
 from ..kube import api_servers
-from ..protocol import paths
-from ..protocol.errors import InstallError
-from ..protocol.exit_codes import ExitCode
-from ..protocol.restarts import DEVICE_BOUND_UNITS
 from .artifact import Artifact
 
 log = logging.getLogger(__name__)

@@ -6,9 +6,10 @@ import logging
 import subprocess
 from pathlib import Path
 
+from nodebake.protocol import paths
+
 from ..host import files
 from ..host.system import System
-from ..protocol import paths
 
 log = logging.getLogger(__name__)
 

@@ -14,12 +14,13 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
+from nodebake.protocol import paths, rotation
+from nodebake.protocol.daemons import DAEMONS
+from nodebake.protocol.errors import InstallError
+from nodebake.protocol.exit_codes import ExitCode
+
 from ..host import identity
 from ..host.system import System, run
-from ..protocol import paths, rotation
-from ..protocol.daemons import DAEMONS
-from ..protocol.errors import InstallError
-from ..protocol.exit_codes import ExitCode
 from ..status import apparmor
 from .artifact import Artifact
 

@@ -6,8 +6,9 @@ import logging
 from contextlib import suppress
 from datetime import UTC, datetime
 
+from nodebake.protocol import paths
+
 from ..host.system import System
-from ..protocol import paths
 from ..status.first_boot import STEPS, StepEvent
 
 log = logging.getLogger(__name__)

@@ -17,11 +17,12 @@ from collections.abc import Collection, Iterable
 from fnmatch import fnmatchcase
 from pathlib import Path
 
+from nodebake.protocol import paths, restarts
+from nodebake.protocol.errors import InstallError
+from nodebake.protocol.exit_codes import ExitCode
+
 from ..host import files
 from ..host.system import System
-from ..protocol import paths, restarts
-from ..protocol.errors import InstallError
-from ..protocol.exit_codes import ExitCode
 from . import payloads
 from .artifact import Artifact, copy_tree, files_below, payload_files
 from .write_files import installed_files

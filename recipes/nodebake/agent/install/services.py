@@ -8,12 +8,13 @@ from collections.abc import Callable, Collection, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
+from nodebake.protocol import paths
+from nodebake.protocol.daemons import CONTROLLER, NETWORK_POLICIES
+from nodebake.protocol.errors import InstallError
+from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.restarts import HOST_UNITS, Impact
+
 from ..host.system import System, run
-from ..protocol import paths
-from ..protocol.daemons import CONTROLLER, NETWORK_POLICIES
-from ..protocol.errors import InstallError
-from ..protocol.exit_codes import ExitCode
-from ..protocol.restarts import HOST_UNITS, Impact
 from ..status import health
 from ..status.first_boot import StepEvent
 from .progress_log import ProgressLog

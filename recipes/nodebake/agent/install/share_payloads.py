@@ -8,14 +8,15 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from nodebake.protocol import paths, payload_list
+from nodebake.protocol.errors import InstallError
+from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.payload_list import ListedPayload
+
 from ..content.client import ContentError, local_client
 from ..content.store import VOLUME
 from ..host.crypto import is_signed
 from ..host.system import System, run
-from ..protocol import paths, payload_list
-from ..protocol.errors import InstallError
-from ..protocol.exit_codes import ExitCode
-from ..protocol.payload_list import ListedPayload
 
 log = logging.getLogger(__name__)
 

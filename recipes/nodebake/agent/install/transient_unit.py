@@ -9,11 +9,12 @@ import subprocess
 import time
 from collections.abc import Sequence
 
+from nodebake.protocol import paths
+from nodebake.protocol.daemons import FIRST_BOOT_UNIT
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
+
 from ..host.system import System
-from ..protocol import paths
-from ..protocol.daemons import FIRST_BOOT_UNIT
-from ..protocol.errors import AgentError
-from ..protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
 
 log = logging.getLogger(__name__)
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 
+from nodebake.protocol import paths, versions
+from nodebake.protocol.errors import InstallError
+from nodebake.protocol.exit_codes import ExitCode
+
 from ..etcd import client as etcd
 from ..host.identity import identity
 from ..host.system import System
-from ..protocol import paths, versions
-from ..protocol.errors import InstallError
-from ..protocol.exit_codes import ExitCode
 from .artifact import Artifact
 
 EMULATION_PREFIX = "EMULATION=--emulated-version="

@@ -12,11 +12,12 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
+from nodebake.protocol import paths
+from nodebake.protocol.errors import InstallError
+from nodebake.protocol.exit_codes import ExitCode
+
 from ..host import files
 from ..host.system import System
-from ..protocol import paths
-from ..protocol.errors import InstallError
-from ..protocol.exit_codes import ExitCode
 from . import payloads
 from .artifact import Artifact
 

@@ -13,7 +13,8 @@ from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import TypeVar
 
-from ..protocol.daemons import API_PORT
+from nodebake.protocol.daemons import API_PORT
+
 from .client import Connection
 
 NAME = "kubernetes"  # in the certificate of every API server

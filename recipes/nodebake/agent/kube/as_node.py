@@ -6,9 +6,10 @@ import re
 import ssl
 from contextlib import closing
 
+from nodebake.protocol import paths
+from nodebake.protocol.types import Json
+
 from ..host.system import System
-from ..protocol import paths
-from ..protocol.types import Json
 from . import api_servers
 from .client import Connection
 

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 from urllib.parse import urlencode, urlsplit
 
-from ..protocol.errors import AgentError
-from ..protocol.types import Json
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.types import Json
 
 log = logging.getLogger(__name__)
 

@@ -17,8 +17,9 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from nodebake.protocol import paths
+
 from ..host.files import write_atomic
-from ..protocol import paths
 
 log = logging.getLogger(__name__)
 

@@ -6,8 +6,9 @@ import hashlib
 import logging
 from datetime import UTC, datetime
 
+from nodebake.protocol.types import Json
+
 from ..host.log import describe, printable
-from ..protocol.types import Json
 from .client import APPLY, Api, ApiError
 from .resources import NAMESPACE
 

@@ -10,7 +10,8 @@ from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from typing import Generic, NoReturn, TypeVar
 
-from ..protocol.types import Json
+from nodebake.protocol.types import Json
+
 from .backoff import RetryLoop
 from .client import Api, ApiError
 

@@ -19,10 +19,11 @@ from pathlib import Path
 from socketserver import ThreadingTCPServer
 from typing import Any, NoReturn
 
+from nodebake.protocol import daemons, paths
+
 from ..host.connections import ConcurrencyLimit, Limits, UntrustedInput
 from ..kube import api_servers
 from ..kube.client import Connection, Response, loopback_context
-from ..protocol import daemons, paths
 from . import access
 from .gauges import CONTENT_TYPE
 

@@ -11,15 +11,16 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 
+from nodebake.protocol import paths
+from nodebake.protocol.daemons import METRICS
+from nodebake.protocol.descent import combine
+from nodebake.protocol.rollout import Rollout, RolloutState
+
 from ..etcd import backups
 from ..etcd import client as etcd
 from ..host import generations, systemd
 from ..host.files import write_atomic
 from ..host.system import System
-from ..protocol import paths
-from ..protocol.daemons import METRICS
-from ..protocol.descent import combine
-from ..protocol.rollout import Rollout, RolloutState
 from ..status import certificates
 from ..status.certificates import Certificate
 from ..status.monitor import HealthMonitor

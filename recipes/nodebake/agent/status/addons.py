@@ -7,12 +7,13 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
 
+from nodebake.protocol import paths
+from nodebake.protocol.daemons import NETWORK_POLICIES
+
 from ..host.system import System
 from ..host.systemd import Unit
 from ..kube.as_node import connect_as_node
 from ..kube.client import ApiError
-from ..protocol import paths
-from ..protocol.daemons import NETWORK_POLICIES
 
 _READY_FIELDS = {"deployments": "readyReplicas", "daemonsets": "numberReady"}  # resource -> field in its status
 

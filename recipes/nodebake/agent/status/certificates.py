@@ -9,8 +9,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
+from nodebake.protocol import paths
+
 from ..host.system import System, run
-from ..protocol import paths
 
 WARNING_PERIOD = timedelta(days=90)  # for certificates from the artifact, which nothing renews automatically
 KUBELET_WARNING_FRACTION = 0.1  # of the lifetime; a kubelet normally renews its certificates much earlier

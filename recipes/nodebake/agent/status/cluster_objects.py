@@ -7,8 +7,9 @@ import json
 import time
 from dataclasses import dataclass, field
 
+from nodebake.protocol import paths
+
 from ..host.system import System
-from ..protocol import paths
 
 _TIMEOUT_S = 120  # maximum time for the controller to notice an artifact and apply its objects
 

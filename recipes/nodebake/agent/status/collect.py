@@ -7,6 +7,8 @@ import logging
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
 
+from nodebake.protocol import paths
+
 from ..etcd import backups
 from ..etcd import client as etcd
 from ..etcd.member import removal
@@ -16,7 +18,6 @@ from ..host.slots import RunningOs
 from ..host.system import System
 from ..host.systemd import Unit
 from ..kube import api_servers
-from ..protocol import paths
 from . import addons, apparmor, certificates, cluster_objects, endpoints, etcd_disk, first_boot, health
 from .addons import Addon
 from .certificates import Certificate

@@ -9,12 +9,13 @@ import json
 import re
 from datetime import UTC, datetime
 
+from nodebake.protocol import os_image, paths
+from nodebake.protocol.tables import table
+
 from ..host.files import write_atomic
 from ..host.identity import identity
 from ..host.log import printable
 from ..host.system import System, run
-from ..protocol import os_image, paths
-from ..protocol.tables import table
 
 _MAX_PROBLEMS = 3  # the text fits on a screen of 25 lines
 _OWN_LINK_KINDS = (None, "bond", "vlan")  # a network card has no kind. Other links belong to the pod network

@@ -17,11 +17,12 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 
+from nodebake.protocol import paths
+from nodebake.protocol.daemons import FIRST_BOOT_UNIT
+
 from ..host import systemd
 from ..host.identity import identity
 from ..host.system import System, run
-from ..protocol import paths
-from ..protocol.daemons import FIRST_BOOT_UNIT
 from . import certificates, collect, terminal
 from .redact import Redactor
 

@@ -13,13 +13,14 @@ from http import HTTPStatus
 from typing import Any
 from urllib.parse import urlsplit
 
+from nodebake.protocol import paths
+from nodebake.protocol.daemons import DAEMONS, Daemon
+
 from ..etcd.client import REPAIR_ETCD
 from ..host.system import System
 from ..kube import api_servers
 from ..kube.as_node import TIMEOUT_S, node_context, node_url
 from ..kube.client import Connection, loopback_context
-from ..protocol import paths
-from ..protocol.daemons import DAEMONS, Daemon
 
 log = logging.getLogger(__name__)
 

@@ -7,8 +7,9 @@ import os
 import time
 from pathlib import Path
 
+from nodebake.protocol import paths
+
 from ..host.system import System
-from ..protocol import paths
 
 log = logging.getLogger(__name__)
 

@@ -10,9 +10,10 @@ from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
 
+from nodebake.protocol import paths
+
 from ..host.identity import parse_time
 from ..host.system import System
-from ..protocol import paths
 
 # The steps of an installation, with their messages on the console. They begin when the artifact is accepted.
 STEPS = {

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from nodebake.protocol import paths
+
 from ..host import systemd
 from ..host.system import System
 from ..host.systemd import Unit
 from ..kube import api_servers
 from ..kube.as_node import api_server
-from ..protocol import paths
 from . import endpoints
 from .endpoints import Endpoint
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from nodebake.protocol import paths
+
 from ..host.system import System
-from ..protocol import paths
 from . import health
 from .console import Console
 

@@ -8,10 +8,11 @@ from contextlib import closing
 from datetime import datetime
 from urllib.parse import urlsplit
 
+from nodebake.protocol.types import Json
+
 from ..host.system import System
 from ..kube.as_node import node_access
 from ..kube.client import STRATEGIC_MERGE, Connection
-from ..protocol.types import Json
 from . import certificates
 from .collect import Status
 

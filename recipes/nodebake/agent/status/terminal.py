@@ -9,9 +9,10 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 
+from nodebake.protocol.tables import lay_out
+
 from ..host.identity import Machine
 from ..host.systemd import Unit
-from ..protocol.tables import lay_out
 from .certificates import Certificate
 from .collect import Status
 from .endpoints import Endpoint

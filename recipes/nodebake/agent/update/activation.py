@@ -20,13 +20,14 @@ from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 
+from nodebake.protocol import paths, versions
+from nodebake.protocol.errors import AgentError, UpdateError
+from nodebake.protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
+
 from ..host import files, identity, slots
 from ..host.system import System, run
 from ..install import rollback, transient_unit, version_check
 from ..kube.client import ApiError
-from ..protocol import paths, versions
-from ..protocol.errors import AgentError, UpdateError
-from ..protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
 from ..status import health
 from . import os_trial, renewal
 from .probe import HealthProblem, Probe
@@ -67,7 +68,7 @@ After=network-online.target
 
 [Service]
 Environment=OPENSSL_CONF=/dev/null
-ExecStart={python} -BI {folder}/agent activate
+ExecStart={python} -BI {folder}/nodebake/agent activate
 Restart=on-failure
 RestartSec=20
 """
@@ -416,7 +417,7 @@ def _may_have_upgraded_etcd(system: System, activation: Activation) -> bool:
 
 
 def _install_command(*arguments: str) -> list[str]:
-    return [sys.executable, "-BI", str(paths.OWN_PAYLOAD / "agent"), "install", *arguments]
+    return [sys.executable, "-BI", str(paths.OWN_PAYLOAD / "nodebake/agent"), "install", *arguments]
 
 
 def _install(system: System, command: Sequence[str], timeout: int) -> None:

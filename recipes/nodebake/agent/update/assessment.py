@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from ..protocol import paths, versions
-from ..protocol.manifest import Manifest
-from ..protocol.restarts import Impact
-from ..protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol import paths, versions
+from nodebake.protocol.manifest import Manifest
+from nodebake.protocol.restarts import Impact
+from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
+
 from .activation import STABLE_S, Action, Activation, ActivationPhase
 from .scheduler import NEXT_ASSIGNMENTS
 

@@ -12,17 +12,18 @@ import logging
 import time
 from typing import NamedTuple
 
+from nodebake.protocol import descent, paths, rotation
+from nodebake.protocol.descent import Head
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.rotation import Keys
+
 from ..etcd import client as etcd
 from ..etcd.finished import Finished
 from ..host import files, generations, identity
 from ..host.system import System
 from ..install import cluster_head
 from ..kube.backoff import RetryLoop
-from ..protocol import descent, paths, rotation
-from ..protocol.descent import Head
-from ..protocol.errors import UpdateError
-from ..protocol.generation import Generation, Lineage
-from ..protocol.rotation import Keys
 
 log = logging.getLogger(__name__)
 

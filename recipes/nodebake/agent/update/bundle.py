@@ -14,10 +14,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
+from nodebake.protocol import paths
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.manifest import MAX_BYTES, MEMBER_NAME, Manifest, parse
+
 from ..host.crypto import decrypt, verify_manifest
-from ..protocol import paths
-from ..protocol.errors import UpdateError
-from ..protocol.manifest import MAX_BYTES, MEMBER_NAME, Manifest, parse
 
 _SECTOR_BYTES = 2048
 _SEARCH_BYTES = 1 << 20  # the archive begins within this part of an ISO

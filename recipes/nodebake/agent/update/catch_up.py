@@ -16,6 +16,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from nodebake.protocol import paths, rotation, versions
+from nodebake.protocol.descent import Head, Relation, relation
+from nodebake.protocol.errors import AgentError, UpdateError
+from nodebake.protocol.manifest import Manifest, report_token_digest
+
 from ..content.client import Client, ContentError, client_context, local_client
 from ..content.index import FINISHED, OFFERED, STARTED, parse_entries
 from ..etcd import client as etcd
@@ -26,10 +31,6 @@ from ..host.crypto import decrypt, verify_manifest
 from ..host.system import System, run
 from ..install import cluster_head, transient_unit
 from ..kube import api_servers
-from ..protocol import paths, rotation, versions
-from ..protocol.descent import Head, Relation, relation
-from ..protocol.errors import AgentError, UpdateError
-from ..protocol.manifest import Manifest, report_token_digest
 from . import activation, behind, prepare
 
 log = logging.getLogger(__name__)

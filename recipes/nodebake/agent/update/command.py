@@ -16,6 +16,12 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+from nodebake.protocol import descent, rotation
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.manifest import Manifest, title
+from nodebake.protocol.rollout import PAUSED_STATES, Assignment, MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol.rotation import RotationStep
+
 from ..content.client import Client
 from ..content.index import REBOOT, parse_entries
 from ..etcd import backups
@@ -23,11 +29,6 @@ from ..host import identity
 from ..host.system import System
 from ..kube.backoff import RetryLoop
 from ..kube.client import ApiError
-from ..protocol import descent, rotation
-from ..protocol.errors import UpdateError
-from ..protocol.manifest import Manifest, title
-from ..protocol.rollout import PAUSED_STATES, Assignment, MachineReport, Phase, Rollout, RolloutState
-from ..protocol.rotation import RotationStep
 from . import coordinator, drain, machine_list, plan, preflight, progress, removal_plan, transitions
 from .bundle import Bundle
 from .fast_forward import FastForward

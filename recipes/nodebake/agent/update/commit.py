@@ -5,6 +5,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 
+from nodebake.protocol import consent
+from nodebake.protocol.manifest import Manifest
+from nodebake.protocol.rollout import Rollout
+
 from ..controller import inventory_configmap, stored_consent
 from ..controller.apply_report import describe_refusal
 from ..controller.charts import ledger, releases
@@ -14,9 +18,6 @@ from ..host.log import printable
 from ..host.system import System
 from ..install import cluster_head
 from ..kube.client import Api
-from ..protocol import consent
-from ..protocol.manifest import Manifest
-from ..protocol.rollout import Rollout
 from . import catch_up, key_rotation, masters, removals
 from .scheduler import abbreviate
 

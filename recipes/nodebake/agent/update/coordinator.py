@@ -14,14 +14,15 @@ from collections.abc import Iterable, Iterator
 from dataclasses import asdict, replace
 from pathlib import Path
 
+from nodebake.protocol import paths
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.manifest import Manifest, parse
+from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState, WaitingFor, poll_interval
+
 from ..content.client import Client
 from ..host.crypto import verify_manifest
 from ..host.log import printable
 from ..kube import events
-from ..protocol import paths
-from ..protocol.errors import AgentError
-from ..protocol.manifest import Manifest, parse
-from ..protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState, WaitingFor, poll_interval
 from . import commit, drain, key_rotation, scheduler
 from .rollout_configmap import OBJECT_REFERENCE, RolloutConfigMap
 from .scheduler import Observation

@@ -8,10 +8,11 @@ import time
 from collections.abc import Mapping
 from http import HTTPStatus
 
+from nodebake.protocol.types import Json
+
 from ..host.log import printable
 from ..kube.client import MERGE, METADATA_LIST, Api, ApiError
 from ..kube.resources import NAMESPACE, NODES
-from ..protocol.types import Json
 from .scheduler import MAX_WORKLOADS
 
 log = logging.getLogger(__name__)

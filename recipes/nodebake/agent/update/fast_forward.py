@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from nodebake.protocol import descent
+from nodebake.protocol.descent import Head
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.manifest import Manifest
+
 from ..etcd import finished
 from ..host import generations
 from ..host.system import System
 from ..install import cluster_head
-from ..protocol import descent
-from ..protocol.descent import Head
-from ..protocol.errors import UpdateError
-from ..protocol.manifest import Manifest
 from .bundle import Bundle
 
 

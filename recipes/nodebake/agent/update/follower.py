@@ -14,6 +14,13 @@ from pathlib import Path
 from threading import Thread
 from typing import TYPE_CHECKING, NoReturn
 
+from nodebake.protocol import paths, versions
+from nodebake.protocol.descent import Head, Relation, relation
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.manifest import Manifest, report_token
+from nodebake.protocol.restarts import Impact
+from nodebake.protocol.rollout import MAX_PROBLEM_LENGTH, MachineReport, Phase, Rollout, poll_interval
+
 from ..content.client import Client, ContentError, client_context, local_client
 from ..content.index import OFFERED, REBOOT
 from ..helpers.cluster_guard import guard_for
@@ -25,12 +32,6 @@ from ..kube import api_servers
 from ..kube.backoff import RetryLoop
 from ..kube.client import ApiError
 from ..metrics.snapshot import Snapshot
-from ..protocol import paths, versions
-from ..protocol.descent import Head, Relation, relation
-from ..protocol.errors import UpdateError
-from ..protocol.manifest import Manifest, report_token
-from ..protocol.restarts import Impact
-from ..protocol.rollout import MAX_PROBLEM_LENGTH, MachineReport, Phase, Rollout, poll_interval
 from ..status import health
 from ..status.console import Console
 from ..status.monitor import HealthMonitor

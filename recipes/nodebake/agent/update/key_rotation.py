@@ -11,15 +11,16 @@ from collections.abc import Iterator, Mapping
 from http import HTTPStatus
 from pathlib import Path
 
+from nodebake.protocol import paths
+from nodebake.protocol.rollout import MachineReport, Phase
+from nodebake.protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys, RotationStep
+from nodebake.protocol.types import Json
+
 from ..host.log import printable
 from ..kube.as_node import is_ready
 from ..kube.client import MERGE, METADATA, METADATA_LIST, Api, ApiError
 from ..kube.client_certificates import AUTHORITY
 from ..kube.resources import CONFIG_MAPS, NODES
-from ..protocol import paths
-from ..protocol.rollout import MachineReport, Phase
-from ..protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys, RotationStep
-from ..protocol.types import Json
 from .scheduler import abbreviate
 
 log = logging.getLogger(__name__)

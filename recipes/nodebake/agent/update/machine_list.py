@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import json
 
+from nodebake.protocol import paths
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.manifest import Manifest, Target
+from nodebake.protocol.rotation import Keys
+
 from ..controller import inventory
 from ..host.system import System
-from ..protocol import paths
-from ..protocol.errors import UpdateError
-from ..protocol.generation import Generation, Lineage
-from ..protocol.manifest import Manifest, Target
-from ..protocol.rotation import Keys
 
 _WORKER = Target("worker", "", "", "", "", "", "", 0, 0, "")
 

@@ -7,10 +7,11 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
+from nodebake.protocol import paths
+from nodebake.protocol.daemons import API_PORT
+
 from ..kube.client import Api
 from ..kube.client_certificates import AUTHORITY, Identity
-from ..protocol import paths
-from ..protocol.daemons import API_PORT
 
 
 @contextmanager

@@ -11,11 +11,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NoReturn
 
+from nodebake.protocol import paths
+from nodebake.protocol.errors import UpdateError
+
 from ..host import files, slots
 from ..host.slots import RunningOs
 from ..host.system import System, run
-from ..protocol import paths
-from ..protocol.errors import UpdateError
 
 log = logging.getLogger(__name__)
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from ..protocol import versions
-from ..protocol.manifest import Manifest
-from ..protocol.rollout import MachineReport, Phase
+from nodebake.protocol import versions
+from nodebake.protocol.manifest import Manifest
+from nodebake.protocol.rollout import MachineReport, Phase
+
 from .scheduler import MAX_CANARIES, abbreviate, is_drained
 
 

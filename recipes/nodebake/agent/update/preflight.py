@@ -7,15 +7,16 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 
+from nodebake.protocol import versions
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.manifest import Manifest
+from nodebake.protocol.rollout import MachineReport, Phase
+from nodebake.protocol.types import Json
+
 from ..host.system import System
 from ..kube.as_node import is_ready
 from ..kube.client import Api
 from ..kube.resources import NODES, ROLE
-from ..protocol import versions
-from ..protocol.errors import UpdateError
-from ..protocol.manifest import Manifest
-from ..protocol.rollout import MachineReport, Phase
-from ..protocol.types import Json
 from ..status import certificates
 from .scheduler import abbreviate, is_drained
 

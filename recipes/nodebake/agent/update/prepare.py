@@ -11,17 +11,18 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from nodebake.protocol import descent, paths, rotation, versions
+from nodebake.protocol.daemons import CONTENT_PORT
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.manifest import Manifest, Target
+from nodebake.protocol.restarts import Impact
+
 from ..content.client import Client, ContentError, NotFoundError
 from ..host import files, generations, identity
 from ..host.crypto import decrypt
 from ..host.system import System, run
 from ..install import cluster_head, fetch
 from ..install.main import IMPACT_PREFIX
-from ..protocol import descent, paths, rotation, versions
-from ..protocol.daemons import CONTENT_PORT
-from ..protocol.errors import UpdateError
-from ..protocol.manifest import Manifest, Target
-from ..protocol.restarts import Impact
 from . import activation, os_trial
 
 log = logging.getLogger(__name__)

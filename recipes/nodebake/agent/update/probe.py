@@ -10,13 +10,14 @@ import json
 import logging
 from typing import Any, NamedTuple
 
+from nodebake.protocol.rollout import PROBE, PROBE_LABEL
+from nodebake.protocol.types import Json
+
 from ..host import identity
 from ..host.system import System
 from ..kube.as_node import connect_as_node, is_ready
 from ..kube.client import MERGE, ApiError
 from ..kube.resources import NAMESPACE, NODES
-from ..protocol.rollout import PROBE, PROBE_LABEL
-from ..protocol.types import Json
 
 log = logging.getLogger(__name__)
 

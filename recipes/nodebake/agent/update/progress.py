@@ -9,11 +9,12 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from pathlib import Path
 
+from nodebake.protocol import paths
+from nodebake.protocol.rollout import PAUSED_STATES, Phase, Rollout, RolloutState
+from nodebake.protocol.types import Json
+
 from ..host.files import write_atomic
 from ..host.system import System
-from ..protocol import paths
-from ..protocol.rollout import PAUSED_STATES, Phase, Rollout, RolloutState
-from ..protocol.types import Json
 
 log = logging.getLogger(__name__)
 

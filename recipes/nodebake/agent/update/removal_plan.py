@@ -6,6 +6,11 @@ import json
 from collections.abc import Collection, Iterable, Mapping
 from functools import cached_property
 
+from nodebake.protocol import consent, paths
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.manifest import Manifest
+from nodebake.protocol.types import Json
+
 from ..controller import data_objects, object_record, prune, stored_consent
 from ..controller.charts import kept_data, ledger, releases
 from ..controller.charts.last_revision import LastRevision
@@ -15,10 +20,6 @@ from ..host.log import printable
 from ..host.system import System
 from ..install import cluster_head
 from ..kube.client import Api
-from ..protocol import consent, paths
-from ..protocol.errors import AgentError
-from ..protocol.manifest import Manifest
-from ..protocol.types import Json
 from . import masters
 from .bundle import Bundle
 

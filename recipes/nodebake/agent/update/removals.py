@@ -6,14 +6,15 @@ import time
 from collections.abc import Collection, Generator, Iterator
 from contextlib import suppress
 
+from nodebake.protocol import consent
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.rollout import Rollout
+
 from ..controller import data_objects, inventory_configmap, object_record, prune, stored_consent
 from ..controller.charts import ledger, releases
 from ..controller.charts.records import ReleaseRecords
 from ..controller.data_objects import DataObjects
 from ..kube.client import Api
-from ..protocol import consent
-from ..protocol.errors import AgentError
-from ..protocol.rollout import Rollout
 
 NOT_ALLOWED = "etcd was restored, or the cluster has changed, since the plan was confirmed"
 _DELETION_S = 30  # for finalizers, and for errors that pass

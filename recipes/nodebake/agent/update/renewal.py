@@ -10,14 +10,15 @@ from collections.abc import Collection
 from datetime import UTC, datetime
 from pathlib import Path
 
+from nodebake.protocol import paths
+from nodebake.protocol.daemons import NETWORK_POLICIES
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.types import Json
+
 from ..host import files, identity, systemd
 from ..host.system import System, run
 from ..kube.as_node import connect_as_node, is_ready
 from ..kube.client import ApiError
-from ..protocol import paths
-from ..protocol.daemons import NETWORK_POLICIES
-from ..protocol.errors import UpdateError
-from ..protocol.types import Json
 
 log = logging.getLogger(__name__)
 

@@ -12,12 +12,13 @@ from dataclasses import asdict, replace
 from http import HTTPStatus
 from pathlib import Path
 
+from nodebake.protocol.daemons import API_PORT
+from nodebake.protocol.rollout import CONFIG_MAP, PAUSED_STATES, Rollout
+from nodebake.protocol.types import Json
+
 from ..kube.client import Api, ApiError
 from ..kube.client_certificates import AUTHORITY, Identity
 from ..kube.resources import CONFIG_MAPS
-from ..protocol.daemons import API_PORT
-from ..protocol.rollout import CONFIG_MAP, PAUSED_STATES, Rollout
-from ..protocol.types import Json
 from . import progress, transitions
 
 log = logging.getLogger(__name__)

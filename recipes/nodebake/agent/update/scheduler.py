@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import NamedTuple
 
-from ..protocol.rollout import (
+from nodebake.protocol.rollout import (
     WORKING_STATES,
     Assignment,
     MachineReport,
@@ -18,6 +18,7 @@ from ..protocol.rollout import (
     Trigger,
     WaitingFor,
 )
+
 from . import transitions
 from .progress import describe_phase
 from .transitions import move

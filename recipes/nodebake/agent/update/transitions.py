@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
-from ..protocol import paths, rotation
-from ..protocol.errors import UpdateError
-from ..protocol.rollout import TRANSITIONS, Assignment, MachineReport, Rollout, RolloutState, Trigger, WaitingFor
-from ..protocol.rotation import RotationStep
+from nodebake.protocol import paths, rotation
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.rollout import TRANSITIONS, Assignment, MachineReport, Rollout, RolloutState, Trigger, WaitingFor
+from nodebake.protocol.rotation import RotationStep
 
 _START_AGAIN = "To update the remaining machines, run on a control plane: sudo nodebake update BUNDLE"
 

@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from recipes.agent.protocol.paths import CHARTS
-from recipes.model.cluster import Cluster, HelmChart
-from recipes.model.files import File
+from nodebake.builder.model.cluster import Cluster, HelmChart
+from nodebake.builder.model.files import File
+from nodebake.protocol.paths import CHARTS
 
 RELEASES = f"{CHARTS}/releases.json"
 

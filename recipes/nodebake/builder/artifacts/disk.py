@@ -15,19 +15,18 @@ from pathlib import Path, PurePosixPath
 from typing import IO
 from uuid import UUID, uuid5
 
-from recipes.agent.protocol import os_image
-from recipes.formats import squashfs, targz
-from recipes.installer import layout
-from recipes.model.cluster import Arch
-from recipes.model.files import File
-from recipes.sources.debian.tools import Tools
-from recipes.util.progress import Advance
+from nodebake.builder.formats import squashfs, targz
+from nodebake.builder.model.cluster import Arch
+from nodebake.builder.model.files import File
+from nodebake.builder.sources.debian.tools import Tools
+from nodebake.builder.util.progress import Advance
+from nodebake.protocol import disk_layout, os_image
 
 TOOLS = ("e2fsprogs", "fdisk", "libarchive13t64", "mtools", squashfs.PACKAGE)  # mke2fs reads tar with libarchive
 _MIB = 1 << 20
 _SECTOR = 512  # bytes
 _ESP_START = _MIB
-_ROOT_START = _ESP_START + layout.ESP_SIZE
+_ROOT_START = _ESP_START + disk_layout.ESP_SIZE
 _ROOT_SPARE = 256 * _MIB  # for the journal, and for the first start until the file system has grown
 _NAMESPACE = UUID("5d3f4c0e-8a1b-4c53-9d0a-6e6f64656261")
 # From the Discoverable Partitions Specification. systemd-repart grows the partition with this type.
@@ -90,8 +89,8 @@ def _root_size(tarball: Path) -> int:
 
 def _write_table(installation: Installation, raw: Path, tools: Tools) -> None:
     partitions = (
-        (layout.esp_name(installation.marker), "uefi", _ESP_START, layout.ESP_SIZE),
-        (layout.ROOT_NAME, _ROOT_TYPES[installation.arch], _ROOT_START, _root_size(installation.tarball)),
+        (disk_layout.esp_name(installation.marker), "uefi", _ESP_START, disk_layout.ESP_SIZE),
+        (disk_layout.ROOT_NAME, _ROOT_TYPES[installation.arch], _ROOT_START, _root_size(installation.tarball)),
     )
     script = f"label: gpt\nlabel-id: {installation.uuid('disk')}\n"
     for name, kind, start, length in partitions:
@@ -102,13 +101,13 @@ def _write_table(installation: Installation, raw: Path, tools: Tools) -> None:
 
 def _write_esp(installation: Installation, raw: Path, tools: Tools) -> None:
     partition = ("-i", f"{raw}@@{_ESP_START}")
-    geometry = ("-T", str(layout.ESP_SIZE // _SECTOR), "-h", "64", "-s", "32", "-H", str(_ESP_START // _SECTOR))
+    geometry = ("-T", str(disk_layout.ESP_SIZE // _SECTOR), "-h", "64", "-s", "32", "-H", str(_ESP_START // _SECTOR))
     tools.run("usr/bin/mformat", *partition, *geometry, "-F", "-N", installation.uuid("vfat").hex[:8], "::")
     with tempfile.TemporaryDirectory() as folder:
         unpacked = Path(folder, "image")
         template = os_image.ESP_TEMPLATE.lstrip("/")
         tools.run("usr/bin/unsquashfs", "-d", unpacked, installation.slot[os_image.IMAGE], template)
-        files = layout.esp_files(installation.marker, unpacked / template, installation.slot)
+        files = disk_layout.esp_files(installation.marker, unpacked / template, installation.slot)
         tools.run("usr/bin/mmd", *partition, *(f"::{name}" for name in _folders(files)))
         for name, content in files.items():
             source = content if isinstance(content, Path) else Path(folder, "content")
@@ -120,17 +119,17 @@ def _write_esp(installation: Installation, raw: Path, tools: Tools) -> None:
 def _write_root(installation: Installation, raw: Path, tools: Tools) -> None:
     uuid = installation.uuid("ext4")
     # By default, mke2fs chooses blocks, inodes and journal for a file system that stays as small as this one.
-    options = ["-q", "-F", "-t", "ext4", "-T", "default", "-J", "size=96", "-L", layout.ROOT_NAME, "-U", str(uuid)]
+    options = ["-q", "-F", "-t", "ext4", "-T", "default", "-J", "size=96", "-L", disk_layout.ROOT_NAME, "-U", str(uuid)]
     # The default of lazy_itable_init depends on the build host's kernel.
     options += ["-E", f"offset={_ROOT_START},hash_seed={uuid},nodiscard,lazy_itable_init=1,lazy_journal_init=1"]
     kibibytes = _root_size(installation.tarball) >> 10
     configuration = str(tools.folder / "etc/mke2fs.conf")
     with _unnamed_file(installation.tarball.parent) as archive:
-        _write_archive(layout.root_files(installation.documents, installation.tarball), archive, tools.mtime)
+        _write_archive(disk_layout.root_files(installation.documents, installation.tarball), archive, tools.mtime)
         tools.run("usr/sbin/mke2fs", *options, "-d", archive, raw, f"{kibibytes}k", MKE2FS_CONFIG=configuration)
 
 
-def _write_archive(files: layout.Files, target: Path, mtime: int) -> None:
+def _write_archive(files: disk_layout.Files, target: Path, mtime: int) -> None:
     """Write a tar archive. Its files belong to root, whereas those in a folder would belong to the building user."""
     members = [
         File(f"/{name}", data=content) if isinstance(content, bytes) else File(f"/{name}", source=content, mode=0o400)
@@ -138,12 +137,12 @@ def _write_archive(files: layout.Files, target: Path, mtime: int) -> None:
     ]
     with target.open("wb") as out:
         for folder in _folders(files):
-            mode = 0o700 if folder == PurePosixPath(layout.TARBALL).parent else 0o755
+            mode = 0o700 if folder == PurePosixPath(disk_layout.TARBALL).parent else 0o755
             out.write(targz.header(f"{folder}/", tarfile.DIRTYPE, mode, mtime=mtime))
         targz.add(members, targz.PlainStream(out), mtime=mtime)
 
 
-def _folders(files: layout.Files) -> list[PurePosixPath]:
+def _folders(files: disk_layout.Files) -> list[PurePosixPath]:
     """Return the folders of these files, each after its parent."""
     return sorted({folder for name in files for folder in PurePosixPath(name).parents[:-1]})
 

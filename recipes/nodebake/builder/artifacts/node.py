@@ -19,20 +19,29 @@ from pathlib import Path, PurePosixPath
 from types import MappingProxyType
 from typing import Any
 
-from recipes.agent.protocol import paths as agent_paths
-from recipes.agent.protocol.facts import Facts
-from recipes.agent.protocol.generation import Generation, Lineage
-from recipes.agent.protocol.manifest import report_token_digest
-from recipes.artifacts import charts, sbom
-from recipes.artifacts.payload import BuiltPayload, versions, wanted_links
-from recipes.credentials import certificates, store, tokens
-from recipes.formats import signed_tarball, targz
-from recipes.model.cluster import Arch, Cluster, HelmChart, Node, Role
-from recipes.model.distribution import Fetch
-from recipes.model.files import File
-from recipes.render import addons, machine, monitoring, network, objects, operator_objects, overlays, registries
-from recipes.util import compact_json
-from recipes.util.compact_json import Object
+from nodebake.builder.artifacts import charts, sbom
+from nodebake.builder.artifacts.payload import BuiltPayload, versions, wanted_links
+from nodebake.builder.credentials import certificates, store, tokens
+from nodebake.builder.formats import signed_tarball, targz
+from nodebake.builder.model.cluster import Arch, Cluster, HelmChart, Node, Role
+from nodebake.builder.model.distribution import Fetch
+from nodebake.builder.model.files import File
+from nodebake.builder.render import (
+    addons,
+    machine,
+    monitoring,
+    network,
+    objects,
+    operator_objects,
+    overlays,
+    registries,
+)
+from nodebake.builder.util import compact_json
+from nodebake.builder.util.compact_json import Object
+from nodebake.protocol import paths as agent_paths
+from nodebake.protocol.facts import Facts
+from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.manifest import report_token_digest
 
 HOST_KEY = "/etc/ssh/ssh_host_ed25519_key"
 ABOUT = "/etc/nodebake/node.json"

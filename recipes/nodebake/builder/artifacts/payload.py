@@ -16,22 +16,22 @@ from pathlib import Path, PurePosixPath
 from types import MappingProxyType
 from typing import Any
 
-from recipes.agent.protocol import paths as agent_paths
-from recipes.agent.protocol import restarts
-from recipes.agent.protocol import versions as agent_versions
-from recipes.agent.protocol.image_names import containerd_names
-from recipes.formats import squashfs
-from recipes.formats.targz import Entry
-from recipes.model.cluster import Arch, Cluster, Role
-from recipes.model.files import Fetched, File, Image, Origin
-from recipes.render import overlays
-from recipes.render.overlays import CURRENT
-from recipes.sources.components import components_of, load_components
-from recipes.util import atomic
-from recipes.util.errors import BakeError
-from recipes.util.hashing import sha256_of
-from recipes.util.progress import Progress
-from recipes.util.workers import CORES
+from nodebake.builder.formats import squashfs
+from nodebake.builder.formats.targz import Entry
+from nodebake.builder.model.cluster import Arch, Cluster, Role
+from nodebake.builder.model.files import Fetched, File, Image, Origin
+from nodebake.builder.render import overlays
+from nodebake.builder.render.overlays import CURRENT
+from nodebake.builder.sources.components import components_of, load_components
+from nodebake.builder.util import atomic
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import sha256_of
+from nodebake.builder.util.progress import Progress
+from nodebake.builder.util.workers import CORES
+from nodebake.protocol import paths as agent_paths
+from nodebake.protocol import restarts
+from nodebake.protocol import versions as agent_versions
+from nodebake.protocol.image_names import containerd_names
 
 INSTALL_FOLDER = "/opt/nodebake"
 UNITS = "/etc/systemd/system"

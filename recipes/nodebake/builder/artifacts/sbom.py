@@ -22,16 +22,16 @@ from uuid import UUID, uuid5
 
 from debian.debian_support import Version
 
-from recipes.agent.protocol.image_names import containerd_name, parse
-from recipes.formats import gobuildinfo
-from recipes.formats.gobuildinfo import Module
-from recipes.model.cluster import Arch
-from recipes.model.files import Fetched, File, Image, Origin
-from recipes.render.overlays import CURRENT
-from recipes.sources import licenses
-from recipes.sources.components import Component, load_components
-from recipes.sources.debian.metadata import Package, SourcePackage
-from recipes.sources.oci.archive import images_in
+from nodebake.builder.formats import gobuildinfo
+from nodebake.builder.formats.gobuildinfo import Module
+from nodebake.builder.model.cluster import Arch
+from nodebake.builder.model.files import Fetched, File, Image, Origin
+from nodebake.builder.render.overlays import CURRENT
+from nodebake.builder.sources import licenses
+from nodebake.builder.sources.components import Component, load_components
+from nodebake.builder.sources.debian.metadata import Package, SourcePackage
+from nodebake.builder.sources.oci.archive import images_in
+from nodebake.protocol.image_names import containerd_name, parse
 
 PATH = f"{CURRENT}/payload.cdx.json"
 IDENTITY = "/etc/nodebake/node.cdx.json"

@@ -13,17 +13,17 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from recipes.agent.protocol import payload_list
-from recipes.credentials import passphrases
-from recipes.credentials.store import Life, Secrets
-from recipes.formats import iso_layout, signed_tarball
-from recipes.installer.settings import ENCRYPTED_TARBALL, PAYLOAD, Settings
-from recipes.model.cluster import Cluster, Node, User
-from recipes.render import overlays
-from recipes.render.network import configuration
-from recipes.util import filecopy, portable_yaml, quoting
-from recipes.util.atomic import atomic_write
-from recipes.util.hashing import sha256_of
+from nodebake.builder.credentials import passphrases
+from nodebake.builder.credentials.store import Life, Secrets
+from nodebake.builder.formats import iso_layout, signed_tarball
+from nodebake.builder.model.cluster import Cluster, Node, User
+from nodebake.builder.render import overlays
+from nodebake.builder.render.network import configuration
+from nodebake.builder.util import filecopy, portable_yaml, quoting
+from nodebake.builder.util.atomic import atomic_write
+from nodebake.builder.util.hashing import sha256_of
+from nodebake.protocol import payload_list
+from nodebake.protocol.installer_settings import ENCRYPTED_TARBALL, PAYLOAD, Settings
 
 LABEL = "cidata"  # cloud-init finds the seed ISO by this volume label
 PAYLOAD_LABEL = "nodebake"  # first boot finds a payload volume by this label

@@ -6,15 +6,15 @@ import hashlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 
-from recipes.agent.protocol import image_catalog
-from recipes.agent.protocol.image_archive import OCI, ArchivedImage
-from recipes.agent.protocol.image_catalog import BakedBlob, Catalog
-from recipes.agent.protocol.image_names import containerd_names
-from recipes.model.cluster import Arch
-from recipes.model.files import File, Image
-from recipes.render.overlays import CURRENT
-from recipes.sources.oci.archive import images_in
-from recipes.util.compact_json import canonical_json
+from nodebake.builder.model.cluster import Arch
+from nodebake.builder.model.files import File, Image
+from nodebake.builder.render.overlays import CURRENT
+from nodebake.builder.sources.oci.archive import images_in
+from nodebake.builder.util.compact_json import canonical_json
+from nodebake.protocol import image_catalog
+from nodebake.protocol.image_archive import OCI, ArchivedImage
+from nodebake.protocol.image_catalog import BakedBlob, Catalog
+from nodebake.protocol.image_names import containerd_names
 
 
 def files(images: Mapping[Arch, Sequence[Image]], payload: Iterable[File]) -> list[File]:

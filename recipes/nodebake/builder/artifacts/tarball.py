@@ -13,12 +13,12 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any
 
-from recipes.artifacts.node import ABOUT
-from recipes.credentials import pki, store
-from recipes.formats import signed_tarball
-from recipes.formats.signed_tarball import Payload
-from recipes.util.errors import BakeError
-from recipes.util.hashing import hash_range
+from nodebake.builder.artifacts.node import ABOUT
+from nodebake.builder.credentials import pki, store
+from nodebake.builder.formats import signed_tarball
+from nodebake.builder.formats.signed_tarball import Payload
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import hash_range
 
 _REMEDY = "do not use this file: copy it again, or build it again"
 

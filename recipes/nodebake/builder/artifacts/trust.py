@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from recipes.credentials.store import Secrets
-from recipes.formats import targz
-from recipes.model.cluster import Cluster
-from recipes.model.files import File
-from recipes.render import overlays
+from nodebake.builder.credentials.store import Secrets
+from nodebake.builder.formats import targz
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.model.files import File
+from nodebake.builder.render import overlays
 
 FOLDER = "/etc/nodebake-trust"
 

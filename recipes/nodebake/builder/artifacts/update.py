@@ -1,4 +1,4 @@
-"""Write and check the update bundle. recipes/agent/update/bundle.py and manifest.py describe its format."""
+"""Write and check the update bundle. recipes/nodebake/agent/update/bundle.py and manifest.py describe its format."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from typing import IO
 
 import pyrage
 
-from recipes.agent.protocol import manifest, os_image
-from recipes.agent.protocol.generation import Lineage
-from recipes.agent.protocol.untrusted import InvalidArchive
-from recipes.artifacts import payload, seed
-from recipes.artifacts.operating_system.image import OsImage
-from recipes.credentials import pki, store
-from recipes.credentials.profiles import update_owner
-from recipes.formats import signed_tarball
-from recipes.model.cluster import Arch, Cluster, Node
-from recipes.model.files import Fetched
-from recipes.util import filecopy
-from recipes.util.atomic import atomic_write
-from recipes.util.hashing import hash_range
+from nodebake.builder.artifacts import payload, seed
+from nodebake.builder.artifacts.operating_system.image import OsImage
+from nodebake.builder.credentials import pki, store
+from nodebake.builder.credentials.profiles import update_owner
+from nodebake.builder.formats import signed_tarball
+from nodebake.builder.model.cluster import Arch, Cluster, Node
+from nodebake.builder.model.files import Fetched
+from nodebake.builder.util import filecopy
+from nodebake.builder.util.atomic import atomic_write
+from nodebake.builder.util.hashing import hash_range
+from nodebake.protocol import manifest, os_image
+from nodebake.protocol.generation import Lineage
+from nodebake.protocol.untrusted import InvalidArchive
 
 ARCHIVE = "update.tar"  # the only file in the ISO
 _LABEL = "nodebake-update"

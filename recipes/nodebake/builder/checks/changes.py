@@ -16,16 +16,16 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
 
-from recipes.agent.protocol.facts import FIXED, Facts
-from recipes.agent.protocol.versions import distance, minor
-from recipes.clusterfile import schema
-from recipes.clusterfile.locations import Document
-from recipes.clusterfile.schema import ClusterFile
-from recipes.model.cluster import Cluster, Node, bond_device, join_ranges
-from recipes.model.history import History
-from recipes.render import objects, operator_objects
-from recipes.sources.components import COMPONENTS, components_of
-from recipes.util.errors import BakeError, BakeErrors, Location
+from nodebake.builder.clusterfile import schema
+from nodebake.builder.clusterfile.locations import Document
+from nodebake.builder.clusterfile.schema import ClusterFile
+from nodebake.builder.model.cluster import Cluster, Node, bond_device, join_ranges
+from nodebake.builder.model.history import History
+from nodebake.builder.render import objects, operator_objects
+from nodebake.builder.sources.components import COMPONENTS, components_of
+from nodebake.builder.util.errors import BakeError, BakeErrors, Location
+from nodebake.protocol.facts import FIXED, Facts
+from nodebake.protocol.versions import distance, minor
 
 PROCEDURES: Final = '"Changing a running cluster" in recipes/docs/reference/cluster-file.md'
 

@@ -16,13 +16,13 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from recipes.checks import effect, prerequisites, references
-from recipes.clusterfile import fields
-from recipes.formats.kubeyaml import Manifest
-from recipes.model.cluster import Cluster, HelmChart, ManifestFile
-from recipes.render import addons, kinds, operator_objects
-from recipes.sources.components import components_of
-from recipes.util.errors import BakeError, BakeErrors
+from nodebake.builder.checks import effect, prerequisites, references
+from nodebake.builder.clusterfile import fields
+from nodebake.builder.formats.kubeyaml import Manifest
+from nodebake.builder.model.cluster import Cluster, HelmChart, ManifestFile
+from nodebake.builder.render import addons, kinds, operator_objects
+from nodebake.builder.sources.components import components_of
+from nodebake.builder.util.errors import BakeError, BakeErrors
 
 _TIMEOUT_S: Final = 300
 

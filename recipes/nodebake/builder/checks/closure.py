@@ -17,16 +17,16 @@ from itertools import chain
 from pathlib import PurePosixPath
 from typing import Any
 
-from recipes.agent.protocol import image_catalog
-from recipes.agent.protocol.image_archive import check_architectures
-from recipes.agent.protocol.image_names import containerd_names
-from recipes.agent.protocol.untrusted import InvalidArchive
-from recipes.checks.references import Requirement, requirements_of, system_list
-from recipes.model.cluster import Arch, Cluster, Node, Role
-from recipes.model.files import File, Image, folders_of
-from recipes.render.overlays import CURRENT
-from recipes.sources.oci.archive import images_in
-from recipes.util.errors import BakeError, BakeErrors
+from nodebake.builder.checks.references import Requirement, requirements_of, system_list
+from nodebake.builder.model.cluster import Arch, Cluster, Node, Role
+from nodebake.builder.model.files import File, Image, folders_of
+from nodebake.builder.render.overlays import CURRENT
+from nodebake.builder.sources.oci.archive import images_in
+from nodebake.builder.util.errors import BakeError, BakeErrors
+from nodebake.protocol import image_catalog
+from nodebake.protocol.image_archive import check_architectures
+from nodebake.protocol.image_names import containerd_names
+from nodebake.protocol.untrusted import InvalidArchive
 
 MACHINES: dict[Arch, int] = {"amd64": 62, "arm64": 183}  # ELF's e_machine
 
@@ -254,7 +254,7 @@ def _invalid_parts(file: File, arch: Arch) -> Iterator[Requirement]:
 
 def _invalid_program(file: File, arch: Arch) -> Iterator[Requirement]:
     head = _first_bytes(file)
-    remedy = "correct the component in recipes/sources/components.yaml"
+    remedy = "correct the component in recipes/nodebake/builder/sources/components.yaml"
     if head[:4] == b"\x7fELF":
         machine = int.from_bytes(head[18:20], "little" if head[5] == 1 else "big")
         if machine != MACHINES[arch]:

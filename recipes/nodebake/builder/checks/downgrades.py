@@ -7,9 +7,9 @@ from pathlib import Path
 
 from debian.debian_support import Version
 
-from recipes.agent.protocol.facts import Facts, Topic
-from recipes.model.history import History
-from recipes.util.errors import BakeError
+from nodebake.builder.model.history import History
+from nodebake.builder.util.errors import BakeError
+from nodebake.protocol.facts import Facts, Topic
 
 PINS = "pinned versions"  # a topic that is not shown: the versions of Nodebake and of its default components
 _EXAMPLES = 5

@@ -21,11 +21,11 @@ from typing import Any, ClassVar
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from recipes.model.cluster import Cluster, Role
-from recipes.model.settings import Settings
-from recipes.render import overlays
-from recipes.render.settings import effective_flags, flags_of, with_fields
-from recipes.util.errors import BakeError
+from nodebake.builder.model.cluster import Cluster, Role
+from nodebake.builder.model.settings import Settings
+from nodebake.builder.render import overlays
+from nodebake.builder.render.settings import effective_flags, flags_of, with_fields
+from nodebake.builder.util.errors import BakeError
 
 Fields = Mapping[str, Any]  # flags, or the fields of a configuration file
 

@@ -9,12 +9,12 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from recipes.agent.protocol.image_names import containerd_name
-from recipes.checks import pod_security, references
-from recipes.formats.kubeyaml import Manifest
-from recipes.model.addons import STORAGE_CLASS
-from recipes.model.cluster import Cluster
-from recipes.render import kinds, operator_objects
+from nodebake.builder.checks import pod_security, references
+from nodebake.builder.formats.kubeyaml import Manifest
+from nodebake.builder.model.addons import STORAGE_CLASS
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.render import kinds, operator_objects
+from nodebake.protocol.image_names import containerd_name
 
 _SHOWN: Final = 5  # warnings for one kind of problem, and fields in one warning
 _ENFORCE: Final = "pod-security.kubernetes.io/enforce"

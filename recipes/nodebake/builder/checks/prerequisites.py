@@ -11,12 +11,12 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from recipes.checks import effect
-from recipes.formats.kubeyaml import Manifest
-from recipes.model.cluster import Cluster
-from recipes.render import addons, kinds, operator_objects
-from recipes.util.compact_json import Object
-from recipes.util.errors import BakeError, BakeErrors
+from nodebake.builder.checks import effect
+from nodebake.builder.formats.kubeyaml import Manifest
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.render import addons, kinds, operator_objects
+from nodebake.builder.util.compact_json import Object
+from nodebake.builder.util.errors import BakeError, BakeErrors
 
 _SYSTEM_NAMESPACES: Final = ("default", "kube-node-lease", "kube-public", "kube-system")
 _HOOK: Final = "helm.sh/hook"

@@ -16,12 +16,12 @@ from typing import Any
 
 import yaml
 
-from recipes.agent.protocol.image_names import containerd_name, parse
-from recipes.checks import shell
-from recipes.model.cluster import Cluster
-from recipes.model.files import FROM_CLUSTER_FILE, USERS, File
-from recipes.render.overlays import CURRENT
-from recipes.util.portable_yaml import LOADER
+from nodebake.builder.checks import shell
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.model.files import FROM_CLUSTER_FILE, USERS, File
+from nodebake.builder.render.overlays import CURRENT
+from nodebake.builder.util.portable_yaml import LOADER
+from nodebake.protocol.image_names import containerd_name, parse
 
 SYSTEM = Path(__file__).with_name("system.yaml")
 
@@ -71,7 +71,7 @@ _NOT_SEARCHED = (
     "/etc/nodebake/node.cdx.json",
     # These also name paths on machines of other roles.
     "/opt/nodebake/runbook/",
-    f"{CURRENT}/agent/",
+    f"{CURRENT}/nodebake/",
 )
 _OBJECTS = "/etc/nodebake/objects"
 _UNITS = "/etc/systemd/system"

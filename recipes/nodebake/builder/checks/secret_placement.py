@@ -15,11 +15,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
-from recipes.agent.protocol.administrators import ADMIN_USER
-from recipes.artifacts import charts, node
-from recipes.checks.secretscan import SecretIndex
-from recipes.credentials import pki, registry_login, tokens
-from recipes.credentials.profiles import (
+from nodebake.builder.artifacts import charts, node
+from nodebake.builder.checks.secretscan import SecretIndex
+from nodebake.builder.credentials import pki, registry_login, tokens
+from nodebake.builder.credentials.profiles import (
     AUTHORITIES,
     BACKUP_KEY,
     PKI,
@@ -32,10 +31,11 @@ from recipes.credentials.profiles import (
     Holder,
     holds,
 )
-from recipes.credentials.store import Secrets
-from recipes.model.cluster import Cluster, Node
-from recipes.model.files import File
-from recipes.util.errors import BakeError, BakeErrors
+from nodebake.builder.credentials.store import Secrets
+from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.builder.model.files import File
+from nodebake.builder.util.errors import BakeError, BakeErrors
+from nodebake.protocol.administrators import ADMIN_USER
 
 ROLES: tuple[Holder, ...] = ("control-plane", "etcd-member", "worker", "load-balancer")
 _KUBELETS: tuple[Holder, ...] = ("control-plane", "worker")

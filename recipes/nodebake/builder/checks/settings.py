@@ -13,12 +13,12 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from recipes.checks import dry_runs
-from recipes.checks.dry_runs import UNKNOWN_FIELD, DryRun, Fields, difference
-from recipes.clusterfile import locations, schema, settings_rules
-from recipes.clusterfile.reachability import Loc
-from recipes.model.cluster import Cluster
-from recipes.util.errors import BakeError
+from nodebake.builder.checks import dry_runs
+from nodebake.builder.checks.dry_runs import UNKNOWN_FIELD, DryRun, Fields, difference
+from nodebake.builder.clusterfile import locations, schema, settings_rules
+from nodebake.builder.clusterfile.reachability import Loc
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.util.errors import BakeError
 
 _UNKNOWN_FLAG = re.compile("unknown flag|flag provided but not defined")
 _REMOVE_FLAG = "Remove it: this version does not have the flag."

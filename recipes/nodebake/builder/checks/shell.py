@@ -14,7 +14,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from recipes.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError
 
 # Not searched on PATH, because `.venv/bin/doit` runs without an activated environment.
 _SHFMT = Path(sysconfig.get_path("scripts")) / "shfmt"

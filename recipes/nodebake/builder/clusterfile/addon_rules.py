@@ -8,9 +8,9 @@ from ipaddress import IPv4Address
 from pathlib import PurePosixPath
 from urllib.parse import urlsplit
 
-from recipes.clusterfile.reachability import Finding, Machine, first_of_each_entry
-from recipes.clusterfile.schema import ClusterFile
-from recipes.model.addons import STORAGE_CLASS
+from nodebake.builder.clusterfile.reachability import Finding, Machine, first_of_each_entry
+from nodebake.builder.clusterfile.schema import ClusterFile
+from nodebake.builder.model.addons import STORAGE_CLASS
 
 _MANY_NODES = 1_000
 

@@ -6,10 +6,10 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from recipes.clusterfile import fields
-from recipes.clusterfile.reachability import Finding, Loc
-from recipes.clusterfile.schema import ChartEntry, ClusterFile
-from recipes.model.cluster import OCI_SCHEME
+from nodebake.builder.clusterfile import fields
+from nodebake.builder.clusterfile.reachability import Finding, Loc
+from nodebake.builder.clusterfile.schema import ChartEntry, ClusterFile
+from nodebake.builder.model.cluster import OCI_SCHEME
 
 _LONGEST_NAME: Final = 53  # Helm v4.3, pkg/chart/v2/util/validate_name.go
 _VERSION: Final = re.compile(r"v?\d+\.\d+\.\d+(-[0-9A-Za-z.-]+)?(\+[0-9A-Za-z.-]+)?")  # Semantic Versioning 2.0.0

@@ -13,10 +13,10 @@ from urllib.parse import urlsplit
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_ssh_public_key
 
-from recipes.model import kubernetes
-from recipes.model.cluster import ROLE_LABEL, AddressRange, Endpoint
-from recipes.model.files import USERS
-from recipes.util.portable_yaml import AmbiguousScalar
+from nodebake.builder.model import kubernetes
+from nodebake.builder.model.cluster import ROLE_LABEL, AddressRange, Endpoint
+from nodebake.builder.model.files import USERS
+from nodebake.builder.util.portable_yaml import AmbiguousScalar
 
 # Accounts and groups of Debian (base-passwd, systemd, openssh, cloud images). Nobody may take over an account, and
 # useradd refuses the name of a group.

@@ -15,8 +15,8 @@ from typing import Any, Final
 
 import yaml
 
-from recipes.util.errors import BakeError, Location
-from recipes.util.portable_yaml import LOADER, resolve
+from nodebake.builder.util.errors import BakeError, Location
+from nodebake.builder.util.portable_yaml import LOADER, resolve
 
 MAX_DEPTH: Final = 20  # a cluster file needs 5; bounds the recursion
 

@@ -7,8 +7,8 @@ from fnmatch import fnmatchcase
 from pathlib import PurePosixPath
 from typing import Final
 
-from recipes.clusterfile.fields import Malformed, quantity
-from recipes.installer.settings import SMALLEST_DISK
+from nodebake.builder.clusterfile.fields import Malformed, quantity
+from nodebake.protocol.installer_settings import SMALLEST_DISK
 
 # The rest of the file system belongs to the operating system, which may be read-only.
 _FOLDERS: Final = ("/etc/", "/opt/", "/usr/local/", "/var/lib/kubelet/seccomp/")

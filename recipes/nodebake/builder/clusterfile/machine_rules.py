@@ -9,10 +9,10 @@ from typing import Final
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from recipes.clusterfile.reachability import Finding, Loc
-from recipes.clusterfile.schema import ClusterFile, FileEntry, SystemSettings
-from recipes.installer.settings import SMALLEST_DISK, DiskRule, is_persistent
-from recipes.model.machine import DataDisk, MachineSettings, OperatorFile
+from nodebake.builder.clusterfile.reachability import Finding, Loc
+from nodebake.builder.clusterfile.schema import ClusterFile, FileEntry, SystemSettings
+from nodebake.builder.model.machine import DataDisk, MachineSettings, OperatorFile
+from nodebake.protocol.installer_settings import SMALLEST_DISK, DiskRule, is_persistent
 
 MAX_BYTES: Final = 1 << 20  # of all files of a machine. Each machine has its own copy in an update bundle.
 MAX_TOTAL_BYTES: Final = 64 << 20  # of all these copies. A control plane that catches up reads at most 256 MiB.

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from recipes.clusterfile.fields import Malformed
+from nodebake.builder.clusterfile.fields import Malformed
 
 _SUFFIXES: Final = (".yaml", ".yml", ".json")
 # File -> command that renders its folder. The other files in such a folder are patches or templates.

@@ -7,9 +7,9 @@ from fnmatch import fnmatchcase
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
-from recipes.clusterfile.reachability import Finding, Loc, Machine
-from recipes.clusterfile.schema import ClusterFile, ExtraNetwork, NodeEntry, Pool, RouteEntry
-from recipes.model.cluster import Address, Link, Network, Node, Route
+from nodebake.builder.clusterfile.reachability import Finding, Loc, Machine
+from nodebake.builder.clusterfile.schema import ClusterFile, ExtraNetwork, NodeEntry, Pool, RouteEntry
+from nodebake.builder.model.cluster import Address, Link, Network, Node, Route
 
 _DEFAULT_MTU: Final = 1500
 

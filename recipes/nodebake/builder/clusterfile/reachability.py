@@ -11,8 +11,8 @@ from operator import attrgetter
 from typing import Final, Literal, NamedTuple
 from urllib.parse import urlsplit
 
-from recipes.clusterfile.schema import ClusterFile, NodeEntry, Pool
-from recipes.model.cluster import Node
+from nodebake.builder.clusterfile.schema import ClusterFile, NodeEntry, Pool
+from nodebake.builder.model.cluster import Node
 
 Loc = tuple[str | int, ...]
 Host = IPv4Address | str

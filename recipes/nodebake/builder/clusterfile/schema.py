@@ -19,12 +19,12 @@ from pydantic.config import JsonDict
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue, NoDefault
 from pydantic_core import ErrorDetails, PydanticCustomError
 
-from recipes.clusterfile import fields, locations, machine_fields
-from recipes.clusterfile.locations import Document, YamlValue
-from recipes.model.cluster import AddressRange, Approval, Arch, Endpoint, KeyType, Media, Role
-from recipes.model.lifetimes import Lifetimes
-from recipes.util.errors import BakeError, BakeErrors
-from recipes.util.portable_yaml import AmbiguousScalar
+from nodebake.builder.clusterfile import fields, locations, machine_fields
+from nodebake.builder.clusterfile.locations import Document, YamlValue
+from nodebake.builder.model.cluster import AddressRange, Approval, Arch, Endpoint, KeyType, Media, Role
+from nodebake.builder.model.lifetimes import Lifetimes
+from nodebake.builder.util.errors import BakeError, BakeErrors
+from nodebake.builder.util.portable_yaml import AmbiguousScalar
 
 MAX_WORKERS: Final = 5000  # what Kubernetes is tested with
 # Longest list of something that concerns every machine. Validation takes time for each item and machine.

@@ -12,12 +12,12 @@ from collections.abc import Iterator, Mapping
 from fnmatch import fnmatchcase
 from typing import Any, Final
 
-from recipes.clusterfile import settings_tables as tables
-from recipes.clusterfile.fields import Malformed, host_of_url
-from recipes.clusterfile.reachability import Finding, Loc
-from recipes.clusterfile.schema import ClusterFile, MachineEntry
-from recipes.model.settings import Settings, merge
-from recipes.util.portable_yaml import AmbiguousScalar
+from nodebake.builder.clusterfile import settings_tables as tables
+from nodebake.builder.clusterfile.fields import Malformed, host_of_url
+from nodebake.builder.clusterfile.reachability import Finding, Loc
+from nodebake.builder.clusterfile.schema import ClusterFile, MachineEntry
+from nodebake.builder.model.settings import Settings, merge
+from nodebake.builder.util.portable_yaml import AmbiguousScalar
 
 _DECIMAL: Final = re.compile(r"(0|[1-9][0-9]{0,8})\.[0-9]{1,9}")  # every YAML reader takes this for the same number
 _FILE_FLAG: Final = re.compile(

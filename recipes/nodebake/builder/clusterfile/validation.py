@@ -19,14 +19,29 @@ from pathlib import Path, PurePosixPath
 from typing import Any, Final, TypeVar
 from urllib.parse import urlsplit
 
-from recipes.clusterfile import addon_rules, chart_rules, fields, network_rules, reachability, schema, settings_rules
-from recipes.clusterfile.locations import Document
-from recipes.clusterfile.machine_rules import MachineRules
-from recipes.clusterfile.manifest_folders import manifests_in
-from recipes.clusterfile.reachability import Finding, Loc, Machine, first_of_each_entry
-from recipes.clusterfile.schema import MAX_WORKERS, ClusterFile, NetworkSettings, NodeEntry, Pool, RegistryEntry
-from recipes.model import sizing
-from recipes.model.cluster import (
+from nodebake.builder.clusterfile import (
+    addon_rules,
+    chart_rules,
+    fields,
+    network_rules,
+    reachability,
+    schema,
+    settings_rules,
+)
+from nodebake.builder.clusterfile.locations import Document
+from nodebake.builder.clusterfile.machine_rules import MachineRules
+from nodebake.builder.clusterfile.manifest_folders import manifests_in
+from nodebake.builder.clusterfile.reachability import Finding, Loc, Machine, first_of_each_entry
+from nodebake.builder.clusterfile.schema import (
+    MAX_WORKERS,
+    ClusterFile,
+    NetworkSettings,
+    NodeEntry,
+    Pool,
+    RegistryEntry,
+)
+from nodebake.builder.model import sizing
+from nodebake.builder.model.cluster import (
     ROLE_LABEL,
     Address,
     Cluster,
@@ -43,8 +58,8 @@ from recipes.model.cluster import (
     scale_of,
     vlan_device,
 )
-from recipes.model.lifetimes import Lifetimes
-from recipes.util.errors import BakeError
+from nodebake.builder.model.lifetimes import Lifetimes
+from nodebake.builder.util.errors import BakeError
 
 CONTROL_PLANE_TAINT: Final = "node-role.kubernetes.io/control-plane=:NoSchedule"
 MAX_ETCD: Final = 7

@@ -1,17 +1,15 @@
 """Issue the certificates of each node and administrator, with the secret store's keys. The result is deterministic.
 
-The profile table, PROFILES, is in recipes/credentials/profiles.py, because the store generates keys from it.
+The profile table, PROFILES, is in builder/credentials/profiles.py, because the store generates keys from it.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
 
-from recipes.agent.protocol import paths
-from recipes.agent.protocol.rotation import SERVICE_ACCOUNT
-from recipes.credentials import pki
-from recipes.credentials.kubeconfig import Credential, kubeconfig
-from recipes.credentials.profiles import (
+from nodebake.builder.credentials import pki
+from nodebake.builder.credentials.kubeconfig import Credential, kubeconfig
+from nodebake.builder.credentials.profiles import (
     AUTHORITIES,
     BACKDATED,
     BACKUP_KEY,
@@ -26,9 +24,11 @@ from recipes.credentials.profiles import (
     leaf_end,
     profiles_of,
 )
-from recipes.credentials.store import Secrets
-from recipes.model.cluster import Cluster, Node
-from recipes.model.files import File, Origin
+from nodebake.builder.credentials.store import Secrets
+from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.builder.model.files import File, Origin
+from nodebake.protocol import paths
+from nodebake.protocol.rotation import SERVICE_ACCOUNT
 
 __all__ = ["PROFILES", "admin_conf", "for_node", "kubeconfig"]
 

@@ -23,8 +23,8 @@ from typing import Any
 
 import pyrage
 
-from recipes.util.errors import BakeError
-from recipes.util.locks import locked
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.locks import locked
 
 ENCRYPTED = "secrets.tar.age"
 # The lines that Nodebake writes into the store's files for git. An unencrypted store has only the line "*".

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import hmac
 
-from recipes.agent.protocol.facts import Facts, Topic
-from recipes.agent.protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT
-from recipes.credentials.profiles import admin_owner, owner_word
-from recipes.credentials.store import Secrets
-from recipes.model.cluster import Cluster
+from nodebake.builder.credentials.profiles import admin_owner, owner_word
+from nodebake.builder.credentials.store import Secrets
+from nodebake.builder.model.cluster import Cluster
+from nodebake.protocol.facts import Facts, Topic
+from nodebake.protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT
 
 
 def of(cluster: Cluster, secrets: Secrets) -> Facts:

@@ -6,7 +6,7 @@ import base64
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from recipes.util.quoting import quoted
+from nodebake.builder.util.quoting import quoted
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,8 +28,8 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from recipes.credentials.profiles import KeyPair
-from recipes.model.cluster import KeyType
+from nodebake.builder.credentials.profiles import KeyPair
+from nodebake.builder.model.cluster import KeyType
 
 PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 

@@ -12,10 +12,10 @@ from datetime import datetime, timedelta
 from functools import cache
 from typing import Literal
 
-from recipes.agent.protocol import paths
-from recipes.agent.protocol.administrators import ADMIN_USER
-from recipes.model.addons import METRICS
-from recipes.model.cluster import Cluster, Node, Role
+from nodebake.builder.model.addons import METRICS
+from nodebake.builder.model.cluster import Cluster, Node, Role
+from nodebake.protocol import paths
+from nodebake.protocol.administrators import ADMIN_USER
 
 Authority = Literal["kubernetes", "kubelet-serving", "etcd", "front-proxy"]
 Holder = Literal["control-plane", "worker", "load-balancer", "etcd", "etcd-member", "without-kubelet", "build-host"]

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pyrage
 
-from recipes.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError
 
 _ARMOR = re.compile(rb"-----BEGIN AGE ENCRYPTED FILE-----([A-Za-z0-9+/=\s]+)-----END AGE ENCRYPTED FILE-----")
 _RECOVERY_KEY = re.compile(rb"[a-z]{8}(-[a-z]{8}){7}")  # see --recovery-key in systemd-cryptenroll(1)

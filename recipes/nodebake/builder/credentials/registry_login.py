@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from recipes.model.cluster import Registry
-from recipes.util.errors import BakeError
+from nodebake.builder.model.cluster import Registry
+from nodebake.builder.util.errors import BakeError
 
 
 def credentials(registry: Registry) -> tuple[str, str] | None:

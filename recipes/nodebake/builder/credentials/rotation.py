@@ -14,9 +14,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from recipes.agent.protocol.rotation import RotationStep
-from recipes.credentials.store import Secrets
-from recipes.util.errors import BakeError
+from nodebake.builder.credentials.store import Secrets
+from nodebake.builder.util.errors import BakeError
+from nodebake.protocol.rotation import RotationStep
 
 
 def rounds(secrets: Secrets) -> list[Secrets]:

@@ -8,11 +8,11 @@ from collections.abc import Collection, Mapping
 from datetime import datetime
 from functools import partial
 
-from recipes.agent.protocol.rotation import CA, ENCRYPTION, KINDS, SERVICE_ACCOUNT
-from recipes.credentials import pki
-from recipes.credentials.profiles import AUTHORITIES, BACKDATED, KeyPair
-from recipes.model.cluster import Cluster, KeyType
-from recipes.util.errors import BakeError
+from nodebake.builder.credentials import pki
+from nodebake.builder.credentials.profiles import AUTHORITIES, BACKDATED, KeyPair
+from nodebake.builder.model.cluster import Cluster, KeyType
+from nodebake.builder.util.errors import BakeError
+from nodebake.protocol.rotation import CA, ENCRYPTION, KINDS, SERVICE_ACCOUNT
 
 
 def first(cluster: Cluster, now: datetime) -> dict[str, bytes]:

@@ -50,10 +50,8 @@ from typing import Any, NamedTuple, TypedDict
 
 import pyrage
 
-from recipes.agent.protocol.administrators import ADMIN_USER
-from recipes.agent.protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys
-from recipes.credentials import passphrases, pki, shared
-from recipes.credentials.encryption import (
+from nodebake.builder.credentials import passphrases, pki, shared
+from nodebake.builder.credentials.encryption import (
     ENCRYPTED,
     TEMPORARY_SUFFIX,
     Key,
@@ -62,7 +60,7 @@ from recipes.credentials.encryption import (
     prepare,
     write_git_files,
 )
-from recipes.credentials.profiles import (
+from nodebake.builder.credentials.profiles import (
     AUTHORITIES,
     WORKERS,
     KeyPair,
@@ -72,9 +70,11 @@ from recipes.credentials.profiles import (
     owner_word,
     update_owner,
 )
-from recipes.model.cluster import Cluster
-from recipes.util.errors import BakeError
-from recipes.util.locks import locked
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.locks import locked
+from nodebake.protocol.administrators import ADMIN_USER
+from nodebake.protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys
 
 _RECORD = "cluster.json"
 _JOURNAL = "journal"

@@ -9,11 +9,11 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Any
 
-from recipes.credentials.kubeconfig import Credential, kubeconfig
-from recipes.credentials.store import Secrets, Token
-from recipes.model.cluster import Cluster, Node
-from recipes.model.files import File, Origin
-from recipes.util import compact_json
+from nodebake.builder.credentials.kubeconfig import Credential, kubeconfig
+from nodebake.builder.credentials.store import Secrets, Token
+from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.builder.model.files import File, Origin
+from nodebake.builder.util import compact_json
 
 PATH = "/etc/kubernetes/bootstrap-kubelet.conf"
 MACHINE = "nodebake.local/machine"  # label with the machine's name, for the controller

@@ -6,7 +6,7 @@ import stat
 from collections.abc import Iterable
 from pathlib import PurePosixPath
 
-from recipes.model.files import File
+from nodebake.builder.model.files import File
 
 
 def pack(files: Iterable[File], empty_folders: Iterable[str] = ()) -> bytes:

@@ -12,7 +12,7 @@ import pycdlib
 from pycdlib.dr import DirectoryRecord
 from pycdlib.pycdlibexception import PyCdlibException
 
-from recipes.agent.protocol.untrusted import InvalidArchive
+from nodebake.protocol.untrusted import InvalidArchive
 
 EFI_IMAGE = "efi.img"  # the FAT file system with the boot loaders of a bootable volume
 BLOCK = 2048  # bytes

@@ -24,8 +24,8 @@ import pycdlib.headervd
 import pycdlib.pycdlib
 import pycdlib.utils
 
-from recipes.formats.iso import BLOCK, EFI_IMAGE, EFI_TYPE, master_boot_record
-from recipes.util.atomic import disk_errors
+from nodebake.builder.formats.iso import BLOCK, EFI_IMAGE, EFI_TYPE, master_boot_record
+from nodebake.builder.util.atomic import disk_errors
 
 _SYSTEM_AREA = 16 * BLOCK  # bytes before the volume descriptors (ECMA-119, 6.2.1)
 

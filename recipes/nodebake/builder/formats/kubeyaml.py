@@ -21,8 +21,8 @@ from typing import Any, Final
 
 import yaml
 
-from recipes.util.errors import BakeError, Location
-from recipes.util.portable_yaml import LOADER
+from nodebake.builder.util.errors import BakeError, Location
+from nodebake.builder.util.portable_yaml import LOADER
 
 _WORDS: Final[dict[str, bool | None]] = {
     form: value

@@ -13,8 +13,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import IO
 
-from recipes.agent.protocol.untrusted import InvalidArchive
-from recipes.util.hashing import hash_range
+from nodebake.builder.util.hashing import hash_range
+from nodebake.protocol.untrusted import InvalidArchive
 
 Sign = Callable[[bytes], bytes]  # must always return the same signature for the same bytes
 

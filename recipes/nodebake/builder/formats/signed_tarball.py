@@ -33,10 +33,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
-from recipes.formats import targz
-from recipes.util import filecopy
-from recipes.util.atomic import atomic_write
-from recipes.util.errors import BakeError
+from nodebake.builder.formats import targz
+from nodebake.builder.util import filecopy
+from nodebake.builder.util.atomic import atomic_write
+from nodebake.builder.util.errors import BakeError
 
 PAYLOAD = "payload.img"
 NODE = "node-files.tar.gz"

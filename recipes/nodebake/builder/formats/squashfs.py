@@ -12,12 +12,12 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from recipes.formats import targz
-from recipes.formats.targz import Entry, PlainStream
-from recipes.model.files import File
-from recipes.util.atomic import atomic_write
-from recipes.util.errors import BakeError
-from recipes.util.progress import Advance
+from nodebake.builder.formats import targz
+from nodebake.builder.formats.targz import Entry, PlainStream
+from nodebake.builder.model.files import File
+from nodebake.builder.util.atomic import atomic_write
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.progress import Advance
 
 PACKAGE = "squashfs-tools"
 # Measured with a control plane's payload (812 MB) on two cores. Level 3: 275 MB in 3.4 s. Level 1: 293 MB in 2.0 s.

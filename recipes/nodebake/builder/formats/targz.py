@@ -20,13 +20,13 @@ from typing import IO, Protocol, Self
 
 import deflate
 
-from recipes.model.files import USERS, File, Origin, folders_of
-from recipes.util import filecopy
-from recipes.util.atomic import atomic_write
-from recipes.util.errors import BakeError
-from recipes.util.hashing import known_sha256
-from recipes.util.progress import Advance
-from recipes.util.workers import CORES
+from nodebake.builder.model.files import USERS, File, Origin, folders_of
+from nodebake.builder.util import filecopy
+from nodebake.builder.util.atomic import atomic_write
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import known_sha256
+from nodebake.builder.util.progress import Advance
+from nodebake.builder.util.workers import CORES
 
 BLOCK = 4 << 20  # bytes of tar in each gzip member; another value would change the bytes of every artifact
 LEVEL = 1

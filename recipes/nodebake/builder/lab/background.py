@@ -18,16 +18,16 @@ from pathlib import Path
 
 import yaml
 
-from recipes.agent.protocol.tables import table
-from recipes.clusterfile import validation
-from recipes.lab import host, host_routes, progress, relay
-from recipes.lab.host import LabError
-from recipes.lab.lab import Lab
-from recipes.lab.machine import WentOff, wait
-from recipes.model.cluster import Cluster
-from recipes.sources.records import read_fetched
-from recipes.util.atomic import write
-from recipes.util.errors import BakeError
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.lab import host, host_routes, progress, relay
+from nodebake.builder.lab.host import LabError
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import WentOff, wait
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.sources.records import read_fetched
+from nodebake.builder.util.atomic import write
+from nodebake.builder.util.errors import BakeError
+from nodebake.protocol.tables import table
 
 COMMANDS = Path(__file__).parent / "commands"
 MINUTES = 15  # until all nodes are Ready at the latest
@@ -102,7 +102,7 @@ def up(build: Path, cluster: Cluster, system: Path, images: Path | None) -> None
     folder.mkdir(parents=True, exist_ok=True)
     _remove_state_files(folder)  # of a lab that was killed
     paths = (build, cluster.file, system)
-    command = [sys.executable, "-m", "recipes.lab.background", *(str(path.absolute()) for path in paths)]
+    command = [sys.executable, "-m", "nodebake.builder.lab.background", *(str(path.absolute()) for path in paths)]
     with (folder / "log").open("wb") as log_file:
         process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=log_file, stderr=log_file, start_new_session=True
@@ -188,7 +188,7 @@ def _is_lab(pid: int, folder: Path) -> bool:
         command = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
     except OSError:
         return False
-    return b"recipes.lab.background" in command and os.fsencode(folder.parent.absolute()) in command
+    return b"nodebake.builder.lab.background" in command and os.fsencode(folder.parent.absolute()) in command
 
 
 def _remove_state_files(folder: Path) -> None:

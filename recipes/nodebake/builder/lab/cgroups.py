@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from recipes.lab.host import LabError
+from nodebake.builder.lab.host import LabError
 
 
 def _hierarchies() -> Iterator[Path]:

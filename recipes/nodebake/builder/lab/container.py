@@ -7,13 +7,13 @@ import shutil
 import signal
 from pathlib import Path
 
-from recipes.lab import cgroups
-from recipes.lab.host import PATH, Argument, LabError
-from recipes.lab.machine import Machine
-from recipes.lab.media import Drives
-from recipes.lab.namespaces import Namespaces, children
-from recipes.lab.network import Switch, card_name
-from recipes.model.cluster import Node
+from nodebake.builder.lab import cgroups
+from nodebake.builder.lab.host import PATH, Argument, LabError
+from nodebake.builder.lab.machine import Machine
+from nodebake.builder.lab.media import Drives
+from nodebake.builder.lab.namespaces import Namespaces, children
+from nodebake.builder.lab.network import Switch, card_name
+from nodebake.builder.model.cluster import Node
 
 SHIMS = Path(__file__).parent / "shims"
 OS_ROOT = Path("/run/os")  # the mounted operating system image, in the lab's namespaces

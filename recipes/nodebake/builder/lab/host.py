@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from recipes.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError
 
 LAB = Path("build/lab").absolute()  # on the same file system as the built files, which allows hard links
 

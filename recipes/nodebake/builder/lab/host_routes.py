@@ -12,10 +12,10 @@ import re
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 
-from recipes.lab import host
-from recipes.lab.host import LabError
-from recipes.lab.lab import Lab
-from recipes.model.cluster import Cluster
+from nodebake.builder.lab import host
+from nodebake.builder.lab.host import LabError
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.model.cluster import Cluster
 
 _DEVICE = "nb-lab-"  # the name of the lab's folder follows; both have 15 characters, the kernel's limit
 # Link-local addresses of the two ends.

@@ -13,16 +13,16 @@ from pathlib import Path
 from types import TracebackType
 from typing import TypeVar
 
-from recipes.agent.protocol import os_image
-from recipes.lab import host, runs
-from recipes.lab.container import OS_ROOT, Container
-from recipes.lab.host import LAB, Argument
-from recipes.lab.machine import Machine, wait
-from recipes.lab.namespaces import Namespaces
-from recipes.lab.network import Switch
-from recipes.lab.packet_filter import Stray
-from recipes.model.cluster import Cluster
-from recipes.sources.records import read_fetched
+from nodebake.builder.lab import host, runs
+from nodebake.builder.lab.container import OS_ROOT, Container
+from nodebake.builder.lab.host import LAB, Argument
+from nodebake.builder.lab.machine import Machine, wait
+from nodebake.builder.lab.namespaces import Namespaces
+from nodebake.builder.lab.network import Switch
+from nodebake.builder.lab.packet_filter import Stray
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.sources.records import read_fetched
+from nodebake.protocol import os_image
 
 FAILED = LAB / "failed"
 _Value = TypeVar("_Value")

@@ -13,12 +13,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import ClassVar, TypeVar
 
-from recipes.lab import host
-from recipes.lab.host import Argument, LabError
-from recipes.lab.namespaces import Namespaces
-from recipes.lab.network import Switch
-from recipes.model.cluster import Node
-from recipes.util.errors import BakeError
+from nodebake.builder.lab import host
+from nodebake.builder.lab.host import Argument, LabError
+from nodebake.builder.lab.namespaces import Namespaces
+from nodebake.builder.lab.network import Switch
+from nodebake.builder.model.cluster import Node
+from nodebake.builder.util.errors import BakeError
 
 _Value = TypeVar("_Value")
 

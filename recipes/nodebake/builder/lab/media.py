@@ -7,10 +7,10 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from recipes.agent.protocol import os_image
-from recipes.formats.iso import EFI_IMAGE
-from recipes.installer.settings import ARCHIVE
-from recipes.lab import host
+from nodebake.builder.formats.iso import EFI_IMAGE
+from nodebake.builder.lab import host
+from nodebake.protocol import os_image
+from nodebake.protocol.installer_settings import ARCHIVE
 
 _DOCUMENTS = ("user-data", "meta-data", "network-config")
 _BOOT_FILES = (*os_image.SLOT_FILES, EFI_IMAGE, ARCHIVE, "EFI", "grub.cfg")

@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import IO
 
-from recipes.lab import host
-from recipes.lab.host import Argument, LabError
+from nodebake.builder.lab import host
+from nodebake.builder.lab.host import Argument, LabError
 
 # The lab has its own /run, so that its network namespaces' names and systemd-nspawn's locks do not mix with the host's.
 _INIT = """

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from ipaddress import IPv4Address, IPv4Network, summarize_address_range
 
-from recipes.lab import packet_filter
-from recipes.lab.host import LabError
-from recipes.lab.namespaces import Namespaces
-from recipes.lab.packet_filter import Stray
-from recipes.model.cluster import Cluster, Link, Node
+from nodebake.builder.lab import packet_filter
+from nodebake.builder.lab.host import LabError
+from nodebake.builder.lab.namespaces import Namespaces
+from nodebake.builder.lab.packet_filter import Stray
+from nodebake.builder.model.cluster import Cluster, Link, Node
 
 _BRIDGE = "lab"
 

@@ -12,7 +12,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from recipes.util.errors import printable
+from nodebake.builder.util.errors import printable
 
 BOOTING = "booting"
 READY = "Ready"

@@ -15,9 +15,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from recipes.lab.lab import Lab
+from nodebake.builder.lab.lab import Lab
 
-_ROOT = Path(__file__).parents[2]
+_ROOT = Path(__file__).parents[3]
 
 
 def start(lab: Lab) -> int:

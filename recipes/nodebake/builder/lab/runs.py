@@ -14,9 +14,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from recipes.lab import cgroups
-from recipes.lab.host import LAB
-from recipes.util.locks import locked
+from nodebake.builder.lab import cgroups
+from nodebake.builder.lab.host import LAB
+from nodebake.builder.util.locks import locked
 
 RUNS = LAB / "runs"
 

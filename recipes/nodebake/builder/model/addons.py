@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from recipes.model.cluster import Cluster, Role
+from nodebake.builder.model.cluster import Cluster, Role
 
 
 class Addon(NamedTuple):

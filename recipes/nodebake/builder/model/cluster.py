@@ -14,13 +14,13 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from recipes.agent.protocol.facts import ranges
-from recipes.installer.settings import DiskRule
-from recipes.model.kubernetes import MinorVersion, minor_version
-from recipes.model.lifetimes import Lifetimes
-from recipes.model.machine import MachineSettings
-from recipes.model.settings import Settings
-from recipes.util.errors import BakeError, Location
+from nodebake.builder.model.kubernetes import MinorVersion, minor_version
+from nodebake.builder.model.lifetimes import Lifetimes
+from nodebake.builder.model.machine import MachineSettings
+from nodebake.builder.model.settings import Settings
+from nodebake.builder.util.errors import BakeError, Location
+from nodebake.protocol.facts import ranges
+from nodebake.protocol.installer_settings import DiskRule
 
 Arch = Literal["amd64", "arm64"]
 Role = Literal["control-plane", "worker", "etcd", "load-balancer"]

@@ -5,9 +5,9 @@ from __future__ import annotations
 import hashlib
 from dataclasses import dataclass
 
-from recipes.agent.protocol.daemons import CONTENT_PORT
-from recipes.model import sizing
-from recipes.model.cluster import Cluster, Node
+from nodebake.builder.model import sizing
+from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.protocol.daemons import CONTENT_PORT
 
 
 @dataclass(frozen=True, slots=True)

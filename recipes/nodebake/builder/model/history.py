@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
-from recipes.agent.protocol.facts import REVOKED, Facts, reissued, revoked_after
-from recipes.agent.protocol.generation import Generation, Lineage
+from nodebake.protocol.facts import REVOKED, Facts, reissued, revoked_after
+from nodebake.protocol.generation import Generation, Lineage
 
 Difference = Mapping[str, Mapping[str, str | None]]  # like Facts; None removes a name
 ID_DIGITS = 12  # few enough to type. Only the holder of the signing key could search for a collision

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from recipes.agent.protocol import versions
+from nodebake.protocol import versions
 
 
 class MinorVersion(NamedTuple):

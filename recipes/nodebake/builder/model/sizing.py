@@ -18,7 +18,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from math import ceil
 
-from recipes.model.cluster import SCALES, Cluster, Role
+from nodebake.builder.model.cluster import SCALES, Cluster, Role
 
 NODE_OBJECT = 15_000  # bytes of a Node object with many images and volumes (KEP-589); most are smaller
 SYNC_LIMIT = 10  # ms; recommended 99th percentile for one synchronous write by etcd (etcd.io, FAQ)

@@ -15,14 +15,14 @@ from typing import Any
 
 import yaml
 
-from recipes.agent.protocol.helm_records import POLICY, REVISION_LABEL
-from recipes.agent.protocol.rollout import PROBE_LABEL
-from recipes.model.cluster import Cluster
-from recipes.model.kubernetes import MinorVersion
-from recipes.render.overlays import OVERLAYS
-from recipes.render.resources import resource
-from recipes.util.compact_json import Object
-from recipes.util.portable_yaml import LOADER
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.model.kubernetes import MinorVersion
+from nodebake.builder.render.overlays import OVERLAYS
+from nodebake.builder.render.resources import resource
+from nodebake.builder.util.compact_json import Object
+from nodebake.builder.util.portable_yaml import LOADER
+from nodebake.protocol.helm_records import POLICY, REVISION_LABEL
+from nodebake.protocol.rollout import PROBE_LABEL
 
 GROUP = "admissionregistration.k8s.io"
 TOO_MANY_REQUESTS = "nodebake-too-many-csrs"
@@ -91,7 +91,7 @@ def _helm_record_names() -> list[Object]:
 def request_quota() -> list[Object]:
     """Return the policy that rejects new certificate requests from machines that already have too many.
 
-    nodebake-controller writes these machines into the policy's only variable (recipes/agent/controller/quotas.py).
+    nodebake-controller writes these machines into the policy's only variable (agent/controller/quotas.py).
     """
     requests = _rule("certificates.k8s.io", "certificatesigningrequests podcertificaterequests", "CREATE")
     return _quota(

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from recipes.model import addons
-from recipes.model.addons import Addon
-from recipes.util.compact_json import Object
+from nodebake.builder.model import addons
+from nodebake.builder.model.addons import Addon
+from nodebake.builder.util.compact_json import Object
 
 _DEFINITION: Final = ("apiextensions.k8s.io", "CustomResourceDefinition")
 # API group -> its kinds without a namespace, in Kubernetes 1.37 (api/openapi-spec/swagger.json) and in the add-ons.

@@ -9,10 +9,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from functools import lru_cache
 
-from recipes.agent.protocol import paths
-from recipes.model.cluster import User
-from recipes.model.files import FROM_CLUSTER_FILE, File
-from recipes.model.machine import DataDisk, MachineSettings, OperatorFile
+from nodebake.builder.model.cluster import User
+from nodebake.builder.model.files import FROM_CLUSTER_FILE, File
+from nodebake.builder.model.machine import DataDisk, MachineSettings, OperatorFile
+from nodebake.protocol import paths
 
 
 @lru_cache(maxsize=64)  # all machines of a pool have the same settings

@@ -6,10 +6,10 @@ import json
 from collections.abc import Iterable, Sequence
 from typing import get_args
 
-from recipes.agent.protocol.daemons import METRICS_PORT
-from recipes.model.cluster import Cluster, Node, Role
-from recipes.render.resources import ADDON_LABEL, resource
-from recipes.util.compact_json import Object
+from nodebake.builder.model.cluster import Cluster, Node, Role
+from nodebake.builder.render.resources import ADDON_LABEL, resource
+from nodebake.builder.util.compact_json import Object
+from nodebake.protocol.daemons import METRICS_PORT
 
 
 def objects(cluster: Cluster, authority: bytes, others: Sequence[Object]) -> list[Object]:

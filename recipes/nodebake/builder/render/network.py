@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from itertools import chain
 from typing import Any
 
-from recipes.agent.protocol import paths
-from recipes.model.cluster import Cluster, Link, Network, Node, bond_device, vlan_device
-from recipes.model.files import FROM_CLUSTER_FILE, File
+from nodebake.builder.model.cluster import Cluster, Link, Network, Node, bond_device, vlan_device
+from nodebake.builder.model.files import FROM_CLUSTER_FILE, File
+from nodebake.protocol import paths
 
 
 def configuration(cluster: Cluster, node: Node) -> dict[str, Any]:

@@ -11,16 +11,16 @@ import hashlib
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from recipes.agent.protocol import rollout
-from recipes.agent.protocol.administrators import ADMIN_BINDING
-from recipes.credentials.profiles import CONTENT_API_USER
-from recipes.model import sizing
-from recipes.model.cluster import Cluster, Node
-from recipes.render import admission, operator_objects
-from recipes.render.resources import LOW_PORTS, RBAC, resource, rule
-from recipes.util import portable_yaml
-from recipes.util.compact_json import Object
-from recipes.util.quoting import word
+from nodebake.builder.credentials.profiles import CONTENT_API_USER
+from nodebake.builder.model import sizing
+from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.builder.render import admission, operator_objects
+from nodebake.builder.render.resources import LOW_PORTS, RBAC, resource, rule
+from nodebake.builder.util import portable_yaml
+from nodebake.builder.util.compact_json import Object
+from nodebake.builder.util.quoting import word
+from nodebake.protocol import rollout
+from nodebake.protocol.administrators import ADMIN_BINDING
 
 
 def rbac_objects(cluster: Cluster, admins: Iterable[str]) -> list[Object]:

@@ -15,14 +15,14 @@ from functools import lru_cache
 from importlib import resources
 from typing import Any
 
-from recipes.formats import kubeyaml
-from recipes.formats.kubeyaml import Manifest
-from recipes.model.cluster import ManifestFile
-from recipes.model.kubernetes import MinorVersion
-from recipes.render import kinds
-from recipes.render.resources import ADDON_LABEL
-from recipes.util.compact_json import Object, canonical_json
-from recipes.util.errors import BakeError, BakeErrors
+from nodebake.builder.formats import kubeyaml
+from nodebake.builder.formats.kubeyaml import Manifest
+from nodebake.builder.model.cluster import ManifestFile
+from nodebake.builder.model.kubernetes import MinorVersion
+from nodebake.builder.render import kinds
+from nodebake.builder.render.resources import ADDON_LABEL
+from nodebake.builder.util.compact_json import Object, canonical_json
+from nodebake.builder.util.errors import BakeError, BakeErrors
 
 _API_VERSION = re.compile(r"([a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?/)?v[a-z0-9]{1,30}")
 _KIND = re.compile(r"[A-Za-z][A-Za-z0-9]{0,62}")

@@ -19,15 +19,15 @@ from typing import Any
 import yaml
 from jinja2 import ChoiceLoader, Environment, FileSystemLoader, StrictUndefined, TemplateError
 
-from recipes.model import addons, sizing
-from recipes.model.cluster import Cluster, Node, Role
-from recipes.model.distribution import Fetch
-from recipes.model.files import USERS, File
-from recipes.render.settings import with_fields, with_flags
-from recipes.util.errors import BakeError, Location
-from recipes.util.installation import PACKAGE, PROJECT
-from recipes.util.portable_yaml import LOADER
-from recipes.util.quoting import env_value, quoted, unit_argument, word
+from nodebake.builder.model import addons, sizing
+from nodebake.builder.model.cluster import Cluster, Node, Role
+from nodebake.builder.model.distribution import Fetch
+from nodebake.builder.model.files import USERS, File
+from nodebake.builder.render.settings import with_fields, with_flags
+from nodebake.builder.util.errors import BakeError, Location
+from nodebake.builder.util.installation import PACKAGE, PROJECT, RECIPES
+from nodebake.builder.util.portable_yaml import LOADER
+from nodebake.builder.util.quoting import env_value, quoted, unit_argument, word
 
 OVERLAYS = PROJECT / "overlays"
 PER_NODE = "per-node"  # the only tree whose templates can use `node`
@@ -37,7 +37,7 @@ INITRD = "initrd"  # files of that image's initrd
 INSTALLER = "installer"  # files that installation media add to that initrd
 CURRENT = "/opt/nodebake/current"  # where a machine has the contents of its payload
 AGENT = PACKAGE / "agent"
-RUNBOOK = PACKAGE / "docs" / "runbook"  # copied to machines, which may be offline
+RUNBOOK = RECIPES / "docs" / "runbook"  # copied to machines, which may be offline
 SNIPPETS = "snippets"  # parts that several templates include; never copied to a machine
 SYMLINK = ".symlink"  # the ending of a file that describes a symbolic link, because a wheel cannot contain links
 
@@ -119,7 +119,7 @@ def payload(cluster: Cluster, role: Role, root: Path = OVERLAYS) -> list[File]:
     """
     files = [_file(tree, path) for tree, path in _sources(cluster, role, root) if not _is_template(path)]
     for path in agent_modules():
-        name = f"{CURRENT}/agent/{path.relative_to(AGENT).as_posix()}"
+        name = f"{CURRENT}/nodebake/{path.relative_to(PACKAGE).as_posix()}"
         files.append(File(name, data=path.read_bytes(), mode=0o755 if path.stat().st_mode & 0o100 else 0o644))
     return sorted(files, key=lambda file: file.path)
 
@@ -144,7 +144,7 @@ def settings(cluster: Cluster, role: Role, arch: str, image: Mapping[str, str], 
 
 def agent_modules() -> list[Path]:
     """Return the paths of the agent's modules, sorted."""
-    return sorted(AGENT.rglob("*.py"))
+    return sorted([PACKAGE / "__init__.py", *AGENT.rglob("*.py"), *PACKAGE.glob("protocol/*.py")])
 
 
 def node_files(

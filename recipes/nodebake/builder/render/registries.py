@@ -8,15 +8,15 @@ import shlex
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from recipes.agent.protocol.daemons import CONTENT_PORT
-from recipes.agent.protocol.image_names import server_of
-from recipes.credentials.profiles import CONTENT_CA
-from recipes.credentials.registry_login import credentials
-from recipes.model.cluster import Cluster, Node
-from recipes.model.files import File
-from recipes.util.compact_json import canonical_json
-from recipes.util.errors import BakeError
-from recipes.util.quoting import quoted
+from nodebake.builder.credentials.profiles import CONTENT_CA
+from nodebake.builder.credentials.registry_login import credentials
+from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.builder.model.files import File
+from nodebake.builder.util.compact_json import canonical_json
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.quoting import quoted
+from nodebake.protocol.daemons import CONTENT_PORT
+from nodebake.protocol.image_names import server_of
 
 _CERTS = "/etc/containerd/certs.d"
 

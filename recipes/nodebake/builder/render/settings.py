@@ -9,9 +9,9 @@ from functools import lru_cache
 
 import yaml
 
-from recipes.model.settings import Flags, merge
-from recipes.util import portable_yaml
-from recipes.util.quoting import unit_argument
+from nodebake.builder.model.settings import Flags, merge
+from nodebake.builder.util import portable_yaml
+from nodebake.builder.util.quoting import unit_argument
 
 _FLAG = re.compile(r"^ +--([\w-]+)(?:=(\S*))?", re.MULTILINE)
 # The cluster needs Nodebake's items in these lists, so the operator's items are added to them.

@@ -7,8 +7,8 @@ from enum import StrEnum
 from pathlib import PurePath
 from typing import Any, NamedTuple
 
-from recipes.model.cluster import HelmChart
-from recipes.report.machines import grouped
+from nodebake.builder.model.cluster import HelmChart
+from nodebake.builder.report.machines import grouped
 
 
 class Category(StrEnum):

@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 from cryptography import x509
 
-from recipes.credentials.profiles import AUTHORITIES, admin_owner, expiries, owner_word
-from recipes.credentials.store import Secrets
-from recipes.model.cluster import Cluster, Node, join_ranges
-from recipes.report.machines import grouped
+from nodebake.builder.credentials.profiles import AUTHORITIES, admin_owner, expiries, owner_word
+from nodebake.builder.credentials.store import Secrets
+from nodebake.builder.model.cluster import Cluster, Node, join_ranges
+from nodebake.builder.report.machines import grouped
 
 _MAX_TICKS = 6  # more years overlap on a phone
 

@@ -10,13 +10,13 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from recipes.agent.protocol import ports
-from recipes.agent.protocol.image_names import server_of
-from recipes.agent.protocol.ports import Port
-from recipes.model.cluster import Cluster, Node
-from recipes.render.addons import addresses, ingress
-from recipes.render.overlays import layers
-from recipes.report.machines import ROLES, address_runs, by_role, grouped, without_denied
+from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.builder.render.addons import addresses, ingress
+from nodebake.builder.render.overlays import layers
+from nodebake.builder.report.machines import ROLES, address_runs, by_role, grouped, without_denied
+from nodebake.protocol import ports
+from nodebake.protocol.image_names import server_of
+from nodebake.protocol.ports import Port
 
 _BOTH = "TCP, UDP"
 _DNS = Port(_BOTH, 53, "DNS")

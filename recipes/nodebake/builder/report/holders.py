@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from recipes.checks.secret_placement import Kind
-from recipes.credentials.profiles import holds
-from recipes.model.cluster import Cluster, Node
-from recipes.report.machines import by_role, grouped
+from nodebake.builder.checks.secret_placement import Kind
+from nodebake.builder.credentials.profiles import holds
+from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.builder.report.machines import by_role, grouped
 
 
 def matrix(cluster: Cluster, kinds: Iterable[Kind]) -> dict[tuple[str, ...], list[Kind]]:

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
-from recipes.model.cluster import Cluster, Network, Node, Role
+from nodebake.builder.model.cluster import Cluster, Network, Node, Role
 
 Item = TypeVar("Item")
 Key = TypeVar("Key", bound=Hashable)

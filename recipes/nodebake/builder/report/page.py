@@ -7,16 +7,16 @@ from pathlib import Path
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
-from recipes.agent.protocol import facts
-from recipes.agent.protocol.generation import Generation
-from recipes.checks.secret_placement import Kind
-from recipes.credentials import store
-from recipes.model.cluster import Cluster, join_ranges
-from recipes.model.history import History
-from recipes.report import components, expiry, firewall, holders, machines
-from recipes.sources.components import components_of
-from recipes.util.errors import printable
-from recipes.util.progress import abbreviate
+from nodebake.builder.checks.secret_placement import Kind
+from nodebake.builder.credentials import store
+from nodebake.builder.model.cluster import Cluster, join_ranges
+from nodebake.builder.model.history import History
+from nodebake.builder.report import components, expiry, firewall, holders, machines
+from nodebake.builder.sources.components import components_of
+from nodebake.builder.util.errors import printable
+from nodebake.builder.util.progress import abbreviate
+from nodebake.protocol import facts
+from nodebake.protocol.generation import Generation
 
 TEMPLATES = Path(__file__).parent / "templates"
 

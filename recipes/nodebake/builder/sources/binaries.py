@@ -17,15 +17,15 @@ from typing import Any, get_args
 
 import yaml
 
-from recipes.model.cluster import Arch, Source
-from recipes.model.files import Fetched, Origin
-from recipes.sources import checksums
-from recipes.sources.build_host import BuildHost
-from recipes.sources.cache import Cache
-from recipes.sources.components import COMPONENTS, Component
-from recipes.sources.debian.packages import seccomp_headers
-from recipes.sources.download import fetch
-from recipes.sources.golang import (
+from nodebake.builder.model.cluster import Arch, Source
+from nodebake.builder.model.files import Fetched, Origin
+from nodebake.builder.sources import checksums
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.cache import Cache
+from nodebake.builder.sources.components import COMPONENTS, Component
+from nodebake.builder.sources.debian.packages import seccomp_headers
+from nodebake.builder.sources.download import fetch
+from nodebake.builder.sources.golang import (
     COMPILER_FLAGS,
     Build,
     Toolchain,
@@ -37,16 +37,16 @@ from recipes.sources.golang import (
     module_at,
     native_arch,
 )
-from recipes.sources.http_client import NotServed, Unreachable
-from recipes.sources.lock_entry import LockEntry
-from recipes.sources.oci.pull import Blob, pull_image
-from recipes.sources.unpack import unpack
-from recipes.util.errors import BakeError
-from recipes.util.hashing import hash_file
-from recipes.util.locks import locked
-from recipes.util.progress import counter
-from recipes.util.statefile import StateFile
-from recipes.util.workers import CORES
+from nodebake.builder.sources.http_client import NotServed, Unreachable
+from nodebake.builder.sources.lock_entry import LockEntry
+from nodebake.builder.sources.oci.pull import Blob, pull_image
+from nodebake.builder.sources.unpack import unpack
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import hash_file
+from nodebake.builder.util.locks import locked
+from nodebake.builder.util.progress import counter
+from nodebake.builder.util.statefile import StateFile
+from nodebake.builder.util.workers import CORES
 
 MODULES = Path(__file__).parent / "modules"
 PINS = MODULES / "pins.yaml"

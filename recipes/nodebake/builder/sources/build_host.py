@@ -6,11 +6,11 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 
-from recipes.model.cluster import Source
-from recipes.sources.cache import Cache
-from recipes.sources.retries import RetryPolicy
-from recipes.util.progress import Progress
-from recipes.util.statefile import StateFile
+from nodebake.builder.model.cluster import Source
+from nodebake.builder.sources.cache import Cache
+from nodebake.builder.sources.retries import RetryPolicy
+from nodebake.builder.util.progress import Progress
+from nodebake.builder.util.statefile import StateFile
 
 
 @dataclass(kw_only=True)

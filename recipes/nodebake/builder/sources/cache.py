@@ -11,8 +11,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from recipes.util.atomic import disk_errors
-from recipes.util.hashing import hash_file, remember, sha256_of
+from nodebake.builder.util.atomic import disk_errors
+from nodebake.builder.util.hashing import hash_file, remember, sha256_of
 
 STALE = 2 * 86400.0  # seconds; older temporary files belong to runs that were killed
 

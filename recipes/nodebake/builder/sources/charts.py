@@ -14,16 +14,16 @@ from urllib.parse import urljoin
 
 import yaml
 
-from recipes.agent.protocol import untrusted
-from recipes.agent.protocol.image_names import parse, server_of
-from recipes.credentials.registry_login import credentials
-from recipes.model.cluster import OCI_SCHEME, Cluster, HelmChart
-from recipes.sources.build_host import BuildHost
-from recipes.sources.download import fetch, fetch_unpinned
-from recipes.sources.lock_entry import LockEntry
-from recipes.sources.oci.registry import Registry, Repository
-from recipes.util.errors import BakeError
-from recipes.util.hashing import sha256_of
+from nodebake.builder.credentials.registry_login import credentials
+from nodebake.builder.model.cluster import OCI_SCHEME, Cluster, HelmChart
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.download import fetch, fetch_unpinned
+from nodebake.builder.sources.lock_entry import LockEntry
+from nodebake.builder.sources.oci.registry import Registry, Repository
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import sha256_of
+from nodebake.protocol import untrusted
+from nodebake.protocol.image_names import parse, server_of
 
 _SECTION: Final = "charts"  # of the lock file: source and version -> SHA-256 in hex
 _LAYER: Final = "application/vnd.cncf.helm.chart.content.v1.tar+gzip"

@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 from urllib.parse import urljoin
 
-from recipes.sources.build_host import BuildHost
-from recipes.sources.components import COMPONENTS, Component
-from recipes.sources.download import fetch, fetch_unpinned
-from recipes.sources.lock_entry import LockEntry
-from recipes.util.errors import BakeError
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.components import COMPONENTS, Component
+from nodebake.builder.sources.download import fetch, fetch_unpinned
+from nodebake.builder.sources.lock_entry import LockEntry
+from nodebake.builder.util.errors import BakeError
 
 SECTION = "checksums"  # of the lock file: upstream URL -> SHA-256 in hex
 _MAX_LIST_BYTES = 1 << 20

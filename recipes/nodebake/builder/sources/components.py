@@ -9,9 +9,9 @@ from typing import Any, Literal, get_args
 
 import yaml
 
-from recipes.model.cluster import Arch, Cluster
-from recipes.util.errors import BakeError
-from recipes.util.portable_yaml import LOADER
+from nodebake.builder.model.cluster import Arch, Cluster
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.portable_yaml import LOADER
 
 COMPONENTS = Path(__file__).parent / "components.yaml"
 

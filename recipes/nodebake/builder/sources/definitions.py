@@ -8,16 +8,16 @@ from collections.abc import Iterable
 
 import yaml
 
-from recipes.model.files import Fetched, Origin
-from recipes.sources import golang
-from recipes.sources.binaries import MODULES
-from recipes.sources.build_host import BuildHost
-from recipes.sources.components import Component
-from recipes.sources.lock_entry import LockEntry
-from recipes.util.compact_json import Object, json_list
-from recipes.util.errors import BakeError
-from recipes.util.hashing import hash_file
-from recipes.util.portable_yaml import LOADER
+from nodebake.builder.model.files import Fetched, Origin
+from nodebake.builder.sources import golang
+from nodebake.builder.sources.binaries import MODULES
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.components import Component
+from nodebake.builder.sources.lock_entry import LockEntry
+from nodebake.builder.util.compact_json import Object, json_list
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import hash_file
+from nodebake.builder.util.portable_yaml import LOADER
 
 NAME = "definitions.json"
 _SECTION = "definitions"  # of the lock file

@@ -14,13 +14,13 @@ from urllib.parse import unquote, urlsplit
 
 import requests
 
-from recipes.sources.build_host import BuildHost
-from recipes.sources.cache import Cache
-from recipes.sources.http_client import HttpClient, NotServed, TemporaryError
-from recipes.util.atomic import disk_errors
-from recipes.util.errors import BakeError
-from recipes.util.hashing import hash_file
-from recipes.util.locks import locked
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.cache import Cache
+from nodebake.builder.sources.http_client import HttpClient, NotServed, TemporaryError
+from nodebake.builder.util.atomic import disk_errors
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import hash_file
+from nodebake.builder.util.locks import locked
 
 CHUNK = 1 << 20  # bytes; larger chunks are not hashed faster
 NETWORK_CHUNK = 1 << 18  # bytes; a broken connection loses at most one chunk

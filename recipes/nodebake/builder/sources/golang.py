@@ -18,10 +18,10 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
-from recipes.model.cluster import Arch
-from recipes.sources.http_client import Unreachable
-from recipes.util.errors import BakeError
-from recipes.util.workers import CORES
+from nodebake.builder.model.cluster import Arch
+from nodebake.builder.sources.http_client import Unreachable
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.workers import CORES
 
 OLDEST_GO = (1, 26, 8)  # required by containerd 2.3.6
 TRIPLETS: dict[Arch, str] = {"amd64": "x86_64-linux-gnu", "arm64": "aarch64-linux-gnu"}

@@ -11,9 +11,9 @@ from urllib.parse import urlsplit
 import requests
 import urllib3.exceptions
 
-from recipes.agent.protocol import untrusted
-from recipes.sources.build_host import BuildHost
-from recipes.util.errors import BakeError
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.util.errors import BakeError
+from nodebake.protocol import untrusted
 
 LARGEST_ANSWER = 1 << 20  # bytes of an answer that is kept in memory
 

@@ -9,23 +9,23 @@ from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
 
-from recipes.agent.protocol import untrusted
-from recipes.agent.protocol.image_archive import SAVE_AGAIN, check_architectures, read_archive
-from recipes.agent.protocol.image_names import containerd_names, parse
-from recipes.agent.protocol.untrusted import InvalidArchive
-from recipes.credentials.registry_login import credentials
-from recipes.model.cluster import Arch, Cluster, HelmChart, Source
-from recipes.model.files import Fetched, Image, Origin
-from recipes.sources.build_host import BuildHost
-from recipes.sources.components import Component, load_components
-from recipes.sources.debian import packages
-from recipes.sources.debian.packages import Request
-from recipes.sources.http_client import NotServed, Unreachable
-from recipes.sources.lock_entry import LockEntry
-from recipes.sources.oci.archive import Member, build_image, pack_image
-from recipes.sources.oci.pull import has_manifest, pull_image, resolve_tag
-from recipes.util.errors import BakeError, BakeErrors
-from recipes.util.hashing import hash_file
+from nodebake.builder.credentials.registry_login import credentials
+from nodebake.builder.model.cluster import Arch, Cluster, HelmChart, Source
+from nodebake.builder.model.files import Fetched, Image, Origin
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.components import Component, load_components
+from nodebake.builder.sources.debian import packages
+from nodebake.builder.sources.debian.packages import Request
+from nodebake.builder.sources.http_client import NotServed, Unreachable
+from nodebake.builder.sources.lock_entry import LockEntry
+from nodebake.builder.sources.oci.archive import Member, build_image, pack_image
+from nodebake.builder.sources.oci.pull import has_manifest, pull_image, resolve_tag
+from nodebake.builder.util.errors import BakeError, BakeErrors
+from nodebake.builder.util.hashing import hash_file
+from nodebake.protocol import untrusted
+from nodebake.protocol.image_archive import SAVE_AGAIN, check_architectures, read_archive
+from nodebake.protocol.image_names import containerd_names, parse
+from nodebake.protocol.untrusted import InvalidArchive
 
 OURS = "nodebake.local"  # registry name of the images that are built on the build host; no such registry exists
 SECTION = "images"  # section of the lock file that holds the source of the pause image

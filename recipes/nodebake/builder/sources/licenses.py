@@ -9,7 +9,7 @@ from pathlib import Path
 import yaml
 from debian.deb822 import Deb822
 
-from recipes.util.portable_yaml import LOADER
+from nodebake.builder.util.portable_yaml import LOADER
 
 GO_LICENSES = Path(__file__).with_name("go-licenses.yaml")
 

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from recipes.sources.build_host import BuildHost
-from recipes.util.atomic import disk_errors
-from recipes.util.errors import BakeError
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.util.atomic import disk_errors
+from nodebake.builder.util.errors import BakeError
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,11 +12,11 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from recipes.model.files import Fetched, Image, Origin
-from recipes.util import atomic
-from recipes.util.errors import BakeError
-from recipes.util.hashing import sha256_of
-from recipes.util.statefile import StateFile
+from nodebake.builder.model.files import Fetched, Image, Origin
+from nodebake.builder.util import atomic
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import sha256_of
+from nodebake.builder.util.statefile import StateFile
 
 SECTION = "records"  # of the file with the digests of the records
 

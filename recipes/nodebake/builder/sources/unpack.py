@@ -6,10 +6,10 @@ import hashlib
 from collections.abc import Mapping
 from pathlib import Path
 
-from recipes.agent.protocol.untrusted import InvalidArchive, members, opened
-from recipes.sources.cache import Cache
-from recipes.sources.download import CHUNK
-from recipes.util.errors import BakeError
+from nodebake.builder.sources.cache import Cache
+from nodebake.builder.sources.download import CHUNK
+from nodebake.builder.util.errors import BakeError
+from nodebake.protocol.untrusted import InvalidArchive, members, opened
 
 
 def unpack(archive: Path, names: Mapping[str, str], cache: Cache) -> dict[str, str]:

@@ -10,20 +10,20 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import cast, get_args
 
-from recipes.agent.protocol.generation import Generation
-from recipes.clusterfile import validation
-from recipes.credentials import store
-from recipes.credentials.encryption import Key
-from recipes.model.cluster import Node, Source
-from recipes.model.history import ID_DIGITS
-from recipes.sources.build_host import BuildHost
-from recipes.tasks import lock_file, ownership
-from recipes.tasks.context import Build
-from recipes.tasks.doit_plugin.loader import Loader, argument, check_argument_names, requested_names
-from recipes.tasks.paths import BUILD
-from recipes.tasks.shared_cache import DOWNLOADS
-from recipes.util.errors import BakeError
-from recipes.util.progress import for_this_terminal
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.credentials import store
+from nodebake.builder.credentials.encryption import Key
+from nodebake.builder.model.cluster import Node, Source
+from nodebake.builder.model.history import ID_DIGITS
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.tasks import lock_file, ownership
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.doit_plugin.loader import Loader, argument, check_argument_names, requested_names
+from nodebake.builder.tasks.paths import BUILD
+from nodebake.builder.tasks.shared_cache import DOWNLOADS
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.progress import for_this_terminal
+from nodebake.protocol.generation import Generation
 
 # NAME=VALUE -> description, for `doit help` and the reference
 ARGUMENTS = {

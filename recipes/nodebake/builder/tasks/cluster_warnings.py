@@ -5,9 +5,9 @@ from __future__ import annotations
 from datetime import datetime
 from functools import cache
 
-from recipes.checks import effect, prerequisites
-from recipes.tasks.context import Build
-from recipes.util.progress import abbreviate
+from nodebake.builder.checks import effect, prerequisites
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.util.progress import abbreviate
 
 
 @cache

@@ -9,20 +9,20 @@ from datetime import datetime
 from functools import cached_property
 from pathlib import Path
 
-from recipes.agent.protocol.generation import Generation
-from recipes.checks.secret_placement import Audit
-from recipes.credentials import rotation, store
-from recipes.credentials.encryption import Key
-from recipes.credentials.profiles import owner_word
-from recipes.model.cluster import Cluster
-from recipes.sources import records
-from recipes.sources.build_host import BuildHost
-from recipes.tasks.fingerprint import source_code
-from recipes.tasks.ownership import NO_HISTORY, Ownership
-from recipes.tasks.paths import Paths
-from recipes.util.errors import BakeError
-from recipes.util.hashing import hash_file
-from recipes.util.statefile import StateFile
+from nodebake.builder.checks.secret_placement import Audit
+from nodebake.builder.credentials import rotation, store
+from nodebake.builder.credentials.encryption import Key
+from nodebake.builder.credentials.profiles import owner_word
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.sources import records
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.tasks.fingerprint import source_code
+from nodebake.builder.tasks.ownership import NO_HISTORY, Ownership
+from nodebake.builder.tasks.paths import Paths
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import hash_file
+from nodebake.builder.util.statefile import StateFile
+from nodebake.protocol.generation import Generation
 
 
 @dataclass(eq=False)  # functions cache results for a Build

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from recipes.agent.protocol.facts import Topic
-from recipes.artifacts import disk
-from recipes.artifacts.operating_system import image
-from recipes.checks import downgrades
-from recipes.clusterfile import locations
-from recipes.model.cluster import Cluster
-from recipes.render import overlays
-from recipes.sources import images
-from recipes.sources.debian import apt, packages, runtime, versions
-from recipes.sources.debian.packages import Request
-from recipes.sources.golang import native_arch
-from recipes.tasks.context import Build
-from recipes.tasks.steps import payloads
-from recipes.util.errors import BakeError
+from nodebake.builder.artifacts import disk
+from nodebake.builder.artifacts.operating_system import image
+from nodebake.builder.checks import downgrades
+from nodebake.builder.clusterfile import locations
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.render import overlays
+from nodebake.builder.sources import images
+from nodebake.builder.sources.debian import apt, packages, runtime, versions
+from nodebake.builder.sources.debian.packages import Request
+from nodebake.builder.sources.golang import native_arch
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.steps import payloads
+from nodebake.builder.util.errors import BakeError
+from nodebake.protocol.facts import Topic
 
 
 def lock_debian_versions(build: Build, refresh: bool) -> None:

@@ -1,4 +1,4 @@
-"""Collect the facts of a build, which the history records. recipes/agent/protocol/facts.py describes their form."""
+"""Collect the facts of a build, which the history records. recipes/nodebake/protocol/facts.py describes their form."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from functools import cache, partial
 from importlib.metadata import version
 from ipaddress import IPv4Address, IPv4Network
 
-from recipes.agent.protocol.facts import Facts, Topic
-from recipes.artifacts import node as node_recipe
-from recipes.artifacts.payload import BuiltPayload
-from recipes.checks.downgrades import PINS
-from recipes.credentials import fingerprints
-from recipes.credentials.store import Token
-from recipes.model import distribution
-from recipes.model.cluster import Address, Cluster, Endpoint, Link, Network, Node
-from recipes.report import components
-from recipes.report.machines import grouped
-from recipes.sources import records
-from recipes.sources.charts import pinned_digest
-from recipes.sources.components import load_components
-from recipes.sources.debian.versions import debian_versions
-from recipes.tasks import inputs
-from recipes.tasks.context import Build
+from nodebake.builder.artifacts import node as node_recipe
+from nodebake.builder.artifacts.payload import BuiltPayload
+from nodebake.builder.checks.downgrades import PINS
+from nodebake.builder.credentials import fingerprints
+from nodebake.builder.credentials.store import Token
+from nodebake.builder.model import distribution
+from nodebake.builder.model.cluster import Address, Cluster, Endpoint, Link, Network, Node
+from nodebake.builder.report import components
+from nodebake.builder.report.machines import grouped
+from nodebake.builder.sources import records
+from nodebake.builder.sources.charts import pinned_digest
+from nodebake.builder.sources.components import load_components
+from nodebake.builder.sources.debian.versions import debian_versions
+from nodebake.builder.tasks import inputs
+from nodebake.builder.tasks.context import Build
+from nodebake.protocol.facts import Facts, Topic
 
 # Topics that are not shown
 SOFTWARE = "software"  # "ROLE-ARCH" -> digest of the payload, and "os-ARCH" -> version of the operating system

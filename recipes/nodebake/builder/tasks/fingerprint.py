@@ -12,7 +12,7 @@ from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Any
 
-from recipes.util.installation import PACKAGE
+from nodebake.builder.util.installation import PACKAGE
 
 LIBRARIES = ("cryptography", "deflate", "jinja2", "pycdlib", "pyyaml")  # their versions can change artifacts
 
@@ -72,9 +72,9 @@ def source_code() -> str:
 def source_files() -> set[Path]:
     """Return the modules and data files that build the artifacts.
 
-    The lab only runs artifacts. Most of the agent is an input of the payloads alone, but the build host imports
-    protocol/ and copies fetch.py into node files.
+    The lab only runs artifacts. Most of the agent is an input of the payloads alone, but the build host copies
+    fetch.py into node files.
     """
-    files = {*PACKAGE.rglob("*.py"), *PACKAGE.glob("checks/*.yaml"), *PACKAGE.glob("sources/*.yaml")}
-    files -= {*PACKAGE.glob("lab/**/*.py"), *PACKAGE.glob("agent/**/*.py")}
-    return files | {*PACKAGE.glob("agent/protocol/**/*.py"), *PACKAGE.glob("agent/install/fetch.py")}
+    files = {*PACKAGE.rglob("*.py"), *PACKAGE.glob("builder/checks/*.yaml"), *PACKAGE.glob("builder/sources/*.yaml")}
+    files -= {*PACKAGE.glob("builder/lab/**/*.py"), *PACKAGE.glob("agent/**/*.py")}
+    return files | {*PACKAGE.glob("agent/install/fetch.py")}

@@ -11,12 +11,12 @@ import hmac
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
-from recipes.credentials import store
-from recipes.tasks import inputs
-from recipes.tasks.context import Build
-from recipes.tasks.fingerprint import digest
-from recipes.util import atomic
-from recipes.util.hashing import sha256_of_each
+from nodebake.builder.credentials import store
+from nodebake.builder.tasks import inputs
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.fingerprint import digest
+from nodebake.builder.util import atomic
+from nodebake.builder.util.hashing import sha256_of_each
 
 _LAST_LIST = ("hand-over", "last list")  # section and key in Build.record_digests
 

@@ -6,18 +6,18 @@ from dataclasses import replace
 from functools import cache, partial
 from typing import NamedTuple
 
-from recipes.agent.protocol.facts import Facts
-from recipes.agent.protocol.generation import Generation, Lineage
-from recipes.agent.protocol.rotation import KINDS
-from recipes.agent.protocol.versions import distance
-from recipes.checks import changes, downgrades
-from recipes.credentials import fingerprints
-from recipes.credentials.profiles import admin_owner, owner_word
-from recipes.model.cluster import Node, join_ranges
-from recipes.model.history import History
-from recipes.tasks import facts, inputs
-from recipes.tasks.context import Build
-from recipes.util.errors import BakeError
+from nodebake.builder.checks import changes, downgrades
+from nodebake.builder.credentials import fingerprints
+from nodebake.builder.credentials.profiles import admin_owner, owner_word
+from nodebake.builder.model.cluster import Node, join_ranges
+from nodebake.builder.model.history import History
+from nodebake.builder.tasks import facts, inputs
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.util.errors import BakeError
+from nodebake.protocol.facts import Facts
+from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.rotation import KINDS
+from nodebake.protocol.versions import distance
 
 # A topic that is not shown. Its keyed digests cover all that the other topics may leave out.
 _STATE = "state"

@@ -19,12 +19,12 @@ from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
-from recipes.agent.protocol.facts import natural_order
-from recipes.agent.protocol.generation import Generation
-from recipes.credentials import pki, store
-from recipes.model.history import History, Record
-from recipes.util import atomic
-from recipes.util.errors import BakeError, Location
+from nodebake.builder.credentials import pki, store
+from nodebake.builder.model.history import History, Record
+from nodebake.builder.util import atomic
+from nodebake.builder.util.errors import BakeError, Location
+from nodebake.protocol.facts import natural_order
+from nodebake.protocol.generation import Generation
 
 _FORMAT = b"Nodebake history 1"  # signed too, so that no other signed document is a history
 _MERGE = (

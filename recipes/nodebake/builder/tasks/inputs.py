@@ -12,17 +12,17 @@ from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
-from recipes.artifacts import payload
-from recipes.artifacts.operating_system import media
-from recipes.artifacts.operating_system.image import OsImage
-from recipes.credentials.profiles import admin_owner
-from recipes.model.cluster import Cluster, HelmChart, Role
-from recipes.render import overlays
-from recipes.sources import records
-from recipes.sources.charts import pinned_digest
-from recipes.tasks.context import Build
-from recipes.tasks.fingerprint import digest, digest_of_files, stamp
-from recipes.util.hashing import sha256_of
+from nodebake.builder.artifacts import payload
+from nodebake.builder.artifacts.operating_system import media
+from nodebake.builder.artifacts.operating_system.image import OsImage
+from nodebake.builder.credentials.profiles import admin_owner
+from nodebake.builder.model.cluster import Cluster, HelmChart, Role
+from nodebake.builder.render import overlays
+from nodebake.builder.sources import records
+from nodebake.builder.sources.charts import pinned_digest
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.fingerprint import digest, digest_of_files, stamp
+from nodebake.builder.util.hashing import sha256_of
 
 
 @cache

@@ -18,15 +18,15 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from recipes.artifacts import payload
-from recipes.credentials import store
-from recipes.formats import signed_tarball
-from recipes.model.cluster import Arch, Node, Role
-from recipes.model.files import File
-from recipes.sources import definitions, records
-from recipes.tasks.context import Build
-from recipes.tasks.outline import Listing, os_outline
-from recipes.util.compact_json import Object
+from nodebake.builder.artifacts import payload
+from nodebake.builder.credentials import store
+from nodebake.builder.formats import signed_tarball
+from nodebake.builder.model.cluster import Arch, Node, Role
+from nodebake.builder.model.files import File
+from nodebake.builder.sources import definitions, records
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.outline import Listing, os_outline
+from nodebake.builder.util.compact_json import Object
 
 _NOTES = "last build"  # a section of Build.record_digests
 _GZIP = 16 + zlib.MAX_WBITS  # makes zlib read one member of a gzip file

@@ -1,7 +1,7 @@
 """The lock file: what the builds of a cluster have resolved. It has no secret, and does not name the cluster.
 
 The file is beside the cluster file, and belongs into version control. Its content must not depend on the build host's
-paths or on the time, so that a build of the same state leaves the file as it is. The modules in recipes/sources/
+paths or on the time, so that a build of the same state leaves the file as it is. The modules in builder/sources/
 write its sections.
 """
 
@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from recipes.tasks import ownership
-from recipes.util.statefile import StateFile
+from nodebake.builder.tasks import ownership
+from nodebake.builder.util.statefile import StateFile
 
 # The sections that any cluster can use.
 PINS = ("charts", "checksums", "components", "debian", "definitions", "images", "os", "packages", "runtime", "tags")

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from recipes.agent.protocol.facts import Facts
-from recipes.agent.protocol.generation import Lineage
-from recipes.artifacts import node as node_recipe
-from recipes.artifacts import payload as payload_recipe
-from recipes.artifacts.charts import Package
-from recipes.artifacts.node import Packed
-from recipes.artifacts.payload import BuiltPayload
-from recipes.checks import closure
-from recipes.checks.closure import CheckedPayload
-from recipes.model import distribution
-from recipes.model.cluster import Arch, Cluster, HelmChart, Node, Role
-from recipes.model.distribution import Fetch
-from recipes.model.files import File
-from recipes.sources import charts, definitions, records
-from recipes.tasks import history
-from recipes.tasks.context import Build
+from nodebake.builder.artifacts import node as node_recipe
+from nodebake.builder.artifacts import payload as payload_recipe
+from nodebake.builder.artifacts.charts import Package
+from nodebake.builder.artifacts.node import Packed
+from nodebake.builder.artifacts.payload import BuiltPayload
+from nodebake.builder.checks import closure
+from nodebake.builder.checks.closure import CheckedPayload
+from nodebake.builder.model import distribution
+from nodebake.builder.model.cluster import Arch, Cluster, HelmChart, Node, Role
+from nodebake.builder.model.distribution import Fetch
+from nodebake.builder.model.files import File
+from nodebake.builder.sources import charts, definitions, records
+from nodebake.builder.tasks import history
+from nodebake.builder.tasks.context import Build
+from nodebake.protocol.facts import Facts
+from nodebake.protocol.generation import Lineage
 
 
 def render(

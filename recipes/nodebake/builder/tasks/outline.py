@@ -8,16 +8,16 @@ import sys
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
-from recipes.agent.protocol import paths, restarts
-from recipes.artifacts import charts, payload
-from recipes.artifacts.operating_system.image import definition_digest
-from recipes.model import addons
-from recipes.model.cluster import Arch, Cluster, Role
-from recipes.model.files import File
-from recipes.render import kinds, overlays
-from recipes.sources.components import Component, components_of, load_components
-from recipes.tasks.fingerprint import digest
-from recipes.util.hashing import sha256_of
+from nodebake.builder.artifacts import charts, payload
+from nodebake.builder.artifacts.operating_system.image import definition_digest
+from nodebake.builder.model import addons
+from nodebake.builder.model.cluster import Arch, Cluster, Role
+from nodebake.builder.model.files import File
+from nodebake.builder.render import kinds, overlays
+from nodebake.builder.sources.components import Component, components_of, load_components
+from nodebake.builder.tasks.fingerprint import digest
+from nodebake.builder.util.hashing import sha256_of
+from nodebake.protocol import paths, restarts
 
 Listing = dict[str, str]  # path or object -> text or digest, or name of an ingredient -> its version
 OBJECT = "object "  # in a Listing, precedes the title of a Kubernetes object

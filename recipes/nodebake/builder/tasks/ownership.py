@@ -15,15 +15,15 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from pathlib import Path
 
-from recipes.clusterfile import locations
-from recipes.credentials.store import Secrets, Summary, has_secrets
-from recipes.model.cluster import Cluster
-from recipes.model.history import History
-from recipes.tasks import history_file
-from recipes.util import atomic
-from recipes.util.errors import BakeError
-from recipes.util.locks import locked
-from recipes.util.statefile import StateFile
+from nodebake.builder.clusterfile import locations
+from nodebake.builder.credentials.store import Secrets, Summary, has_secrets
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.model.history import History
+from nodebake.builder.tasks import history_file
+from nodebake.builder.util import atomic
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.locks import locked
+from nodebake.builder.util.statefile import StateFile
 
 RECORD = "cluster.json"  # in the build folder
 _OLDER_STORE = "secretStore"  # for accept=

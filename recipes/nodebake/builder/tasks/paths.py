@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-from recipes.model.cluster import Arch, Cluster, Node, Role
-from recipes.tasks.ownership import RECORD
+from nodebake.builder.model.cluster import Arch, Cluster, Node, Role
+from nodebake.builder.tasks.ownership import RECORD
 
 
 @dataclass(frozen=True)

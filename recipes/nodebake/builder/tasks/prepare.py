@@ -6,9 +6,9 @@ import os
 import shutil
 from pathlib import Path
 
-from recipes.tasks import cluster_warnings, history, secret_files
-from recipes.tasks.context import Build
-from recipes.tasks.steps.admin import admin_files
+from nodebake.builder.tasks import cluster_warnings, history, secret_files
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.steps.admin import admin_files
 
 
 def prepare_build(build: Build) -> None:

@@ -7,7 +7,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from recipes.tasks.context import Build
+from nodebake.builder.tasks.context import Build
 
 _NOT_IGNORED = 1  # exit code of `git check-ignore`, also for a file that is committed already
 _NO_REPOSITORY = 128

@@ -6,8 +6,8 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from recipes.tasks.paths import BUILD
-from recipes.util.errors import BakeError
+from nodebake.builder.tasks.paths import BUILD
+from nodebake.builder.util.errors import BakeError
 
 DOWNLOADS = BUILD / "downloads"
 

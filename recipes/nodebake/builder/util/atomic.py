@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
-from recipes.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError
 
 WORTH_SYNCING_ALL = 16  # files; above this, one os.sync() is faster, though it also writes other programs' data
 

@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-from recipes.util.installation import with_installed_paths
+from nodebake.builder.util.installation import with_installed_paths
 
 
 @dataclass(frozen=True, slots=True)

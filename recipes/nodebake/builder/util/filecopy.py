@@ -6,7 +6,7 @@ import os
 from io import FileIO
 from typing import IO
 
-from recipes.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError
 
 CHUNK = 1 << 20  # bytes read at once
 

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO
 
-from recipes.util.filecopy import CHUNK
+from nodebake.builder.util.filecopy import CHUNK
 
 _digests: dict[tuple[int, ...], str] = {}
 

@@ -1,6 +1,6 @@
 """Find Nodebake's own files, in its checkout or in an installed wheel.
 
-A wheel installs the package `recipes`, and beside it a folder `nodebake` with dodo.py and overlays/.
+A wheel installs only the package `nodebake`, which then also contains dodo.py, overlays/, docs/ and clusters/.
 """
 
 from __future__ import annotations
@@ -8,11 +8,12 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-PACKAGE = Path(__file__).resolve().parents[1]
-IS_WHEEL = (PACKAGE.parent / "nodebake" / "overlays").is_dir()
-PROJECT = PACKAGE.parent / "nodebake" if IS_WHEEL else PACKAGE.parent  # contains dodo.py and overlays/
+PACKAGE = Path(__file__).resolve().parents[2]
+IS_WHEEL = (PACKAGE / "overlays").is_dir()
+RECIPES = PACKAGE if IS_WHEEL else PACKAGE.parent  # contains docs/ and clusters/
+PROJECT = PACKAGE if IS_WHEEL else RECIPES.parent  # contains dodo.py and overlays/
 
-_PATH_IN_PACKAGE = re.compile(r"(?<![\w/.-])recipes(?=/(docs|clusters|sources)\b)")
+_PATH_IN_CHECKOUT = re.compile(r"(?<![\w/.-])recipes(?:(/nodebake)|(?=/(?:docs|clusters)\b))")
 
 
 def runs_in_checkout() -> bool:
@@ -22,4 +23,6 @@ def runs_in_checkout() -> bool:
 
 def with_installed_paths(text: str) -> str:
     """Make paths such as recipes/docs/README.md in a message absolute, unless they lead to the file already."""
-    return _PATH_IN_PACKAGE.sub(lambda match: match[0] if runs_in_checkout() else str(PACKAGE), text)
+    if runs_in_checkout():
+        return text
+    return _PATH_IN_CHECKOUT.sub(lambda match: str(PACKAGE if match[1] else RECIPES), text)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from recipes.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError
 
 
 @contextmanager

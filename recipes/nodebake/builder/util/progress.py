@@ -16,8 +16,8 @@ from rich.console import Console
 from rich.progress import BarColumn, TextColumn, TimeElapsedColumn
 from rich.progress import Progress as Live
 
-from recipes.util.errors import printable
-from recipes.util.installation import with_installed_paths
+from nodebake.builder.util.errors import printable
+from nodebake.builder.util.installation import with_installed_paths
 
 Unit = Literal["steps", "bytes", "packages", "files", "machines"]
 Advance = Callable[[int], None]

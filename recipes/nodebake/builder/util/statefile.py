@@ -8,9 +8,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from recipes.util import atomic
-from recipes.util.errors import BakeError
-from recipes.util.locks import locked
+from nodebake.builder.util import atomic
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.locks import locked
 
 
 class StateFile:

@@ -11,7 +11,7 @@ from multiprocessing import active_children, get_context
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
-from recipes.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError
 
 T = TypeVar("T")
 

@@ -16,12 +16,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.cli import parser, status
-from recipes.agent.cli.main import main
-from recipes.agent.host.log import DEBUG_VARIABLE
-from recipes.agent.protocol.errors import AgentError, InstallError, UsageError
-from recipes.agent.protocol.exit_codes import ExitCode
-from recipes.render.overlays import AGENT
+from nodebake.agent.cli import parser, status
+from nodebake.agent.cli.main import main
+from nodebake.agent.host.log import DEBUG_VARIABLE
+from nodebake.builder.render.overlays import AGENT
+from nodebake.protocol.errors import AgentError, InstallError, UsageError
+from nodebake.protocol.exit_codes import ExitCode
 
 VERSION = tomllib.loads((AGENT.parents[1] / "pyproject.toml").read_text())["project"]["version"]
 HEALTH = "nodebake: cannot check this machine's health"
@@ -43,7 +43,7 @@ def subcommands(parent: argparse.ArgumentParser) -> Iterator[argparse.ArgumentPa
 @pytest.mark.parametrize("command", list(subcommands(parser.build())), ids=lambda command: command.prog)
 def test_each_command_names_a_function_that_takes_its_arguments(command: argparse.ArgumentParser) -> None:
     module, _, name = command.get_default("command").function.partition(":")
-    function = getattr(import_module(f"recipes.agent.{module}"), name)
+    function = getattr(import_module(f"nodebake.agent.{module}"), name)
     arguments = {action.dest for action in command._actions} - {"help", "debug", argparse.SUPPRESS}
     assert arguments == set(inspect.signature(function).parameters)
 
@@ -79,7 +79,9 @@ def test_the_version_names_the_payload(tmp_path: Path) -> None:
     shutil.copytree(AGENT, tmp_path / "0123abcd/agent")
     (tmp_path / "0123abcd/files").mkdir()
     (tmp_path / "current").symlink_to("0123abcd")
-    output = subprocess.check_output([sys.executable, "-BI", tmp_path / "current/agent", "--version"], text=True)
+    output = subprocess.check_output(
+        [sys.executable, "-BI", tmp_path / "current/nodebake/agent", "--version"], text=True
+    )
     assert output == f"nodebake {VERSION}, payload 0123abcd\n"
 
 

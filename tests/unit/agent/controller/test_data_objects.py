@@ -6,11 +6,11 @@ from typing import cast
 
 import pytest
 
-from recipes.agent.controller.charts import kept_data
-from recipes.agent.controller.charts.records import HelmError
-from recipes.agent.controller.data_objects import DataObjects
-from recipes.agent.kube.client import Api, ApiError
-from recipes.agent.protocol.types import Json
+from nodebake.agent.controller.charts import kept_data
+from nodebake.agent.controller.charts.records import HelmError
+from nodebake.agent.controller.data_objects import DataObjects
+from nodebake.agent.kube.client import Api, ApiError
+from nodebake.protocol.types import Json
 
 KINDS = {
     "v1": ("Pod", "Namespace", "PersistentVolume", "PersistentVolumeClaim"),

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.controller import quotas
+from nodebake.agent.controller import quotas
 
 FLOODING = "system:node:worker-1"
 BLOCKED_EARLIER = "system:node:worker-2"

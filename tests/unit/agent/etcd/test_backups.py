@@ -12,10 +12,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from recipes.agent.etcd import backups, retention
-from recipes.agent.etcd.retention import Backup
-from recipes.agent.host.system import System
-from recipes.agent.protocol import paths
+from nodebake.agent.etcd import backups, retention
+from nodebake.agent.etcd.retention import Backup
+from nodebake.agent.host.system import System
+from nodebake.protocol import paths
 
 START = datetime(2027, 1, 1, tzinfo=UTC)
 TIMER = timedelta(hours=6)

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.helpers import cluster_guard
-from recipes.agent.protocol import paths
+from nodebake.agent.helpers import cluster_guard
+from nodebake.protocol import paths
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.host import files
+from nodebake.agent.host import files
 
 
 @pytest.fixture(autouse=True)

@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
-from recipes.agent.host.log import AGENT_LOGGER, DEBUG_VARIABLE, configure, describe, printable
-from recipes.agent.protocol.errors import AgentError
+from nodebake.agent.host.log import AGENT_LOGGER, DEBUG_VARIABLE, configure, describe, printable
+from nodebake.protocol.errors import AgentError
 
 log = logging.getLogger(f"{AGENT_LOGGER}.example")
 

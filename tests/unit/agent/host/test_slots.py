@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.host import slots
-from recipes.agent.host.system import System
-from recipes.agent.protocol.errors import UpdateError
+from nodebake.agent.host import slots
+from nodebake.agent.host.system import System
+from nodebake.protocol.errors import UpdateError
 
 pytestmark = pytest.mark.needs("mkfs.vfat", "fsck.vfat", "mcopy")
 

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.install import main
+from nodebake.agent.install import main
 from tests.support.machine import Machine, without_host
 
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.host.system import System
-from recipes.agent.install import accounts
-from recipes.model.cluster import User
-from recipes.render.machine import accounts_file
+from nodebake.agent.host.system import System
+from nodebake.agent.install import accounts
+from nodebake.builder.model.cluster import User
+from nodebake.builder.render.machine import accounts_file
 from tests.support.machine import Machine
 
 pytestmark = pytest.mark.needs("root", "useradd")

@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.host.system import System
-from recipes.agent.install import cleanup
-from recipes.installer import layout
+from nodebake.agent.host.system import System
+from nodebake.agent.install import cleanup
+from nodebake.protocol import disk_layout
 
 
 def test_copies_of_the_tarball_are_removed(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, "recipes.agent")
+    caplog.set_level(logging.INFO, "nodebake.agent")
     system = System(tmp_path)
     media = tmp_path / "media"
     folders = (media, tmp_path / "var/lib/cloud/seed/nocloud")
@@ -25,7 +25,7 @@ def test_copies_of_the_tarball_are_removed(tmp_path: Path, caplog: pytest.LogCap
 
 
 def test_the_installers_copy_of_the_tarball_is_removed(tmp_path: Path) -> None:
-    tarball = tmp_path / layout.TARBALL
+    tarball = tmp_path / disk_layout.TARBALL
     tarball.parent.mkdir(parents=True)
     tarball.touch()
     cleanup.remove_tarball_copies(System(tmp_path), None)

@@ -9,13 +9,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.cli import apply
-from recipes.agent.cli import main as cli
-from recipes.agent.host import generations
-from recipes.agent.install.artifact import Artifact
-from recipes.agent.protocol import paths
-from recipes.agent.protocol.descent import Head
-from recipes.agent.protocol.exit_codes import ExitCode
+from nodebake.agent.cli import apply
+from nodebake.agent.cli import main as cli
+from nodebake.agent.host import generations
+from nodebake.agent.install.artifact import Artifact
+from nodebake.protocol import paths
+from nodebake.protocol.descent import Head
+from nodebake.protocol.exit_codes import ExitCode
 from tests.support.follower import VERSIONS
 from tests.support.generations import ADOPTION, FIRST, FORK, NEWEST, REKEYED
 from tests.support.machine import Machine

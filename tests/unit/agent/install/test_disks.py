@@ -9,10 +9,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.install.artifact import Artifact
-from recipes.agent.protocol.exit_codes import ExitCode
-from recipes.model.machine import DataDisk, MachineSettings
-from recipes.render.machine import settings_files
+from nodebake.agent.install.artifact import Artifact
+from nodebake.builder.model.machine import DataDisk, MachineSettings
+from nodebake.builder.render.machine import settings_files
+from nodebake.protocol.exit_codes import ExitCode
 from tests.support.machine import Machine
 
 pytestmark = pytest.mark.needs("blkid", "mkfs.ext4")

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.cli import main as cli
-from recipes.agent.protocol import paths
-from recipes.agent.protocol.exit_codes import ExitCode
+from nodebake.agent.cli import main as cli
+from nodebake.protocol import paths
+from nodebake.protocol.exit_codes import ExitCode
 
 
 @pytest.mark.parametrize("code", [ExitCode.OK, ExitCode.UNUSABLE_DISK])

@@ -9,10 +9,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.cli import main as cli
-from recipes.agent.install.artifact import Artifact
-from recipes.model.machine import MachineSettings, OperatorFile
-from recipes.render.machine import settings_files
+from nodebake.agent.cli import main as cli
+from nodebake.agent.install.artifact import Artifact
+from nodebake.builder.model.machine import MachineSettings, OperatorFile
+from nodebake.builder.render.machine import settings_files
 from tests.support.machine import Machine
 
 MINE = "/etc/mine"  # the operating system has this file

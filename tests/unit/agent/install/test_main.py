@@ -12,15 +12,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.cli import main as cli
-from recipes.agent.host.files import replace_folder
-from recipes.agent.install import changes, rollback, write_files
-from recipes.agent.install.artifact import Artifact
-from recipes.agent.install.main import IMPACT_PREFIX
-from recipes.agent.protocol import paths
-from recipes.agent.protocol.daemons import BALANCER
-from recipes.agent.protocol.paths import CURRENT_PAYLOAD, ETCD_DATA_OWNER, PAYLOAD_MOUNTS, PENDING_ARTIFACT
-from recipes.credentials.kubeconfig import Credential, kubeconfig
+from nodebake.agent.cli import main as cli
+from nodebake.agent.host.files import replace_folder
+from nodebake.agent.install import changes, rollback, write_files
+from nodebake.agent.install.artifact import Artifact
+from nodebake.agent.install.main import IMPACT_PREFIX
+from nodebake.builder.credentials.kubeconfig import Credential, kubeconfig
+from nodebake.protocol import paths
+from nodebake.protocol.daemons import BALANCER
+from nodebake.protocol.paths import CURRENT_PAYLOAD, ETCD_DATA_OWNER, PAYLOAD_MOUNTS, PENDING_ARTIFACT
 from tests.support.machine import UNITS, WANTS, Killed, Machine, power_failure
 
 CONFIG = "/etc/containerd/config.toml"
@@ -51,7 +51,7 @@ def test_a_firewall_is_logged_once_and_stops_no_installation(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     findings = Mock(side_effect=[["a port is closed"], ["a port is closed", "pods are cut off"]])
-    monkeypatch.setattr("recipes.agent.status.network.checks.problems", findings)
+    monkeypatch.setattr("nodebake.agent.status.network.checks.problems", findings)
     assert machine.install(machine.artifact("a")) == 0
     output = capsys.readouterr().err
     assert output.count("WARNING: a port is closed") == output.count("WARNING: pods are cut off") == 1

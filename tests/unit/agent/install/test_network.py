@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from recipes.agent.host.system import CommandResult
-from recipes.agent.install import network, rollback
-from recipes.agent.install.artifact import Artifact
-from recipes.agent.install.main import main
-from recipes.agent.protocol import paths
-from recipes.agent.protocol.exit_codes import ExitCode
-from recipes.render.network import node_file
+from nodebake.agent.host.system import CommandResult
+from nodebake.agent.install import network, rollback
+from nodebake.agent.install.artifact import Artifact
+from nodebake.agent.install.main import main
+from nodebake.builder.render.network import node_file
+from nodebake.protocol import paths
+from nodebake.protocol.exit_codes import ExitCode
 from tests.support import samples
 from tests.support.machine import Killed, Machine
 

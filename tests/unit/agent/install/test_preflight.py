@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from recipes.agent.install import preflight
-from recipes.agent.protocol import paths
-from recipes.agent.protocol.errors import InstallError
-from recipes.agent.protocol.exit_codes import FIRST_BOOT_REASONS
+from nodebake.agent.install import preflight
+from nodebake.protocol import paths
+from nodebake.protocol.errors import InstallError
+from nodebake.protocol.exit_codes import FIRST_BOOT_REASONS
 from tests.support.machine import WANTS, Machine
 
 ROLE = "NODE_NAME=worker-1\nROLE={role}\nSWAP={swap}\n"

@@ -8,11 +8,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.host.system import CommandResult, System
-from recipes.agent.install import services
-from recipes.agent.install.progress_log import ProgressLog
-from recipes.agent.protocol.paths import FIRST_BOOT_JOURNAL
-from recipes.agent.protocol.restarts import Impact
+from nodebake.agent.host.system import CommandResult, System
+from nodebake.agent.install import services
+from nodebake.agent.install.progress_log import ProgressLog
+from nodebake.protocol.paths import FIRST_BOOT_JOURNAL
+from nodebake.protocol.restarts import Impact
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ def test_each_problem_is_reported_with_the_time_at_which_it_was_first_seen(
     system: System, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Nothing is reported while the problems stay the same, and the checks become less frequent."""
-    caplog.set_level(logging.INFO, "recipes.agent")
+    caplog.set_level(logging.INFO, "nodebake.agent")
     first = "etcd is starting"
     second = "kubelet: until 12:00 UTC: 50% done"
     answers = iter([[first], [first], [first], [first, second], [second], []])

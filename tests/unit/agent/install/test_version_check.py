@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.cli import main as cli
-from recipes.agent.install import main
-from recipes.agent.install.artifact import Artifact
-from recipes.agent.protocol import paths
-from recipes.agent.protocol.exit_codes import ExitCode
+from nodebake.agent.cli import main as cli
+from nodebake.agent.install import main
+from nodebake.agent.install.artifact import Artifact
+from nodebake.protocol import paths
+from nodebake.protocol.exit_codes import ExitCode
 from tests.support.machine import Machine, without_host
 
 
@@ -21,7 +21,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
     without_host(monkeypatch)
     machine = Machine(tmp_path / "machine")
     monkeypatch.setattr(main, "System", lambda: machine.system)
-    monkeypatch.setattr("recipes.agent.etcd.client.metrics", lambda: "")
+    monkeypatch.setattr("nodebake.agent.etcd.client.metrics", lambda: "")
     assert machine.install(artifact(machine, "a", "v1.36.1", "v3.6.5")) == 0
     machine.write(f"{paths.ETCD_MEMBER_DATA}/snap/db", "")
     return machine

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from recipes.agent.kube.backoff import Backoff, RetryLoop
+from nodebake.agent.kube.backoff import Backoff, RetryLoop
 
 
 def test_delays_grow_up_to_the_maximum_until_a_reset() -> None:

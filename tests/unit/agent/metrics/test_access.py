@@ -6,7 +6,7 @@ from http import HTTPStatus
 
 import pytest
 
-from recipes.agent.metrics.access import Permissions
+from nodebake.agent.metrics.access import Permissions
 
 
 @pytest.mark.parametrize(

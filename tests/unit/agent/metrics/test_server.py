@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.kube.client import Connection, Response
-from recipes.agent.metrics.access import Permissions
-from recipes.agent.metrics.server import MetricsServer, main, scrape
-from recipes.agent.protocol import daemons, paths
+from nodebake.agent.kube.client import Connection, Response
+from nodebake.agent.metrics.access import Permissions
+from nodebake.agent.metrics.server import MetricsServer, main, scrape
+from nodebake.protocol import daemons, paths
 from tests.support import servers
 from tests.support.certificates import private_ca
 

@@ -6,12 +6,12 @@ from pathlib import Path
 
 from cryptography import x509
 
-from recipes.agent.host.files import write_atomic
-from recipes.agent.host.system import System
-from recipes.agent.metrics.snapshot import Snapshot
-from recipes.agent.protocol import paths
-from recipes.agent.protocol.generation import Generation, Lineage
-from recipes.agent.status.monitor import HealthMonitor
+from nodebake.agent.host.files import write_atomic
+from nodebake.agent.host.system import System
+from nodebake.agent.metrics.snapshot import Snapshot
+from nodebake.agent.status.monitor import HealthMonitor
+from nodebake.protocol import paths
+from nodebake.protocol.generation import Generation, Lineage
 from tests.support.certificates import private_ca
 
 

@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.host.files import write_atomic
-from recipes.agent.host.system import CommandResult, System
-from recipes.agent.protocol import os_image, paths
-from recipes.agent.protocol.generation import Generation, Lineage
-from recipes.agent.status import console, health
-from recipes.agent.status.monitor import HealthMonitor
-from recipes.render.overlays import OVERLAYS
+from nodebake.agent.host.files import write_atomic
+from nodebake.agent.host.system import CommandResult, System
+from nodebake.agent.status import console, health
+from nodebake.agent.status.monitor import HealthMonitor
+from nodebake.builder.render.overlays import OVERLAYS
+from nodebake.protocol import os_image, paths
+from nodebake.protocol.generation import Generation, Lineage
 from tests.support.needs import unavailable
 
 LINKS = [

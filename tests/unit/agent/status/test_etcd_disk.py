@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from recipes.agent.host.system import System
-from recipes.agent.status import etcd_disk
+from nodebake.agent.host.system import System
+from nodebake.agent.status import etcd_disk
 
 
 @pytest.mark.parametrize(("seconds", "is_slow"), [(0.02, True), (0, False)])

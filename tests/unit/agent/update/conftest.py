@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.protocol import paths
+from nodebake.protocol import paths
 from tests.support.follower import VERSIONS, Worker
 
 
@@ -22,7 +22,7 @@ def worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Worker:
     Path(paths.UPDATE_ARTIFACT).touch()
     Path(paths.KUBELET_CERTIFICATE).touch()
     worker = Worker()
-    package = "recipes.agent.update"
+    package = "nodebake.agent.update"
     monkeypatch.setattr(f"{package}.follower.prepare", Mock(prepare=lambda *arguments: worker.impact))
     monkeypatch.setattr(f"{package}.activation.start_unit", Mock())
     monkeypatch.setattr(f"{package}.activation.rollback.save_snapshot", Mock())

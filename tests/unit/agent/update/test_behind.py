@@ -6,14 +6,14 @@ from dataclasses import replace
 
 import pytest
 
-from recipes.agent.content.index import FINISHED, OFFERED, STARTED
-from recipes.agent.etcd.finished import Finished
-from recipes.agent.protocol.descent import Head
-from recipes.agent.protocol.generation import Generation, Lineage
-from recipes.agent.protocol.manifest import Manifest
-from recipes.agent.protocol.rotation import ENCRYPTION, Keys, RotationStep
-from recipes.agent.update.behind import Installed, reason
-from recipes.agent.update.catch_up import is_suitable
+from nodebake.agent.content.index import FINISHED, OFFERED, STARTED
+from nodebake.agent.etcd.finished import Finished
+from nodebake.agent.update.behind import Installed, reason
+from nodebake.agent.update.catch_up import is_suitable
+from nodebake.protocol.descent import Head
+from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.manifest import Manifest
+from nodebake.protocol.rotation import ENCRYPTION, Keys, RotationStep
 
 KEYS = Keys(["first"], [ENCRYPTION], RotationStep.USE)
 CLUSTER = Finished(Generation(7), KEYS, {"kubernetes": "v1.37.1"})

@@ -7,9 +7,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.content.client import ContentError
-from recipes.agent.protocol.rollout import MachineReport, Phase, Rollout
-from recipes.agent.update import command
+from nodebake.agent.content.client import ContentError
+from nodebake.agent.update import command
+from nodebake.protocol.rollout import MachineReport, Phase, Rollout
 
 OFFER = Rollout("digest", 7, 1.0, 10, 600)
 NO_ANSWER = ContentError("the handshake has timed out")
@@ -18,7 +18,7 @@ NO_ANSWER = ContentError("the handshake has timed out")
 def wait_until_prepared(monkeypatch: pytest.MonkeyPatch, *answers: object) -> dict[str, MachineReport]:
     """Let the content service give these answers. Each look at the clock takes 10 seconds."""
     monkeypatch.setattr(command, "time", Mock(monotonic=Mock(side_effect=itertools.count(0, 10))))
-    monkeypatch.setattr("recipes.agent.update.coordinator.fetch_reports", Mock(side_effect=answers))
+    monkeypatch.setattr("nodebake.agent.update.coordinator.fetch_reports", Mock(side_effect=answers))
     return command._wait_until_prepared(Mock(read=lambda: OFFER), Mock(), OFFER)
 
 

@@ -6,16 +6,16 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 
-from recipes.agent.etcd.client import EtcdError
-from recipes.agent.protocol.rollout import Rollout
-from recipes.agent.update import commit
+from nodebake.agent.etcd.client import EtcdError
+from nodebake.agent.update import commit
+from nodebake.protocol.rollout import Rollout
 
 
 def test_no_object_changes_before_the_generation_is_recorded_as_finished(monkeypatch: pytest.MonkeyPatch) -> None:
     record_finished = Mock(side_effect=EtcdError("no majority"))
     api = Mock()
     manifest = Mock()
-    monkeypatch.setattr("recipes.agent.update.catch_up.record_finished", record_finished)
+    monkeypatch.setattr("nodebake.agent.update.catch_up.record_finished", record_finished)
     monkeypatch.setattr(commit, "masters", api)
     with pytest.raises(EtcdError):
         list(commit.run(Rollout("digest", 7, 1.0, 10, 60), manifest, Mock()))

@@ -12,17 +12,17 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.host.identity import Machine
-from recipes.agent.protocol import paths, versions
-from recipes.agent.protocol.errors import UpdateError
-from recipes.agent.protocol.generation import Generation, Lineage
-from recipes.agent.protocol.manifest import Manifest, Target
-from recipes.agent.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
-from recipes.agent.protocol.rotation import Keys
-from recipes.agent.update import command, plan, progress
-from recipes.agent.update.coordinator import Coordinator
-from recipes.agent.update.drain import NodeDrain
-from recipes.agent.update.rollout_configmap import RolloutConfigMap
+from nodebake.agent.host.identity import Machine
+from nodebake.agent.update import command, plan, progress
+from nodebake.agent.update.coordinator import Coordinator
+from nodebake.agent.update.drain import NodeDrain
+from nodebake.agent.update.rollout_configmap import RolloutConfigMap
+from nodebake.protocol import paths, versions
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.manifest import Manifest, Target
+from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol.rotation import Keys
 
 WORKER = Target("worker", "amd64", "10.0.0.2", "files", "tarball", "payload", "new", 0, 9, "")
 MACHINES = {"control-1": WORKER._replace(role="control-plane"), "worker-1": WORKER}
@@ -78,7 +78,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     cluster = Cluster()
     monkeypatch.setattr(paths, "LAST_ROLLOUT", str(tmp_path / "rollout.json"))
     monkeypatch.setattr(paths, "ROLLOUT_SEQUENCE", str(tmp_path / "sequence"))
-    package = "recipes.agent.update"
+    package = "nodebake.agent.update"
     monkeypatch.setattr(f"{package}.rollout_configmap.Identity", Mock())
     monkeypatch.setattr(f"{package}.rollout_configmap.Api", Mock(return_value=cluster))
     monkeypatch.setattr(f"{package}.coordinator.verify_manifest", Mock(return_value=MANIFEST))
@@ -130,7 +130,7 @@ def test_another_control_plane_takes_over_only_after_a_while(
     before = cluster.rollout
     reconcile(cluster, 3)
     assert cluster.rollout == before
-    monkeypatch.setattr("recipes.agent.update.coordinator._TAKEOVER_S", -1)
+    monkeypatch.setattr("nodebake.agent.update.coordinator._TAKEOVER_S", -1)
     reconcile(cluster, 1)
     assert cluster.rollout.leader == "control-1"
 
@@ -160,7 +160,7 @@ def test_force_skips_neither_the_controller_nor_a_node_with_old_keys(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, unapplied: str
 ) -> None:
     blocker = "old keys" if unapplied == "refused" else ""
-    monkeypatch.setattr("recipes.agent.update.key_rotation.blocker", Mock(return_value=blocker))
+    monkeypatch.setattr("nodebake.agent.update.key_rotation.blocker", Mock(return_value=blocker))
     pass_deadline_of_objects(cluster, tmp_path, replace(STARTED, has_blocked_objects=True, is_forced=True), unapplied)
     assert cluster.rollout.message.endswith(blocker or unapplied)
     assert cluster.commit.revoke.called == (unapplied == "refused")
@@ -235,7 +235,7 @@ def test_an_abort_during_a_step_of_the_leader_leaves_no_node_cordoned(
     coordinator = Coordinator("control-1", cluster.content)
     coordinator.reconcile()
     with monkeypatch.context() as patch:
-        patch.setattr("recipes.agent.update.drain.NodeDrain", abort_and_drain)
+        patch.setattr("nodebake.agent.update.drain.NodeDrain", abort_and_drain)
         patch.setattr(coordinator._config_map, "write", Mock(return_value=None))  # the abort was faster
         coordinator.reconcile()
     assert cluster.node["spec"]["unschedulable"] and not cluster.rollout.is_active
@@ -273,7 +273,7 @@ def bundle(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     overwrite(tmp_path, replace(STARTED, state=RolloutState.FINISHED))
     installed = {"kubernetes": "v1.37.1", "etcd": "v3.6.5", "runc": "v1.5.1"}
     manifest = replace(MANIFEST, lineage=Lineage(Generation(8)), versions={**installed, "runc": "v1.5.2"})
-    package = "recipes.agent.update.command"
+    package = "nodebake.agent.update.command"
     monkeypatch.setattr(command, "Bundle", lambda file: Mock(manifest=manifest, rounds=lambda: {"next": manifest}))
     monkeypatch.setattr(command, "FastForward", lambda bundle: Mock(id_to_type="", plan=Mock(return_value=[])))
     monkeypatch.setattr(command, "_distribute", Mock())
@@ -286,7 +286,7 @@ def bundle(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(f"{package}.rotation.read", Keys)
     monkeypatch.setattr(f"{package}.preflight.check_cluster", Mock(return_value=[]))
     monkeypatch.setattr(f"{package}.progress.follow", lambda rollout: rollout.is_running)
-    monkeypatch.setattr("recipes.agent.protocol.versions.installed", lambda: installed)
+    monkeypatch.setattr("nodebake.protocol.versions.installed", lambda: installed)
     monkeypatch.setattr(paths, "ACTIVATION_STATE", str(tmp_path / "activation.json"))
     (tmp_path / "update.tar").touch()
     return tmp_path / "update.tar"
@@ -340,7 +340,7 @@ def test_the_plan_for_one_machine_announces_no_drain(bundle: Path) -> None:
 def test_a_reboot_needs_no_bundle_and_commits_nothing(
     cluster: Cluster, bundle: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("recipes.agent.update.machine_list.read", lambda system: MANIFEST)
+    monkeypatch.setattr("nodebake.agent.update.machine_list.read", lambda system: MANIFEST)
     cluster.content.send.return_value = MANIFEST.signed(lambda text: b"")
     cluster.reports = dict.fromkeys(MACHINES, MachineReport(phase=Phase.READY, needs_drain=True, needs_reboot=True))
     assert command.reboot(cluster.content, OPTIONS)

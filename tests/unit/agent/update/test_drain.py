@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.update.drain import NodeDrain
+from nodebake.agent.update.drain import NodeDrain
 
 
 @pytest.mark.parametrize(

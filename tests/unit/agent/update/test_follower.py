@@ -10,20 +10,20 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.content.client import ContentError
-from recipes.agent.host.system import System
-from recipes.agent.install import transient_unit
-from recipes.agent.protocol import paths
-from recipes.agent.protocol.descent import Head
-from recipes.agent.protocol.errors import UpdateError
-from recipes.agent.protocol.exit_codes import ExitCode
-from recipes.agent.protocol.generation import Generation, Lineage
-from recipes.agent.protocol.restarts import Impact
-from recipes.agent.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
-from recipes.agent.protocol.rotation import CA, Keys, RotationStep
-from recipes.agent.update import activation, progress
-from recipes.agent.update.prepare import check_descent, download
-from recipes.agent.update.probe import HealthProblem
+from nodebake.agent.content.client import ContentError
+from nodebake.agent.host.system import System
+from nodebake.agent.install import transient_unit
+from nodebake.agent.update import activation, progress
+from nodebake.agent.update.prepare import check_descent, download
+from nodebake.agent.update.probe import HealthProblem
+from nodebake.protocol import paths
+from nodebake.protocol.descent import Head
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.restarts import Impact
+from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol.rotation import CA, Keys, RotationStep
 from tests.support.follower import ASSIGNED, MANIFEST, VERSIONS, WAITING, Worker
 from tests.support.generations import FIRST, FORK, NEWEST, REKEYED, child
 
@@ -220,7 +220,7 @@ def test_a_new_minor_version_of_etcd_is_rolled_back_only_if_etcd_proves_that_saf
     worker: Worker, monkeypatch: pytest.MonkeyPatch, version: str, is_rolled_back: bool
 ) -> None:
     metrics = f'etcd_cluster_version{{cluster_version="{version}"}} 1' if version else ""
-    monkeypatch.setattr("recipes.agent.etcd.client.metrics", lambda: metrics)
+    monkeypatch.setattr("nodebake.agent.etcd.client.metrics", lambda: metrics)
     Path(paths.ETCD_MEMBER_DATA).mkdir()
     Path(paths.VERSIONS).write_text(json.dumps({**VERSIONS, "etcd": "v3.5.9"}))
     worker.unhealthy_release = "new"

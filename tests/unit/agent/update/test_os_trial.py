@@ -12,16 +12,16 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.host import files, slots
-from recipes.agent.host.system import CommandResult, System
-from recipes.agent.protocol import os_image, paths
-from recipes.agent.protocol.errors import UpdateError
-from recipes.agent.protocol.generation import Generation, Lineage
-from recipes.agent.protocol.manifest import Manifest, OsTarget
-from recipes.agent.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
-from recipes.agent.status import collect
-from recipes.agent.update import activation, follower, os_trial, progress
-from recipes.agent.update.probe import HealthProblem
+from nodebake.agent.host import files, slots
+from nodebake.agent.host.system import CommandResult, System
+from nodebake.agent.status import collect
+from nodebake.agent.update import activation, follower, os_trial, progress
+from nodebake.agent.update.probe import HealthProblem
+from nodebake.protocol import os_image, paths
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.manifest import Manifest, OsTarget
+from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
 from tests.support.follower import ASSIGNED, MANIFEST, TARGET, WAITING, Worker
 
 DIGESTS = {name: hashlib.sha256(f"new {name}".encode()).hexdigest() for name in os_image.SLOT_FILES}

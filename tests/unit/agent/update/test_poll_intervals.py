@@ -11,11 +11,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.content import relay
-from recipes.agent.content.node_users import NodeUsers
-from recipes.agent.protocol import manifest
-from recipes.agent.protocol.manifest import Target
-from recipes.agent.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
+from nodebake.agent.content import relay
+from nodebake.agent.content.node_users import NodeUsers
+from nodebake.protocol import manifest
+from nodebake.protocol.manifest import Target
+from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 
 NAMES = [f"w{number}" for number in range(5000)]
 WORKER = Target("worker", "amd64", "10.0.0.2", "files", "tarball", "payload", "new", 0, 9, "")
@@ -49,7 +49,7 @@ def test_a_finished_worker_may_miss_as_many_reports_as_any_other(
 ) -> None:
     report(service, "w1000", Phase.READY)
     report(service, "w1001", Phase.DONE)
-    monkeypatch.setattr("recipes.agent.content.relay.time", Mock(monotonic=Mock(return_value=time.monotonic() + 250)))
+    monkeypatch.setattr("nodebake.agent.content.relay.time", Mock(monotonic=Mock(return_value=time.monotonic() + 250)))
     request = Mock()
     service._get_reports(request)
     reports = request.answer_json.call_args.args[0]

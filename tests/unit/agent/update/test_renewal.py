@@ -9,9 +9,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.agent.host.system import System
-from recipes.agent.kube.client import Connection
-from recipes.agent.update import renewal
+from nodebake.agent.host.system import System
+from nodebake.agent.kube.client import Connection
+from nodebake.agent.update import renewal
 
 
 def test_the_pods_of_a_node_may_be_large(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,9 +7,9 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from recipes.agent.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
-from recipes.agent.update import transitions
-from recipes.agent.update.scheduler import MAX_BATCH, MAX_WORKLOADS, Observation, advance
+from nodebake.agent.update import transitions
+from nodebake.agent.update.scheduler import MAX_BATCH, MAX_WORKLOADS, Observation, advance
+from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 
 WORKERS = [f"w{number}" for number in range(6)]
 ROLES = dict.fromkeys(WORKERS, "worker") | {

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from recipes.agent.protocol.rollout import Rollout, RolloutState
-from recipes.agent.update import assessment, scheduler, transitions
+from nodebake.agent.update import assessment, scheduler, transitions
+from nodebake.protocol.rollout import Rollout, RolloutState
 from tests.support.rollout_simulation import Restarts, Simulation
 
 QUICK = range(200)

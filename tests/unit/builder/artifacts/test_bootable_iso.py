@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.artifacts import seed
+from nodebake.builder.artifacts import seed
 
 # pycdlib places efi.img before the other files, whatever the order in which it writes them.
 COPIED = {"a.img": b"first" * 999, "efi.img": b"boot" * 2048, "node.tar": b"last" * 999}

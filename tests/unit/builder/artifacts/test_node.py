@@ -11,18 +11,18 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.host.system import System
-from recipes.agent.protocol import paths
-from recipes.agent.protocol.generation import Generation, Lineage
-from recipes.agent.protocol.manifest import report_token_digest
-from recipes.agent.update import machine_list
-from recipes.artifacts import node as nodes
-from recipes.artifacts import tarball
-from recipes.artifacts.payload import BuiltPayload
-from recipes.credentials import store
-from recipes.model import distribution
-from recipes.model.cluster import Cluster
-from recipes.model.files import File
+from nodebake.agent.host.system import System
+from nodebake.agent.update import machine_list
+from nodebake.builder.artifacts import node as nodes
+from nodebake.builder.artifacts import tarball
+from nodebake.builder.artifacts.payload import BuiltPayload
+from nodebake.builder.credentials import store
+from nodebake.builder.model import distribution
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.model.files import File
+from nodebake.protocol import paths
+from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.manifest import report_token_digest
 from tests.support import artifacts, samples
 
 IMAGE = {"pause": "nodebake.local/pause:3", "coredns": "nodebake.local/coredns:v1"}

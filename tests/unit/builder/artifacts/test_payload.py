@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from recipes.artifacts import payload
-from recipes.model.cluster import Role
-from recipes.model.files import File
-from recipes.render.overlays import CURRENT
-from recipes.util.errors import BakeError
-from recipes.util.progress import Lines
+from nodebake.builder.artifacts import payload
+from nodebake.builder.model.cluster import Role
+from nodebake.builder.model.files import File
+from nodebake.builder.render.overlays import CURRENT
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.progress import Lines
 from tests.support import artifacts, samples
 from tests.support.runbook import RUNBOOK
 

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from recipes.artifacts import payload
-from recipes.clusterfile import schema, validation
-from recipes.model import addons
-from recipes.model.cluster import Cluster
-from recipes.render import overlays
+from nodebake.builder.artifacts import payload
+from nodebake.builder.clusterfile import schema, validation
+from nodebake.builder.model import addons
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.render import overlays
 from tests.support import artifacts, samples
 from tests.support.certificates import private_ca
 

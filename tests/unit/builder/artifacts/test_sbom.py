@@ -15,14 +15,14 @@ from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
 from packageurl import PackageURL
 
-from recipes.artifacts import node as nodes
-from recipes.artifacts import sbom
-from recipes.artifacts.payload import BuiltPayload, read_record
-from recipes.formats import gobuildinfo
-from recipes.model.files import Fetched, File, Origin
-from recipes.sources.components import load_components
-from recipes.sources.debian.metadata import Package, SourcePackage
-from recipes.sources.golang import find_go
+from nodebake.builder.artifacts import node as nodes
+from nodebake.builder.artifacts import sbom
+from nodebake.builder.artifacts.payload import BuiltPayload, read_record
+from nodebake.builder.formats import gobuildinfo
+from nodebake.builder.model.files import Fetched, File, Origin
+from nodebake.builder.sources.components import load_components
+from nodebake.builder.sources.debian.metadata import Package, SourcePackage
+from nodebake.builder.sources.golang import find_go
 from tests.conftest import Project
 from tests.support import artifacts, samples
 from tests.support.image_archives import oci

@@ -17,11 +17,11 @@ from typing import Any
 import pytest
 import yaml
 
-from recipes.artifacts import seed
-from recipes.formats import iso_layout
-from recipes.formats.iso import read as read_volume
-from recipes.model.cluster import Cluster, Link, Network, Node
-from recipes.util.errors import BakeError
+from nodebake.builder.artifacts import seed
+from nodebake.builder.formats import iso_layout
+from nodebake.builder.formats.iso import read as read_volume
+from nodebake.builder.model.cluster import Cluster, Link, Network, Node
+from nodebake.builder.util.errors import BakeError
 from tests.support import artifacts, samples
 from tests.support.needs import require, unavailable
 

@@ -16,13 +16,13 @@ from pathlib import Path
 
 import pytest
 
-from recipes.artifacts import seed, trust
-from recipes.artifacts.operating_system import installer
-from recipes.credentials import store
-from recipes.credentials.store import Life
-from recipes.formats import signed_tarball
-from recipes.model.cluster import Cluster, Node
-from recipes.render import overlays
+from nodebake.builder.artifacts import seed, trust
+from nodebake.builder.artifacts.operating_system import installer
+from nodebake.builder.credentials import store
+from nodebake.builder.credentials.store import Life
+from nodebake.builder.formats import signed_tarball
+from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.builder.render import overlays
 from tests.support import artifacts, samples
 
 PROGRAM = overlays.OVERLAYS / "common" / seed.FIRST_BOOT

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from recipes.checks import changes
-from recipes.tasks.prepare import prepare_build
-from recipes.util.errors import BakeErrors, Location
+from nodebake.builder.checks import changes
+from nodebake.builder.tasks.prepare import prepare_build
+from nodebake.builder.util.errors import BakeErrors, Location
 from tests.support import samples
 from tests.support.build_host import Host
 

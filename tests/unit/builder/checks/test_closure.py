@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 import yaml
 
-from recipes.agent.protocol.generation import Generation, Lineage
-from recipes.artifacts import node as nodes
-from recipes.artifacts.payload import BuiltPayload
-from recipes.checks import closure
-from recipes.model.cluster import Cluster, LocalVolume, Node, Registry
-from recipes.model.files import File, Image
-from recipes.render.overlays import CURRENT
-from recipes.util.errors import BakeErrors
+from nodebake.builder.artifacts import node as nodes
+from nodebake.builder.artifacts.payload import BuiltPayload
+from nodebake.builder.checks import closure
+from nodebake.builder.model.cluster import Cluster, LocalVolume, Node, Registry
+from nodebake.builder.model.files import File, Image
+from nodebake.builder.render.overlays import CURRENT
+from nodebake.builder.util.errors import BakeErrors
+from nodebake.protocol.generation import Generation, Lineage
 from tests.support import artifacts, samples
 
 PAYLOAD = BuiltPayload(Path("payload.img"), 1, "5" * 64, "0123456789abcdef")

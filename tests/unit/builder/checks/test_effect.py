@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from recipes.checks import effect
-from recipes.model.cluster import ManifestFile
+from nodebake.builder.checks import effect
+from nodebake.builder.model.cluster import ManifestFile
 from tests.support import samples
 from tests.support.build_host import FILE, Host
 

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from recipes.checks import prerequisites
-from recipes.model.cluster import Cluster, ManifestFile
-from recipes.render import operator_objects
-from recipes.render.resources import RBAC, resource, rule
-from recipes.util.compact_json import Object
-from recipes.util.errors import BakeErrors
+from nodebake.builder.checks import prerequisites
+from nodebake.builder.model.cluster import Cluster, ManifestFile
+from nodebake.builder.render import operator_objects
+from nodebake.builder.render.resources import RBAC, resource, rule
+from nodebake.builder.util.compact_json import Object
+from nodebake.builder.util.errors import BakeErrors
 from tests.support import samples
 from tests.support.build_host import FILE, Host
 

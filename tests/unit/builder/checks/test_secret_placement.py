@@ -15,16 +15,16 @@ from pathlib import Path
 import pytest
 import yaml
 
-from recipes.agent.protocol.generation import Generation, Lineage
-from recipes.artifacts import node as nodes
-from recipes.artifacts import seed
-from recipes.artifacts.payload import BuiltPayload
-from recipes.checks import secret_placement
-from recipes.credentials import certificates, pki, store, tokens
-from recipes.credentials.profiles import AUTHORITIES, PROFILES, admin_owner
-from recipes.model.cluster import Cluster, ManifestFile, Node, Registry
-from recipes.model.files import File
-from recipes.util.errors import BakeErrors
+from nodebake.builder.artifacts import node as nodes
+from nodebake.builder.artifacts import seed
+from nodebake.builder.artifacts.payload import BuiltPayload
+from nodebake.builder.checks import secret_placement
+from nodebake.builder.credentials import certificates, pki, store, tokens
+from nodebake.builder.credentials.profiles import AUTHORITIES, PROFILES, admin_owner
+from nodebake.builder.model.cluster import Cluster, ManifestFile, Node, Registry
+from nodebake.builder.model.files import File
+from nodebake.builder.util.errors import BakeErrors
+from nodebake.protocol.generation import Generation, Lineage
 from tests.support import artifacts, samples, tables
 from tests.support.runbook import REFERENCE
 from tests.support.secret_values import PASSWORD, forms, values

@@ -15,9 +15,9 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 from hypothesis import given
 from hypothesis import strategies as st
 
-from recipes.checks.secretscan import Findings, SecretIndex
-from recipes.credentials import pki
-from recipes.credentials.profiles import KeyPair
+from nodebake.builder.checks.secretscan import Findings, SecretIndex
+from nodebake.builder.credentials import pki
+from nodebake.builder.credentials.profiles import KeyPair
 from tests.support import samples
 
 YEAR = timedelta(days=365)

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.checks import shell
-from recipes.util.errors import BakeError
+from nodebake.builder.checks import shell
+from nodebake.builder.util.errors import BakeError
 
 
 @pytest.mark.parametrize(

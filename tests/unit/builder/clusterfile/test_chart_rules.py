@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from recipes.artifacts import payload
-from recipes.model import addons
-from recipes.util.errors import BakeErrors
+from nodebake.builder.artifacts import payload
+from nodebake.builder.model import addons
+from nodebake.builder.util.errors import BakeErrors
 from tests.support.build_host import FILE, Host
 from tests.support.cluster_files import cluster, errors, load
 

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from recipes.clusterfile import machine_fields
-from recipes.clusterfile.fields import Malformed
-from recipes.clusterfile.machine_rules import REQUIRED_SYSCTLS
-from recipes.model.machine import MachineSettings, OperatorFile
-from recipes.render import overlays
+from nodebake.builder.clusterfile import machine_fields
+from nodebake.builder.clusterfile.fields import Malformed
+from nodebake.builder.clusterfile.machine_rules import REQUIRED_SYSCTLS
+from nodebake.builder.model.machine import MachineSettings, OperatorFile
+from nodebake.builder.render import overlays
 from tests.support import samples
 from tests.support.cluster_files import cluster, errors, load, node
 

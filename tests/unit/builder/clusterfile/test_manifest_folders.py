@@ -7,8 +7,8 @@ from pathlib import Path
 import jsonschema  # type: ignore[import-untyped]
 import pytest
 
-from recipes.clusterfile import schema, validation
-from recipes.util.errors import BakeErrors
+from nodebake.builder.clusterfile import schema, validation
+from nodebake.builder.util.errors import BakeErrors
 from tests.support.build_host import FILE, NOW
 
 

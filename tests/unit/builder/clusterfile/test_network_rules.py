@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.render.network import node_file
+from nodebake.builder.render.network import node_file
 from tests.support import samples
 from tests.support.cluster_files import cluster, errors, load, node
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from recipes.clusterfile import fields, locations, schema
-from recipes.clusterfile.schema import ClusterFile
-from recipes.util import portable_yaml
-from recipes.util.errors import BakeError, Location
+from nodebake.builder.clusterfile import fields, locations, schema
+from nodebake.builder.clusterfile.schema import ClusterFile
+from nodebake.builder.util import portable_yaml
+from nodebake.builder.util.errors import BakeError, Location
 from tests.support.samples import SSH_KEY
 
 

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 import yaml
 
-from recipes.artifacts import payload
-from recipes.checks import settings
-from recipes.clusterfile import schema
-from recipes.render.settings import flags_of
-from recipes.util.errors import BakeError
+from nodebake.builder.artifacts import payload
+from nodebake.builder.checks import settings
+from nodebake.builder.clusterfile import schema
+from nodebake.builder.render.settings import flags_of
+from nodebake.builder.util.errors import BakeError
 from tests.support.cluster_files import cluster, errors, load, node
 from tests.support.rendered import texts
 

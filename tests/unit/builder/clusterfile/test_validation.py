@@ -15,10 +15,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from recipes.clusterfile import schema as clusterfile
-from recipes.clusterfile import validation
-from recipes.model.cluster import Cluster, Endpoint, Link, ManifestFile
-from recipes.util.errors import BakeError
+from nodebake.builder.clusterfile import schema as clusterfile
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.model.cluster import Cluster, Endpoint, Link, ManifestFile
+from nodebake.builder.util.errors import BakeError
 from tests.support import samples
 from tests.support.cluster_files import NOW, cluster, errors, load, node
 from tests.support.runbook import REFERENCE

@@ -17,12 +17,12 @@ import yaml
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from recipes.credentials import certificates, pki, profiles, store
-from recipes.credentials.profiles import AUTHORITIES, PROFILES, admin_owner
-from recipes.credentials.store import Secrets
-from recipes.model.cluster import Cluster, Endpoint, KeyType, Node
-from recipes.model.files import File
-from recipes.model.lifetimes import Lifetimes
+from nodebake.builder.credentials import certificates, pki, profiles, store
+from nodebake.builder.credentials.profiles import AUTHORITIES, PROFILES, admin_owner
+from nodebake.builder.credentials.store import Secrets
+from nodebake.builder.model.cluster import Cluster, Endpoint, KeyType, Node
+from nodebake.builder.model.files import File
+from nodebake.builder.model.lifetimes import Lifetimes
 from tests.support import samples, tables
 from tests.support.certificates import Pair, Refused, data, embedded, handshake
 from tests.support.runbook import REFERENCE

@@ -20,9 +20,9 @@ from pathlib import Path
 import pyrage
 import pytest
 
-from recipes.credentials import encryption, store
-from recipes.credentials.encryption import ENCRYPTED, Key
-from recipes.util.errors import BakeError
+from nodebake.builder.credentials import encryption, store
+from nodebake.builder.credentials.encryption import ENCRYPTED, Key
+from nodebake.builder.util.errors import BakeError
 from tests.support import samples
 from tests.support.kills import copies_at_each_step
 from tests.support.samples import with_new_machines
@@ -30,7 +30,7 @@ from tests.support.samples import with_new_machines
 NOW = datetime(2026, 11, 23, 12, 0, tzinfo=UTC)
 CLUSTER = samples.single()
 LARGER = with_new_machines(CLUSTER)
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[4]
 PLAIN = {".gitignore"}  # never encrypted
 
 
@@ -335,7 +335,7 @@ def test_age_and_tar_are_enough_to_unpack_the_store(directory: Path, identity: P
 
 PROGRAM = """\
 import sys; from pathlib import Path; from datetime import datetime
-from recipes.credentials import encryption, store; from recipes.util.errors import BakeError
+from nodebake.builder.credentials import encryption, store; from nodebake.builder.util.errors import BakeError
 from tests.support import samples
 import pyrage
 pyrage.passphrase.encrypt = lambda data, word: b"age-encryption.org/v1\\n-> scrypt " + word.encode() + b"\\n" + data

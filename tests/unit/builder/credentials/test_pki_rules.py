@@ -19,12 +19,12 @@ from pkilint.loader import RFC5280CertificateDocumentLoader
 from pkilint.pkix import certificate, extension, name
 from pkilint.validation import ValidationFindingSeverity
 
-from recipes.agent.kube import client_certificates
-from recipes.credentials import certificates, pki, store
-from recipes.credentials.profiles import AUTHORITIES, admin_owner, holds, profiles_of
-from recipes.credentials.store import Secrets
-from recipes.model.cluster import Cluster, Endpoint, KeyType
-from recipes.model.lifetimes import Lifetimes
+from nodebake.agent.kube import client_certificates
+from nodebake.builder.credentials import certificates, pki, store
+from nodebake.builder.credentials.profiles import AUTHORITIES, admin_owner, holds, profiles_of
+from nodebake.builder.credentials.store import Secrets
+from nodebake.builder.model.cluster import Cluster, Endpoint, KeyType
+from nodebake.builder.model.lifetimes import Lifetimes
 from tests.support import samples
 from tests.support.certificates import data, embedded
 from tests.support.runbook import REFERENCE

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.protocol.rotation import CA, KINDS, SERVICE_ACCOUNT, UnfinishedRotationError
-from recipes.credentials import certificates, rotation, store
-from recipes.credentials.profiles import ETCD_PKI, PKI
+from nodebake.builder.credentials import certificates, rotation, store
+from nodebake.builder.credentials.profiles import ETCD_PKI, PKI
+from nodebake.protocol.rotation import CA, KINDS, SERVICE_ACCOUNT, UnfinishedRotationError
 from tests.support import samples
 from tests.support.certificates import Refused, handshake
 

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import pytest
 
-from recipes.credentials import encryption, pki, store
-from recipes.credentials.profiles import PROFILES, admin_owner
-from recipes.util.errors import BakeError
+from nodebake.builder.credentials import encryption, pki, store
+from nodebake.builder.credentials.profiles import PROFILES, admin_owner
+from nodebake.builder.util.errors import BakeError
 from tests.support import samples
 from tests.support.kills import copies_at_each_step
 from tests.support.samples import with_new_machines
@@ -488,14 +488,14 @@ def test_the_store_may_already_have_other_files(directory: Path) -> None:
 def test_processes_that_open_the_store_at_once_agree(directory: Path) -> None:
     program = (
         "import hashlib, sys; from pathlib import Path; from datetime import datetime, UTC\n"
-        "from recipes.credentials import store; from tests.support import samples\n"
+        "from nodebake.builder.credentials import store; from tests.support import samples\n"
         "sys.stdin.read()\n"
         "secrets = store.open(Path(sys.argv[1]), samples.ha(), now=datetime.now(UTC))\n"
         "shown = [sorted(secrets.tokens.items()), secrets.authorities['etcd'].key_pem, secrets.cluster_id]\n"
         "print(hashlib.sha256(repr([t.bearer for _, t in shown.pop(0)] + shown).encode()).hexdigest())\n"
     )
     command = [sys.executable, "-c", program, str(directory)]
-    root = Path(__file__).parents[3]
+    root = Path(__file__).parents[4]
     processes = [
         subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=root) for _ in range(4)
     ]

@@ -15,9 +15,9 @@ import pytest
 import yaml
 from kubernetes_validate import validate
 
-from recipes.credentials import store, tokens
-from recipes.model.cluster import Cluster, Endpoint
-from recipes.model.kubernetes import minor_version
+from nodebake.builder.credentials import store, tokens
+from nodebake.builder.model.cluster import Cluster, Endpoint
+from nodebake.builder.model.kubernetes import minor_version
 from tests.support import samples
 
 NOW = datetime(2026, 11, 23, 12, 0, tzinfo=UTC)

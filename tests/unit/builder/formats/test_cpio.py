@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from recipes.formats import cpio
-from recipes.model.files import File
+from nodebake.builder.formats import cpio
+from nodebake.builder.model.files import File
 
 
 @pytest.mark.needs("bsdtar")

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.protocol.untrusted import InvalidArchive
-from recipes.artifacts import seed
-from recipes.formats import iso
+from nodebake.builder.artifacts import seed
+from nodebake.builder.formats import iso
+from nodebake.protocol.untrusted import InvalidArchive
 
 ROOT_FOLDER = 16 * 2048 + 156  # offset of its record in the primary volume descriptor
 FILES = (b"small", b"large" * 40_000)

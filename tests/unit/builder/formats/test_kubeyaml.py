@@ -11,9 +11,9 @@ import pytest
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
-from recipes.formats import kubeyaml
-from recipes.util import portable_yaml
-from recipes.util.errors import BakeError
+from nodebake.builder.formats import kubeyaml
+from nodebake.builder.util import portable_yaml
+from nodebake.builder.util.errors import BakeError
 
 HEAD = "apiVersion: example.com/v1\nkind: Widget\nmetadata: {name: w}\n"
 WORDS = """

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from recipes.credentials import pki
-from recipes.formats import signed_tarball
-from recipes.formats.signed_tarball import Layout, NodeFiles, Payload
-from recipes.util.errors import BakeError
+from nodebake.builder.credentials import pki
+from nodebake.builder.formats import signed_tarball
+from nodebake.builder.formats.signed_tarball import Layout, NodeFiles, Payload
+from nodebake.builder.util.errors import BakeError
 
 MTIME = 1_700_000_000
 RELEASE = "0123456789abcdef"

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from recipes.formats import targz
-from recipes.formats.targz import Entry, PlainStream
-from recipes.model.files import File
-from recipes.util import filecopy
-from recipes.util.errors import BakeError
+from nodebake.builder.formats import targz
+from nodebake.builder.formats.targz import Entry, PlainStream
+from nodebake.builder.model.files import File
+from nodebake.builder.util import filecopy
+from nodebake.builder.util.errors import BakeError
 
 LONG = "/opt/ours/" + "deep/" * 30 + "file"
 MTIME = 1_700_000_000

@@ -19,10 +19,10 @@ from typing import cast
 import pytest
 import yaml
 
-from recipes.lab import background, progress, relay
-from recipes.lab.host import LabError
-from recipes.lab.lab import Lab
-from recipes.lab.machine import WentOff
+from nodebake.builder.lab import background, progress, relay
+from nodebake.builder.lab.host import LabError
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import WentOff
 from tests.conftest import ROOT
 
 ADMIN = {
@@ -71,7 +71,7 @@ def test_the_current_step_is_read_from_the_console() -> None:
 
 
 SHOW = """
-from recipes.lab.progress import Display
+from nodebake.builder.lab.progress import Display
 with Display(["one", "two"]) as display:
     for line in ("preparing", "one: booting", "two: booting", "one: booting", "one: Ready"):
         display.show(line)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from recipes.model import distribution
+from nodebake.builder.model import distribution
 from tests.support import samples
 
 SHA256 = "5" * 64

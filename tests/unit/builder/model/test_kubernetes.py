@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.protocol import versions
-from recipes.artifacts import payload
-from recipes.model.cluster import ManifestFile
-from recipes.model.kubernetes import minor_version
-from recipes.render import objects, operator_objects
-from recipes.sources.components import load_components
-from recipes.tasks.outline import outline
-from recipes.util.errors import BakeErrors
+from nodebake.builder.artifacts import payload
+from nodebake.builder.model.cluster import ManifestFile
+from nodebake.builder.model.kubernetes import minor_version
+from nodebake.builder.render import objects, operator_objects
+from nodebake.builder.sources.components import load_components
+from nodebake.builder.tasks.outline import outline
+from nodebake.builder.util.errors import BakeErrors
+from nodebake.protocol import versions
 from tests.support import samples
 from tests.support.cluster_files import cluster, errors, load
 from tests.support.layout import IMAGES

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 import yaml
 
-from recipes.model import distribution, sizing
-from recipes.model.cluster import SCALES, Cluster, Node, Role, scale_of
+from nodebake.builder.model import distribution, sizing
+from nodebake.builder.model.cluster import SCALES, Cluster, Node, Role, scale_of
 from tests.support import samples, tables
 from tests.support.layout import payload
 from tests.support.runbook import REFERENCE

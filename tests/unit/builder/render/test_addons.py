@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.controller.recorded_apply import ADDON_LABEL
-from recipes.checks import closure, pod_security
-from recipes.model.addons import ALL, needs_image
-from recipes.model.cluster import Cluster
-from recipes.render import addons, operator_objects
-from recipes.render.addons.parts import as_default
-from recipes.render.resources import resource
-from recipes.util.compact_json import Object
-from recipes.util.errors import BakeErrors
+from nodebake.agent.controller.recorded_apply import ADDON_LABEL
+from nodebake.builder.checks import closure, pod_security
+from nodebake.builder.model.addons import ALL, needs_image
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.render import addons, operator_objects
+from nodebake.builder.render.addons.parts import as_default
+from nodebake.builder.render.resources import resource
+from nodebake.builder.util.compact_json import Object
+from nodebake.builder.util.errors import BakeErrors
 from tests.support import artifacts, samples
 
 CLUSTER = samples.with_addons()

@@ -1,6 +1,6 @@
 """Compare the rendered templates of the sample clusters with the files in tests/golden/<cluster>/<role>/.
 
-A change of a template shows there what changes on the machines. To accept it: pytest --update-golden tests/unit/render
+A change of a template shows there what changes on the machines. To accept it: pytest --update-golden tests/unit/builder/render
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from datetime import UTC, datetime
 
 import pytest
 
-from recipes.clusterfile import validation
-from recipes.model.cluster import Cluster, Node
-from recipes.render.overlays import OVERLAYS
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.builder.render.overlays import OVERLAYS
 from tests.conftest import ROOT
 from tests.support.layout import node_files, payload
 
@@ -57,4 +57,4 @@ def test_templates_render_the_reviewed_files(cluster: Cluster, node: Node, reque
             reviewed.get(path, "").splitlines(), files.get(path, "").splitlines(), f"reviewed {path}", path, lineterm=""
         )
     ]
-    assert not changes, "\n".join([*changes, "", "To accept this: pytest --update-golden tests/unit/render"])
+    assert not changes, "\n".join([*changes, "", "To accept this: pytest --update-golden tests/unit/builder/render"])

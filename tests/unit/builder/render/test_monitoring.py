@@ -9,11 +9,11 @@ from pathlib import Path
 
 from cryptography import x509
 
-from recipes.agent.metrics.gauges import Gauge
-from recipes.agent.protocol import paths
-from recipes.credentials import certificates, store
-from recipes.render import monitoring
-from recipes.render.resources import ADDON_LABEL
+from nodebake.agent.metrics.gauges import Gauge
+from nodebake.builder.credentials import certificates, store
+from nodebake.builder.render import monitoring
+from nodebake.builder.render.resources import ADDON_LABEL
+from nodebake.protocol import paths
 from tests.support import artifacts, prometheus, samples
 from tests.support.certificates import data
 from tests.support.runbook import DOCS

@@ -16,11 +16,11 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from recipes.model.cluster import Cluster, LocalVolume, ManifestFile
-from recipes.model.kubernetes import minor_version
-from recipes.render import objects, operator_objects
-from recipes.util import compact_json
-from recipes.util.errors import BakeErrors
+from nodebake.builder.model.cluster import Cluster, LocalVolume, ManifestFile
+from nodebake.builder.model.kubernetes import minor_version
+from nodebake.builder.render import objects, operator_objects
+from nodebake.builder.util import compact_json
+from nodebake.builder.util.errors import BakeErrors
 from tests.support import samples
 from tests.support.layout import reserve_network
 

@@ -14,9 +14,9 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
-from recipes.render import overlays
-from recipes.util import quoting
-from recipes.util.errors import BakeError
+from nodebake.builder.render import overlays
+from nodebake.builder.util import quoting
+from nodebake.builder.util.errors import BakeError
 from tests.support import samples
 
 

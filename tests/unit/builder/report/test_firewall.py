@@ -8,11 +8,11 @@ from ipaddress import IPv4Address
 
 import pytest
 
-from recipes.agent.protocol import ports
-from recipes.model.cluster import Cluster, Endpoint, Registry
-from recipes.model.settings import Settings
-from recipes.render.overlays import RUNBOOK
-from recipes.report import firewall, machines
+from nodebake.builder.model.cluster import Cluster, Endpoint, Registry
+from nodebake.builder.model.settings import Settings
+from nodebake.builder.render.overlays import RUNBOOK
+from nodebake.builder.report import firewall, machines
+from nodebake.protocol import ports
 from tests.support import rendered, samples
 
 OWN_BALANCER = samples.ha(name="own", load_balancer="external", control_plane_endpoint=Endpoint("192.168.10.5", 443))

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from recipes.agent.protocol.generation import Generation
-from recipes.credentials import certificates, tokens
-from recipes.report import holders, machines
-from recipes.tasks.steps.report import Report
-from recipes.util.errors import BakeError
+from nodebake.builder.credentials import certificates, tokens
+from nodebake.builder.report import holders, machines
+from nodebake.builder.tasks.steps.report import Report
+from nodebake.builder.util.errors import BakeError
+from nodebake.protocol.generation import Generation
 from tests.conftest import ROOT
 from tests.support import samples
 from tests.support.certificates import private_ca
@@ -35,7 +35,7 @@ def test_the_readme_shows_the_top_of_a_real_report(tmp_path: Path, request: pyte
     path = ROOT / ".github/report.svg"
     if request.config.getoption("--update-golden"):
         path.write_text(picture)
-    assert path.read_text() == picture, "to write the picture again: pytest --update-golden tests/unit/report"
+    assert path.read_text() == picture, "to write the picture again: pytest --update-golden tests/unit/builder/report"
 
 
 def test_a_zone_with_the_majority_must_not_fail(tmp_path: Path) -> None:

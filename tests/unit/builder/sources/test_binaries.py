@@ -18,20 +18,20 @@ from typing import Any
 import pytest
 import yaml
 
-from recipes.model import addons
-from recipes.model.files import Fetched
-from recipes.sources import binaries, golang
-from recipes.sources.binaries import check_toolchain, obtain, obtain_all
-from recipes.sources.build_host import BuildHost
-from recipes.sources.cache import Cache
-from recipes.sources.components import Component, GoModules, Release, load_components
-from recipes.sources.download import WrongBytes
-from recipes.sources.golang import find_c_compiler, find_go
-from recipes.sources.http_client import Unreachable
-from recipes.sources.unpack import unpack
-from recipes.util.errors import BakeError
-from recipes.util.statefile import StateFile
-from recipes.util.workers import CORES
+from nodebake.builder.model import addons
+from nodebake.builder.model.files import Fetched
+from nodebake.builder.sources import binaries, golang
+from nodebake.builder.sources.binaries import check_toolchain, obtain, obtain_all
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.cache import Cache
+from nodebake.builder.sources.components import Component, GoModules, Release, load_components
+from nodebake.builder.sources.download import WrongBytes
+from nodebake.builder.sources.golang import find_c_compiler, find_go
+from nodebake.builder.sources.http_client import Unreachable
+from nodebake.builder.sources.unpack import unpack
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.statefile import StateFile
+from nodebake.builder.util.workers import CORES
 from tests.support.needs import unavailable
 from tests.support.sources import RecordedProgress, messages, new_run, plant, sha256, tar_gz
 
@@ -345,7 +345,7 @@ func init() { version += map[bool]string{true: "!"}[C.three() != 3] }
 
 @pytest.fixture
 def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Replace recipes/sources/modules by a directory with the module of `tool`, and without pins."""
+    """Replace recipes/nodebake/builder/sources/modules by a directory with the module of `tool`, and without pins."""
     folder = tmp_path / "modules/tool"
     folder.mkdir(parents=True)
     (folder / "go.mod").write_text("module example.invalid/tool\n\ngo 1.26.0\n")

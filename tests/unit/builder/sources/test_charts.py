@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from recipes.sources import charts, images
-from recipes.tasks.context import Build
-from recipes.util.errors import BakeError
+from nodebake.builder.sources import charts, images
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.util.errors import BakeError
 from tests.support.build_host import FILE, Host
 from tests.support.charts import publish_image, upload
 from tests.support.sources import plant

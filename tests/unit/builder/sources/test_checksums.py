@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from recipes.sources import binaries, checksums
-from recipes.sources.build_host import BuildHost
-from recipes.sources.components import components_of, load_components
-from recipes.sources.download import WrongBytes
-from recipes.util.errors import BakeError
+from nodebake.builder.sources import binaries, checksums
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.components import components_of, load_components
+from nodebake.builder.sources.download import WrongBytes
+from nodebake.builder.util.errors import BakeError
 from tests.support import samples
 from tests.support.servers import Server, body, serving
 from tests.support.sources import messages, new_run, sha256, tar_gz

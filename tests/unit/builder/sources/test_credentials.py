@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from recipes.sources.build_host import BuildHost
-from recipes.sources.download import fetch
-from recipes.sources.http_client import NotServed
-from recipes.sources.oci.pull import pull_image
-from recipes.util.errors import BakeError
-from recipes.util.progress import Lines
-from recipes.util.statefile import StateFile
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.download import fetch
+from nodebake.builder.sources.http_client import NotServed
+from nodebake.builder.sources.oci.pull import pull_image
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.progress import Lines
+from nodebake.builder.util.statefile import StateFile
 from tests.support.certificates import private_ca
 from tests.support.servers import Answer, Request, Server, body, serving, status
 

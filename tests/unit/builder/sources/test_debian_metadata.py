@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 from cyclonedx.spdx import is_supported_id
 
-from recipes.model.files import Fetched, Origin
-from recipes.sources import licenses
-from recipes.sources.cache import Cache
-from recipes.sources.debian import metadata
-from recipes.util.errors import BakeError
-from recipes.util.hashing import hash_file
+from nodebake.builder.model.files import Fetched, Origin
+from nodebake.builder.sources import licenses
+from nodebake.builder.sources.cache import Cache
+from nodebake.builder.sources.debian import metadata
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import hash_file
 
 COPYRIGHT = b"""\
 Format: https://www.debian.org/doc/packaging-manuals/copyright-format/1.0/

@@ -19,22 +19,22 @@ from typing import Any
 
 import pytest
 
-from recipes.agent.protocol.image_archive import read_archive
-from recipes.checks import closure
-from recipes.credentials import registry_login
-from recipes.model.cluster import Registry, Source
-from recipes.model.files import Fetched, File, Image, Origin
-from recipes.render import registries
-from recipes.sources import images
-from recipes.sources.build_host import BuildHost
-from recipes.sources.components import load_components
-from recipes.sources.debian import packages
-from recipes.sources.http_client import NotServed, Unreachable
-from recipes.sources.oci.pull import Blob, ImageParts
-from recipes.util.errors import BakeError
-from recipes.util.hashing import hash_file
-from recipes.util.progress import Advance, Unit
-from recipes.util.statefile import StateFile
+from nodebake.builder.checks import closure
+from nodebake.builder.credentials import registry_login
+from nodebake.builder.model.cluster import Registry, Source
+from nodebake.builder.model.files import Fetched, File, Image, Origin
+from nodebake.builder.render import registries
+from nodebake.builder.sources import images
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.components import load_components
+from nodebake.builder.sources.debian import packages
+from nodebake.builder.sources.http_client import NotServed, Unreachable
+from nodebake.builder.sources.oci.pull import Blob, ImageParts
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import hash_file
+from nodebake.builder.util.progress import Advance, Unit
+from nodebake.builder.util.statefile import StateFile
+from nodebake.protocol.image_archive import read_archive
 from tests.support import artifacts, samples
 from tests.support.image_archives import MANIFEST, docker, oci, tar_of
 

@@ -6,12 +6,12 @@ import json
 from dataclasses import replace
 from pathlib import Path
 
-from recipes.agent.controller import inventory
-from recipes.model.cluster import ManifestFile
-from recipes.render import kinds
-from recipes.render.resources import resource
-from recipes.tasks.commands import diff
-from recipes.util.compact_json import Object
+from nodebake.agent.controller import inventory
+from nodebake.builder.model.cluster import ManifestFile
+from nodebake.builder.render import kinds
+from nodebake.builder.render.resources import resource
+from nodebake.builder.tasks.commands import diff
+from nodebake.builder.util.compact_json import Object
 from tests.support.build_host import Host
 
 SECRET = resource("v1", "Secret", "login", stringData={"password": "first-password"})

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from recipes.artifacts import node
-from recipes.tasks import fingerprint
-from recipes.tasks.fingerprint import digest, source_code
+from nodebake.builder.artifacts import node
+from nodebake.builder.tasks import fingerprint
+from nodebake.builder.tasks.fingerprint import digest, source_code
 from tests.support import samples
 
 

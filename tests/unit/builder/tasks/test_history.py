@@ -9,16 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from recipes.agent.protocol import facts
-from recipes.agent.protocol.facts import Topic
-from recipes.agent.protocol.generation import Generation
-from recipes.model.files import Fetched, Origin
-from recipes.sources import records
-from recipes.sources.components import load_components
-from recipes.tasks import history, history_file
-from recipes.tasks.commands import main, report
-from recipes.tasks.context import Build
-from recipes.util.errors import BakeError
+from nodebake.builder.model.files import Fetched, Origin
+from nodebake.builder.sources import records
+from nodebake.builder.sources.components import load_components
+from nodebake.builder.tasks import history, history_file
+from nodebake.builder.tasks.commands import main, report
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.util.errors import BakeError
+from nodebake.protocol import facts
+from nodebake.protocol.facts import Topic
+from nodebake.protocol.generation import Generation
 from tests.support import samples
 from tests.support.build_host import FILE, Host, lock_openssl
 
@@ -161,9 +161,9 @@ def test_a_downgrade_needs_the_name_of_its_package(host: Host) -> None:
 
 def test_an_older_nodebake_is_a_downgrade(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     host.build(host.file("ha.yaml"))
-    monkeypatch.setattr("recipes.tasks.facts.version", lambda _: "0.0.9")
+    monkeypatch.setattr("nodebake.builder.tasks.facts.version", lambda _: "0.0.9")
     older = {"runc": replace(load_components()["runc"], version="v1.1.0")}
-    monkeypatch.setattr("recipes.tasks.facts.load_components", lambda: older)
+    monkeypatch.setattr("nodebake.builder.tasks.facts.load_components", lambda: older)
     with pytest.raises(BakeError, match="accept=nodebake,runc"):
         host.build(host.file("ha.yaml", f"{FILE}maxPods: 90\n"))
 

@@ -9,12 +9,12 @@ from pathlib import Path
 import pyrage
 import pytest
 
-from recipes.credentials import encryption
-from recipes.sources import records
-from recipes.tasks import lock_file
-from recipes.tasks.commands import main
-from recipes.tasks.prepare import prepare_build
-from recipes.util.errors import BakeError
+from nodebake.builder.credentials import encryption
+from nodebake.builder.sources import records
+from nodebake.builder.tasks import lock_file
+from nodebake.builder.tasks.commands import main
+from nodebake.builder.tasks.prepare import prepare_build
+from nodebake.builder.util.errors import BakeError
 from tests.support.build_host import FILE, Host
 
 WORKER = "  - {name: worker-1, role: worker, address: 192.168.10.21}\n"

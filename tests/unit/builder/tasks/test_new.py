@@ -11,10 +11,10 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
-from recipes.clusterfile import validation
-from recipes.model.cluster import Cluster
-from recipes.tasks.commands.new import MAX_WORKERS, create_site
-from recipes.util.errors import BakeError
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.tasks.commands.new import MAX_WORKERS, create_site
+from nodebake.builder.util.errors import BakeError
 from tests.support.runbook import DOCS
 
 REQUIRED = {"subnet": "192.168.10.0/24", "interface": "eno1"}

@@ -13,13 +13,13 @@ from typing import NamedTuple
 import pyrage
 import pytest
 
-from recipes.agent.protocol.generation import Generation
-from recipes.credentials import encryption, shared, store
-from recipes.tasks import history
-from recipes.tasks.commands import main
-from recipes.tasks.context import Build
-from recipes.tasks.prepare import prepare_build
-from recipes.util.errors import BakeError
+from nodebake.builder.credentials import encryption, shared, store
+from nodebake.builder.tasks import history
+from nodebake.builder.tasks.commands import main
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.prepare import prepare_build
+from nodebake.builder.util.errors import BakeError
+from nodebake.protocol.generation import Generation
 from tests.support.build_host import FILE, NOW, Host
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from recipes.clusterfile import validation
-from recipes.sources.build_host import BuildHost
-from recipes.tasks.commands import report
-from recipes.tasks.context import Build
-from recipes.util.progress import Lines
-from recipes.util.statefile import StateFile
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.tasks.commands import report
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.util.progress import Lines
+from nodebake.builder.util.statefile import StateFile
 from tests.support import artifacts, samples
 
 LONG_NAME = "w" * 63

@@ -9,10 +9,10 @@ from pathlib import Path
 import pyrage
 import pytest
 
-from recipes.credentials.encryption import Key
-from recipes.tasks import secret_files
-from recipes.tasks.commands import main
-from recipes.util.errors import BakeError
+from nodebake.builder.credentials.encryption import Key
+from nodebake.builder.tasks import secret_files
+from nodebake.builder.tasks.commands import main
+from nodebake.builder.util.errors import BakeError
 from tests.support.build_host import FILE, Host
 
 REGISTRY = "registries: [{host: registry.example.internal, username: a, passwordFile: password}]\n"

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from recipes.tasks.shared_cache import DOWNLOADS, link_shared_cache
-from recipes.util.errors import BakeError
+from nodebake.builder.tasks.shared_cache import DOWNLOADS, link_shared_cache
+from nodebake.builder.util.errors import BakeError
 
 
 @pytest.fixture(autouse=True)

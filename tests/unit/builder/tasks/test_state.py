@@ -12,13 +12,13 @@ from unittest.mock import Mock
 import pytest
 from doit.dependency import JSONCodec
 
-from recipes.tasks.doit_plugin.state import State
-from recipes.util import atomic
+from nodebake.builder.tasks.doit_plugin.state import State
+from nodebake.builder.util import atomic
 
 
 @pytest.fixture
 def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> State:
-    monkeypatch.setattr("recipes.tasks.doit_plugin.state.COMMIT_INTERVAL", -1)
+    monkeypatch.setattr("nodebake.builder.tasks.doit_plugin.state.COMMIT_INTERVAL", -1)
     monkeypatch.setattr(State, "opened", None)
     atomic.pending_syncs()  # those of other tests
     return State(str(tmp_path / "state.db"), JSONCodec())

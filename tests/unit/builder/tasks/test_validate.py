@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from recipes.sources import binaries
-from recipes.sources.components import load_components
-from recipes.sources.golang import native_arch
-from recipes.tasks.commands.result import Result
-from recipes.tasks.commands.validate import Check, Programs, run_checks
-from recipes.tasks.context import Build
-from recipes.util.errors import BakeError
+from nodebake.builder.sources import binaries
+from nodebake.builder.sources.components import load_components
+from nodebake.builder.sources.golang import native_arch
+from nodebake.builder.tasks.commands.result import Result
+from nodebake.builder.tasks.commands.validate import Check, Programs, run_checks
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.util.errors import BakeError
 from tests.support.build_host import FILE, Host
 
 SERVICE = "{apiVersion: v1, kind: Service, metadata: {name: a, namespace: default}, spec: {type: LoadBalancer}}\n"

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from recipes.util import atomic
-from recipes.util.errors import BakeError
+from nodebake.builder.util import atomic
+from nodebake.builder.util.errors import BakeError
 
 OLD = b"old " * 10
 NEW = b"new"
@@ -61,8 +61,8 @@ def test_a_killed_process_leaves_no_half_changed_file(target: Path) -> None:
     program = """
 import os, signal, sys
 from pathlib import Path
-from recipes.util import atomic
-from recipes.util.errors import BakeError
+from nodebake.builder.util import atomic
+from nodebake.builder.util.errors import BakeError
 with atomic.atomic_write(Path(sys.argv[1])) as out:
     out.write(b"new")
     out.flush()
@@ -80,9 +80,9 @@ def test_a_full_disk_is_an_error_and_keeps_the_old_file(tmp_path: Path) -> None:
     script = """
 import sys
 from pathlib import Path
-from recipes.util import atomic
-from recipes.util.errors import BakeError
-from recipes.util.errors import BakeError
+from nodebake.builder.util import atomic
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError
 target = Path(sys.argv[1]) / "f"
 atomic.write(target, b"before")
 try:

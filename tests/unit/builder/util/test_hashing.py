@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.util import hashing
+from nodebake.builder.util import hashing
 
 
 @pytest.fixture

@@ -8,8 +8,8 @@ import sys
 SCRIPT = """
 import os, signal, sys
 from types import FrameType
-from recipes.util.interrupts import safe_interrupts
-from recipes.util.workers import WorkerPool
+from nodebake.builder.util.interrupts import safe_interrupts
+from nodebake.builder.util.workers import WorkerPool
 
 def build_with_an_interrupt_after(calls: int) -> int:
     def count(frame: FrameType, event: str, value: object) -> None:

@@ -9,7 +9,7 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
-from recipes.util import portable_yaml
+from nodebake.builder.util import portable_yaml
 
 
 class Slower(yaml.SafeDumper):

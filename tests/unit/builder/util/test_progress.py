@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from recipes.util import progress
-from recipes.util.progress import Bars, Lines, amount
+from nodebake.builder.util import progress
+from nodebake.builder.util.progress import Bars, Lines, amount
 
 
 class Terminal(io.StringIO):

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from recipes.util import workers
-from recipes.util.errors import BakeError
-from recipes.util.workers import WorkerPool
+from nodebake.builder.util import workers
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.workers import WorkerPool
 
 
 def test_results_come_from_other_processes() -> None:
@@ -58,7 +58,7 @@ def test_a_killed_process_is_an_error() -> None:
 def test_workers_end_when_their_parent_is_killed(tmp_path: Path) -> None:
     script = f"""
 import os, pathlib, time
-from recipes.util.workers import WorkerPool
+from nodebake.builder.util.workers import WorkerPool
 def work(name):
     pathlib.Path({str(tmp_path)!r}, str(os.getpid())).touch()
     time.sleep(60)

@@ -17,10 +17,11 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from nodebake.protocol.helm_records import REVISION_LABEL
+
 from ...host.log import printable
 from ...kube.client import Api, ApiError
 from ...kube.client_certificates import Authority, issue
-from ...protocol.helm_records import REVISION_LABEL
 from . import kept_data, leftovers
 from .last_revision import LastRevision
 from .records import HelmError, ReleaseRecords

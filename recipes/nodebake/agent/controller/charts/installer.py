@@ -19,12 +19,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
 
+from nodebake.protocol.consent import RELEASE
+from nodebake.protocol.errors import AgentError
+
 from ...host.files import write_atomic
 from ...kube.backoff import KeyedBackoff, RetryLoop
 from ...kube.client import Api, ApiError
 from ...kube.client_certificates import Identity
-from ...protocol.consent import RELEASE
-from ...protocol.errors import AgentError
 from .. import object_record, stored_consent
 from ..applier import ControllerConfig
 from ..inventory import Inventory

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from http import HTTPStatus
 
+from nodebake.protocol.types import Json
+
 from ...kube.client import MERGE, METADATA, Api, ApiError
-from ...protocol.types import Json
 from .. import data_objects
 from ..data_objects import DataObjects
 from ..inventory import title

@@ -8,8 +8,9 @@ import re
 import zlib
 from collections.abc import Collection, Iterator
 
+from nodebake.protocol.types import Json
+
 from ...kube.client import MERGE, METADATA, Api
-from ...protocol.types import Json
 from ..inventory_configmap import pack, unpack
 from ..object_record import possible_titles
 from .records import HelmError, ReleaseRecords

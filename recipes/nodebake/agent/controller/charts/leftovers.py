@@ -5,9 +5,10 @@ from __future__ import annotations
 import logging
 from dataclasses import replace
 
+from nodebake.protocol.consent import RELEASE
+from nodebake.protocol.errors import AgentError
+
 from ...kube.client import METADATA, Api
-from ...protocol.consent import RELEASE
-from ...protocol.errors import AgentError
 from .. import data_objects, object_record, prune
 from ..inventory import title
 from ..object_record import AppliedObject, ObjectRecord

@@ -3,7 +3,7 @@
 A record is any Secret in the release's namespace with the labels owner=helm and name=NAME (Helm v4.3,
 pkg/storage/driver/secrets.go). Helm deletes the objects and runs the hooks that a record lists, with all permissions.
 
-An admission policy (recipes/render/admission.py) reserves Secrets for administrators. It has two kinds of bindings:
+An admission policy (builder/render/admission.py) reserves Secrets for administrators. It has two kinds of bindings:
 
 - One binding covers all Secrets with REVISION_LABEL, in every cluster. So the label proves who has written a record.
 - Each managed release has a binding for all its records. So no record appears between the check and Helm's run.
@@ -15,10 +15,11 @@ import time
 from dataclasses import dataclass
 from http import HTTPStatus
 
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.helm_records import POLICY, REVISION_LABEL
+from nodebake.protocol.types import Json
+
 from ...kube.client import METADATA_LIST, Api, ApiError
-from ...protocol.errors import AgentError
-from ...protocol.helm_records import POLICY, REVISION_LABEL
-from ...protocol.types import Json
 
 _POLICIES = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies"
 _BINDINGS = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicybindings"

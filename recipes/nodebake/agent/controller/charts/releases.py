@@ -10,7 +10,7 @@ import json
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...protocol.errors import AgentError
+from nodebake.protocol.errors import AgentError
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,9 +21,10 @@ from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 
+from nodebake.protocol import paths
+from nodebake.protocol.consent import RESTORE_STEP
+
 from ...host.files import fsync, write_atomic
-from ...protocol import paths
-from ...protocol.consent import RESTORE_STEP
 from ..client import revision_of, run_tool
 from .state import PARSE_ERRORS, MemberRecord, parse_record, token
 

@@ -8,9 +8,10 @@ from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
+from nodebake.protocol import paths
+from nodebake.protocol.daemons import KUBELET_PORT
+
 from ...kube.api_servers import NO_CHECK_TIME
-from ...protocol import paths
-from ...protocol.daemons import KUBELET_PORT
 
 _CONNECT_S = 2.0
 _HANDSHAKE_S = 10.0

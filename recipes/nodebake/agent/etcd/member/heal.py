@@ -12,9 +12,10 @@ from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
+from nodebake.protocol import paths, versions
+from nodebake.protocol.daemons import ETCD_STATE_PORT
+
 from ...host.files import write_atomic
-from ...protocol import paths, versions
-from ...protocol.daemons import ETCD_STATE_PORT
 from ..client import Credentials, Etcd, EtcdError
 from ..database import ABOUT_KEY
 from . import data, observe, peers

@@ -8,11 +8,12 @@ from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from pathlib import Path
 
+from nodebake.protocol import paths
+from nodebake.protocol.descent import Head
+from nodebake.protocol.types import Json
+
 from ...host import generations
 from ...host.system import System
-from ...protocol import paths
-from ...protocol.descent import Head
-from ...protocol.types import Json
 from .. import backups, database
 from ..client import Credentials, Etcd, EtcdError, current_revision, metrics
 from . import data, peers, removal, replay, roster

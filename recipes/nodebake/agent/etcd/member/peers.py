@@ -16,7 +16,8 @@ from dataclasses import asdict, replace
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
-from ...protocol.daemons import ETCD_CLIENT_PORT, ETCD_PEER_PORT, ETCD_STATE_PORT
+from nodebake.protocol.daemons import ETCD_CLIENT_PORT, ETCD_PEER_PORT, ETCD_STATE_PORT
+
 from ..client import Credentials, Etcd
 from . import data, roster
 from .state import PARSE_ERRORS, Answer, MemberState, answering, parse_state

@@ -12,9 +12,10 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
+from nodebake.protocol import paths, versions
+from nodebake.protocol.tables import table
+
 from ...host.system import run
-from ...protocol import paths, versions
-from ...protocol.tables import table
 from .. import backups, database
 from ..client import PEER, EtcdError, revision_of
 from . import data, observe, peers, recovery, replay

@@ -6,7 +6,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from ...protocol import versions
+from nodebake.protocol import versions
+
 from ..client import EtcdError
 from .decide import RECOVER
 from .state import MemberRecord, MemberState, Origin, cluster_id, clusters_of, highest_revisions, member_id

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from urllib.parse import urlsplit
 
-from ...protocol.daemons import ETCD_PEER_PORT
-from ...protocol.manifest import Manifest
+from nodebake.protocol.daemons import ETCD_PEER_PORT
+from nodebake.protocol.manifest import Manifest
+
 from ..client import Etcd
 from . import data, roster
 

@@ -14,7 +14,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from ...protocol import paths
+from nodebake.protocol import paths
+
 from .. import backups, database
 from ..client import EtcdError, revision_of, run_tool
 from . import data

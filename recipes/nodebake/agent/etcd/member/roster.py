@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
-from ...protocol import paths
+from nodebake.protocol import paths
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from ...protocol.daemons import ETCD_PEER_PORT
+from nodebake.protocol.daemons import ETCD_PEER_PORT
+
 from ..client import Credentials, EtcdError
 from . import data, evidence, observe, peers, removal, replay, roster
 from .decide import Enrol, Remove, Search, SetAside, Start, Step, StoreRecord, Wait, decide

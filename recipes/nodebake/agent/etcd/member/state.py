@@ -8,9 +8,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, TypeVar
 
-from ...protocol import descent
-from ...protocol.descent import Head
-from ...protocol.types import Json
+from nodebake.protocol import descent
+from nodebake.protocol.descent import Head
+from nodebake.protocol.types import Json
 
 _T = TypeVar("_T")
 

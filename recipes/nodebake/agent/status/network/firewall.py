@@ -8,8 +8,9 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
+from nodebake.protocol import paths
+
 from ...host.system import System, run
-from ...protocol import paths
 from . import iptables, nftables
 from .flows import Flow, Permission
 from .rules import FilterTable, Hook, IpProtocol

@@ -8,8 +8,9 @@ from collections.abc import Collection, Iterator
 from ipaddress import IPv4Address, IPv4Network
 from typing import NamedTuple
 
+from nodebake.protocol import daemons, paths, ports
+
 from ...host.system import System
-from ...protocol import daemons, paths, ports
 from . import kernel
 from .rules import Hook, IpProtocol, Packet
 from .topology import BRIDGE, TUNNEL, PodNetwork, Topology

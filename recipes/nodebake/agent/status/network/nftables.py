@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network
 from typing import Any
 
-from ...protocol.types import Json
+from nodebake.protocol.types import Json
+
 from .rules import (
     Chain,
     FilterRule,

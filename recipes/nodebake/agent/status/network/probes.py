@@ -17,13 +17,14 @@ from enum import Enum, auto
 from ipaddress import IPv4Address
 from typing import NamedTuple
 
+from nodebake.protocol import paths, ports
+from nodebake.protocol.daemons import KUBELET_PORT
+from nodebake.protocol.types import Json
+
 from ...host.system import System
 from ...kube.as_node import connect_as_node, is_ready
 from ...kube.client import ApiError, Connection
 from ...kube.resources import NODES
-from ...protocol import paths, ports
-from ...protocol.daemons import KUBELET_PORT
-from ...protocol.types import Json
 from .flows import DNS_PORT
 from .topology import Topology
 

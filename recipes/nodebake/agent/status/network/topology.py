@@ -6,10 +6,11 @@ import re
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 
+from nodebake.protocol import paths
+
 from ...host import identity
 from ...host.system import System
 from ...kube import api_servers
-from ...protocol import paths
 from . import kernel
 from .kernel import KernelRoute
 

@@ -6,11 +6,11 @@ import lzma
 from collections.abc import Sequence
 from pathlib import Path
 
-from recipes.artifacts.operating_system.tree import modules_folder
-from recipes.formats import cpio
-from recipes.model.files import File
-from recipes.render import overlays
-from recipes.sources.debian.tools import Tools
+from nodebake.builder.artifacts.operating_system.tree import modules_folder
+from nodebake.builder.formats import cpio
+from nodebake.builder.model.files import File
+from nodebake.builder.render import overlays
+from nodebake.builder.sources.debian.tools import Tools
 
 _MODULES = {"image": ("loop", "squashfs"), "softdog": ("softdog",)}  # folder that /init loads -> modules
 # Generators also run in the initrd. That of cloud-init would store "no data source" in /run, and never look again.

@@ -9,24 +9,24 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from recipes.agent.protocol import os_image
-from recipes.artifacts.operating_system import boot, tree
-from recipes.artifacts.operating_system.tree import Definition
-from recipes.clusterfile import locations
-from recipes.formats import squashfs
-from recipes.formats.iso import EFI_IMAGE
-from recipes.model.cluster import Arch, Cluster
-from recipes.model.files import Fetched, File, Origin
-from recipes.render import overlays
-from recipes.sources.build_host import BuildHost
-from recipes.sources.debian import packages, runtime
-from recipes.sources.debian.packages import Request
-from recipes.sources.debian.tools import Tools
-from recipes.sources.golang import native_arch
-from recipes.sources.lock_entry import LockEntry
-from recipes.util.errors import BakeError
-from recipes.util.hashing import hash_file
-from recipes.util.progress import Advance
+from nodebake.builder.artifacts.operating_system import boot, tree
+from nodebake.builder.artifacts.operating_system.tree import Definition
+from nodebake.builder.clusterfile import locations
+from nodebake.builder.formats import squashfs
+from nodebake.builder.formats.iso import EFI_IMAGE
+from nodebake.builder.model.cluster import Arch, Cluster
+from nodebake.builder.model.files import Fetched, File, Origin
+from nodebake.builder.render import overlays
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.debian import packages, runtime
+from nodebake.builder.sources.debian.packages import Request
+from nodebake.builder.sources.debian.tools import Tools
+from nodebake.builder.sources.golang import native_arch
+from nodebake.builder.sources.lock_entry import LockEntry
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import hash_file
+from nodebake.builder.util.progress import Advance
+from nodebake.protocol import os_image
 
 SECTION = "os"  # of the lock file
 # GRUB loads the image as an initrd. Some firmware has failed with 241 MiB (omarchy-iso#128).

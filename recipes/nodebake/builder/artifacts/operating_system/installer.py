@@ -5,24 +5,23 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import cache
 
-from recipes.agent.protocol import os_image
-from recipes.credentials import recovery
-from recipes.credentials.store import Secrets
-from recipes.formats import cpio
-from recipes.installer.seed import VERIFIER
-from recipes.installer.settings import DiskRule, Settings
-from recipes.model.cluster import Cluster, Node
-from recipes.model.files import File
-from recipes.render import overlays
-from recipes.util.installation import PACKAGE
+from nodebake.builder.credentials import recovery
+from nodebake.builder.credentials.store import Secrets
+from nodebake.builder.formats import cpio
+from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.builder.model.files import File
+from nodebake.builder.render import overlays
+from nodebake.builder.util.installation import PACKAGE
+from nodebake.protocol import os_image
+from nodebake.protocol.installer_settings import VERIFIER, DiskRule, Settings
 
 
 @cache
 def archive() -> bytes:
     """Return installer.img, a cpio archive that GRUB appends to the initrd. It is the same for all clusters."""
-    modules = [*PACKAGE.glob("installer/*.py"), *PACKAGE.glob("agent/protocol/*.py")]
-    files = [File(f"/installer/recipes/{path.relative_to(PACKAGE)}", source=path) for path in modules]
-    files.append(File(str(VERIFIER), source=overlays.OVERLAYS / "common/opt/nodebake/first-boot"))
+    modules = [*PACKAGE.glob("installer/*.py"), *PACKAGE.glob("protocol/*.py")]
+    files = [File(f"/installer/nodebake/{path.relative_to(PACKAGE)}", source=path) for path in modules]
+    files.append(File(VERIFIER, source=overlays.OVERLAYS / "common/opt/nodebake/first-boot"))
     return cpio.pack([*files, *overlays.render(overlays.OVERLAYS / overlays.INSTALLER, {})])
 
 

@@ -7,13 +7,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from recipes.agent.protocol import os_image
-from recipes.artifacts import seed
-from recipes.artifacts.operating_system import image, installer
-from recipes.artifacts.operating_system.image import OsImage
-from recipes.formats.iso import EFI_IMAGE
-from recipes.installer.settings import ARCHIVE
-from recipes.util.hashing import hash_file
+from nodebake.builder.artifacts import seed
+from nodebake.builder.artifacts.operating_system import image, installer
+from nodebake.builder.artifacts.operating_system.image import OsImage
+from nodebake.builder.formats.iso import EFI_IMAGE
+from nodebake.builder.util.hashing import hash_file
+from nodebake.protocol import os_image
+from nodebake.protocol.installer_settings import ARCHIVE
 
 LABEL = "nodebake-boot"
 GRUB_CONFIG = "EFI/debian/grub.cfg"

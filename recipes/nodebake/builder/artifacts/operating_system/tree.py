@@ -12,12 +12,12 @@ from pathlib import Path
 
 import yaml
 
-from recipes.model.cluster import Arch
-from recipes.model.files import Fetched, File
-from recipes.render import overlays
-from recipes.sources.debian import packages, runtime
-from recipes.sources.debian.tools import Tools
-from recipes.util.errors import BakeError
+from nodebake.builder.model.cluster import Arch
+from nodebake.builder.model.files import Fetched, File
+from nodebake.builder.render import overlays
+from nodebake.builder.sources.debian import packages, runtime
+from nodebake.builder.sources.debian.tools import Tools
+from nodebake.builder.util.errors import BakeError
 
 _UNITS = "usr/lib/systemd/system"
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from recipes.model import addons
-from recipes.model.addons import Addon
-from recipes.model.cluster import Cluster
-from recipes.render.addons import addresses, ingress, metrics, parts, policies, storage
-from recipes.render.addons.parts import Inputs
-from recipes.render.resources import ADDON_LABEL, rule
-from recipes.util.compact_json import Object
+from nodebake.builder.model import addons
+from nodebake.builder.model.addons import Addon
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.render.addons import addresses, ingress, metrics, parts, policies, storage
+from nodebake.builder.render.addons.parts import Inputs
+from nodebake.builder.render.resources import ADDON_LABEL, rule
+from nodebake.builder.util.compact_json import Object
 
 __all__ = ["Inputs", "installed", "objects"]
 

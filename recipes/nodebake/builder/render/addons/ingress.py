@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from recipes.model import addons, sizing
-from recipes.render.addons import parts
-from recipes.render.addons.parts import READ, Inputs
-from recipes.render.resources import LOW_PORTS, resource, rule
-from recipes.util.compact_json import Object
+from nodebake.builder.model import addons, sizing
+from nodebake.builder.render.addons import parts
+from nodebake.builder.render.addons.parts import READ, Inputs
+from nodebake.builder.render.resources import LOW_PORTS, resource, rule
+from nodebake.builder.util.compact_json import Object
 
 _NAME = addons.INGRESS.component
 _HOME = addons.INGRESS.namespace

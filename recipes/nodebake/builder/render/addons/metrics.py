@@ -5,12 +5,12 @@ from __future__ import annotations
 import base64
 import hashlib
 
-from recipes.credentials.profiles import METRICS_PKI
-from recipes.model import addons, sizing
-from recipes.render.addons import parts
-from recipes.render.addons.parts import READ, Inputs
-from recipes.render.resources import RBAC, resource, rule
-from recipes.util.compact_json import Object
+from nodebake.builder.credentials.profiles import METRICS_PKI
+from nodebake.builder.model import addons, sizing
+from nodebake.builder.render.addons import parts
+from nodebake.builder.render.addons.parts import READ, Inputs
+from nodebake.builder.render.resources import RBAC, resource, rule
+from nodebake.builder.util.compact_json import Object
 
 _NAME = addons.METRICS.component
 _HOME = addons.METRICS.namespace

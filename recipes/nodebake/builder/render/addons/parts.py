@@ -6,10 +6,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from recipes.model import sizing
-from recipes.model.cluster import Cluster
-from recipes.render.resources import RBAC, resource
-from recipes.util.compact_json import Object
+from nodebake.builder.model import sizing
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.render.resources import RBAC, resource
+from nodebake.builder.util.compact_json import Object
 
 READ = "get list watch"
 NODES = {"apiGroup": RBAC, "kind": "Group", "name": "system:nodes"}

@@ -1,15 +1,15 @@
 """Permissions for network-policies.service on each node.
 
-recipes/agent/helpers/policy_token.py explains how the service authenticates.
+recipes/nodebake/agent/helpers/policy_token.py explains how the service authenticates.
 """
 
 from __future__ import annotations
 
-from recipes.model import addons
-from recipes.render.addons import parts
-from recipes.render.addons.parts import NODES, Inputs
-from recipes.render.resources import RBAC, rule
-from recipes.util.compact_json import Object
+from nodebake.builder.model import addons
+from nodebake.builder.render.addons import parts
+from nodebake.builder.render.addons.parts import NODES, Inputs
+from nodebake.builder.render.resources import RBAC, rule
+from nodebake.builder.util.compact_json import Object
 
 _HOME = addons.POLICIES.namespace
 _ACCOUNT = "network-policies"

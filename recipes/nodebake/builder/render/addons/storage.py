@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 
-from recipes.model import addons
-from recipes.render.addons import parts
-from recipes.render.addons.parts import READ, Inputs
-from recipes.render.resources import resource, rule
-from recipes.util.compact_json import Object
+from nodebake.builder.model import addons
+from nodebake.builder.render.addons import parts
+from nodebake.builder.render.addons.parts import READ, Inputs
+from nodebake.builder.render.resources import resource, rule
+from nodebake.builder.util.compact_json import Object
 
 _NAME = addons.STORAGE.component
 _HOME = addons.STORAGE.namespace

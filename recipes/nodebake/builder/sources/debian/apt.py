@@ -24,15 +24,15 @@ from urllib.parse import unquote
 
 from debian.deb822 import Deb822
 
-from recipes.model.cluster import Arch, Cluster
-from recipes.sources.build_host import BuildHost
-from recipes.sources.cache import Cache
-from recipes.sources.debian import mirrors
-from recipes.sources.download import WrongBytes
-from recipes.sources.http_client import Unreachable
-from recipes.util.errors import BakeError
-from recipes.util.hashing import hash_file
-from recipes.util.locks import locked
+from nodebake.builder.model.cluster import Arch, Cluster
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.cache import Cache
+from nodebake.builder.sources.debian import mirrors
+from nodebake.builder.sources.download import WrongBytes
+from nodebake.builder.sources.http_client import Unreachable
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import hash_file
+from nodebake.builder.util.locks import locked
 
 SUITE = "trixie"  # Debian 13, the release that the machines run
 SECURITY = f"{SUITE}-security"

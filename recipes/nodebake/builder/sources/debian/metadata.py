@@ -16,11 +16,11 @@ from debian.arfile import ArError
 from debian.deb822 import Deb822
 from debian.debfile import DebFile
 
-from recipes.model.files import Fetched
-from recipes.sources import licenses
-from recipes.sources.cache import Cache
-from recipes.util import atomic
-from recipes.util.errors import BakeError
+from nodebake.builder.model.files import Fetched
+from nodebake.builder.sources import licenses
+from nodebake.builder.sources.cache import Cache
+from nodebake.builder.util import atomic
+from nodebake.builder.util.errors import BakeError
 
 
 class SourcePackage(NamedTuple):

@@ -14,17 +14,17 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from recipes.model.cluster import Arch, Cluster
-from recipes.model.files import Fetched, Origin
-from recipes.sources.build_host import BuildHost
-from recipes.sources.debian import apt
-from recipes.sources.debian.apt import Deb, Scope
-from recipes.sources.http_client import NotServed
-from recipes.sources.lock_entry import LockEntry
-from recipes.util.errors import BakeError
-from recipes.util.hashing import hash_file
-from recipes.util.statefile import StateFile
-from recipes.util.workers import CORES
+from nodebake.builder.model.cluster import Arch, Cluster
+from nodebake.builder.model.files import Fetched, Origin
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.debian import apt
+from nodebake.builder.sources.debian.apt import Deb, Scope
+from nodebake.builder.sources.http_client import NotServed
+from nodebake.builder.sources.lock_entry import LockEntry
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import hash_file
+from nodebake.builder.util.statefile import StateFile
+from nodebake.builder.util.workers import CORES
 
 SECTION = "packages"  # section of the lock file that holds the locks
 SECCOMP = "libseccomp-dev"

@@ -19,16 +19,16 @@ from fnmatch import fnmatchcase
 from pathlib import Path, PurePosixPath
 from typing import IO, Any, cast
 
-from recipes.model.cluster import Arch, Cluster
-from recipes.model.files import Fetched, Origin
-from recipes.sources.build_host import BuildHost
-from recipes.sources.debian import apt, packages
-from recipes.sources.debian.tools import Tools
-from recipes.sources.golang import native_arch
-from recipes.sources.lock_entry import LockEntry
-from recipes.util.errors import BakeError
-from recipes.util.hashing import hash_file
-from recipes.util.workers import CORES
+from nodebake.builder.model.cluster import Arch, Cluster
+from nodebake.builder.model.files import Fetched, Origin
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.debian import apt, packages
+from nodebake.builder.sources.debian.tools import Tools
+from nodebake.builder.sources.golang import native_arch
+from nodebake.builder.sources.lock_entry import LockEntry
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import hash_file
+from nodebake.builder.util.workers import CORES
 
 Selection = Mapping[str, Sequence[str]]  # package -> paths in it, with * and ?; a folder stands for all files in it
 PYTHON = "python3.13"

@@ -7,7 +7,7 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
-from recipes.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError
 
 
 @dataclass(frozen=True, slots=True)

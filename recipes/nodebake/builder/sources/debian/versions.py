@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
-from recipes.model.cluster import Arch, Cluster
-from recipes.sources.build_host import BuildHost
-from recipes.sources.debian import apt, packages
-from recipes.sources.debian.apt import Deb
-from recipes.sources.debian.packages import Request
-from recipes.util.errors import BakeError
-from recipes.util.statefile import StateFile
+from nodebake.builder.model.cluster import Arch, Cluster
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.debian import apt, packages
+from nodebake.builder.sources.debian.apt import Deb
+from nodebake.builder.sources.debian.packages import Request
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.statefile import StateFile
 
 # Section of the lock file: architecture -> "securityIndex", and the keys of the "requests" that machines get
 SECTION = "debian"

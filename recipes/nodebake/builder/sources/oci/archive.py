@@ -17,15 +17,15 @@ from functools import cache
 from pathlib import Path
 from typing import IO, Any
 
-from recipes.agent.protocol.image_archive import ArchivedImage, read_archive
-from recipes.agent.protocol.image_names import NAME, REF_NAME, containerd_names
-from recipes.model.cluster import Arch
-from recipes.model.files import Fetched, Image, Origin
-from recipes.sources.build_host import BuildHost
-from recipes.sources.oci.pull import Blob, ImageParts
-from recipes.sources.oci.registry import MANIFEST
-from recipes.util.compact_json import canonical_json
-from recipes.util.hashing import hash_file
+from nodebake.builder.model.cluster import Arch
+from nodebake.builder.model.files import Fetched, Image, Origin
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.oci.pull import Blob, ImageParts
+from nodebake.builder.sources.oci.registry import MANIFEST
+from nodebake.builder.util.compact_json import canonical_json
+from nodebake.builder.util.hashing import hash_file
+from nodebake.protocol.image_archive import ArchivedImage, read_archive
+from nodebake.protocol.image_names import NAME, REF_NAME, containerd_names
 
 _CONFIG = "application/vnd.oci.image.config.v1+json"
 _LAYER = "application/vnd.oci.image.layer.v1.tar"

@@ -8,14 +8,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, get_args
 
-from recipes.agent.protocol import untrusted
-from recipes.agent.protocol.image_names import parse, server_of
-from recipes.model.cluster import Arch
-from recipes.sources.build_host import BuildHost
-from recipes.sources.download import LARGEST
-from recipes.sources.http_client import NotServed
-from recipes.sources.oci.registry import MANIFEST, Registry, Repository
-from recipes.util.errors import BakeError
+from nodebake.builder.model.cluster import Arch
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.download import LARGEST
+from nodebake.builder.sources.http_client import NotServed
+from nodebake.builder.sources.oci.registry import MANIFEST, Registry, Repository
+from nodebake.builder.util.errors import BakeError
+from nodebake.protocol import untrusted
+from nodebake.protocol.image_names import parse, server_of
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Literal, TypeVar
 from urllib.parse import urlsplit
 
-from recipes.agent.protocol import untrusted
-from recipes.sources.build_host import BuildHost
-from recipes.sources.download import fetch, fetch_unpinned, mirror_url
-from recipes.sources.http_client import HttpClient, NotServed
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.download import fetch, fetch_unpinned, mirror_url
+from nodebake.builder.sources.http_client import HttpClient, NotServed
+from nodebake.protocol import untrusted
 
 MANIFEST = "application/vnd.oci.image.manifest.v1+json"
 _TYPES = (

@@ -11,16 +11,16 @@ from typing import get_args
 
 import yaml
 
-from recipes.model.cluster import Arch
-from recipes.sources import binaries, checksums
-from recipes.sources.build_host import BuildHost
-from recipes.sources.components import COMPONENTS, Component, load_components
-from recipes.sources.http_client import NotServed, Unreachable
-from recipes.sources.oci.pull import find_index
-from recipes.util import atomic
-from recipes.util.errors import BakeError
-from recipes.util.installation import PROJECT
-from recipes.util.progress import counter
+from nodebake.builder.model.cluster import Arch
+from nodebake.builder.sources import binaries, checksums
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.components import COMPONENTS, Component, load_components
+from nodebake.builder.sources.http_client import NotServed, Unreachable
+from nodebake.builder.sources.oci.pull import find_index
+from nodebake.builder.util import atomic
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.installation import PROJECT
+from nodebake.builder.util.progress import counter
 
 
 def change_version(name: str, version: str, host: BuildHost) -> Sequence[str]:

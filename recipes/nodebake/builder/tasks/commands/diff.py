@@ -7,22 +7,22 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Literal, NamedTuple
 
-from recipes.agent.protocol import facts, restarts, versions
-from recipes.agent.protocol import paths as agent_paths
-from recipes.agent.protocol.generation import Lineage
-from recipes.artifacts import node as node_recipe
-from recipes.credentials import store
-from recipes.model import distribution
-from recipes.model.cluster import Cluster
-from recipes.tasks import last_build
-from recipes.tasks.commands.result import Result
-from recipes.tasks.context import Build
-from recipes.tasks.facts import declared
-from recipes.tasks.last_build import LastBuild
-from recipes.tasks.nodefiles import chart_packages
-from recipes.tasks.outline import OBJECT, RELEASE, Listing, installed_files, listing_of, os_outline, outline
-from recipes.util.errors import BakeError
-from recipes.util.progress import abbreviate
+from nodebake.builder.artifacts import node as node_recipe
+from nodebake.builder.credentials import store
+from nodebake.builder.model import distribution
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.tasks import last_build
+from nodebake.builder.tasks.commands.result import Result
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.facts import declared
+from nodebake.builder.tasks.last_build import LastBuild
+from nodebake.builder.tasks.nodefiles import chart_packages
+from nodebake.builder.tasks.outline import OBJECT, RELEASE, Listing, installed_files, listing_of, os_outline, outline
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.progress import abbreviate
+from nodebake.protocol import facts, restarts, versions
+from nodebake.protocol import paths as agent_paths
+from nodebake.protocol.generation import Lineage
 
 
 class Machine(NamedTuple):

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from recipes.agent.protocol import os_image
-from recipes.artifacts.operating_system import image
-from recipes.lab import background
-from recipes.tasks.context import Build
-from recipes.tasks.steps.operating_system import built_os
+from nodebake.builder.artifacts.operating_system import image
+from nodebake.builder.lab import background
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.steps.operating_system import built_os
+from nodebake.protocol import os_image
 
 
 class LabCommands:

@@ -6,22 +6,22 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from recipes.agent.protocol.rotation import KINDS
-from recipes.checks import prerequisites
-from recipes.clusterfile import validation
-from recipes.credentials import encryption, recovery, store
-from recipes.credentials.profiles import admin_owner
-from recipes.model.cluster import Cluster, Node
-from recipes.tasks import handover, history, last_build, secret_files
-from recipes.tasks.commands import report
-from recipes.tasks.commands.bump import change_version
-from recipes.tasks.commands.diff import describe
-from recipes.tasks.commands.result import Result, single_errors
-from recipes.tasks.commands.validate import run_checks
-from recipes.tasks.commands.verify import Verifier
-from recipes.tasks.context import Build
-from recipes.util.errors import BakeError, BakeErrors
-from recipes.util.installation import runs_in_checkout
+from nodebake.builder.checks import prerequisites
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.credentials import encryption, recovery, store
+from nodebake.builder.credentials.profiles import admin_owner
+from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.builder.tasks import handover, history, last_build, secret_files
+from nodebake.builder.tasks.commands import report
+from nodebake.builder.tasks.commands.bump import change_version
+from nodebake.builder.tasks.commands.diff import describe
+from nodebake.builder.tasks.commands.result import Result, single_errors
+from nodebake.builder.tasks.commands.validate import run_checks
+from nodebake.builder.tasks.commands.verify import Verifier
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.util.errors import BakeError, BakeErrors
+from nodebake.builder.util.installation import runs_in_checkout
+from nodebake.protocol.rotation import KINDS
 
 
 def info(build: Build, names: Sequence[str]) -> Result:

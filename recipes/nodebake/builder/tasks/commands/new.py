@@ -19,10 +19,10 @@ from typing import Any
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
-from recipes.clusterfile import fields, validation
-from recipes.clusterfile.fields import Malformed
-from recipes.util import atomic, portable_yaml
-from recipes.util.errors import BakeError, BakeErrors, printable
+from nodebake.builder.clusterfile import fields, validation
+from nodebake.builder.clusterfile.fields import Malformed
+from nodebake.builder.util import atomic, portable_yaml
+from nodebake.builder.util.errors import BakeError, BakeErrors, printable
 
 TEMPLATES = Path(__file__).with_name("site_files")
 IGNORED = ("/build/", "/.venv/", "__pycache__/")  # lines of .gitignore; the secret store has its own

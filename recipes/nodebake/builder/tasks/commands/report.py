@@ -7,21 +7,21 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from datetime import datetime
 from pathlib import Path
 
-from recipes.agent.protocol.rotation import CA
-from recipes.agent.protocol.tables import table
-from recipes.artifacts import disk, payload
-from recipes.artifacts.operating_system.image import OsImage
-from recipes.credentials import store
-from recipes.credentials.profiles import admin_owner, expiries, owner_word
-from recipes.model import addons, sizing
-from recipes.model.cluster import ROLE_LABEL, SCALES, Cluster, Network, Node
-from recipes.render import operator_objects
-from recipes.render.addons import installed
-from recipes.sources.debian.versions import security_status
-from recipes.sources.records import read_fetched, read_images
-from recipes.tasks.context import Build
-from recipes.tasks.steps.boot_media import BootMedia
-from recipes.util.progress import abbreviate, amount
+from nodebake.builder.artifacts import disk, payload
+from nodebake.builder.artifacts.operating_system.image import OsImage
+from nodebake.builder.credentials import store
+from nodebake.builder.credentials.profiles import admin_owner, expiries, owner_word
+from nodebake.builder.model import addons, sizing
+from nodebake.builder.model.cluster import ROLE_LABEL, SCALES, Cluster, Network, Node
+from nodebake.builder.render import operator_objects
+from nodebake.builder.render.addons import installed
+from nodebake.builder.sources.debian.versions import security_status
+from nodebake.builder.sources.records import read_fetched, read_images
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.steps.boot_media import BootMedia
+from nodebake.builder.util.progress import abbreviate, amount
+from nodebake.protocol.rotation import CA
+from nodebake.protocol.tables import table
 
 ROWS = 24  # machines in the largest table; a longer list is cut to half of this
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from recipes.util.errors import BakeError, BakeErrors, Location, printable
+from nodebake.builder.util.errors import BakeError, BakeErrors, Location, printable
 
 
 @dataclass(frozen=True)

@@ -9,19 +9,19 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from recipes.agent.protocol.tables import table
-from recipes.artifacts import node as node_recipe
-from recipes.checks import charts, effect, prerequisites, settings
-from recipes.model.addons import HELM
-from recipes.render import objects
-from recipes.sources import binaries
-from recipes.sources.charts import find
-from recipes.sources.components import components_of
-from recipes.sources.golang import native_arch
-from recipes.tasks import history, secret_files
-from recipes.tasks.commands.result import Result, single_errors
-from recipes.tasks.context import Build
-from recipes.util.errors import BakeError, printable
+from nodebake.builder.artifacts import node as node_recipe
+from nodebake.builder.checks import charts, effect, prerequisites, settings
+from nodebake.builder.model.addons import HELM
+from nodebake.builder.render import objects
+from nodebake.builder.sources import binaries
+from nodebake.builder.sources.charts import find
+from nodebake.builder.sources.components import components_of
+from nodebake.builder.sources.golang import native_arch
+from nodebake.builder.tasks import history, secret_files
+from nodebake.builder.tasks.commands.result import Result, single_errors
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.util.errors import BakeError, printable
+from nodebake.protocol.tables import table
 
 Programs = Mapping[str, Path]  # name -> file in the cache, for the build host's architecture; it is not executable
 

@@ -19,24 +19,24 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 
-from recipes.agent.protocol import manifest
-from recipes.agent.protocol.untrusted import InvalidArchive
-from recipes.artifacts import payload, seed, tarball, update
-from recipes.artifacts.operating_system import installer
-from recipes.artifacts.operating_system.media import BootFiles
-from recipes.artifacts.tarball import Contents
-from recipes.credentials import passphrases, pki, store
-from recipes.credentials.store import Life
-from recipes.formats import iso, signed_gzip
-from recipes.installer.settings import ENCRYPTED_TARBALL, PAYLOAD
-from recipes.model.cluster import Arch
-from recipes.tasks.commands.verify_unsigned import UnsignedFiles
-from recipes.tasks.context import Build
-from recipes.tasks.steps.boot_media import BootMedia, boot_files
-from recipes.util import filecopy
-from recipes.util.atomic import disk_errors
-from recipes.util.errors import BakeError
-from recipes.util.hashing import hash_file
+from nodebake.builder.artifacts import payload, seed, tarball, update
+from nodebake.builder.artifacts.operating_system import installer
+from nodebake.builder.artifacts.operating_system.media import BootFiles
+from nodebake.builder.artifacts.tarball import Contents
+from nodebake.builder.credentials import passphrases, pki, store
+from nodebake.builder.credentials.store import Life
+from nodebake.builder.formats import iso, signed_gzip
+from nodebake.builder.model.cluster import Arch
+from nodebake.builder.tasks.commands.verify_unsigned import UnsignedFiles
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.steps.boot_media import BootMedia, boot_files
+from nodebake.builder.util import filecopy
+from nodebake.builder.util.atomic import disk_errors
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import hash_file
+from nodebake.protocol import manifest
+from nodebake.protocol.installer_settings import ENCRYPTED_TARBALL, PAYLOAD
+from nodebake.protocol.untrusted import InvalidArchive
 
 _COPY_AGAIN = "do not use it. Copy it again, or build it again"
 _GZIP = b"\x1f\x8b"

@@ -7,14 +7,14 @@ import re
 from functools import cached_property
 from pathlib import Path
 
-from recipes.credentials import certificates, pki
-from recipes.credentials.profiles import admin_owner
-from recipes.sources import records
-from recipes.tasks import handover
-from recipes.tasks.context import Build
-from recipes.tasks.ownership import RECORD
-from recipes.tasks.steps.admin import schema_document
-from recipes.util.errors import BakeError
+from nodebake.builder.credentials import certificates, pki
+from nodebake.builder.credentials.profiles import admin_owner
+from nodebake.builder.sources import records
+from nodebake.builder.tasks import handover
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.ownership import RECORD
+from nodebake.builder.tasks.steps.admin import schema_document
+from nodebake.builder.util.errors import BakeError
 
 _LARGEST = 64 << 20  # bytes that are read of an untrusted file
 _LIST = re.compile(rb"(?:[0-9a-f]{64}  [!-~]+\n)+")  # the same key signs other formats too

@@ -15,13 +15,13 @@ from doit.cmd_base import DoitCmdBase
 from doit.cmd_clean import Clean as DoitClean
 from doit.exceptions import InvalidCommand
 
-from recipes.tasks.commands import main
-from recipes.tasks.commands.result import Result, error_document, single_errors
-from recipes.tasks.context import Build
-from recipes.tasks.doit_plugin.errors import without_traceback
-from recipes.tasks.paths import BUILD
-from recipes.util.errors import BakeError, BakeErrors
-from recipes.util.locks import locked
+from nodebake.builder.tasks.commands import main
+from nodebake.builder.tasks.commands.result import Result, error_document, single_errors
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.doit_plugin.errors import without_traceback
+from nodebake.builder.tasks.paths import BUILD
+from nodebake.builder.util.errors import BakeError, BakeErrors
+from nodebake.builder.util.locks import locked
 
 _JSON = {"name": "as_json", "long": "json", "type": bool, "default": False, "help": "print one JSON object"}
 _EXIT_CODE = {

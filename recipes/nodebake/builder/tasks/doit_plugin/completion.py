@@ -19,10 +19,10 @@ from doit.cmd_base import Command
 from doit.exceptions import InvalidCommand
 from doit.loader import load_tasks
 
-from recipes.tasks.arguments import ARGUMENTS
-from recipes.tasks.commands.new import SETTINGS
-from recipes.tasks.doit_plugin.loader import Loader
-from recipes.util.errors import BakeError
+from nodebake.builder.tasks.arguments import ARGUMENTS
+from nodebake.builder.tasks.commands.new import SETTINGS
+from nodebake.builder.tasks.doit_plugin.loader import Loader
+from nodebake.builder.util.errors import BakeError
 
 _SHELLS = ("bash", "zsh")
 _MACHINE_TASKS = ("node", "disk")

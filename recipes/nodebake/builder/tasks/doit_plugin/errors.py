@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from doit.exceptions import InvalidCommand
 
-from recipes.util.errors import BakeError, BakeErrors
+from nodebake.builder.util.errors import BakeError, BakeErrors
 
 
 @contextmanager

@@ -12,9 +12,9 @@ from doit.cmd_list import List as DoitList
 from doit.cmdparse import CmdOption
 from doit.exceptions import InvalidCommand
 
-from recipes.agent.protocol.tables import WIDTH, table
-from recipes.tasks.arguments import ARGUMENTS
-from recipes.util.installation import with_installed_paths
+from nodebake.builder.tasks.arguments import ARGUMENTS
+from nodebake.builder.util.installation import with_installed_paths
+from nodebake.protocol.tables import WIDTH, table
 
 
 class Help(DoitHelp):  # type: ignore[misc]

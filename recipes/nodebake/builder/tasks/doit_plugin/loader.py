@@ -12,9 +12,9 @@ from typing import Any
 from doit import doit_cmd, get_var
 from doit.cmd_base import DodoTaskLoader
 
-from recipes.tasks.doit_plugin.commands import Command
-from recipes.tasks.doit_plugin.errors import without_traceback
-from recipes.util.errors import BakeError, BakeErrors
+from nodebake.builder.tasks.doit_plugin.commands import Command
+from nodebake.builder.tasks.doit_plugin.errors import without_traceback
+from nodebake.builder.util.errors import BakeError, BakeErrors
 
 
 def argument(name: str, *, one_of: Sequence[str] = ()) -> str | None:

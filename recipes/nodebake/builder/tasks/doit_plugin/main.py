@@ -13,13 +13,13 @@ from doit import loader as doit_loader
 from doit.cmdparse import CmdParse, CmdParseError
 from doit.doit_cmd import DoitMain
 
-from recipes.sources.components import load_components
-from recipes.tasks.doit_plugin import commands
-from recipes.tasks.doit_plugin.completion import Completion, complete
-from recipes.tasks.doit_plugin.help import Help, List
-from recipes.tasks.doit_plugin.loader import Loader
-from recipes.tasks.doit_plugin.new import New
-from recipes.tasks.doit_plugin.runner import Run
+from nodebake.builder.sources.components import load_components
+from nodebake.builder.tasks.doit_plugin import commands
+from nodebake.builder.tasks.doit_plugin.completion import Completion, complete
+from nodebake.builder.tasks.doit_plugin.help import Help, List
+from nodebake.builder.tasks.doit_plugin.loader import Loader
+from nodebake.builder.tasks.doit_plugin.new import New
+from nodebake.builder.tasks.doit_plugin.runner import Run
 
 
 class Main(DoitMain):  # type: ignore[misc]
@@ -51,7 +51,9 @@ class Main(DoitMain):  # type: ignore[misc]
     has_started = False
 
     def __init__(self) -> None:
-        super().__init__(Loader(), extra_config={"BACKEND": {"state": "recipes.tasks.doit_plugin.state:State"}})
+        super().__init__(
+            Loader(), extra_config={"BACKEND": {"state": "nodebake.builder.tasks.doit_plugin.state:State"}}
+        )
 
     def run(self, all_args: Sequence[str]) -> int:
         Main.has_started = True

@@ -20,22 +20,22 @@ class New(Command):  # type: ignore[misc]
 
     @property
     def doc_description(self) -> str:
-        from recipes.agent.protocol.tables import table
-        from recipes.tasks.commands.new import SETTINGS
+        from nodebake.builder.tasks.commands.new import SETTINGS
+        from nodebake.protocol.tables import table
 
         arguments = table([setting.help for setting in SETTINGS], indent=2)
         return f"Without subnet= or interface=, the command asks for all missing values.\n\nArguments:\n{arguments}"
 
     def help(self) -> str:
-        from recipes.tasks.doit_plugin.help import describe
+        from nodebake.builder.tasks.doit_plugin.help import describe
 
         return describe(self)
 
     def parse_execute(self, in_args: list[str]) -> int:
-        from recipes.tasks.commands.new import SETTINGS, create_site
-        from recipes.tasks.doit_plugin.errors import without_traceback
-        from recipes.tasks.doit_plugin.loader import argument, check_argument_names
-        from recipes.util.errors import BakeError
+        from nodebake.builder.tasks.commands.new import SETTINGS, create_site
+        from nodebake.builder.tasks.doit_plugin.errors import without_traceback
+        from nodebake.builder.tasks.doit_plugin.loader import argument, check_argument_names
+        from nodebake.builder.util.errors import BakeError
 
         if "-h" in in_args or "--help" in in_args:
             print(self.help())

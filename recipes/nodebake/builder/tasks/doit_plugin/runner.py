@@ -16,15 +16,15 @@ from doit.exceptions import InvalidTask
 from doit.reporter import ConsoleReporter
 from doit.runner import Runner as DoitRunner
 
-from recipes.tasks.doit_plugin.commands import build_lock
-from recipes.tasks.doit_plugin.errors import error_message, without_traceback
-from recipes.tasks.doit_plugin.state import Checker, State
-from recipes.tasks.doit_plugin.tasks import PARALLEL
-from recipes.tasks.paths import BUILD
-from recipes.util.atomic import defer_syncs, pending_syncs
-from recipes.util.errors import BakeError
-from recipes.util.interrupts import safe_interrupts
-from recipes.util.workers import CORES, WorkerPool
+from nodebake.builder.tasks.doit_plugin.commands import build_lock
+from nodebake.builder.tasks.doit_plugin.errors import error_message, without_traceback
+from nodebake.builder.tasks.doit_plugin.state import Checker, State
+from nodebake.builder.tasks.doit_plugin.tasks import PARALLEL
+from nodebake.builder.tasks.paths import BUILD
+from nodebake.builder.util.atomic import defer_syncs, pending_syncs
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.interrupts import safe_interrupts
+from nodebake.builder.util.workers import CORES, WorkerPool
 
 MIN_PARALLEL_TASKS = 20  # fewer are finished before a pool of processes has started
 

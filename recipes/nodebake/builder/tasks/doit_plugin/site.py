@@ -8,9 +8,9 @@ from typing import Any, NoReturn
 
 from doit import doit_cmd
 
-from recipes.tasks.doit_plugin.main import Main, ensure_main
-from recipes.tasks.shared_cache import link_shared_cache
-from recipes.util.installation import PROJECT
+from nodebake.builder.tasks.doit_plugin.main import Main, ensure_main
+from nodebake.builder.tasks.shared_cache import link_shared_cache
+from nodebake.builder.util.installation import PROJECT
 
 
 def main() -> NoReturn:

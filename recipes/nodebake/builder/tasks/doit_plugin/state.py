@@ -13,8 +13,8 @@ from typing import Any
 
 from doit.dependency import FileChangedChecker, SqliteDB
 
-from recipes.util import atomic
-from recipes.util.hashing import sha256_of
+from nodebake.builder.util import atomic
+from nodebake.builder.util.hashing import sha256_of
 
 COMMIT_INTERVAL = 2.0  # seconds between two commits of the state; SIGKILL loses the work since the last one
 _LOCK_TIMEOUT = 600  # seconds that one connection waits for the other, whose write a busy disk can stall

@@ -9,12 +9,12 @@ from typing import Any, TypeVar
 
 from doit.exceptions import TaskFailed
 
-from recipes.tasks import handover
-from recipes.tasks.doit_plugin.errors import error_message
-from recipes.tasks.fingerprint import digest
-from recipes.tasks.steps.step import Step
-from recipes.util.errors import BakeError
-from recipes.util.hashing import sha256_of
+from nodebake.builder.tasks import handover
+from nodebake.builder.tasks.doit_plugin.errors import error_message
+from nodebake.builder.tasks.fingerprint import digest
+from nodebake.builder.tasks.steps.step import Step
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import sha256_of
 
 Task = dict[str, Any]
 Tasks = Iterator[Task]

@@ -6,15 +6,15 @@ import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from recipes.artifacts import node, trust
-from recipes.clusterfile import schema
-from recipes.credentials import certificates
-from recipes.render import overlays
-from recipes.tasks import inputs
-from recipes.tasks.context import Build
-from recipes.tasks.inputs import digest_of_overlays
-from recipes.tasks.steps.step import ClusterStep
-from recipes.util import atomic
+from nodebake.builder.artifacts import node, trust
+from nodebake.builder.clusterfile import schema
+from nodebake.builder.credentials import certificates
+from nodebake.builder.render import overlays
+from nodebake.builder.tasks import inputs
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.inputs import digest_of_overlays
+from nodebake.builder.tasks.steps.step import ClusterStep
+from nodebake.builder.util import atomic
 
 
 class AdminFiles(ClusterStep):

@@ -6,14 +6,14 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
 
-from recipes.artifacts.operating_system import media
-from recipes.artifacts.operating_system.media import BootFiles
-from recipes.model.cluster import Arch
-from recipes.tasks import inputs
-from recipes.tasks.context import Build
-from recipes.tasks.steps.operating_system import built_os
-from recipes.tasks.steps.step import ArchitectureStep
-from recipes.util import atomic
+from nodebake.builder.artifacts.operating_system import media
+from nodebake.builder.artifacts.operating_system.media import BootFiles
+from nodebake.builder.model.cluster import Arch
+from nodebake.builder.tasks import inputs
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.steps.operating_system import built_os
+from nodebake.builder.tasks.steps.step import ArchitectureStep
+from nodebake.builder.util import atomic
 
 
 class BootMedia(ArchitectureStep):

@@ -7,17 +7,17 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from recipes.checks import charts as chart_checks
-from recipes.model.addons import HELM
-from recipes.model.cluster import HelmChart
-from recipes.sources import binaries, charts, records
-from recipes.sources.components import load_components
-from recipes.sources.golang import native_arch
-from recipes.tasks import inputs
-from recipes.tasks.context import Build
-from recipes.tasks.steps.step import ClusterStep
-from recipes.util import atomic
-from recipes.util.errors import BakeError
+from nodebake.builder.checks import charts as chart_checks
+from nodebake.builder.model.addons import HELM
+from nodebake.builder.model.cluster import HelmChart
+from nodebake.builder.sources import binaries, charts, records
+from nodebake.builder.sources.components import load_components
+from nodebake.builder.sources.golang import native_arch
+from nodebake.builder.tasks import inputs
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.steps.step import ClusterStep
+from nodebake.builder.util import atomic
+from nodebake.builder.util.errors import BakeError
 
 _RECORD = ("charts", "images")
 _WARNINGS = ("charts", "warnings")

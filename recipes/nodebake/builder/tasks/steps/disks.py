@@ -6,18 +6,18 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
-from recipes.agent.protocol import os_image
-from recipes.artifacts import disk, seed, tarball
-from recipes.credentials import store
-from recipes.formats import signed_gzip
-from recipes.model.cluster import Node
-from recipes.sources.debian import packages
-from recipes.sources.debian.tools import Tools
-from recipes.sources.golang import native_arch
-from recipes.tasks.steps.operating_system import built_os
-from recipes.tasks.steps.step import MachineStep
-from recipes.util.atomic import atomic_write
-from recipes.util.errors import BakeError
+from nodebake.builder.artifacts import disk, seed, tarball
+from nodebake.builder.credentials import store
+from nodebake.builder.formats import signed_gzip
+from nodebake.builder.model.cluster import Node
+from nodebake.builder.sources.debian import packages
+from nodebake.builder.sources.debian.tools import Tools
+from nodebake.builder.sources.golang import native_arch
+from nodebake.builder.tasks.steps.operating_system import built_os
+from nodebake.builder.tasks.steps.step import MachineStep
+from nodebake.builder.util.atomic import atomic_write
+from nodebake.builder.util.errors import BakeError
+from nodebake.protocol import os_image
 
 DESCRIPTION = ("node", "role", "arch", "cluster", "generated", "installBy")  # keys of node.json, for `doit verify`
 

@@ -6,15 +6,15 @@ from collections.abc import Mapping, Sequence
 from functools import cached_property, partial
 from pathlib import Path
 
-from recipes.artifacts import node, seed
-from recipes.artifacts.operating_system import installer
-from recipes.credentials import store
-from recipes.model import sizing
-from recipes.model.cluster import Node
-from recipes.tasks import history, inputs
-from recipes.tasks.nodefiles import NodeFiles
-from recipes.tasks.steps.boot_media import boot_files
-from recipes.tasks.steps.step import MachineStep
+from nodebake.builder.artifacts import node, seed
+from nodebake.builder.artifacts.operating_system import installer
+from nodebake.builder.credentials import store
+from nodebake.builder.model import sizing
+from nodebake.builder.model.cluster import Node
+from nodebake.builder.tasks import history, inputs
+from nodebake.builder.tasks.nodefiles import NodeFiles
+from nodebake.builder.tasks.steps.boot_media import boot_files
+from nodebake.builder.tasks.steps.step import MachineStep
 
 
 class Seeds(MachineStep):

@@ -6,16 +6,16 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from recipes.artifacts import sbom
-from recipes.artifacts.operating_system import image
-from recipes.artifacts.operating_system.image import OsImage
-from recipes.model.cluster import Arch, Node
-from recipes.sources import records
-from recipes.sources.debian import metadata
-from recipes.tasks.context import Build
-from recipes.tasks.steps.step import ArchitectureStep
-from recipes.util import atomic
-from recipes.util.errors import BakeError
+from nodebake.builder.artifacts import sbom
+from nodebake.builder.artifacts.operating_system import image
+from nodebake.builder.artifacts.operating_system.image import OsImage
+from nodebake.builder.model.cluster import Arch, Node
+from nodebake.builder.sources import records
+from nodebake.builder.sources.debian import metadata
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.steps.step import ArchitectureStep
+from nodebake.builder.util import atomic
+from nodebake.builder.util.errors import BakeError
 
 
 class OperatingSystems(ArchitectureStep):

@@ -9,25 +9,26 @@ from functools import cached_property, partial
 from itertools import chain
 from pathlib import Path
 
-from recipes.agent.protocol.generation import Generation, Lineage
-from recipes.artifacts import payload, sbom, seed, served_images
-from recipes.checks import closure
-from recipes.credentials import store
-from recipes.formats import squashfs
-from recipes.model import addons
-from recipes.model.cluster import Arch
-from recipes.model.files import Fetched, Image
-from recipes.render import overlays
-from recipes.sources import records
-from recipes.sources.debian import metadata, packages, runtime
-from recipes.sources.debian.packages import Request
-from recipes.sources.golang import native_arch
-from recipes.tasks import nodefiles
-from recipes.tasks.fingerprint import digest_of_files
-from recipes.tasks.nodefiles import built_payload
-from recipes.tasks.outline import outline
-from recipes.tasks.steps.step import ClusterStep, PayloadKey, PayloadStep
-from recipes.util import atomic
+from nodebake.builder.artifacts import payload, sbom, seed, served_images
+from nodebake.builder.checks import closure
+from nodebake.builder.credentials import store
+from nodebake.builder.formats import squashfs
+from nodebake.builder.model import addons
+from nodebake.builder.model.cluster import Arch
+from nodebake.builder.model.files import Fetched, Image
+from nodebake.builder.render import overlays
+from nodebake.builder.sources import records
+from nodebake.builder.sources.debian import metadata, packages, runtime
+from nodebake.builder.sources.debian.packages import Request
+from nodebake.builder.sources.golang import native_arch
+from nodebake.builder.tasks import nodefiles
+from nodebake.builder.tasks.fingerprint import digest_of_files
+from nodebake.builder.tasks.nodefiles import built_payload
+from nodebake.builder.tasks.outline import outline
+from nodebake.builder.tasks.steps.step import ClusterStep, PayloadKey, PayloadStep
+from nodebake.builder.util import atomic
+from nodebake.builder.util.installation import PACKAGE
+from nodebake.protocol.generation import Generation, Lineage
 
 TOOLS = (squashfs.PACKAGE, runtime.PYTHON)
 
@@ -101,7 +102,7 @@ class Payloads(PayloadStep):
         title = payload.title(cluster, role, arch)
         with build.host.cache.temporary_folder() as folder:
             programs = runtime.extract(archive.path, folder / "programs")
-            agent = {f"agent/{path.relative_to(overlays.AGENT)}": path for path in overlays.agent_modules()}
+            agent = {str(path.relative_to(PACKAGE.parent)): path for path in overlays.agent_modules()}
             programs |= runtime.compile_modules(agent, folder / "agent", self._tools)
             files = payload.files(cluster.payload_view, role, arch, components, images, programs)
             if served:

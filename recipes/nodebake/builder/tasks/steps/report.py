@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from recipes.model.files import File
-from recipes.report import page
-from recipes.sources.debian.versions import security_status
-from recipes.tasks import cluster_warnings, facts, history
-from recipes.tasks.fingerprint import digest_of_files
-from recipes.tasks.steps.charts import warnings_of_charts
-from recipes.tasks.steps.step import ClusterStep
-from recipes.util import atomic
+from nodebake.builder.model.files import File
+from nodebake.builder.report import page
+from nodebake.builder.sources.debian.versions import security_status
+from nodebake.builder.tasks import cluster_warnings, facts, history
+from nodebake.builder.tasks.fingerprint import digest_of_files
+from nodebake.builder.tasks.steps.charts import warnings_of_charts
+from nodebake.builder.tasks.steps.step import ClusterStep
+from nodebake.builder.util import atomic
 
 
 class Report(ClusterStep):

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from recipes.checks import settings
-from recipes.render import overlays
-from recipes.sources import binaries
-from recipes.sources.components import components_of
-from recipes.sources.golang import native_arch
-from recipes.tasks import inputs
-from recipes.tasks.steps.step import ClusterStep
+from nodebake.builder.checks import settings
+from nodebake.builder.render import overlays
+from nodebake.builder.sources import binaries
+from nodebake.builder.sources.components import components_of
+from nodebake.builder.sources.golang import native_arch
+from nodebake.builder.tasks import inputs
+from nodebake.builder.tasks.steps.step import ClusterStep
 
 
 class SettingsCheck(ClusterStep):

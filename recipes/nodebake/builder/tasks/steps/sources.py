@@ -7,24 +7,24 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from recipes.model import addons
-from recipes.model.cluster import Arch
-from recipes.render import overlays
-from recipes.sources import binaries, definitions, images, records
-from recipes.sources.components import components_of, load_components
-from recipes.sources.debian import packages, runtime
-from recipes.sources.debian.packages import Request
-from recipes.tasks.fingerprint import digest_of_files, stamp
-from recipes.tasks.steps.charts import images_of_charts
-from recipes.tasks.steps.step import ArchitectureStep, PayloadKey, PayloadStep
-from recipes.util.installation import PACKAGE
+from nodebake.builder.model import addons
+from nodebake.builder.model.cluster import Arch
+from nodebake.builder.render import overlays
+from nodebake.builder.sources import binaries, definitions, images, records
+from nodebake.builder.sources.components import components_of, load_components
+from nodebake.builder.sources.debian import packages, runtime
+from nodebake.builder.sources.debian.packages import Request
+from nodebake.builder.tasks.fingerprint import digest_of_files, stamp
+from nodebake.builder.tasks.steps.charts import images_of_charts
+from nodebake.builder.tasks.steps.step import ArchitectureStep, PayloadKey, PayloadStep
+from nodebake.builder.util.installation import PACKAGE
 
 
 class Binaries(ArchitectureStep):
     """Downloads or builds the components."""
 
     def inputs(self, key: Arch) -> Mapping[str, object]:
-        modules = [path for path in (PACKAGE / "sources" / "modules").rglob("*") if path.is_file()]
+        modules = [path for path in (PACKAGE / "builder/sources/modules").rglob("*") if path.is_file()]
         unused = addons.unused_components(self.build.cluster)
         return {
             "modules": digest_of_files(modules, PACKAGE),

@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
-from recipes.model.cluster import Arch, Node, Role
-from recipes.tasks.context import Build
+from nodebake.builder.model.cluster import Arch, Node, Role
+from nodebake.builder.tasks.context import Build
 
 Key = TypeVar("Key")
 

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from recipes.artifacts import node, update
-from recipes.artifacts.operating_system.image import OsImage
-from recipes.artifacts.update import Update
-from recipes.credentials import rotation
-from recipes.model.cluster import Arch, Node
-from recipes.tasks import history
-from recipes.tasks.context import Build
-from recipes.tasks.nodefiles import NodeFiles
-from recipes.tasks.steps.operating_system import OperatingSystems, built_os
-from recipes.tasks.steps.step import ClusterStep
-from recipes.util.errors import BakeError
+from nodebake.builder.artifacts import node, update
+from nodebake.builder.artifacts.operating_system.image import OsImage
+from nodebake.builder.artifacts.update import Update
+from nodebake.builder.credentials import rotation
+from nodebake.builder.model.cluster import Arch, Node
+from nodebake.builder.tasks import history
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.nodefiles import NodeFiles
+from nodebake.builder.tasks.steps.operating_system import OperatingSystems, built_os
+from nodebake.builder.tasks.steps.step import ClusterStep
+from nodebake.builder.util.errors import BakeError
 
 
 class UpdateBundle(ClusterStep):

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from recipes.agent.etcd.member.decide import Enrol, KeepRunning, Remove, Search, Start, StoreRecord, Wait, decide
-from recipes.agent.etcd.member.state import ListedMember, MemberRecord, MemberState, Origin, Quorum
-from recipes.agent.protocol.descent import Head
+from nodebake.agent.etcd.member.decide import Enrol, KeepRunning, Remove, Search, Start, StoreRecord, Wait, decide
+from nodebake.agent.etcd.member.state import ListedMember, MemberRecord, MemberState, Origin, Quorum
+from nodebake.protocol.descent import Head
 from tests.support.generations import ADOPTION, FIRST, FORK, NEWEST
 
 ROSTER = {name: f"https://{name}:2380" for name in "abc"}

@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import pytest
 
-from recipes.agent.etcd.client import EtcdError
-from recipes.agent.etcd.member import observe, peers, recover
-from recipes.agent.etcd.member.recovery import Candidate, CandidateKind, describe_sides, plan, recommend
-from recipes.agent.etcd.member.state import MemberRecord, MemberState, Origin, Quorum
-from recipes.agent.protocol import versions
+from nodebake.agent.etcd.client import EtcdError
+from nodebake.agent.etcd.member import observe, peers, recover
+from nodebake.agent.etcd.member.recovery import Candidate, CandidateKind, describe_sides, plan, recommend
+from nodebake.agent.etcd.member.state import MemberRecord, MemberState, Origin, Quorum
+from nodebake.protocol import versions
 
 ROSTER = {name: f"https://{name}:2380" for name in "ab"}
 EMPTY = MemberState("a", ROSTER, 1, MemberRecord("a"), remembered="real")

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from recipes.agent.etcd.member import decide, recovery
-from recipes.agent.etcd.member.recovery import RecoveryPlan
-from recipes.agent.etcd.member.state import ClusterView, answering
+from nodebake.agent.etcd.member import decide, recovery
+from nodebake.agent.etcd.member.recovery import RecoveryPlan
+from nodebake.agent.etcd.member.state import ClusterView, answering
 from tests.support.etcd_simulation import Machine, World
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.sources.debian import mirrors
+from nodebake.builder.sources.debian import mirrors
 from tests.support.needs import unavailable
 
 

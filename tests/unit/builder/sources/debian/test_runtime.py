@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from recipes.sources.debian import runtime
-from recipes.util.errors import BakeError
+from nodebake.builder.sources.debian import runtime
+from nodebake.builder.util.errors import BakeError
 
 TRIPLET = "usr/lib/x86_64-linux-gnu"
 LOADER = "ld-linux-x86-64.so.2"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from recipes.agent.protocol.image_names import containerd_name, containerd_names, parse, server_of
+from nodebake.protocol.image_names import containerd_name, containerd_names, parse, server_of
 
 DIGEST = f"sha256:{'a' * 64}"
 

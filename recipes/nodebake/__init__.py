@@ -1,0 +1,1 @@
+"""Nodebake: three programs (builder, installer, agent) that share `protocol`, and never import each other."""
