@@ -33,7 +33,6 @@ from nodebake.builder.credentials.profiles import CONTENT_CA, PKI
 from nodebake.builder.render import overlays
 from nodebake.protocol import paths
 from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.manifest import Manifest, Target
 from nodebake.protocol.rollout import (
     CONFIG_MAP,
     WORKING_STATES,
@@ -44,6 +43,7 @@ from nodebake.protocol.rollout import (
     poll_interval,
 )
 from nodebake.protocol.rotation import Keys
+from nodebake.protocol.update_round import Target, UpdateRound
 from tests.bench import flood, table
 from tests.bench.measure import Goal
 from tests.conftest import ROOT
@@ -195,7 +195,7 @@ def _upload_manifest(stand: plane.Stand) -> str:
         machines[node.name] = Target(
             node.role, node.arch, address, digest, digest, digest, "0" * 16, 0, 0, token_digest
         )
-    manifest = Manifest(
+    manifest = UpdateRound(
         Lineage(Generation(1, "0" * 64)), payload.versions(stand.cluster), Keys(), [], "", {}, [], machines
     )
     signed = manifest.signed(partial(store.sign, stand.secrets))

@@ -76,7 +76,7 @@ def rotated(folder: Path, binaries: Path, kinds: Sequence[str]) -> Iterator[Site
 
 def call(machine: Layout, code: str) -> None:
     """Run Python code with the machine's copy of the agent."""
-    imports = "from nodebake.protocol import manifest; from nodebake.agent.update.catch_up import *"
+    imports = "from nodebake.protocol import update_round; from nodebake.agent.update.catch_up import *"
     environment = {"PATH": f"{machine.path('/bin')}:{os.environ['PATH']}"}
     command = [sys.executable, "-Bc", f"{imports}; {code}"]
     subprocess.run(command, cwd=machine.path(overlays.CURRENT), env=environment, check=True)
@@ -123,7 +123,7 @@ def finish_update(site: Site) -> Bundle:
         f"import nodebake.agent.content.client as content, nodebake.agent.update.catch_up as module;"
         f"context = content.client_context(paths.CONTENT_CERTIFICATE, paths.CONTENT_KEY);"
         f"module.local_client = lambda seconds: Client('{site.peer.node.address}', context, seconds);"
-        f"record_finished({bundle.digest!r}, manifest.parse({bundle.signed_manifest!r}))",
+        f"record_finished({bundle.digest!r}, update_round.parse({bundle.signed_manifest!r}))",
     )
     return bundle
 

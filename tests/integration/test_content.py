@@ -36,7 +36,7 @@ from nodebake.builder.checks.secret_placement import Audit
 from nodebake.builder.credentials import pki, store
 from nodebake.builder.credentials.profiles import CONTENT_CA, PKI, WORKERS
 from nodebake.builder.model.files import File
-from nodebake.protocol import manifest, paths
+from nodebake.protocol import paths, update_round
 from nodebake.protocol.errors import AgentError, InstallError, UpdateError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.generation import Generation, Lineage
@@ -103,7 +103,7 @@ def test_a_new_list_of_nodes_counts_without_a_restart(planes: list[Layout]) -> N
 
 
 def test_a_machine_reports_only_its_own_health(planes: list[Layout]) -> None:
-    token = manifest.report_token(planes[1].path(paths.UPDATE_KEY).read_bytes())
+    token = update_round.report_token(planes[1].path(paths.UPDATE_KEY).read_bytes())
     senders = {"worker": client(planes[0], NODE), "plane": client(planes[0], "", token), "": client(planes[0], "")}
     for label, sender in senders.items():
         for name in ("worker-1", "worker-2", "control-2", "control-3", "unknown"):
@@ -114,8 +114,8 @@ def test_a_machine_reports_only_its_own_health(planes: list[Layout]) -> None:
 
 
 def test_a_machine_refuses_an_update_whose_payload_nobody_has(planes: list[Layout]) -> None:
-    target = manifest.Target("worker", "amd64", "", "", "", "0" * 64, "missing", 0, 0, "")
-    update = manifest.Manifest(Lineage(Generation(7)), {}, Keys(), [], "", {}, [], {}, base=5)
+    target = update_round.Target("worker", "amd64", "", "", "", "0" * 64, "missing", 0, 0, "")
+    update = update_round.UpdateRound(Lineage(Generation(7)), {}, Keys(), [], "", {}, [], {}, base=5)
     with pytest.raises(UpdateError, match=r"incremental.*from generation 5 on.*include=all"):
         prepare.download_payload(update, target, [client(planes[0], NODE)])
 
@@ -544,7 +544,7 @@ def test_a_machine_gets_only_its_own_files_and_reports_only_for_itself(
     root.call("PUT", "/update/rollout", asdict(rollout))
     clients = {
         "worker-1": client(planes[0], NODE),
-        "control-2": client(planes[0], "", manifest.report_token(secrets.update_keys["control-2"])),
+        "control-2": client(planes[0], "", update_round.report_token(secrets.update_keys["control-2"])),
         "finder": client(planes[0], "", bundle.manifest.machines["control-1"].token_digest),
         "nobody": client(planes[0], ""),
     }

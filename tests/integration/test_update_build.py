@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from nodebake.agent.update.bundle import Bundle
-from nodebake.protocol.manifest import Manifest
+from nodebake.protocol.update_round import UpdateRound
 from tests.conftest import Project, copy_project
 from tests.support.doit_runs import last_bundle
 
@@ -78,7 +78,7 @@ def test_an_update_has_only_the_payloads_that_the_machines_lack(rebaking: Projec
 
 
 def test_an_update_has_the_operating_system_once_after_each_change(rebaking: Project) -> None:
-    def manifest() -> Manifest:
+    def manifest() -> UpdateRound:
         with last_bundle(rebaking.root / "build/ha").open("rb") as iso:
             bundle = Bundle(iso, rebaking.clusters / "ha.yaml.secrets/signing.pub")
             bundle.verify_blobs()

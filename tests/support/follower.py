@@ -12,14 +12,14 @@ from nodebake.agent.update import activation
 from nodebake.agent.update.follower import Follower
 from nodebake.protocol import paths
 from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.manifest import Manifest, Target
 from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import Assignment, MachineReport, Rollout, RolloutState
 from nodebake.protocol.rotation import Keys
+from nodebake.protocol.update_round import Target, UpdateRound
 
 VERSIONS = {"kubernetes": "v1.37.1", "etcd": "v3.6.5", "runc": "v1.5.1"}
 TARGET = Target("worker", "amd64", "10.0.0.2", "new-files", "tarball", "payload", "new", 0, 9, "")
-MANIFEST = Manifest(Lineage(Generation(7)), VERSIONS, Keys(), [], "blob", {}, [], {"worker-1": TARGET})
+MANIFEST = UpdateRound(Lineage(Generation(7)), VERSIONS, Keys(), [], "blob", {}, [], {"worker-1": TARGET})
 WAITING = Rollout("digest", 7, started=1000.0, batch_percent=10, timeout=60, state=RolloutState.UPDATING)
 ASSIGNED = replace(WAITING, assignments={"worker-1": Assignment.ACTIVATE})
 
@@ -45,7 +45,7 @@ class Worker:
         self.set_installed("old")
         os.utime(paths.INSTALLED, (0, 0))
 
-    def act(self, rollout: Rollout, manifest: Manifest = MANIFEST) -> MachineReport:
+    def act(self, rollout: Rollout, manifest: UpdateRound = MANIFEST) -> MachineReport:
         return self.follower.act(rollout, manifest, [])
 
     def set_installed(self, build: str) -> None:

@@ -18,7 +18,6 @@ from nodebake.agent.update.assessment import LocalState
 from nodebake.protocol import versions
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.manifest import Manifest, OsTarget, Target
 from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import (
     TRANSITIONS,
@@ -30,6 +29,7 @@ from nodebake.protocol.rollout import (
     WaitingFor,
 )
 from nodebake.protocol.rotation import CA, Keys, RotationStep
+from nodebake.protocol.update_round import OsTarget, Target, UpdateRound
 
 TICK_S = 10
 TIMEOUT_S = 60
@@ -146,10 +146,10 @@ class Simulation:
                 disk = replace(disk, digest=RotationStep.RETIRE)
         return SimulatedMachine(disk, self._random.choice("ab"))
 
-    def _manifest(self, step: RotationStep) -> Manifest:
+    def _manifest(self, step: RotationStep) -> UpdateRound:
         keys = Keys(["rotation"], [CA], step) if self._kind == "keys" else Keys()
         targets = {name: Target(role, "", "", step.value, "", "", "", 0, 0, "") for name, role in self._roles.items()}
-        return Manifest(
+        return UpdateRound(
             lineage=Lineage(Generation(2, "digest")),
             versions=UPDATES[self._kind],
             keys=keys,

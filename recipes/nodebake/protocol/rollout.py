@@ -10,8 +10,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from .manifest import title
 from .types import Json
+from .update_round import title
 
 CONFIG_MAP = "nodebake-update"  # in kube-system; stores the rollout
 PROBE = "nodebake-probe"  # the DaemonSet in kube-system whose pod has to start on an updated node

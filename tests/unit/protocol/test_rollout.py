@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.protocol import manifest
+from nodebake.protocol import update_round
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.rollout import (
     TRANSITIONS,
@@ -72,12 +72,12 @@ def test_an_untrusted_report_has_a_known_phase_and_short_printable_texts() -> No
 
 
 def test_a_manifest_survives_signing() -> None:
-    target = manifest.Target("worker", "amd64", "10.0.0.2", "files", "tarball", "payload", "release", 0, 9, "")
+    target = update_round.Target("worker", "amd64", "10.0.0.2", "files", "tarball", "payload", "release", 0, 9, "")
     keys = Keys(["first"], [CA], RotationStep.USE)
-    original = manifest.Manifest(
+    original = update_round.UpdateRound(
         Lineage(Generation(7, "ab")), {"etcd": "v3.6.5"}, keys, ["round"], "blob", {"blob": 9}, ["blob"], {"w": target}
     )
-    parsed = manifest.parse(original.signed(lambda text: b"signature"))
+    parsed = update_round.parse(original.signed(lambda text: b"signature"))
     assert parsed == original and parsed.keys.step is RotationStep.USE
 
 
@@ -85,5 +85,5 @@ def test_reports_and_manifests_of_versions_without_an_operating_system_are_read(
     fields = asdict(MachineReport())
     del fields["needs_reboot"]
     assert MachineReport.parse(fields) == MachineReport()
-    signed = manifest.Manifest(Lineage(Generation(7)), {}, Keys(), [], "", {}, [], {}).signed(lambda text: b"")
-    assert manifest.parse(signed.replace(b"operating_systems", b"unknown")).operating_systems == {}
+    signed = update_round.UpdateRound(Lineage(Generation(7)), {}, Keys(), [], "", {}, [], {}).signed(lambda text: b"")
+    assert update_round.parse(signed.replace(b"operating_systems", b"unknown")).operating_systems == {}

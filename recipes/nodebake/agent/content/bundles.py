@@ -7,7 +7,7 @@ from http import HTTPStatus
 from pathlib import Path
 from threading import Lock
 
-from nodebake.protocol import manifest
+from nodebake.protocol import update_round
 
 from ..host import generations
 from ..host.system import System
@@ -52,5 +52,5 @@ def send_generation(request: Request) -> None:
 
 @lru_cache(maxsize=8)  # anybody can send requests, and a manifest may list 5,000 machines
 def _tokens(manifest_file: Path) -> frozenset[str]:
-    machines = manifest.parse(manifest_file.read_bytes()).machines.values()
+    machines = update_round.parse(manifest_file.read_bytes()).machines.values()
     return frozenset(target.token_digest for target in machines if target.role == "control-plane")

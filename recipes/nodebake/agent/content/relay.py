@@ -14,10 +14,10 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import NamedTuple
 
-from nodebake.protocol import manifest
+from nodebake.protocol import update_round
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.manifest import Manifest, Target
 from nodebake.protocol.rollout import MAX_PROBLEM_LENGTH, MachineReport, Phase, Rollout, poll_interval
+from nodebake.protocol.update_round import Target, UpdateRound
 
 from ..host.crypto import decrypt
 from ..host.log import printable
@@ -37,7 +37,7 @@ _BATCH_POLL_S = 0.5  # the same for the current and the next batch
 
 class _CurrentUpdate(NamedTuple):
     rollout: Rollout
-    manifest: Manifest
+    manifest: UpdateRound
     new_workers: frozenset[str]  # they cannot report before the control planes have activated the update
 
 
@@ -93,7 +93,7 @@ class Relay:
             self._current = self._current._replace(rollout=rollout)
         else:
             log.debug("received the rollout of a new update bundle, with the manifest %s", rollout.manifest)
-            parsed = manifest.parse(b"".join(self._store.read(rollout.manifest)))
+            parsed = update_round.parse(b"".join(self._store.read(rollout.manifest)))
             workers = (name for name, target in parsed.machines.items() if target.role == "worker")
             new_workers = frozenset(name for name in workers if f"system:node:{name}" not in self._nodes)
             self._current = _CurrentUpdate(rollout, parsed, new_workers)

@@ -8,7 +8,7 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
-from nodebake.protocol import manifest, paths
+from nodebake.protocol import paths, update_round
 from nodebake.protocol.errors import UpdateError
 
 from .system import run
@@ -25,18 +25,18 @@ def is_signed(signed: bytes, format_line: bytes, public_key: Path) -> bool:
     return result.code == 0 and text.startswith(format_line)
 
 
-def verify_manifest(signed: bytes, public_key: Path = Path(paths.SIGNING_PUBLIC_KEY)) -> manifest.Manifest:
+def verify_manifest(signed: bytes, public_key: Path = Path(paths.SIGNING_PUBLIC_KEY)) -> update_round.UpdateRound:
     """Verify and parse an untrusted manifest.
 
     Raises:
         UpdateError: The signature is invalid, or the manifest has another format.
     """
-    if not is_signed(signed, manifest.FORMAT_LINE, public_key):
+    if not is_signed(signed, update_round.FORMAT_LINE, public_key):
         raise UpdateError(
             "cannot verify the signature of the update bundle: the bundle is for another cluster, or was modified",
             "On the build host, build the bundle with this cluster's secret store: doit update",
         )
-    return manifest.parse(signed)
+    return update_round.parse(signed)
 
 
 def decrypt(encrypted: bytes, key: Path) -> bytes:

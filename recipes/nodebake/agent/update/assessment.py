@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from nodebake.protocol import paths, versions
-from nodebake.protocol.manifest import Manifest
 from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol.update_round import UpdateRound
 
 from .activation import STABLE_S, Action, Activation, ActivationPhase
 from .scheduler import NEXT_ASSIGNMENTS
@@ -47,7 +47,7 @@ class LocalState:
     os_version: str = ""
 
 
-def assess(rollout: Rollout, manifest: Manifest, local: LocalState) -> MachineReport:
+def assess(rollout: Rollout, manifest: UpdateRound, local: LocalState) -> MachineReport:
     """Return the machine's report. Phase.PREPARING means that the machine needs the update, and has to prepare it."""
     if report := _obstacle(rollout, local):
         return report
@@ -78,7 +78,7 @@ def assess_reboot(rollout: Rollout, local: LocalState) -> MachineReport:
     return _ready_to_reboot(local)
 
 
-def prepared(manifest: Manifest, local: LocalState, impact: Impact) -> MachineReport:
+def prepared(manifest: UpdateRound, local: LocalState, impact: Impact) -> MachineReport:
     """Return the report of a machine that has prepared an update, whose payload and node files have this impact."""
     variant = f" (variant {impact.host_digest})" if impact.host_digest else ""  # first, because long texts are cut
     changes = f"; changes{variant} {', '.join(impact.host_files)}" if impact.host_files else ""
@@ -109,7 +109,7 @@ def _obstacle(rollout: Rollout, local: LocalState) -> MachineReport | None:
     return None
 
 
-def _assess_rollback(manifest: Manifest, local: LocalState) -> MachineReport:
+def _assess_rollback(manifest: UpdateRound, local: LocalState) -> MachineReport:
     # A worker's node files stay the same over many generations, so an earlier update may have installed them.
     if local.last.target_generation != manifest.generation.number:
         return MachineReport(phase=Phase.DONE)
@@ -121,17 +121,17 @@ def _assess_rollback(manifest: Manifest, local: LocalState) -> MachineReport:
     return MachineReport(phase=Phase.READY, needs_drain=needs_drain)
 
 
-def _has_files(manifest: Manifest, local: LocalState) -> bool:
+def _has_files(manifest: UpdateRound, local: LocalState) -> bool:
     return local.digest == manifest.machines[local.name].node_files
 
 
-def _has_previous_files(manifest: Manifest, local: LocalState) -> bool:
+def _has_previous_files(manifest: UpdateRound, local: LocalState) -> bool:
     """Return whether the last update has brought the manifest's node files, with another payload or other settings."""
     is_from_update = local.digest == local.last.target_node_files_digest
     return _has_files(manifest, local) and is_from_update and local.version != local.last.previous_version
 
 
-def _is_changed_by_hand(rollout: Rollout, manifest: Manifest, local: LocalState) -> bool:
+def _is_changed_by_hand(rollout: Rollout, manifest: UpdateRound, local: LocalState) -> bool:
     """Return whether an operator has installed something since the rollout began, which the update must not undo."""
     last = local.last
     highest = local.highest_generation
@@ -166,7 +166,7 @@ def next_action(rollout: Rollout, name: str, phase: Phase, highest_sequence: int
 
 
 def plan_activation(
-    action: Action, rollout: Rollout, manifest: Manifest, local: LocalState, report: MachineReport
+    action: Action, rollout: Rollout, manifest: UpdateRound, local: LocalState, report: MachineReport
 ) -> Activation:
     """Return the activation that carries out an action."""
     planned = replace(_new_activation(action, rollout, local), restarts_nothing=report.restarts_nothing)
@@ -197,7 +197,7 @@ def _new_activation(action: Action, rollout: Rollout, local: LocalState) -> Acti
     )
 
 
-def _plan_update(planned: Activation, manifest: Manifest, local: LocalState) -> Activation:
+def _plan_update(planned: Activation, manifest: UpdateRound, local: LocalState) -> Activation:
     # An earlier attempt may have left either the files or the operating system. A rollback has to undo that part too.
     is_repeated = local.last.target_generation == manifest.generation.number
     keeps_files = _has_files(manifest, local)
@@ -218,7 +218,7 @@ def _plan_update(planned: Activation, manifest: Manifest, local: LocalState) -> 
     )
 
 
-def _phase_after_update(manifest: Manifest, local: LocalState) -> Phase:
+def _phase_after_update(manifest: UpdateRound, local: LocalState) -> Phase:
     if local.is_emulating:
         return Phase.EMULATING
     last = local.last

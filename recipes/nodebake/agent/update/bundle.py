@@ -16,7 +16,7 @@ from typing import BinaryIO
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.manifest import MAX_BYTES, MEMBER_NAME, Manifest, parse
+from nodebake.protocol.update_round import MAX_BYTES, MEMBER_NAME, UpdateRound, parse
 
 from ..host.crypto import decrypt, verify_manifest
 
@@ -64,7 +64,7 @@ class Bundle:
             self._offsets[digest] = offset
             size = self.manifest.sizes[digest]
 
-    def rounds(self) -> dict[str, Manifest]:
+    def rounds(self) -> dict[str, UpdateRound]:
         """Return digest -> manifest for all rounds, in their order.
 
         Raises:
@@ -86,7 +86,7 @@ class Bundle:
         if actual.hexdigest() != digest:
             raise DamagedBundleError
 
-    def node_files(self, round_manifest: Manifest, node: str) -> dict[str, bytes]:
+    def node_files(self, round_manifest: UpdateRound, node: str) -> dict[str, bytes]:
         """Return path -> content of the files that this control plane has in one round.
 
         Raises:

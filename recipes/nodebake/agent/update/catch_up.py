@@ -19,7 +19,7 @@ from pathlib import Path
 from nodebake.protocol import paths, rotation, versions
 from nodebake.protocol.descent import Head, Relation, relation
 from nodebake.protocol.errors import AgentError, UpdateError
-from nodebake.protocol.manifest import Manifest, report_token_digest
+from nodebake.protocol.update_round import UpdateRound, report_token_digest
 
 from ..content.client import Client, ContentError, client_context, local_client
 from ..content.index import FINISHED, OFFERED, STARTED, parse_entries
@@ -43,7 +43,7 @@ _API_SERVER = "kube-apiserver.service"
 _UNKNOWN_AUTHORITY = "CERTIFICATE_VERIFY_FAILED"  # in OpenSSL's message
 
 
-def record_finished(manifest_digest: str, manifest: Manifest) -> None:
+def record_finished(manifest_digest: str, manifest: UpdateRound) -> None:
     """Record that all control planes have a round of an update, and keep its files for those that come later.
 
     Raises:
@@ -59,7 +59,7 @@ def record_finished(manifest_digest: str, manifest: Manifest) -> None:
 
 
 def is_suitable(
-    entry: str, manifest: Manifest, local: behind.Installed, cluster: Finished | None, head: Head | None
+    entry: str, manifest: UpdateRound, local: behind.Installed, cluster: Finished | None, head: Head | None
 ) -> bool:
     """Return whether a control plane may install a bundle outside of a rollout.
 
@@ -166,11 +166,11 @@ class CatchUp:
         )
         self._report(f"the API server is out of service: {reason}. {obstacle}. {remedy}" if reason else "")
 
-    def _offers(self) -> Iterator[tuple[str, Manifest]]:
+    def _offers(self) -> Iterator[tuple[str, UpdateRound]]:
         """Yield entry and verified manifest of each bundle that another control plane has for this machine."""
         # The token itself must not go to an unverified peer.
         token_digest = report_token_digest(Path(paths.UPDATE_KEY).read_bytes())
-        manifests: dict[str, Manifest] = {}
+        manifests: dict[str, UpdateRound] = {}
         for peer in self._peers(_unverified_context()):
             try:
                 entries = json.loads(_receive(peer, f"/update/bundles/{token_digest}"))
@@ -182,7 +182,7 @@ class CatchUp:
             except (ContentError, UpdateError, ValueError, TypeError, AttributeError) as error:
                 log.debug("cannot list the update bundles of the control plane %s: %s", peer.address, error)
 
-    def _install(self, manifest: Manifest) -> None:
+    def _install(self, manifest: UpdateRound) -> None:
         log.warning("this control plane is behind, and installs %s from the other control planes", manifest.generation)
         target = manifest.machines[self._name]
         peers = self._peers(_unverified_context())

@@ -18,9 +18,9 @@ from pathlib import Path
 
 from nodebake.protocol import descent, rotation
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.manifest import Manifest, title
 from nodebake.protocol.rollout import PAUSED_STATES, Assignment, MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.rotation import RotationStep
+from nodebake.protocol.update_round import UpdateRound, title
 
 from ..content.client import Client
 from ..content.index import REBOOT, parse_entries
@@ -201,7 +201,7 @@ def _change_rollout(change: Callable[[Rollout], Rollout]) -> Rollout:
     return changed
 
 
-def _check_may_start(manifest: Manifest, previous: Rollout | None) -> None:
+def _check_may_start(manifest: UpdateRound, previous: Rollout | None) -> None:
     if previous is not None and previous.is_running:
         raise UpdateError(
             f"cannot start another update: the {previous.title} is running",
@@ -232,7 +232,7 @@ def _key_progress(previous: Rollout | None) -> tuple[int, int]:
     return installed.number, finished
 
 
-def _remaining_rounds(bundle: Bundle, previous: Rollout | None) -> dict[str, Manifest]:
+def _remaining_rounds(bundle: Bundle, previous: Rollout | None) -> dict[str, UpdateRound]:
     """Return digest -> manifest for the bundle's rounds, from the round that the cluster has begun last."""
     begun, finished = _key_progress(previous)
     rounds = {digest: manifest for digest, manifest in bundle.rounds().items() if manifest.keys.number >= begun}
@@ -260,7 +260,7 @@ def _distribute(bundle: Bundle, content: Client) -> None:
     content.call("PUT", "/entries/update/offered?spread=yes", [bundle.digest, *_blobs(manifest, content)])
 
 
-def _blobs(manifest: Manifest, content: Client) -> list[str]:
+def _blobs(manifest: UpdateRound, content: Client) -> list[str]:
     """Return the update's blobs that the bundle or the control planes have. Machines have the other ones already."""
     if _lost_blobs(content):
         content.send("POST", "/entries")  # copies them if another control plane has them
@@ -275,7 +275,7 @@ def _lost_blobs(content: Client) -> set[str]:
 
 @contextmanager
 def _offer(
-    config_map: RolloutConfigMap, rounds: Mapping[str, Manifest], options: Options, *, is_reboot: bool = False
+    config_map: RolloutConfigMap, rounds: Mapping[str, UpdateRound], options: Options, *, is_reboot: bool = False
 ) -> Iterator[Rollout]:
     """Store a rollout in which machines only prepare, and yield it. Withdraw it afterwards unless it has started."""
     digest = next(iter(rounds))
@@ -375,7 +375,11 @@ def _ask_for_confirmation(action: str) -> None:
 
 
 def _begin_rollout(
-    config_map: RolloutConfigMap, content: Client, offer: Rollout, rounds: Mapping[str, Manifest], removals: RemovalPlan
+    config_map: RolloutConfigMap,
+    content: Client,
+    offer: Rollout,
+    rounds: Mapping[str, UpdateRound],
+    removals: RemovalPlan,
 ) -> Rollout:
     """Back up etcd, and turn the offer into a running rollout with the consent to these removals."""
     backup = backups.create(identity.environment(System()), is_before_update=True)

@@ -6,8 +6,8 @@ import logging
 from collections.abc import Callable, Iterator
 
 from nodebake.protocol import consent
-from nodebake.protocol.manifest import Manifest
 from nodebake.protocol.rollout import Rollout
+from nodebake.protocol.update_round import UpdateRound
 
 from ..controller import inventory_configmap, stored_consent
 from ..controller.apply_report import describe_refusal
@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 NOT_TRIED = "waiting until nodebake-controller has applied the cluster's Kubernetes objects"
 
 
-def unapplied_objects(api: Api, manifest: Manifest) -> str:
+def unapplied_objects(api: Api, manifest: UpdateRound) -> str:
     """Return why the objects and Helm charts of a round's generation are not all applied, or "".
 
     Raises:
@@ -62,7 +62,7 @@ def revoke(rollout: Rollout) -> Iterator[str]:
             yield from removals.delete_objects(api, bindings)
 
 
-def run(rollout: Rollout, manifest: Manifest, warn: Callable[[str], None]) -> Iterator[str]:
+def run(rollout: Rollout, manifest: UpdateRound, warn: Callable[[str], None]) -> Iterator[str]:
     """Take the irreversible steps of a round, with a short-lived administrator's certificate. All can be repeated.
 
     Args:
@@ -97,7 +97,7 @@ def run(rollout: Rollout, manifest: Manifest, warn: Callable[[str], None]) -> It
         warn(f"not removed: {abbreviate(lines)}")
 
 
-def _retire_members(api: Api, rollout: Rollout, manifest: Manifest) -> dict[str, str]:
+def _retire_members(api: Api, rollout: Rollout, manifest: UpdateRound) -> dict[str, str]:
     """Return title -> reason for the announced members that are not retired."""
     announced = {name: "" for name in rollout.consent if name.startswith(consent.MEMBER)}
     allowed = stored_consent.allowed(api, announced)

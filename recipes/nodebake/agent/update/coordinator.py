@@ -16,8 +16,8 @@ from pathlib import Path
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.manifest import Manifest, parse
 from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState, WaitingFor, poll_interval
+from nodebake.protocol.update_round import UpdateRound, parse
 
 from ..content.client import Client
 from ..host.crypto import verify_manifest
@@ -72,7 +72,7 @@ class Coordinator:
         self._sequence = -1  # of the last rollout that was read or written
         self._changed_at = 0.0  # monotonic time at which the sequence last changed
         self._step_end = 0.0  # monotonic time at which the current step has to be stored
-        self._manifest: tuple[str, Manifest] | None = None  # with its digest
+        self._manifest: tuple[str, UpdateRound] | None = None  # with its digest
         self._roles: dict[str, str] = {}
         # Work in progress. It belongs to one attempt of one leader.
         self._attempt_id = ""

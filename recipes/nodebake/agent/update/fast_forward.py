@@ -7,7 +7,7 @@ from dataclasses import replace
 from nodebake.protocol import descent
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.manifest import Manifest
+from nodebake.protocol.update_round import UpdateRound
 
 from ..etcd import finished
 from ..host import generations
@@ -32,7 +32,7 @@ class FastForward:
         self.id_to_type = descent.id_to_type(self._offered, self._cluster)
         self._check(self._cluster, self.id_to_type)
 
-    def plan(self, first_round: Manifest, node: str) -> list[str]:
+    def plan(self, first_round: UpdateRound, node: str) -> list[str]:
         """Judge the facts in the bundle's files for this control plane, and return a line for each kind of change."""
         if head := Head.from_files(self._bundle.node_files(first_round, node).get):
             self._offered = replace(self._offered, facts=head.facts)

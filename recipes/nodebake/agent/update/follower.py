@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, NoReturn
 from nodebake.protocol import paths, versions
 from nodebake.protocol.descent import Head, Relation, relation
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.manifest import Manifest, report_token
 from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import MAX_PROBLEM_LENGTH, MachineReport, Phase, Rollout, poll_interval
+from nodebake.protocol.update_round import UpdateRound, report_token
 
 from ..content.client import Client, ContentError, client_context, local_client
 from ..content.index import OFFERED, REBOOT
@@ -113,7 +113,7 @@ class Follower:
         self._monitor = monitor
         self._report = MachineReport()
         self._interval = poll_interval(0)
-        self._manifest: tuple[str, Manifest] | None = None  # with its digest
+        self._manifest: tuple[str, UpdateRound] | None = None  # with its digest
         self._preparation: tuple[str, Future[Impact]] | None = None  # with its attempt ID
         self._background = ThreadPoolExecutor(1)
         self._health: tuple[float, str] | None = None  # monotonic time of the last check, and its problems
@@ -152,7 +152,7 @@ class Follower:
             return _NEWS_S
         return self._wait_for_activation() if report.phase == Phase.ACTIVATING else self._interval
 
-    def act(self, rollout: Rollout, manifest: Manifest, control_planes: Sequence[Client]) -> MachineReport:
+    def act(self, rollout: Rollout, manifest: UpdateRound, control_planes: Sequence[Client]) -> MachineReport:
         """Begin an activation if this machine has an assignment and is ready for it. Return the machine's report.
 
         Raises:
@@ -235,7 +235,7 @@ class Follower:
             os_version=os_trial.running_version(System()),
         )
 
-    def _highest_number(self, manifest: Manifest) -> int | None:
+    def _highest_number(self, manifest: UpdateRound) -> int | None:
         """Return LocalState.highest_generation."""
         highest = generations.highest(System())
         if highest is None:
@@ -271,13 +271,13 @@ class Follower:
             log.debug("cannot send this machine's update report to %s: %s", control_plane.address, error)
             return None
 
-    def _fetch_manifest(self, digest: str, control_planes: Sequence[Client]) -> Manifest:
+    def _fetch_manifest(self, digest: str, control_planes: Sequence[Client]) -> UpdateRound:
         if self._manifest is None or self._manifest[0] != digest:
             signed = prepare.download(control_planes, f"/update/manifest/{self._machine.node}", digest)
             self._manifest = digest, verify_manifest(signed)
         return self._manifest[1]
 
-    def _prepare(self, attempt_id: str, manifest: Manifest, control_planes: Sequence[Client]) -> Impact | None:
+    def _prepare(self, attempt_id: str, manifest: UpdateRound, control_planes: Sequence[Client]) -> Impact | None:
         """Prepare in the background, so that reports go on. Return None until prepare() has returned or raised."""
         if self._preparation is None or self._preparation[0] != attempt_id:
             self._preparation = attempt_id, self._background.submit(prepare.prepare, manifest, control_planes)
@@ -291,7 +291,7 @@ class Follower:
         return future.result()
 
 
-def _remember_followed(manifest: Manifest) -> None:
+def _remember_followed(manifest: UpdateRound) -> None:
     stored = generations.of_cluster(System())
     head = Head(manifest.lineage)
     generations.remember_cluster(System(), head.merge(stored) if stored else head)

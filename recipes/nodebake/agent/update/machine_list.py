@@ -11,8 +11,8 @@ import json
 from nodebake.protocol import paths
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.manifest import Manifest, Target
 from nodebake.protocol.rotation import Keys
+from nodebake.protocol.update_round import Target, UpdateRound
 
 from ..controller import inventory
 from ..host.system import System
@@ -20,7 +20,7 @@ from ..host.system import System
 _WORKER = Target("worker", "", "", "", "", "", "", 0, 0, "")
 
 
-def read(system: System) -> Manifest:
+def read(system: System) -> UpdateRound:
     """Return the machines in this control plane's node files, except the denied machines.
 
     Raises:
@@ -36,7 +36,7 @@ def read(system: System) -> Manifest:
             "Run this command on another control plane",
         ) from error
     workers = [name for name, kubelet in listed.kubelets.items() if kubelet.role == "worker" and not kubelet.denied]
-    return Manifest(
+    return UpdateRound(
         lineage=Lineage(Generation(listed.generation)),
         versions={},
         keys=Keys(),

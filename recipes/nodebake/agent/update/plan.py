@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from nodebake.protocol import versions
-from nodebake.protocol.manifest import Manifest
 from nodebake.protocol.rollout import MachineReport, Phase
+from nodebake.protocol.update_round import UpdateRound
 
 from .scheduler import MAX_CANARIES, abbreviate, is_drained
 
 
 def describe(
-    rounds: Sequence[Manifest], reports: Mapping[str, MachineReport], batch_percent: int, warnings: Sequence[str]
+    rounds: Sequence[UpdateRound], reports: Mapping[str, MachineReport], batch_percent: int, warnings: Sequence[str]
 ) -> list[str]:
     """Return the lines of the plan.
 
@@ -30,7 +30,7 @@ def describe(
 
 
 def describe_reboot(
-    manifest: Manifest, reports: Mapping[str, MachineReport], batch_percent: int, warnings: Sequence[str]
+    manifest: UpdateRound, reports: Mapping[str, MachineReport], batch_percent: int, warnings: Sequence[str]
 ) -> list[str]:
     """Return the lines of the plan of `nodebake reboot`. The arguments are like those of describe()."""
     roles = {name: target.role for name, target in manifest.machines.items()}
@@ -46,20 +46,20 @@ def describe_reboot(
     return lines + [f"warning: {warning}" for warning in warnings]
 
 
-def _key_rotation(rounds: Sequence[Manifest]) -> list[str]:
+def _key_rotation(rounds: Sequence[UpdateRound]) -> list[str]:
     kinds = dict.fromkeys(kind for manifest in rounds[:-1] for kind in manifest.keys.kinds)
     if not kinds:
         return []
     return [f"new keys: {', '.join(kinds)}. The key rotation takes {len(rounds)} rounds. Plan of the first round:"]
 
 
-def _version_changes(manifest: Manifest) -> list[str]:
+def _version_changes(manifest: UpdateRound) -> list[str]:
     old = versions.installed()
     new = manifest.versions
     return [f"{name}: {old[name]} -> {new[name]}" for name in versions.COMPONENTS if old[name] != new[name]]
 
 
-def _machine_groups(manifest: Manifest, reports: Mapping[str, MachineReport], batch_percent: int) -> list[str]:
+def _machine_groups(manifest: UpdateRound, reports: Mapping[str, MachineReport], batch_percent: int) -> list[str]:
     def in_phase(*phases: Phase) -> list[str]:
         return [name for name, report in reports.items() if report.phase in phases]
 

@@ -9,9 +9,9 @@ from datetime import UTC, datetime
 
 from nodebake.protocol import versions
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.manifest import Manifest
 from nodebake.protocol.rollout import MachineReport, Phase
 from nodebake.protocol.types import Json
+from nodebake.protocol.update_round import UpdateRound
 
 from ..host.system import System
 from ..kube.as_node import is_ready
@@ -21,7 +21,7 @@ from ..status import certificates
 from .scheduler import abbreviate, is_drained
 
 
-def check_cluster(api: Api, manifest: Manifest, *, has_new_keys: bool) -> list[str]:
+def check_cluster(api: Api, manifest: UpdateRound, *, has_new_keys: bool) -> list[str]:
     """Check the versions and the Kubernetes objects of the cluster against an update.
 
     Args:
@@ -52,7 +52,9 @@ def check_cluster(api: Api, manifest: Manifest, *, has_new_keys: bool) -> list[s
     return warnings
 
 
-def check_machines(manifest: Manifest, reports: Mapping[str, MachineReport], action: str = "start the update") -> None:
+def check_machines(
+    manifest: UpdateRound, reports: Mapping[str, MachineReport], action: str = "start the update"
+) -> None:
     """Check the reports of the machines after they have prepared an update. `action` follows "cannot" in errors.
 
     Raises:
@@ -79,7 +81,9 @@ def check_machines(manifest: Manifest, reports: Mapping[str, MachineReport], act
         )
 
 
-def reboot_warnings(api: Api, manifest: Manifest, reports: Mapping[str, MachineReport], own_name: str) -> Iterator[str]:
+def reboot_warnings(
+    api: Api, manifest: UpdateRound, reports: Mapping[str, MachineReport], own_name: str
+) -> Iterator[str]:
     """Yield what the operator has to know if machines restart. `own_name` is the machine that runs the command."""
     roles = {name: target.role for name, target in manifest.machines.items()}
     rebooting = [name for name, report in reports.items() if report.needs_reboot]
@@ -108,7 +112,7 @@ def removed_apis(metrics: str, version: str) -> list[str]:
     return sorted(removed)
 
 
-def _check_nodes(api: Api, manifest: Manifest, *, has_new_keys: bool) -> list[str]:
+def _check_nodes(api: Api, manifest: UpdateRound, *, has_new_keys: bool) -> list[str]:
     """Raise UpdateError if a Node prevents the update. Otherwise return warnings."""
     new_version = manifest.versions["kubernetes"]
     too_old = []

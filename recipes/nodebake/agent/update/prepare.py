@@ -14,8 +14,8 @@ from pathlib import Path
 from nodebake.protocol import descent, paths, rotation, versions
 from nodebake.protocol.daemons import CONTENT_PORT
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.manifest import Manifest, Target
 from nodebake.protocol.restarts import Impact
+from nodebake.protocol.update_round import Target, UpdateRound
 
 from ..content.client import Client, ContentError, NotFoundError
 from ..host import files, generations, identity
@@ -63,7 +63,7 @@ def download(control_planes: Sequence[Client], path: str, sha256: str, key: Path
     raise last_error
 
 
-def prepare(manifest: Manifest, control_planes: Sequence[Client]) -> Impact:
+def prepare(manifest: UpdateRound, control_planes: Sequence[Client]) -> Impact:
     """Make this machine ready to activate an update. Return what the activation will restart.
 
     Raises:
@@ -101,7 +101,7 @@ def discard() -> None:
     files.remove(Path(paths.UPDATE_ARTIFACT))  # also what an interrupted write has left, which contains secrets
 
 
-def _check_target(machine: identity.Machine, target: Target, manifest: Manifest) -> None:
+def _check_target(machine: identity.Machine, target: Target, manifest: UpdateRound) -> None:
     if (target.role, target.arch) != (machine.role, machine.arch):
         raise UpdateError(
             f"cannot prepare the update: the machine is a {machine.role} on {machine.arch}, "
@@ -117,7 +117,7 @@ def _check_target(machine: identity.Machine, target: Target, manifest: Manifest)
     versions.check_change(machine.role, effective_versions, manifest.versions)
 
 
-def check_descent(system: System, manifest: Manifest) -> None:
+def check_descent(system: System, manifest: UpdateRound) -> None:
     """Raise UpdateError if an update is a fork, or is older than one that this machine has had.
 
     An adoption passes, because machines prepare before `nodebake update` asks for the ID.
@@ -139,7 +139,7 @@ def _download_tarball(name: str, target: Target, control_planes: Sequence[Client
     return download(control_planes, f"/update/files/{name}", target.tarball, key)
 
 
-def download_payload(manifest: Manifest, target: Target, control_planes: Sequence[Client]) -> None:
+def download_payload(manifest: UpdateRound, target: Target, control_planes: Sequence[Client]) -> None:
     """Put a payload where first-boot finds it, unless the machine has an intact copy."""
     destination = Path(paths.PAYLOAD_IMAGES, f"{target.release}.img")
     if destination.exists():
@@ -154,7 +154,7 @@ def download_payload(manifest: Manifest, target: Target, control_planes: Sequenc
     files.rename_durably(partial, destination)
 
 
-def _require_blob(manifest: Manifest, title: str, digest: str, control_planes: Sequence[Client]) -> None:
+def _require_blob(manifest: UpdateRound, title: str, digest: str, control_planes: Sequence[Client]) -> None:
     """Raise UpdateError if neither this bundle nor an earlier bundle has brought a blob."""
     if digest not in manifest.included and all(_lacks(plane, digest) for plane in control_planes):
         raise UpdateError(

@@ -8,8 +8,8 @@ from functools import cached_property
 
 from nodebake.protocol import consent, paths
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.manifest import Manifest
 from nodebake.protocol.types import Json
+from nodebake.protocol.update_round import UpdateRound
 
 from ..controller import data_objects, object_record, prune, stored_consent
 from ..controller.charts import kept_data, ledger, releases
@@ -107,7 +107,7 @@ class RemovalPlan:
         self.lines.append(printable(line, 2000))
 
 
-def create(bundle: Bundle, manifest: Manifest, node: str) -> RemovalPlan:
+def create(bundle: Bundle, manifest: UpdateRound, node: str) -> RemovalPlan:
     """Return all removals that are pending with an update, including those that earlier updates have left.
 
     Args:

@@ -41,7 +41,7 @@ from nodebake.builder.util.compact_json import Object
 from nodebake.protocol import paths as agent_paths
 from nodebake.protocol.facts import Facts
 from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.manifest import report_token_digest
+from nodebake.protocol.update_round import report_token_digest
 
 HOST_KEY = "/etc/ssh/ssh_host_ed25519_key"
 ABOUT = "/etc/nodebake/node.json"

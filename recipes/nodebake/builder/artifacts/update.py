@@ -23,7 +23,7 @@ from nodebake.builder.model.files import Fetched
 from nodebake.builder.util import filecopy
 from nodebake.builder.util.atomic import atomic_write
 from nodebake.builder.util.hashing import hash_range
-from nodebake.protocol import manifest, os_image
+from nodebake.protocol import os_image, update_round
 from nodebake.protocol.generation import Lineage
 from nodebake.protocol.untrusted import InvalidArchive
 
@@ -45,7 +45,7 @@ class Update:
         self._lineage = lineage
         self._base = base
         self._files = io.BytesIO()
-        self._machines: dict[str, manifest.Target] = {}
+        self._machines: dict[str, update_round.Target] = {}
         self.payloads: dict[str, payload.BuiltPayload] = {}  # by digest
 
     def add(self, node: Node, tarball: Path, image: payload.BuiltPayload) -> None:
@@ -58,7 +58,7 @@ class Update:
         key = self._secrets.update_keys[update_owner(node)]
         encrypted = pyrage.encrypt(thin, [pyrage.x25519.Identity.from_str(key.decode().strip()).to_public()])
         self.payloads[image.sha256] = image
-        self._machines[node.name] = manifest.Target(
+        self._machines[node.name] = update_round.Target(
             role=node.role,
             arch=node.arch,
             address=str(node.address),
@@ -68,7 +68,7 @@ class Update:
             release=image.release,
             offset=self._files.tell(),
             size=self._files.write(encrypted),
-            token_digest="" if node.role == "worker" else manifest.report_token_digest(key),
+            token_digest="" if node.role == "worker" else update_round.report_token_digest(key),
         )
 
     def write(self, target: Path, *, mtime: int, omitted: Collection[str], earlier: Sequence[Update] = ()) -> None:
@@ -86,7 +86,7 @@ class Update:
         blobs |= {file.sha256: file.path for file in self._large_files(omitted)}
         last = self._manifest({digest: _size(blob) for digest, blob in blobs.items()}, list(map(_digest, manifests)))
         names = _member_names(last)
-        members: dict[str, bytes | Path] = {manifest.MEMBER_NAME: last.signed(sign)}
+        members: dict[str, bytes | Path] = {update_round.MEMBER_NAME: last.signed(sign)}
         members |= {names[digest]: blob for digest, blob in blobs.items()}
         with atomic_write(target, mode=0o644) as out:
             for name, content in members.items():
@@ -106,13 +106,13 @@ class Update:
         systems = [system for system in self._systems.values() if system.version not in omitted]
         return [*payloads, *(system.files[name] for system in systems for name in os_image.SLOT_FILES)]
 
-    def _manifest(self, included: Mapping[str, int] = {}, earlier: Sequence[str] = ()) -> manifest.Manifest:
+    def _manifest(self, included: Mapping[str, int] = {}, earlier: Sequence[str] = ()) -> update_round.UpdateRound:
         """Return the manifest.
 
         Args:
             included: Digest -> bytes of the blobs that follow it in the file.
         """
-        return manifest.Manifest(
+        return update_round.UpdateRound(
             lineage=self._lineage,
             base=self._base,
             versions=payload.versions(self._cluster),
@@ -135,7 +135,7 @@ def write_iso(archive: Path, target: Path, *, mtime: int) -> None:
     seed.write_iso({ARCHIVE: archive}, target, label=_LABEL, mtime=mtime)
 
 
-def check(archive: Path, key: bytes) -> tuple[manifest.Manifest, int]:
+def check(archive: Path, key: bytes) -> tuple[update_round.UpdateRound, int]:
     """Check an untrusted tar archive of a bundle, including the headers and the padding, which machines skip.
 
     Args:
@@ -149,9 +149,9 @@ def check(archive: Path, key: bytes) -> tuple[manifest.Manifest, int]:
     """
     with archive.open("rb") as file:
         signed, mtime = _read_manifest(file, key)
-        last = manifest.parse(signed)
+        last = update_round.parse(signed)
         names = _member_names(last)
-        members = [(manifest.MEMBER_NAME, _digest(signed), len(signed))]
+        members = [(update_round.MEMBER_NAME, _digest(signed), len(signed))]
         members += [(names[digest], digest, last.sizes[digest]) for digest in last.included]
         file.seek(0)
         for name, digest, size in members:
@@ -171,7 +171,7 @@ def _read_manifest(file: IO[bytes], key: bytes) -> tuple[bytes, int]:
     """Return the first member and its time, or raise InvalidArchive unless it is a manifest that this key signed."""
     try:
         header = tarfile.TarInfo.frombuf(file.read(tarfile.BLOCKSIZE), "ascii", "replace")
-        if not 0 < header.size <= manifest.MAX_BYTES or not 0 <= header.mtime < 1 << 32:
+        if not 0 < header.size <= update_round.MAX_BYTES or not 0 <= header.mtime < 1 << 32:
             raise InvalidArchive(_DAMAGED)
         line, _, text = file.read(header.size).partition(b"\n")
         signature = base64.b64decode(line)
@@ -179,13 +179,13 @@ def _read_manifest(file: IO[bytes], key: bytes) -> tuple[bytes, int]:
         raise InvalidArchive(_DAMAGED) from error
     if not pki.is_valid_signature(key, signature, text):
         raise InvalidArchive("it is an update bundle that was changed, or that belongs to another cluster")
-    if not text.startswith(manifest.FORMAT_LINE):
+    if not text.startswith(update_round.FORMAT_LINE):
         raise InvalidArchive("it is an update bundle in the format of another version of Nodebake")
     # Many texts decode to the same signature. The caller compares the file with the only one that Nodebake writes.
     return base64.b64encode(signature) + b"\n" + text, int(header.mtime)
 
 
-def _member_names(last: manifest.Manifest) -> dict[str, str]:
+def _member_names(last: update_round.UpdateRound) -> dict[str, str]:
     """Return digest -> name in the archive, for the blobs of the last round's manifest."""
     names = {last.tarballs_blob: "node-files.age"}
     for number, digest in enumerate(last.earlier_rounds, 1):
@@ -208,8 +208,8 @@ def _size(content: bytes | Path) -> int:
     return len(content) if isinstance(content, bytes) else content.stat().st_size
 
 
-def _os_target(system: OsImage) -> manifest.OsTarget:
-    return manifest.OsTarget(system.version, {name: system.files[name].sha256 for name in os_image.SLOT_FILES})
+def _os_target(system: OsImage) -> update_round.OsTarget:
+    return update_round.OsTarget(system.version, {name: system.files[name].sha256 for name in os_image.SLOT_FILES})
 
 
 def _digest(data: bytes) -> str:

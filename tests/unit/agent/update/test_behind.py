@@ -12,12 +12,12 @@ from nodebake.agent.update.behind import Installed, reason
 from nodebake.agent.update.catch_up import is_suitable
 from nodebake.protocol.descent import Head
 from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.manifest import Manifest
 from nodebake.protocol.rotation import ENCRYPTION, Keys, RotationStep
+from nodebake.protocol.update_round import UpdateRound
 
 KEYS = Keys(["first"], [ENCRYPTION], RotationStep.USE)
 CLUSTER = Finished(Generation(7), KEYS, {"kubernetes": "v1.37.1"})
-MANIFEST = Manifest(Lineage(CLUSTER.generation), CLUSTER.versions, KEYS, [], "blob", {}, [], {})
+MANIFEST = UpdateRound(Lineage(CLUSTER.generation), CLUSTER.versions, KEYS, [], "blob", {}, [], {})
 FORKED = replace(MANIFEST, lineage=Lineage(Generation(9, "fork")))
 LATER = replace(MANIFEST, lineage=Lineage(Generation(8)))
 
@@ -56,7 +56,7 @@ def test_a_lower_generation_or_retired_keys_are_behind(highest: int, keys: Keys,
     ],
 )
 def test_only_the_clusters_own_state_is_installed(
-    entry: str, manifest: Manifest, cluster: Finished | None, expected: bool
+    entry: str, manifest: UpdateRound, cluster: Finished | None, expected: bool
 ) -> None:
     assert (
         is_suitable(entry, manifest, Installed(Head(Lineage(Generation(3))), Keys()), cluster, Head(LATER.lineage))

@@ -20,13 +20,13 @@ from nodebake.agent.update.rollout_configmap import RolloutConfigMap
 from nodebake.protocol import paths, versions
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.manifest import Manifest, Target
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.rotation import Keys
+from nodebake.protocol.update_round import Target, UpdateRound
 
 WORKER = Target("worker", "amd64", "10.0.0.2", "files", "tarball", "payload", "new", 0, 9, "")
 MACHINES = {"control-1": WORKER._replace(role="control-plane"), "worker-1": WORKER}
-MANIFEST = Manifest(Lineage(Generation(7)), {}, Keys(), [], "blob", {}, [], MACHINES)
+MANIFEST = UpdateRound(Lineage(Generation(7)), {}, Keys(), [], "blob", {}, [], MACHINES)
 STARTED = Rollout(
     "digest",
     7,

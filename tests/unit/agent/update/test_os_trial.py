@@ -20,8 +20,8 @@ from nodebake.agent.update.probe import HealthProblem
 from nodebake.protocol import os_image, paths
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.manifest import Manifest, OsTarget
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol.update_round import OsTarget, UpdateRound
 from tests.support.follower import ASSIGNED, MANIFEST, TARGET, WAITING, Worker
 
 DIGESTS = {name: hashlib.sha256(f"new {name}".encode()).hexdigest() for name in os_image.SLOT_FILES}
@@ -123,7 +123,7 @@ class Server:
                 self.boot()
         assert not slots.is_on_trial(self.system) and "try" not in self.variables
 
-    def follow(self, rollout: Rollout = ASSIGNED, manifest: Manifest = WITH_OS) -> MachineReport:
+    def follow(self, rollout: Rollout = ASSIGNED, manifest: UpdateRound = WITH_OS) -> MachineReport:
         self.node.act(rollout, manifest)
         self.finish_activation()
         return self.node.act(rollout, manifest)
@@ -146,7 +146,7 @@ def server(worker: Worker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> S
 
 
 @pytest.mark.parametrize(("manifest", "release"), [(WITH_OS, "new"), (ONLY_OS, "old")])
-def test_an_update_and_its_rollback_change_the_slot(server: Server, manifest: Manifest, release: str) -> None:
+def test_an_update_and_its_rollback_change_the_slot(server: Server, manifest: UpdateRound, release: str) -> None:
     report = server.node.act(WAITING, manifest)
     assert report.needs_drain and report.needs_reboot and report.impact == "reboots; operating system old -> new"
     assert server.follow(ASSIGNED, manifest).phase == Phase.DONE

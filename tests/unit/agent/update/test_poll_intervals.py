@@ -13,9 +13,8 @@ import pytest
 
 from nodebake.agent.content import relay
 from nodebake.agent.content.node_users import NodeUsers
-from nodebake.protocol import manifest
-from nodebake.protocol.manifest import Target
 from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol.update_round import Target
 
 NAMES = [f"w{number}" for number in range(5000)]
 WORKER = Target("worker", "amd64", "10.0.0.2", "files", "tarball", "payload", "new", 0, 9, "")
@@ -25,7 +24,7 @@ ROLLOUT = Rollout("digest", 7, 1.0, 10, 600, state=RolloutState.UPDATING, assign
 
 @pytest.fixture
 def service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> relay.Relay:
-    monkeypatch.setattr(manifest, "parse", lambda _: Mock(machines=dict.fromkeys(NAMES, WORKER)))
+    monkeypatch.setattr(update_round, "parse", lambda _: Mock(machines=dict.fromkeys(NAMES, WORKER)))
     (tmp_path / "users").write_text(json.dumps({"nodes": [f"system:node:{name}" for name in NAMES]}))
     service = relay.Relay(Mock(read=lambda _: []), tmp_path / "key", NodeUsers(tmp_path / "users"))
     service._put_rollout(Mock(content=lambda: json.dumps(asdict(ROLLOUT))))

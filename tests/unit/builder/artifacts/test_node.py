@@ -22,7 +22,7 @@ from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.files import File
 from nodebake.protocol import paths
 from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.manifest import report_token_digest
+from nodebake.protocol.update_round import report_token_digest
 from tests.support import artifacts, samples
 
 IMAGE = {"pause": "nodebake.local/pause:3", "coredns": "nodebake.local/coredns:v1"}

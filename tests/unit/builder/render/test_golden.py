@@ -1,6 +1,7 @@
 """Compare the rendered templates of the sample clusters with the files in tests/golden/<cluster>/<role>/.
 
-A change of a template shows there what changes on the machines. To accept it: pytest --update-golden tests/unit/builder/render
+A change of a template shows there what changes on the machines.
+To accept it: pytest --update-golden tests/unit/builder/render
 """
 
 from __future__ import annotations

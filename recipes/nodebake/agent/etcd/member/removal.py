@@ -6,7 +6,7 @@ from collections.abc import Collection
 from urllib.parse import urlsplit
 
 from nodebake.protocol.daemons import ETCD_PEER_PORT
-from nodebake.protocol.manifest import Manifest
+from nodebake.protocol.update_round import UpdateRound
 
 from ..client import Etcd
 from . import data, roster
@@ -20,7 +20,7 @@ def members(etcd: Etcd) -> dict[str, str]:
     return {str(urlsplit(member["peerURLs"][0]).hostname): member.get("name", "") for member in listed}
 
 
-def staying(manifest: Manifest) -> set[str]:
+def staying(manifest: UpdateRound) -> set[str]:
     """Return the IP addresses of an update's machines that may be members."""
     return {target.address for target in manifest.machines.values() if target.role in ("etcd", "control-plane")}
 

@@ -34,7 +34,7 @@ from nodebake.builder.util import filecopy
 from nodebake.builder.util.atomic import disk_errors
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
-from nodebake.protocol import manifest
+from nodebake.protocol import update_round
 from nodebake.protocol.installer_settings import ENCRYPTED_TARBALL, PAYLOAD
 from nodebake.protocol.untrusted import InvalidArchive
 
@@ -87,7 +87,7 @@ class Verifier:
             return _description(signed_gzip.check(path, partial(store.sign, self._build.secrets)))
         if start.startswith(_SQUASHFS):
             return self._check_payload(path, path)
-        if start.startswith(f"{manifest.MEMBER_NAME}\0".encode()):
+        if start.startswith(f"{update_round.MEMBER_NAME}\0".encode()):
             return self._bundle_description(update.check(path, self._key)[0])
         if start.startswith(_TAR, 257):
             return _description(self._check_tarball(path, path).about)
@@ -221,8 +221,8 @@ class Verifier:
         _compare(path, rebuilt, path, "the part of this ISO outside of the update bundle")
         return self._bundle_description(bundle)
 
-    def _bundle_description(self, bundle: manifest.Manifest) -> str:
-        return f"{manifest.title(bundle.generation.number)} of the cluster {self._build.cluster.name}, intact"
+    def _bundle_description(self, bundle: update_round.UpdateRound) -> str:
+        return f"{update_round.title(bundle.generation.number)} of the cluster {self._build.cluster.name}, intact"
 
     def _check_payloads_iso(self, path: Path, files: Mapping[str, Path], rebuilt: Path) -> str:
         payloads: dict[str, Path] = {}

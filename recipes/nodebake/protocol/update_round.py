@@ -32,7 +32,7 @@ class Target(NamedTuple):
         tarball: Digest of the tarball that contains the node files.
         payload: Digest of the payload.
         release: Name of the payload.
-        offset: Start of the encrypted tarball in the blob Manifest.tarballs_blob, in bytes.
+        offset: Start of the encrypted tarball in the blob UpdateRound.tarballs_blob, in bytes.
         size: Size of the encrypted tarball in bytes.
         token_digest: Digest of the token with which the machine reports. Empty for workers.
     """
@@ -62,7 +62,7 @@ class OsTarget(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Manifest:
+class UpdateRound:
     """One round of an update. Digests are SHA-256 in hex.
 
     Attributes:
@@ -118,7 +118,7 @@ def title(generation: int) -> str:
     return f"update to generation {generation}"
 
 
-def parse(signed: bytes) -> Manifest:
+def parse(signed: bytes) -> UpdateRound:
     """Parse a manifest whose signature is known to be valid. Fields of later versions are ignored."""
     fields = json.loads(signed.split(b"\n", 2)[2])
     fields["machines"] = {name: Target(*values[: len(Target._fields)]) for name, values in fields["machines"].items()}
@@ -127,7 +127,7 @@ def parse(signed: bytes) -> Manifest:
     fields["lineage"] = Lineage.parse(fields["lineage"])
     rotations, kinds, step, *_ = fields["keys"]
     fields["keys"] = Keys(rotations, kinds, RotationStep(step))
-    return Manifest(**{name: fields[name] for name in Manifest.__dataclass_fields__})
+    return UpdateRound(**{name: fields[name] for name in UpdateRound.__dataclass_fields__})
 
 
 def report_token(update_key: bytes) -> str:
