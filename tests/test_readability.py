@@ -95,7 +95,7 @@ def test_docstrings_have_sections() -> None:
 def agent_classes() -> list[ast.ClassDef]:
     return [
         node
-        for file, node in syntax_nodes("recipes/nodebake/agent")
+        for file, node in syntax_nodes("recipes/nodebake/agent", "recipes/nodebake/protocol")
         if isinstance(node, ast.ClassDef) and file != STANDALONE
     ]
 

@@ -43,12 +43,12 @@ def test_phases_name_functions_that_exist() -> None:
 
 def test_every_process_tells_what_it_was_at(tmp_path: Path) -> None:
     (tmp_path / "dodo.py").write_text(DODO)
-    recipes = tmp_path / "recipes"
-    for package in (recipes, recipes / "util", recipes / "credentials"):
-        package.mkdir()
+    builder = tmp_path / "recipes/nodebake/builder"
+    for package in (builder.parent, builder, builder / "util", builder / "credentials"):
+        package.mkdir(parents=True)
         (package / "__init__.py").touch()
-    (recipes / "util" / "hashing.py").write_text(BUSY.format(name="hash_all"))
-    (recipes / "credentials" / "pki.py").write_text(BUSY.format(name="new_keys"))
+    (builder / "util" / "hashing.py").write_text(BUSY.format(name="hash_all"))
+    (builder / "credentials" / "pki.py").write_text(BUSY.format(name="new_keys"))
     subprocess.run([sys.executable, sampler.__file__, "out"], cwd=tmp_path, check=True, capture_output=True)
     crew, first = (json.loads(line) for line in (tmp_path / "out").read_text().splitlines())
     assert "hash" in first["clock"] and first["processor"]["hash"] > 0

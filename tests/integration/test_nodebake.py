@@ -1060,7 +1060,7 @@ def test_status_lists_what_only_root_can_read(plane: Baked, tmp_path: Path) -> N
     for folder in (tmp_path, *tmp_path.parents):
         if "pytest" in str(folder):
             folder.chmod(0o755)
-    shutil.copytree(overlays.AGENT, tmp_path / "agent")
+    shutil.copytree(overlays.AGENT.parent, tmp_path / "nodebake")
     script = f"""
 import functools, pathlib, sys
 sys.path.insert(0, {str(tmp_path)!r})

@@ -128,11 +128,11 @@ def sites(installation: Installation) -> Sites:
 
 def test_the_wheel_has_the_projects_files_and_no_secret_store(installation: Installation) -> None:
     listed = subprocess.check_output(["git", "ls-files", "-co", "--exclude-standard"], cwd=ROOT, text=True).split()
-    expected = {name for name in listed if name.startswith("recipes/")}
+    expected = {re.sub("^recipes(/nodebake)?", "nodebake", name) for name in listed if name.startswith("recipes/")}
     expected |= {f"nodebake/{name}" for name in listed if name.startswith(("overlays/", "dodo.py"))}
     with zipfile.ZipFile(installation.wheel) as wheel:
         assert {name for name in wheel.namelist() if ".dist-info/" not in name} == expected
-    links = [name for name in expected if (ROOT / name).is_symlink()]
+    links = [name for name in listed if (ROOT / name).is_symlink()]
     assert links == [], "a wheel has a copy in place of each link"
 
 
@@ -170,9 +170,9 @@ def test_the_checkout_builds_the_same_bytes_as_the_wheel(installation: Installat
     shutil.copytree(sites.complete, checkout / "copy", ignore=shutil.ignore_patterns("build"))
     (checkout / "build/downloads").unlink()
     (checkout / "build/downloads").symlink_to(installation.cache)
-    help_text = installation.run(checkout, "python", "-m", "doit", "help")
-    assert "Documentation: recipes/docs/" in help_text, "python -m imports the checkout's code, not the wheel's"
-    installation.run(checkout, "python", "-m", "doit", "cluster=copy/fra1.yaml")
+    help_text = installation.run(checkout, "python", "-m", "doit", "help", PYTHONPATH="recipes")
+    assert "Documentation: recipes/docs/" in help_text, "Python imports the checkout's code, not the wheel's"
+    installation.run(checkout, "python", "-m", "doit", "cluster=copy/fra1.yaml", PYTHONPATH="recipes")
     from_wheel = artifacts(sites.complete / "build/fra1")
     assert {"seeds/control-1.iso", "boot-amd64/boot.iso", "payloads/worker-amd64.img", "admin.conf"} <= set(from_wheel)
     assert artifacts(checkout / "build/fra1") == from_wheel
@@ -201,7 +201,7 @@ def test_messages_do_not_assume_the_checkout(installation: Installation, sites: 
     (tmp_path / "empty.yaml").touch()
     output = installation.run(sites.complete, "doit", "help")
     output += installation.run(sites.complete, "doit", f"cluster={tmp_path}/empty.yaml", code=3)
-    paths = [Path(text.rstrip(".")) for text in re.findall(r"\S*recipes/\S+", output)]
+    paths = [Path(text.rstrip(".")) for text in re.findall(r"\S*(?:recipes|nodebake)/(?:docs|clusters)\S*", output)]
     assert [path.is_relative_to(installation.venv) and path.exists() for path in paths] == [True, True]
     assert "in a site" in installation.run(sites.complete, "doit", "bump", "runc", "v9.9.9", code=3)
 

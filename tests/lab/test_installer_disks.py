@@ -41,7 +41,7 @@ cp -a /dev/null $device root/dev
 [ ! -e ${device}p1 ] || cp -a ${device}p1 root/dev
 mount --bind -o ro /sys root/sys
 mount --bind -o ro "$1" root/mnt
-PYTHONPATH=/mnt chroot root /usr/bin/python3 -Bc "
+PYTHONPATH=/mnt/recipes chroot root /usr/bin/python3 -Bc "
 from nodebake.installer.disks import scan
 for disk in scan(['$device']): print(disk.content.name, disk.owner, disk.summary, sep=',')"
 """

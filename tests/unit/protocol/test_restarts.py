@@ -279,15 +279,15 @@ class Module:
 
 @cache
 def read_module(name: str) -> Module:
-    file = ROOT / f"{name.replace('.', '/')}.py"
+    file = ROOT / f"recipes/{name.replace('.', '/')}.py"
     module = Module(set(), set(), set())
-    if not file.exists() or name.removeprefix("nodebake.agent.").startswith(STATELESS):
+    if not file.exists() or name.removeprefix("nodebake.").removeprefix("agent.").startswith(STATELESS):
         return module
     source = file.read_text()
     module.variables.update(re.findall(r'os\.environ(?:\[|\.get\()["\'](\w+)', source))
     for node in ast.walk(ast.parse(source)):
         match node:
-            case ast.ImportFrom(level=level) if level:
+            case ast.ImportFrom(level=level):
                 base = resolve_name("." * level + (node.module or ""), name.rpartition(".")[0])
                 module.imports.update([base], (f"{base}.{alias.name}" for alias in node.names))
             case ast.Attribute(value=ast.Name(id="paths"), attr=constant) if constant.isupper():

@@ -23,7 +23,7 @@ from nodebake.builder.render.overlays import AGENT
 from nodebake.protocol.errors import AgentError, InstallError, UsageError
 from nodebake.protocol.exit_codes import ExitCode
 
-VERSION = tomllib.loads((AGENT.parents[1] / "pyproject.toml").read_text())["project"]["version"]
+VERSION = tomllib.loads((AGENT.parents[2] / "pyproject.toml").read_text())["project"]["version"]
 HEALTH = "nodebake: cannot check this machine's health"
 
 
@@ -49,10 +49,10 @@ def test_each_command_names_a_function_that_takes_its_arguments(command: argpars
 
 
 def test_parsing_imports_no_module_of_a_command() -> None:
-    script = "import sys, agent.cli.main as main; main.parser.parse(['health']); print(*sys.modules)"
-    output = subprocess.check_output([sys.executable, "-B", "-c", script], cwd=AGENT.parent, text=True)
-    layers = {module.split(".")[1] for module in output.split() if module.startswith("agent.")}
-    assert layers == {"cli", "host", "protocol"}
+    script = "import sys, nodebake.agent.cli.main as main; main.parser.parse(['health']); print(*sys.modules)"
+    output = subprocess.check_output([sys.executable, "-B", "-c", script], cwd=AGENT.parents[1], text=True)
+    layers = {module.split(".")[2] for module in output.split() if module.startswith("nodebake.agent.")}
+    assert layers == {"cli", "host"}
     assert "cryptography" not in output.split()
 
 
@@ -76,7 +76,7 @@ def test_the_version_is_that_of_the_project(capsys: pytest.CaptureFixture[str]) 
 
 
 def test_the_version_names_the_payload(tmp_path: Path) -> None:
-    shutil.copytree(AGENT, tmp_path / "0123abcd/agent")
+    shutil.copytree(AGENT.parent, tmp_path / "0123abcd/nodebake")
     (tmp_path / "0123abcd/files").mkdir()
     (tmp_path / "current").symlink_to("0123abcd")
     output = subprocess.check_output(

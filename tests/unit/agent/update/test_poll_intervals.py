@@ -13,6 +13,7 @@ import pytest
 
 from nodebake.agent.content import relay
 from nodebake.agent.content.node_users import NodeUsers
+from nodebake.protocol import update_round
 from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.update_round import Target
 

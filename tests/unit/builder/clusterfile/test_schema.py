@@ -204,7 +204,7 @@ def test_a_cluster_cannot_have_the_name_of_a_folder_of_build(name: str, tmp_path
 
 def test_every_folder_of_build_is_reserved() -> None:
     """Find expressions like `build / "downloads"` in the source code."""
-    root = Path(schema.__file__).parents[2]
+    root = Path(schema.__file__).parents[4]
     folder = re.compile(r"""(?:host\.build|self\.build|ROOT / "build"|\bbuild) / "([a-z-]+)\"""")
     names = {
         name

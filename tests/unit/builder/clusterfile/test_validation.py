@@ -23,7 +23,7 @@ from tests.support import samples
 from tests.support.cluster_files import NOW, cluster, errors, load, node
 from tests.support.runbook import REFERENCE
 
-CLUSTERS = Path(validation.__file__).parent.parent / "clusters"
+CLUSTERS = Path(validation.__file__).parents[3] / "clusters"
 DIGEST = f"sha256:{'0123456789abcdef' * 4}"
 
 
@@ -911,7 +911,7 @@ def test_the_reference_names_every_key() -> None:
 
 @pytest.mark.parametrize(
     "document",
-    [CLUSTERS.parent.parent / "README.md", REFERENCE / "cluster-file.md"],
+    [CLUSTERS.parents[3] / "README.md", REFERENCE / "cluster-file.md"],
     ids=["project", "clusters"],
 )
 def test_cluster_files_in_the_documentation_are_valid(document: Path, tmp_path: Path) -> None:

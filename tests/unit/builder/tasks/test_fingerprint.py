@@ -51,13 +51,13 @@ def test_a_value_without_json_is_rejected() -> None:
 @pytest.mark.parametrize(
     ("name", "changes"),
     [
-        ("render/objects.py", True),
-        ("checks/system.yaml", True),
-        ("sources/components.yaml", True),
-        ("agent/protocol/manifest.py", True),
+        ("builder/render/objects.py", True),
+        ("builder/checks/system.yaml", True),
+        ("builder/sources/components.yaml", True),
+        ("protocol/paths.py", True),
         ("agent/install/fetch.py", True),
         ("agent/update/follower.py", False),
-        ("lab/machine.py", False),
+        ("builder/lab/machine.py", False),
     ],
 )
 def test_the_digest_of_the_source_code_covers_what_the_build_uses(
