@@ -116,7 +116,7 @@ def test_every_exit_code_is_described() -> None:
 
 def test_the_architecture_names_every_package_and_only_files_that_exist() -> None:
     text = (DOCS / "explanation" / "architecture.md").read_text()
-    folders = [ROOT, ROOT / "recipes", ROOT / "recipes" / "agent"]
+    folders = [ROOT, *(ROOT / "recipes" / name for name in ("", "nodebake", "nodebake/builder", "nodebake/agent"))]
     paths = set(re.findall(r"`([\w/]+(?:/|\.py))`", text))
     assert {path for path in paths if not any((folder / path).exists() for folder in folders)} == set()
     assert {f"{file.parent.name}/" for folder in folders[1:] for file in folder.glob("*/__init__.py")} <= paths
