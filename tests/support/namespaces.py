@@ -7,7 +7,6 @@ All machines share a user namespace, so the tests need no root.
 from __future__ import annotations
 
 import json
-import os
 import pickle
 import socket
 import subprocess
@@ -88,6 +87,9 @@ class Host(Namespace):
 
     def warnings(self) -> list[str]:
         return self.call(settings.warnings, self.system)
+
+    def blocked_ports(self) -> list[str]:
+        return self.call(checks.blocked_ports, self.system)
 
     def probe(self, *others: Host) -> list[str]:
         """Return the warnings of probes of other machines, whose pods stand for DNS pods."""
@@ -178,7 +180,7 @@ def shorten_probes(seconds: float) -> None:
 
 
 def verdicts(system: System) -> tuple[list[str], list[str]]:
-    """Return the problems of `nodebake status`, and those that would roll an update back. All services run."""
+    """Return the warnings of `nodebake status`, and the problems that would roll an update back. All services run."""
     units = [Unit(name, "active (running)", "success", 0, None, None) for name in CONTROL_PLANE_UNITS]
     with (
         mock.patch.object(systemd, "names", return_value=list(CONTROL_PLANE_UNITS)),
@@ -187,7 +189,7 @@ def verdicts(system: System) -> tuple[list[str], list[str]]:
         mock.patch.object(api_servers, "clock_warnings", return_value=[]),
         mock.patch.object(etcd, "database", return_value=None),
     ):
-        return collect.gather(system).problems, health.find_problems(system)
+        return collect.gather(system).warnings, health.find_problems(system)
 
 
 def _shell(script: str) -> str:
@@ -206,7 +208,7 @@ def _listen() -> None:
 
 
 def _local_problems(system: System) -> tuple[list[str], list[str]]:
-    return checks.problems(system, CONTROL_PLANE_UNITS), system.unreadable
+    return checks.problems(system), system.unreadable
 
 
 def _probe(system: System, targets: list[tuple[str, str, str]]) -> list[str]:
@@ -218,7 +220,6 @@ def _probe(system: System, targets: list[tuple[str, str, str]]) -> list[str]:
 
 
 def _serve() -> None:
-    os.environ["XTABLES_LOCKFILE"] = os.devnull
     with suppress(EOFError):
         while True:
             function, arguments = pickle.load(sys.stdin.buffer)  # noqa: S301

@@ -44,7 +44,6 @@ KUBELET_CERTIFICATE = "/var/lib/kubelet/pki/kubelet-client-current.pem"
 KUBELET_SERVING_CERTIFICATE = "/var/lib/kubelet/pki/kubelet-server-current.pem"
 KUBELET_PKI = "/var/lib/kubelet/pki"
 FLANNEL_SUBNET = "/run/flannel/subnet.env"  # flanneld writes this machine's part of the pod network there
-KEEPALIVED_CONFIG = "/etc/nodebake/keepalived.conf"
 ENCRYPTION_CONFIGURATION = "/etc/kubernetes/encryption.yaml"  # only on control planes
 JOINED_CLUSTER = "/var/lib/nodebake/cluster"  # on workers: UID of kube-system in the cluster that they have joined
 

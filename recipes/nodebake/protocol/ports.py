@@ -1,4 +1,4 @@
-"""The ports between machines. The report lists them for firewalls, and `nodebake status` checks that they are open."""
+"""The ports between machines. The report lists them for firewalls, and `nodebake status` probes most of them."""
 
 from __future__ import annotations
 

@@ -13,7 +13,6 @@ from pathlib import Path
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.exit_codes import ExitCode
 
-from ..host import systemd
 from ..host.system import System
 from ..kube.client import ApiError
 from ..status import collect, node_condition, terminal
@@ -40,7 +39,7 @@ def status(*, as_json: bool, whole_cluster: bool) -> ExitCode:
 def health() -> ExitCode:
     """Print one line for each problem of this machine. Return FAILURE if there is a problem."""
     system = System()
-    problems = find_problems(system) + network_checks.problems(system, systemd.names(system))
+    problems = find_problems(system) + network_checks.problems(system)
     for problem in problems:
         print(problem)
     return ExitCode.FAILURE if problems else ExitCode.OK

@@ -157,9 +157,11 @@ def _run_steps(system: System, artifact: Artifact, progress: ProgressLog) -> Non
     if CONTENT in units and artifact.media is None:  # an installed machine ignores installation media
         share_payloads.upload_from_iso(system)
     progress.begin("health")
-    reported = _warn_about_network(system, units)  # a firewall may be the reason for an endless wait
+    for warning in network_checks.blocked_ports(system):  # a firewall may be the reason for an endless wait
+        log.warning("WARNING: %s", warning)
+    reported = _warn_about_network(system)
     services.wait_until_healthy(system, progress)
-    _warn_about_network(system, units, reported)  # the pod network exists only now
+    _warn_about_network(system, reported)  # the pod network exists only now
     progress.begin("clean")
     _clean_up(system, artifact)
     progress.finish()
@@ -169,9 +171,9 @@ def _run_steps(system: System, artifact: Artifact, progress: ProgressLog) -> Non
     log.info("%s (%s of cluster %s) is up and healthy", machine.node, machine.role, machine.cluster)
 
 
-def _warn_about_network(system: System, units: list[str], reported: Collection[str] = ()) -> list[str]:
+def _warn_about_network(system: System, reported: Collection[str] = ()) -> list[str]:
     """Log the host's settings that are in the cluster's way, except those in `reported`. Return all of them."""
-    problems = network_checks.problems(system, units)
+    problems = network_checks.problems(system)
     for problem in problems:
         if problem not in reported:
             log.warning("WARNING: %s", problem)

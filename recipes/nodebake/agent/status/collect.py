@@ -81,7 +81,7 @@ def gather(system: System, now: datetime | None = None) -> Status:
         status.problems.append(first_boot.explain_unfinished(status.first_boot))
     _check_health(system, status, unit_names)
     _check_node(system, status)
-    _check_network(system, status, unit_names)
+    _check_network(system, status)
     _check_certificates(system, status, now)
     _check_clock(system, status)
     _check_operating_system(system, status)
@@ -123,8 +123,9 @@ def _check_node(system: System, status: Status) -> None:
         status.problems.append(f"node: {node.problem}")
 
 
-def _check_network(system: System, status: Status, unit_names: list[str]) -> None:
-    status.problems += network_checks.problems(system, unit_names)
+def _check_network(system: System, status: Status) -> None:
+    status.problems += network_checks.problems(system)
+    status.warnings += network_checks.blocked_ports(system)
     if status.healthy and _is_healthy(status, "node"):  # otherwise the probes would only repeat a known problem
         status.warnings += network_checks.warnings(system)
 

@@ -50,7 +50,8 @@ def test_an_artifact_replaces_the_files_of_the_earlier_one(machine: Machine, ser
 def test_a_firewall_is_logged_once_and_stops_no_installation(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    findings = Mock(side_effect=[["a port is closed"], ["a port is closed", "pods are cut off"]])
+    findings = Mock(return_value=["pods are cut off"])
+    monkeypatch.setattr("nodebake.agent.status.network.checks.blocked_ports", lambda _: ["a port is closed"])
     monkeypatch.setattr("nodebake.agent.status.network.checks.problems", findings)
     assert machine.install(machine.artifact("a")) == 0
     output = capsys.readouterr().err

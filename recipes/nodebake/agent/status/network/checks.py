@@ -3,25 +3,39 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection
+
+from nodebake.protocol import ports
 
 from ...host.system import System
-from . import firewall, flows, probes, settings, topology
+from . import probes, settings, topology
 
 
-def problems(system: System, unit_names: Collection[str]) -> list[str]:
-    """Return the settings of this machine that are certain to break the cluster's connections, one line each."""
+def problems(system: System) -> list[str]:
+    """Return the settings of this machine that are certain to break the pod network, one line each."""
+    network = topology.read(system)
+    if network is None or network.pods is None:
+        return []
+    try:
+        return settings.problems(system, network, network.pods)
+    except (OSError, ValueError) as error:  # an interface has just vanished
+        system.record_unreadable("the network's settings", str(error))
+        return []
+
+
+def blocked_ports(system: System) -> list[str]:
+    """Probe the control planes and etcd machines, without the API. Return one line for each blocked port."""
     network = topology.read(system)
     if network is None:
         return []
-    problems = []
-    try:
-        problems += firewall.problems(system, flows.required(system, network, unit_names))
-        if network.pods:
-            problems += settings.problems(system, network, network.pods)
-    except (OSError, ValueError) as error:  # an interface has just vanished, or a node file is damaged
-        system.record_unreadable("the network's settings", str(error))
-    return problems
+    return probes.check_ports(
+        {
+            ports.API: [] if network.role == "etcd" else network.control_planes,
+            ports.CONTENT: network.control_planes,
+            ports.ETCD_CLIENTS: network.etcd_members,
+            ports.ETCD_PEERS: network.etcd_members,
+            ports.ETCD_STATE: network.etcd_members,
+        }
+    )
 
 
 def warnings(system: System) -> list[str]:

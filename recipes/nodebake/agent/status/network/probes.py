@@ -1,4 +1,4 @@
-"""Send packets to a few other machines and to their DNS pods, to find obstacles outside of this machine.
+"""Send packets to a few other machines and to their DNS pods, to find firewalls and other obstacles.
 
 A machine that answers nothing at its own address counts as switched off, and causes no message.
 """
@@ -10,11 +10,12 @@ import logging
 import os
 import socket
 import struct
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from enum import Enum, auto
 from ipaddress import IPv4Address
+from itertools import compress
 from typing import NamedTuple
 
 from nodebake.protocol import paths, ports
@@ -25,12 +26,12 @@ from ...host.system import System
 from ...kube.as_node import connect_as_node, is_ready
 from ...kube.client import ApiError, Connection
 from ...kube.resources import NODES
-from .flows import DNS_PORT
 from .topology import Topology
 
 log = logging.getLogger(__name__)
 
 TIMEOUT_S = 3.5  # long enough for TCP to repeat a lost packet twice
+_DNS_PORT = 53
 _MAX_DNS_PODS = 3
 _MAX_KUBELETS = 10
 _PINGS = 3
@@ -97,6 +98,22 @@ def check(topology: Topology, targets: Sequence[ProbeTarget]) -> list[str]:
     return lines
 
 
+def check_ports(servers: Mapping[ports.Port, Sequence[IPv4Address]]) -> list[str]:
+    """Connect to all servers of each TCP port at the same time. Return one line for each port that is blocked."""
+    pairs = [(address, port.number) for port, addresses in servers.items() for address in addresses if port.number]
+    with ThreadPoolExecutor(len(pairs) + 1) as pool:
+        answers = {pair: pool.submit(_answers_tcp, *pair) for pair in pairs}
+        running = {address for (address, _), answer in answers.items() if answer.result()}
+        silent = list({address for address, _ in pairs} - running)
+        running.update(compress(silent, pool.map(_answers_ping, silent)))
+    unanswered = {pair for pair, answer in answers.items() if not answer.result()}
+    lines = []
+    for port in servers:
+        if blocked := [str(address) for address in sorted(running) if (address, port.number) in unanswered]:
+            lines.append(f"cannot connect to {port} of {', '.join(blocked)} (for {port.purpose}). {_remedy(str(port))}")
+    return lines
+
+
 def _get(connection: Connection, target: str) -> Json:
     return dict(json.loads(connection.exchange("GET", target, limit=None).checked()))
 
@@ -128,7 +145,7 @@ def _probe(topology: Topology, target: ProbeTarget) -> list[_Fault]:
             faults.append(_Fault.KUBELET)
     if target.dns_pod is None:
         return faults
-    if not _answers_tcp(target.dns_pod, DNS_PORT):
+    if not _answers_tcp(target.dns_pod, _DNS_PORT):
         faults.append(_Fault.POD)
     elif _answers_ping(target.dns_pod) and not _answers_ping(target.dns_pod, is_large=True):
         faults.append(_Fault.LARGE_PACKETS)
@@ -147,9 +164,14 @@ def _explain(topology: Topology, fault: _Fault, nodes: str) -> str:
     else:
         symptom = f"cannot reach the DNS pods on {nodes} through the pod network"
         traffic = str(ports.VXLAN) if topology.pods and topology.pods.has_tunnel else "the addresses of pods"
+        traffic += " and forwarding"
+    return f"{symptom}. {_remedy(traffic)}"
+
+
+def _remedy(traffic: str) -> str:
     return (
-        f"{symptom}. The machines themselves answer. Run on {nodes}: sudo nodebake status. If that command names no"
-        f" cause, allow {traffic} in the network between the machines. See {_RUNBOOK}"
+        f"The machines themselves answer. Allow {traffic} in the firewalls of both sides, and in the network between"
+        f" them. See {_RUNBOOK}"
     )
 
 

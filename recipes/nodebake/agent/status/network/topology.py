@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 
 from nodebake.protocol import paths
+from nodebake.protocol.daemons import ETCD_PEER_PORT
 
 from ...host import identity
 from ...host.system import System
@@ -45,6 +46,7 @@ class Topology:
         address: The address at which other machines reach this machine.
         link: The route to the subnet of `address`, or None.
         control_planes: The addresses of the other control planes.
+        etcd_members: The addresses of the other etcd members, if this machine is a member.
         routes: All routes of the main table.
         pods: None without flannel, and before flanneld's first start.
     """
@@ -54,6 +56,7 @@ class Topology:
     address: IPv4Address
     link: KernelRoute | None
     control_planes: list[IPv4Address]
+    etcd_members: list[IPv4Address]
     routes: list[KernelRoute]
     pods: PodNetwork | None
 
@@ -66,6 +69,8 @@ def read(system: System) -> Topology | None:
         if address.is_loopback or kernel.interface_to(address) != kernel.LOOPBACK:
             return None
         servers = [IPv4Address(server.host) for server in api_servers.listed(system.text(paths.API_SERVERS) or "")]
+        hosts = re.findall(rf"https://([\d.]+):{ETCD_PEER_PORT}", system.text(paths.ETCD_ROSTER) or "")
+        members = list(map(IPv4Address, hosts))
         routes = kernel.main_routes(system)
         pods = _pod_network(system, routes)
     except (OSError, ValueError):
@@ -77,6 +82,7 @@ def read(system: System) -> Topology | None:
         address=address,
         link=max(links, key=lambda route: route.network.prefixlen, default=None),
         control_planes=[server for server in servers if server != address],
+        etcd_members=[member for member in members if member != address],
         routes=routes,
         pods=pods,
     )
