@@ -3,6 +3,11 @@
 common:
   python3: [usr/bin/python3.13, usr/lib/python3.13] # the agent
   age: [usr/bin/age] # encrypts backups, and decrypts updates
+  python3-cheroot: # the HTTP server of nodebake-content and nodebake-metrics, and the two packages that it imports
+    - usr/lib/python3/dist-packages/cheroot/*.py
+    - usr/lib/python3/dist-packages/cheroot/workers/*.py
+    - usr/lib/python3/dist-packages/jaraco/functools/*.py
+    - usr/lib/python3/dist-packages/more_itertools/*.py
 etcd: {}
 backup: {}
 kubelet:
@@ -15,11 +20,6 @@ control-plane:
   python3-cryptography: # nodebake-controller parses and signs certificates
     - usr/lib/python3/dist-packages/cryptography
     - usr/lib/python3/dist-packages/_cffi_backend*
-  python3-cheroot: # the HTTP server of nodebake-content, and the two packages that it imports
-    - usr/lib/python3/dist-packages/cheroot/*.py
-    - usr/lib/python3/dist-packages/cheroot/workers/*.py
-    - usr/lib/python3/dist-packages/jaraco/functools/*.py
-    - usr/lib/python3/dist-packages/more_itertools/*.py
   python3-zstandard: # `nodebake images add` reads .tar.zst
     - usr/lib/python3/dist-packages/zstandard/__init__.py
     - usr/lib/python3/dist-packages/zstandard/backend_c.*

@@ -16,6 +16,7 @@ from cheroot.server import HTTPRequest
 
 from nodebake.protocol.image_archive import Span, parts_at
 
+from ..host import https
 from .store import RequestError, Store
 
 log = logging.getLogger(__name__)
@@ -97,7 +98,7 @@ class Request:
 
     def header(self, name: str) -> str:
         """Return the value of a header, or "" if the request does not have the header."""
-        return str(self._http.inheaders.get(name.title().encode(), b"").decode("latin-1"))
+        return https.header(self._http, name)
 
     def content(self, limit: int = 4 << 20) -> bytes:
         """Return the whole body.
@@ -173,10 +174,7 @@ class Request:
                 pass
         if not self.peer.is_trusted or status >= HTTPStatus.BAD_REQUEST:
             http.close_connection = True  # also keeps cheroot from reading the rest of the body
-        http.status = f"{status:d} {HTTPStatus(status).phrase}".encode()
-        for name, value in {"Content-Length": str(length), **headers}.items():
-            http.outheaders.append((name.encode(), value.encode("latin-1")))
-        http.ensure_headers_sent()
+        https.send_headers(http, status, headers, length)
         if self.method == "HEAD":
             return
         try:

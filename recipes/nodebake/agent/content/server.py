@@ -1,36 +1,22 @@
-"""The HTTPS server of the content service: TLS, client certificates, and limits for connections.
-
-cheroot accepts connections, parses HTTP and decodes request bodies. Two of its parts are replaced, because anybody on
-the network can connect. Its TLS handshake runs in the only thread that accepts connections, so one silent client would
-block all others. Its pool has a fixed number of threads, which a few slow clients would occupy. Here each connection
-gets its own thread, and that thread performs the handshake.
-"""
+"""The HTTPS server of the content service: client certificates, and limits for request bodies."""
 
 from __future__ import annotations
 
 import io
-import logging
 import ssl
-import sys
-import threading
 from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
-from cheroot.server import Gateway, HTTPConnection, HTTPRequest, HTTPServer
-
 from nodebake.protocol.administrators import ADMIN_USER
 
-from ..host.connections import ConcurrencyLimit, Input, Limits, UntrustedInput
+from ..host.connections import Input, Limits, UntrustedInput
+from ..host.https import HEADER_BYTES, HttpsServer, Session
 from .request import AccessLevel, Peer, Request, Route, dispatch
 from .store import RequestError
 
-log = logging.getLogger(__name__)
-
-_HEADER_BYTES = 64 << 10
-_HEADER_COUNT = 100  # a parsed header needs about 20 times the memory of a short line
 _CHUNK_BYTES = 16 << 20  # cheroot holds each chunk of a body in memory
 
 
@@ -45,8 +31,8 @@ def tls_context(certificate: str | Path, key: str | Path, client_authorities: It
     return context
 
 
-class ContentServer(HTTPServer):  # type: ignore[misc]
-    """The server. `prepare()` opens the port, and `serve()` accepts connections until `stop()`.
+class ContentServer(HttpsServer):
+    """The server, which identifies clients by their certificates.
 
     Certificates cannot be revoked. So a certificate gives access only while its user is a current node or
     administrator.
@@ -60,9 +46,6 @@ class ContentServer(HTTPServer):  # type: ignore[misc]
         limits: Limits for connections. Clients below AccessLevel.ADMINISTRATOR are untrusted.
     """
 
-    request_queue_size = 1024
-    max_request_header_size = _HEADER_BYTES
-
     def __init__(
         self,
         address: tuple[str, int],
@@ -72,30 +55,18 @@ class ContentServer(HTTPServer):  # type: ignore[misc]
         nodes: Container[str],
         limits: Limits,
     ) -> None:
-        super().__init__(address, _Gateway, server_name="nodebake-content")
-        self.requests.min = 0  # start no threads in cheroot's pool
-        self.routes = routes
-        self._context = context
+        super().__init__("nodebake-content", address, lambda: context, limits)
+        self._routes = routes
         self._check_administrator = check_administrator
-        self._limits = limits
-        self._open_connections = ConcurrencyLimit(limits.connections, limits.connections_per_address)
         self._nodes = nodes
 
-    def process_conn(self, conn: HTTPConnection) -> None:
-        """Start a thread for a new TCP connection, or close the connection if a limit is reached."""
-        address = conn.remote_addr
-        if not self._open_connections.acquire(address):
-            log.debug("closing a new connection from %s: too many connections are open", address)
-            conn.socket.close()
-            return
-        try:
-            threading.Thread(target=self._serve_connection, args=(conn,), daemon=True).start()
-        except RuntimeError as error:
-            log.debug("cannot start a thread for a connection from %s: %s", address, error)
-            self._open_connections.release(address)
-            conn.socket.close()
+    def open_session(self, tls: ssl.SSLSocket, address: str) -> Session:
+        peer = self._identify(tls, address)
+        confirm_peer = partial(self._confirm, peer)  # a connection may outlast a revocation
+        reader = _BoundedReader(Input(tls) if peer.is_trusted else UntrustedInput(tls, self.limits))
+        return Session(reader, lambda http: dispatch(Request(http, confirm_peer), self._routes))
 
-    def confirm(self, peer: Peer) -> Peer:
+    def _confirm(self, peer: Peer) -> Peer:
         """Return the same client, but without any rights if it is not confirmed as a current administrator."""
         if peer.access == AccessLevel.ADMINISTRATOR:
             try:
@@ -104,83 +75,17 @@ class ContentServer(HTTPServer):  # type: ignore[misc]
                 return Peer(peer.address, "", AccessLevel.ANYBODY, error)
         return peer
 
-    def error_log(self, msg: str = "", level: int = logging.INFO, traceback: bool = False) -> None:
-        """Log cheroot's errors only for debugging, because anybody on the network could fill the journal with them."""
-        log.debug("cannot serve an HTTP connection: %s", msg, exc_info=sys.exception() if traceback else None)
-
-    def _serve_connection(self, accepted: HTTPConnection) -> None:
-        address = accepted.remote_addr
-        try:
-            accepted.socket.settimeout(self._limits.handshake_s)
-            with self._context.wrap_socket(accepted.socket, server_side=True) as tls:
-                tls.settimeout(self._limits.idle_s)
-                connection = _TlsConnection(self, tls, self._identify(tls, address), self._limits)
-                while connection.communicate():  # answers one request
-                    pass
-        except OSError as error:
-            log.debug("the connection from %s has failed: %s", address, error)
-        finally:
-            self._open_connections.release(address)
-
     def _identify(self, tls: ssl.SSLSocket, address: str) -> Peer:
         certificate = tls.getpeercert() or {}
         issuer = _common_name(certificate.get("issuer", ()))
         subject = _common_name(certificate.get("subject", ()))
         if issuer == "kubernetes-ca" and subject.startswith(ADMIN_USER):
-            return self.confirm(Peer(address, subject, AccessLevel.ADMINISTRATOR))
+            return self._confirm(Peer(address, subject, AccessLevel.ADMINISTRATOR))
         if issuer == "kubernetes-ca" and subject in self._nodes:
             return Peer(address, subject, AccessLevel.NODE)
         if (issuer, subject) == ("front-proxy-ca", "nodebake-content"):
             return Peer(address, subject, AccessLevel.CONTROL_PLANE)
         return Peer(address, "", AccessLevel.ANYBODY)
-
-
-class _Headers(dict[bytes, bytes]):
-    """The headers of one request. cheroot answers 400 if there are too many."""
-
-    def __setitem__(self, name: bytes, value: bytes) -> None:
-        if len(self) >= _HEADER_COUNT:
-            raise ValueError(f"the request has more than {_HEADER_COUNT} headers")
-        super().__setitem__(name, value)
-
-
-class _BoundedRequest(HTTPRequest):  # type: ignore[misc]
-    """A request with a limit for the number of its headers. cheroot limits only their bytes."""
-
-    def __init__(self, server: HTTPServer, connection: HTTPConnection) -> None:
-        super().__init__(server, connection)
-        self.inheaders = _Headers()
-
-
-class _TlsConnection(HTTPConnection):  # type: ignore[misc]
-    """A connection after the TLS handshake."""
-
-    RequestHandlerClass = _BoundedRequest
-
-    def __init__(self, server: ContentServer, tls: ssl.SSLSocket, peer: Peer, limits: Limits) -> None:
-        super().__init__(server, tls)
-        self.peer = peer
-        self.rfile = _BoundedReader(Input(tls) if peer.is_trusted else UntrustedInput(tls, limits))
-        self.wfile = _Output(tls)
-
-
-class _Gateway(Gateway):  # type: ignore[misc]
-    """Passes each request that cheroot has parsed to its route."""
-
-    def respond(self) -> None:
-        confirm_peer = partial(self.req.server.confirm, self.req.conn.peer)  # a connection may outlast a revocation
-        dispatch(Request(self.req, confirm_peer), self.req.server.routes)
-
-
-class _Output:
-    """Sends bytes without a buffer.
-
-    cheroot's writer copies the remaining bytes after each TLS record. It also keeps them if the client is gone, and
-    then Python 3.13 logs a traceback when the writer is garbage-collected.
-    """
-
-    def __init__(self, tls: ssl.SSLSocket) -> None:
-        self.write = tls.sendall
 
 
 class _BoundedReader(io.BufferedReader):
@@ -197,8 +102,8 @@ class _BoundedReader(io.BufferedReader):
         return super().read(size)
 
     def readline(self, size: int | None = -1) -> bytes:
-        line = super().readline(_HEADER_BYTES if size is None or size < 0 else size)
-        if len(line) >= _HEADER_BYTES:
+        line = super().readline(HEADER_BYTES if size is None or size < 0 else size)
+        if len(line) >= HEADER_BYTES:
             raise ValueError("a line of the request is too long")
         return line
 

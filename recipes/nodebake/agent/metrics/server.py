@@ -1,7 +1,6 @@
 """Serve the metrics of the agent and of this machine's daemons to authorized clients: `nodebake serve-metrics`.
 
 The daemons keep listening on loopback only. A request can choose among their fixed URLs, and nothing else.
-The server uses the standard library, because only control planes have cheroot.
 """
 
 from __future__ import annotations
@@ -14,14 +13,14 @@ from collections.abc import Callable, Mapping
 from contextlib import closing
 from functools import partial
 from http import HTTPStatus
-from http.server import BaseHTTPRequestHandler
 from pathlib import Path
-from socketserver import ThreadingTCPServer
-from typing import Any, NoReturn
+
+from cheroot.server import HTTPRequest
 
 from nodebake.protocol import daemons, paths
 
-from ..host.connections import ConcurrencyLimit, Limits, UntrustedInput
+from ..host import https
+from ..host.connections import Limits, UntrustedInput
 from ..kube import api_servers
 from ..kube.client import Connection, Response, loopback_context
 from . import access
@@ -46,7 +45,7 @@ _REFUSALS = {
 }
 
 
-def main(address: str, authority: Path) -> NoReturn:
+def main(address: str, authority: Path) -> None:
     """Answer requests forever.
 
     Args:
@@ -64,8 +63,8 @@ def main(address: str, authority: Path) -> NoReturn:
     sources["/metrics"] = lambda _: Response(HTTPStatus.OK, Path(paths.METRICS_SNAPSHOT).read_bytes())
     server = MetricsServer((address, daemons.METRICS_PORT), Path(paths.METRICS_KEY_PAIR), permissions, sources)
     log.info("serving metrics on port %d", daemons.METRICS_PORT)
-    while True:
-        server.handle_request()  # serve_forever() would wake up twice in a second
+    server.expiration_interval = 3600  # otherwise cheroot would wake up twice in a second
+    server.start()
 
 
 def scrape(url: str, authorization: str) -> Response:
@@ -76,7 +75,7 @@ def scrape(url: str, authorization: str) -> Response:
         return connection.exchange("GET", "/metrics", headers=headers, limit=None)
 
 
-class MetricsServer(ThreadingTCPServer):
+class MetricsServer(https.HttpsServer):
     """The HTTPS server. Each connection has its own thread, and one request.
 
     Args:
@@ -86,45 +85,31 @@ class MetricsServer(ThreadingTCPServer):
         sources: URL path -> its metrics.
     """
 
-    allow_reuse_address = True
-    daemon_threads = True
-    request_queue_size = _LIMITS.connections
-
     def __init__(
         self, address: tuple[str, int], key_pair: Path, permissions: access.Permissions, sources: Mapping[str, Source]
     ) -> None:
-        super().__init__(address, _Handler)
-        self._key_pair = key_pair
+        super().__init__("nodebake-metrics", address, partial(_tls_context, key_pair), _LIMITS)
         self._permissions = permissions
         self._sources = sources
-        self._open_connections = ConcurrencyLimit(_LIMITS.connections, _LIMITS.connections_per_address)
 
-    def process_request(self, request: Any, client_address: Any) -> None:
-        """Start a thread for a new TCP connection, or close the connection if a limit is reached."""
-        if not self._open_connections.acquire(client_address[0]):
-            request.close()
+    def open_session(self, tls: ssl.SSLSocket, address: str) -> https.Session:
+        return https.Session(io.BufferedReader(UntrustedInput(tls, self.limits)), self._respond)
+
+    def _respond(self, http: HTTPRequest) -> None:
+        http.close_connection = True  # also keeps cheroot from reading a body
+        if http.method != b"GET":
+            https.send_headers(http, HTTPStatus.NOT_IMPLEMENTED, {}, 0)
             return
-        try:
-            super().process_request(request, client_address)
-        except RuntimeError:  # no thread has started
-            self._open_connections.release(client_address[0])
-            request.close()
+        response = self._answer(http.uri.decode("latin-1"), https.header(http, "Authorization"))
+        body = response.body
+        headers = {"Content-Type": CONTENT_TYPE}
+        if "gzip" in https.header(http, "Accept-Encoding"):
+            body = gzip.compress(body, compresslevel=1)
+            headers["Content-Encoding"] = "gzip"
+        https.send_headers(http, response.status, headers, len(body))
+        http.write(body)
 
-    def finish_request(self, request: Any, client_address: Any) -> None:
-        """Perform the TLS handshake and answer the request, in the connection's thread."""
-        try:
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-            context.num_tickets = 0
-            context.load_cert_chain(self._key_pair)
-            request.settimeout(_LIMITS.handshake_s)
-            with context.wrap_socket(request, server_side=True) as tls:
-                super().finish_request(tls, client_address)
-        except OSError as error:
-            log.debug("the connection from %s has failed: %s", client_address[0], error)
-        finally:
-            self._open_connections.release(client_address[0])
-
-    def answer(self, path: str, authorization: str) -> Response:
+    def _answer(self, path: str, authorization: str) -> Response:
         """Return the response to a GET request with this untrusted path and Authorization header."""
         if path not in self._sources:
             return _error(HTTPStatus.NOT_FOUND, f"the only paths are {', '.join(sorted(self._sources))}")
@@ -136,33 +121,11 @@ class MetricsServer(ThreadingTCPServer):
             return _error(HTTPStatus.BAD_GATEWAY, f"their source on this machine does not answer: {error}")
 
 
-class _Handler(BaseHTTPRequestHandler):
-    """Parses one request, and sends the server's answer."""
-
-    server: MetricsServer
-    server_version = "nodebake-metrics"
-    sys_version = ""
-    disable_nagle_algorithm = True
-
-    def setup(self) -> None:
-        super().setup()
-        self.rfile.close()
-        self.rfile = io.BufferedReader(UntrustedInput(self.request, _LIMITS))
-
-    def do_GET(self) -> None:
-        response = self.server.answer(self.path, self.headers.get("Authorization", ""))
-        body = response.body
-        self.send_response(response.status)
-        if "gzip" in self.headers.get("Accept-Encoding", ""):
-            body = gzip.compress(body, compresslevel=1)
-            self.send_header("Content-Encoding", "gzip")
-        self.send_header("Content-Type", CONTENT_TYPE)
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
-
-    def log_message(self, format: str, *args: object) -> None:
-        """Log nothing, because anybody on the network could fill the journal."""
+def _tls_context(key_pair: Path) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.num_tickets = 0
+    context.load_cert_chain(key_pair)
+    return context
 
 
 def _error(status: HTTPStatus, reason: str) -> Response:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import gzip
 import socket
 import ssl
+import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
@@ -52,10 +53,13 @@ def machine(tmp_path: Path) -> Iterator[Machine]:
         daemon.answers["/metrics"] = [servers.body(METRICS)]
         sources = {"/etcd": partial(scrape, daemon.url)}
         server = MetricsServer(("127.0.0.1", 0), tmp_path / "serving.pem", permissions, sources)
-        machine = Machine(server.server_address[1], tmp_path, daemon)
+        server.expiration_interval = 0.01  # stop() waits this long
+        server.prepare()
+        threading.Thread(target=server.serve, daemon=True).start()
+        machine = Machine(server.bind_addr[1], tmp_path, daemon)
         machine.renew()
-        with servers.answering(server):
-            yield machine
+        yield machine
+        server.stop()
 
 
 def test_only_authorized_requests_for_metrics_reach_a_daemon(machine: Machine) -> None:
@@ -63,8 +67,9 @@ def test_only_authorized_requests_for_metrics_reach_a_daemon(machine: Machine) -
     assert machine.request(bearer="").status == 401
     assert machine.request(bearer="other").status == 403
     assert machine.request("POST /etcd").status == 501
-    for path in ("/etcd/../v3/kv/range", "/etcd?a=b", f"{machine.daemon.url}/health"):
+    for path in ("/etcd/../v3/kv/range", "/etcd?a=b"):
         assert machine.request(f"GET {path}").status == 404
+    assert machine.request(f"GET {machine.daemon.url}/health").status == 400
     ((path, headers),) = machine.daemon.requests
     assert path == "/metrics"
     assert "Authorization" not in headers
@@ -86,8 +91,9 @@ def test_a_renewed_certificate_needs_no_restart(machine: Machine) -> None:
 
 
 def test_silent_and_huge_requests_do_not_lock_prometheus_out(machine: Machine) -> None:
-    with pytest.raises((ConnectionError, ssl.SSLError)):
-        machine.request(bearer="a" * 60_000)
+    with suppress(ConnectionError, ssl.SSLError):  # the reset may overtake the answer
+        assert machine.request(encoding="a" * 60_000).status != 200
+    assert not machine.daemon.requests
     with ExitStack() as silent:
         for _ in range(300):
             silent.enter_context(socket.create_connection(("127.0.0.1", machine.port), 60, ("127.0.0.2", 0)))
@@ -98,13 +104,13 @@ def test_the_server_runs_without_its_credentials(tmp_path: Path, monkeypatch: py
     """A rollback restores the unit, but not the credentials that an update has removed."""
 
     def stop(server: MetricsServer) -> None:
-        server.server_close()
+        server.stop()
         raise SystemExit
 
     (tmp_path / "api-servers").write_text("")
     monkeypatch.setattr(paths, "API_SERVERS", str(tmp_path / "api-servers"))
     monkeypatch.setattr(paths, "METRICS_KEY_PAIR", str(tmp_path / "missing.pem"))
     monkeypatch.setattr(daemons, "METRICS_PORT", 0)
-    monkeypatch.setattr(MetricsServer, "handle_request", stop)
+    monkeypatch.setattr(MetricsServer, "serve", stop)
     with pytest.raises(SystemExit):
         main("127.0.0.1", tmp_path / "missing.crt")

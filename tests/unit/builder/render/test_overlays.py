@@ -172,6 +172,7 @@ def test_packages_follow_the_layers() -> None:
     assert "haproxy" in overlays.packages(ha, "worker")
     assert "haproxy" not in overlays.packages(ha, "control-plane")
     assert "python3-cryptography" in overlays.packages(ha, "control-plane")
+    assert "python3-cheroot" in overlays.packages(samples.balanced(), "load-balancer")  # every role serves metrics
     assert "keepalived" in overlays.packages(samples.balanced(), "load-balancer")
     listed = yaml.safe_load((overlays.OVERLAYS / "packages.yaml").read_text())
     trees = {path.name for path in overlays.OVERLAYS.iterdir() if path.is_dir()}
