@@ -5,10 +5,7 @@
 `python -m tests.bench installation`: compare an empty server with a disk image, from power-on to Ready.
 `python -m tests.bench updates`: apply small changes to six machines in the lab.
 `python -m tests.bench addons`: compare builds with and without the default add-ons.
-`python -m tests.bench media [ROUNDS]`: measure what the operating system adds to ISOs and builds.
 `python -m tests.bench scale`: build clusters of up to 5,000 machines.
-`python -m tests.bench workers [ROUNDS]`: compare the build of 5,000 workers with that of an earlier commit.
-`python -m tests.bench first-build`: compare the first build from Go modules with that of an earlier commit.
 `python -m tests.bench report`: measure how long the report of 5,000 workers takes to write and to open.
 `python -m tests.bench phases`: measure where a full build spends its time.
 `python -m tests.bench others [ROUNDS]`: compare the build with shell scripts that do the same work.
@@ -34,19 +31,16 @@ from tests.bench import (
     boot,
     content,
     crowd,
-    first_build,
     flood,
     images,
     installation,
     measure,
-    media,
     others,
     phases,
     report,
     rollout,
     scale,
     updates,
-    workers,
 )
 from tests.bench.measure import Floor, Goal, Run
 from tests.bench.table import Result, written
@@ -68,20 +62,11 @@ def main() -> None:
     if sys.argv[1:2] == ["addons"]:
         addons.main(build_host())
         return
-    if sys.argv[1:2] == ["media"]:
-        media.main(build_host(), int(sys.argv[2]) if len(sys.argv) > 2 else 3)
-        return
     if sys.argv[1:2] == ["content"]:
         content.main(build_host())
         return
     if sys.argv[1:2] == ["scale"]:
         scale.main(build_host())
-        return
-    if sys.argv[1:2] == ["workers"]:
-        workers.main(build_host(), int(sys.argv[2]) if len(sys.argv) > 2 else 3)
-        return
-    if sys.argv[1:2] == ["first-build"]:
-        first_build.main(build_host())
         return
     if sys.argv[1:2] == ["report"]:
         report.main(build_host())

@@ -13,24 +13,25 @@ from statistics import median
 from nodebake.builder.tasks import history
 from nodebake.builder.tasks.context import Build
 from nodebake.builder.tasks.steps.report import Report
-from tests.bench import commits, scale, table
+from tests.bench import scale, table
 from tests.bench.measure import Goal, Run
-from tests.conftest import copy_project
+from tests.conftest import ROOT, copy_project
 from tests.support import browser
 from tests.support.build_host import Host
 
 ROUNDS = 3
+FOLDER = ROOT / "build" / "bench"
 
 
 def main(build_host: str) -> None:
     """Write build/bench/report.md, and print it. Keep the measured page as report.html beside it."""
-    commits.FOLDER.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="project-", dir=commits.FOLDER) as folder, chdir(folder):
+    FOLDER.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix="project-", dir=FOLDER) as folder, chdir(folder):
         project = copy_project(Path(folder))
         whole = scale.whole(project, scale.LARGEST)
         build = Host(project.root).create_build(scale.cluster_file(project, scale.LARGEST))
         steps = [_write(replace(build, now=datetime.now(UTC))) for _ in range(ROUNDS)]
-        page = build.paths.report.replace(commits.FOLDER / "report.html")
+        page = build.paths.report.replace(FOLDER / "report.html")
     writing = median(step.seconds for step in steps)
     opening = median(browser.views([(page, 1600, "light")])[0].seconds for _ in range(ROUNDS))
     goals = [
@@ -46,7 +47,7 @@ def main(build_host: str) -> None:
         f"- size: {page.stat().st_size / 1e3:.0f} kB",
     ]
     text = "\n".join(lines) + "\n"
-    (commits.FOLDER / "report.md").write_text(text)
+    (FOLDER / "report.md").write_text(text)
     print(text, end="")
 
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from tests.bench import media
+import pytest
+
 from tests.conftest import Project
 
 
-def test_the_isos_are_within_their_limits(baked: Project) -> None:
-    assert [goal for goal in media.size_goals(baked) if not goal.met] == []
+@pytest.mark.parametrize(("machine", "megabytes"), [("worker-1", 360), ("control-1", 500)])
+def test_the_isos_are_within_their_limits(baked: Project, machine: str, megabytes: int) -> None:
+    assert (baked.root / f"build/ha/seeds/{machine}.iso").stat().st_size <= megabytes * 1e6
