@@ -569,7 +569,9 @@ def test_a_machine_gets_only_its_own_files_and_reports_only_for_itself(
 def test_nobody_waits_for_the_report_of_a_worker_that_the_update_adds(tmp_path: Path, file: Path) -> None:
     cluster = on_loopback(samples.ha())
     plane = Layout(tmp_path / "plane", cluster, cluster.control_planes[0])
-    plane.path(paths.CONTENT_USERS).write_text(json.dumps({"nodes": ["system:node:worker-2"]}))
+    plane.path(paths.CONTENT_USERS).write_text(
+        json.dumps({"pools": {}, "servers": {}, "nodes": ["system:node:worker-2"]})
+    )
     bundle, _ = read(file.read_bytes(), file.with_name("signing.pub"))
     rollout = Rollout(bundle.digest, 7, 1.0, 10, 60)
     root = client(plane)
@@ -579,6 +581,8 @@ def test_nobody_waits_for_the_report_of_a_worker_that_the_update_adds(tmp_path: 
         phases = {name: report["phase"] for name, report in root.call("GET", "/update/reports").items()}
         assert (phases["worker-1"], phases["control-2"]) == (Phase.OFFLINE, Phase.PREPARING)
 
-        write_atomic(plane.path(paths.CONTENT_USERS), json.dumps({"nodes": [NODE]}).encode())
+        write_atomic(
+            plane.path(paths.CONTENT_USERS), json.dumps({"pools": {}, "servers": {}, "nodes": [NODE]}).encode()
+        )
         client(plane, NODE).call("POST", "/update/reports/worker-1", asdict(MachineReport(rollout.attempt_id)))
         assert root.call("GET", "/update/reports")["worker-1"]["phase"] == Phase.PREPARING

@@ -47,6 +47,7 @@ from nodebake.builder.checks import pod_security
 from nodebake.builder.credentials import store
 from nodebake.builder.model.cluster import Cluster, LocalVolume, ManifestFile
 from nodebake.protocol.descent import REPAIR
+from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.types import Json
 from tests.support import samples
 from tests.support.layout import on_loopback
@@ -82,13 +83,15 @@ def document(cluster: Cluster, generation: int = 7, **changes: Any) -> bytes:
             "addresses": [str(address) for address in node.addresses],
             "tokenId": f"token{place}",
             "labels": dict(node.labels),
+            "taints": node.taints,
             "storage": node.storage,
             "denied": node.denied,
         }
         for place, node in enumerate(cluster.kubelets)
     ]
     content = {"generation": generation, "approval": cluster.approval, "installBy": "2027-02-21T12:00:00Z"}
-    return json.dumps({**content, "kubelets": listed, **changes}).encode()
+    lineage = Lineage(Generation(generation)).document()
+    return json.dumps({**content, "lineage": lineage, "kubelets": listed, **changes}).encode()
 
 
 def named(cluster: Cluster, name: str, **changes: Any) -> Cluster:

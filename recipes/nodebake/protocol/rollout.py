@@ -347,7 +347,7 @@ class MachineReport:
             is_irreversible=bool(fields["is_irreversible"]),
             impact=_printable(fields["impact"]),
             restarts_nothing=bool(fields["restarts_nothing"]),
-            needs_reboot=bool(fields.get("needs_reboot")),  # older agents do not send this field
+            needs_reboot=bool(fields["needs_reboot"]),
         )
 
 

@@ -79,11 +79,3 @@ def test_a_manifest_survives_signing() -> None:
     )
     parsed = update_round.parse(original.signed(lambda text: b"signature"))
     assert parsed == original and parsed.keys.step is RotationStep.USE
-
-
-def test_reports_and_manifests_of_versions_without_an_operating_system_are_read() -> None:
-    fields = asdict(MachineReport())
-    del fields["needs_reboot"]
-    assert MachineReport.parse(fields) == MachineReport()
-    signed = update_round.UpdateRound(Lineage(Generation(7)), {}, Keys(), [], "", {}, [], {}).signed(lambda text: b"")
-    assert update_round.parse(signed.replace(b"operating_systems", b"unknown")).operating_systems == {}

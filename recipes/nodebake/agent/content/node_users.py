@@ -47,8 +47,8 @@ class NodeUsers:
             stamp = (status.st_ino, status.st_ctime_ns, status.st_size)
             if stamp != cached_stamp:
                 document = json.loads(self._file.read_bytes())
-                pools = {user: document.get("pools", {}).get(user, "") for user in document["nodes"]}
-                users = _UserList(pools, {name: digest for name, (_, digest) in document.get("servers", {}).items()})
+                pools = {user: document["pools"].get(user, "") for user in document["nodes"]}
+                users = _UserList(pools, {name: digest for name, (_, digest) in document["servers"].items()})
                 self._cached = (stamp, users)
         except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
             log.debug("cannot read the list of nodes in %s: %s", self._file, error)

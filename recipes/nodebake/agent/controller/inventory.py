@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from nodebake.protocol.descent import Relation, relation
-from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.generation import Lineage
 from nodebake.protocol.types import Json
 
 from ..host import generations
@@ -41,7 +41,7 @@ class Kubelet:
         install_by: When the bootstrap token expires.
         labels: All labels that the controller sets on the Node.
         denied: True if the machine must get no certificate.
-        taints: Its taints as "key=value:Effect", or None in the inventory of an earlier version of Nodebake.
+        taints: Its taints as "key=value:Effect".
     """
 
     name: str
@@ -51,7 +51,7 @@ class Kubelet:
     install_by: datetime
     labels: Mapping[str, str]
     denied: bool
-    taints: tuple[str, ...] | None = None
+    taints: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +132,7 @@ def parse(document: bytes) -> Inventory:
     kubelets = [_parse_kubelet({"installBy": content["installBy"], **entry}) for entry in content["kubelets"]]
     return Inventory(
         generation=generation,
-        lineage=Lineage.parse(content["lineage"]) if "lineage" in content else Lineage(Generation(generation)),
+        lineage=Lineage.parse(content["lineage"]),
         approval="group" if approval == "group" else "inventory",
         kubelets={kubelet.name: kubelet for kubelet in kubelets},
         by_token={kubelet.token_id: kubelet for kubelet in kubelets},
@@ -155,7 +155,7 @@ def _parse_kubelet(entry: Json) -> Kubelet:
         install_by=install_by,
         labels=labels,
         denied=bool(entry["denied"]),
-        taints=tuple(entry["taints"]) if "taints" in entry else None,
+        taints=tuple(entry["taints"]),
     )
 
 

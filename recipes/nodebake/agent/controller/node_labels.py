@@ -70,14 +70,11 @@ def node_patch(node: CachedNode, kubelet: Kubelet) -> Json:
     labels = dict(kubelet.labels)
     labels |= {_marker(key): "" for key in kubelet.labels if key not in (STORAGE_LABEL, f"{ROLE}{kubelet.role}")}
     patch: Json = {}
-    if kubelet.taints is None:  # leave the taints and all markers as they are
-        labels |= {key: value for key, value in node.labels.items() if key.startswith(MARKER)}
-    else:
-        wanted = {_taint_marker(taint): taint for taint in map(_parse_taint, kubelet.taints)}
-        labels |= dict.fromkeys(wanted, "")
-        taints = _merged_taints(node, wanted)
-        if taints != list(node.taints):
-            patch["spec"] = {"taints": taints}
+    wanted = {_taint_marker(taint): taint for taint in map(_parse_taint, kubelet.taints)}
+    labels |= dict.fromkeys(wanted, "")
+    taints = _merged_taints(node, wanted)
+    if taints != list(node.taints):
+        patch["spec"] = {"taints": taints}
     if changes := label_patch(node.labels, labels):
         patch["metadata"] = {"labels": changes}
     return patch

@@ -135,10 +135,6 @@ def authority(
     return _sign(builder, signer, serial_seed)
 
 
-def can_sign_successor(pem: bytes) -> bool:
-    return load_certificate(pem).extensions.get_extension_for_class(x509.BasicConstraints).value.path_length is None
-
-
 def leaf(
     subject: Subject, key_pem: bytes, issuer: KeyPair, *, start: datetime, end: datetime, serial_seed: bytes
 ) -> bytes:

@@ -11,7 +11,6 @@ from functools import partial
 from nodebake.builder.credentials import pki
 from nodebake.builder.credentials.profiles import AUTHORITIES, BACKDATED, KeyPair
 from nodebake.builder.model.cluster import Cluster, KeyType
-from nodebake.builder.util.errors import BakeError
 from nodebake.protocol.rotation import CA, ENCRYPTION, KINDS, SERVICE_ACCOUNT
 
 
@@ -32,9 +31,6 @@ def generate(cluster: Cluster, kinds: Collection[str], present: Mapping[str, byt
 
     Returns:
         The new files of the store: path -> content.
-
-    Raises:
-        BakeError: The present CA cannot sign a successor.
     """
     files: dict[str, bytes] = {}
     if CA in kinds:
@@ -67,11 +63,6 @@ def _authorities(cluster: Cluster, present: Mapping[str, bytes], now: datetime) 
 def _main_authority(files: Mapping[str, bytes]) -> KeyPair | None:
     if (certificate := files.get("ca/kubernetes.crt")) is None:
         return None
-    if not pki.can_sign_successor(certificate):
-        raise BakeError(
-            "cannot replace the CAs: an earlier Nodebake generated them, and running pods would reject the new ones",
-            remedy="create a new cluster with a new secret store",
-        )
     return KeyPair(certificate, files["ca/kubernetes.key"])
 
 

@@ -142,7 +142,7 @@ class Secrets:
     chain: bytes = field(repr=False)  # leads from the main CA to its predecessors, for pods that have read one of them
     keys: Keys  # the state of the shared keys above
     previous: Secrets | None = field(repr=False)  # with the shared keys from before the last rotation
-    backup_key: bytes = field(repr=False)  # empty if it has not been generated yet
+    backup_key: bytes = field(repr=False)
     recovery_identity: bytes = field(repr=False)  # empty if the cluster never had diskEncryption; rekey() keeps it
     iso_passphrases: Mapping[str, bytes] = field(repr=False)  # by node
     update_keys: Mapping[str, bytes] = field(repr=False)  # by profiles.update_owner(); rekey() keeps them
@@ -205,7 +205,7 @@ class _Record:
 
     cluster: str
     revisions: list[str]
-    minted: str  # when the store was generated; the name is a key in the files of existing stores
+    minted: str  # when the store was generated
     keyType: str
     authoritiesEnd: str
     files: dict[str, str]  # path in the store -> SHA-256 in hex
@@ -562,7 +562,7 @@ def _secrets(cluster: Cluster, contents: _Contents) -> Secrets:
         chain=chain,
         keys=state,
         previous=previous,
-        backup_key=files.get(_BACKUP, b""),
+        backup_key=files[_BACKUP],
         recovery_identity=files.get(_RECOVERY, b""),
         iso_passphrases={Path(name).parent.name: data for name, data in files.items() if name.endswith(_PASSPHRASE)},
         update_keys={Path(name).stem: data for name, data in files.items() if name.startswith("update/")},
