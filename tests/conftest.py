@@ -38,6 +38,8 @@ from tests.support.needs import programs_required, require
 
 ROOT = Path(__file__).parent.parent
 os.environ["PATH"] = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"  # missing in an ordinary user's PATH
+# The sections of a lock file that any cluster can use.
+PINS = ("charts", "checksums", "components", "debian", "definitions", "images", "os", "packages", "runtime", "tags")
 REMEMBERED = ROOT / "build" / "tests" / "components.lock"
 LARGE_FILE = 10 << 20  # bytes; a copy of a baked project links to files above this size
 # Files with tests of real components that take longest. They start in this order, so that none is left for the end.
@@ -185,7 +187,8 @@ class Project:
 
     def remember(self, cluster: str) -> None:
         """Add the versions of the cached components to a cluster's lock file, so that doit uses them."""
-        lock_file.copy_pins(StateFile(REMEMBERED), self.lock(cluster))
+        remembered = StateFile(REMEMBERED)
+        self.lock(cluster).update({section: remembered.section(section) for section in PINS})
 
     def share_choices(self, cluster: str, sections: Iterable[str] = ("debian", "os", "packages", "runtime")) -> None:
         """Add sections of a built cluster's lock file to those that remember() copies.

@@ -13,7 +13,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
@@ -137,7 +137,7 @@ def power_on(lab: Lab) -> tuple[Times, Mapping[str, float]]:
         for machine in lab.machines.values():
             machine.power_on()
         seen = watch.wait(node_names(lab))
-        work = cgroups.cpu_time(lab.folder.name)
+        work = cpu_time(lab.folder.name)
     checks.wait_installed(lab, 60 * MINUTES)
     journals = [journal(machine) for machine in lab.machines.values()]
     return Times(seen[-1][1] - started, work), steps_of(started, journals, seen)
@@ -188,11 +188,11 @@ def with_kubeadm(lab: Lab, built: Path) -> Times:
     measure.sync_pending()
     with watching(lab, certificate) as watch:
         started = time.time()
-        earlier_work = cgroups.cpu_time(lab.folder.name)
+        earlier_work = cpu_time(lab.folder.name)
         for machine in everyone:
             machine.power_on()
         ready = watch.wait(node_names(lab))[-1][1]
-        return Times(ready - started, cgroups.cpu_time(lab.folder.name) - earlier_work)
+        return Times(ready - started, cpu_time(lab.folder.name) - earlier_work)
 
 
 def switch_on_empty(machine: Machine) -> None:
@@ -302,3 +302,12 @@ def markdown(
     ]
     notes = [f"Medians of {rounds} rounds; {build_host}.", "", *(f"- {line}" for line in work), ""]
     return "\n".join([*table.rows(goals), "", *notes, *head, *lines]) + "\n"
+
+
+def cpu_time(run: str) -> float:
+    """Return the CPU time of all the run's machines in seconds, including machines that have ended."""
+    for folder in cgroups.folders(run):
+        with suppress(FileNotFoundError):  # cgroup v1 has no such file
+            words = (folder / "cpu.stat").read_text().split()
+            return int(words[words.index("usage_usec") + 1]) / 1e6
+    return 0.0

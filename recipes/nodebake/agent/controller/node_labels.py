@@ -18,6 +18,7 @@ from typing import NoReturn
 
 from nodebake.protocol.types import Json
 
+from ..kube.as_node import is_ready
 from ..kube.client import MERGE, Api, ApiError
 from ..kube.informer import Informer
 from ..kube.resources import NODES, ROLE
@@ -50,10 +51,10 @@ class CachedNode:
 
 def cache_node(item: Json) -> CachedNode:
     metadata = item["metadata"]
-    conditions = item.get("status", {}).get("conditions") or ()
-    ready = any(condition["type"] == "Ready" and condition["status"] == "True" for condition in conditions)
     taints = item.get("spec", {}).get("taints") or ()
-    return CachedNode(metadata["uid"], metadata["creationTimestamp"], ready, metadata.get("labels", {}), taints)
+    return CachedNode(
+        metadata["uid"], metadata["creationTimestamp"], is_ready(item), metadata.get("labels", {}), taints
+    )
 
 
 def label_patch(current: Mapping[str, str], wanted: Mapping[str, str]) -> dict[str, str | None]:

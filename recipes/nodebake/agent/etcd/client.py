@@ -217,16 +217,16 @@ class Etcd:
     def read_prefix(self, prefix: str, **options: Any) -> dict[str, str]:
         """Return the rest of each key that has this prefix -> its value. `options` are fields of a RangeRequest."""
         end = prefix[:-1] + chr(ord(prefix[-1]) + 1)
-        entries = self.call("kv/range", {"key": _encode(prefix), "range_end": _encode(end), **options}).get("kvs", ())
+        entries = self.call("kv/range", {"key": encode(prefix), "range_end": encode(end), **options}).get("kvs", ())
         return {_decode(entry["key"]).removeprefix(prefix): _decode(entry.get("value", "")) for entry in entries}
 
     def put(self, key: str, value: str) -> None:
         """Store a value."""
-        self.call("kv/put", {"key": _encode(key), "value": _encode(value)})
+        self.call("kv/put", {"key": encode(key), "value": encode(value)})
 
     def delete(self, key: str) -> None:
         """Delete a key, if it exists."""
-        self.call("kv/deleterange", {"key": _encode(key)})
+        self.call("kv/deleterange", {"key": encode(key)})
 
     def members(self) -> list[Member]:
         """Return all members, with the state of those that answer."""
@@ -258,7 +258,8 @@ class Etcd:
         return [alarm["memberID"] for alarm in alarms if alarm["alarm"] == NO_SPACE]
 
 
-def _encode(text: str) -> str:
+def encode(text: str) -> str:
+    """Return a key or value as etcd's JSON gateway expects it."""
     return base64.b64encode(text.encode()).decode()
 
 

@@ -17,7 +17,7 @@ from nodebake.protocol.generation import Generation
 from nodebake.protocol.rotation import Keys, RotationStep
 from nodebake.protocol.versions import Versions
 
-from .client import Etcd, EtcdError
+from .client import Etcd, EtcdError, encode
 
 _HEAD = "/nodebake/generation"  # compressed, because the facts of 5,000 machines approach etcd's limit for a value
 _FINISHED = "/nodebake/finished"
@@ -69,9 +69,9 @@ def record_installation(etcd: Etcd, name: str, installed: Finished, control_plan
         installed: The state from its ISO, or from `nodebake apply`.
         control_planes: Names of all control planes in that state.
     """
-    value = _encode(json.dumps(installed.generation))
+    value = encode(json.dumps(installed.generation))
     if _get(etcd, _INSTALLED_BY_HAND + name).get("value") != value:
-        etcd.call("kv/put", {"key": _encode(_INSTALLED_BY_HAND + name), "value": value})
+        etcd.call("kv/put", {"key": encode(_INSTALLED_BY_HAND + name), "value": value})
     if all(_get(etcd, _INSTALLED_BY_HAND + other).get("value") == value for other in control_planes):
         record(etcd, installed)
 
@@ -92,16 +92,12 @@ def swap_head(etcd: Etcd, head: Head, revision: str) -> bool:
 
 
 def _swap(etcd: Etcd, key: str, value: bytes, revision: str) -> bool:
-    unchanged = {"key": _encode(key), "target": "MOD", "mod_revision": revision}
-    put = {"request_put": {"key": _encode(key), "value": base64.b64encode(value).decode()}}
+    unchanged = {"key": encode(key), "target": "MOD", "mod_revision": revision}
+    put = {"request_put": {"key": encode(key), "value": base64.b64encode(value).decode()}}
     return bool(etcd.call("kv/txn", {"compare": [unchanged], "success": [put]}).get("succeeded"))
 
 
 def _get(etcd: Etcd, key: str) -> dict[str, Any]:
     """Return an entry, or {}. The read is linearizable, so a member that is cut off cannot give an old answer."""
-    entries = etcd.call("kv/range", {"key": _encode(key)}, seconds=_TIMEOUT_S).get("kvs", ())
+    entries = etcd.call("kv/range", {"key": encode(key)}, seconds=_TIMEOUT_S).get("kvs", ())
     return dict(entries[0]) if entries else {}
-
-
-def _encode(text: str) -> str:
-    return base64.b64encode(text.encode()).decode()

@@ -18,7 +18,7 @@ TIMEOUT_S = 3.0
 
 def is_ready(item: Json) -> bool:
     """Return whether a Node or a Pod has the condition Ready."""
-    conditions = item["status"].get("conditions", ())
+    conditions = item.get("status", {}).get("conditions") or ()
     return any(condition["type"] == "Ready" and condition["status"] == "True" for condition in conditions)
 
 

@@ -50,15 +50,6 @@ def create(run: str, machine: str) -> list[Path]:
     return groups
 
 
-def cpu_time(run: str) -> float:
-    """Return the CPU time of all the run's machines in seconds, including machines that have ended."""
-    for folder in folders(run):
-        with suppress(FileNotFoundError):  # cgroup v1 has no such file
-            words = (folder / "cpu.stat").read_text().split()
-            return int(words[words.index("usage_usec") + 1]) / 1e6
-    return 0.0
-
-
 def remove(run: str) -> None:
     """End all processes in the run's groups, and remove the groups.
 

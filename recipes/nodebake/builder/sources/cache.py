@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from nodebake.builder.util.atomic import disk_errors
+from nodebake.builder.util.atomic import disk_errors, fsync
 from nodebake.builder.util.hashing import hash_file, remember, sha256_of
 
 STALE = 2 * 86400.0  # seconds; older temporary files belong to runs that were killed
@@ -61,9 +61,9 @@ class Cache:
                 temp.unlink()
                 return self.add(copy, hash_file(copy))
         temp.chmod(0o644)
-        _sync(temp)
+        fsync(temp)
         temp.replace(path)
-        _sync(path.parent)
+        fsync(path.parent)
         remember(path.stat(), sha256)
         return path
 
@@ -108,14 +108,6 @@ class Cache:
             self._cleaned = True
             _remove_stale(folder)
         return folder
-
-
-def _sync(path: Path) -> None:
-    handle = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)
 
 
 def _remove_stale(folder: Path) -> None:

@@ -12,15 +12,7 @@ from pathlib import Path
 from nodebake.builder.tasks import ownership
 from nodebake.builder.util.statefile import StateFile
 
-# The sections that any cluster can use.
-PINS = ("charts", "checksums", "components", "debian", "definitions", "images", "os", "packages", "runtime", "tags")
-
 
 def beside(cluster_file: Path) -> StateFile:
     """Return the lock file of a cluster file: fra1.lock for fra1.yaml. The file need not exist."""
     return StateFile(ownership.beside(cluster_file, ".lock"), mode=0o644)
-
-
-def copy_pins(source: StateFile, target: StateFile) -> None:
-    """Copy the versions and digests from one file to another."""
-    target.update({section: source.section(section) for section in PINS})

@@ -83,7 +83,7 @@ def _write_beside(target: Path, mode: int, defer_sync: bool) -> Iterator[IO[byte
     if defer_sync:
         _unsynced.append(target)
     else:
-        _sync(target.parent)
+        fsync(target.parent)
 
 
 def pending_syncs() -> list[Path]:
@@ -107,10 +107,11 @@ def sync(targets: Sequence[Path]) -> None:
     else:
         for path in dict.fromkeys([*targets, *(target.parent for target in targets)]):
             with suppress(FileNotFoundError):
-                _sync(path)
+                fsync(path)
 
 
-def _sync(path: Path) -> None:
+def fsync(path: Path) -> None:
+    """Write a file or a folder to the disk."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
