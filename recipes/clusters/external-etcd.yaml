@@ -1,11 +1,14 @@
 # Three machines for etcd, two control planes, two load balancers that share a virtual IP address, and workers with
 # bonded network cards, a VLAN and local disks.
+apiVersion: nodebake/v1
 name: external-etcd
-installBy: 12w
-etcd: external
-loadBalancer: nodes
-virtualIP: 10.20.0.10
-controlPlaneEndpoint: api.example.internal:6443
+media:
+  installBy: 12w
+kubernetes:
+  etcd: {topology: external}
+  loadBalancer: nodes
+  virtualIP: 10.20.0.10
+  controlPlaneEndpoint: api.example.internal:6443
 machineNetwork:
   subnet: 10.20.0.0/24
   gateway: 10.20.0.1
@@ -26,11 +29,13 @@ pools:
     role: worker
     count: 4
     firstAddress: 10.20.0.41
-    links: [{name: eno1}, {name: eno2}]
-    bond: 802.3ad
-    vlan: 20
+    machineNetwork:
+      links: [{name: eno1}, {name: eno2}]
+      bond: 802.3ad
+      vlan: 20
     labels: {topology.kubernetes.io/zone: hall-1, example.internal/rack: r07}
     storage: nvme
     volumes:
       - {name: data, path: /srv/data, size: 500Gi}
-storageClasses: [local-nvme]
+addons:
+  storageClasses: [local-nvme]

@@ -1,5 +1,6 @@
 # Three control planes, which also run etcd, and three workers. Each worker has a load balancer for the API servers.
 # recipes/docs/reference/cluster-file.md explains every key.
+apiVersion: nodebake/v1
 name: ha
 machineNetwork:
   subnet: 192.168.10.0/24
@@ -13,5 +14,6 @@ nodes:
   - {name: worker-2, role: worker, address: 192.168.10.22, mac: "52:54:00:00:10:16"}
   - {name: worker-3, role: worker, address: 192.168.10.23, mac: "52:54:00:00:10:17"}
 # Accounts for logging in to the machines. Write your public key here.
-# users:
-#   - {name: admin, sshAuthorizedKeys: ["ssh-ed25519 AAAA... admin@example"]}
+# access:
+#   machineUsers:
+#     - {name: admin, sshAuthorizedKeys: ["ssh-ed25519 AAAA... admin@example"]}

@@ -1,7 +1,10 @@
 # 5 control planes and 5,000 workers with thin media: one control plane gets payloads.iso, and serves the others.
+apiVersion: nodebake/v1
 name: large
-media: thin
-maxPods: 100
+media:
+  type: thin
+kubelet:
+  maxPods: 100
 networking:
   podSubnet: 10.128.0.0/11  # 8,192 networks of /24, one for each node
   serviceSubnet: 10.96.0.0/16

@@ -11,6 +11,7 @@ from statistics import median
 from tests.bench import measure
 from tests.bench.boot import NO_ADDONS
 from tests.conftest import ROOT, copy_project
+from tests.support.cluster_files import merged
 
 ROUNDS = 3
 
@@ -28,7 +29,7 @@ def main(build_host: str) -> None:
         sample = file.read_text()
         project.doit()  # fills the caches
         for lines in [*seconds] * ROUNDS:
-            file.write_text(sample + lines)
+            file.write_text(merged(sample, lines))
             shutil.rmtree(build)
             measure.sync_pending()
             started = time.monotonic()

@@ -33,10 +33,12 @@ from tests.bench.measure import Goal, Times
 from tests.conftest import ROOT, Project, copy_project
 from tests.lab import checks, workload
 from tests.lab.scenario import MESSAGES
+from tests.support.cluster_files import merged
 
 # File of tests/lab/clusters -> its title, and the goal as a multiple of kubeadm's time
 CLUSTERS = {"single": ("one machine", 0.85), "ha": ("3 + 3 machines at once", 1)}
-NO_ADDONS = "networkPolicy: false\nmetrics: false\nlocalStorage: false\n"  # kubeadm's cluster has none either
+# kubeadm's cluster has none either.
+NO_ADDONS = "addons: {networkPolicy: false, metricsServer: false, localStorage: false}"
 MINUTES = 10  # time limit for a cluster
 # Step -> the first words of the message in the machine's journal that ends it, which is that of the next step.
 _STEPS = ("cloud-init", "medium", "verify", "identity", "payload", "machine", "place", "system")
@@ -103,7 +105,7 @@ def main(rounds: int, build_host: str) -> None:
 
 def measured(project: Project, name: str, rounds: int) -> Boots:
     file = project.clusters / f"{name}.yaml"
-    file.write_text((ROOT / "tests" / "lab" / "clusters" / file.name).read_text() + NO_ADDONS)
+    file.write_text(merged((ROOT / "tests" / "lab" / "clusters" / file.name).read_text(), NO_ADDONS))
     project.remember(name)
     project.doit(f"cluster={file}")
     cluster = validation.load(file, now=datetime.now(UTC))

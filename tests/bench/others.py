@@ -23,6 +23,7 @@ from tests.bench import images, measure, scale, table
 from tests.bench.measure import Goal, Run
 from tests.conftest import ROOT, Project, copy_project
 from tests.support import samples
+from tests.support.cluster_files import edit
 
 BY_HAND = Path(__file__).parent / "by_hand"
 # Programs that the scripts run, each with its Debian package
@@ -80,8 +81,7 @@ def in_turns(commands: dict[str, tuple[list[str], Path]], cwd: Path, rounds: int
 
 
 def artifacts(project: Project, rounds: int) -> tuple[list[Goal], list[str]]:
-    with (project.clusters / "ha.yaml").open("a") as file:
-        file.write("operatingSystem: none\n")  # the scripts' ISOs have none either
+    edit(project.clusters / "ha.yaml", "operatingSystem: {type: none}")  # the scripts' ISOs have none either
     project.remember("ha")
     project.doit()
     build = project.root / "build" / "ha"

@@ -17,6 +17,7 @@ from pathlib import Path
 from tests.bench import measure, table
 from tests.bench.measure import Goal, Run
 from tests.conftest import ROOT, Project, copy_project
+from tests.support.cluster_files import edit
 
 SIZES = (50, 500, 5_000)  # workers
 LARGEST = SIZES[-1]
@@ -87,7 +88,7 @@ def replace_a_worker(project: Project) -> Run:
 def full_media(project: Project) -> Goal:
     """Compare node tarballs and seeds that contain their payload with `cat` of the same bytes into as many files."""
     file = cluster_file(project, FULL)
-    file.write_text(file.read_text().replace("media: thin", "media: full\noperatingSystem: none"))
+    edit(file, "media: {type: full}", "operatingSystem: {type: none}")
     build = project.root / "build" / file.stem
     shutil.rmtree(build)
     project.doit(f"cluster={file}", "payload")

@@ -75,7 +75,7 @@ def measure_changes(lab: Lab, project: Project) -> list[str]:
     new_worker = update(lab, project, NEW_WORKER)
     lab.wait(lambda: bootstrap_tokens(lab) - tokens, 60, "the cluster has the new worker's token")
 
-    setting = update(lab, project, "maxPods: 90")
+    setting = update(lab, project, "kubelet: {maxPods: 90}")
     for node in lab.cluster.kubelets:
         checks.wait_max_pods(lab, node.name, 90)
 

@@ -40,6 +40,7 @@ from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
 from nodebake.protocol.generation import Generation, Lineage
 from tests.conftest import Project, copy_project
+from tests.support.cluster_files import merged
 from tests.support.needs import require, unavailable
 from tests.support.samples import SSH_KEY
 
@@ -62,11 +63,10 @@ THIN = {
     # and without the operating system.
     "external-etcd": None,
     "single": """
+apiVersion: nodebake/v1
 name: single
-installBy: 30d
-media: thin
-sshHostKeys: baked
-users: [{name: admin, sshAuthorizedKeys: ["%(key)s"]}]
+media: {installBy: 30d, type: thin}
+access: {sshHostKeys: baked, machineUsers: [{name: admin, sshAuthorizedKeys: ["%(key)s"]}]}
 images: [app.tar]
 registries:
   - {host: "registry.example.internal:5000", ca: ca.pem, username: puller, passwordFile: puller.password}
@@ -108,8 +108,8 @@ def thin(baked: Project, module_path: Path) -> Thin:
     shutil.copy(certificate, project.clusters / "ca.pem")
     for name, text in THIN.items():
         if text is None:
-            text = thin_media.file(name).read_text().replace("count: 4", "count: 1") + "media: thin\n"
-            text += "operatingSystem: none\n"
+            text = thin_media.file(name).read_text().replace("count: 4", "count: 1")
+            text = merged(text, "media: {type: thin}", "operatingSystem: {type: none}")
         thin_media.file(name).write_text(text % {"key": SSH_KEY} if "%(" in text else text)
         project.remember(name)
         project.doit(f"cluster=recipes/clusters/{name}.yaml")

@@ -64,7 +64,7 @@ def test_upstream_charts_pass(chart: str, count: int, image: str, expected: list
     images, warnings = check(tmp_path, upstream.file(f"charts/{chart}.tgz"))
     assert image in images and len(images) == count, list(images)
     assert len(warnings) == len(expected) and all(text in "".join(warnings) for text in expected), warnings
-    assert all(line.startswith(f"{tmp_path}/c.yaml:6:14: ") for line in warnings)
+    assert all(line.startswith(f"{tmp_path}/c.yaml:7:14: ") for line in warnings)
 
 
 def test_objects_and_later_charts_can_use_the_definitions_and_the_namespace_of_a_chart(tmp_path: Path) -> None:
@@ -121,7 +121,7 @@ def test_two_releases_may_share_a_hook_but_no_other_object(tmp_path: Path) -> No
     hook = package(tmp_path / "hook.tgz", job("j", "app:1", "helm.sh/hook: pre-install"))
     check(tmp_path, hook, hook)
     archive = package(tmp_path / "a.tgz", job("j", "app:1"))
-    with pytest.raises(BakeError, match=r"app/j is also in \S+/c\.yaml:6:14"):
+    with pytest.raises(BakeError, match=r"app/j is also in \S+/c\.yaml:7:14"):
         check(tmp_path, archive, archive)
 
 
@@ -130,7 +130,7 @@ MISTAKES = {
     "Job j is not valid": job("j", "app:1").replace("restartPolicy", "restartPolcy"),
     "is not the name of an image": job("j", "app name:1"),
     "nothing creates the Namespace other": job("j, namespace: other", "app:1"),
-    "the add-on metrics installs metrics-server too": (
+    "the add-on metricsServer installs metrics-server too": (
         "apiVersion: apiregistration.k8s.io/v1\nkind: APIService\nmetadata: {name: v1beta1.metrics.k8s.io}"
     ),
 }
@@ -141,7 +141,7 @@ def test_a_mistake_is_reported_at_the_charts_entry(problem: str, tmp_path: Path)
     with pytest.raises(BakeError) as caught:
         check(tmp_path, package(tmp_path / "a.tgz", MISTAKES[problem]))
     message, remedy = str(caught.value).splitlines()
-    assert message.startswith(f"{tmp_path}/c.yaml:6:14: cannot ") and problem in message and remedy.startswith("  -> ")
+    assert message.startswith(f"{tmp_path}/c.yaml:7:14: cannot ") and problem in message and remedy.startswith("  -> ")
 
 
 def publish_helm(project: Project, mirror: Path) -> None:
@@ -171,7 +171,7 @@ def test_doit_builds_a_cluster_with_a_chart(warm_cache: None, tmp_path: Path) ->
     image = "ghcr.io/stefanprodan/podinfo:6.9.2"
     project.doit(cluster, "charts", f"mirror={mirror}")
     output = project.doit(cluster, "images", f"mirror={mirror}", fails=True).stdout
-    assert f"charts.yaml:6:14: cannot pull {image} for the release default/web" in output
+    assert f"charts.yaml:7:14: cannot pull {image} for the release default/web" in output
     digest = publish_image(mirror, image)
     project.doit(cluster, "images", f"mirror={mirror}")
     project.doit(cluster)

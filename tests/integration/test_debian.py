@@ -464,7 +464,7 @@ def test_errors_say_that_the_mirror_or_the_archive_keys_are_missing(
 ) -> None:
     with pytest.raises(BakeError, match="cannot find a Debian mirror") as error:
         packages.obtain(["haproxy"], "amd64", samples.ha(), world.build_host())
-    assert error.value.remedy and "`debianMirror:`" in error.value.remedy
+    assert error.value.remedy and "`downloads.debianMirror`" in error.value.remedy
     monkeypatch.setattr(apt, "KEYRINGS", (world.tmp / "none.gpg",))
     with pytest.raises(BakeError, match="archive keys") as error:
         world.obtain("haproxy")

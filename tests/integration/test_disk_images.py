@@ -14,7 +14,7 @@ import pytest
 from nodebake.builder.sources.records import read_fetched
 from nodebake.protocol import disk_layout, os_image
 from tests.conftest import copy_project
-from tests.support.cluster_files import SMALL
+from tests.support.cluster_files import SMALL, merged
 from tests.support.doit_runs import BuildHost, add_cluster, edited, sha256, tasks_in
 
 pytestmark = [pytest.mark.built, pytest.mark.needs("sgdisk", "sfdisk", "mcopy", "fsck.vfat", "bsdtar")]
@@ -101,9 +101,11 @@ def test_machines_share_no_uuid(small: BuildHost) -> None:
     assert len({table[offset : offset + 16] for table in tables for offset in offsets}) == 6
 
 
-@pytest.mark.parametrize("line", ["operatingSystem: none", "diskEncryption: true", "isoPassphrase: true"])
+@pytest.mark.parametrize(
+    "line", ["operatingSystem: {type: none}", "operatingSystem: {diskEncryption: true}", "media: {isoPassphrase: true}"]
+)
 def test_an_impossible_disk_image_is_refused_before_the_build(small: BuildHost, line: str) -> None:
-    with edited(small.file, lambda text: f"{text}{line}\n"):
+    with edited(small.file, lambda text: merged(text, line)):
         output = small.doit("disk:control-1", fails=True)
     assert re.search(f"cannot build disk images: .*{line.partition(':')[0]}", output)
     assert tasks_in(output) == set()

@@ -16,7 +16,7 @@ import pytest
 from nodebake.builder.credentials.profiles import PROFILES
 from nodebake.builder.sources.components import load_components
 from tests.conftest import Project, copy_project
-from tests.support.cluster_files import SMALL
+from tests.support.cluster_files import SMALL, merged
 from tests.support.doit_runs import (
     KINDS,
     BuildHost,
@@ -430,7 +430,7 @@ def test_a_changed_etcd_unit_rebuilds_only_control_planes(editing: BuildHost) ->
 
 
 def test_a_new_host_key_changes_known_hosts(editing: BuildHost) -> None:
-    editing.file.write_text(f"{SMALL}sshHostKeys: baked\n")
+    editing.file.write_text(merged(SMALL, "access: {sshHostKeys: baked}"))
     editing.doit("admin")
     before = (editing.build / "known_hosts").read_text().splitlines()
     editing.doit("rekey", "worker-1")

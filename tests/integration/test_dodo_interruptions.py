@@ -27,18 +27,19 @@ from tests.support.doit_runs import (
 )
 
 APART = """\
+apiVersion: nodebake/v1
 name: apart
-operatingSystem: none
-loadBalancer: nodes
-virtualIP: 192.168.10.9
+operatingSystem: {type: none}
+kubernetes: {loadBalancer: nodes, virtualIP: 192.168.10.9}
 machineNetwork: {subnet: 192.168.10.0/24, interface: eth0}
 nodes:
   - {name: balancer-1, role: load-balancer, address: 192.168.10.31}
   - {name: control-1, role: control-plane, address: 192.168.10.11}
 """
 MANY = """\
+apiVersion: nodebake/v1
 name: many
-media: thin
+media: {type: thin}
 machineNetwork: {subnet: 192.168.10.0/24, interface: eth0}
 nodes:
   - {name: control-1, role: control-plane, address: 192.168.10.11}

@@ -33,32 +33,35 @@ def entry(name: str, address_key: str, number: int) -> dict[str, Any]:
         "name": name,
         "role": "worker",
         address_key: f"192.168.10.{number}",
-        "routes": [{**ROUTE, "to": "10.51.0.0/16"}],
-        "files": [{"path": "/etc/b", "source": "a"}],
-        "disks": [{"device": "/dev/b", "mountPoint": "/srv/b"}],
+        "machineNetwork": {"routes": [{**ROUTE, "to": "10.51.0.0/16"}]},
+        "operatingSystem": {
+            "files": [{"path": "/etc/b", "source": "a"}],
+            "disks": [{"device": "/dev/b", "mountPoint": "/srv/b"}],
+        },
         "volumes": [{"name": "v", "path": "/srv/v", "size": "1Gi", "storageClass": "a"}],
         "extraNetworks": [extra],
     }
 
 
 BASE = {
+    "apiVersion": schema.API_VERSION,
     "name": "c",
     "machineNetwork": {"subnet": "192.168.10.0/24", "interface": "eno1", "routes": [ROUTE]},
     "nodes": [entry("w", "address", 21), {"name": "p", "role": "control-plane", "address": "192.168.10.11"}],
-    "pools": [{**entry("pool", "firstAddress", 31), "count": 1, "media": "thin"}],
-    "users": [{"name": "ops", "sshAuthorizedKeys": [samples.SSH_KEY]}],
+    "pools": [{**entry("pool", "firstAddress", 31), "count": 1, "media": {"type": "thin"}}],
+    "access": {"machineUsers": [{"name": "ops", "sshAuthorizedKeys": [samples.SSH_KEY]}]},
     "registries": [{"host": "192.168.10.5", "username": "u", "passwordFile": "a"}],
-    "storageClasses": ["a", "b"],
+    "addons": {"storageClasses": ["a", "b"]},
     "extraObjects": [{"path": "a.yaml"}],
     "helmCharts": [{"name": "a", "chart": "1.0.0.tgz"}],
     "images": [{"image": "registry.example.internal/a:1"}],
-    **SYSTEM,
+    "operatingSystem": SYSTEM,
 }
 JWT = {"issuer": {"url": "https://a.example", "audiences": ["a"]}, "claimMappings": {"username": {"claim": "sub"}}}
 # The end of a key's path -> its new value. The longest end counts.
 VALUES: dict[str, Any] = {
     "address": "192.168.10.22",
-    "admins": ["other"],
+    "clusterAdmins": ["other"],
     "approval": "group",
     "arch": "arm64",
     "authentication": {"jwt": [JWT]},
@@ -95,17 +98,17 @@ VALUES: dict[str, Any] = {
     "kernelModules": ["nvme_tcp"],
     "kubelet.config": {"eventBurst": 9},
     "kubeProxy.config": {"nftables": {"syncPeriod": "29s"}},
-    "kubernetesVersion": "v1.37.0",
+    "kubernetes.version": "v1.37.0",
     "labels": {"rack": "a"},
     "loadBalancer": "external",
     "localStorage": False,
     "mac": "52:54:00:00:10:ab",
     "macs": ["52:54:00:00:10:ab"],
     "maxPods": 50,
-    "media": "thin",
-    "metrics": False,
+    "media.type": "thin",
+    "metricsServer": False,
     "mirrors": ["https://192.168.10.5"],
-    "monitoringNamespace": "monitoring",
+    "monitoring.namespace": "monitoring",
     "mountPoint": "/srv/c",
     "mtu": 9000,
     "name": "other",
@@ -115,14 +118,14 @@ VALUES: dict[str, Any] = {
     "nodeCIDRMaskSize": 25,
     "nodes.denied": True,
     "ntp": ["192.168.10.2"],
-    "operatingSystem": "none",
+    "operatingSystem.type": "none",
     "passwordFile": "b",
     "passwordHash": f"$6$salt${'a' * 86}",
     "payloadServer": "http://192.168.10.2",
     "permissions": "0600",
     "podNetwork": "none",
     "podSubnet": "10.245.0.0/16",
-    "pools.media": "full",
+    "pools.media.type": "full",
     "repo": "https://b.example.internal",
     "restart": ["cron"],
     "role": "control-plane",
@@ -157,7 +160,7 @@ VALUES: dict[str, Any] = {
 # Key -> other changes, which are made before and after the change
 CONDITIONS: dict[str, dict[str, Any]] = {
     "machineNetwork.bond": {"machineNetwork.links": [{"name": "eno1"}]},
-    "loadBalancer": {"controlPlaneEndpoint": "192.168.10.9"},
+    "kubernetes.loadBalancer": {"kubernetes.controlPlaneEndpoint": "192.168.10.9"},
     **{
         f"helmCharts.{key}": {
             "helmCharts": [{"name": "a", "chart": "a", "repo": "https://a.example.internal", "version": "1.0.0"}]
@@ -166,7 +169,7 @@ CONDITIONS: dict[str, dict[str, Any]] = {
     },
     **{
         f"{owner}.links.{key}": {f"{owner}.links": [{"name": "eno1"}]}
-        for owner in ("machineNetwork", "nodes", "pools")
+        for owner in ("machineNetwork", "nodes.machineNetwork", "pools.machineNetwork")
         for key in ("name", "mac")
     },
     **{
@@ -179,21 +182,22 @@ CONDITIONS: dict[str, dict[str, Any]] = {
 }
 # Keys that are not changed here, with the reason
 EXEMPT = {
+    "apiVersion": "has only one value",
     "name": "another name is another cluster: see tests/unit/builder/tasks/test_ownership.py",
-    "etcd.topology": "needs other machines too: see tests/unit/builder/checks/test_changes.py",
+    "kubernetes.etcd.topology": "needs other machines too: see tests/unit/builder/checks/test_changes.py",
     "machineNetwork.links.mac": "is never valid",
-    "pools.links.mac": "is never valid",
+    "pools.machineNetwork.links.mac": "is never valid",
     "nodes.extraNetworks.firstAddress": "is never valid",
     "pools.extraNetworks.address": "is never valid",
-    "packages": "only concerns the build host",
-    "debianSecurityMirror": "only concerns the build host",
-    "debianMirror": "only concerns the build host",
-    "installBy": "only concerns new keys",
-    "isoPassphrase": "only concerns ISOs: see tests/integration/test_iso_passphrase.py",
-    "keyType": "only concerns new keys",
-    "validity.ca": "only concerns new keys",
+    "downloads.debianVersions": "only concerns the build host",
+    "downloads.debianSecurityMirror": "only concerns the build host",
+    "downloads.debianMirror": "only concerns the build host",
+    "media.installBy": "only concerns new keys",
+    "media.isoPassphrase": "only concerns ISOs: see tests/integration/test_iso_passphrase.py",
+    "certificates.keyType": "only concerns new keys",
+    "certificates.validity.ca": "only concerns new keys",
     **{
-        f"{owner}installDisk.{key}": "only concerns new installations: see tests/unit/installer/test_settings.py"
+        f"{owner}operatingSystem.installDisk.{key}": "only concerns new installations: see tests/unit/installer"
         for owner in ("", "nodes.", "pools.")
         for key in ("path", "serial", "smallest", "minSize", "wipe")
     },

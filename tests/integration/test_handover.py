@@ -241,7 +241,7 @@ def test_verify_knows_every_file_of_a_real_build(complete: doit_runs.BuildHost) 
 def test_files_that_are_out_of_date_leave_the_list(editing: doit_runs.BuildHost) -> None:
     before = listed(editing.build)
     first_bundle = (editing.build / "update-1.iso").read_bytes()
-    editing.file.write_text(SMALL.rpartition("  - ")[0] + "maxPods: 90\n")
+    editing.file.write_text(SMALL.rpartition("  - ")[0] + "kubelet: {maxPods: 90}\n")
     assert "Not listed until you run doit: control-1." in editing.doit("node:worker-1")
     assert artifacts_of("worker-1") < listed(editing.build) < before - artifacts_of("control-1")
     assert "update-2.iso" in editing.doit("update")

@@ -46,10 +46,14 @@ Loc = tuple[str | int, ...]
 
 # Each text occurs only once, and in no other file of a machine.
 SHARED: dict[str, Any] = {
+    "apiVersion": "nodebake/v1",
     "name": "q-cluster",
-    "networking": {"dnsDomain": "q-domain.test"},
-    "controlPlaneEndpoint": "q-endpoint.test:7443",
-    "apiServer": {"certSANs": ["q-san.test"]},
+    "networking": {"dnsDomain": "q-domain.test", "dnsUpstream": ["192.168.10.252:5353"]},
+    "kubernetes": {
+        "controlPlaneEndpoint": "q-endpoint.test:7443",
+        "apiServer": {"certSANs": ["q-san.test"]},
+        "virtualIP": "192.168.10.251",
+    },
     "machineNetwork": {
         "subnet": "192.168.10.0/24",
         "gateway": "192.168.10.254",
@@ -57,15 +61,14 @@ SHARED: dict[str, Any] = {
         "search": ["q-search.test"],
         "ntp": ["q-time.test"],
     },
-    "dnsUpstream": ["192.168.10.252:5353"],
-    "virtualIP": "192.168.10.251",
-    "payloadServer": "http://q-payloads.test:8080/q",
-    "debianMirror": "http://q-debian.test/debian",
-    "debianSecurityMirror": "http://q-security.test/debian",
-    "storageClasses": ["q-class"],
-    "localStorage": "/srv/q-claims",
-    "monitoringNamespace": "q-monitoring",
-    "users": [{"name": "q_user", "sshAuthorizedKeys": [samples.SSH_KEY]}],
+    "media": {"payloadServer": "http://q-payloads.test:8080/q"},
+    "downloads": {
+        "debianMirror": "http://q-debian.test/debian",
+        "debianSecurityMirror": "http://q-security.test/debian",
+    },
+    "addons": {"storageClasses": ["q-class"], "localStorage": "/srv/q-claims"},
+    "monitoring": {"namespace": "q-monitoring"},
+    "access": {"machineUsers": [{"name": "q_user", "sshAuthorizedKeys": [samples.SSH_KEY]}]},
     "registries": [
         {
             "host": "q-registry.test:5000",
@@ -84,18 +87,20 @@ SHARED: dict[str, Any] = {
             "address": "192.168.10.11",
             "extraAddresses": ["10.30.0.11/24"],
             "mac": "52:54:00:00:10:0b",
-            "interface": "q-card",
+            "machineNetwork": {"interface": "q-card"},
             "serial": "Q-SERIAL",
         },
         {
             "name": "q-worker",
             "role": "worker",
-            "media": "thin",
+            "media": {"type": "thin"},
             "denied": True,
             "address": "192.168.10.21",
-            "links": [{"name": "q-link", "mac": "52:54:00:00:10:15"}, {"name": "q-other"}],
-            "bond": "802.3ad",
-            "vlan": 7,
+            "machineNetwork": {
+                "links": [{"name": "q-link", "mac": "52:54:00:00:10:15"}, {"name": "q-other"}],
+                "bond": "802.3ad",
+                "vlan": 7,
+            },
             "labels": {"q-label.test/q-key": "q-value"},
             "taints": ["q-taint=q-tainted:NoSchedule"],
             "storage": "q-storage",
@@ -115,12 +120,16 @@ SHARED: dict[str, Any] = {
 }
 BALANCED = {
     **SHARED,
-    "loadBalancer": "nodes",
-    "etcd": "external",
+    "kubernetes": {**SHARED["kubernetes"], "loadBalancer": "nodes", "etcd": {"topology": "external"}},
     "nodes": [
         *SHARED["nodes"],
-        {"name": "q-member", "role": "etcd", "address": "192.168.10.41", "interface": "q-nic"},
-        {"name": "q-balancer", "role": "load-balancer", "address": "192.168.10.51", "interface": "q-eth"},
+        {"name": "q-member", "role": "etcd", "address": "192.168.10.41", "machineNetwork": {"interface": "q-nic"}},
+        {
+            "name": "q-balancer",
+            "role": "load-balancer",
+            "address": "192.168.10.51",
+            "machineNetwork": {"interface": "q-eth"},
+        },
     ],
 }
 CLUSTERS = {"shared": SHARED, "balanced": BALANCED}
@@ -468,7 +477,7 @@ ADDRESSES = (
     "subnet",
     "virtualIP",
 )
-CHOICES = ("bond", "count", "denied", "etcd", "loadBalancer", "media", "role", "vlan")
+CHOICES = ("bond", "count", "denied", "loadBalancer", "role", "topology", "type", "vlan")
 FILES = ("ca", "extraObjects", "passwordFile")
 
 
@@ -514,9 +523,9 @@ def expected(loc: Loc, new: str, before: Harmless, after: Cluster) -> dict[str, 
             result[path] for path in result if path.endswith("10-node.conf") and "q-taint" in str(result[path])
         ]
         kubelet["registerWithTaints"] = [{"key": word, **({"value": value} if value else {}), "effect": effect}]
-    if key == "interface" and set(new) & set("*?") and "mac" not in at(before.tree, loc[:-1]):
-        result[f"{loc[-2]} network-config"][0]["ethernets"]["nic0"]["match"] = {"name": new}
-        result[f"{loc[-2]} /etc/nodebake/network.json"]["network"]["ethernets"]["nic0"]["match"] = {"name": new}
+    if key == "interface" and set(new) & set("*?") and "mac" not in at(before.tree, loc[:2]):
+        result[f"{loc[1]} network-config"][0]["ethernets"]["nic0"]["match"] = {"name": new}
+        result[f"{loc[1]} /etc/nodebake/network.json"]["network"]["ethernets"]["nic0"]["match"] = {"name": new}
     if key == "mirrors" and re.search("/v2(/|$)", new):
         for path in result:
             if path.endswith("/hosts.toml"):
@@ -581,11 +590,11 @@ def test_any_text_in_a_field(name: str, loc: Loc, harmless: dict[str, Harmless])
 FIELDS: tuple[Loc, ...] = (
     ("name",),
     ("networking", "dnsDomain"),
-    ("storageClasses", 0),
-    ("users", 0, "name"),
+    ("addons", "storageClasses", 0),
+    ("access", "machineUsers", 0, "name"),
     ("nodes", 0, "name"),
     ("machineNetwork", "search", 0),
-    ("nodes", 0, "interface"),
+    ("nodes", 0, "machineNetwork", "interface"),
     ("nodes", 0, "serial"),
     ("nodes", 1, "storage"),
     ("nodes", 1, "labels", "q-label.test/q-key"),

@@ -29,6 +29,7 @@ from nodebake.protocol.errors import AgentError
 from nodebake.protocol.rotation import KINDS
 from tests.support import artifacts, cluster_files, samples
 from tests.support.build_host import FILE, NOW, Host
+from tests.support.cluster_files import merged
 
 SEED = bytes(range(32))
 
@@ -37,7 +38,11 @@ SEED = bytes(range(32))
 def build(tmp_path: Path) -> Build:
     host = Host(tmp_path)
     worker = "  - {name: worker-1, role: worker, address: 192.168.10.21}\n"
-    return host.create_build(host.file("c.yaml", f"{FILE}{worker}diskEncryption: true\nisoPassphrase: true\n"))
+    return host.create_build(
+        host.file(
+            "c.yaml", merged(FILE + worker, "operatingSystem: {diskEncryption: true}\nmedia: {isoPassphrase: true}")
+        )
+    )
 
 
 @pytest.mark.parametrize("size", [0, 65536, 65537])
@@ -151,12 +156,15 @@ def test_no_machine_may_have_these_secrets(build: Build) -> None:
             build.audit.seed({"valid-for": secret}, build.cluster.nodes[0])
 
 
-@pytest.mark.parametrize("key", ["diskEncryption", "isoPassphrase"])
-def test_encryption_needs_the_installer(tmp_path: Path, key: str) -> None:
-    [(line, _, problem, _)] = cluster_files.errors(tmp_path, f"{FILE}{key}: true\noperatingSystem: none\n")
-    assert line == 6 and f"cannot use {key}" in problem
+@pytest.mark.parametrize(("group", "key"), [("operatingSystem", "diskEncryption"), ("media", "isoPassphrase")])
+def test_encryption_needs_the_installer(tmp_path: Path, group: str, key: str) -> None:
+    text = merged(FILE, f"{group}: {{{key}: true}}", "operatingSystem: {type: none}")
+    [(line, _, problem, _)] = cluster_files.errors(tmp_path, text)
+    assert line == 7 and f"cannot use {key}" in problem
 
 
 def test_data_disks_are_reported_as_not_encrypted(tmp_path: Path) -> None:
-    text = FILE + "diskEncryption: true\ndisks: [{device: /dev/disk/by-id/b, mountPoint: /srv/data}]\n"
+    text = (
+        FILE + "operatingSystem: {diskEncryption: true, disks: [{device: /dev/disk/by-id/b, mountPoint: /srv/data}]}\n"
+    )
     assert "does not encrypt the disks for /srv/data" in str(cluster_files.load(tmp_path, text).warnings)

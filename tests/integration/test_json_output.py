@@ -29,8 +29,8 @@ def test_an_invalid_cluster_file_is_reported_as_json(host: BuildHost) -> None:
     host.file.write_text(f"{FILE}maxPod: 90\n")
     code, document = host.json("validate")
     [error] = document["errors"]
-    assert (code, error["where"], error["line"], error["column"]) == (3, str(host.file), 6, 1)
-    assert "maxPod" in error["problem"] and "Did you mean maxPods?" in error["remedy"]
+    assert (code, error["where"], error["line"], error["column"]) == (3, str(host.file), 7, 1)
+    assert "maxPod" in error["problem"] and "Did you mean kubelet.maxPods?" in error["remedy"]
 
 
 def test_info_describes_a_machine_without_keys(host: BuildHost) -> None:

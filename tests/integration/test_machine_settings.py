@@ -12,22 +12,24 @@ from tests.support.certificates import private_ca
 from tests.support.doit_runs import last_bundle
 
 TEXT = f"""\
+apiVersion: nodebake/v1
 name: c
 machineNetwork: {{subnet: 192.168.10.0/24, interface: eno1, routes: [{{to: 10.50.0.0/16, via: 192.168.10.254}}]}}
-metrics: false
-localStorage: false
-operatingSystem: none
-users: [{{name: ops, sshAuthorizedKeys: ["{samples.SSH_KEY}"], passwordHash: "$6$salt${"a" * 86}"}}]
-sysctls: {{net.core.rmem_max: 67108864}}
-kernelModules: [nvme_tcp]
-trustedCAs: [ca.pem]
+addons: {{metricsServer: false, localStorage: false}}
+operatingSystem:
+  type: none
+  sysctls: {{net.core.rmem_max: 67108864}}
+  kernelModules: [nvme_tcp]
+  trustedCAs: [ca.pem]
+access: {{machineUsers: [{{name: ops, sshAuthorizedKeys: ["{samples.SSH_KEY}"], passwordHash: "$6$salt${"a" * 86}"}}]}}
 nodes:
   - name: only
     role: control-plane
     address: 192.168.10.11
-    files: [{{path: /etc/containerd/conf.d/gpu.toml, source: gpu.toml, restart: [containerd]}}]
+    operatingSystem:
+      files: [{{path: /etc/containerd/conf.d/gpu.toml, source: gpu.toml, restart: [containerd]}}]
+      disks: [{{device: /dev/nvme1n1, mountPoint: /srv/my-data}}]
     extraNetworks: [{{subnet: 10.30.0.0/24, address: 10.30.0.21, interface: ens2, mtu: 9000}}]
-    disks: [{{device: /dev/nvme1n1, mountPoint: /srv/my-data}}]
 """
 
 
@@ -50,4 +52,5 @@ def test_the_settings_are_built_compared_and_updated(tmp_path: Path) -> None:
     assert tarball.stat().st_mtime_ns != built
     assert last_bundle(project.root / "build/c").stat().st_size < 2e6
     file.write_text(TEXT.replace("eno1", "eno2"))
-    assert "c.yaml:2:54: cannot change links of only" in project.doit(f"cluster={file}", fails=True).stdout
+    output = project.doit(f"cluster={file}", fails=True).stdout
+    assert "c.yaml:3:54: cannot change machineNetwork.links of only" in output

@@ -15,19 +15,19 @@ from nodebake.builder.util.errors import BakeError
 from tests.conftest import copy_project
 from tests.support import plane
 from tests.support.build_host import FILE, Host
-from tests.support.cluster_files import cluster, errors, load, node
+from tests.support.cluster_files import cluster, errors, load, merged, node
 from tests.support.layout import on_loopback
 from tests.support.rendered import texts
 
 PLANE = "cp-1.fra1.example.internal"
 WORKER = "gpu-1.fra1.example.internal"
 TEXT = f"""\
+apiVersion: nodebake/v1
 name: c
 machineNetwork: {{subnet: 192.168.10.0/24, interface: eno1}}
-apiServer: {{certSANs: [127.0.0.1]}}
-sshHostKeys: baked
-metrics: false
-localStorage: false
+kubernetes: {{apiServer: {{certSANs: [127.0.0.1]}}}}
+access: {{sshHostKeys: baked}}
+addons: {{metricsServer: false, localStorage: false}}
 nodes:
   - {{name: {PLANE}, role: control-plane, address: 192.168.10.11}}
   - {{name: {WORKER}, role: worker, address: 192.168.10.21, labels: {{node-role.kubernetes.io/gpu: "", rack: a}}}}
@@ -83,16 +83,18 @@ def test_names_with_dots_are_built_compared_and_verified(tmp_path: Path) -> None
     """The cluster has no kube-proxy, so that the closure check sees such a payload too."""
     project = copy_project(tmp_path)
     file = project.clusters / "c.yaml"
-    file.write_text(f"{TEXT}kubeProxy: false\n")
+    file.write_text(merged(TEXT, "kubernetes: {kubeProxy: false}"))
     project.remember("c")
     project.doit(f"cluster={file}")
     project.doit(f"cluster={file}", "verify", f"build/c/seeds/{PLANE}.iso", f"build/c/nodes/{WORKER}.tar")
-    file.write_text(f"{TEXT}kubeProxy: false\nkubelet: {{config: {{eventBurst: 9}}}}\n")
+    file.write_text(merged(TEXT, "kubernetes: {kubeProxy: false}\nkubelet: {config: {eventBurst: 9}}"))
     output = project.doit(f"cluster={file}", "diff").stdout
     assert WORKER in output and "restarts kubelet" in output
     project.doit(f"cluster={file}", "update")
     file.write_text(TEXT)
-    assert "cannot change kubeProxy of a running cluster" in project.doit(f"cluster={file}", fails=True).stdout
+    assert (
+        "cannot change kubernetes.kubeProxy of a running cluster" in project.doit(f"cluster={file}", fails=True).stdout
+    )
 
 
 def test_a_control_plane_has_only_names_for_which_it_can_issue_a_certificate(tmp_path: Path) -> None:
@@ -104,5 +106,5 @@ def test_a_control_plane_has_only_names_for_which_it_can_issue_a_certificate(tmp
     assert issue(authority, f"system:node:{'a' * 52}", "system:nodes", build.now, build.now)
     with pytest.raises(ValueError, match="64"):
         issue(authority, f"system:node:{'a' * 53}", "system:nodes", build.now, build.now)
-    with pytest.raises(BakeError, match=r"ha.yaml:5:\d+: .* too long for the certificate of a control plane"):
+    with pytest.raises(BakeError, match=r"ha.yaml:6:\d+: .* too long for the certificate of a control plane"):
         host.create_build(host.file("ha.yaml", FILE.replace("control-1", "a" * 53)))

@@ -85,8 +85,8 @@ def test_each_package_is_locked_and_in_the_bill_of_materials(baked: Project, sys
 
 def test_an_unknown_extra_package_is_reported_at_its_key(rebaking: Project) -> None:
     file = rebaking.clusters / "ha.yaml"
-    file.write_text("extraPackages: [nvme-clii]\n" + file.read_text())
-    assert re.search(r"ha.yaml:1:1: .*Unable to locate package nvme-clii", rebaking.doit("os", fails=True).stdout)
+    file.write_text("operatingSystem: {extraPackages: [nvme-clii]}\n" + file.read_text())
+    assert re.search(r"ha.yaml:1:19: .*Unable to locate package nvme-clii", rebaking.doit("os", fails=True).stdout)
 
 
 def test_the_lock_file_cannot_replace_a_payloads_libraries(baked: Project, system: OsImage, tmp_path: Path) -> None:

@@ -12,12 +12,14 @@ import pyrage
 import pytest
 
 from tests.conftest import copy_project
+from tests.support.cluster_files import merged
 from tests.support.doit_runs import BuildHost, add_cluster, edited, sha256, tasks_in
 
 pytestmark = pytest.mark.built
 SITE = """\
+apiVersion: nodebake/v1
 name: site
-media: thin
+media: {type: thin}
 machineNetwork: {subnet: 192.168.10.0/24, interface: eno1}
 nodes:
   - {name: control-1, role: control-plane, address: 192.168.10.11}
@@ -78,10 +80,10 @@ def test_a_clone_builds_the_same_bytes_and_follows_its_lock_file(operator: Opera
 def test_diff_works_in_a_clone_without_a_cache(operator: Operator, runner: BuildHost) -> None:
     (runner.project.root / "build/downloads").unlink()
     assert runner.doit("diff", operator.key) == "No machine changes.\n"
-    runner.file.write_text(f"{SITE}maxPods: 90\n")
+    runner.file.write_text(merged(SITE, "kubelet: {maxPods: 90}"))
     output = runner.doit("diff", operator.key)
     assert "  ~ /etc/kubernetes/kubelet.yaml\n" in output and "restarts kubelet" in output
-    with edited(operator.host.file, lambda text: f"{text}maxPods: 90\n"):
+    with edited(operator.host.file, lambda text: merged(text, "kubelet: {maxPods: 90}")):
         assert operator.host.doit("diff", operator.key) == output
     assert git(runner.project.clusters, "status", "--porcelain") == " M site.yaml\n"
 
@@ -89,7 +91,7 @@ def test_diff_works_in_a_clone_without_a_cache(operator: Operator, runner: Build
 def test_diff_has_json_and_exit_codes(operator: Operator, runner: BuildHost) -> None:
     code, document = runner.json("diff", "--exit-code", operator.key)
     assert (code, document["changed"]) == (0, False)
-    runner.file.write_text(f"{SITE.replace('worker-1', 'worker-2')}maxPods: 90\n")
+    runner.file.write_text(merged(SITE.replace("worker-1", "worker-2"), "kubelet: {maxPods: 90}"))
     code, document = runner.json("diff", "--exit-code", operator.key)
     groups = {group["status"]: group for group in document["groups"]}
     assert (code, document["changed"], document["errors"]) == (1, True, [])
@@ -118,14 +120,14 @@ def test_validate_works_in_a_clone_without_key_cache_and_network(runner: BuildHo
     if subprocess.run(["unshare", "-rn", "true"], capture_output=True).returncode:
         pytest.skip("this build host does not allow network namespaces")
     done = subprocess.run(command, cwd=runner.project.root, capture_output=True, text=True)
-    assert done.returncode == 3 and "cannot change dnsDomain" in done.stderr
+    assert done.returncode == 3 and "cannot change networking.dnsDomain" in done.stderr
     rows = {" ".join(line.split()) for line in done.stdout.splitlines()}
     assert {"passed objects", "failed changes of a running cluster"} <= rows
 
 
 def test_diff_remembers_the_machines_that_a_build_has_left_out(operator: Operator, tmp_path: Path) -> None:
     host = BuildHost(operator.host.project.clone(tmp_path / "copy"), "site")
-    host.file.write_text(f"{SITE}maxPods: 90\n")
+    host.file.write_text(merged(SITE, "kubelet: {maxPods: 90}"))
     host.doit("node:worker-1", operator.key)
     output = host.doit("diff", operator.key)
     assert output.startswith("control-1:\n") and output.endswith("Unchanged: worker-1\n")
@@ -146,9 +148,9 @@ def test_the_lock_file_has_the_pins_and_no_path_of_the_build_host(operator: Oper
 
 
 def test_validate_checks_settings_with_the_cached_programs_or_names_them(runner: BuildHost) -> None:
-    runner.file.write_text(f"{SITE}apiServer: {{extraArgs: {{service-node-port-rnage: 30000-32000}}}}\n")
+    runner.file.write_text(merged(SITE, "kubernetes: {apiServer: {extraArgs: {service-node-port-rnage: 30000-32000}}}"))
     code, document = runner.json("validate")
     [error] = document["errors"]
-    assert (code, error["line"]) == (3, 7) and "Did you mean service-node-port-range?" in error["remedy"]
+    assert (code, error["line"]) == (3, 8) and "Did you mean service-node-port-range?" in error["remedy"]
     (runner.project.root / "build/downloads").unlink()
     assert "skipped  settings (not in the cache: kube-apiserver)\n" in runner.doit("validate")

@@ -30,13 +30,11 @@ from tests.support.secret_values import PASSWORD, forms, values
 
 pytestmark = pytest.mark.built
 CLUSTER = f"""\
+apiVersion: nodebake/v1
 name: canary
-etcd: external
-media: thin
-loadBalancer: nodes
-virtualIP: 192.168.10.9
-sshHostKeys: baked
-users: [{{name: admin, sshAuthorizedKeys: ["{SSH_KEY}"]}}]
+kubernetes: {{etcd: {{topology: external}}, loadBalancer: nodes, virtualIP: 192.168.10.9}}
+media: {{type: thin}}
+access: {{sshHostKeys: baked, machineUsers: [{{name: admin, sshAuthorizedKeys: ["{SSH_KEY}"]}}]}}
 extraObjects: [objects.yaml]
 registries: [{{host: registry.example, username: robot, passwordFile: password}}]
 machineNetwork: {{subnet: 192.168.10.0/24, interface: eth0}}

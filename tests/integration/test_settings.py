@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 import urllib.error
@@ -22,23 +23,26 @@ from tests.support.cluster_files import cluster, load
 from tests.support.layout import on_loopback, reserve_network
 
 VALID = """\
-apiServer:
-  extraArgs:
-    service-node-port-range: 30000-32000
-    enable-admission-plugins: AlwaysPullImages
-    runtime-config: api/beta=true
-    goaway-chance: 0.01
-    logging-format: json
-  authentication:
-    jwt:
-      - issuer: {url: "https://sso.example.internal/realms/k8s", audiences: [kubernetes]}
-        claimMappings: {username: {claim: email, prefix: "oidc:"}}
-controllerManager:
-  extraArgs: {bind-address: 0.0.0.0, controllers: -ttl, node-monitor-grace-period: 30s}
-scheduler:
-  extraArgs: {v: 2, leader-elect-lease-duration: 60s, leader-elect-renew-deadline: 40s}
-etcd:
-  extraArgs: {heartbeat-interval: 500, election-timeout: 5000, log-level: error, log-format: console}
+kubernetes:
+  apiServer:
+    extraArgs:
+      service-node-port-range: 30000-32000
+      enable-admission-plugins: AlwaysPullImages
+      runtime-config: api/beta=true
+      goaway-chance: 0.01
+      logging-format: json
+    authentication:
+      jwt:
+        - issuer: {url: "https://sso.example.internal/realms/k8s", audiences: [kubernetes]}
+          claimMappings: {username: {claim: email, prefix: "oidc:"}}
+  controllerManager:
+    extraArgs: {bind-address: 0.0.0.0, controllers: -ttl, node-monitor-grace-period: 30s}
+  scheduler:
+    extraArgs: {v: 2, leader-elect-lease-duration: 60s, leader-elect-renew-deadline: 40s}
+  etcd:
+    extraArgs: {heartbeat-interval: 500, election-timeout: 5000, log-level: error, log-format: console}
+  kubeProxy:
+    config: {nftables: {minSyncPeriod: 5s}, metricsBindAddress: "0.0.0.0:10249", healthzBindAddress: 0.0.0.0}
 kubelet:
   config:
     serializeImagePulls: false
@@ -47,8 +51,6 @@ kubelet:
     imageGCLowThresholdPercent: 50
     evictionHard: {memory.available: 1Gi}
     logging: {format: json}
-kubeProxy:
-  config: {nftables: {minSyncPeriod: 5s}, metricsBindAddress: "0.0.0.0:10249", healthzBindAddress: 0.0.0.0}
 """
 # A text in VALID, its replacement, the text at which the error points, and a part of the error
 MISTAKES = [
@@ -109,8 +111,9 @@ def test_valid_settings_are_accepted(binaries: Path, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("old", "new", "place", "expected"), MISTAKES, ids=[item[1] for item in MISTAKES])
 def test_a_mistake_has_its_place(binaries: Path, tmp_path: Path, old: str, new: str, place: str, expected: str) -> None:
-    sections = VALID.replace("\n", "\0").replace("\0 ", "\n ").split("\0")
-    [section] = [f"{section}\n" for section in sections if old in section]
+    groups = [group.partition("\n") for group in re.split(r"(?m)^(?=\w)", VALID)]
+    sections = [f"{name}\n{program}" for name, _, body in groups for program in re.split(r"(?m)^(?=  \w)", body)]
+    [section] = [section for section in sections if old in section]
     [error] = check(binaries, tmp_path, cluster(section.replace(old, new)))
     assert expected in str(error)
     assert text_at(error).startswith(place), error
@@ -128,7 +131,7 @@ def test_all_mistakes_are_reported_once_where_they_are_written(binaries: Path, t
 
 
 def test_a_program_that_does_not_work_accepts_nothing(binaries: Path, tmp_path: Path) -> None:
-    loaded = load(tmp_path, cluster("scheduler: {extraArgs: {v: 2}}"))
+    loaded = load(tmp_path, cluster("kubernetes: {scheduler: {extraArgs: {v: 2}}}"))
     with pytest.raises(BakeError, match="cannot check the settings with kube-scheduler"):
         settings.check(loaded, {"kube-scheduler": binaries / "etcdctl"}, tmp_path)
 
@@ -139,7 +142,7 @@ def test_doit_checks_the_settings_of_machines_with_another_architecture(tmp_path
     (project.clusters / "c.yaml").write_text(cluster("arch: arm64", VALID.replace("serialize", "serialise")))
     project.remember("c")
     output = project.doit("cluster=recipes/clusters/c.yaml", "_settings", fails=True).stdout
-    assert "c.yaml:28:5: the configuration of kubelet has no field serialiseImagePulls" in output
+    assert "c.yaml:31:5: the configuration of kubelet has no field serialiseImagePulls" in output
     assert "Did you mean serializeImagePulls?" in output
 
 
@@ -152,7 +155,7 @@ def test_a_build_puts_settings_into_node_files_and_stops_at_a_mistake(rebaking: 
     assert "Did you mean service-node-port-range?" in rebaking.doit(fails=True).stdout
     assert {path: path.stat().st_mtime_ns for path in built} == built
     authenticator = json.dumps(oidc.Issuer("192.168.10.2").authenticator())
-    file.write_text(original + VALID.replace("    jwt:\n", f"    jwt:\n      - {authenticator}\n"))
+    file.write_text(original + VALID.replace("    jwt:\n", f"    jwt:\n        - {authenticator}\n"))
     rebaking.doit()
     assert [path for path, time in built.items() if path.stat().st_mtime_ns != time] == [seed]
 
@@ -188,7 +191,9 @@ def test_a_user_logs_in_with_a_token_of_an_issuer_with_a_private_ca(binaries: Pa
     untrusted = oidc.Issuer(f"{network}.2")
     other_ca = oidc.Issuer(untrusted.address)
     api_server = {"authentication": {"jwt": [issuer.authenticator(), other_ca.authenticator()]}}
-    text = cluster(f"apiServer: {json.dumps(api_server)}", "etcd: {extraArgs: {quota-backend-bytes: 123456789}}")
+    text = cluster(
+        f"kubernetes: {{apiServer: {json.dumps(api_server)}, etcd: {{extraArgs: {{quota-backend-bytes: 123456789}}}}}}"
+    )
     assert check(binaries, tmp_path, text) == []
     machines = on_loopback(replace(samples.single(), settings=load(tmp_path, text).settings))
     with (

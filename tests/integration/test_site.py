@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import REMEMBERED, ROOT, copy_project
+from tests.support.cluster_files import edit
 from tests.support.doit_runs import sha256, tasks_in
 from tests.support.environments import locked_environment
 
@@ -59,8 +60,7 @@ class Installation:
         """Create a site whose cluster uses the cached components, but takes programs out of Debian's packages again."""
         self.run(self.home, "doit", "new", name, *SETTINGS)
         site = self.home / name
-        with (site / f"{name}.yaml").open("a") as file:
-            file.write("media: thin\n")  # saves gigabytes
+        edit(site / f"{name}.yaml", "media: {type: thin}")  # saves gigabytes
         pins = json.loads(REMEMBERED.read_text()) | {"cluster": {}, "runtime": {}}
         (site / f"{name}.lock").write_text(json.dumps(pins))
         return site

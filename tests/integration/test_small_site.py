@@ -19,21 +19,24 @@ from tests.support.build_host import Host
 from tests.support.certificates import private_ca
 
 CLUSTER_FILE = """\
+apiVersion: nodebake/v1
 name: fra1
-kubernetesVersion: v1.36.8
-virtualIP: 10.20.0.10
-controlPlaneEndpoint: api.fra1.example.internal:6443
-apiServer:
-  certSANs: [api.fra1.example.internal, 127.0.0.1]
-  extraArgs: {service-node-port-range: 30000-32000}
-  authentication:
-    jwt:
-      - issuer: {url: "https://sso.example.internal/realms/k8s", audiences: [kubernetes]}
-        claimMappings: {username: {claim: email, prefix: "oidc:"}}
+kubernetes:
+  version: v1.36.8
+  virtualIP: 10.20.0.10
+  controlPlaneEndpoint: api.fra1.example.internal:6443
+  apiServer:
+    certSANs: [api.fra1.example.internal, 127.0.0.1]
+    extraArgs: {service-node-port-range: 30000-32000}
+    authentication:
+      jwt:
+        - issuer: {url: "https://sso.example.internal/realms/k8s", audiences: [kubernetes]}
+          claimMappings: {username: {claim: email, prefix: "oidc:"}}
 kubelet: {config: {serializeImagePulls: false}}
-trustedCAs: [corp-ca.pem]
-sysctls: {net.core.rmem_max: "67108864"}
-kernelModules: [nvme_tcp]
+operatingSystem:
+  trustedCAs: [corp-ca.pem]
+  sysctls: {net.core.rmem_max: "67108864"}
+  kernelModules: [nvme_tcp]
 helmCharts:
   - {name: shop, chart: charts/shop-1.4.0.tgz, namespace: shop, valuesFile: values/shop.yaml}
 machineNetwork:
@@ -45,8 +48,9 @@ machineNetwork:
   bond: 802.3ad
   vlan: 20
   routes: [{to: 10.50.0.0/16, via: 10.20.0.254}]
-users:
-  - {name: ops, sshAuthorizedKeys: ["SSH_KEY"]}
+access:
+  machineUsers:
+    - {name: ops, sshAuthorizedKeys: ["SSH_KEY"]}
 nodes:
   - {name: cp-1.fra1.example.internal, role: control-plane, address: 10.20.0.11, serial: S001}
   - {name: cp-2.fra1.example.internal, role: control-plane, address: 10.20.0.12, serial: S002}
@@ -58,7 +62,8 @@ pools:
     firstAddress: 10.20.0.21
     labels: {topology.kubernetes.io/zone: hall-1, node-role.kubernetes.io/worker: ""}
     extraNetworks: [{subnet: 10.30.0.0/24, firstAddress: 10.30.0.21, interface: ens2, mtu: 9000}]
-    disks: [{device: /dev/disk/by-path/pci-0000:3b:00.0-nvme-1, filesystem: ext4, mountPoint: /srv/data}]
+    operatingSystem:
+      disks: [{device: /dev/disk/by-path/pci-0000:3b:00.0-nvme-1, filesystem: ext4, mountPoint: /srv/data}]
     volumes: [{name: data, path: /srv/data, size: 900Gi}]
   - name: gpu
     role: worker
@@ -66,8 +71,9 @@ pools:
     firstAddress: 10.20.0.31
     labels: {node-role.kubernetes.io/gpu: ""}
     taints: ["nvidia.com/gpu=present:NoSchedule"]
-    files: [{path: /etc/containerd/conf.d/gpu.toml, source: files/gpu.toml, restart: [containerd]}]
-storageClasses: [local-nvme]
+    operatingSystem:
+      files: [{path: /etc/containerd/conf.d/gpu.toml, source: files/gpu.toml, restart: [containerd]}]
+addons: {storageClasses: [local-nvme]}
 """
 GPU_RUNTIME = "[plugins.'io.containerd.cri.v1.runtime'.containerd.runtimes.nvidia]\n"
 Machines = dict[str, dict[str, str]]  # name of a machine -> path -> text of its node file

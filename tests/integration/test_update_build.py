@@ -14,6 +14,7 @@ import pytest
 from nodebake.agent.update.bundle import Bundle
 from nodebake.protocol.update_round import UpdateRound
 from tests.conftest import Project, copy_project
+from tests.support.cluster_files import edit
 from tests.support.doit_runs import last_bundle
 
 OS_FILES = ["os-amd64/initrd.img", "os-amd64/os.img", "os-amd64/vmlinuz"]
@@ -25,7 +26,7 @@ def test_diff_names_machines_and_files_and_changes_no_secret(rebaking: Project) 
     assert rebaking.doit("diff").stdout == "No machine changes.\n"
     earlier = shutil.copy(file, file.with_name("earlier.yaml"))
     record = (store / "cluster.json").read_bytes()
-    file.write_text(file.read_text() + "denied: [worker-3]\nadmins: [alice]\n")
+    edit(file, "access: {denied: [worker-3], clusterAdmins: [alice]}")
     output = rebaking.doit("diff").stdout
     assert output.splitlines()[:5] == [
         "changed machines: worker-3 (worker -> worker, denied)",
@@ -54,7 +55,7 @@ def test_a_small_change_is_a_small_update(rebaking: Project) -> None:
     images = sorted((rebaking.root / "build/ha/payloads").glob("*.img"))
     built = [image.stat().st_mtime_ns for image in images]
     for old, new, expected in (
-        ("nodes:\n", "maxPods: 90\nnodes:\n", {"restarts kubelet"}),
+        ("nodes:\n", "kubelet: {maxPods: 90}\nnodes:\n", {"restarts kubelet"}),
         ("nodes:\n", f"extraObjects: [objects.yaml]\nnodes:\n{worker}", {"restarts nothing"}),
     ):
         file.write_text(file.read_text().replace(old, new))
@@ -85,7 +86,7 @@ def test_an_update_has_the_operating_system_once_after_each_change(rebaking: Pro
             return bundle.manifest
 
     file = rebaking.clusters / "ha.yaml"
-    file.write_text(file.read_text() + "extraPackages: [tree]\n")
+    edit(file, "operatingSystem: {extraPackages: [tree]}")
     output = rebaking.doit("diff").stdout
     assert "+ operating system: package tree" in output and "reboot: yes" in output and "drain: no" not in output
     assert bundle_payloads(rebaking) == OS_FILES
@@ -103,7 +104,7 @@ def test_an_update_has_the_operating_system_once_after_each_change(rebaking: Pro
 def test_an_update_without_a_mirror_says_how_to_do_without(tmp_path: Path) -> None:
     project = copy_project(tmp_path)
     file = project.clusters / "ha.yaml"
-    file.write_text(file.read_text() + "debianMirror: http://localhost:9/debian\n")
+    edit(file, "downloads: {debianMirror: http://localhost:9/debian}")
     done = subprocess.run([*project.command(), "os", "update"], cwd=project.root, capture_output=True, text=True)
     output = done.stdout + done.stderr
     assert done.returncode and "cannot get Debian's updates" in output and "doit update os=locked" in output, output

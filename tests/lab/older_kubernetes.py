@@ -10,5 +10,5 @@ OLD = "v1.36.8"
 
 def bake_at(bake: Baker, version: str) -> None:
     """Bake the cluster `worker` with another version of Kubernetes. The first call compiles that version."""
-    bake.write("worker", f"kubernetesVersion: {version}")
+    bake.write("worker", f"kubernetes: {{version: {version}}}")
     bake.run("worker")

@@ -30,6 +30,7 @@ from tests.conftest import Project, copy_project
 from tests.lab import checks, rootfs, workload
 from tests.lab.checks import Clock, check_cluster, get, items, wait_installed, wait_ready
 from tests.lab.virtual import access
+from tests.support.cluster_files import merged
 
 CLUSTERS = Path(__file__).parent / "clusters"
 BOOT = 300  # timeout in seconds until a cluster of containers is Ready
@@ -87,9 +88,9 @@ class Baker:
         return self.project
 
     def write(self, name: str, *lines: str) -> Path:
-        """Write a cluster file with additional lines into the project, and return its path."""
+        """Write a cluster file with additional keys into the project, and return its path."""
         file = self.project.clusters / f"{name}.yaml"
-        file.write_text("\n".join([(CLUSTERS / file.name).read_text() + access(), *lines, ""]))
+        file.write_text(merged((CLUSTERS / file.name).read_text(), access(), *lines))
         if name not in self._baked:
             self.project.remember(name)
         return file

@@ -69,7 +69,7 @@ def update_the_operating_system(lab: Lab, project: Project) -> None:
     """Bring an image with one more package to all servers. The pod finds the data on its NFS volume again."""
     old_boot = _boot_id(lab)
     old_version = _output(lab.machine(WORKER), f"cat {os_image.VERSION_FILE}")
-    bundle = updates.build(lab, project, "extraPackages: [tree]")
+    bundle = updates.build(lab, project, "operatingSystem: {extraPackages: [tree]}")
     project.share_choices(CLUSTER)
     for machine in lab.machines.values():
         _output(machine, f"test -e {paths.INSTALLED}")

@@ -19,6 +19,7 @@ from tests.lab.checks import apply, get, items
 from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, install, report, run_steps, status, switched_on
 from tests.lab.updates import WHOLE, carry
+from tests.support.cluster_files import edit
 from tests.support.doit_runs import last_bundle
 
 WORKERS = ("worker-1", "worker-2")
@@ -74,7 +75,7 @@ def list_the_addons(operator: Operator) -> None:
     """`nodebake status`, `doit info` and the bill of materials must name the add-ons."""
     lab = operator.lab
     expected = {
-        "metrics": "metrics-server: 1 of 1 pods ready",
+        "metricsServer": "metrics-server: 1 of 1 pods ready",
         "localStorage": "local-path-provisioner: 1 of 1 pods ready",
         "serviceAddresses": "metallb-controller: 1 of 1 pods ready, metallb-speaker: 3 of 3 pods ready",
         "ingress": "traefik: 2 of 2 pods ready",
@@ -159,11 +160,8 @@ def remove_the_addons_and_keep_the_operators_objects(operator: Operator) -> None
     file = lab.cluster.file
     mine = resource("networking.k8s.io/v1", "IngressClass", "traefik", spec=get(lab, "ingressclass", "traefik")["spec"])
     file.with_name("mine.json").write_text(json.dumps(mine))
-    lines = [
-        line for line in file.read_text().splitlines() if not line.startswith(tuple(addon.key for addon in addons.ALL))
-    ]
-    off = ["networkPolicy: false", "metrics: false", "localStorage: false"]
-    file.write_text("\n".join([*lines, *off, "extraObjects: [mine.json]"]))
+    off = "networkPolicy: false, metricsServer: false, localStorage: false, serviceAddresses: [], ingress: false"
+    edit(file, f"addons: {{{off}}}", "extraObjects: [mine.json]")
     kept = ("ingressclass/traefik", "gateway/web", "ingress/web")
     before = [item["metadata"]["uid"] for item in items(lab, *kept)]
     operator.project.doit(f"cluster={file}", "update")

@@ -37,6 +37,7 @@ from tests.lab.scenario import (
     wait_settled,
 )
 from tests.lab.updates import change_payloads, copy_tarball, damaged_copy
+from tests.support.cluster_files import merged
 
 CLUSTER = "roles"
 RACK = "example.internal/rack"
@@ -159,8 +160,8 @@ def change_the_cluster(lab: Lab, project: Project) -> None:
     file = lab.cluster.file
     project.doit("rekey", "etcd-1", f"cluster={file}")
     text = file.read_text().replace("storage: nvme\n", f"storage: nvme\n    labels: {{{RACK}: r07}}\n")
-    text = text.replace(f"virtualIP: {lab.cluster.vip}\n", f"virtualIP: {NEW_VIRTUAL_IP}\n")
-    file.write_text(f"{text}maxPods: 90\n")
+    text = text.replace(f"virtualIP: {lab.cluster.vip}", f"virtualIP: {NEW_VIRTUAL_IP}")
+    file.write_text(merged(text, "kubelet: {maxPods: 90}"))
     packages = project.root / "overlays/packages.yaml"
     packages.write_text(packages.read_text().replace("common:\n", "common:\n  tree: [usr/bin/tree]\n"))
 

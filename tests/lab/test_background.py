@@ -24,8 +24,10 @@ from nodebake.builder.lab.machine import wait
 from tests.conftest import Project, copy_project
 from tests.lab import workload
 from tests.lab.outside import Host
+from tests.support.cluster_files import merged
 
 CLUSTER = """\
+apiVersion: nodebake/v1
 name: trial
 machineNetwork: {subnet: 192.168.10.0/24}
 nodes:
@@ -211,7 +213,7 @@ def test_the_image_stands_in_for_a_sites_own_linux(operator: Trial) -> None:
     project = operator.project
     cluster = "cluster=recipes/clusters/own.yaml"
     one_machine = CLUSTER.replace("trial", "own").partition("  - {name: worker-1")[0]
-    (project.clusters / "own.yaml").write_text(f"{one_machine}operatingSystem: none\n")
+    (project.clusters / "own.yaml").write_text(merged(one_machine, "operatingSystem: {type: none}"))
     online = Project(project.root)  # builds may need the host's network
     online.doit("os", operator.cluster)
     project.share_choices("trial")

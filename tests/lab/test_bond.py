@@ -81,7 +81,7 @@ def pull_a_cable(lab: Lab) -> None:
 
 
 def change_the_vlan(lab: Lab) -> None:
-    result = update(lab, "vlan: 20", f"vlan: 21\n    gateway: {GATEWAY}\n    nameservers: [{NAME_SERVER}]")
+    result = update(lab, "vlan: 20", f"vlan: 21\n      gateway: {GATEWAY}\n      nameservers: [{NAME_SERVER}]")
     assert result.returncode == 0, result.stdout + result.stderr
     check_changed_network(lab)
 

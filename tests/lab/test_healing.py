@@ -9,6 +9,7 @@ from nodebake.builder.lab.machine import Machine
 from tests.lab import benchmark, checks, workload
 from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, etcdctl, install, power_on, run_steps, switched_on
+from tests.support.cluster_files import edit
 
 # The checks of etcd's files, which kube-bench expects on the API server's machine.
 ETCD_FILES = ("1.1.7", "1.1.8", "1.1.11", "1.1.12")
@@ -37,7 +38,7 @@ def replace_two_disks_after_install_by(operator: Operator) -> None:
     lab = operator.lab
     checks.apply(lab, *workload.web())
     file = lab.cluster.file
-    file.write_text(f"{file.read_text()}installBy: {date.today() - timedelta(days=2)}\n")
+    edit(file, f"media: {{installBy: {date.today() - timedelta(days=2)}}}")
     assert "installBy has passed" in operator.project.doit(f"cluster={file}").stdout
     checks.wait_pods(lab, "app=web", 1)
     containers = checks.web_containers(lab)

@@ -72,7 +72,7 @@ def update(site: Site) -> None:
     containers = web_containers(lab)
     change_payloads(site.project)
     plane = lab.machine("control-1")
-    bundle = carry(plane, build(lab, site.project, "maxPods: 90"))
+    bundle = carry(plane, build(lab, site.project, "kubelet: {maxPods: 90}"))
 
     result = plane.run(f"nodebake update {bundle} --yes --canary=10", check=False, timeout=WHOLE)
 
@@ -91,7 +91,7 @@ def refuse_a_fork(site: Site) -> None:
     folder = lab.cluster.file.parent
     copy_site(lab, folder, lab.folder / "current")
     copy_site(lab, lab.folder / "stale", folder)
-    bundle = build(lab, site.project, "maxPods: 80")
+    bundle = build(lab, site.project, "kubelet: {maxPods: 80}")
     plane = lab.machine("control-3")
 
     assert_refused(plane, f"{carry(plane, bundle)} --yes", "it is a fork")

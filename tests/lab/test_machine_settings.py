@@ -41,12 +41,13 @@ def test_updates_add_and_remove_settings_and_accounts(bake: Baker) -> None:
             }
 
         before = state()
-        text = plain.replace(access(), f'{access()}  - {{name: leaver, sshAuthorizedKeys: ["{key}"]}}\n')
+        text = plain.replace(access(), f'{access()}    - {{name: leaver, sshAuthorizedKeys: ["{key}"]}}\n')
         update(
             text.replace("    storage:", '    labels: {rack: a}\n    taints: ["own:PreferNoSchedule"]\n    storage:'),
-            "files: [{path: /etc/issue, source: issue}, {path: /etc/systemd/system.conf.d/p.conf, source: proxy}]",
-            "sysctls: {net.ipv4.tcp_fin_timeout: 47}",
-            f"trustedCAs: [{authority.name}]",
+            "operatingSystem: {files: [{path: /etc/issue, source: issue},"
+            " {path: /etc/systemd/system.conf.d/p.conf, source: proxy}]}",
+            "operatingSystem: {sysctls: {net.ipv4.tcp_fin_timeout: 47}}",
+            f"operatingSystem: {{trustedCAs: [{authority.name}]}}",
         )
         changed = {"file": "from the cluster file\n", "sysctl": "47\n", "ca": True, "login": "0\n"}
         lab.wait(lambda: state() == {**changed, "label": "a", "taints": ["own"]}, 60, "the settings are in effect")

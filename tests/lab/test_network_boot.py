@@ -30,7 +30,7 @@ def serve(lab: Lab, folder: Path) -> None:
 
 
 def test_ipxe_installs_a_server_and_then_starts_its_disk(bake: Baker, tmp_path: Path) -> None:
-    bake.write("worker", "media: thin")
+    bake.write("worker", "media: {type: thin}")
     bake.run("worker", "boot")
     failures = (*FAILURES, "Nodebake: cannot", "ipxe.org/")  # each error of iPXE has a link
     with alone(bake.project) as server:

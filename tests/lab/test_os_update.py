@@ -59,7 +59,9 @@ class Site:
 
     def bring_other_image(self, *settings: str) -> tuple[str, str]:
         """Give the control plane a bundle whose image differs from the worker's by one package. Return slots()."""
-        settings += ("extraPackages: []" if self.has_tree() else "extraPackages: [tree]",)
+        settings += (
+            "operatingSystem: {extraPackages: []}" if self.has_tree() else "operatingSystem: {extraPackages: [tree]}",
+        )
         if settings != self._bundled_settings:
             updates.carry(self.plane, updates.build(self.lab, self.project, *settings))
             self.project.share_choices(CLUSTER)
@@ -216,7 +218,7 @@ def test_an_update_ends_healthy_after_power_cuts(site: Site) -> None:
 
 def test_one_update_brings_image_boot_loader_and_settings(site: Site) -> None:
     had_tree = site.has_tree()
-    _, new = site.bring_other_image("maxPods: 90")
+    _, new = site.bring_other_image("kubelet: {maxPods: 90}")
     site.worker.run(f"mount {ESP} /mnt && echo '# outdated' >>/mnt/EFI/debian/grub.cfg")
     shim = "/mnt/EFI/BOOT/BOOTX64.EFI"
     checksum = f"$(($(od -An -tu4 -j60 -N4 {shim}) + 88))"  # no signature covers this field

@@ -26,7 +26,8 @@ def test_kube_router_and_a_proxy_in_pods_replace_flannel_and_kube_proxy(bake: Ba
     with switched_on(bake, CLUSTER) as lab:
         run_steps(lab, install, find_only_the_replacements, use_the_network, check_health)
 
-        iso = build(lab, bake.project, "maxPods: 100")  # each node has to start a new pod before the update continues
+        # Each node has to start a new pod before the update continues.
+        iso = build(lab, bake.project, "kubelet: {maxPods: 100}")
         plane = lab.machine("control-1")
         plane.run(f"nodebake update {carry(plane, iso)} --yes", timeout=WHOLE)
         checks.wait_max_pods(lab, "worker-1", 100)

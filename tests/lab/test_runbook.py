@@ -17,8 +17,14 @@ from tests.lab import checks, updates
 from tests.lab.checks import get, items
 from tests.lab.operators import Operator, Procedure
 from tests.lab.scenario import BOOT, Baker, install, members, power_on, run_steps
+from tests.support.cluster_files import merged
 
-HEAD = "name: life\nmachineNetwork: {subnet: 192.168.10.0/24}\nmetrics: false\nlocalStorage: false\n"
+HEAD = """\
+apiVersion: nodebake/v1
+name: life
+machineNetwork: {subnet: 192.168.10.0/24}
+addons: {metricsServer: false, localStorage: false}
+"""
 NUMBERS = {"control-1": 11, "control-2": 12, "control-3": 13, "worker-1": 21, "worker-2": 22}
 
 
@@ -29,7 +35,7 @@ PORTS = (6443, 2379, 2380)
 def write_cluster(file: Path, *names: str, settings: str = "") -> None:
     line = '  - {{name: {0}, role: {1}, address: 192.168.10.{2}, mac: "52:54:00:00:10:{2}"}}\n'
     nodes = [line.format(name, "worker" if "worker" in name else "control-plane", NUMBERS[name]) for name in names]
-    file.write_text(f"{HEAD}{settings}\nnodes:\n{''.join(nodes)}")
+    file.write_text(merged(f"{HEAD}nodes:\n{''.join(nodes)}", settings))
 
 
 @contextmanager
@@ -152,7 +158,7 @@ def deny_one_worker_and_bring_back_the_other(operator: Operator) -> None:
     worker.run(f"cat >{file} && sleep 2 && systemctl --no-block restart kubelet", stdin=expired)
 
     def deny_worker() -> None:
-        write_cluster(lab.cluster.file, "control-1", "worker-1", "worker-2", settings="denied: [worker-2]")
+        write_cluster(lab.cluster.file, "control-1", "worker-1", "worker-2", settings="access: {denied: [worker-2]}")
         operator.project.doit("node:control-1", f"cluster={lab.cluster.file}")  # counts as a generation
 
     page = "bring-back-a-machine-that-was-off-for-months"

@@ -19,11 +19,11 @@ def test_a_user_logs_in_with_oidc_and_an_update_changes_one_setting(bake: Baker)
     }
     bake.write(
         "single",
-        f"apiServer: {json.dumps(api_server)}",
-        "controllerManager: {extraArgs: {node-monitor-grace-period: 55s}}",
-        "etcd: {extraArgs: {max-wals: 6}}",
+        f"kubernetes: {{apiServer: {json.dumps(api_server)}}}",
+        "kubernetes: {controllerManager: {extraArgs: {node-monitor-grace-period: 55s}}}",
+        "kubernetes: {etcd: {extraArgs: {max-wals: 6}}}",
         "kubelet: {config: {serializeImagePulls: false}}",
-        "kubeProxy: {config: {nftables: {syncPeriod: 29s}}}",
+        "kubernetes: {kubeProxy: {config: {nftables: {syncPeriod: 29s}}}}",
     )
     bake.run("single")
     with switched_on(bake, "single") as lab:
@@ -58,7 +58,7 @@ def test_a_user_logs_in_with_oidc_and_an_update_changes_one_setting(bake: Baker)
         machine.wait(lambda: machine.run(f"{kubectl} get pods"), 60, "alice's group can list pods")
 
         daemons = invocations(lab)
-        iso = build(lab, bake.project, "scheduler: {extraArgs: {v: 2}}")
+        iso = build(lab, bake.project, "kubernetes: {scheduler: {extraArgs: {v: 2}}}")
         assert iso.stat().st_size < 2e6
         machine.run(f"nodebake update {carry(machine, iso)} --yes", timeout=WHOLE)
         wait_healthy(machine)

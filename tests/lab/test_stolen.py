@@ -25,6 +25,7 @@ from tests.lab import checks
 from tests.lab.checks import get, items, wait_ready
 from tests.lab.scenario import BOOT, Baker, power_on, report
 from tests.lab.updates import copy_tarball
+from tests.support.cluster_files import edit
 
 CLIENT = "kubernetes.io/kube-apiserver-client-kubelet"
 SERVING = "kubernetes.io/kubelet-serving"
@@ -146,7 +147,7 @@ def test_a_stolen_iso_gives_the_access_of_one_worker_until_it_is_denied(bake: Ba
 
     # The remedy: one line in the cluster file, and a new artifact for each control plane.
     file = project.clusters / "stolen.yaml"
-    file.write_text(file.read_text() + "denied: [worker-1]\n")
+    edit(file, "access: {denied: [worker-1]}")
     project.doit(f"cluster={file}")
     control = lab.machine("control")
     folder = copy_tarball(control, lab.build / "nodes" / "control.tar")

@@ -97,7 +97,7 @@ def change_a_setting(operator: Operator) -> None:
     lab = operator.lab
     machine = lab.machine("only")
     daemons = invocations(lab)
-    iso = build(lab, operator.project, "maxPods: 80")
+    iso = build(lab, operator.project, "kubelet: {maxPods: 80}")
     assert iso.stat().st_size < 2e6
 
     output = machine.run(f"nodebake update {carry(machine, iso)} --yes", timeout=WHOLE).stdout
@@ -115,7 +115,7 @@ def update_and_roll_back(operator: Operator) -> None:
     machine = lab.machine("only")
     before = releases(lab)
     workload.archive(operator.project.clusters / "new.tar", "lab.local/new:1")
-    bundle = carry(machine, build(lab, operator.project, "maxPods: 90", "images: [busybox.tar, new.tar]"))
+    bundle = carry(machine, build(lab, operator.project, "kubelet: {maxPods: 90}", "images: [busybox.tar, new.tar]"))
     from_device = f'device=$(losetup -rf --show {bundle}); nodebake update "$device" --dry-run; losetup -d "$device"'
     assert "The checks have passed" in machine.run(from_device, timeout=BOOT).stdout
     assert releases(lab) == before
@@ -180,7 +180,7 @@ def refuse_wrong_bundles_and_a_full_disk(operator: Operator) -> None:
     worker = lab.machine("worker-2")
     before = releases(lab)
     change_payloads(operator.project)
-    iso = build(lab, operator.project, "maxPods: 90")
+    iso = build(lab, operator.project, "kubelet: {maxPods: 90}")
     assert_refused(plane, carry(plane, damaged_copy(iso, lab.folder)), "incomplete or damaged")
     assert_refused(plane, carry(plane, lab.build / "seeds/worker-1.iso"), "not an update bundle")
     assert progress(worker) == {"state": "none"}

@@ -25,7 +25,7 @@ def test_the_oldest_minor_version_runs_and_is_updated_without_emulation(bake: Ba
         checks.check_cluster(lab)
         assert "small-objects.nodebake" in lab.kubectl("get", "validatingadmissionpolicies").stdout
         plane = lab.machine("control-1")
-        bundle = updates.build(lab, bake.project, f"kubernetesVersion: {OLD}")
+        bundle = updates.build(lab, bake.project, f"kubernetes: {{version: {OLD}}}")
 
         plane.start("nodebake", "update", updates.carry(plane, bundle), "--yes", "--canary=10")
 
@@ -45,7 +45,7 @@ def test_a_minor_update_emulates_the_old_version_and_drains_within_a_budget(bake
         lab.kubectl("create", "pdb", "kept", "--selector=app=kept", "--min-available=1")
         checks.wait_pods(lab, "app=kept", 1)
         lab.kubectl("cordon", "control-1")
-        bake.write("worker")  # without kubernetesVersion
+        bake.write("worker")  # without kubernetes.version
         differences = bake.project.doit("diff", f"cluster={lab.cluster.file}").stdout
         assert f"kubernetes: {OLD} -> {KUBERNETES.version}" in differences and "drain: yes" in differences
 

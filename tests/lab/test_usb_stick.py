@@ -18,7 +18,7 @@ BOOT_SYSTEM = 17 * BLOCK + 7  # offset of the name of the boot system (ECMA-119,
 
 
 def test_boot_iso_starts_by_its_partition_and_finds_the_seed_in_a_second_drive(bake: Baker) -> None:
-    bake.write("worker", "media: thin")
+    bake.write("worker", "media: {type: thin}")
     bake.run("worker", "boot")
     folder = bake.project.root / "build/worker"
     stick = folder / "boot-amd64/boot.iso"

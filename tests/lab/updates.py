@@ -15,6 +15,7 @@ from nodebake.protocol.daemons import enabled_units
 from nodebake.protocol.restarts import HOST_UNITS
 from tests.conftest import Project
 from tests.lab.scenario import BOOT
+from tests.support.cluster_files import edit
 from tests.support.doit_runs import last_bundle
 
 WHOLE = 5 * BOOT  # timeout in seconds for an update of all machines
@@ -22,11 +23,9 @@ BUNDLE = "/root/bundle.iso"  # where carry() puts the ISO of an update
 
 
 def build(lab: Lab, project: Project, *lines: str) -> Path:
-    """Set top-level keys of the cluster file, and run `doit update`. Return the ISO."""
+    """Merge keys into the cluster file, and run `doit update`. Return the ISO."""
     file = lab.cluster.file
-    keys = tuple(line.partition(" ")[0] for line in lines)
-    kept = [line for line in file.read_text().splitlines() if not line.startswith(keys)]
-    file.write_text("\n".join([*kept, *lines, ""]))
+    edit(file, *lines)
     project.doit(f"cluster={file}", "update")
     return last_bundle(lab.build)
 

@@ -56,7 +56,7 @@ def key() -> Path:
 def access() -> str:
     """Return the lines that a cluster file needs, so that the lab can run programs on its machines."""
     public = key().with_suffix(".pub").read_text().strip()
-    return f'users:\n  - {{name: {USER}, sshAuthorizedKeys: ["{public}"]}}\n'
+    return f'access:\n  machineUsers:\n    - {{name: {USER}, sshAuthorizedKeys: ["{public}"]}}\n'
 
 
 class EmulatedMachine(Machine):

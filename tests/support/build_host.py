@@ -20,9 +20,10 @@ from nodebake.builder.util.progress import Lines
 
 NOW = datetime(2026, 12, 1, tzinfo=UTC)
 FILE = """\
+apiVersion: nodebake/v1
 name: ha
 machineNetwork: {subnet: 192.168.10.0/24, interface: eno1}
-users: []
+access: {machineUsers: []}
 nodes:
   - {name: control-1, role: control-plane, address: 192.168.10.11}
 """

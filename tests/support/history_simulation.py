@@ -29,6 +29,7 @@ from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.rollout import TRANSITIONS, Rollout, RolloutState, Trigger
 from tests.support import samples
 from tests.support.build_host import FILE, Host
+from tests.support.cluster_files import merged
 
 STORE = f"ha.yaml.secrets/{encryption.ENCRYPTED}"
 
@@ -79,10 +80,10 @@ class Clone:
     def file(self) -> Path:
         people = ["admin", *sorted(self.source.people)]
         users = [{"name": f"{name}-login", "sshAuthorizedKeys": [samples.SSH_KEY]} for name in people]
-        keys = {"users": users, "admins": people, "storageClasses": sorted(self.source.objects)}
-        lines = "".join(f"{key}: {json.dumps(value)}\n" for key, value in keys.items())
+        access = json.dumps({"machineUsers": users, "clusterAdmins": people})
+        addons = json.dumps({"storageClasses": sorted(self.source.objects)})
         self.host.set_payload(self.source.payload)
-        return self.host.file("ha.yaml", FILE.replace("users: []\n", lines))
+        return self.host.file("ha.yaml", merged(FILE, f"access: {access}", f"addons: {addons}"))
 
     def build(self, **arguments: Any) -> Media:
         build = self.host.record(self.file(), key=self.key, **arguments)

@@ -14,6 +14,7 @@ from nodebake.builder.util import atomic
 from tests.support.build_host import Host, lock_openssl
 
 ZONES = """\
+apiVersion: nodebake/v1
 name: factory
 machineNetwork: {subnet: 10.20.0.0/22, interface: eno1, ntp: [10.20.0.2]}
 nodes:

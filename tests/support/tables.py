@@ -239,7 +239,8 @@ def secrets_table() -> str:
 
 def _cell(kind: Kind, role: Holder) -> str:
     if any(location.holder == "without-kubelet" for location in kind.locations):
-        return {"etcd-member": "its own, with `etcd: external`", "load-balancer": "its own"}.get(role, "")
+        external = "its own, with `kubernetes.etcd.topology: external`"
+        return {"etcd-member": external, "load-balancer": "its own"}.get(role, "")
     usual = "its own" if kind.per_machine else "yes"
     cells = (
         "all machines'" if location.of_all_machines else usual for location in kind.locations if location.holder == role

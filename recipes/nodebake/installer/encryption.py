@@ -25,7 +25,8 @@ def check_tpm() -> None:
     if not _TPM.exists():
         raise AgentError(
             "cannot encrypt the disk: this machine has no TPM 2.0",
-            "enable the TPM in the firmware's setup. Or remove diskEncryption from the cluster file, and build again",
+            "enable the TPM in the firmware's setup. "
+            "Or remove operatingSystem.diskEncryption from the cluster file, and build again",
         )
     with reported_as("cannot encrypt the disk", "clear the TPM in the firmware's setup"):
         run("/usr/lib/systemd/systemd-tpm2-setup", "--early=yes")  # finds or creates the TPM's storage root key

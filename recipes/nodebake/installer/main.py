@@ -139,7 +139,8 @@ def _confirm_target(plan: Plan, *, reinstall: bool) -> None:
     if _policy(_scan(), plan.seed.settings, reinstall=reinstall).choose() != plan.target:
         raise AgentError(
             "cannot install this machine: its disks have changed since step 1",
-            "restart. If this happens again, set installDisk.serial in the cluster file, and build again: doit",
+            "restart. If this happens again, set operatingSystem.installDisk.serial in the cluster file, "
+            "and build again: doit",
         )
 
 

@@ -13,8 +13,8 @@ from nodebake.protocol.installer_settings import DiskRule
 _EXTERNAL = ("usb", "fc", "fcoe", "iscsi")  # such a disk may belong to somebody else, even if it is empty
 _DATA_DISK_LABEL = re.compile(r"nb-[0-9a-f]{9}")  # see render/machine.py. The device's name may have changed since
 _REBUILD = "in the cluster file, and build again: doit"
-_NAME_DISK = f"set installDisk.serial, or a link in /dev/disk/by-id as installDisk.path, {_REBUILD}"
-_WIPE_DISK = f"set installDisk.serial and installDisk.wipe: true {_REBUILD}"
+_NAME_DISK = f"set operatingSystem.installDisk.serial, or a link in /dev/disk/by-id as its path, {_REBUILD}"
+_WIPE_DISK = f"set operatingSystem.installDisk.serial and wipe: true {_REBUILD}"
 
 
 class Policy(NamedTuple):
@@ -57,7 +57,7 @@ class Policy(NamedTuple):
         # The volumes of one controller can share a serial number. The intended volume may be one that is ruled out.
         namesakes = [disk for disk in self.disks if disk.serial == self.rule.serial]
         if len(namesakes) > 1 and not self.rule._replace(serial=None).identifies_disk:
-            remedy = f"set installDisk.path to a link in /dev/disk/by-id {_REBUILD}"
+            remedy = f"set operatingSystem.installDisk.path to a link in /dev/disk/by-id {_REBUILD}"
             raise self._refusal(f"{len(namesakes)} disks have this serial number", remedy)
         return suitable[0] if self.rule.wipe else self._empty_disk(suitable)
 
@@ -73,7 +73,7 @@ class Policy(NamedTuple):
         if len(installed) > 1:
             raise self._refusal("several disks have its installation", "remove all of these disks but one")
         if self._exclusion(installed[0]):
-            remedy = f"remove that disk. Or correct installDisk {_REBUILD}"
+            remedy = f"remove that disk. Or correct operatingSystem.installDisk {_REBUILD}"
             raise self._refusal(f"its installation is on {installed[0].path}, which is ruled out", remedy)
         return installed[0]
 
@@ -82,7 +82,9 @@ class Policy(NamedTuple):
             raise self._refusal("it has no disk", "attach a disk. With a RAID controller, create a volume")
         matching = [disk for disk in self.disks if not self._exclusion(disk)]
         if not matching:
-            raise self._refusal("no disk is suitable", f"attach a suitable disk. Or correct installDisk {_REBUILD}")
+            raise self._refusal(
+                "no disk is suitable", f"attach a suitable disk. Or correct operatingSystem.installDisk {_REBUILD}"
+            )
         if any(disk.content is Content.UNREADABLE for disk in matching):
             raise self._refusal("a disk is unreadable", f"replace or unlock that disk. Or {_NAME_DISK}")
         # After a mistake in `disks`, the disk that was meant for data would be a candidate.
@@ -101,7 +103,7 @@ class Policy(NamedTuple):
         chosen = min(empty, key=lambda disk: disk.size)
         # Leftovers on the boot disk must not move the system to a disk that was meant for data.
         if any(disk.size < chosen.size for disk in suitable):
-            remedy = f"to use a larger disk, set installDisk.serial. {wipe_remedy}"
+            remedy = f"to use a larger disk, set operatingSystem.installDisk.serial. {wipe_remedy}"
             raise self._refusal("the smallest suitable disk is not empty", remedy)
         return chosen
 

@@ -21,7 +21,8 @@ from .generation import Generation, Lineage
 MAX_BYTES = 64 << 20  # of a serialized head
 PROMPT = "To accept this plan, type the ID of the generation in the warning: "
 REPAIR = f"To repair this machine, follow {paths.RUNBOOK}/resolve-a-fork.md"
-_CHANGED_BY_HAND = ("flannelBackend", "diskEncryption")  # these fixed settings have a procedure for each machine
+# These fixed settings have a procedure for each machine.
+_CHANGED_BY_HAND = ("networking.flannelBackend", "operatingSystem.diskEncryption")
 
 
 class Relation(Enum):

@@ -107,7 +107,7 @@ CONTROLLER_STATUS = "/run/nodebake-controller/status.json"  # whether the cluste
 CHARTS_STATUS = "/run/nodebake-controller/charts.json"  # the Helm releases that do not follow the artifact yet
 CHARTS = "/etc/nodebake/charts"  # the archives and values of helmCharts; only on control planes
 
-# Metrics, only with monitoringNamespace
+# Metrics, only with monitoring.namespace
 
 METRICS_CERTIFICATE = "/etc/nodebake/metrics.crt"  # only on machines without a kubelet
 METRICS_KEY = "/etc/nodebake/metrics.key"

@@ -72,7 +72,7 @@ def fixed_setting_refusal(old: Versions, new: Versions, exempt: Collection[str])
             return UpdateError(
                 f"cannot change {name} from {old[name]} to {new[name]}: this setting is fixed in a running cluster",
                 "On the build host, restore the old value in the cluster file, and run: doit update."
-                f" If the build refuses that value, run: doit update accept={name.rpartition('.')[2]}",
+                f" If the build refuses that value, run: doit update accept={name}",
             )
     return None
 

@@ -1,4 +1,5 @@
 # A default cluster. The tests add `images` and `extraObjects`.
+apiVersion: nodebake/v1
 name: applications
 machineNetwork: {subnet: 192.168.10.0/24}
 nodes:

@@ -1,17 +1,19 @@
 # A virtual worker with a bond, a VLAN, a storage network on another VLAN, and a disk for data. The control plane is a
 # container on an untagged port.
+apiVersion: nodebake/v1
 name: bonded
 machineNetwork: {subnet: 192.168.10.0/24}
 images: [busybox.tar]
-metrics: false
-localStorage: false
+addons: {metricsServer: false, localStorage: false}
 nodes:
   - {name: control-1, role: control-plane, address: 192.168.10.11, mac: "52:54:00:00:10:0b"}
   - name: worker-1
     role: worker
     address: 192.168.10.21
-    links: [{name: nic0, mac: "52:54:00:00:10:15"}, {name: nic1, mac: "52:54:00:00:11:15"}]
-    bond: active-backup
-    vlan: 20
+    machineNetwork:
+      links: [{name: nic0, mac: "52:54:00:00:10:15"}, {name: nic1, mac: "52:54:00:00:11:15"}]
+      bond: active-backup
+      vlan: 20
     extraNetworks: [{subnet: 10.30.0.0/24, address: 10.30.0.21, vlan: 30}]
-    disks: [{device: /dev/vdb, mountPoint: /srv/data}]
+    operatingSystem:
+      disks: [{device: /dev/vdb, mountPoint: /srv/data}]

@@ -1,4 +1,5 @@
 # A worker for Kubernetes' own tests of NetworkPolicies, and its control plane.
+apiVersion: nodebake/v1
 name: conformance
 machineNetwork: {subnet: 192.168.10.0/24}
 images: [agnhost.tar]

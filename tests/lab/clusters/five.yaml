@@ -1,12 +1,10 @@
 # Three control planes and two workers, for virtual machines.
+apiVersion: nodebake/v1
 name: five
 machineNetwork: {subnet: 192.168.10.0/24}
 images: [busybox.tar]
-storageClasses: [local-nvme]
+addons: {storageClasses: [local-nvme], networkPolicy: false, metricsServer: false, localStorage: false}
 # No add-ons, because emulated control planes are slow enough without them.
-networkPolicy: false
-metrics: false
-localStorage: false
 nodes:
   - {name: control-1, role: control-plane, address: 192.168.10.11, mac: "52:54:00:00:10:0b"}
   - {name: control-2, role: control-plane, address: 192.168.10.12, mac: "52:54:00:00:10:0c"}

@@ -1,8 +1,9 @@
 # The smallest highly available cluster, with a test image, a storage label and a local volume.
+apiVersion: nodebake/v1
 name: lifecycle
 machineNetwork: {subnet: 192.168.10.0/24}
 images: [busybox.tar]
-storageClasses: [local-nvme]
+addons: {storageClasses: [local-nvme]}
 nodes:
   - {name: control-1, role: control-plane, address: 192.168.10.11, mac: "52:54:00:00:10:0b"}
   - {name: control-2, role: control-plane, address: 192.168.10.12, mac: "52:54:00:00:10:0c"}

@@ -1,11 +1,10 @@
 # One machine of each role.
+apiVersion: nodebake/v1
 name: roles
 machineNetwork: {subnet: 192.168.10.0/24}
-etcd: external
-loadBalancer: nodes
-virtualIP: 192.168.10.9
+kubernetes: {etcd: {topology: external}, loadBalancer: nodes, virtualIP: 192.168.10.9}
 images: [busybox.tar]
-storageClasses: [local-nvme]
+addons: {storageClasses: [local-nvme]}
 nodes:
   - {name: etcd-1, role: etcd, address: 192.168.10.31, mac: "52:54:00:00:10:1f"}
   - {name: balancer-1, role: load-balancer, address: 192.168.10.41, mac: "52:54:00:00:10:29"}

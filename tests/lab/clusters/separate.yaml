@@ -1,11 +1,11 @@
 # The smallest cluster with three external etcd members and a worker.
+apiVersion: nodebake/v1
 name: separate
 machineNetwork: {subnet: 192.168.10.0/24}
 images: [busybox.tar]
-etcd: external
+kubernetes: {etcd: {topology: external}}
 # No add-ons with pods, because the test does not use them.
-metrics: false
-localStorage: false
+addons: {metricsServer: false, localStorage: false}
 nodes:
   - {name: etcd-1, role: etcd, address: 192.168.10.31, mac: "52:54:00:00:10:31"}
   - {name: etcd-2, role: etcd, address: 192.168.10.32, mac: "52:54:00:00:10:32"}

@@ -1,11 +1,11 @@
 # Five machines with thin media, which get their payloads from the control planes.
+apiVersion: nodebake/v1
 name: served
 machineNetwork: {subnet: 192.168.10.0/24}
-media: thin
+media: {type: thin}
 images: [busybox.tar]
 # No add-ons with pods, because the test does not use them.
-metrics: false
-localStorage: false
+addons: {metricsServer: false, localStorage: false}
 nodes:
   - {name: control-1, role: control-plane, address: 192.168.10.11, mac: "52:54:00:00:10:11"}
   - {name: control-2, role: control-plane, address: 192.168.10.12, mac: "52:54:00:00:10:12"}

@@ -1,8 +1,9 @@
 # One machine with all roles.
+apiVersion: nodebake/v1
 name: single
 machineNetwork: {subnet: 192.168.10.0/24}
 images: [busybox.tar]
-storageClasses: [local-nvme]
+addons: {storageClasses: [local-nvme]}
 nodes:
   - name: only
     role: control-plane

@@ -1,4 +1,5 @@
 # One control plane and two workers. The ISO of worker-1 is stolen.
+apiVersion: nodebake/v1
 name: stolen
 machineNetwork: {subnet: 192.168.10.0/24}
 nodes:

@@ -1,13 +1,11 @@
 # One machine with an NTP server, whose swap is turned off.
+apiVersion: nodebake/v1
 name: timed
 machineNetwork: {subnet: 192.168.10.0/24, ntp: [192.168.10.250]}
-swap: "off"
+operatingSystem: {swap: "off"}
 images: [busybox.tar]
-storageClasses: [local-nvme]
+addons: {storageClasses: [local-nvme], networkPolicy: false, metricsServer: false, localStorage: false}
 # No add-ons, because emulated control planes are slow enough without them.
-networkPolicy: false
-metrics: false
-localStorage: false
 nodes:
   - name: only
     role: control-plane

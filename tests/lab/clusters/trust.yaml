@@ -1,4 +1,5 @@
 # One machine whose system has the cluster's public key before its first boot.
+apiVersion: nodebake/v1
 name: trust
 machineNetwork: {subnet: 192.168.10.0/24}
 nodes:

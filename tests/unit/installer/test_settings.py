@@ -9,22 +9,25 @@ import pytest
 from nodebake.builder.artifacts.operating_system import installer
 from nodebake.protocol.installer_settings import DiskRule, Settings
 from tests.support import artifacts
-from tests.support.cluster_files import cluster, errors, load, node
+from tests.support.cluster_files import cluster, errors, load, merged, node
 
-DATA_DISK = "disks: [{device: /dev/sdb, mountPoint: /srv/b}]"
+DATA_DISK = "operatingSystem: {disks: [{device: /dev/sdb, mountPoint: /srv/b}]}"
 UNSAFE_WIPE = """\
+apiVersion: nodebake/v1
 name: wipe
 machineNetwork: {subnet: 192.168.51.0/24, interface: eno1}
 nodes:
-  - {name: control-1, role: control-plane, address: 192.168.51.11, installDisk: {path: /dev/sda, wipe: true}}
-  - {name: worker-1, role: worker, address: 192.168.51.21, installDisk: {smallest: true, wipe: true}}
+  - {name: control-1, role: control-plane, address: 192.168.51.11,
+     operatingSystem: {installDisk: {path: /dev/sda, wipe: true}}}
+  - {name: worker-1, role: worker, address: 192.168.51.21,
+     operatingSystem: {installDisk: {smallest: true, wipe: true}}}
 """
 
 
 def test_the_rule_of_a_node_replaces_that_of_the_cluster(tmp_path: Path) -> None:
-    entry = node("installDisk: {serial: S1, minSize: 400G}")
-    shared = "installDisk: {path: /dev/disk/by-id/a, smallest: true, minSize: 1.5Ti, wipe: true}"
-    loaded = load(tmp_path, cluster(entry, shared, DATA_DISK, planes=1))
+    entry = node("operatingSystem: {installDisk: {serial: S1, minSize: 400G}}")
+    shared = "operatingSystem: {installDisk: {path: /dev/disk/by-id/a, smallest: true, minSize: 1.5Ti, wipe: true}}"
+    loaded = load(tmp_path, cluster(entry, merged(shared, DATA_DISK), planes=1))
     secrets = artifacts.secrets(tmp_path, loaded)
     rules = {
         "w1": DiskRule(path="/dev/disk/by-id/a", smallest=True, min_size=3 << 39, wipe=True),
@@ -39,13 +42,16 @@ def test_the_rule_of_a_node_replaces_that_of_the_cluster(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
-        ("installDisk: {minSize: 1Gi}", "needs a larger disk"),
-        ("installDisk: {minSize: big}", "a size"),
-        ("installDisk: {wipe: true}", "cannot wipe"),
-        ("installDisk: {path: /dev/disk/by-path/pci-0000:3b:00.0-nvme-1, wipe: true}", "cannot wipe"),
-        ("installDisk: {path: sda}", "the path of a disk"),
-        ("installDisk: {wipe: true}\noperatingSystem: none", "has no effect"),
-        (f"installDisk: {{path: /dev/sdb}}\n{DATA_DISK}", "has this disk too"),
+        ("operatingSystem: {installDisk: {minSize: 1Gi}}", "needs a larger disk"),
+        ("operatingSystem: {installDisk: {minSize: big}}", "a size"),
+        ("operatingSystem: {installDisk: {wipe: true}}", "cannot wipe"),
+        (
+            "operatingSystem: {installDisk: {path: /dev/disk/by-path/pci-0000:3b:00.0-nvme-1, wipe: true}}",
+            "cannot wipe",
+        ),
+        ("operatingSystem: {installDisk: {path: sda}}", "the path of a disk"),
+        ("operatingSystem: {installDisk: {wipe: true}, type: none}", "has no effect"),
+        (merged(DATA_DISK, "operatingSystem: {installDisk: {path: /dev/sdb}}"), "has this disk too"),
     ],
 )
 def test_a_mistake_gets_one_error(tmp_path: Path, text: str, problem: str) -> None:
@@ -56,11 +62,11 @@ def test_a_mistake_gets_one_error(tmp_path: Path, text: str, problem: str) -> No
 
 def test_wiping_needs_a_rule_that_names_one_physical_disk(tmp_path: Path) -> None:
     refusals = errors(tmp_path, UNSAFE_WIPE)
-    assert [(line, column) for line, column, _, _ in refusals] == [(4, 104), (5, 96)]
+    assert [(line, column) for line, column, _, _ in refusals] == [(6, 60), (8, 60)]
     assert all("cannot wipe" in problem and "serial" in remedy for _, _, problem, remedy in refusals)
 
 
-@pytest.mark.parametrize("text", [DATA_DISK, "installDisk: {path: /dev/sdb}"])
+@pytest.mark.parametrize("text", [DATA_DISK, "operatingSystem: {installDisk: {path: /dev/sdb}}"])
 def test_a_name_that_the_kernel_assigns_gets_a_warning(tmp_path: Path, text: str) -> None:
     assert "can be another disk" in str(load(tmp_path, cluster(text)).warnings)
     assert "can be another disk" not in str(load(tmp_path, cluster(text.replace("sdb", "disk/by-id/b"))).warnings)

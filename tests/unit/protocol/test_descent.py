@@ -51,7 +51,11 @@ def test_a_copy_without_facts_revokes_nothing() -> None:
 
 @pytest.mark.parametrize(
     ("setting", "expected"),
-    [("networking.dnsDomain", "accept=dnsDomain"), ("etcd", "accept=etcd"), ("flannelBackend", "None")],
+    [
+        ("networking.dnsDomain", "accept=networking.dnsDomain"),
+        ("kubernetes.etcd.topology", "accept=kubernetes.etcd.topology"),
+        ("networking.flannelBackend", "None"),
+    ],
 )
 def test_the_cluster_has_the_last_word_on_fixed_settings(setting: str, expected: str) -> None:
     cluster = Head(REKEYED.lineage, {FIXED: {setting: "old"}})

@@ -1,8 +1,8 @@
 """Decide whether a kubelet's certificate signing request (CSR) matches the inventory. No I/O, and no clock.
 
 A kubelet requests its first client certificate with its bootstrap token. It requests later client certificates, and its
-serving certificates, with its current client certificate. With `approval: group`, kube-controller-manager approves the
-client certificates instead.
+serving certificates, with its current client certificate. With `access.approval: group`, kube-controller-manager
+approves the client certificates instead.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ from .wait_for_api import WaitLog
 
 _TOKEN_REQUEST = "/api/v1/namespaces/nodebake-policies/serviceaccounts/network-policies/token"  # noqa: S105 - a URL path
 _FORBIDDEN_REMEDY = (
-    "The control planes may run a build with `networkPolicy: false`. "
+    "The control planes may run a build with `addons.networkPolicy: false`. "
     "Update all machines to the same build, starting on the build host: doit update"
 )
 

@@ -157,7 +157,7 @@ def _check_swap(system: System) -> None:
             ExitCode.SWAP_ON,
             f"swap is on: {' '.join(devices)}",
             "run swapoff -a on this machine, and remove the swap from /etc/fstab."
-            " Or set 'swap: off' in the cluster file, and build again on the build host: doit",
+            " Or set 'operatingSystem.swap: off' in the cluster file, and build again on the build host: doit",
         )
 
 

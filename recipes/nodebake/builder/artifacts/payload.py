@@ -83,12 +83,12 @@ def versions(cluster: Cluster) -> dict[str, str]:
     """Return the versions and fixed settings that machines compare before an update."""
     components = components_of(cluster)
     return {name: components[name].version for name in agent_versions.COMPONENTS} | {
-        "podSubnet": str(cluster.pod_subnet),
-        "serviceSubnet": str(cluster.service_subnet),
-        "dnsDomain": cluster.dns_domain,
-        "nodeCIDRMaskSize": str(cluster.node_cidr_mask),
-        "podNetwork": cluster.pod_network,
-        "flannelBackend": cluster.flannel_backend,
+        "networking.podSubnet": str(cluster.pod_subnet),
+        "networking.serviceSubnet": str(cluster.service_subnet),
+        "networking.dnsDomain": cluster.dns_domain,
+        "networking.nodeCIDRMaskSize": str(cluster.node_cidr_mask),
+        "networking.podNetwork": cluster.pod_network,
+        "networking.flannelBackend": cluster.flannel_backend,
     }
 
 

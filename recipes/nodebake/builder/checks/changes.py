@@ -102,7 +102,7 @@ class Restricted(StrEnum):
     OBJECTS = "immutable fields"  # title of an object -> JSON: field -> keyed digest, because objects may be secret
     NETWORKS = "interfaces"  # machine -> JSON: key of the cluster file -> value
     RELEASES = "releases"  # has NAMESPACE/NAME for each entry of helmCharts
-    KEYS = "lasting keys"  # has helmCharts and users while they are in use
+    KEYS = "lasting keys"  # has helmCharts and access.machineUsers while they are in use
 
 
 Refusal = tuple[str, BakeError]  # the name for accept=, and the error without that argument
@@ -118,7 +118,7 @@ def restricted_values(cluster: Cluster, key: bytes | None) -> Facts:
     digests = {title(item): dict(_digests(item, key)) for item in objects.other_objects(cluster, images)} if key else {}
     components = components_of(cluster)
     has_login = any(user.ssh_authorized_keys or user.password_hash for user in cluster.users)
-    uses = {"helmCharts": cluster.has_helm, "users": has_login}
+    uses = {"helmCharts": cluster.has_helm, "access.machineUsers": has_login}
     return {
         Restricted.VERSIONS: {name: components[name].version for name in ("kubernetes", "etcd")},
         Restricted.SETTINGS: {
@@ -126,11 +126,11 @@ def restricted_values(cluster: Cluster, key: bytes | None) -> Facts:
             "networking.serviceSubnet": str(cluster.service_subnet),
             "networking.dnsDomain": cluster.dns_domain,
             "networking.nodeCIDRMaskSize": str(cluster.node_cidr_mask),
-            "podNetwork": cluster.pod_network,
-            "flannelBackend": cluster.flannel_backend,
-            "etcd": cluster.etcd,
-            "kubeProxy": "true" if cluster.kube_proxy else "false",
-            "diskEncryption": "true" if cluster.disk_encryption else "false",
+            "networking.podNetwork": cluster.pod_network,
+            "networking.flannelBackend": cluster.flannel_backend,
+            "kubernetes.etcd.topology": cluster.etcd,
+            "kubernetes.kubeProxy": "true" if cluster.kube_proxy else "false",
+            "operatingSystem.diskEncryption": "true" if cluster.disk_encryption else "false",
         },
         Restricted.MACHINES: {node.name: _role(node) for node in cluster.nodes},
         Restricted.OBJECTS: {name: json.dumps(fields, sort_keys=True) for name, fields in digests.items() if fields},
@@ -154,8 +154,8 @@ def _cards(node: Node) -> dict[str, str]:
         if network.bond
     ]
     values = {
-        "links": " ".join(link.name for link in node.network.links),
-        "bond": node.network.bond,
+        "machineNetwork.links": " ".join(link.name for link in node.network.links),
+        "machineNetwork.bond": node.network.bond,
         "extraNetworks": ", ".join(extra_bonds),
     }
     return {key: value for key, value in values.items() if value}
@@ -177,7 +177,7 @@ def check(cluster: Cluster, history: History, now: Facts, accepted: Collection[s
     checks = (comparison.versions, comparison.settings, comparison.machines, comparison.networks, comparison.removals)
     refusals = [refusal for run in checks for refusal in run() if refusal[0] not in accepted]
     # A new serviceSubnet means a new cluster, and changes the address of the DNS Service too.
-    if not refusals and "serviceSubnet" not in dict(comparison.settings()):
+    if not refusals and "networking.serviceSubnet" not in dict(comparison.settings()):
         refusals = [refusal for refusal in comparison.objects() if refusal[0] not in accepted]
     if errors := [error for _, error in refusals]:
         names = ",".join(sorted({*accepted, *dict(refusals)}))
@@ -221,9 +221,9 @@ class _Comparison:
             problem = f"cannot change {name} of a running cluster from {old} to {version}"
             problem += ": that is a downgrade" if steps < 0 else ": that skips a minor version"
             if name == "kubernetes":
-                remedy = f"write kubernetesVersion: {old}, or a release of the minor version after {minor(old)}"
-                where = self._file[1].place("kubernetesVersion")
-                yield "kubernetesVersion", BakeError(problem, where=where, remedy=f"{remedy}: {runbook}")
+                remedy = f"write kubernetes.version: {old}, or a release of the minor version after {minor(old)}"
+                where = self._file[1].place("kubernetes", "version")
+                yield "kubernetes.version", BakeError(problem, where=where, remedy=f"{remedy}: {runbook}")
             else:
                 remedy = f"build and apply each minor version in turn, never an earlier one: {runbook}"
                 yield "etcdVersion", BakeError(problem, where=COMPONENTS, remedy=remedy)
@@ -231,10 +231,9 @@ class _Comparison:
 
     def settings(self) -> Iterator[Refusal]:
         for name, old, value in self._changed(Restricted.SETTINGS):
-            path = name.split(".")
-            problem = f"cannot change {path[-1]} of a running cluster from {old} to {value}"
+            problem = f"cannot change {name} of a running cluster from {old} to {value}"
             remedy = f"restore the value {old}, or follow {PROCEDURES}"
-            yield path[-1], BakeError(problem, where=self._file[1].place(*path), remedy=remedy)
+            yield name, BakeError(problem, where=self._file[1].place(*name.split(".")), remedy=remedy)
 
     def machines(self) -> Iterator[Refusal]:
         remedy = f"undo this change, or replace the machine with one that has another name: {PROCEDURES}"
@@ -262,9 +261,10 @@ class _Comparison:
             problem = f"cannot remove the key helmCharts: Helm must first uninstall {', '.join(releases)}"
             remedy = "write helmCharts: [], and update the cluster. Then remove the key, and add that update's since=N"
             yield "helmCharts", BakeError(problem, where=file, remedy=remedy)
-        if "users" in removed:
-            problem = "cannot remove the last account of users: after the update, nobody could log in to undo that"
-            yield "users", BakeError(problem, where=file, remedy=f"keep one account with a key, or follow {PROCEDURES}")
+        if "access.machineUsers" in removed:
+            problem = "cannot remove the last account: after the update, nobody could log in to undo that"
+            remedy = f"keep one entry of access.machineUsers with a key, or follow {PROCEDURES}"
+            yield "access.machineUsers", BakeError(problem, where=file, remedy=remedy)
 
     def networks(self) -> Iterator[Refusal]:
         machines: dict[tuple[str, str, str], list[str]] = {}  # by key, old value and new value
@@ -277,12 +277,12 @@ class _Comparison:
             yield key, BakeError(problem, where=self._place_of_network(names[0], key), remedy=remedy)
 
     def _place_of_network(self, name: str, key: str) -> Location:
-        """Return the place of a key in the machine's entry, or else in machineNetwork."""
+        """Return the place of a key in the machine's entry, or else in the cluster's settings."""
         spec, document = self._file
         entries = [("nodes", at) for at, node in enumerate(spec.nodes) if node.name == name]
         entries += [("pools", at) for at, pool in enumerate(spec.pools) if pool.name == name.rpartition("-")[0]]
-        keys = (key, "interface") if key == "links" else (key,)
-        places = [(*owner, name) for owner in (entries[0], ("machineNetwork",)) for name in keys]
+        keys = (key, "machineNetwork.interface") if key == "machineNetwork.links" else (key,)
+        places = [(*owner, *name.split(".")) for owner in (entries[0], ()) for name in keys]
         return document.place(*next((place for place in places if document.contains(*place)), entries[0]))
 
     def objects(self) -> Iterator[Refusal]:

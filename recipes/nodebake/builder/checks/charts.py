@@ -67,7 +67,7 @@ def check(cluster: Cluster, archives: Mapping[HelmChart, Path], helm: Path, scra
                 raise BakeError(
                     f"cannot install the release {chart.title}: the add-on {addon.key} installs {addon.component} too",
                     where=chart.where,
-                    remedy=f"switch {addon.key} off in the cluster file, or remove the chart",
+                    remedy=f"switch addons.{addon.key} off in the cluster file, or remove the chart",
                 )
         images = dict.fromkeys(_images(chart, manifests, cluster), chart) | images
         with suppress(BakeError):  # for an upgrade, many charts must look up their passwords in the cluster

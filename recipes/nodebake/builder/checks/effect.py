@@ -90,7 +90,7 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
             yield (
                 manifest,
                 "may enforce network policies, which the nodes do themselves",
-                "If it does, write networkPolicy: false in the cluster file",
+                "If it does, write addons.networkPolicy: false in the cluster file",
             )
         if cluster.pod_network == "flannel" and _mounts(item, _CNI_PLUGINS):
             yield (
@@ -102,19 +102,19 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
             yield (
                 manifest,
                 f"mounts {_CNI_CONFIGURATION}, so it may replace flannel's configuration",
-                "If it is a pod network, write podNetwork: none before you install the cluster",
+                "If it is a pod network, write networking.podNetwork: none before you install the cluster",
             )
         if kind == "NetworkPolicy" and not enforces_policies:
             yield (
                 manifest,
                 "has no effect: flannel does not enforce network policies",
-                "Remove networkPolicy: false from the cluster file",
+                "Remove addons.networkPolicy: false from the cluster file",
             )
         if kind == "Ingress" and not has_ingress:
             yield (
                 manifest,
                 "has no effect: there is no ingress controller",
-                "Add ingress: true to the cluster file",
+                "Add addons.ingress: true to the cluster file",
             )
         if kind == "Service" and spec.get("externalIPs"):
             yield (
@@ -126,7 +126,7 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
             yield (
                 manifest,
                 "gets no address: there is no controller for the type LoadBalancer",
-                "Add serviceAddresses to the cluster file, or use the type NodePort",
+                "Add addons.serviceAddresses to the cluster file, or use the type NodePort",
             )
         for claim in _claims(item):
             name = claim.get("storageClassName")
@@ -138,7 +138,7 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
             yield (
                 manifest,
                 f"gets no volume: {reason}",
-                "Name a class of storageClasses in the cluster file, or add a StorageClass to extraObjects",
+                "Name a class of addons.storageClasses in the cluster file, or add a StorageClass to extraObjects",
             )
 
 

@@ -159,7 +159,7 @@ def _remedy_for_kind(api_version: str, kind: str, supply: _Supply) -> str:
     remedy = "add the CustomResourceDefinition to extraObjects (helm template needs --include-crds)"
     for addon, names in kinds.OF_ADDONS.items():
         if kind in names.get(api_version, "").split():
-            return f"switch on the add-on {addon.key} in the cluster file, or {remedy}"
+            return f"switch on addons.{addon.key} in the cluster file, or {remedy}"
     same_group = sorted(pair for pair in supply.kinds if pair[0].partition("/")[0] == api_version.partition("/")[0])
     for similar in difflib.get_close_matches(kind, [name for _, name in same_group], n=1, cutoff=0.8):
         versions = " or ".join(version for version, name in same_group if name == similar)

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from nodebake.builder.checks import dry_runs
 from nodebake.builder.checks.dry_runs import UNKNOWN_FIELD, DryRun, Fields, difference
 from nodebake.builder.clusterfile import locations, schema, settings_rules
-from nodebake.builder.clusterfile.reachability import Loc
+from nodebake.builder.clusterfile.locations import Loc
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.util.errors import BakeError
 
@@ -94,15 +94,17 @@ def check(cluster: Cluster, programs: Mapping[str, Path], folder: Path) -> None:
 def _sections(cluster: Cluster) -> list[_Section]:
     settings = cluster.settings
     kubelets = {node.kubelet_config: node.name for node in reversed(cluster.nodes) if node.kubelet_config}
-    sections = [
-        _Section(dry_runs.ApiServer, ("apiServer", "extraArgs"), dict(settings.api_server)),
-        _Section(dry_runs.Authentication, ("apiServer", "authentication"), json.loads(settings.authentication or "{}")),
-        _Section(dry_runs.ControllerManager, ("controllerManager", "extraArgs"), dict(settings.controller_manager)),
-        _Section(dry_runs.Scheduler, ("scheduler", "extraArgs"), dict(settings.scheduler)),
-        _Section(dry_runs.Etcd, ("etcd", "extraArgs"), dict(settings.etcd)),
-        _Section(dry_runs.KubeProxy, ("kubeProxy", "config"), json.loads(settings.kube_proxy or "{}")),
-        *(_Section(dry_runs.Kubelet, ("kubelet", "config"), json.loads(text), name) for text, name in kubelets.items()),
+    programs: list[tuple[type[DryRun], Loc, Fields]] = [
+        (dry_runs.ApiServer, ("apiServer", "extraArgs"), dict(settings.api_server)),
+        (dry_runs.Authentication, ("apiServer", "authentication"), json.loads(settings.authentication or "{}")),
+        (dry_runs.ControllerManager, ("controllerManager", "extraArgs"), dict(settings.controller_manager)),
+        (dry_runs.Scheduler, ("scheduler", "extraArgs"), dict(settings.scheduler)),
+        (dry_runs.Etcd, ("etcd", "extraArgs"), dict(settings.etcd)),
+        (dry_runs.KubeProxy, ("kubeProxy", "config"), json.loads(settings.kube_proxy or "{}")),
     ]
+    sections = [_Section(kind, ("kubernetes", *loc), fields) for kind, loc, fields in programs]
+    for text, name in kubelets.items():
+        sections.append(_Section(dry_runs.Kubelet, ("kubelet", "config"), json.loads(text), name))
     return [section for section in sections if section.fields]
 
 
@@ -115,7 +117,7 @@ def _located(cluster: Cluster, section: _Section, mistake: _Mistake) -> BakeErro
             if entry["name"] == name and document.contains(key, at, *loc):
                 loc = (key, at, *loc)
     where = document.place(*loc, key=mistake.meant is not None)
-    component, part = section.loc
+    *_, component, part = section.loc
     if part == "extraArgs" and settings_rules.remedy_if_owned(str(component), mistake.meant or ""):
         return BakeError(mistake.problem, where=where, remedy=_REMOVE_FLAG)  # the similar flag would be refused too
     return BakeError(mistake.problem, where=where, remedy=mistake.remedy)

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from nodebake.builder.clusterfile import fields
-from nodebake.builder.clusterfile.reachability import Finding, Loc
+from nodebake.builder.clusterfile.locations import Loc
+from nodebake.builder.clusterfile.reachability import Finding
 from nodebake.builder.clusterfile.schema import ChartEntry, ClusterFile
 from nodebake.builder.model.cluster import OCI_SCHEME
 

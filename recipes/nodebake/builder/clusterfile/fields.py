@@ -284,7 +284,7 @@ def subnet(text: str) -> IPv4Network:
 def destination(text: str) -> IPv4Network:
     """Parse the network that a static route leads to."""
     if text in ("0.0.0.0/0", "default"):  # as Talos and netplan write it
-        remedy = "Remove the route, and write its router as gateway of machineNetwork, the node or the pool."
+        remedy = "Remove the route, and write its router as gateway in machineNetwork."
         raise Malformed("the default route cannot be one of the routes", remedy)
     return subnet(text)
 

@@ -18,7 +18,8 @@ import yaml
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.portable_yaml import LOADER, resolve
 
-MAX_DEPTH: Final = 20  # a cluster file needs 5; bounds the recursion
+Loc = tuple[str | int, ...]  # the keys and indices that lead to a value
+MAX_DEPTH: Final = 20  # bounds the recursion
 
 # Control characters, line breaks that only YAML 1.1 knows, and characters that reverse the direction of writing and so
 # hide what is written.
@@ -26,7 +27,7 @@ _INVISIBLE: Final = "\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u200e\u200f\u2028-\u202
 _NOT_IN_FILE: Final = re.compile(f"[{_INVISIBLE}]")
 _NOT_IN_VALUE: Final = re.compile(f"[\t\n\r{_INVISIBLE}]")
 # Only here a text may have several lines: certificates in PEM format, and expressions.
-_MULTILINE: Final = ("apiServer", "authentication")
+_MULTILINE: Final = ("kubernetes", "apiServer", "authentication")
 _NO_CHILDREN: Final[Mapping[str | int, YamlValue]] = {}
 
 
@@ -48,7 +49,7 @@ class YamlValue:
     children: Mapping[str | int, YamlValue]
     key: YamlValue | None = None
 
-    def path(self, loc: tuple[str | int, ...]) -> list[YamlValue]:
+    def path(self, loc: Loc) -> list[YamlValue]:
         """Return this node and the nodes below it along loc, as far as they exist."""
         nodes = [self]
         for step in loc:
@@ -152,7 +153,7 @@ class _Parser:
         column = event.start_mark.column + 1
         if isinstance(event, yaml.ScalarEvent):
             raw = event.value
-            if invisible := _NOT_IN_VALUE.search(raw.replace("\n", "") if parents[:2] == _MULTILINE else raw):
+            if invisible := _NOT_IN_VALUE.search(raw.replace("\n", "") if parents[:3] == _MULTILINE else raw):
                 problem = f"the text contains the invisible character U+{ord(invisible[0]):04X}"
                 raise self._error(event, problem, "Write the text on one line, without that character.")
             is_bare_word = event.implicit[0] and not event.style

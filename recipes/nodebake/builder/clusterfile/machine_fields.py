@@ -14,18 +14,20 @@ from nodebake.protocol.installer_settings import SMALLEST_DISK
 _FOLDERS: Final = ("/etc/", "/opt/", "/usr/local/", "/var/lib/kubelet/seccomp/")
 # Remedy -> patterns of the paths that Nodebake or cloud-init writes
 _OWNED: Final = {
-    "Use the key sysctls.": "/etc/sysctl.conf /etc/sysctl.d/*",
-    "Use the key kernelModules.": "/etc/modules /etc/modules-load.d/*",
-    "Use the key trustedCAs.": "/etc/ssl/certs/* /usr/local/share/ca-certificates/*",
-    "Use the key users.": "/etc/passwd /etc/shadow /etc/group /etc/gshadow /etc/sudoers /etc/sudoers.d/90-cloud-init-*",
-    "Use the key registries.": "/etc/containerd/certs.d/*",
-    "Use the key sshHostKeys.": "/etc/ssh/ssh_host_*",
-    "Use the key machineNetwork.": (
+    "Use operatingSystem.sysctls.": "/etc/sysctl.conf /etc/sysctl.d/*",
+    "Use operatingSystem.kernelModules.": "/etc/modules /etc/modules-load.d/*",
+    "Use operatingSystem.trustedCAs.": "/etc/ssl/certs/* /usr/local/share/ca-certificates/*",
+    "Use access.machineUsers.": (
+        "/etc/passwd /etc/shadow /etc/group /etc/gshadow /etc/sudoers /etc/sudoers.d/90-cloud-init-*"
+    ),
+    "Use registries.": "/etc/containerd/certs.d/*",
+    "Use access.sshHostKeys.": "/etc/ssh/ssh_host_*",
+    "Use machineNetwork.": (
         "/etc/hostname /etc/resolv.conf /etc/netplan/* /etc/network/interfaces* /etc/systemd/network/*cloud-init*"
         " /etc/systemd/timesyncd.conf.d/*"
     ),
     "Put your settings into a file /etc/containerd/conf.d/NAME.toml.": "/etc/containerd/config.toml",
-    "Use the keys kubelet, kubeProxy, apiServer, controllerManager, scheduler or etcd.": (
+    "Use the keys under kubelet and kubernetes.": (
         "/etc/kubernetes/* /etc/etcd/* /etc/systemd/system/kube-* /etc/systemd/system/kubelet.*"
         " /etc/systemd/system/etcd.*"
     ),
@@ -86,7 +88,7 @@ def sysctl_value(value: object) -> str:
 
 def kernel_module(text: str) -> str:
     if not re.fullmatch("[A-Za-z0-9][A-Za-z0-9_-]{0,54}", text):
-        remedy = "Write it like nvme_tcp. Put its options into a file in /etc/modprobe.d, with the key files."
+        remedy = "Write it like nvme_tcp. Put its options into a file in /etc/modprobe.d, with operatingSystem.files."
         raise Malformed("this is not the name of a kernel module", remedy)
     return text
 

@@ -9,8 +9,9 @@ from typing import Final
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from nodebake.builder.clusterfile.reachability import Finding, Loc
-from nodebake.builder.clusterfile.schema import ClusterFile, FileEntry, SystemSettings
+from nodebake.builder.clusterfile.locations import Loc
+from nodebake.builder.clusterfile.reachability import Finding
+from nodebake.builder.clusterfile.schema import FileEntry, OperatingSystem, SystemSettings
 from nodebake.builder.model.machine import DataDisk, MachineSettings, OperatorFile
 from nodebake.protocol.installer_settings import SMALLEST_DISK, DiskRule, is_persistent
 
@@ -43,7 +44,7 @@ class MachineRules:
     """Builds the settings of each node and pool.
 
     Args:
-        spec: The cluster file.
+        spec: The settings of the cluster.
         find_file: Called with a name from the cluster file and the steps to its place. It returns the path of the
             readable file, or reports an error and returns None.
 
@@ -51,12 +52,12 @@ class MachineRules:
         findings: The errors and warnings so far.
     """
 
-    def __init__(self, spec: ClusterFile, find_file: Callable[..., Path | None]) -> None:
+    def __init__(self, spec: OperatingSystem, find_file: Callable[..., Path | None]) -> None:
         self.findings: list[Finding] = []
         self._spec = spec
         self._find_file = find_file
         self._total_bytes = 0
-        self._shared = self._merged(MachineSettings(), spec, ())
+        self._shared = self._merged(MachineSettings(), spec, ("operatingSystem",))
 
     def settings(self, entry: SystemSettings, loc: Loc, count: int) -> MachineSettings | None:
         """Return the settings of a node or pool with `count` machines, or None if it has none."""
@@ -74,10 +75,10 @@ class MachineRules:
         if keys is None:
             return None
         rule = DiskRule(keys.path, keys.serial, keys.smallest, keys.min_size or SMALLEST_DISK, keys.wipe)
-        place = (*loc, "installDisk") if entry.install_disk else ("installDisk",)
+        place = (*loc, "installDisk") if entry.install_disk else ("operatingSystem", "installDisk")
         finding = None
-        if self._spec.operating_system == "none":
-            finding = Finding("installDisk has no effect with operatingSystem: none", "Remove installDisk.", place)
+        if self._spec.type == "none":
+            finding = Finding("installDisk has no effect with operatingSystem.type: none", "Remove it.", place)
         elif rule.path in [disk.device for disk in (*self._spec.disks, *entry.disks)]:
             problem = f"cannot install on {rule.path}: the key disks has this disk too"
             finding = Finding(problem, "Give the operating system its own disk.", (*place, "path"))

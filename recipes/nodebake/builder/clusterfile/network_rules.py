@@ -7,7 +7,8 @@ from fnmatch import fnmatchcase
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
-from nodebake.builder.clusterfile.reachability import Finding, Loc, Machine
+from nodebake.builder.clusterfile.locations import Loc
+from nodebake.builder.clusterfile.reachability import Finding, Machine
 from nodebake.builder.clusterfile.schema import ClusterFile, ExtraNetwork, NodeEntry, Pool, RouteEntry
 from nodebake.builder.model.cluster import Address, Link, Network, Node, Route
 
@@ -15,9 +16,10 @@ _DEFAULT_MTU: Final = 1500
 
 
 def routes(spec: ClusterFile, entry: NodeEntry | Pool) -> tuple[Route, ...]:
-    """Return the routes of the machines' first network. Those of machineNetwork apply only in its subnet."""
+    """Return the routes of the machines' first network. Those of the cluster apply only in its subnet."""
     shared = spec.machine_network
-    return _routes([*(shared.routes if entry.subnet in (None, shared.subnet) else ()), *entry.routes])
+    network = entry.machine_network
+    return _routes([*(shared.routes if network.subnet in (None, shared.subnet) else ()), *network.routes])
 
 
 def extra_networks(entry: NodeEntry | Pool, index: int) -> tuple[Network, ...]:
@@ -40,9 +42,9 @@ def findings(spec: ClusterFile, machine: Machine) -> Iterator[Finding]:
     node, loc, entry = machine
     inside = {"podSubnet": spec.networking.pod_subnet, "serviceSubnet": spec.networking.service_subnet}
     subnets = [address.network for address in node.network.addresses]
-    if entry.subnet in (None, spec.machine_network.subnet):
+    if entry.machine_network.subnet in (None, spec.machine_network.subnet):
         yield from _check_routes(spec.machine_network.routes, subnets, inside, ("machineNetwork",))
-    yield from _check_routes(entry.routes, subnets, inside, loc)
+    yield from _check_routes(entry.machine_network.routes, subnets, inside, (*loc, "machineNetwork"))
     for at, extra in enumerate(entry.extra_networks):
         where = (*loc, "extraNetworks", at)
         for other in (*inside.values(), *subnets):

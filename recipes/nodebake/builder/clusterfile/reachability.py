@@ -11,10 +11,10 @@ from operator import attrgetter
 from typing import Final, Literal, NamedTuple
 from urllib.parse import urlsplit
 
+from nodebake.builder.clusterfile.locations import Loc
 from nodebake.builder.clusterfile.schema import ClusterFile, NodeEntry, Pool
 from nodebake.builder.model.cluster import Node
 
-Loc = tuple[str | int, ...]
 Host = IPv4Address | str
 LOCALHOST: Final = "localhost"  # resolved without a name server
 
@@ -80,9 +80,9 @@ def _find_unreachable_machines(spec: ClusterFile, machines: Sequence[Machine]) -
     networks = Counter(_network(machine) for machine in machines)
     if len(networks) < 2:
         return
-    if spec.flannel_backend == "host-gw" and spec.pod_network == "flannel":
+    if spec.networking.flannel_backend == "host-gw" and spec.networking.pod_network == "flannel":
         problem = f"host-gw needs all machines in one network, but they are in {len(networks)}"
-        yield Finding(problem, "Write flannelBackend: vxlan.", ("flannelBackend",))
+        yield Finding(problem, "Write flannelBackend: vxlan.", ("networking", "flannelBackend"))
     # Machines with the same role, network and gateway are equally reachable. Comparing all pairs would take minutes.
     peers: dict[object, Node] = {}
     for machine in sorted(machines, key=lambda machine: machine.node.role != "control-plane"):
@@ -113,32 +113,33 @@ def _must_connect(spec: ClusterFile, node: Node, peer: Node) -> bool:
         "control-plane" in roles
         or roles == {"worker", "load-balancer"}
         or (node.runs_etcd and peer.runs_etcd)
-        or (node.runs_kubelet and peer.runs_kubelet and spec.pod_network == "flannel")
+        or (node.runs_kubelet and peer.runs_kubelet and spec.networking.pod_network == "flannel")
     )
 
 
 def _servers(spec: ClusterFile, machines: Sequence[Machine]) -> Iterator[_Server]:
     workers = [machine for machine in machines if machine.node.role == "worker"]
     kubelets = [machine for machine in machines if machine.node.runs_kubelet]
-    if endpoint := spec.control_plane_endpoint:
-        clients = workers if spec.load_balancer == "external" else []  # otherwise only clients outside the cluster
-        yield _Server("controlPlaneEndpoint", [_host(endpoint.host)], ("controlPlaneEndpoint",), clients)
-    if spec.load_balancer == "nodes" and spec.virtual_ip:
-        yield _Server("virtualIP", [spec.virtual_ip], ("virtualIP",), workers)
+    if endpoint := spec.kubernetes.control_plane_endpoint:
+        # With Nodebake's load balancers, only clients outside the cluster use the endpoint.
+        clients = workers if spec.kubernetes.load_balancer == "external" else []
+        yield _Server("controlPlaneEndpoint", [_host(endpoint.host)], ("kubernetes", "controlPlaneEndpoint"), clients)
+    if spec.kubernetes.load_balancer == "nodes" and spec.kubernetes.virtual_ip:
+        yield _Server("virtualIP", [spec.kubernetes.virtual_ip], ("kubernetes", "virtualIP"), workers)
     for at, host in enumerate(spec.machine_network.ntp):
         yield _Server("time server", [_host(host)], ("machineNetwork", "ntp", at), machines)
-    if spec.payload_server:
+    if spec.media.payload_server:
         thin = [machine for machine in machines if machine.node.media == "thin"]
-        yield _Server("payload server", [_host(spec.payload_server)], ("payloadServer",), thin)
+        yield _Server("payload server", [_host(spec.media.payload_server)], ("media", "payloadServer"), thin)
     users: dict[Loc, list[Machine]] = {}  # machines by the place of their name servers
     for machine in machines:
-        owner: Loc = ("machineNetwork",) if machine.entry.nameservers is None else machine.loc
-        users.setdefault((*owner, "nameservers"), []).append(machine)
+        owner: Loc = () if machine.entry.machine_network.nameservers is None else machine.loc
+        users.setdefault((*owner, "machineNetwork", "nameservers"), []).append(machine)
     for loc, group in users.items():
         for at, address in enumerate(group[0].node.network.nameservers):
             yield _Server("name server", [address], (*loc, at), group)
-    for at, upstream in enumerate(spec.dns_upstream):
-        yield _Server("dnsUpstream", [_host(upstream)], ("dnsUpstream", at), kubelets, "all")
+    for at, upstream in enumerate(spec.networking.dns_upstream):
+        yield _Server("dnsUpstream", [_host(upstream)], ("networking", "dnsUpstream", at), kubelets, "all")
     for at, registry in enumerate(spec.registries):
         hosts = [_host(url) for url in (registry.host, *registry.mirrors)]
         if not any(_cluster_network(spec, host) for host in hosts):  # a registry may run in the cluster itself
@@ -169,14 +170,14 @@ def _find_misplaced(spec: ClusterFile, names: Mapping[IPv4Address, str], server:
     loc = server.loc
     title = f"the {server.kind} {host}"
     if network_name := _cluster_network(spec, host):
-        loop = ". CoreDNS would forward to itself" if loc[0] == "dnsUpstream" else ""
+        loop = ". CoreDNS would forward to itself" if server.kind == "dnsUpstream" else ""
         problem = f"{title} is in {network_name}, which exists only inside the running cluster{loop}"
         return Finding(problem, "Use a server outside the cluster.", loc)
     for network in {address.network for machine in server.machines for address in machine.node.network.addresses}:
         if host in (network[0], network[-1]):
             problem = f"{title} is the network or broadcast address of {network}"
             return Finding(problem, f"Use one of {network[1]} to {network[-2]}.", loc)
-    if isinstance(host, str) or loc[0] in ("controlPlaneEndpoint", "registries"):  # these may be in the cluster
+    if isinstance(host, str) or server.kind in ("controlPlaneEndpoint", "registry"):  # these may be in the cluster
         return None
     if host in names:
         problem = f"{title} is {names[host]} of this cluster, where Nodebake installs no such server"

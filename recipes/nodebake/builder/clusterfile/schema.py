@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from operator import eq
 from pathlib import Path
-from typing import Annotated, Any, Final, Literal, Self, get_args
+from typing import Annotated, Any, Final, Literal, get_args, get_origin
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, PlainValidator, ValidationError, WithJsonSchema
 from pydantic.alias_generators import to_camel
@@ -20,12 +21,13 @@ from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue, NoDefault
 from pydantic_core import ErrorDetails, PydanticCustomError
 
 from nodebake.builder.clusterfile import fields, locations, machine_fields
-from nodebake.builder.clusterfile.locations import Document, YamlValue
+from nodebake.builder.clusterfile.locations import Document, Loc, YamlValue
 from nodebake.builder.model.cluster import AddressRange, Approval, Arch, Endpoint, KeyType, Media, Role
 from nodebake.builder.model.lifetimes import Lifetimes
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.builder.util.portable_yaml import AmbiguousScalar
 
+API_VERSION: Final = "nodebake/v1"
 MAX_WORKERS: Final = 5000  # what Kubernetes is tested with
 # Longest list of something that concerns every machine. Validation takes time for each item and machine.
 MAX_ITEMS: Final = 32
@@ -109,11 +111,11 @@ SysctlValue = Annotated[
 KernelModule = Annotated[str, *_text(machine_fields.kernel_module, examples=["nvme_tcp"])]
 Device = Annotated[str, *_text(machine_fields.device, examples=["/dev/nvme1n1"])]
 PasswordHash = Annotated[str, *_text(machine_fields.password_hash)]
-Topology = Literal["stacked", "external"]
 BondMode = Literal["802.3ad", "active-backup", "balance-alb", "balance-rr", "balance-tlb", "balance-xor", "broadcast"]
 
 
 _EXAMPLE: Final[JsonDict] = {
+    "apiVersion": API_VERSION,
     "name": "single",
     "machineNetwork": {"subnet": "192.168.10.0/24", "interface": "e*"},
     "nodes": [{"name": "only", "role": "control-plane", "address": "192.168.10.11"}],
@@ -127,9 +129,10 @@ class Section(BaseModel):
         extra="forbid", strict=True, frozen=True, alias_generator=to_camel, hide_input_in_errors=True
     )
 
-    @classmethod
-    def defaults(cls) -> Self:
-        return cls.model_validate({})
+
+def _group(section: type[Section], description: str) -> Any:
+    """Return the field for a group of keys, which has their defaults if it is left out."""
+    return Field(default_factory=section, description=description)
 
 
 class Networking(Section):
@@ -138,6 +141,15 @@ class Networking(Section):
     dns_domain: DnsName = Field("cluster.local", description="The cluster's own DNS domain")
     node_cidr_mask_size: int = Field(
         24, alias="nodeCIDRMaskSize", ge=16, le=28, description="Prefix length of the pod network of each node"
+    )
+    pod_network: Literal["flannel", "none"] = Field(
+        "flannel", description="Network of the pods. none: install your own with extraObjects"
+    )
+    flannel_backend: Literal["vxlan", "host-gw"] = Field(
+        "vxlan", description="How flannel sends packets. host-gw: all machines must be in one network"
+    )
+    dns_upstream: list[Upstream] = Field(
+        [], max_length=MAX_UPSTREAMS, description="DNS servers that CoreDNS asks for names outside the cluster"
     )
 
 
@@ -164,7 +176,7 @@ class ExtraNetwork(Section):
 
 
 class NetworkSettings(Section):
-    """The network of machines. Keys of a node or pool take precedence over those of machineNetwork."""
+    """The network of machines. Keys of a node or pool take precedence over those of the cluster."""
 
     subnet: Subnet | None = Field(None, description="Network of the machines' addresses", examples=["192.168.10.0/24"])
     gateway: Address | None = Field(None, description="Address of the default gateway")
@@ -189,14 +201,10 @@ class Daemon(Section):
 
 
 class Etcd(Daemon):
-    topology: Topology = Field(
+    topology: Literal["stacked", "external"] = Field(
         "stacked",
         description="Where etcd runs. stacked: on the control planes; external: on machines with the role etcd",
     )
-
-
-def _expand_etcd(value: object) -> object:
-    return value if isinstance(value, dict) else {"topology": value}
 
 
 class Kubelet(Section):
@@ -227,7 +235,7 @@ class Volume(Section):
     path: MountPath = Field(description="Directory or mount point on the machine")
     size: Quantity = Field(description="Capacity, a Kubernetes quantity")
     storage_class: DnsName | None = Field(
-        None, description="A name from storageClasses. Optional if that list has one item"
+        None, description="A name from addons.storageClasses. Optional if that list has one item"
     )
 
 
@@ -267,13 +275,19 @@ class SystemSettings(Section):
     )
 
 
-class MachineEntry(NetworkSettings, SystemSettings):
-    """Keys that nodes and pools have in common."""
+class MachineMedia(Section):
+    type: Media = Field(description="What the ISO contains. full: everything; thin: no payload")
+
+
+class MachineEntry(Section):
+    """Keys that nodes and pools have in common. A setting that the cluster has too has the same path here."""
 
     name: Name = Field(description="Name of the node (RFC 1123 label); the nodes of a pool are <name>-1 and so on")
     role: Role = Field(description="Role of the machine in the cluster")
     arch: Arch | None = Field(None, description="Processor architecture, if it differs from the cluster's")
-    media: Media | None = Field(None, description="full or thin, if it differs from the cluster's media")
+    media: MachineMedia | None = Field(None, description="The installation media, if they differ from the cluster's")
+    machine_network: NetworkSettings = _group(NetworkSettings, "Network settings that differ from the cluster's")
+    operating_system: SystemSettings = _group(SystemSettings, "Settings that are added to the cluster's")
     storage: LabelValue | None = Field(None, description="Value of the label node-restriction.kubernetes.io/storage")
     labels: dict[LabelKey, LabelValue] = Field({}, description="Labels of the Node")
     taints: list[Taint] | None = Field(
@@ -281,9 +295,7 @@ class MachineEntry(NetworkSettings, SystemSettings):
     )
     volumes: list[Volume] = Field([], description="Local PersistentVolumes")
     extra_networks: list[ExtraNetwork] = Field([], max_length=MAX_ITEMS, description="Networks on other cards or VLANs")
-    kubelet: Kubelet = Field(
-        default_factory=Kubelet.defaults, description="Settings of the kubelet, merged into the cluster's"
-    )
+    kubelet: Kubelet = _group(Kubelet, "Settings of the kubelet, merged into the cluster's")
 
 
 class NodeEntry(MachineEntry):
@@ -355,37 +367,60 @@ class ValidityEntry(Section):
     kubelet: Duration = Field(_LIFETIMES.kubelet, description="Certificates of the kubelets, which renew them")
 
 
-class ClusterFile(SystemSettings):
-    """A cluster as the operator describes it."""
-
-    model_config = ConfigDict(title="Nodebake cluster file", json_schema_extra={"examples": [_EXAMPLE]})
-
-    name: ClusterName = Field(description="Name of the cluster (RFC 1123 label)")
-    kubernetes_version: Annotated[KubernetesVersion | None, _AS_WRITTEN] = Field(
-        None, description="Version of Kubernetes, if it differs from the version that Nodebake pins"
+class OperatingSystem(SystemSettings):
+    type: Literal["debian", "none"] = Field(
+        "debian",
+        description="debian: ISOs install Debian 13, and updates renew it; none: machines have their own Linux",
     )
+    extra_packages: list[DebianPackage] = Field(
+        [], description="Debian packages to add to the operating system. Their installation scripts do not run"
+    )
+    disk_encryption: bool = Field(False, description="Whether ISOs encrypt the system's disk, with a key in the TPM")
+    swap: Annotated[Literal["refuse", "off"], _AS_WRITTEN] = Field(
+        "refuse", description="What first boot does if swap is on. refuse: stop; off: turn it off"
+    )
+
+
+class ClusterMedia(Section):
+    type: Media = Field("full", description="What a machine's ISO contains. full: everything; thin: no payload")
     install_by: InstallBy = Field(
         timedelta(days=90), description="Until when machines can join: a date, or days or weeks"
     )
-    networking: Networking = Field(default_factory=Networking.defaults, description="Networks inside the cluster")
+    payload_server: PayloadServer | None = Field(
+        None, description="URL of the folder from which machines with thin media download the payload"
+    )
+    iso_passphrase: bool = Field(
+        False, description="Whether the ISOs of control planes and etcd machines need a passphrase at the console"
+    )
+
+
+class Access(Section):
+    machine_users: list[UserEntry] = Field([], description="Accounts for logging in to the machines")
+    cluster_admins: list[UserName] = Field(
+        ["admin"], min_length=1, description="Administrators of the cluster, each with a kubeconfig"
+    )
+    ssh_host_keys: Literal["machine", "baked"] = Field(
+        "machine", description="Who generates the SSH host keys. machine: each machine; baked: the build host"
+    )
+    approval: Approval = Field(
+        "inventory",
+        description="Who gets a certificate. inventory: machines in this file; group: everybody with a valid token",
+    )
+    denied: list[NodeName] = Field([], description="Names of machines that API servers refuse")
+
+
+class Certificates(Section):
+    key_type: KeyType = Field("ecdsa-p256", description="Type of generated keys")
+    validity: ValidityEntry = _group(ValidityEntry, "Lifetimes of certificates")
+
+
+class Kubernetes(Section):
+    version: Annotated[KubernetesVersion | None, _AS_WRITTEN] = Field(
+        None, description="Version of Kubernetes, if it differs from the version that Nodebake pins"
+    )
     control_plane_endpoint: ControlPlaneEndpoint | None = Field(
         None, description="host:port at which clients outside the cluster reach the API servers"
     )
-    api_server: ApiServer = Field(default_factory=ApiServer.defaults, description="Settings of the API servers")
-    machine_network: MachineNetwork = Field(
-        default_factory=MachineNetwork.defaults, description="Network settings that all machines share"
-    )
-    controller_manager: Daemon = Field(
-        default_factory=Daemon.defaults, description="Settings of the controller-manager"
-    )
-    scheduler: Daemon = Field(default_factory=Daemon.defaults, description="Settings of the scheduler")
-    etcd: Annotated[Etcd, BeforeValidator(_expand_etcd, json_schema_input_type=Topology | Etcd)] = Field(
-        default_factory=Etcd.defaults, description="Settings of etcd, or only its topology: stacked or external"
-    )
-    kubelet: Kubelet = Field(default_factory=Kubelet.defaults, description="Settings of all kubelets")
-    kube_proxy: Annotated[
-        KubeProxy | None, BeforeValidator(_expand_kube_proxy, json_schema_input_type=bool | KubeProxy)
-    ] = Field(default_factory=KubeProxy.defaults, description="Settings of kube-proxy, or false for none")
     load_balancer: Literal["local", "nodes", "external"] = Field(
         "local",
         description="Where the API servers' load balancer runs. local: on each worker; nodes: on machines with the role"
@@ -396,80 +431,78 @@ class ClusterFile(SystemSettings):
         alias="virtualIP",
         description="Address that keepalived assigns to one load balancer or control plane at a time",
     )
-    nodes: list[NodeEntry] = Field([], description="Machines, one by one")
-    pools: list[Pool] = Field([], description="Groups of machines that differ only in name and address")
-    users: list[UserEntry] = Field([], description="Accounts for logging in to the machines")
-    admins: list[UserName] = Field(
-        ["admin"], min_length=1, description="Administrators of the cluster, each with a kubeconfig"
-    )
-    arch: Arch = Field("amd64", description="Processor architecture")
-    media: Media = Field("full", description="What a machine's ISO contains. full: everything; thin: no payload")
-    payload_server: PayloadServer | None = Field(
-        None, description="URL of the folder from which machines with thin media download the payload"
-    )
-    pod_network: Literal["flannel", "none"] = Field(
-        "flannel", description="Network of the pods. none: install your own with extraObjects"
-    )
-    flannel_backend: Literal["vxlan", "host-gw"] = Field(
-        "vxlan", description="How flannel sends packets. host-gw: all machines must be in one network"
-    )
+    api_server: ApiServer = _group(ApiServer, "Settings of the API servers")
+    controller_manager: Daemon = _group(Daemon, "Settings of the controller-manager")
+    scheduler: Daemon = _group(Daemon, "Settings of the scheduler")
+    etcd: Etcd = _group(Etcd, "Settings of etcd")
+    kube_proxy: Annotated[
+        KubeProxy | None, BeforeValidator(_expand_kube_proxy, json_schema_input_type=bool | KubeProxy)
+    ] = _group(KubeProxy, "Settings of kube-proxy, or false for none")
+
+
+class ClusterKubelet(Kubelet):
     max_pods: int = Field(100, ge=1, le=1000, description="Maximum number of pods on each node")
-    dns_upstream: list[Upstream] = Field(
-        [], max_length=MAX_UPSTREAMS, description="DNS servers that CoreDNS asks for names outside the cluster"
+
+
+class Addons(Section):
+    network_policy: bool = Field(True, description="Whether nodes enforce NetworkPolicies. Needs flannel")
+    metrics_server: bool = Field(True, description="Whether the cluster has metrics for kubectl top and autoscaling")
+    local_storage: MountPathOrFalse = Field(
+        "/srv/volumes", description="Folder on each node for the volumes of the default StorageClass, or false"
     )
-    key_type: KeyType = Field("ecdsa-p256", description="Type of generated keys")
-    validity: ValidityEntry = Field(default_factory=ValidityEntry.defaults, description="Lifetimes of certificates")
-    approval: Approval = Field(
-        "inventory",
-        description="Who gets a certificate. inventory: machines in this file; group: everybody with a valid token",
+    storage_classes: list[DnsName] = Field([], description="StorageClasses for local volumes")
+    service_addresses: list[Addresses] = Field(
+        [], max_length=MAX_ITEMS, description="Unused addresses of the nodes' network, for LoadBalancer Services"
     )
-    denied: list[NodeName] = Field([], description="Names of machines that API servers refuse")
-    swap: Annotated[Literal["refuse", "off"], _AS_WRITTEN] = Field(
-        "refuse", description="What first boot does if swap is on. refuse: stop; off: turn it off"
+    ingress: bool = Field(False, description="Whether the cluster has a controller for Ingress and the Gateway API")
+
+
+class Monitoring(Section):
+    namespace: Name | None = Field(
+        None, description="Namespace of your Prometheus. With this key, all machines serve metrics on TCP port 6445"
     )
-    ssh_host_keys: Literal["machine", "baked"] = Field(
-        "machine", description="Who generates the SSH host keys. machine: each machine; baked: the build host"
-    )
-    operating_system: Literal["debian", "none"] = Field(
-        "debian",
-        description="debian: ISOs install Debian 13, and updates renew it; none: machines have their own Linux",
-    )
-    extra_packages: list[DebianPackage] = Field(
-        [], description="Debian packages to add to the operating system. Their installation scripts do not run"
-    )
-    disk_encryption: bool = Field(False, description="Whether ISOs encrypt the system's disk, with a key in the TPM")
-    iso_passphrase: bool = Field(
-        False, description="Whether the ISOs of control planes and etcd machines need a passphrase at the console"
-    )
-    packages: Literal["current", "locked"] = Field(
+
+
+class Downloads(Section):
+    debian_versions: Literal["current", "locked"] = Field(
         "current",
         description="Debian versions for doit update. current: take Debian's updates; locked: keep the locked ones",
     )
     debian_mirror: Url | None = Field(None, description="Debian mirror, if it differs from the build host's")
     debian_security_mirror: Url | None = Field(None, description="Mirror of Debian's security archive")
+
+
+class ClusterFile(Section):
+    """A cluster as the operator describes it."""
+
+    model_config = ConfigDict(title="Nodebake cluster file", json_schema_extra={"examples": [_EXAMPLE]})
+
+    api_version: Literal["nodebake/v1"] = Field(description="Version of the format of this file")
+    name: ClusterName = Field(description="Name of the cluster (RFC 1123 label)")
+    arch: Arch = Field("amd64", description="Processor architecture")
+    machine_network: MachineNetwork = _group(MachineNetwork, "Network settings that all machines share")
+    nodes: list[NodeEntry] = Field([], description="Machines, one by one")
+    pools: list[Pool] = Field([], description="Groups of machines that differ only in name and address")
+    operating_system: OperatingSystem = _group(OperatingSystem, "The operating system of all machines")
+    media: ClusterMedia = _group(ClusterMedia, "The installation media")
+    access: Access = _group(Access, "Who can log in, administer the cluster, and join it")
+    certificates: Certificates = _group(Certificates, "Keys and certificates")
+    kubernetes: Kubernetes = _group(Kubernetes, "The version of Kubernetes, its control plane, and kube-proxy")
+    kubelet: ClusterKubelet = _group(ClusterKubelet, "Settings of all kubelets")
+    networking: Networking = _group(Networking, "Networks inside the cluster")
+    addons: Addons = _group(Addons, "Optional components of the cluster")
+    monitoring: Monitoring = _group(Monitoring, "The connection to your monitoring")
     images: list[Annotated[ImageEntry, BeforeValidator(_expand_image, json_schema_input_type=Text | ImageEntry)]] = (
         Field([], description="Images for your workloads: archives, or references with a tag or digest")
     )
     registries: list[RegistryEntry] = Field(
         [], max_length=MAX_ITEMS, description="Registries that your workloads pull from"
     )
-    storage_classes: list[DnsName] = Field([], description="StorageClasses for local volumes")
-    network_policy: bool = Field(True, description="Whether nodes enforce NetworkPolicies. Needs podNetwork: flannel")
-    metrics: bool = Field(True, description="Whether the cluster has metrics for kubectl top and autoscaling")
-    local_storage: MountPathOrFalse = Field(
-        "/srv/volumes", description="Folder on each node for the volumes of the default StorageClass, or false"
-    )
-    service_addresses: list[Addresses] = Field(
-        [], max_length=MAX_ITEMS, description="Unused addresses of the nodes' network, for LoadBalancer Services"
-    )
-    ingress: bool = Field(False, description="Whether the cluster has a controller for Ingress and the Gateway API")
-    monitoring_namespace: Name | None = Field(
-        None, description="Namespace of your Prometheus. With this key, all machines serve metrics on TCP port 6445"
-    )
     extra_objects: list[ManifestEntryOrPath] = Field(
         [], description="Your own manifests, which the cluster applies: files or folders"
     )
     helm_charts: list[ChartEntry] = Field([], description="Helm charts, which the cluster installs with Helm")
+    downloads: Downloads = _group(Downloads, "What the build host downloads, and from where")
 
 
 class _ForEditors(GenerateJsonSchema):
@@ -494,10 +527,15 @@ def read(file: Path) -> tuple[ClusterFile, Document]:
     """Read a cluster file and check it against the schema.
 
     Raises:
-        BakeError: If the file cannot be read or is not valid YAML.
+        BakeError: If the file cannot be read, is not valid YAML, or has a newer apiVersion.
         BakeErrors: With every violation of the schema.
     """
     document = locations.parse(file)
+    version = document.root.value.get("apiVersion")
+    if isinstance(version, str) and re.fullmatch(r"nodebake/v([2-9]|1[0-9])\w{0,20}", version):
+        problem = f"cannot read a cluster file of {version}: this version of Nodebake reads only {API_VERSION}"
+        # Its keys are not checked, because they may be right for that version.
+        raise BakeError(problem, where=document.place("apiVersion"), remedy="Install a newer version of Nodebake.")
     try:
         return ClusterFile.model_validate(document.root.value), document
     except ValidationError as error:
@@ -520,12 +558,15 @@ _TYPES: Final = {
     "dict_type": ("a mapping", "Write lines of the form key: value, indented."),
     "model_type": ("a mapping", "Write lines of the form key: value, indented."),
 }
-# The end of a key's path -> the remedy, for keys and values that are usual in older or other installers' files.
+# The end of a key's path -> the remedy, for keys and values that are usual in other installers' files.
 _TRANSLATIONS: Final = {
-    ("baseImages",): "Remove it: disk images now have Nodebake's operating system. extraPackages adds packages.",
+    ("apiVersion",): f"Begin the file with the line apiVersion: {API_VERSION}",
     ("kubelet", "extraArgs"): "Write each flag as a field of config: read-only-port is readOnlyPort, for example.",
     ("kubeProxy", "disabled"): "Remove it. For a cluster without kube-proxy, write kubeProxy: false.",
-    ("podNetwork",): "For another pod network, write none, and add the network to helmCharts or extraObjects.",
+    (
+        "networking",
+        "podNetwork",
+    ): "For another pod network, write none, and add the network to helmCharts or extraObjects.",
 }
 
 
@@ -542,9 +583,9 @@ def _explain(document: Document, detail: ErrorDetails) -> BakeError:
     translation = _TRANSLATIONS.get(tuple(names[-2:]))
     if kind == "missing":
         problem = f"this entry of {names[-2]} has no {name}" if len(names) > 1 else f"the cluster file has no {name}"
-        remedy = f"Add {name}:; {REFERENCE} has an example."
+        remedy = translation or f"Add {name}:; {REFERENCE} has an example."
     elif kind == "extra_forbidden":
-        problem = f"unknown key {name}"
+        problem = f"unknown key {_dotted(loc)}"
         remedy = translation or _nearest_key(loc)
     elif isinstance(malformed := context.get("error"), fields.Malformed):
         problem = f"{names[-2 if is_key else -1]}: {malformed.problem}"
@@ -572,7 +613,8 @@ def _explain(document: Document, detail: ErrorDetails) -> BakeError:
     else:
         expected, remedy = _TYPES.get(kind, ("something else", f"See {REFERENCE}."))
         problem = f"{name} must be {expected}, got {_describe(node, raw)}"
-        remedy = remedy.format(raw)
+        key = _key_of_choice(loc, raw)
+        remedy = f"Write {{{key}: {raw}}}." if key else remedy.format(raw)
     return BakeError(problem, where=document.place(*loc, key=is_key), remedy=remedy)
 
 
@@ -589,16 +631,45 @@ def _describe(node: YamlValue, raw: str) -> str:
     return f"{raw} without quotes"
 
 
-def _nearest_key(loc: tuple[str | int, ...]) -> str:
-    """Return the remedy for an unknown key: the most similar key that the schema has there."""
-    model: Any = ClusterFile
-    for step in loc[:-1]:
-        if isinstance(step, str):
-            model = next(field.annotation for field in model.model_fields.values() if field.alias == step)
-            while not isinstance(model, type):  # list[Link] | None
-                model = get_args(model)[0]
-    keys = {re.sub("[-_]", "", field.alias).lower(): field.alias for field in model.model_fields.values()}
-    close = difflib.get_close_matches(re.sub("[-_]", "", str(loc[-1])).lower(), keys, n=1, cutoff=0.7)
-    if close:
-        return f"Did you mean {keys[close[0]]}?"
-    return f"Remove it, or use one of {', '.join(sorted(keys.values()))}."
+def _keys(section: Any, loc: Loc, path: Loc = ()) -> Iterator[tuple[Loc, Any]]:
+    """Yield the path and the type of each key in and below a section. Only lists along loc are entered."""
+    if get_origin(section) is list:
+        if loc[: len(path)] == path:
+            yield from _keys(get_args(section)[0], loc, loc[: len(path) + 1])
+    elif get_args(section):  # optional or annotated
+        yield from _keys(get_args(section)[0], loc, path)
+    else:
+        for field in getattr(section, "model_fields", {}).values():
+            yield (*path, field.alias), field.annotation
+            yield from _keys(field.annotation, loc, (*path, field.alias))
+
+
+def _dotted(loc: Loc) -> str:
+    return "".join(f".{step}" if isinstance(step, str) else f"[{step}]" for step in loc)[1:]
+
+
+def _similarity(word: str, path: Loc) -> float:
+    """Compare a word with a key, with its parts (machineUsers), and with its group's name before it. 1 is equal."""
+    key = str(path[-1])
+    ratio = difflib.SequenceMatcher(None, word, key.lower()).ratio()
+    other_names = [*re.split("(?=[A-Z])", key), "".join(map(str, path[-2:]))]
+    return max(ratio, 0.8) if word in map(str.lower, other_names) else ratio
+
+
+def _nearest_key(loc: Loc) -> str:
+    """Return the remedy for an unknown key: the most similar key of any group. Of equal ones, the closest counts."""
+    if "." in str(loc[-1]):
+        return "A dot stands for a nested key: write a.b as a: {b: VALUE}."
+    word = re.sub("[-_]", "", str(loc[-1])).lower()
+    paths = [path for path, _ in _keys(ClusterFile, loc) if path != loc[: len(path)]]
+    best = max(paths, key=lambda path: (_similarity(word, path), sum(map(eq, path, loc[:-1])), -len(path)))
+    if _similarity(word, best) < 0.7:
+        return f"Remove it. {REFERENCE} describes every key."
+    return f"Did you mean {_dotted(best)}?"
+
+
+def _key_of_choice(loc: Loc, word: str) -> str | int | None:
+    """Return the key in the group at loc that has this word among its choices: type for `media: thin`."""
+    return next(
+        (path[-1] for path, kind in _keys(ClusterFile, loc) if path[:-1] == loc and word in get_args(kind)), None
+    )

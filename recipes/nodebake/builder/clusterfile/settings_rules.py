@@ -14,8 +14,9 @@ from typing import Any, Final
 
 from nodebake.builder.clusterfile import settings_tables as tables
 from nodebake.builder.clusterfile.fields import Malformed, host_of_url
-from nodebake.builder.clusterfile.reachability import Finding, Loc
-from nodebake.builder.clusterfile.schema import ClusterFile, MachineEntry
+from nodebake.builder.clusterfile.locations import Loc
+from nodebake.builder.clusterfile.reachability import Finding
+from nodebake.builder.clusterfile.schema import ClusterFile, Kubernetes, MachineEntry
 from nodebake.builder.model.settings import Settings, merge
 from nodebake.builder.util.portable_yaml import AmbiguousScalar
 
@@ -25,15 +26,15 @@ _FILE_FLAG: Final = re.compile(
 )
 
 
-def settings(spec: ClusterFile) -> Settings:
+def settings(kubernetes: Kubernetes) -> Settings:
     """Return the settings for the whole cluster."""
     return Settings(
-        api_server=tuple(sorted(spec.api_server.extra_args.items())),
-        controller_manager=tuple(sorted(spec.controller_manager.extra_args.items())),
-        scheduler=tuple(sorted(spec.scheduler.extra_args.items())),
-        etcd=tuple(sorted(spec.etcd.extra_args.items())),
-        authentication=_as_json(spec.api_server.authentication),
-        kube_proxy=_as_json(spec.kube_proxy.config if spec.kube_proxy else {}),
+        api_server=tuple(sorted(kubernetes.api_server.extra_args.items())),
+        controller_manager=tuple(sorted(kubernetes.controller_manager.extra_args.items())),
+        scheduler=tuple(sorted(kubernetes.scheduler.extra_args.items())),
+        etcd=tuple(sorted(kubernetes.etcd.extra_args.items())),
+        authentication=_as_json(kubernetes.api_server.authentication),
+        kube_proxy=_as_json(kubernetes.kube_proxy.config if kubernetes.kube_proxy else {}),
     )
 
 
@@ -53,23 +54,27 @@ def _as_json(fields: Mapping[str, Any]) -> str:
 
 def findings(spec: ClusterFile) -> Iterator[Finding]:
     """Yield errors and warnings, each with its place in the cluster file."""
+    kubernetes = spec.kubernetes
     for component, section in (
-        ("apiServer", spec.api_server),
-        ("controllerManager", spec.controller_manager),
-        ("scheduler", spec.scheduler),
-        ("etcd", spec.etcd),
+        ("apiServer", kubernetes.api_server),
+        ("controllerManager", kubernetes.controller_manager),
+        ("scheduler", kubernetes.scheduler),
+        ("etcd", kubernetes.etcd),
     ):
-        yield from _section(component, section.extra_args, (component, "extraArgs"))
-    yield from _section("authentication", spec.api_server.authentication, ("apiServer", "authentication"))
+        yield from _section(component, section.extra_args, ("kubernetes", component, "extraArgs"))
+    yield from _section(
+        "authentication", kubernetes.api_server.authentication, ("kubernetes", "apiServer", "authentication")
+    )
     yield from _section("kubelet", spec.kubelet.config, ("kubelet", "config"))
     for key, entries in (("nodes", spec.nodes), ("pools", spec.pools)):
         for at, entry in enumerate(entries):
             yield from _kubelet_of(spec, entry, (key, at, "kubelet"))
-    if spec.kube_proxy:
-        yield from _section("kubeProxy", spec.kube_proxy.config, ("kubeProxy", "config"))
+    if kubernetes.kube_proxy:
+        yield from _section("kubeProxy", kubernetes.kube_proxy.config, ("kubernetes", "kubeProxy", "config"))
     else:
         problem = "without kube-proxy, no Service works until something replaces it, not even the cluster's DNS"
-        yield Finding(problem, "Install a replacement, such as Cilium or kube-router.", ("kubeProxy",), fatal=False)
+        remedy = "Install a replacement, such as Cilium or kube-router."
+        yield Finding(problem, remedy, ("kubernetes", "kubeProxy"), fatal=False)
 
 
 def _kubelet_of(spec: ClusterFile, entry: MachineEntry, loc: Loc) -> Iterator[Finding]:

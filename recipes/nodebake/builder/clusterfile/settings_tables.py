@@ -20,14 +20,14 @@ _DELEGATION: Final = (
 # Component -> remedy -> names
 OWNED: Final[Mapping[str, Mapping[str, str]]] = {
     "apiServer": {
-        "Use apiServer.authentication.": "authentication-config oidc-*",
+        "Use kubernetes.apiServer.authentication.": "authentication-config oidc-*",
         "Use networking.serviceSubnet.": "service-cluster-ip-range",
         "Use networking.dnsDomain, which is part of the issuer's name.": "service-account-issuer",
         "Use the address of the node.": "advertise-address",
-        "Use controlPlaneEndpoint for another address or port outside the cluster.": "bind-address secure-port",
-        "Use apiServer.certSANs for more names in the certificate.": "cert-dir tls-*-file tls-sni-cert-key",
-        "Use the key etcd, and machines with the role etcd.": "etcd-servers* etcd-prefix",
-        "Remove it: Node and RBAC are on. Use RBAC objects in extraObjects, or denied for machines.": (
+        "Use kubernetes.controlPlaneEndpoint for another external address or port.": "bind-address secure-port",
+        "Use kubernetes.apiServer.certSANs for more names in the certificate.": "cert-dir tls-*-file tls-sni-cert-key",
+        "Use kubernetes.etcd.topology, and machines with the role etcd.": "etcd-servers* etcd-prefix",
+        "Remove it: Node and RBAC are on. Use RBAC objects in extraObjects, or access.denied for machines.": (
             "authorization-mode authorization-config"
         ),
         "Remove it: only /livez, /readyz and /healthz answer without a credential.": "anonymous-auth",
@@ -50,7 +50,7 @@ OWNED: Final[Mapping[str, Mapping[str, str]]] = {
         "Use networking.podSubnet.": "allocate-node-cidrs cidr-allocator-type cluster-cidr",
         "Use networking.nodeCIDRMaskSize.": "node-cidr-mask-size*",
         "Use networking.serviceSubnet.": "service-cluster-ip-range",
-        "Use validity.kubelet.": "cluster-signing-duration",
+        "Use certificates.validity.kubelet.": "cluster-signing-duration",
         _CREDENTIALS: f"{_DELEGATION} cluster-signing-*-file kubeconfig master root-ca-file service-account-*-file"
         " use-service-account-credentials",
         _NEEDED: "flex-volume-plugin-dir leader-elect leader-elect-resource-* secure-port",
@@ -81,13 +81,13 @@ OWNED: Final[Mapping[str, Mapping[str, str]]] = {
     },
     "kubelet": {
         _HEADER: "apiVersion kind",
-        "Use maxPods of the cluster.": "maxPods",
+        "Use kubelet.maxPods of the cluster.": "maxPods",
         "Use networking.dnsDomain.": "clusterDomain",
         "Use networking.serviceSubnet, whose tenth address is the DNS server.": "clusterDNS",
         "Use networking.podSubnet.": "podCIDR",
-        "Use dnsUpstream.": "resolvConf",
+        "Use networking.dnsUpstream.": "resolvConf",
         "Use taints of the node or pool.": "registerWithTaints",
-        "Use swap: machines run without swap.": "failSwapOn memorySwap",
+        "Use operatingSystem.swap: machines run without swap.": "failSwapOn memorySwap",
         "Use a DaemonSet in extraObjects: machines may not create pods.": "staticPod*",
         "Remove it: the kubelet allows only ECDHE with AES-GCM, or TLS 1.3.": "tlsCipherSuites",
         _CREDENTIALS: "authentication authorization rotateCertificates serverTLSBootstrap tls*File",

@@ -28,10 +28,10 @@ from nodebake.builder.clusterfile import (
     schema,
     settings_rules,
 )
-from nodebake.builder.clusterfile.locations import Document
+from nodebake.builder.clusterfile.locations import Document, Loc
 from nodebake.builder.clusterfile.machine_rules import MachineRules
 from nodebake.builder.clusterfile.manifest_folders import manifests_in
-from nodebake.builder.clusterfile.reachability import Finding, Loc, Machine, first_of_each_entry
+from nodebake.builder.clusterfile.reachability import Finding, Machine, first_of_each_entry
 from nodebake.builder.clusterfile.schema import (
     MAX_WORKERS,
     ClusterFile,
@@ -100,10 +100,10 @@ class _Rules:
         self.document = document
         self.now = now
         self.machine_count = len(spec.nodes) + sum(pool.count for pool in spec.pools)
-        self.denied = frozenset(spec.denied)
+        self.denied = frozenset(spec.access.denied)
         self.errors: dict[Hashable, BakeError] = {}
         self.warnings: list[str] = []
-        self.machine_rules = MachineRules(spec, self._file)
+        self.machine_rules = MachineRules(spec.operating_system, self._file)
 
     def error(self, problem: str, remedy: str, *loc: str | int, key: bool = False) -> None:
         """Report an error. The same remedy is given once at each place: thousands of machines may share a mistake."""
@@ -144,32 +144,37 @@ class _Rules:
         image_pools = tuple(self._image_pools(images))
         manifests = tuple(self._manifests())
         self._check_operating_system()
-        self._check_encryption()
         charts = tuple(self._charts())
         if not self.errors:  # an error may be the reason why something is out of reach
             self._report(chain(reachability.findings(spec, machines), addon_rules.findings(spec, machines)))
         if self.errors:
             return None
-        # Most settings have the same name in the cluster file and in Cluster.
-        settings: dict[str, Any] = {key: tuple(value) if isinstance(value, list) else value for key, value in spec}
+        # Most settings have the same name in their group and in Cluster.
+        groups = [group for _, group in spec if isinstance(group, schema.Section)]
+        settings: dict[str, Any] = dict(chain(spec, *groups))
         settings |= {
             "file": self._resolve(self.document.file.name),
             "nodes": tuple([machine.node for machine in machines]),
-            "pod_subnet": spec.networking.pod_subnet,
-            "service_subnet": spec.networking.service_subnet,
-            "dns_domain": spec.networking.dns_domain,
+            "kubernetes_version": spec.kubernetes.version,
+            "operating_system": spec.operating_system.type,
+            "admins": spec.access.cluster_admins,
+            "metrics": spec.addons.metrics_server,
+            "monitoring_namespace": spec.monitoring.namespace,
+            "packages": spec.downloads.debian_versions,
             "node_cidr_mask": spec.networking.node_cidr_mask_size,
-            "ntp": tuple(spec.machine_network.ntp),
             "scale": scale_of(sum(machine.node.role == "worker" for machine in machines)),
-            "network_policy": spec.network_policy and spec.pod_network == "flannel",
-            "etcd": spec.etcd.topology,
-            "kube_proxy": spec.kube_proxy is not None,
-            "settings": settings_rules.settings(spec),
-            "vip": spec.virtual_ip,
-            "cert_sans": tuple(dict.fromkeys(spec.api_server.cert_sans)),
-            "validity": Lifetimes(spec.validity.ca, spec.validity.leaf, spec.validity.kubelet),
-            "bake_ssh_host_keys": spec.ssh_host_keys == "baked",
-            "users": tuple(User(user.name, tuple(user.ssh_authorized_keys), user.password_hash) for user in spec.users),
+            "network_policy": spec.addons.network_policy and spec.networking.pod_network == "flannel",
+            "etcd": spec.kubernetes.etcd.topology,
+            "kube_proxy": spec.kubernetes.kube_proxy is not None,
+            "settings": settings_rules.settings(spec.kubernetes),
+            "vip": spec.kubernetes.virtual_ip,
+            "cert_sans": tuple(dict.fromkeys(spec.kubernetes.api_server.cert_sans)),
+            "validity": Lifetimes(**dict(spec.certificates.validity)),
+            "bake_ssh_host_keys": spec.access.ssh_host_keys == "baked",
+            "users": tuple(
+                User(user.name, tuple(user.ssh_authorized_keys), user.password_hash)
+                for user in spec.access.machine_users
+            ),
             "images": images,
             "image_pools": image_pools,
             "registries": registries,
@@ -178,55 +183,56 @@ class _Rules:
             "has_helm": self.document.contains("helmCharts"),
             "warnings": tuple(self.warnings),
         }
+        settings |= {key: tuple(value) for key, value in settings.items() if isinstance(value, list)}
         return Cluster(**{field.name: settings[field.name] for field in dataclasses.fields(Cluster)})
 
     def _check_operating_system(self) -> None:
-        if self.spec.operating_system == "none" and self.spec.extra_packages:
-            remedy = "Remove extraPackages, and install the packages in your own Linux."
-            self.error("extraPackages has no effect with operatingSystem: none", remedy, "extraPackages", key=True)
-
-    def _check_encryption(self) -> None:
-        spec = self.spec
-        for key, is_set in (("diskEncryption", spec.disk_encryption), ("isoPassphrase", spec.iso_passphrase)):
-            if is_set and spec.operating_system == "none":
-                problem = f"cannot use {key} with operatingSystem: none: such ISOs have no installer"
-                self.error(problem, "Remove one of the two keys.", key, key=True)
-        mount_points = sorted({disk.mount_point for entry in (spec, *spec.nodes, *spec.pools) for disk in entry.disks})
-        if spec.disk_encryption and mount_points:
+        system = self.spec.operating_system
+        for group, key, value in (
+            ("operatingSystem", "extraPackages", system.extra_packages),
+            ("operatingSystem", "diskEncryption", system.disk_encryption),
+            ("media", "isoPassphrase", self.spec.media.iso_passphrase),
+        ):
+            if value and system.type == "none":
+                problem = f"cannot use {key} with operatingSystem.type: none: such ISOs install no operating system"
+                self.error(problem, "Remove one of the two keys.", group, key, key=True)
+        entries = (self.spec, *self.spec.nodes, *self.spec.pools)
+        mount_points = sorted({disk.mount_point for entry in entries for disk in entry.operating_system.disks})
+        if system.disk_encryption and mount_points:
             problem = f"diskEncryption does not encrypt the disks for {', '.join(mount_points)}"
-            self.warn(problem, "Keep confidential data on the system's disk.", "diskEncryption")
+            self.warn(problem, "Keep confidential data on the system's disk.", "operatingSystem", "diskEncryption")
 
     def _check_lifetimes(self) -> None:
-        validity = self.spec.validity
-        install_by = self.spec.install_by
+        validity = self.spec.certificates.validity
+        install_by = self.spec.media.install_by
         for key, lifetime in (("leaf", validity.leaf), ("kubelet", validity.kubelet)):
             if lifetime > validity.ca:
                 problem = (
                     f"validity.{key} is {lifetime.days} days, but CA certificates expire after {validity.ca.days} days"
                 )
-                self.error(problem, f"Make {key} shorter, or ca longer.", "validity", key)
+                self.error(problem, f"Make {key} shorter, or ca longer.", "certificates", "validity", key)
         # A date in the past is valid: machines that run are renewed until their certificates end.
         ahead = install_by if isinstance(install_by, timedelta) else install_by - self.now
         if ahead > validity.leaf:
             problem = f"installBy is {ahead.days} days ahead, but certificates expire after {validity.leaf.days} days"
-            self.error(problem, "Choose an earlier date, or make leaf longer in validity.", "installBy")
+            self.error(problem, "Choose an earlier date, or a longer certificates.validity.leaf.", "media", "installBy")
 
     def _check_unique_items(self) -> None:
         spec = self.spec
         lists: dict[str, Sequence[str | int]] = {
-            "users": [user.name for user in spec.users],
-            "admins": spec.admins,
+            "access.machineUsers": [user.name for user in spec.access.machine_users],
+            "access.clusterAdmins": spec.access.cluster_admins,
             "registries": [registry.host for registry in spec.registries],
             "images": [entry.image for entry in spec.images],
             "extraObjects": [
                 f"{entry.path} for the namespace {entry.namespace}" if entry.namespace else entry.path
                 for entry in spec.extra_objects
             ],
-            "storageClasses": spec.storage_classes,
+            "addons.storageClasses": spec.addons.storage_classes,
         }
         for key, values in lists.items():
             for at, value in _duplicates(values):
-                self.error(f"{key} contains {value} twice", "Remove one of them.", key, at)
+                self.error(f"{key} contains {value} twice", "Remove one of them.", *key.split("."), at)
 
     # Machines
 
@@ -247,6 +253,7 @@ class _Rules:
         """Yield the machines of one entry, or nothing if they have no valid addresses."""
         spec = self.spec
         shared = self.spec.machine_network
+        specific = entry.machine_network
         keys_and_effects = [(taint.partition("=")[0], taint.rpartition(":")[2]) for taint in taints]
         for at, _ in _duplicates(keys_and_effects):
             self.error(f"duplicate taint {taints[at]}", "Remove one of them.", *loc, "taints", at)
@@ -254,10 +261,10 @@ class _Rules:
             if label in entry.labels and entry.role != "control-plane":
                 problem = f"{entry.name} cannot have the label {label}: its role is {entry.role}"
                 self.error(problem, "Remove the label.", *loc, "labels", label, key=True)
-        subnet = entry.subnet or shared.subnet
+        subnet = specific.subnet or shared.subnet
         if subnet is None or subnet.prefixlen > 30:
             problem = f"the subnet {subnet} is too small" if subnet else f"{entry.name} has no subnet"
-            self.error(problem, "Write subnet: 192.168.10.0/24 here, or in machineNetwork.", *loc, "subnet")
+            self.error(problem, "Write subnet: 192.168.10.0/24 in machineNetwork.", *loc, "machineNetwork", "subnet")
             return
         links, bond = self._links(entry, loc)
         if isinstance(entry, Pool):
@@ -283,33 +290,33 @@ class _Rules:
                 self.error(problem, "Use an address in another network.", *loc, "extraAddresses", at)
             elif address.network.prefixlen <= 30:
                 self._check_host("the extra address", address.ip, address.network, *loc, "extraAddresses", at)
-        if entry.gateway:
-            self._check_host("the gateway", entry.gateway, subnet, *loc, "gateway")
+        if specific.gateway:
+            self._check_host("the gateway", specific.gateway, subnet, *loc, "machineNetwork", "gateway")
         make_network = partial(
             Network,
             bond=bond,
-            vlan=entry.vlan or shared.vlan,
-            mtu=entry.mtu or shared.mtu,
+            vlan=specific.vlan or shared.vlan,
+            mtu=specific.mtu or shared.mtu,
             # the shared gateway is in the shared subnet
-            gateway=entry.gateway or (shared.gateway if subnet == shared.subnet else None),
-            nameservers=tuple((shared.nameservers if entry.nameservers is None else entry.nameservers) or ()),
-            search=tuple((shared.search if entry.search is None else entry.search) or ()),
+            gateway=specific.gateway or (shared.gateway if subnet == shared.subnet else None),
+            nameservers=tuple((shared.nameservers if specific.nameservers is None else specific.nameservers) or ()),
+            search=tuple((shared.search if specific.search is None else specific.search) or ()),
             routes=network_rules.routes(spec, entry),
         )
         make_node = partial(
             Node,
             role=entry.role,
             arch=entry.arch or spec.arch,
-            media=entry.media or spec.media,
+            media=(entry.media or spec.media).type,
             storage=entry.storage,
             pool=entry.name if isinstance(entry, Pool) else "",
             labels=tuple(sorted(entry.labels.items())),
             taints=tuple(taints),
             volumes=tuple(self._volumes(entry, loc)),
-            runs_etcd=entry.role == ("control-plane" if spec.etcd.topology == "stacked" else "etcd"),
+            runs_etcd=entry.role == ("control-plane" if spec.kubernetes.etcd.topology == "stacked" else "etcd"),
             kubelet_config=settings_rules.kubelet_config(spec, entry),
-            system=self.machine_rules.settings(entry, loc, len(names)),
-            install_disk=self.machine_rules.install_disk(entry, loc),
+            system=self.machine_rules.settings(entry.operating_system, (*loc, "operatingSystem"), len(names)),
+            install_disk=self.machine_rules.install_disk(entry.operating_system, (*loc, "operatingSystem")),
         )
         # A control plane issues its kubelet's first certificate itself, with a library that enforces RFC 5280.
         if entry.role == "control-plane" and any(len(name) > fields.LONGEST_CERTIFIED_NAME for name in names):
@@ -352,12 +359,12 @@ class _Rules:
         return False
 
     def _volumes(self, entry: NodeEntry | Pool, loc: Loc) -> Iterator[LocalVolume]:
-        classes = self.spec.storage_classes
+        classes = self.spec.addons.storage_classes
         paths = {volume.path for volume in entry.volumes}
         for at, volume in enumerate(entry.volumes):
             storage_class = volume.storage_class or (classes[0] if len(classes) == 1 else "")
             if storage_class not in classes:
-                problem = f"the volume {volume.name} needs a storageClass that is in storageClasses"
+                problem = f"the volume {volume.name} needs a storageClass that is in addons.storageClasses"
                 remedy = f"Write storageClass: {' or '.join(classes) or 'NAME, and add NAME to storageClasses'}."
                 self.error(problem, remedy, *loc, "volumes", at, "storageClass")
             if outer := paths & {str(path) for path in PurePosixPath(volume.path).parents}:
@@ -373,17 +380,17 @@ class _Rules:
         An entry's own links, MAC address or interface replace the shared ones as a whole.
         """
         shared = self.spec.machine_network
+        specific = entry.machine_network
         mac = "macs" if isinstance(entry, Pool) else "mac"
         has_mac = bool(getattr(entry, mac))
-        if entry.links and (has_mac or entry.interface):
-            other = mac if has_mac else "interface"
-            self.error(
-                f"{entry.name} has both {other} and links", f"Remove {other}, and write it in links.", *loc, other
-            )
-        inherited = not (entry.links or has_mac or entry.interface)
-        source: NetworkSettings = shared if inherited else entry
-        where: Loc = ("machineNetwork",) if inherited else loc
-        bond = entry.bond
+        if specific.links and (has_mac or specific.interface):
+            other = mac if has_mac else "machineNetwork.interface"
+            remedy = f"Remove {other}, and write it in links."
+            self.error(f"{entry.name} has both {other} and links", remedy, *loc, *other.split("."))
+        inherited = not (specific.links or has_mac or specific.interface)
+        source: NetworkSettings = shared if inherited else specific
+        where: Loc = ("machineNetwork",) if inherited else (*loc, "machineNetwork")
+        bond = specific.bond
         if source.links:
             key = "links"
             links = tuple([Link(link.name, link.mac) for link in source.links])
@@ -397,16 +404,16 @@ class _Rules:
                 self.error(f"two links have the name {name}", "Change one of them.", *where, key, at, "name")
         else:
             key = "interface"
-            card = entry.interface or shared.interface or ""
+            card = specific.interface or shared.interface or ""
             is_pattern = bool(re.search("[*?]", card))
             if not card and not has_mac:
-                remedy = f"Add {mac}:, or interface: eno1, or interface: e* for machines with a single card."
+                remedy = f"Add {mac}:, or interface: eno1 in machineNetwork. For machines with a single card, e* works."
                 self.error(f"{entry.name} does not say which network card to use", remedy, *loc)
             if is_pattern and bond and not has_mac:
                 self.error(f"the pattern {card} cannot be in a bond", "List the cards under links.", *loc)
             # The MAC address identifies the card, so a pattern is not needed as its name.
             links = (Link("nic0" if not card or (is_pattern and has_mac) else card),)
-        vlan = entry.vlan or shared.vlan
+        vlan = specific.vlan or shared.vlan
         for device in (bond and bond_device(0), vlan and vlan_device(vlan)):
             if device and any(fnmatchcase(device, link.name) for link in links):
                 problem = f"the network card of {entry.name} cannot be called {device}, like its bond or VLAN"
@@ -427,7 +434,8 @@ class _Rules:
                 self._check_host("the gateway", shared.gateway, shared.subnet, "machineNetwork", "gateway")
         for node, loc, _ in first_of_each_entry(machines):
             for at, address in enumerate(node.network.addresses):
-                networks.setdefault(address.network, (*loc, "extraAddresses", at - 1) if at else (*loc, "subnet"))
+                place = ("extraAddresses", at - 1) if at else ("machineNetwork", "subnet")
+                networks.setdefault(address.network, (*loc, *place))
         for network, loc in networks.items():
             for key, reserved in (("podSubnet", pods), ("serviceSubnet", services)):
                 if network.overlaps(reserved):
@@ -442,9 +450,11 @@ class _Rules:
     def _check_unique_values(self, machines: Sequence[Machine]) -> None:
         gateways = (machine.node.network.gateway for machine in first_of_each_entry(machines))
         taken: dict[Hashable, str] = {gateway: "the gateway" for gateway in gateways if gateway}
-        virtual_ip = self.spec.virtual_ip
+        virtual_ip = self.spec.kubernetes.virtual_ip
         if virtual_ip in taken:
-            self.error(f"virtualIP {virtual_ip} is also the gateway", "Choose an unused address.", "virtualIP")
+            self.error(
+                f"virtualIP {virtual_ip} is also the gateway", "Choose an unused address.", "kubernetes", "virtualIP"
+            )
         taken[virtual_ip] = "virtualIP"
         addresses = ((address.ip, machine) for machine in machines for address in machine.node.network.addresses)
         self._check_unique("address", "address", addresses, taken)
@@ -489,28 +499,26 @@ class _Rules:
         )
         if not planes:
             self.error("no machine has the role control-plane", "Give it to one, three or five machines.", "nodes")
-        if spec.etcd.topology == "external" and not etcd:
-            self.error(
-                "etcd is external, but no machine has the role etcd",
-                "Add one, three or five machines with this role.",
-                "etcd",
-            )
+        if spec.kubernetes.etcd.topology == "external" and not etcd:
+            problem = "etcd is external, but no machine has the role etcd"
+            self.error(problem, "Add one, three or five machines with this role.", "kubernetes", "etcd", "topology")
         for machine in first_of_each_entry([*etcd, *balancers]):
             if machine.node.role == "etcd":
-                setting = "etcd: external"
-                is_set = spec.etcd.topology == "external"
+                setting = "kubernetes.etcd.topology: external"
+                is_set = spec.kubernetes.etcd.topology == "external"
             else:
-                setting = "loadBalancer: nodes"
-                is_set = spec.load_balancer == "nodes"
+                setting = "kubernetes.loadBalancer: nodes"
+                is_set = spec.kubernetes.load_balancer == "nodes"
             if not is_set:
                 problem = f"{machine.entry.name} has the role {machine.node.role}, which needs {setting}"
                 self.error(problem, f"Add {setting}, or change the role.", *machine.loc, "role")
-            for key in ("labels", "taints", "volumes", "storage", "denied", "disks"):
-                if getattr(machine.entry, key, None):
+            values = dict(machine.entry) | {"operatingSystem.disks": machine.entry.operating_system.disks}
+            for key in ("labels", "taints", "volumes", "storage", "denied", "operatingSystem.disks"):
+                if values.get(key):
                     role = machine.node.role
                     problem = f"{machine.entry.name} cannot have {key}: machines with the role {role} have no kubelet"
-                    self.error(problem, "Remove it.", *machine.loc, key, key=True)
-        members = planes if spec.etcd.topology == "stacked" else etcd
+                    self.error(problem, "Remove it.", *machine.loc, *key.split("."), key=True)
+        members = planes if spec.kubernetes.etcd.topology == "stacked" else etcd
         count = len(members)
         if count > MAX_ETCD:
             problem = f"{count} etcd members are too many: each write waits for {count // 2 + 1} of them"
@@ -519,7 +527,7 @@ class _Rules:
             self.warnings.append(f"{count} etcd members tolerate no more failures than {count - 1}: use an odd number")
         if count == 1:
             self.warnings.append("one etcd member: the cluster fails when that machine fails")
-        if len(planes) == 1 and spec.etcd.topology == "external":
+        if len(planes) == 1 and spec.kubernetes.etcd.topology == "external":
             self.warnings.append("one control plane: the API fails when that machine fails")
         tainted = CONTROL_PLANE_TAINT.partition("=")[0]
         schedulable = [
@@ -533,40 +541,43 @@ class _Rules:
         self._check_load_balancer(planes, balancers)
 
     def _check_load_balancer(self, planes: Sequence[Machine], balancers: Sequence[Machine]) -> None:
-        spec = self.spec
-        virtual_ip = self.spec.virtual_ip
+        spec = self.spec.kubernetes
+        loc = ("kubernetes", "loadBalancer")
+        virtual_ip = spec.virtual_ip
         if spec.load_balancer == "nodes" and not balancers:
             problem = "loadBalancer is nodes, but no machine has the role load-balancer"
-            self.error(problem, "Add two machines with this role, or write loadBalancer: local.", "loadBalancer")
+            self.error(problem, "Add two machines with this role, or write loadBalancer: local.", *loc)
         elif spec.load_balancer == "nodes" and not virtual_ip:
             problem = "loadBalancer: nodes needs virtualIP, an address that the load balancers share"
-            self.error(problem, "Add virtualIP: with an unused address of their network.", "loadBalancer")
+            self.error(problem, "Add kubernetes.virtualIP: with an unused address of their network.", *loc)
         elif spec.load_balancer == "nodes" and len(balancers) == 1:
             self.warnings.append("one load balancer: workers lose the API when that machine fails")
         if spec.load_balancer == "external":
             if not spec.control_plane_endpoint:
                 problem = "loadBalancer: external needs controlPlaneEndpoint, the address of your load balancer"
-                self.error(problem, "Add controlPlaneEndpoint: host:6443.", "loadBalancer")
+                self.error(problem, "Add kubernetes.controlPlaneEndpoint: host:6443.", *loc)
             if virtual_ip:
                 problem = "virtualIP has no effect with loadBalancer: external"
-                self.error(problem, "Remove it: controlPlaneEndpoint has the address.", "virtualIP")
+                self.error(problem, "Remove it: controlPlaneEndpoint has the address.", "kubernetes", "virtualIP")
         elif virtual_ip:
             for machine in first_of_each_entry(balancers if spec.load_balancer == "nodes" else planes):
-                self._check_host("virtualIP", virtual_ip, machine.node.network.addresses[0].network, "virtualIP")
+                network = machine.node.network.addresses[0].network
+                self._check_host("virtualIP", virtual_ip, network, "kubernetes", "virtualIP")
 
     def _check_names(self, machines: Sequence[Machine]) -> None:
         """Check the lists that name machines, or that must not."""
         names = {machine.node.name for machine in machines}
         kubelets = dict.fromkeys(machine.node.name for machine in machines if machine.node.runs_kubelet)
-        if unknown := [name for name in self.spec.denied if name not in kubelets]:
+        if unknown := [name for name in self.spec.access.denied if name not in kubelets]:
             close = difflib.get_close_matches(unknown[0], kubelets, n=1)
             remedy = f"Did you mean {close[0]}?" if close else f"Use one of {join_ranges([*kubelets])}."
             problem = f"denied contains {join_ranges(unknown)}, but no control plane or worker has that name"
-            self.error(problem, remedy, "denied", self.spec.denied.index(unknown[0]))
-        for at, name in enumerate(self.spec.admins):
-            if name in names and self.document.contains("admins"):  # `doit rekey NAME` must mean one of them
+            self.error(problem, remedy, "access", "denied", self.spec.access.denied.index(unknown[0]))
+        for at, name in enumerate(self.spec.access.cluster_admins):
+            # `doit rekey NAME` must mean one of them.
+            if name in names and self.document.contains("access", "clusterAdmins"):
                 problem = f"{name} is both an administrator and a machine"
-                self.error(problem, "Choose another name for the administrator.", "admins", at)
+                self.error(problem, "Choose another name for the administrator.", "access", "clusterAdmins", at)
 
     def _check_sizes(self, nodes: int) -> None:
         """Check that the pod network has room for every node, and that each node has room for its pods."""
@@ -582,35 +593,37 @@ class _Rules:
             remedy = f"Use /{mask - (nodes - 1).bit_length()} or wider, or a larger nodeCIDRMaskSize."
             self.error(problem, remedy, "networking", "podSubnet")
         room = 2 ** (32 - mask) - RESERVED_PER_NODE
-        if spec.max_pods > room:
-            where = ("maxPods",) if self.document.contains("maxPods") else ("networking", "nodeCIDRMaskSize")
-            problem = f"a node has room for {room} pods in its /{mask}, but maxPods is {spec.max_pods}"
-            self.error(problem, "Lower maxPods or nodeCIDRMaskSize.", *where)
+        if spec.kubelet.max_pods > room:
+            is_explicit = self.document.contains("kubelet", "maxPods")
+            where = ("kubelet", "maxPods") if is_explicit else ("networking", "nodeCIDRMaskSize")
+            problem = f"a node has room for {room} pods in its /{mask}, but maxPods is {spec.kubelet.max_pods}"
+            self.error(problem, "Lower kubelet.maxPods or networking.nodeCIDRMaskSize.", *where)
 
     def _add_warnings(self, nodes: int) -> None:
         """Warn of what most clusters need, and of sizes that Kubernetes is not tested with."""
         spec = self.spec
-        total = nodes * self.spec.max_pods
+        max_pods = spec.kubelet.max_pods
+        total = nodes * max_pods
         if self.machine_count > 1 and not spec.machine_network.ntp:
             problem = "no time server. The control planes keep each other's clocks together, but not the real time"
             self.warn(problem, "Add ntp: [ADDRESS] to machineNetwork.", "machineNetwork")
-        if not spec.users:
-            self.warnings.append("no users: nobody can log in to the machines, not even on the console")
-        if spec.pod_network == "none" and not spec.extra_objects and not spec.helm_charts:
+        if not spec.access.machine_users:
+            self.warnings.append("no access.machineUsers: nobody can log in to the machines, not even on the console")
+        if spec.networking.pod_network == "none" and not spec.extra_objects and not spec.helm_charts:
             self.warnings.append("no pod network: nodes stay NotReady until you install one, with extraObjects")
-        if spec.max_pods > TESTED_PODS_PER_NODE:
-            self.warnings.append(f"maxPods is {spec.max_pods}: Kubernetes is tested with {TESTED_PODS_PER_NODE}")
+        if max_pods > TESTED_PODS_PER_NODE:
+            self.warnings.append(f"kubelet.maxPods is {max_pods}: Kubernetes is tested with {TESTED_PODS_PER_NODE}")
         if total > TESTED_PODS:
             tested = f"{TESTED_PODS:,} pods and {TESTED_CONTAINERS:,} containers"
             self.warnings.append(f"{nodes} nodes have room for {total:,} pods: Kubernetes is tested with {tested}")
-        if spec.pod_network == "flannel" and nodes > FLANNEL_NODES:
+        if spec.networking.pod_network == "flannel" and nodes > FLANNEL_NODES:
             events = sizing.watch_events(nodes)
             megabytes = sizing.watch_bytes(nodes) / 1e6
             self.warnings.append(
                 f"flannel on {nodes} nodes: each node watches all others, and has a route and a neighbour for each."
                 f" While nothing changes, the API servers send {events:,.0f} events a second for this, or"
-                f" {megabytes:,.0f} MB/s. To avoid it, write podNetwork: none and install another pod network with"
-                " extraObjects (recipes/docs/reference/sizes.md)"
+                f" {megabytes:,.0f} MB/s. To avoid it, write networking.podNetwork: none and install another pod"
+                " network with extraObjects (recipes/docs/reference/sizes.md)"
             )
 
     # Files and registries

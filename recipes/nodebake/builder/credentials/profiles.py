@@ -306,7 +306,7 @@ PROFILES: tuple[CertificateSpec, ...] = (
         "metrics",
         "kubelet-serving",  # other machines serve metrics with their kubelet's certificate
         "nodebake-metrics",
-        "port 6445, for Prometheus. Only with `monitoringNamespace`",
+        "port 6445, for Prometheus. Only with `monitoring.namespace`",
         "without-kubelet",
         paths.METRICS_KEY.removesuffix(".key"),
         server=True,

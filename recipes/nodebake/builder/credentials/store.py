@@ -448,7 +448,7 @@ def _new_cluster(cluster: Cluster, now: datetime) -> _Contents:
         raise BakeError(
             f"installBy has passed: no machine could join this cluster after {install_by:%Y-%m-%d %H:%M} UTC",
             where=cluster.file,
-            remedy=f"write a later date, such as installBy: {(now + timedelta(days=90)).date()}",
+            remedy=f"write a later date, such as media.installBy: {(now + timedelta(days=90)).date()}",
         )
     end = now + cluster.validity.ca
     record = _Record(cluster.name, [], now.isoformat(), cluster.key_type, end.isoformat(), {})
@@ -713,7 +713,7 @@ def _read_record(files: PlainFiles, cluster: Cluster) -> _Record | None:
         raise BakeError(
             f"keyType must stay {record.keyType}, got {cluster.key_type}: the cluster's keys exist already",
             where=cluster.file,
-            remedy=f"write keyType: {record.keyType}. {_create_new_cluster(files.directory)}",
+            remedy=f"write certificates.keyType: {record.keyType}. {_create_new_cluster(files.directory)}",
         )
     return record
 

@@ -22,7 +22,7 @@ class Addon(NamedTuple):
 
 
 POLICIES = Addon("networkPolicy", "kube-network-policies", "nodebake-policies")
-METRICS = Addon("metrics", "metrics-server", "nodebake-metrics")
+METRICS = Addon("metricsServer", "metrics-server", "nodebake-metrics")
 STORAGE = Addon("localStorage", "local-path-provisioner", "nodebake-storage")
 ADDRESSES = Addon("serviceAddresses", "metallb", "nodebake-addresses")
 INGRESS = Addon("ingress", "traefik", "nodebake-ingress")

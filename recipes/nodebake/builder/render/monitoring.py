@@ -13,7 +13,7 @@ from nodebake.protocol.daemons import METRICS_PORT
 
 
 def objects(cluster: Cluster, authority: bytes, others: Sequence[Object]) -> list[Object]:
-    """Return the objects for monitoringNamespace, or none without that key.
+    """Return the objects for monitoring.namespace, or none without that key.
 
     Args:
         cluster: The cluster that the objects are for.
@@ -26,7 +26,7 @@ def objects(cluster: Cluster, authority: bytes, others: Sequence[Object]) -> lis
     data = {f"role-{role}.json": _targets(cluster.with_role(role)) for role in get_args(Role)}
     data["etcd-members.json"] = _targets(cluster.etcd_members)
     data["ca.crt"] = authority.decode()
-    labels = {ADDON_LABEL: "monitoringNamespace"}
+    labels = {ADDON_LABEL: "monitoring.namespace"}
     config_map = resource("v1", "ConfigMap", "nodebake-metrics", namespace=namespace, labels=labels, data=data)
     if any((item["kind"], item["metadata"]["name"]) == ("Namespace", namespace) for item in others):
         return [config_map]

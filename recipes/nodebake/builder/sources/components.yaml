@@ -8,7 +8,7 @@
 #   member     path of each file in the archive or image
 #   image      an OCI image, instead of a url
 #   sha256     for each architecture, the SHA-256 of the download or of each file; for an image, that of its index
-#   checksums  URL of upstream's list of SHA-256 digests, relative to url. For `doit bump` and kubernetesVersion.
+#   checksums  URL of upstream's list of SHA-256 digests, relative to url. For `doit bump` and kubernetes.version.
 # modules    Go modules to build the same version from, with modules/<component>/go.mod and go.sum. Nodebake uses them if
 #            the release cannot be downloaded, or if `doit source=modules` requires it.
 #   packages   the main package of each file. For a component with one file, modules/<component>/<file>.go can replace it.

@@ -34,7 +34,8 @@ ARGUMENTS = {
     "mirror=URL-or-DIR": "a mirror, which gets no password: `https://HOST/PATH` becomes `MIRROR/HOST/PATH`",
     "images=DIR": "for `doit lab`: a folder with image archives to load on all nodes",
     "include=all": "for `doit update`: also include the software and key rotations that machines should have",
-    "os=current|locked": "with or without Debian's updates. Default: `packages` for `doit update`, otherwise `locked`",
+    "os=current|locked": "with or without Debian's updates. "
+    "Default: `downloads.debianVersions` for `doit update`, otherwise `locked`",
     "accept=KEY[,KEY]": "permit what a check has refused. The check's error names the key",
     "round=0|1|2": "build artifacts for a cluster that has not finished replacing its keys",
     "since=N": "the cluster has finished generation N, so bundles can leave out its software. The history keeps N",

@@ -28,7 +28,7 @@ def about_deadlines(build: Build) -> list[str]:
     if not expired:
         return []
     has_date = isinstance(build.cluster.install_by, datetime)
-    remedy = "write a later installBy in the cluster file" if has_date else "run doit rekey NODE ..."
+    remedy = "write a later media.installBy in the cluster file" if has_date else "run doit rekey NODE ..."
     return [
         f"installBy has passed for {abbreviate(expired)}. Their artifacts can renew running machines and repair "
         f"control planes, but cannot install other machines or a new cluster. To install them, {remedy}"

@@ -36,7 +36,7 @@ def lock_debian_versions(build: Build, refresh: bool) -> None:
         if isinstance(error, apt.Unresolvable) and set(error.names) & set(cluster.extra_packages):
             raise BakeError(
                 error.problem,
-                where=locations.parse(cluster.file).place("extraPackages", key=True),
+                where=locations.parse(cluster.file).place("operatingSystem", "extraPackages", key=True),
                 remedy="name only packages that Debian 13 has, and that do not replace those of the image",
             ) from error
         if not refresh:

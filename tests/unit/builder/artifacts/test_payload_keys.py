@@ -20,10 +20,11 @@ from tests.support.certificates import private_ca
 
 # Keys that choose programs or images, or say where they come from
 CHOICES = (
-    "arch debianMirror debianSecurityMirror etcd helmCharts images ingress kubernetesVersion loadBalancer metrics"
-    " networkPolicy packages podNetwork nodes.arch nodes.role pools.arch pools.role"
+    "apiVersion arch debianMirror debianSecurityMirror debianVersions helmCharts images ingress loadBalancer"
+    " metricsServer networkPolicy podNetwork role topology version"
 )
 BASE: dict[str, Any] = {
+    "apiVersion": schema.API_VERSION,
     "name": "keys",
     "machineNetwork": {"subnet": "192.168.10.0/24", "interface": "e*"},
     "nodes": [
@@ -31,16 +32,19 @@ BASE: dict[str, Any] = {
         {"name": "worker", "role": "worker", "address": "192.168.10.20"},
     ],
     "pools": [{"name": "pool", "role": "worker", "count": 1, "firstAddress": "192.168.10.30"}],
-    "storageClasses": ["local"],
-    # These three choose a program or an image by being set. Their values are settings.
-    "virtualIP": "192.168.10.9",
-    "localStorage": "/srv/volumes",
-    "serviceAddresses": ["192.168.10.200-192.168.10.210"],
+    # virtualIP, localStorage and serviceAddresses choose a program or an image by being set. Their values are settings.
+    "kubernetes": {"virtualIP": "192.168.10.9"},
+    "addons": {
+        "storageClasses": ["local"],
+        "localStorage": "/srv/volumes",
+        "serviceAddresses": ["192.168.10.200-192.168.10.210"],
+    },
 }
 # A key, or its last part -> a value other than that of BASE
 VALUES: dict[str, Any] = {
     "address": "192.168.10.12",
-    "admins": ["alice"],
+    "access.denied": ["worker"],
+    "access.clusterAdmins": ["alice"],
     "approval": "group",
     "authentication": {"jwt": []},
     "bond": "active-backup",
@@ -64,12 +68,10 @@ VALUES: dict[str, Any] = {
     "flannelBackend": "host-gw",
     "gateway": "192.168.10.1",
     "installBy": "30d",
-    "installDisk": {"smallest": True},
     "interface": "eno1",
     "isoPassphrase": True,
     "kernelModules": ["nvme_tcp"],
     "keyType": "ecdsa-p384",
-    "kubelet": {"config": {"eventBurst": 9}},
     "kubeProxy": {"config": {"oomScoreAdj": 0}},  # false leaves the program out
     "labels": {"rack": "a"},
     "leaf": "300d",
@@ -78,15 +80,15 @@ VALUES: dict[str, Any] = {
     "mac": "52:54:00:00:00:03",
     "macs": ["52:54:00:00:00:04"],
     "maxPods": 90,
-    "media": "thin",
+    "type": "thin",
     "minSize": "100Gi",
-    "monitoringNamespace": "monitoring",
+    "monitoring.namespace": "monitoring",
     "mtu": 9000,
     "name": "other",
     "nameservers": ["192.168.10.2"],
     "nodeCIDRMaskSize": 23,
     "ntp": ["192.168.10.2"],
-    "operatingSystem": "none",
+    "operatingSystem.type": "none",
     "path": "/dev/sda",
     "payloadServer": "http://192.168.10.2:8080",
     "podSubnet": "10.200.0.0/16",
@@ -107,8 +109,8 @@ VALUES: dict[str, Any] = {
     "sysctls": {"vm.swappiness": 1},
     "taints": ["dedicated=storage:NoSchedule"],
     "trustedCAs": ["ca.pem"],
-    "users": [{"name": "alice", "sshAuthorizedKeys": [samples.SSH_KEY]}],
-    "validity.kubelet": "100d",
+    "machineUsers": [{"name": "alice", "sshAuthorizedKeys": [samples.SSH_KEY]}],
+    "certificates.validity.kubelet": "100d",
     "virtualIP": "192.168.10.8",
     "vlan": 10,
     "volumes": [{"name": "data", "path": "/srv/data", "size": "1Gi"}],
@@ -116,29 +118,30 @@ VALUES: dict[str, Any] = {
 }
 
 
-def keys() -> Iterator[str]:
-    """Yield all keys of the schema. Those of sections, nodes and pools have a dot."""
-    document = schema.json_schema()
-    for key, entry in document["properties"].items():
+def keys(section: dict[str, Any], definitions: dict[str, Any]) -> Iterator[str]:
+    """Yield the paths of all keys of the schema, including those of nodes and pools."""
+    for key, entry in section["properties"].items():
         reference = entry["items"]["$ref"] if key in ("nodes", "pools") else entry.get("$ref")
         if reference is None:
             yield key
         else:
-            yield from (f"{key}.{name}" for name in document["$defs"][reference.rpartition("/")[2]]["properties"])
+            yield from (f"{key}.{name}" for name in keys(definitions[reference.rpartition("/")[2]], definitions))
 
 
 def with_other_value(key: str) -> dict[str, Any]:
     document = copy.deepcopy(BASE)
-    section, _, name = key.rpartition(".")
-    target = document.setdefault(section, {}) if section else document
-    if isinstance(target, list):
-        target = target[-1 if name == "denied" else 0]
-    target[name] = ["worker"] if key == "denied" else VALUES.get(key, VALUES[name])
+    *parents, name = key.split(".")
+    target: Any = document
+    for parent in parents:
+        target = target.setdefault(parent, {})
+        if isinstance(target, list):
+            target = target[-1 if name == "denied" else 0]
+    target[name] = VALUES[key if key in VALUES else name]
     if name == "wipe":
         target["serial"] = "S1"
     if name == "bond":
         target["links"] = [{"name": "eno1"}, {"name": "eno2"}]
-    if section == "machineNetwork" and name in ("bond", "links"):
+    if parents == ["machineNetwork"] and name in ("bond", "links"):
         del target["interface"]
     return document
 
@@ -170,8 +173,9 @@ def test_no_setting_changes_a_payload(tmp_path: Path, monkeypatch: pytest.Monkey
     private_ca(tmp_path, "corp.example.internal")[0].rename(tmp_path / "ca.pem")
     base = load(BASE, tmp_path)
     before = ingredients(base, parts)
-    settings = [key for key in keys() if key not in CHOICES.split()]
-    assert {"maxPods", "networking.podSubnet", "nodes.address"} <= set(settings)
+    document = schema.json_schema()
+    settings = [key for key in keys(document, document["$defs"]) if key.rpartition(".")[2] not in CHOICES.split()]
+    assert {"kubelet.maxPods", "networking.podSubnet", "nodes.address"} <= set(settings)
     changing = []
     for key in settings:
         cluster = load(with_other_value(key), tmp_path)

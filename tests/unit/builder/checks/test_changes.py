@@ -15,15 +15,16 @@ from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.util.errors import BakeErrors, Location
 from tests.support import samples
 from tests.support.build_host import Host
+from tests.support.cluster_files import merged
 
 CLUSTER = """\
+apiVersion: nodebake/v1
 name: c
 machineNetwork: {subnet: 192.168.10.0/24, interface: eno1}
-networking: {podSubnet: 10.244.0.0/16, serviceSubnet: 10.96.0.0/16, dnsDomain: cluster.local, nodeCIDRMaskSize: 24}
-podNetwork: flannel
-flannelBackend: vxlan
-maxPods: 100
-storageClasses: [local]
+networking: {podSubnet: 10.244.0.0/16, serviceSubnet: 10.96.0.0/16, dnsDomain: cluster.local, nodeCIDRMaskSize: 24,
+  podNetwork: flannel, flannelBackend: vxlan}
+kubelet: {maxPods: 100}
+addons: {storageClasses: [local]}
 extraObjects: [more.yaml]
 nodes:
   - {name: p1, role: control-plane, address: 192.168.10.11}
@@ -81,18 +82,18 @@ def refused(host: Host, text: str = CLUSTER, manifest: str = MANIFEST) -> list[t
 @pytest.mark.parametrize(
     ("old", "new", "place", "message"),
     [
-        ("10.244.0.0/16", "10.0.0.0/12", "c.yaml:3:25", "podSubnet .* from 10.244.0.0/16 to 10.0.0.0/12"),
-        ("10.96.0.0/16", "10.97.0.0/16", "c.yaml:3:55", "serviceSubnet .* from 10.96.0.0/16 to 10.97.0.0/16"),
-        ("cluster.local", "c.internal", "c.yaml:3:80", "dnsDomain .* from cluster.local to c.internal"),
-        ("Size: 24", "Size: 25", "c.yaml:3:113", "nodeCIDRMaskSize .* from 24 to 25"),
-        ("podNetwork: flannel", "podNetwork: none", "c.yaml:4:13", "podNetwork .* from flannel to none"),
-        ("vxlan", "host-gw", "c.yaml:5:17", "flannelBackend .* from vxlan to host-gw"),
+        ("10.244.0.0/16", "10.0.0.0/12", "c.yaml:4:25", "podSubnet .* from 10.244.0.0/16 to 10.0.0.0/12"),
+        ("10.96.0.0/16", "10.97.0.0/16", "c.yaml:4:55", "serviceSubnet .* from 10.96.0.0/16 to 10.97.0.0/16"),
+        ("cluster.local", "c.internal", "c.yaml:4:80", "dnsDomain .* from cluster.local to c.internal"),
+        ("Size: 24", "Size: 25", "c.yaml:4:113", "nodeCIDRMaskSize .* from 24 to 25"),
+        ("Network: flannel", "Network: none", "c.yaml:5:15", "podNetwork .* from flannel to none"),
+        ("vxlan", "host-gw", "c.yaml:5:40", "flannelBackend .* from vxlan to host-gw"),
         ("168.10.12", "168.10.14", "c.yaml:11:46", "address of p2 .* from 192.168.10.12 to 192.168.10.14"),
         ("w1, role: worker", "w1, role: worker, taints: []", "", ""),
         ("168.10.21", "168.10.22", "", ""),
         ("firstAddress: 192.168.10.31", "firstAddress: 192.168.10.41", "", ""),
         ("name: p3", "name: p4", "", ""),
-        ("maxPods: 100", "maxPods: 90", "", ""),
+        ("kubelet: {maxPods: 100}", "kubelet: {maxPods: 90}", "", ""),
         ("/srv/data", "/srv/other", "c.yaml:13:63", "spec.local of PersistentVolume w1-data"),
     ],
 )
@@ -113,11 +114,11 @@ def test_fixed_settings_cannot_change(host: Host, old: str, new: str, place: str
 def test_an_accepted_change_disables_no_other_guard(host: Host) -> None:
     bake(host)
     changed = CLUSTER.replace("10.96.0.0/16", "10.97.0.0/16")
-    with pytest.raises(BakeErrors, match="cannot change dnsDomain"):
-        bake(host, changed.replace("cluster.local", "c.internal"), accept="serviceSubnet")
-    bake(host, changed, accept="serviceSubnet")
-    assert '"accepted": ["serviceSubnet"]' in (host.root / "c.history").read_text()
-    bake(host, changed.replace("maxPods: 100", "maxPods: 90"), since=2)
+    with pytest.raises(BakeErrors, match=r"cannot change networking\.dnsDomain"):
+        bake(host, changed.replace("cluster.local", "c.internal"), accept="networking.serviceSubnet")
+    bake(host, changed, accept="networking.serviceSubnet")
+    assert '"accepted": ["networking.serviceSubnet"]' in (host.root / "c.history").read_text()
+    bake(host, changed.replace("kubelet: {maxPods: 100}", "kubelet: {maxPods: 90}"), since=2)
     [(_, message, _)] = refused(host)
     assert "serviceSubnet of a running cluster from 10.97.0.0/16" in message, "the base has moved"
 
@@ -176,7 +177,7 @@ def test_removed_objects_are_still_compared(host: Host) -> None:
 
 
 def test_the_last_account_cannot_be_removed(host: Host) -> None:
-    bake(host, f'{CLUSTER}users: [{{name: ops, sshAuthorizedKeys: ["{samples.SSH_KEY}"]}}]\n')
+    bake(host, merged(CLUSTER, f'access: {{machineUsers: [{{name: ops, sshAuthorizedKeys: ["{samples.SSH_KEY}"]}}]}}'))
     with pytest.raises(BakeErrors, match="cannot remove the last account"):
         bake(host)
 
@@ -215,16 +216,16 @@ def test_minor_versions_cannot_be_skipped(host: Host, name: str, last: str, acce
 
 def test_kubernetes_version_advances_by_one_minor_version(host: Host) -> None:
     def at(version: str) -> str:
-        return f"kubernetesVersion: {version}\n{CLUSTER}"
+        return f"kubernetes: {{version: {version}}}\n{CLUSTER}"
 
     bake(host, at("v1.35.12"))
     [(place, message, remedy)] = refused(host, at("v1.37.3"))
-    assert place == "c.yaml:1:20" and message.endswith("from v1.35.12 to v1.37.3: that skips a minor version")
-    assert remedy.startswith("write kubernetesVersion: v1.35.12, or")
+    assert place == "c.yaml:1:23" and message.endswith("from v1.35.12 to v1.37.3: that skips a minor version")
+    assert remedy.startswith("write kubernetes.version: v1.35.12, or")
     bake(host, at("v1.36.8"))
     bake(host, at("v1.37.3"))
     [(place, message, _)] = refused(host, at("v1.36.8"))  # no second error for etcd
-    assert place == "c.yaml:1:20" and message.endswith("from v1.37.3 to v1.36.8: that is a downgrade")
+    assert place == "c.yaml:1:23" and message.endswith("from v1.37.3 to v1.36.8: that is a downgrade")
 
 
 def test_digests_of_objects_need_the_secret_key() -> None:

@@ -12,6 +12,7 @@ from nodebake.builder.checks import effect
 from nodebake.builder.model.cluster import ManifestFile
 from tests.support import samples
 from tests.support.build_host import FILE, Host
+from tests.support.cluster_files import merged
 
 CONTAINER = {"name": "app", "image": "example.internal/app:1"}
 CAPABILITY = {"securityContext": {"capabilities": {"add": ["NET_ADMIN"]}}}
@@ -214,7 +215,7 @@ def test_a_second_pod_network_is_noticed_by_its_configuration(tmp_path: Path) ->
     volumes = [{"name": "opt", "hostPath": {"path": "/opt"}}, {"name": "cni", "hostPath": {"path": "/etc/cni/net.d"}}]
     network = workload("DaemonSet", "kube-system", volumes=volumes)
     [warning] = warned(tmp_path, network)
-    assert "mounts /etc/cni/net.d" in warning and "podNetwork: none" in warning
+    assert "mounts /etc/cni/net.d" in warning and "networking.podNetwork: none" in warning
     assert warned(tmp_path, network, pod_network="none") == []
 
 
@@ -226,13 +227,13 @@ def test_many_warnings_of_one_kind_are_abbreviated(tmp_path: Path) -> None:
     policies = [{**POLICY, "metadata": {"name": f"x{i}", "namespace": "shop"}} for i in range(40)]
     lines = warned(tmp_path, BALANCED, *policies)
     assert len(lines) == 7
-    assert lines[-1].startswith("35 more objects have the same problem. Remove networkPolicy: false")
+    assert lines[-1].startswith("35 more objects have the same problem. Remove addons.networkPolicy: false")
 
 
 def test_a_build_warns_only_after_a_change(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     host = Host(tmp_path)
     host.file("policy.yaml", json.dumps(POLICY) + json.dumps(labelled()))
-    file = host.file("ha.yaml", f"{FILE}extraObjects: [policy.yaml]\nnetworkPolicy: false\n")
+    file = host.file("ha.yaml", merged(FILE, "extraObjects: [policy.yaml]\naddons: {networkPolicy: false}"))
     host.build(file)
     assert f"warning: {tmp_path}/policy.yaml:1: NetworkPolicy shop/x has no effect" in capsys.readouterr().err
     host.build(file)

@@ -94,7 +94,7 @@ REJECTED: dict[str, tuple[list[Object], int, str]] = {
         2,
         "Did you mean Widget in example.com/v1?",
     ),
-    "kind of an add-on": ([ROUTE], 1, "switch on the add-on ingress"),
+    "kind of an add-on": ([ROUTE], 1, "switch on addons.ingress"),
     "chart of RKE2": ([resource("helm.cattle.io/v1", "HelmChart", "a")], 1, "with its values in helmCharts"),
     "mistyped kind, with a controller": (
         [WIDGETS, {**WIDGET, "kind": "Widgets"}, *controller("*")],

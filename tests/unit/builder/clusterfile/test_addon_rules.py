@@ -13,10 +13,10 @@ from tests.support.cluster_files import cluster, errors, load, node
 @pytest.mark.parametrize(
     ("lines", "keys"),
     [
-        ("", "networkPolicy metrics localStorage"),
-        ("podNetwork: none", "metrics localStorage"),
-        ("networkPolicy: false\nmetrics: false\nlocalStorage: false", ""),
-        ("serviceAddresses: [192.168.10.200]\ningress: true", " ".join(addon.key for addon in addons.ALL)),
+        ("", "networkPolicy metricsServer localStorage"),
+        ("networking: {podNetwork: none}", "metricsServer localStorage"),
+        ("addons: {networkPolicy: false, metricsServer: false, localStorage: false}", ""),
+        ("addons: {serviceAddresses: [192.168.10.200], ingress: true}", " ".join(addon.key for addon in addons.ALL)),
     ],
 )
 def test_one_line_switches_each_addon(tmp_path: Path, lines: str, keys: str) -> None:
@@ -24,7 +24,7 @@ def test_one_line_switches_each_addon(tmp_path: Path, lines: str, keys: str) -> 
 
 
 def test_addresses_are_ranges_networks_or_single(tmp_path: Path) -> None:
-    text = cluster("serviceAddresses: [192.168.10.200-192.168.10.220, 192.168.10.64/30, 192.168.10.70]")
+    text = cluster("addons: {serviceAddresses: [192.168.10.200-192.168.10.220, 192.168.10.64/30, 192.168.10.70]}")
     ranges = load(tmp_path, text).service_addresses
     assert [(first.packed[3], last.packed[3]) for first, last in ranges] == [(200, 220), (64, 67), (70, 70)]
 
@@ -32,21 +32,25 @@ def test_addresses_are_ranges_networks_or_single(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("lines", "column", "message"),
     [
-        ("serviceAddresses: [192.168.11.1-192.168.11.9]", 20, "not within a network of the nodes"),
-        ("serviceAddresses: [192.168.10.250-192.168.10.255]", 20, "not within a network of the nodes"),
-        ("serviceAddresses: [192.168.10.20-192.168.10.21]", 20, "contains 192.168.10.21 (w1)"),
-        ("serviceAddresses: [192.168.10.1]", 20, "(the gateway)"),
-        ("serviceAddresses: [192.168.10.2]", 20, "(a time server)"),
-        ("serviceAddresses: [192.168.10.9]\nvirtualIP: 192.168.10.9", 20, "(virtualIP)"),
-        ("serviceAddresses: [192.168.10.64/30, 192.168.10.67]", 38, "overlaps 192.168.10.64-192.168.10.67"),
-        ("serviceAddresses: [192.168.10.99-192.168.10.90]", 20, "ends before it begins"),
-        ("serviceAddresses: [192.168.10.90-99]", 20, "not an IPv4 address"),
-        ("ingress: true", 10, "gets no address"),
-        ("networkPolicy: true\npodNetwork: none", 16, "needs podNetwork: flannel"),
-        ("localStorage: true", 15, "neither a path nor false"),
-        ("localStorage: /etc", 15, "would hide or expose"),
-        ("storageClasses: [local-path]", 18, "is the StorageClass of localStorage"),
-        (node("volumes: [{name: v, size: 1Gi, path: /srv}]") + "\nstorageClasses: [a]", 88, "contains /srv/volumes"),
+        ("addons: {serviceAddresses: [192.168.11.1-192.168.11.9]}", 29, "not within a network of the nodes"),
+        ("addons: {serviceAddresses: [192.168.10.250-192.168.10.255]}", 29, "not within a network of the nodes"),
+        ("addons: {serviceAddresses: [192.168.10.20-192.168.10.21]}", 29, "contains 192.168.10.21 (w1)"),
+        ("addons: {serviceAddresses: [192.168.10.1]}", 29, "(the gateway)"),
+        ("addons: {serviceAddresses: [192.168.10.2]}", 29, "(a time server)"),
+        ("addons: {serviceAddresses: [192.168.10.9]}\nkubernetes: {virtualIP: 192.168.10.9}", 29, "(virtualIP)"),
+        ("addons: {serviceAddresses: [192.168.10.64/30, 192.168.10.67]}", 47, "overlaps 192.168.10.64-192.168.10.67"),
+        ("addons: {serviceAddresses: [192.168.10.99-192.168.10.90]}", 29, "ends before it begins"),
+        ("addons: {serviceAddresses: [192.168.10.90-99]}", 29, "not an IPv4 address"),
+        ("addons: {ingress: true}", 19, "gets no address"),
+        ("addons: {networkPolicy: true}\nnetworking: {podNetwork: none}", 25, "needs networking.podNetwork: flannel"),
+        ("addons: {localStorage: true}", 24, "neither a path nor false"),
+        ("addons: {localStorage: /etc}", 24, "would hide or expose"),
+        ("addons: {storageClasses: [local-path]}", 27, "is the StorageClass of localStorage"),
+        (
+            node("volumes: [{name: v, size: 1Gi, path: /srv}]") + "\naddons: {storageClasses: [a]}",
+            88,
+            "contains /srv/volumes",
+        ),
     ],
 )
 def test_mistakes_have_a_place_and_a_remedy(tmp_path: Path, lines: str, column: int, message: str) -> None:

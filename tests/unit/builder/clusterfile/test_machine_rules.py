@@ -18,8 +18,8 @@ from tests.support.cluster_files import cluster, errors, load, node
 def test_mappings_merge_and_lists_add_up(tmp_path: Path) -> None:
     (tmp_path / "a").write_text("text")
     entry = 'sysctls: {vm.b: 3}, kernelModules: [nbd, m], files: [{path: /etc/b, source: a, permissions: "0755"}]'
-    shared = "sysctls: {vm.a: 1, vm.b: 2}\nkernelModules: [m]\nfiles: [{path: /etc/a, source: a, restart: [cron]}]"
-    loaded = load(tmp_path, cluster(node(entry), shared))
+    shared = "sysctls: {vm.a: 1, vm.b: 2}, kernelModules: [m], files: [{path: /etc/a, source: a, restart: [cron]}]"
+    loaded = load(tmp_path, cluster(node(f"operatingSystem: {{{entry}}}"), f"operatingSystem: {{{shared}}}"))
     first = OperatorFile("/etc/a", b"text", 0o644, ("cron.service",))
     second = OperatorFile("/etc/b", b"text", 0o755)
     assert loaded.node("w1").system == MachineSettings((first,), (("vm.a", "1"), ("vm.b", "2")), ("m",))
@@ -28,31 +28,37 @@ def test_mappings_merge_and_lists_add_up(tmp_path: Path) -> None:
 
 def test_a_file_that_containerd_ignores_gives_a_warning(tmp_path: Path) -> None:
     (tmp_path / "a").write_text("text")
-    line = "files: [{path: /etc/containerd/conf.d/20-site.%s, source: a}]"
+    line = "operatingSystem: {files: [{path: /etc/containerd/conf.d/20-site.%s, source: a}]}"
     usual = load(tmp_path, cluster(line % "toml")).warnings
     [warning] = set(load(tmp_path, cluster(line % "part")).warnings) - set(usual)
-    assert "c.yaml:8:16: containerd ignores" in warning
+    assert "c.yaml:8:34: containerd ignores" in warning
     assert usual == load(tmp_path, cluster()).warnings
 
 
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        ("files: [{path: /etc/sysctl.d/a.conf, source: a}]", "Use the key sysctls"),
-        ("files: [{path: /etc/systemd, source: a}]", "manages this path"),
-        ("files: [{path: /etc/passwd/a, source: a}]", "Use the key users"),
-        ("files: [{path: /etc/a/../shadow, source: a}]", "not a path"),
-        ("files: [{path: /usr/bin/a, source: a}]", "outside of /etc/"),
-        ("files: [{path: /etc/a, source: missing}]", "no such file"),
-        ("files: [{path: /etc/a, source: key}]", "private key"),
-        ("files: [{path: /etc/a, source: a}, {path: /etc/a/b, source: a}]", "already gets the file /etc/a"),
-        ('files: [{path: /etc/a, source: a, permissions: "4755"}]', "only root can write"),
-        ("files: [{path: /etc/a, source: a, restart: [reboot.target]}]", "cannot restart"),
-        ("sysctls: {net.ipv4.ip_forward: 0}", "Kubernetes needs 1"),
-        ('sysctls: {vm.a: ""}', "one line"),
-        ("kernelModules: [a b]", "modprobe.d"),
-        ("trustedCAs: [a]", "not a PEM certificate"),
-        (f'users: [{{name: a, sshAuthorizedKeys: ["{samples.SSH_KEY}"], passwordHash: hunter2}}]', "mkpasswd"),
+        ("operatingSystem: {files: [{path: /etc/sysctl.d/a.conf, source: a}]}", "Use operatingSystem.sysctls"),
+        ("operatingSystem: {files: [{path: /etc/systemd, source: a}]}", "manages this path"),
+        ("operatingSystem: {files: [{path: /etc/passwd/a, source: a}]}", "Use access.machineUsers"),
+        ("operatingSystem: {files: [{path: /etc/a/../shadow, source: a}]}", "not a path"),
+        ("operatingSystem: {files: [{path: /usr/bin/a, source: a}]}", "outside of /etc/"),
+        ("operatingSystem: {files: [{path: /etc/a, source: missing}]}", "no such file"),
+        ("operatingSystem: {files: [{path: /etc/a, source: key}]}", "private key"),
+        (
+            "operatingSystem: {files: [{path: /etc/a, source: a}, {path: /etc/a/b, source: a}]}",
+            "already gets the file /etc/a",
+        ),
+        ('operatingSystem: {files: [{path: /etc/a, source: a, permissions: "4755"}]}', "only root can write"),
+        ("operatingSystem: {files: [{path: /etc/a, source: a, restart: [reboot.target]}]}", "cannot restart"),
+        ("operatingSystem: {sysctls: {net.ipv4.ip_forward: 0}}", "Kubernetes needs 1"),
+        ('operatingSystem: {sysctls: {vm.a: ""}}', "one line"),
+        ("operatingSystem: {kernelModules: [a b]}", "modprobe.d"),
+        ("operatingSystem: {trustedCAs: [a]}", "not a PEM certificate"),
+        (
+            f'access: {{machineUsers: [{{name: a, sshAuthorizedKeys: ["{samples.SSH_KEY}"], passwordHash: hunter2}}]}}',
+            "mkpasswd",
+        ),
     ],
 )
 def test_an_error_has_its_place_and_a_remedy(line: str, message: str, tmp_path: Path) -> None:
@@ -65,7 +71,7 @@ def test_an_error_has_its_place_and_a_remedy(line: str, message: str, tmp_path: 
 def test_the_copies_of_all_machines_must_fit_into_an_update(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(bytes(1 << 20))
     pool = "pools: [{name: v, role: worker, count: 61, firstAddress: 192.168.10.100}]"
-    [(number, _, problem, _)] = errors(tmp_path, cluster(pool, "files: [{path: /etc/a, source: a}]"))
+    [(number, _, problem, _)] = errors(tmp_path, cluster(pool, "operatingSystem: {files: [{path: /etc/a, source: a}]}"))
     assert number == 8 and "larger than 64 MiB" in problem
 
 

@@ -44,7 +44,7 @@ def test_one_file_can_serve_several_namespaces(tmp_path: Path) -> None:
         ("[a.yaml, {path: a.yaml}]", "a.yaml", 24, "contains a.yaml twice"),
         ("[{path: b.yaml}]", "a.yaml", 23, "cannot read b.yaml: there is no such file"),
         ("[{path: a.yaml, namespace: Shop}]", "a.yaml", 42, "RFC 1123"),
-        ("[{path: a.yaml, namespaces: shop}]", "a.yaml", 31, "Did you mean namespace?"),
+        ("[{path: a.yaml, namespaces: shop}]", "a.yaml", 31, "Did you mean extraObjects[0].namespace?"),
         ("[{namespace: shop}]", "a.yaml", 16, "this entry of extraObjects has no path"),
         ("[12]", "a.yaml", 16, "path must be text"),
     ],
@@ -53,7 +53,7 @@ def test_mistakes_have_their_place(entries: str, file: str, column: int, message
     with pytest.raises(BakeErrors) as caught:
         load(tmp_path, entries, file)
     [error] = caught.value.errors
-    assert str(error.where) == f"{tmp_path}/c.yaml:6:{column}"
+    assert str(error.where) == f"{tmp_path}/c.yaml:7:{column}"
     assert message in str(error)
 
 
@@ -67,5 +67,7 @@ def test_no_link_is_left_out_silently(target: str, message: str, tmp_path: Path)
 
 def test_editors_accept_both_forms() -> None:
     validator = jsonschema.Draft202012Validator(schema.json_schema())
-    assert validator.is_valid({"name": "a", "extraObjects": ["a.yaml", {"path": "b", "namespace": "b"}]})
-    assert not validator.is_valid({"name": "a", "extraObjects": [{"namespace": "b"}]})
+    assert validator.is_valid(
+        {"apiVersion": schema.API_VERSION, "name": "a", "extraObjects": ["a.yaml", {"path": "b", "namespace": "b"}]}
+    )
+    assert not validator.is_valid({"apiVersion": schema.API_VERSION, "name": "a", "extraObjects": [{"namespace": "b"}]})

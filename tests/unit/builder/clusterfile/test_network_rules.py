@@ -17,10 +17,11 @@ pools:
   role: worker
   count: 2
   firstAddress: 192.168.10.31
-  links: [{name: eno1}, {name: eno2}]
-  bond: 802.3ad
-  vlan: 20
-  routes: [{to: 10.50.0.0/16, via: 192.168.10.254}]
+  machineNetwork:
+    links: [{name: eno1}, {name: eno2}]
+    bond: 802.3ad
+    vlan: 20
+    routes: [{to: 10.50.0.0/16, via: 192.168.10.254}]
   extraNetworks:
   - {subnet: 10.30.0.0/24, firstAddress: 10.30.0.31, interface: ens2, mtu: 9000}
   - {subnet: 10.40.0.0/24, firstAddress: 10.40.0.31, vlan: 40, routes: [{to: 10.60.0.0/16, via: 10.40.0.1}]}"""
@@ -54,17 +55,20 @@ def test_other_control_planes_do_not_change_a_machines_network() -> None:
 @pytest.mark.parametrize(
     ("entry", "message"),
     [
-        ("routes: [{to: 10.50.0.0/16, via: 10.1.1.1}]", "not a host address in 192.168.10.0/24"),
-        ("routes: [{to: 10.244.1.0/24, via: 192.168.10.1}]", "is in podSubnet"),
+        ("machineNetwork: {routes: [{to: 10.50.0.0/16, via: 10.1.1.1}]}", "not a host address in 192.168.10.0/24"),
+        ("machineNetwork: {routes: [{to: 10.244.1.0/24, via: 192.168.10.1}]}", "is in podSubnet"),
         (EXTRA + "vlan: 3}]", "needs address"),
         (EXTRA + "address: 10.31.0.1, vlan: 3}]", "does not have them"),
         (EXTRA + "address: 10.30.0.1}]", "neither a card nor a VLAN"),
         (EXTRA + "address: 10.30.0.1, interface: eno1}]", "already in use"),
         (EXTRA + "address: 10.30.0.1, vlan: 3, mtu: 9000}]", "larger mtu"),
-        (EXTRA + "address: 10.30.0.1, vlan: 3}], vlan: 3", "already has the VLAN 3"),
+        (EXTRA + "address: 10.30.0.1, vlan: 3}], machineNetwork: {vlan: 3}", "already has the VLAN 3"),
         (EXTRA + "address: 10.30.0.1, links: [{name: a}, {name: b}]}]", "need a bond"),
         ("extraNetworks: [{subnet: 10.96.0.0/24, address: 10.96.0.5, vlan: 3}]", "overlaps 10.96.0.0/16"),
-        ("disks: [{device: /dev/a, mountPoint: /srv/a}, {device: /dev/a, mountPoint: /srv/b}]", "another disk"),
+        (
+            "operatingSystem: {disks: [{device: /dev/a, mountPoint: /srv/a}, {device: /dev/a, mountPoint: /srv/b}]}",
+            "another disk",
+        ),
     ],
 )
 def test_an_error_has_its_place(entry: str, message: str, tmp_path: Path) -> None:

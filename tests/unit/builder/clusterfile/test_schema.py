@@ -17,6 +17,9 @@ from tests.support.samples import SSH_KEY
 
 
 def read(directory: Path, text: str | bytes) -> ClusterFile:
+    """Read a cluster file. If it has a name, it gets its apiVersion in the last line."""
+    if isinstance(text, str) and re.search("(?m)^\ufeff?name:", text):
+        text += f"\napiVersion: {schema.API_VERSION}\n"
     file = directory / "c.yaml"
     file.write_bytes(text.encode() if isinstance(text, str) else text)
     return schema.read(file)[0]
@@ -39,18 +42,20 @@ MISTAKES = {
     "only a comment": ("# nothing\n", 1, 1, "empty", "examples"),
     "list at the top": ("- name: a\n", 1, 1, "must begin with a key", "examples"),
     "text at the top": ("hello\n", 1, 1, "must begin with a key", "examples"),
-    "not YAML": ("name: a\nnodes: [\n", 3, 1, "invalid YAML", "brackets"),
+    "not YAML": ("name: a\nnodes: [}\n", 2, 9, "invalid YAML", "brackets"),
     "a tab": ("name: a\nnetworking:\n\tpodSubnet: 10.0.0.0/16\n", 3, 1, "invalid YAML", "no tabs"),
     "a control character": ("name: a\x07b\n", 1, 8, "U+0007", "Remove"),
     "an escaped one": ('name: "a\\x07b"\n', 1, 7, "U+0007", "without that character"),
     "an escaped line end": ('name: "a\\nb"\n', 1, 7, "U+000A", "one line"),
-    "a line separator": ("name: a\ninstallBy: 9\u2028d\n", 2, 13, "U+2028", "Remove"),
+    "a line separator": ("name: a\nmedia: {installBy: 9\u2028d}\n", 2, 21, "U+2028", "Remove"),
     "a line end in a needed list": (
-        'name: a\nusers:\n  - {name: x, sshAuthorizedKeys: ["a\\n"]}\n', 3, 35, "U+000A", "one line"
+        'name: a\naccess:\n  machineUsers:\n    - {name: x, sshAuthorizedKeys: ["a\\n"]}\n', 4, 37, "U+000A", "one line"
     ),
     "a line end in a key": ('name: a\n"na\\nme": b\n', 2, 1, "U+000A", "one line"),
     "reversed writing": ("name: a\u202eb\n", 1, 8, "U+202E", "Remove"),
-    "duplicate key": ("name: a\netcd: stacked\nname: b\n", 3, 1, "the first is in line 1", "Remove one"),
+    "duplicate key": (
+        "name: a\nkubernetes: {etcd: {topology: stacked}}\nname: b\n", 3, 1, "the first is in line 1", "Remove one"
+    ),
     "anchor": ("name: &x a\n", 1, 7, "anchors", "Write the value out"),
     "alias": ("name: a\nnetworking: *x\n", 2, 13, "aliases", "Write the value out"),
     "merge key": ("name: a\nnetworking:\n  <<: {dnsDomain: x}\n", 3, 3, "merge key", "Write the keys out"),
@@ -64,28 +69,35 @@ MISTAKES = {
     "Off": ("name: Off\n", 1, 7, "true or false", '"Off"'),
     "true for text": ("name: true\n", 1, 7, "must be text, got true", '"true"'),
     "octal": ("name: 0644\n", 1, 7, "octal", '"0644"'),
-    "octal where a number is meant": ("name: a\nmaxPods: 0110\n", 2, 10, "octal", "leading zeros"),
+    "octal where a number is meant": ("name: a\nkubelet: {maxPods: 0110}\n", 2, 20, "octal", "leading zeros"),
     "base 60": ("name: 12:34:56\n", 1, 7, "base 60", '"12:34:56"'),
     "float": ("name: 1.10\n", 1, 7, "a number", '"1.10"'),
-    "float where a number is meant": ("name: a\nmaxPods: 1.10\n", 2, 10, "whole number, got 1.10", "digits only"),
+    "float where a number is meant": (
+        "name: a\nkubelet: {maxPods: 1.10}\n", 2, 20, "whole number, got 1.10", "digits only"
+    ),
     "exponent": ("name: 1e3\n", 1, 7, "a number", '"1e3"'),
     "date": ("name: 2027-02-01\n", 1, 7, "a date", '"2027-02-01"'),
     "number": ("name: 12\n", 1, 7, "must be text, got 12", '"12"'),
     "no value": ("name:\n", 1, 6, "name has no value", "remove the key"),
-    "null": ("name: a\nvirtualIP: null\n", 2, 12, "virtualIP has no value", "remove the key"),
-    "text for a number": ('name: a\nmaxPods: "50"\n', 2, 10, "whole number", "without quotes"),
-    "text for a list": ("name: a\ndnsUpstream: 10.0.0.1\n", 2, 14, "dnsUpstream must be a list", "[10.0.0.1]"),
+    "null": ("name: a\nkubernetes: {virtualIP: null}\n", 2, 25, "virtualIP has no value", "remove the key"),
+    "text for a number": ('name: a\nkubelet: {maxPods: "50"}\n', 2, 20, "whole number", "without quotes"),
+    "text for a list": (
+        "name: a\nnetworking: {dnsUpstream: 10.0.0.1}\n", 2, 27, "dnsUpstream must be a list", "[10.0.0.1]"
+    ),
     "list for text": ("name: [a]\n", 1, 7, "must be text, got a list", "with quotes"),
     "mapping for a list": ("name: a\npools: {a: b}\n", 2, 8, "must be a list, got a mapping", "'- '"),
     "text for a mapping": ("name: a\nnetworking: x\n", 2, 13, "must be a mapping", "key: value"),
     "yes for true": ("name: a\nnodes: [{name: a, role: etcd, address: 10.0.0.1, denied: yes}]", 2, 58, "some", "true"),
     "unknown key": ("name: a\ninstalby: 90d\n", 2, 1, "unknown key instalby", "installBy"),
     "unknown key inside": ("name: a\nnetworking: {pod_subnet: 10.0.0.0/16}\n", 2, 14, "pod_subnet", "podSubnet"),
-    "unknown key far off": ("name: a\nzzz: 1\n", 2, 1, "unknown key zzz", "Remove it, or use one of admins"),
+    "unknown key far off": ("name: a\nzzz: 1\n", 2, 1, "unknown key zzz", "Remove it. recipes/docs"),
     "number as key": ("name: a\nno: 1\n", 2, 1, "the key no needs quotes", '"no"'),
-    "no name": ("etcd: stacked\n", 1, 1, "the cluster file has no name", "Add name:"),
+    "no name": ("kubernetes: {etcd: {topology: stacked}}\n", 1, 1, "the cluster file has no name", "Add name:"),
     "no address": ("name: a\nnodes:\n  - {name: a, role: worker}\n", 3, 5, "entry of nodes has no address", "address:"),
-    "a choice": ("name: a\netcd: stakced\n", 2, 7, 'must be stacked or external, got "stakced"', "mean stacked?"),
+    "a choice": (
+        "name: a\nkubernetes: {etcd: {topology: stakced}}\n",
+        2, 31, 'must be stacked or external, got "stakced"', "mean stacked?"
+    ),
     "a long name with dots": (f"name: a\nnodes: [{{name: {'a' * 48}.test}}]\n", 2, 16, "too long", "at most 52"),
     "an address as a node's name": ("name: a\nnodes: [{name: a.0.0.1}]\n", 2, 16, "not a DNS name", "labels"),
     "localhost with a domain": ("name: a\nnodes: [{name: localhost.test}]\n", 2, 16, "mistaken", "another"),
@@ -98,48 +110,90 @@ MISTAKES = {
     "host bits": ("name: a\nnetworking: {podSubnet: 10.1.2.3/16}\n", 2, 25, "CIDR notation", "10.1.0.0/16"),
     "no prefix": ("name: a\nnetworking: {podSubnet: 10.1.0.0}\n", 2, 25, "not an IPv4 network", "10.244.0.0/16"),
     "IPv6 network": ('name: a\nnetworking: {podSubnet: "fd00::/48"}\n', 2, 25, "not an IPv4", "IPv6 is not supported"),
-    "IPv6 address": ("name: a\nvirtualIP: fe80::1\n", 2, 12, "not an IPv4", "IPv6 is not supported"),
-    "IPv6 endpoint": ('name: a\ncontrolPlaneEndpoint: "[fd00::1]:6443"\n', 2, 23, "not host:port", "IPv4"),
-    "address with prefix": ("name: a\nvirtualIP: 10.0.0.1/24\n", 2, 12, "not an IPv4 address", "without prefix length"),
-    "no address at all": ("name: a\nvirtualIP: 10.0.0.256\n", 2, 12, "not an IPv4 address", "192.168.10.11"),
-    "loopback": ("name: a\nvirtualIP: 127.0.0.1\n", 2, 12, "loopback", "your own"),
-    "URL as endpoint": ('name: a\ncontrolPlaneEndpoint: "https://x:1"\n', 2, 23, "is a URL", "without https://"),
+    "IPv6 address": ("name: a\nkubernetes: {virtualIP: fe80::1}\n", 2, 25, "not an IPv4", "IPv6 is not supported"),
+    "IPv6 endpoint": (
+        'name: a\nkubernetes: {controlPlaneEndpoint: "[fd00::1]:6443"}\n', 2, 36, "not host:port", "IPv4"
+    ),
+    "address with prefix": (
+        "name: a\nkubernetes: {virtualIP: 10.0.0.1/24}\n", 2, 25, "not an IPv4 address", "without prefix length"
+    ),
+    "no address at all": (
+        "name: a\nkubernetes: {virtualIP: 10.0.0.256}\n", 2, 25, "not an IPv4 address", "192.168.10.11"
+    ),
+    "loopback": ("name: a\nkubernetes: {virtualIP: 127.0.0.1}\n", 2, 25, "loopback", "your own"),
+    "URL as endpoint": (
+        'name: a\nkubernetes: {controlPlaneEndpoint: "https://x:1"}\n', 2, 36, "is a URL", "without https://"
+    ),
     "default route": (
         "name: a\nmachineNetwork: {routes: [{to: 0.0.0.0/0, via: 10.0.0.1}]}\n", 2, 32, "default route", "as gateway"
     ),
-    "another pod network": ("name: a\npodNetwork: cilium\n", 2, 13, "flannel or none", "write none, and add"),
-    "misspelled pod network": ("name: a\npodNetwork: flanel\n", 2, 13, "flannel or none", "mean flannel?"),
-    "k0s's kube-proxy": ("name: a\nkubeProxy: {disabled: true}\n", 2, 13, "unknown key", "kubeProxy: false"),
-    "decimal mode": ("name: a\nfiles: [{path: /etc/a, source: a, permissions: 420}]\n", 2, 48, "be text", '"0644"'),
-    "port": ("name: a\ncontrolPlaneEndpoint: x.y:70000\n", 2, 23, "port", "65535"),
-    "SAN": ("name: a\napiServer: {certSANs: [a_b]}\n", 2, 24, "not a DNS name", "lower-case"),
-    "numbers as a host": ("name: a\napiServer: {certSANs: [1.2.3]}\n", 2, 24, "not an IPv4", "192.168.10.11"),
-    "duration": ("name: a\ninstallBy: 3 months\n", 2, 12, "not a duration", "a date like 2027-02-01, or days"),
-    "no such day": ("name: a\ninstallBy: 2027-02-30\n", 2, 12, "the date 2027-02-30 does not exist", "2027-02-01"),
-    "more than a century": ("name: a\nvalidity: {ca: 99999d}\n", 2, 16, "99999d is too long", "36500d"),
-    "a small number": ("name: a\nmaxPods: 0\n", 2, 10, "at least 1, got 0", "1 or more"),
+    "another pod network": (
+        "name: a\nnetworking: {podNetwork: cilium}\n", 2, 26, "flannel or none", "write none, and add"
+    ),
+    "misspelled pod network": (
+        "name: a\nnetworking: {podNetwork: flanel}\n", 2, 26, "flannel or none", "mean flannel?"
+    ),
+    "k0s's kube-proxy": (
+        "name: a\nkubernetes: {kubeProxy: {disabled: true}}\n", 2, 26, "unknown key", "kubeProxy: false"
+    ),
+    "decimal mode": (
+        "name: a\noperatingSystem: {files: [{path: /etc/a, source: a, permissions: 420}]}\n", 2, 66, "be text", '"0644"'
+    ),
+    "port": ("name: a\nkubernetes: {controlPlaneEndpoint: x.y:70000}\n", 2, 36, "port", "65535"),
+    "SAN": ("name: a\nkubernetes: {apiServer: {certSANs: [a_b]}}\n", 2, 37, "not a DNS name", "lower-case"),
+    "numbers as a host": (
+        "name: a\nkubernetes: {apiServer: {certSANs: [1.2.3]}}\n", 2, 37, "not an IPv4", "192.168.10.11"
+    ),
+    "duration": ("name: a\nmedia: {installBy: 3 months}\n", 2, 20, "not a duration", "a date like 2027-02-01, or days"),
+    "no such day": (
+        "name: a\nmedia: {installBy: 2027-02-30}\n", 2, 20, "the date 2027-02-30 does not exist", "2027-02-01"
+    ),
+    "more than a century": ("name: a\ncertificates: {validity: {ca: 99999d}}\n", 2, 31, "99999d is too long", "36500d"),
+    "a small number": ("name: a\nkubelet: {maxPods: 0}\n", 2, 20, "at least 1, got 0", "1 or more"),
     "a large number": ("name: a\nmachineNetwork: {mtu: 9999}\n", 2, 23, "at most 9216, got 9999", "9216 or less"),
-    "credentials": ('name: a\ndebianMirror: "http://u:p@x.y/"\n', 2, 15, "credentials", "Remove them"),
-    "no URL": ("name: a\ndebianMirror: x.y\n", 2, 15, "not a URL", "https://"),
-    "root": ("name: a\nusers: [{name: root, sshAuthorizedKeys: []}]\n", 2, 16, "account or a group", "another"),
+    "credentials": ('name: a\ndownloads: {debianMirror: "http://u:p@x.y/"}\n', 2, 27, "credentials", "Remove them"),
+    "no URL": ("name: a\ndownloads: {debianMirror: x.y}\n", 2, 27, "not a URL", "https://"),
+    "root": (
+        "name: a\naccess: {machineUsers: [{name: root, sshAuthorizedKeys: []}]}\n",
+        2, 32, "account or a group", "another"
+    ),
     "build's own folder": ("name: downloads\n", 1, 7, "Nodebake itself uses the folder build/downloads", "another"),
     "password in the user's name": (
         'name: a\nregistries: [{host: r.x, username: "u:p", passwordFile: p}]\n', 2, 36, "not a user name", "password"
     ),
-    "a group": ("name: a\nusers: [{name: sudo, sshAuthorizedKeys: []}]\n", 2, 16, "a group of the system", "another"),
-    "no keys": ("name: a\nusers: [{name: x, sshAuthorizedKeys: []}]\n", 2, 38, "is an empty list", "at least one"),
-    "bad key": ("name: a\nusers: [{name: x, sshAuthorizedKeys: [a b]}]\n", 2, 39, "SSH public key", ".pub"),
-    "old key": ("name: a\nusers: [{name: x, sshAuthorizedKeys: [ssh-dss AAAA]}]\n", 2, 39, "SSH public key", ".pub"),
-    "cut key": (f"name: a\nusers: [{{name: x, sshAuthorizedKeys: [{SSH_KEY[:60]}]}}]", 2, 39, "SSH public", "whole"),
+    "a group": (
+        "name: a\naccess: {machineUsers: [{name: sudo, sshAuthorizedKeys: []}]}\n",
+        2, 32, "a group of the system", "another"
+    ),
+    "no keys": (
+        "name: a\naccess: {machineUsers: [{name: x, sshAuthorizedKeys: []}]}\n",
+        2, 54, "is an empty list", "at least one"
+    ),
+    "bad key": (
+        "name: a\naccess: {machineUsers: [{name: x, sshAuthorizedKeys: [a b]}]}\n", 2, 55, "SSH public key", ".pub"
+    ),
+    "old key": (
+        "name: a\naccess: {machineUsers: [{name: x, sshAuthorizedKeys: [ssh-dss AAAA]}]}\n",
+        2, 55, "SSH public key", ".pub"
+    ),
+    "cut key": (
+        f"name: a\naccess: {{machineUsers: [{{name: x, sshAuthorizedKeys: [{SSH_KEY[:60]}]}}]}}",
+        2, 55, "SSH public", "whole"
+    ),
 }  # fmt: skip
 NODE_MISTAKES = {
     "MAC without quotes": ("mac: 52:54:00:00:10:11", 56, "base 60", '"52:54:00:00:10:11"'),
     "MAC": ('mac: "52:54:00:00:10"', 56, "not a MAC address", "quotes"),
     "multicast MAC": ('mac: "01:00:5e:00:00:01"', 56, "multicast", "again"),
-    "interface": ("interface: a/b", 62, "not the name of a network card", "eno1"),
-    "bond": ("bond: lacp", 57, "must be 802.3ad, active-backup", "one of these"),
-    "the kubelet's flags": ("kubelet: {extraArgs: {}}", 61, "unknown key extraArgs", "as a field of config"),
-    "vlan": ("vlan: 4095", 57, "at most 4094", "4094"),
+    "interface": ("machineNetwork: {interface: a/b}", 79, "not the name of a network card", "eno1"),
+    "bond": ("machineNetwork: {bond: lacp}", 74, "must be 802.3ad, active-backup", "one of these"),
+    "the kubelet's flags": (
+        "kubelet: {extraArgs: {}}",
+        61,
+        "unknown key nodes[0].kubelet.extraArgs",
+        "as a field of config",
+    ),
+    "vlan": ("machineNetwork: {vlan: 4095}", 74, "at most 4094", "4094"),
     "label's value": ("labels: {rack: 12}", 66, "must be text, got 12", '"12"'),
     "label's form": ('labels: {rack: "-"}', 66, "not a label value", "first and last"),
     "label's key": ('labels: {"a b": x}', 60, "not a Kubernetes key", "[prefix/]name"),
@@ -181,8 +235,8 @@ NODE_MISTAKES = {
         "would hide or expose /home",
         "/srv",
     ),
-    "the pods' bridge": ("interface: cni0", 62, "not the name of a network card", "eno1"),
-    "all cards": ("links: [{name: all}]", 66, "not the name of a network card", "eno1"),
+    "the pods' bridge": ("machineNetwork: {interface: cni0}", 79, "not the name of a network card", "eno1"),
+    "all cards": ("machineNetwork: {links: [{name: all}]}", 83, "not the name of a network card", "eno1"),
     "serial": ("serial: 12345", 59, "must be text, got 12345", '"12345"'),
 }
 
@@ -236,7 +290,7 @@ def test_an_error_in_a_node(name: str, tmp_path: Path) -> None:
         ("machineNetwork: {ntp: [ITEMS]}", "10.0.0.2", 32),
         ("registries: [ITEMS]", "{host: a.test}", 32),
         ("registries: [{host: a.test, mirrors: [ITEMS]}]", "'https://a.test'", 32),
-        ("dnsUpstream: [ITEMS]", "10.0.0.2", 15),
+        ("networking: {dnsUpstream: [ITEMS]}", "10.0.0.2", 15),
     ],
 )
 def test_lists_that_concern_every_machine_are_short(text: str, item: str, limit: int, tmp_path: Path) -> None:
@@ -244,6 +298,37 @@ def test_lists_that_concern_every_machine_are_short(text: str, item: str, limit:
     read(tmp_path, f"name: a\n{text.replace('ITEMS', ', '.join([item] * limit))}\n")
     ((*_, message, _),) = errors(tmp_path, f"name: a\n{text.replace('ITEMS', ', '.join([item] * (limit + 1)))}\n")
     assert f"must have at most {limit} items, got {limit + 1}" in message
+
+
+@pytest.mark.parametrize(
+    ("line", "remedy"),
+    [
+        ("diskEncrypton: true", "Did you mean operatingSystem.diskEncryption?"),
+        ("kubernetesVersion: v1.36.8", "Did you mean kubernetes.version?"),
+        ("users: []", "Did you mean access.machineUsers?"),
+        ("networking: {ntp: []}", "Did you mean machineNetwork.ntp?"),
+        ("kubernetes: {kubelet: {}}", "Did you mean kubelet?"),
+        ("kubernetes: {scheduler: {args: {}}}", "Did you mean kubernetes.scheduler.extraArgs?"),
+        ("nodes: [{name: a, role: etcd, address: 10.0.0.1, mtu: 9000}]", "Did you mean nodes[0].machineNetwork.mtu?"),
+        ("media: thin", "Write {type: thin}."),
+        ("media.type: thin", "A dot stands for a nested key: write a.b as a: {b: VALUE}."),
+    ],
+)
+def test_a_misplaced_key_leads_to_its_place(line: str, remedy: str, tmp_path: Path) -> None:
+    assert [error[3] for error in errors(tmp_path, f"name: a\n{line}")] == [remedy]
+
+
+@pytest.mark.parametrize(
+    ("keys", "problem", "remedy"),
+    [
+        ("", "has no apiVersion", "apiVersion: nodebake/v1"),
+        ("apiVersion: k0s.k0sproject.io/v1beta1", "must be nodebake/v1", "apiVersion: nodebake/v1"),
+        ("apiVersion: nodebake/v2, newKey: 1", "cannot read a cluster file of nodebake/v2", "Install a newer"),
+    ],
+)
+def test_another_api_version_is_one_error(keys: str, problem: str, remedy: str, tmp_path: Path) -> None:
+    [(*_, message, advice)] = errors(tmp_path, f"{{name: a, {keys}}}")
+    assert problem in message and remedy in advice
 
 
 def test_messages_do_not_mention_pydantic(tmp_path: Path) -> None:
@@ -263,16 +348,17 @@ def test_files_that_cannot_be_read(tmp_path: Path) -> None:
 
 
 def test_words_with_one_possible_meaning_need_no_quotes(tmp_path: Path) -> None:
-    text = "name: a\ninstallBy: 2027-02-01\nswap: off\npodNetwork: none\nnetworking: {podSubnet: 10.1.0.0/16}\n"
+    text = "name: a\nmedia: {installBy: 2027-02-01}\noperatingSystem: {swap: off}\n"
+    text += "networking: {podNetwork: none, podSubnet: 10.1.0.0/16}\n"
     spec = read(tmp_path, text)
-    assert spec.install_by == datetime(2027, 2, 1, 23, 59, 59, tzinfo=UTC)
-    assert (spec.swap, spec.pod_network) == ("off", "none")
+    assert spec.media.install_by == datetime(2027, 2, 1, 23, 59, 59, tzinfo=UTC)
+    assert (spec.operating_system.swap, spec.networking.pod_network) == ("off", "none")
     assert spec.networking.pod_subnet == IPv4Network("10.1.0.0/16")
-    assert read(tmp_path, "name: a\ninstallBy: 2w\n").install_by == timedelta(days=14)
+    assert read(tmp_path, "name: a\nmedia: {installBy: 2w}\n").media.install_by == timedelta(days=14)
 
 
 def test_places_of_values_and_keys(tmp_path: Path) -> None:
-    read(tmp_path, "name: a\nmaxPods: 9\nnodes:\n- {name: a, role: control-plane, address: 192.168.10.11}\n")
+    read(tmp_path, "name: a\nkubelet: {maxPods: 9}\nnodes:\n- {name: a, role: control-plane, address: 192.168.10.11}\n")
     document = locations.parse(tmp_path / "c.yaml")
     assert document.place("nodes", 0, "address") == Location(document.file, 4, 43)
     assert document.place("nodes", 0, "address", key=True) == Location(document.file, 4, 34)

@@ -18,15 +18,16 @@ from tests.support.rendered import texts
 
 DROP_IN = "/etc/kubernetes/kubelet.conf.d/20-cluster-file.conf"
 API_SERVER = "/etc/systemd/system/kube-apiserver.service"
-ISSUER = "apiServer: {authentication: {jwt: [{issuer: {%s}}]}}"
+ISSUER = "kubernetes: {apiServer: {authentication: {jwt: [{issuer: {%s}}]}}}"
 
 
 def flag(component: str, text: str) -> str:
-    return f"{component}: {{extraArgs: {{{text}}}}}"
+    return f"kubernetes: {{{component}: {{extraArgs: {{{text}}}}}}}"
 
 
 def field(component: str, text: str) -> str:
-    return f"{component}: {{config: {{{text}}}}}"
+    line = f"{component}: {{config: {{{text}}}}}"
+    return line if component == "kubelet" else f"kubernetes: {{{line}}}"
 
 
 # line of the cluster file, the text at which the error points, part of the message, part of the remedy
@@ -60,8 +61,8 @@ MISTAKES = [
     (flag("scheduler", "kube-api-qps: 9"), "kube-api", "Nodebake manages", "ignores this flag"),
     (flag("etcd", "initial-cluster-state: new"), "initial", "Nodebake manages", "nodes"),
     (flag("etcd", "auto-compaction-retention: 1d"), "1d", "cannot set", "30m"),
-    ("etcd: {extraArg: {}}", "extraArg", "unknown key", "Did you mean extraArgs?"),
-    ("apiServer: {authentication: {anonymous: {}}}", "anonymous", "Nodebake manages", "load balancers"),
+    ("kubernetes: {etcd: {extraArg: {}}}", "extraArg", "unknown key", "Did you mean kubernetes.etcd.extraArgs?"),
+    ("kubernetes: {apiServer: {authentication: {anonymous: {}}}}", "anonymous", "Nodebake manages", "load balancers"),
     (ISSUER % "url: 'https://sso.example:99999'", "'", "is not a URL", "Write it like"),
     (ISSUER % "discoveryURL: 'https://sso.example:x'", "'", "is not a URL", "Write it like"),
     (field("kubelet", "maxPods: 9"), "maxPods", "Nodebake manages", "maxPods of the cluster"),
@@ -73,8 +74,8 @@ MISTAKES = [
     (field("kubelet", "allowedUnsafeSysctls: [net.core.*, vm.swappiness]"), "vm.", "cannot set", "each pod"),
     (node(field("kubelet", "registerWithTaints: []")), "register", "Nodebake manages", "taints"),
     (field("kubeProxy", "mode: ipvs"), "ipvs", "cannot set mode", "kubeProxy: false"),
-    ("kubeProxy: none", "none", "neither a mapping nor false", "config"),
-    ("kubeProxy: {konfig: {}}", "konfig", "unknown key", "Did you mean config?"),
+    ("kubernetes: {kubeProxy: none}", "none", "neither a mapping nor false", "config"),
+    ("kubernetes: {kubeProxy: {konfig: {}}}", "konfig", "unknown key", "Did you mean kubernetes.kubeProxy.config?"),
 ]
 
 
@@ -90,9 +91,13 @@ def test_an_error_has_its_place_and_a_remedy(
 
 def test_a_machine_without_a_kubelet_has_no_settings_for_one(tmp_path: Path) -> None:
     member = "- {name: e, role: etcd, address: 192.168.10.99%s}"
-    loaded = load(tmp_path, cluster(member % "", "etcd: {topology: external}", field("kubelet", "eventBurst: 9")))
+    loaded = load(
+        tmp_path, cluster(member % "", "kubernetes: {etcd: {topology: external}}", field("kubelet", "eventBurst: 9"))
+    )
     assert (loaded.etcd, loaded.node("e").kubelet_config) == ("external", "")
-    [error] = errors(tmp_path, cluster(member % f", {field('kubelet', 'eventBurst: 9')}", "etcd: external"))
+    [error] = errors(
+        tmp_path, cluster(member % f", {field('kubelet', 'eventBurst: 9')}", "kubernetes: {etcd: {topology: external}}")
+    )
     assert "have no kubelet" in error[2]
 
 
@@ -108,7 +113,12 @@ def test_a_machine_without_a_kubelet_has_no_settings_for_one(tmp_path: Path) -> 
         (field("kubelet", "readOnlyPort: %s"), "10255", "0", "check 4.2.4"),
         (field("kubeProxy", "metricsBindAddress: '%s:10249'"), "0.0.0.0", "127.0.0.1", "check 4.3.1"),  # noqa: S104
         (field("kubeProxy", "metricsBindAddress: %s"), "0.0.0.0", "127.0.0.1", "check 4.3.1"),  # noqa: S104
-        ("apiServer: {authentication: {jwt: [{claimMappings: {groups: {prefix: '%s'}}}]}}", "", "a:", "system:masters"),
+        (
+            "kubernetes: {apiServer: {authentication: {jwt: [{claimMappings: {groups: {prefix: '%s'}}}]}}}",
+            "",
+            "a:",
+            "system:masters",
+        ),
     ],
 )
 def test_a_weakening_value_gives_a_warning(
@@ -164,7 +174,7 @@ def test_the_fields_of_kube_proxy_merge_into_its_configuration(tmp_path: Path) -
 
 
 def test_a_cluster_without_kube_proxy_has_only_its_kubeconfig(tmp_path: Path) -> None:
-    loaded = load(tmp_path, cluster("kubeProxy: false"))
+    loaded = load(tmp_path, cluster("kubernetes: {kubeProxy: false}"))
     for machine in (loaded.node("p1"), loaded.node("w1")):
         assert [path for path in texts(loaded, machine) if "kube-proxy" in path] == ["/etc/kubernetes/kube-proxy.conf"]
         assert "kube-proxy" not in payload.programs(loaded, machine.role)
@@ -172,8 +182,8 @@ def test_a_cluster_without_kube_proxy_has_only_its_kubeconfig(tmp_path: Path) ->
 
 
 def test_only_the_authentication_has_texts_with_several_lines(tmp_path: Path) -> None:
-    lines = ["apiServer:", "  authentication:", "    jwt:", "    - issuer:", "        certificateAuthority: |"]
-    loaded = load(tmp_path, cluster(*lines, "          a", "          b"))
+    lines = ["kubernetes:", " apiServer:", "  authentication:", "    jwt:", "    - issuer:"]
+    loaded = load(tmp_path, cluster(*lines, "        certificateAuthority: |", "          a", "          b"))
     assert json.loads(loaded.settings.authentication) == {"jwt": [{"issuer": {"certificateAuthority": "a\nb\n"}}]}
     assert settings.needed_programs(loaded) == ["kube-apiserver"]
     with pytest.raises(BakeError, match="invisible character"):
@@ -181,12 +191,14 @@ def test_only_the_authentication_has_texts_with_several_lines(tmp_path: Path) ->
 
 
 def test_a_cluster_without_settings_needs_no_program(tmp_path: Path) -> None:
-    assert settings.needed_programs(load(tmp_path, cluster("kubeProxy: true", "etcd: stacked"))) == []
+    assert (
+        settings.needed_programs(load(tmp_path, cluster("kubernetes: {kubeProxy: true, etcd: {topology: stacked}}")))
+        == []
+    )
 
 
-def test_editors_know_the_short_forms() -> None:
-    keys = schema.json_schema()["properties"]
-    assert {"enum": ["stacked", "external"], "type": "string"} in keys["etcd"]["anyOf"]
+def test_editors_know_the_short_form() -> None:
+    keys = schema.json_schema()["$defs"]["Kubernetes"]["properties"]
     assert {"type": "boolean"} in keys["kubeProxy"]["anyOf"]
 
 

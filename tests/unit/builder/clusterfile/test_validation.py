@@ -66,7 +66,7 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
         "192.168.10.1 to",
     ),
     "no way to the control planes": (
-        "- {name: x, role: worker, address: 10.9.0.5, subnet: 10.9.0.0/24}",
+        "- {name: x, role: worker, address: 10.9.0.5, machineNetwork: {subnet: 10.9.0.0/24}}",
         8,
         3,
         "x cannot reach p1 at 192.168.10.11: x has no gateway",
@@ -87,43 +87,55 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
         "192.168",
     ),
     "gateway of its own": (
-        node("gateway: 10.0.0.1"),
+        node("machineNetwork: {gateway: 10.0.0.1}"),
         8,
-        60,
+        77,
         "the gateway 10.0.0.1 is not a host address in 192.168.10.0/24",
         "one of",
     ),
     "address is the gateway": (
-        node("gateway: 192.168.10.12"),
+        node("machineNetwork: {gateway: 192.168.10.12}"),
         5,
         44,
         "the gateway already has the address 192.168.10.12",
         "its own",
     ),
     "VIP is a machine's": (
-        "virtualIP: 192.168.10.21",
+        "kubernetes: {virtualIP: 192.168.10.21}",
         7,
         37,
         "virtualIP already has the address 192.168.10.21",
         "its own",
     ),
     "VIP elsewhere": (
-        "virtualIP: 10.9.9.9",
+        "kubernetes: {virtualIP: 10.9.9.9}",
         8,
-        12,
+        25,
         "virtualIP 10.9.9.9 is not a host address in 192.168.10.0/24",
         "one of",
     ),
     "mac and links": (
-        node('mac: "52:54:00:00:00:01", links: [{name: eno1}]'),
+        node('mac: "52:54:00:00:00:01", machineNetwork: {links: [{name: eno1}]}'),
         8,
         56,
         "both mac and links",
         "write it in links",
     ),
-    "links without a bond": (node("links: [{name: eno1}, {name: eno2}]"), 8, 58, "2 links but no bond", "802.3ad"),
-    "link twice": (node("links: [{name: a}, {name: a}], bond: 802.3ad"), 8, 77, "two links have the name a", "Change"),
-    "a bonded pattern": (node("interface: e*, bond: 802.3ad"), 8, 3, "cannot be in a bond", "links"),
+    "links without a bond": (
+        node("machineNetwork: {links: [{name: eno1}, {name: eno2}]}"),
+        8,
+        75,
+        "2 links but no bond",
+        "802.3ad",
+    ),
+    "link twice": (
+        node("machineNetwork: {links: [{name: a}, {name: a}], bond: 802.3ad}"),
+        8,
+        94,
+        "two links have the name a",
+        "Change",
+    ),
+    "a bonded pattern": (node("machineNetwork: {interface: e*, bond: 802.3ad}"), 8, 3, "cannot be in a bond", "links"),
     "extra address inside": (
         node("extraAddresses: [192.168.10.7/25]"),
         8,
@@ -138,7 +150,7 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
         "10.9.0.255 is not a host address in 10.9.0.0/24",
         "one of",
     ),
-    "a subnet for nobody": (node("subnet: 10.9.0.0/31"), 8, 59, "is too small", "192.168.10.0/24"),
+    "a subnet for nobody": (node("machineNetwork: {subnet: 10.9.0.0/31}"), 8, 76, "is too small", "192.168.10.0/24"),
     "overlap of services": (
         "networking: {serviceSubnet: 10.244.8.0/24}",
         8,
@@ -170,28 +182,34 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
         "has 2 networks of /24, but each of the 4 nodes",
         "/22 or wider, or a larger nodeCIDRMaskSize",
     ),
-    "too many pods for a node": ("maxPods: 300", 8, 10, "room for 253 pods", "Lower"),
+    "too many pods for a node": ("kubelet: {maxPods: 300}", 8, 20, "room for 253 pods", "Lower"),
     "mask for fewer pods": ("networking: {nodeCIDRMaskSize: 26}", 8, 32, "room for 61 pods", "Lower"),
-    "endpoint in the pods' network": ("controlPlaneEndpoint: 10.244.0.9", 8, 23, "is in podSubnet", "outside"),
-    "beyond the certificates": (
-        "installBy: 2000d",
+    "endpoint in the pods' network": (
+        "kubernetes: {controlPlaneEndpoint: 10.244.0.9}",
         8,
-        12,
+        36,
+        "is in podSubnet",
+        "outside",
+    ),
+    "beyond the certificates": (
+        "media: {installBy: 2000d}",
+        8,
+        20,
         "2000 days ahead, but certificates expire after 1096 days",
         "validity",
     ),
-    "a date beyond": ("installBy: 2036-01-01", 8, 12, "expire after 1096 days", "earlier"),
+    "a date beyond": ("media: {installBy: 2036-01-01}", 8, 20, "expire after 1096 days", "earlier"),
     "leaf beyond the CA": (
-        "validity: {ca: 100d, leaf: 200d, kubelet: 50d}",
+        "certificates: {validity: {ca: 100d, leaf: 200d, kubelet: 50d}}",
         8,
-        28,
+        43,
         "validity.leaf is 200 days, but CA certificates expire after 100 days",
         "Make leaf shorter",
     ),
     "kubelet beyond the CA": (
-        "validity: {ca: 1100d, kubelet: 1200d}",
+        "certificates: {validity: {ca: 1100d, kubelet: 1200d}}",
         8,
-        32,
+        47,
         "validity.kubelet is 1200 days",
         "Make kubelet shorter",
     ),
@@ -199,22 +217,34 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
         "- {name: x, role: load-balancer, address: 192.168.10.9}",
         8,
         19,
-        "x has the role load-balancer, which needs loadBalancer: nodes",
+        "x has the role load-balancer, which needs kubernetes.loadBalancer: nodes",
         "change the role",
     ),
-    "no load balancers": ("loadBalancer: nodes\nvirtualIP: 192.168.10.9", 8, 15, "no machine has the role", "two"),
+    "no load balancers": (
+        "kubernetes: {loadBalancer: nodes, virtualIP: 192.168.10.9}",
+        8,
+        28,
+        "no machine has the role",
+        "two",
+    ),
     "no VIP": (
-        "- {name: x, role: load-balancer, address: 192.168.10.9}\nloadBalancer: nodes",
+        "- {name: x, role: load-balancer, address: 192.168.10.9}\nkubernetes: {loadBalancer: nodes}",
         9,
-        15,
+        28,
         "needs virtualIP",
         "unused address",
     ),
-    "external without an endpoint": ("loadBalancer: external", 8, 15, "needs controlPlaneEndpoint", "host:6443"),
+    "external without an endpoint": (
+        "kubernetes: {loadBalancer: external}",
+        8,
+        28,
+        "needs controlPlaneEndpoint",
+        "host:6443",
+    ),
     "external with a VIP": (
-        "loadBalancer: external\ncontrolPlaneEndpoint: 192.168.10.8\nvirtualIP: 192.168.10.9",
-        10,
-        12,
+        "kubernetes: {loadBalancer: external, controlPlaneEndpoint: 192.168.10.8, virtualIP: 192.168.10.9}",
+        8,
+        85,
         "virtualIP has no effect",
         "Remove",
     ),
@@ -222,10 +252,10 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
         "- {name: x, role: etcd, address: 192.168.10.9}",
         8,
         19,
-        "x has the role etcd, which needs etcd: external",
+        "x has the role etcd, which needs kubernetes.etcd.topology: external",
         "change the role",
     ),
-    "no etcd machines": ("etcd: external", 8, 7, "no machine has the role etcd", "three"),
+    "no etcd machines": ("kubernetes: {etcd: {topology: external}}", 8, 31, "no machine has the role etcd", "three"),
     "taint twice": (
         node('taints: ["a=1:NoSchedule", "a=2:NoSchedule"]'),
         8,
@@ -234,7 +264,7 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
         "Remove",
     ),
     "labels without a kubelet": (
-        "- {name: x, role: etcd, address: 192.168.10.9, labels: {a: b}}\netcd: external",
+        "- {name: x, role: etcd, address: 192.168.10.9, labels: {a: b}}\nkubernetes: {etcd: {topology: external}}",
         8,
         48,
         "cannot have labels: machines with the role etcd have no kubelet",
@@ -255,47 +285,73 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
         "storageClass",
     ),
     "volume's path twice": (
-        node("volumes: [{name: a, path: /s, size: 1Gi}, {name: b, path: /s, size: 1Gi}]") + "\nstorageClasses: [l]",
+        node("volumes: [{name: a, path: /s, size: 1Gi}, {name: b, path: /s, size: 1Gi}]")
+        + "\naddons: {storageClasses: [l]}",
         8,
         109,
         "the path /s",
         "Change",
     ),
     "a volume in another": (
-        node("volumes: [{name: a, path: /s, size: 1Gi}, {name: b, path: /s/b, size: 1Gi}]") + "\nstorageClasses: [l]",
+        node("volumes: [{name: a, path: /s, size: 1Gi}, {name: b, path: /s/b, size: 1Gi}]")
+        + "\naddons: {storageClasses: [l]}",
         8,
         109,
         "the volume b is inside the volume at /s",
         "its own",
     ),
     "a card called as its bond": (
-        node("links: [{name: bond0}, {name: b}], bond: 802.3ad"),
+        node("machineNetwork: {links: [{name: bond0}, {name: b}], bond: 802.3ad}"),
         8,
-        58,
+        75,
         "the network card of x cannot be called bond0",
         "eno1",
     ),
-    "a card called as its VLAN": (node("interface: vlan7, vlan: 7"), 8, 62, "cannot be called vlan7", "eno1"),
-    "a pattern that its VLAN matches": (node("interface: v*, vlan: 7"), 8, 62, "cannot be called vlan7", "eno1"),
+    "a card called as its VLAN": (
+        node("machineNetwork: {interface: vlan7, vlan: 7}"),
+        8,
+        79,
+        "cannot be called vlan7",
+        "eno1",
+    ),
+    "a pattern that its VLAN matches": (
+        node("machineNetwork: {interface: v*, vlan: 7}"),
+        8,
+        79,
+        "cannot be called vlan7",
+        "eno1",
+    ),
     "volumes that meet": (
         "- {name: a-b, role: worker, address: 192.168.10.98, volumes: [{name: c, path: /s, size: 1Gi}]}\n"
         "- {name: a, role: worker, address: 192.168.10.99, volumes: [{name: b-c, path: /s, size: 1Gi}]}\n"
-        "storageClasses: [l]",
+        "addons: {storageClasses: [l]}",
         9,
         60,
         "a-b already has the PersistentVolume name a-b-c",
         "its own",
     ),
-    "denied but unknown": ("denied: [w2]", 8, 10, "denied contains w2, but no", "w1."),
+    "denied but unknown": ("access: {denied: [w2]}", 8, 19, "denied contains w2, but no", "w1."),
     "user twice": (
-        "users:" + 2 * f"\n- {{name: u, sshAuthorizedKeys: [{samples.SSH_KEY}]}}",
-        10,
-        3,
-        "users contains u twice",
+        "access:\n  machineUsers:" + 2 * f"\n  - {{name: u, sshAuthorizedKeys: [{samples.SSH_KEY}]}}",
+        11,
+        5,
+        "machineUsers contains u twice",
         "Remove",
     ),
-    "administrator twice": ("admins: [alice, bob, alice]", 8, 22, "admins contains alice twice", "Remove"),
-    "administrator and machine": ("admins: [alice, p1]", 8, 17, "p1 is both an administrator and a machine", "another"),
+    "administrator twice": (
+        "access: {clusterAdmins: [alice, bob, alice]}",
+        8,
+        38,
+        "clusterAdmins contains alice twice",
+        "Remove",
+    ),
+    "administrator and machine": (
+        "access: {clusterAdmins: [alice, p1]}",
+        8,
+        33,
+        "p1 is both an administrator and a machine",
+        "another",
+    ),
     "user without a password file": (
         "registries: [{host: r.x, username: u}]",
         8,
@@ -316,7 +372,6 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
     "missing archive": ("images: [./app.tar]", 8, 10, "cannot read ./app.tar", "relative"),
     "image without tag": ("images: [nginx]", 8, 10, "neither an existing archive nor a reference", "sha256"),
     "image without a registry": (f"images: [nginx@{DIGEST}]", 8, 10, "has no registry", "docker.io/library/nginx"),
-    "removed key": ("baseImages: [{image: d.raw}]", 8, 1, "unknown key baseImages", "extraPackages"),
     "image for an unknown pool": (f"images: [{{pools: [gpu], image: r.x/a@{DIGEST}}}]", 8, 19, "no pool with", "pools"),
     "image with a short digest": ('images: ["r.x/a@sha256:12"]', 8, 10, "nor a reference with a tag", "sha256"),
     "pool beyond its subnet": (
@@ -353,23 +408,22 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
 SERVED = "subnet: 192.168.10.0/24, interface: eno1"
 ROUTED = f"{SERVED}, gateway: 192.168.10.1"
 NAMED = f"{ROUTED}, nameservers: [10.9.0.2]"
-EXTERNAL = "loadBalancer: external"
-BALANCED = "- {name: x, role: load-balancer, address: 192.168.10.9}\nloadBalancer: nodes\nvirtualIP: 192.168.10.8"
-ELSEWHERE = "role: worker, address: 10.9.0.5, subnet: 10.9.0.0/24"
+BALANCER = "- {name: x, role: load-balancer, address: 192.168.10.9}"
+ELSEWHERE = "role: worker, address: 10.9.0.5, machineNetwork: {subnet: 10.9.0.0/24}"
 
 # keys of machineNetwork, lines for cluster(), place of the error, part of the message, part of the remedy
 OUT_OF_REACH: dict[str, tuple[str, str, tuple[int, int], str, str]] = {
     "load balancer by name": (
         SERVED,
-        f"{EXTERNAL}\ncontrolPlaneEndpoint: api.example.internal",
-        (9, 23),
+        "kubernetes: {loadBalancer: external, controlPlaneEndpoint: api.example.internal}",
+        (8, 60),
         "w1 cannot reach the controlPlaneEndpoint api.example.internal: w1 has no nameservers",
         "Add nameservers:",
     ),
     "load balancer in another network": (
         SERVED,
-        f"{EXTERNAL}\ncontrolPlaneEndpoint: 10.9.0.2",
-        (9, 23),
+        "kubernetes: {loadBalancer: external, controlPlaneEndpoint: 10.9.0.2}",
+        (8, 60),
         "w1 cannot reach the controlPlaneEndpoint 10.9.0.2: w1 has no gateway",
         "an address in 192.168.10.0/24",
     ),
@@ -384,15 +438,15 @@ OUT_OF_REACH: dict[str, tuple[str, str, tuple[int, int], str, str]] = {
     ),
     "payload server by name": (
         SERVED,
-        "media: thin\npayloadServer: https://files.example.internal/nodebake",
-        (9, 16),
+        "media: {type: thin, payloadServer: https://files.example.internal/nodebake}",
+        (8, 36),
         "cannot reach the payload server files.example.internal",
         "nameservers:",
     ),
     "payload server elsewhere": (
         SERVED,
-        f"{node('media: thin')}\npayloadServer: http://10.9.0.2:8080",
-        (9, 16),
+        node("media: {type: thin}") + "\nmedia: {payloadServer: http://10.9.0.2:8080}",
+        (9, 24),
         "x cannot reach the payload server 10.9.0.2: x has no gateway",
         "gateway",
     ),
@@ -405,14 +459,14 @@ OUT_OF_REACH: dict[str, tuple[str, str, tuple[int, int], str, str]] = {
     ),
     "name server of one machine": (
         SERVED,
-        node("nameservers: [192.168.10.2, 10.9.0.2]"),
-        (8, 79),
+        node("machineNetwork: {nameservers: [192.168.10.2, 10.9.0.2]}"),
+        (8, 96),
         "x cannot reach the name server 10.9.0.2: x has no gateway",
         "gateway",
     ),
     "one machine without a name server": (
         f"{NAMED}, ntp: [ntp.example.internal]",
-        node("nameservers: []"),
+        node("machineNetwork: {nameservers: []}"),
         (2, 114),
         "x has no nameservers",
         "nameservers",
@@ -433,24 +487,31 @@ OUT_OF_REACH: dict[str, tuple[str, str, tuple[int, int], str, str]] = {
     ),
     "DNS upstream in the Services' network": (
         ROUTED,
-        "dnsUpstream: [192.168.10.2, '10.96.0.10:53']",
-        (8, 29),
+        "networking: {dnsUpstream: [192.168.10.2, '10.96.0.10:53']}",
+        (8, 42),
         "CoreDNS would forward to itself",
         "outside the cluster",
     ),
-    "DNS upstream in the pods' network": (ROUTED, "dnsUpstream: [10.244.0.5]", (8, 15), "podSubnet", "outside"),
+    "DNS upstream in the pods' network": (
+        ROUTED,
+        "networking: {dnsUpstream: [10.244.0.5]}",
+        (8, 28),
+        "podSubnet",
+        "outside",
+    ),
     "DNS upstream elsewhere": (
         SERVED,
-        "dnsUpstream: [10.9.0.2]",
-        (8, 15),
+        "networking: {dnsUpstream: [10.9.0.2]}",
+        (8, 28),
         "cannot reach the dnsUpstream 10.9.0.2",
         "gateway",
     ),
     "load balancers of the cluster": (
         ROUTED,
         f"- {{name: x, {ELSEWHERE}, extraAddresses: [192.168.10.99/24]}}\n"
-        "- {name: b, role: load-balancer, address: 10.8.0.9, subnet: 10.8.0.0/24, gateway: 10.8.0.1}\n"
-        "loadBalancer: nodes\nvirtualIP: 10.8.0.8",
+        "- {name: b, role: load-balancer, address: 10.8.0.9,"
+        " machineNetwork: {subnet: 10.8.0.0/24, gateway: 10.8.0.1}}\n"
+        "kubernetes: {loadBalancer: nodes, virtualIP: 10.8.0.8}",
         (8, 3),
         "x cannot reach b at 10.8.0.9: x has no gateway",
         "gateway",
@@ -458,16 +519,18 @@ OUT_OF_REACH: dict[str, tuple[str, str, tuple[int, int], str, str]] = {
     "pods of another worker": (
         ROUTED,
         f"- {{name: x, {ELSEWHERE}, extraAddresses: [192.168.10.99/24]}}\n"
-        "- {name: z, role: worker, address: 10.8.0.9, subnet: 10.8.0.0/24, gateway: 10.8.0.1}",
+        "- {name: z, role: worker, address: 10.8.0.9, machineNetwork: {subnet: 10.8.0.0/24, gateway: 10.8.0.1}}",
         (8, 3),
         "x cannot reach z at 10.8.0.9: x has no gateway",
         "gateway",
     ),
     "etcd members of each other": (
         ROUTED,
-        "- {name: e1, role: etcd, address: 10.8.0.9, subnet: 10.8.0.0/24, extraAddresses: [192.168.10.91/24]}\n"
-        "- {name: e2, role: etcd, address: 10.9.0.9, subnet: 10.9.0.0/24, gateway: 10.9.0.1}\n"
-        "- {name: e3, role: etcd, address: 10.9.0.8, subnet: 10.9.0.0/24, gateway: 10.9.0.1}\netcd: external",
+        "- {name: e1, role: etcd, address: 10.8.0.9, machineNetwork: {subnet: 10.8.0.0/24},"
+        " extraAddresses: [192.168.10.91/24]}\n"
+        "- {name: e2, role: etcd, address: 10.9.0.9, machineNetwork: {subnet: 10.9.0.0/24, gateway: 10.9.0.1}}\n"
+        "- {name: e3, role: etcd, address: 10.9.0.8, machineNetwork: {subnet: 10.9.0.0/24, gateway: 10.9.0.1}}\n"
+        "kubernetes: {etcd: {topology: external}}",
         (8, 3),
         "e1 cannot reach e2 at 10.9.0.9: e1 has no gateway",
         "gateway",
@@ -487,19 +550,28 @@ def test_unreachable_servers_and_machines_are_errors(name: str, tmp_path: Path) 
 @pytest.mark.parametrize(
     ("network", "lines"),
     [
-        (f"{SERVED}, ntp: [192.168.10.2], nameservers: [192.168.10.3]", "dnsUpstream: [192.168.10.3]"),
-        (f"{NAMED}, ntp: [ntp.x, 10.9.0.2]", f"{EXTERNAL}\ncontrolPlaneEndpoint: api.x"),
-        (SERVED, f"{EXTERNAL}\ncontrolPlaneEndpoint: 192.168.10.11"),
-        (SERVED, "controlPlaneEndpoint: api.x"),  # used only by clients outside the cluster
-        (SERVED, "payloadServer: http://www.x"),  # no machine has thin media
-        (SERVED, f"{BALANCED}\ncontrolPlaneEndpoint: api.x"),
-        (ROUTED, f"- {{name: x, {ELSEWHERE}, gateway: 10.9.0.1}}"),
-        (SERVED, "podNetwork: none\nregistries: [{host: docker.io, mirrors: ['http://192.168.10.2:5000']}]"),
+        (f"{SERVED}, ntp: [192.168.10.2], nameservers: [192.168.10.3]", "networking: {dnsUpstream: [192.168.10.3]}"),
+        (f"{NAMED}, ntp: [ntp.x, 10.9.0.2]", "kubernetes: {loadBalancer: external, controlPlaneEndpoint: api.x}"),
+        (SERVED, "kubernetes: {loadBalancer: external, controlPlaneEndpoint: 192.168.10.11}"),
+        (SERVED, "kubernetes: {controlPlaneEndpoint: api.x}"),  # used only by clients outside the cluster
+        (SERVED, "media: {payloadServer: http://www.x}"),  # no machine has thin media
+        (
+            SERVED,
+            f"{BALANCER}\nkubernetes: {{loadBalancer: nodes, virtualIP: 192.168.10.8, controlPlaneEndpoint: api.x}}",
+        ),
+        (
+            ROUTED,
+            "- {name: x, role: worker, address: 10.9.0.5, machineNetwork: {subnet: 10.9.0.0/24, gateway: 10.9.0.1}}",
+        ),
+        (
+            SERVED,
+            "networking: {podNetwork: none}\nregistries: [{host: docker.io, mirrors: ['http://192.168.10.2:5000']}]",
+        ),
         (SERVED, "registries: [{host: '10.96.7.7:5000'}]"),  # this registry runs in the cluster
         (  # without flannel, the operator's own pod network may connect the workers
             ROUTED,
-            f"podNetwork: none\n- {{name: x, {ELSEWHERE}, extraAddresses: [192.168.10.99/24]}}\n"
-            "- {name: z, role: worker, address: 10.8.0.9, subnet: 10.8.0.0/24, gateway: 10.8.0.1}",
+            f"networking: {{podNetwork: none}}\n- {{name: x, {ELSEWHERE}, extraAddresses: [192.168.10.99/24]}}\n"
+            "- {name: z, role: worker, address: 10.8.0.9, machineNetwork: {subnet: 10.8.0.0/24, gateway: 10.8.0.1}}",
         ),
     ],
 )
@@ -517,8 +589,8 @@ def test_reachable_servers_are_accepted(network: str, lines: str, tmp_path: Path
         (f"{SERVED}, ntp: [192.168.10.21]", "", "c.yaml:2:66: the time server 192.168.10.21 is w1 of this cluster"),
         (
             SERVED,
-            f"{node('gateway: 192.168.10.1')}\ndnsUpstream: [10.9.0.2]",
-            "c.yaml:9:15: p1 cannot reach the dnsUpstream 10.9.0.2: p1 has no gateway",
+            node("machineNetwork: {gateway: 192.168.10.1}") + "\nnetworking: {dnsUpstream: [10.9.0.2]}",
+            "c.yaml:9:28: p1 cannot reach the dnsUpstream 10.9.0.2: p1 has no gateway",
         ),
     ],
 )
@@ -549,7 +621,7 @@ def test_there_are_at_most_seven_etcd_members(tmp_path: Path) -> None:
 
 def test_machines_in_several_networks_reach_each_other(tmp_path: Path) -> None:
     """Both sides need a gateway. With host-gw, several networks are an error."""
-    far = "- {name: x, role: worker, address: 10.9.0.5, subnet: 10.9.0.0/24, gateway: 10.9.0.1}"
+    far = "- {name: x, role: worker, address: 10.9.0.5, machineNetwork: {subnet: 10.9.0.0/24, gateway: 10.9.0.1}}"
     cut_off = errors(tmp_path, cluster(far))
     assert [(line, message) for line, _, message, _ in cut_off] == [
         (line, f"{name} cannot reach x at 10.9.0.5: {name} has no gateway")
@@ -557,14 +629,18 @@ def test_machines_in_several_networks_reach_each_other(tmp_path: Path) -> None:
     ]
     routed = "subnet: 192.168.10.0/24, interface: eno1, gateway: 192.168.10.1"
     assert load(tmp_path, cluster(far, network=routed)).nodes[-1].name == "x"
-    ((line, _, message, remedy),) = errors(tmp_path, cluster(far, "flannelBackend: host-gw", network=routed))
+    ((line, _, message, remedy),) = errors(
+        tmp_path, cluster(far, "networking: {flannelBackend: host-gw}", network=routed)
+    )
     assert (line, remedy) == (9, "Write flannelBackend: vxlan.")
     assert "they are in 2" in message
 
 
 def test_install_by_may_be_in_the_past(tmp_path: Path) -> None:
     """Running machines are still verified and renewed."""
-    assert load(tmp_path, cluster("installBy: 2020-01-01")).install_by == datetime(2020, 1, 1, 23, 59, 59, tzinfo=UTC)
+    assert load(tmp_path, cluster("media: {installBy: 2020-01-01}")).install_by == datetime(
+        2020, 1, 1, 23, 59, 59, tzinfo=UTC
+    )
 
 
 def test_machines_need_a_network_card_a_subnet_and_a_control_plane(tmp_path: Path) -> None:
@@ -577,20 +653,31 @@ def test_machines_need_a_network_card_a_subnet_and_a_control_plane(tmp_path: Pat
     assert "p1 has no subnet" in subnet[0][2]
     ((_, _, message, _),) = errors(tmp_path, cluster(planes=0))
     assert "no machine has the role control-plane" in message
-    assert errors(tmp_path, "name: c\n")[0][2] == "the cluster has no machines"
+    assert errors(tmp_path, "apiVersion: nodebake/v1\nname: c\n")[0][2] == "the cluster has no machines"
 
 
 def test_schema_errors_come_first(tmp_path: Path) -> None:
     """Rules between keys are checked only when there is no schema error. Both kinds have the order of the file."""
-    schema = ("- {name: X, role: worker, address: 192.168.10.98}", "etcd: stakced", "maxPods: 1.10", "instalBy: 90d")
-    rules = ("- {name: x, role: worker, address: 192.168.11.99}", "installBy: 2099-01-01", "admins: [a, a]")
+    schema = (
+        "- {name: X, role: worker, address: 192.168.10.98}",
+        "kubernetes: {etcd: {topology: stakced}}",
+        "kubelet: {maxPods: 1.10}",
+        "instalBy: 90d",
+    )
+    rules = (
+        "- {name: x, role: worker, address: 192.168.11.99}",
+        "media: {installBy: 2099-01-01}",
+        "access: {clusterAdmins: [a, a]}",
+    )
     assert [line for line, *_ in errors(tmp_path, cluster(*schema, *rules[1:]))] == [8, 9, 10, 11]
     assert [line for line, *_ in errors(tmp_path, cluster(*rules))] == [8, 9, 10]
 
 
 def test_one_mistake_is_one_error(tmp_path: Path) -> None:
     """A machine without a valid network does not also make the number of etcd members even, for example."""
-    text = cluster("denied: [p3]").replace("192.168.10.13}", "192.168.10.13, subnet: 10.0.0.0/32}")
+    text = cluster("access: {denied: [p3]}").replace(
+        "192.168.10.13}", "192.168.10.13, machineNetwork: {subnet: 10.0.0.0/32}}"
+    )
     assert len(errors(tmp_path, text)) == 1
 
 
@@ -608,7 +695,7 @@ def test_more_than_5000_workers_are_refused(workers: int, refused: bool, tmp_pat
     text += f"  - {{name: more, role: worker, count: {rest}, firstAddress: 172.16.100.1}}\n"
     if refused:
         ((line, _, message, remedy),) = errors(tmp_path, text)
-        assert (line, remedy) == (16, "Divide them into several clusters.")
+        assert (line, remedy) == (19, "Divide them into several clusters.")
         assert "5001 machines run workloads, but Kubernetes is tested with 5000" in message
     else:
         assert len(load(tmp_path, text).workers) == workers
@@ -629,7 +716,8 @@ def test_the_work_grows_with_the_machines_and_not_with_their_square(tmp_path: Pa
 
     def calls(workers: int) -> int:
         entries = [
-            f"- {{name: x{i}, role: worker, address: 10.0.{i // 250}.{i % 250 + 2}, nameservers: [10.0.9.9]}}"
+            f"- {{name: x{i}, role: worker, address: 10.0.{i // 250}.{i % 250 + 2},"
+            " machineNetwork: {nameservers: [10.0.9.9]}}"
             for i in range(workers)
         ]
         text = cluster(*entries, "networking: {podSubnet: 10.128.0.0/11}", planes=0, workers=0, network=network)
@@ -655,6 +743,13 @@ def test_the_work_grows_with_the_machines_and_not_with_their_square(tmp_path: Pa
 @pytest.mark.parametrize("name", ["ha", "external-etcd", "single", "large"])
 def test_the_sample_files_are_valid(name: str) -> None:
     assert validation.load(CLUSTERS / f"{name}.yaml", now=NOW).name == name
+
+
+def test_the_cluster_files_of_the_lab_are_valid(tmp_path: Path) -> None:
+    for name in ("agnhost.tar", "busybox.tar"):
+        (tmp_path / name).touch()
+    for file in (CLUSTERS.parents[1] / "tests/lab/clusters").iterdir():
+        assert load(tmp_path, file.read_text()).name == file.stem
 
 
 def test_ha_has_the_same_machines_as_the_sample_of_the_tests() -> None:
@@ -693,15 +788,15 @@ def test_the_machines_of_the_other_sample_files() -> None:
 
 
 def test_warnings(tmp_path: Path) -> None:
-    user = f"users: [{{name: u, sshAuthorizedKeys: [{samples.SSH_KEY}]}}]"
+    user = f"access: {{machineUsers: [{{name: u, sshAuthorizedKeys: [{samples.SSH_KEY}]}}]}}"
 
     def warnings(*lines: str, **sizes: int) -> tuple[str, ...]:
         return load(tmp_path, cluster(*lines, network=f"{SERVED}, ntp: [192.168.10.2]", **sizes)).warnings
 
     assert warnings(user) == ()
     assert "one etcd member: the cluster fails" in warnings(user, planes=1)[0]
-    assert "maxPods is 101" in warnings(user, "maxPods: 101")[0]
-    assert "extraObjects" in warnings(user, "podNetwork: none")[0]
+    assert "maxPods is 101" in warnings(user, "kubelet: {maxPods: 101}")[0]
+    assert "extraObjects" in warnings(user, "networking: {podNetwork: none}")[0]
     assert "nobody can log in" in warnings()[0]
 
 
@@ -717,8 +812,9 @@ def test_network_settings_of_a_node_take_precedence(tmp_path: Path) -> None:
     shared = "subnet: 192.168.10.0/24, gateway: 192.168.10.1, nameservers: [192.168.10.2], mtu: 9000, bond: 802.3ad, "
     shared += "links: [{name: eno1}, {name: eno2}]"
     loaded = load(tmp_path, cluster(
-        node('mac: "52:54:00:00:00:AA", mtu: 1500, nameservers: []'),
-        "- {name: z, role: worker, address: 10.9.0.5, subnet: 10.9.0.0/24, extraAddresses: [192.168.10.205/24]}",
+        node('mac: "52:54:00:00:00:AA", machineNetwork: {mtu: 1500, nameservers: []}'),
+        "- {name: z, role: worker, address: 10.9.0.5, machineNetwork: {subnet: 10.9.0.0/24},"
+        " extraAddresses: [192.168.10.205/24]}",
         network=shared,
     ))  # fmt: skip
     first = loaded.nodes[0].network
@@ -736,7 +832,7 @@ def test_taints_denied_and_labels(tmp_path: Path) -> None:
     loaded = load(tmp_path, cluster(
         node("taints: [dedicated=db:NoExecute, plain:NoSchedule], labels: {b: '1', a: '2'}"),
         "pools: [{name: v, role: worker, count: 3, firstAddress: 192.168.10.100, serials: [A, B, C]}]",
-        "denied: [w1, v-2]",
+        "access: {denied: [w1, v-2]}",
     ))  # fmt: skip
     by_name = {node.name: node for node in loaded.nodes}
     assert by_name["p1"].taints == (validation.CONTROL_PLANE_TAINT,)
@@ -806,8 +902,8 @@ def test_the_schema_for_editors() -> None:
     text = json.dumps(schema)
     assert '"null"' not in text
     assert {"podSubnet", "serviceSubnet"} <= set(schema["$defs"]["Networking"]["properties"])
-    assert schema["required"] == ["name"]
-    assert schema["properties"]["virtualIP"]["format"] == "ipv4"
+    assert schema["required"] == ["apiVersion", "name"]
+    assert schema["$defs"]["Kubernetes"]["properties"]["virtualIP"]["format"] == "ipv4"
 
     def properties(part: Any) -> list[dict[str, Any]]:
         if isinstance(part, list):
@@ -822,7 +918,7 @@ def test_the_schema_for_editors() -> None:
     assert all(entry.get("description") for entry in entries)
 
 
-VALID = cluster("pools: [{name: v, role: worker, count: 3, firstAddress: 192.168.10.100}]", "installBy: 90d")
+VALID = cluster("pools: [{name: v, role: worker, count: 3, firstAddress: 192.168.10.100}]", "media: {installBy: 90d}")
 PIECES = st.sampled_from(
     [
         "no",
@@ -895,10 +991,19 @@ VALUES = st.recursive(
 )
 
 
+PATHS = [path for path, _ in clusterfile._keys(clusterfile.ClusterFile, ())]
+
+
 @settings(max_examples=250)
-@given(values=st.dictionaries(st.sampled_from(sorted(clusterfile.json_schema()["properties"])), VALUES, max_size=6))
-def test_any_values_under_known_keys(values: dict[str, Any], tmp_path: Path) -> None:
-    check_load(tmp_path / "c.yaml", json.dumps({"name": "c", **values}).encode())
+@given(values=st.dictionaries(st.sampled_from(PATHS), VALUES, max_size=6))
+def test_any_values_under_known_keys(values: dict[tuple[str, ...], Any], tmp_path: Path) -> None:
+    document = {"apiVersion": clusterfile.API_VERSION, "name": "c"}
+    for path, value in values.items():
+        nested = value
+        for key in reversed(path):
+            nested = {key: nested}
+        document |= nested
+    check_load(tmp_path / "c.yaml", json.dumps(document).encode())
 
 
 def test_the_reference_names_every_key() -> None:
@@ -911,12 +1016,14 @@ def test_the_reference_names_every_key() -> None:
 
 @pytest.mark.parametrize(
     "document",
-    [CLUSTERS.parents[3] / "README.md", REFERENCE / "cluster-file.md"],
+    [CLUSTERS.parents[1] / "README.md", REFERENCE / "cluster-file.md"],
     ids=["project", "clusters"],
 )
 def test_cluster_files_in_the_documentation_are_valid(document: Path, tmp_path: Path) -> None:
     examples = [
-        text for text in re.findall(r"```yaml\n(.*?)```", document.read_text(), re.DOTALL) if "name:" in text[:5]
+        text
+        for text in re.findall(r"```yaml\n(.*?)```", document.read_text(), re.DOTALL)
+        if clusterfile.API_VERSION in text
     ]
     assert examples
     for text in examples:

@@ -1,4 +1,4 @@
-"""Test the key kubernetesVersion, and what follows from its minor version."""
+"""Test the key kubernetes.version, and what follows from its minor version."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ def test_the_default_is_the_pinned_minor_version() -> None:
     ],
 )
 def test_other_versions_are_refused(tmp_path: Path, text: str, problem: str, remedy: str) -> None:
-    [(_, column, message, advice)] = errors(tmp_path, cluster(f"kubernetesVersion: {text}"))
-    assert column == 20 and problem in message and remedy in advice
+    [(_, column, message, advice)] = errors(tmp_path, cluster(f"kubernetes: {{version: {text}}}"))
+    assert column == 23 and problem in message and remedy in advice
 
 
 def test_the_machines_and_the_diff_get_the_versions(tmp_path: Path) -> None:
-    older = load(tmp_path, cluster("kubernetesVersion: v1.36.0"))
+    older = load(tmp_path, cluster("kubernetes: {version: v1.36.0}"))
     for listing in (payload.versions(older.payload_view), outline(older, "control-plane")):
         assert (listing["kubernetes"], versions.minor(listing["etcd"])) == ("v1.36.0", "3.6")
 

@@ -69,7 +69,7 @@ def test_the_controller_can_delete_everything_but_definitions() -> None:
 @pytest.mark.parametrize(
     ("key", "other"),
     [
-        ("metrics", resource("apiregistration.k8s.io/v1", "APIService", "v1beta1.metrics.k8s.io")),
+        ("metricsServer", resource("apiregistration.k8s.io/v1", "APIService", "v1beta1.metrics.k8s.io")),
         ("localStorage", resource("apps/v1", "Deployment", "local-path-provisioner", namespace="local-path-storage")),
         ("serviceAddresses", resource("apps/v1", "DaemonSet", "speaker", namespace="metallb-system")),
         ("ingress", resource("apps/v1", "DaemonSet", "release-traefik")),

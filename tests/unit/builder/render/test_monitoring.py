@@ -1,4 +1,4 @@
-"""The objects and node files of monitoringNamespace, and the documents that describe the metrics."""
+"""The objects and node files of monitoring.namespace, and the documents that describe the metrics."""
 
 from __future__ import annotations
 

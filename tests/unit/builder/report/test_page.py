@@ -18,6 +18,7 @@ from nodebake.protocol.generation import Generation
 from tests.conftest import ROOT
 from tests.support import samples
 from tests.support.certificates import private_ca
+from tests.support.cluster_files import merged
 from tests.support.reports import ZONES, texts, write
 
 SEPARATE = (ROOT / "recipes/clusters/external-etcd.yaml").read_text()
@@ -56,7 +57,7 @@ def test_the_quorum_is_a_majority(members: int, spare: int) -> None:
 
 
 def test_a_denied_control_plane_is_no_spare(tmp_path: Path) -> None:
-    report = write(tmp_path, f"{ZONES}denied: [control-3]\n").paths.report
+    report = write(tmp_path, merged(ZONES, "access: {denied: [control-3]}")).paths.report
     assert "0 of 2 control planes The quorum of etcd needs 2." in texts(report, "machines", "li")
     assert texts(report, "machines")[1] == "Zone north fails 1 left stops"
     nodes = tuple(node._replace(denied=node.name != "control-1") for node in samples.ha().control_planes)
@@ -110,8 +111,10 @@ def test_changes_are_listed_and_survive_the_build_folder(tmp_path: Path) -> None
     report = write(tmp_path, ZONES).paths.report
     assert texts(report, "changes") == []
     edited = ZONES.replace("count: 24", "count: 8").replace("count: 48", "count: 60", 1)
-    edited = edited.replace("10.20.2.1,", "10.20.2.1, mtu: 9000, installDisk: {serial: S1},")
-    edited += "maxPods: 90\napiServer: {extraArgs: {cors-allowed-origins: confidential}}\n"
+    edited = edited.replace(
+        "10.20.2.1,", "10.20.2.1, machineNetwork: {mtu: 9000}, operatingSystem: {installDisk: {serial: S1}},"
+    )
+    edited += "kubelet: {maxPods: 90}\nkubernetes: {apiServer: {extraArgs: {cors-allowed-origins: confidential}}}\n"
     build = write(tmp_path, edited, openssl="3.5.2")
     assert set(texts(report, "changes")) == {
         "added north-49 to north-60 worker",

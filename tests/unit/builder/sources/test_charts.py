@@ -61,7 +61,7 @@ def test_a_chart_that_is_published_again_does_not_replace_the_locked_one(entry: 
 
 def test_an_unknown_version_is_reported_at_its_entry_and_locks_nothing(tmp_path: Path) -> None:
     publish_chart(tmp_path, b"first")
-    with pytest.raises(BakeError, match=r"(?s)ha.yaml:6:14: .* does not have it.*such as 1.10, 1.0.0\+b"):
+    with pytest.raises(BakeError, match=r"(?s)ha.yaml:7:14: .* does not have it.*such as 1.10, 1.0.0\+b"):
         obtain(tmp_path, IN_REPO.replace("1.0.0+b", "2.0.0"))
     assert not (tmp_path / "ha.lock").exists()
 

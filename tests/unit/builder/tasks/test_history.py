@@ -21,6 +21,7 @@ from nodebake.protocol.facts import Topic
 from nodebake.protocol.generation import Generation
 from tests.support import samples
 from tests.support.build_host import FILE, Host, lock_openssl
+from tests.support.cluster_files import merged
 
 POOL = "pools: [{name: worker, role: worker, count: 3, firstAddress: 192.168.10.21}]\n"
 LOST = Generation(41, "0123456789ab")
@@ -37,7 +38,7 @@ def scope(build: Build) -> history.BundleScope:
 
 def with_users(text: str, *names: str) -> str:
     users = [{"name": name, "sshAuthorizedKeys": [samples.SSH_KEY]} for name in names]
-    return text.replace("users: []", f"users: {users}")
+    return merged(text, f"access: {{machineUsers: {users}}}")
 
 
 def test_a_build_without_a_change_writes_nothing(host: Host) -> None:
@@ -69,7 +70,7 @@ def test_the_rounds_of_two_states_share_no_number(host: Host) -> None:
     numbers = [host.build(file)]
     main.rekey(host.create_build(file), ["encryption"])
     for days in (91, 92):
-        build = host.create_build(host.file("ha.yaml", f"{FILE}installBy: {days}d\n"))
+        build = host.create_build(host.file("ha.yaml", merged(FILE, f"media: {{installBy: {days}d}}")))
         numbers += [history.generation(replace(build, round=number)).number for number in range(4)]
     assert numbers == list(range(1, 10))
     assert scope(build).finished_rounds == 0, "the bundle with the rotation may have been skipped"
@@ -82,7 +83,7 @@ def test_a_bundle_leaves_out_only_what_every_generation_since_the_base_has(host:
     for digest in ("first", "with an image"):
         host.set_payload(digest)
         host.build(file)
-    corrected = host.file("ha.yaml", f"{FILE}{POOL}maxPods: 90\n")
+    corrected = host.file("ha.yaml", merged(FILE + POOL, "kubelet: {maxPods: 90}"))
     assert scope(host.record(corrected))[:2] == (1, frozenset({"unchanged"}))
     host.set_payload("first")
     assert scope(host.record(file))[:2] == (1, frozenset({"unchanged"})), (
@@ -95,7 +96,7 @@ def test_a_bundle_leaves_out_only_what_every_generation_since_the_base_has(host:
 
 
 def test_a_bundle_does_not_claim_to_skip_a_minor_version(host: Host) -> None:
-    texts = [f"{FILE}kubernetesVersion: {version}\n" for version in ("v1.35.12", "v1.36.8", "v1.37.3")]
+    texts = [merged(FILE, f"kubernetes: {{version: {version}}}") for version in ("v1.35.12", "v1.36.8", "v1.37.3")]
     assert [scope(host.record(host.file("ha.yaml", text))).base for text in texts] == [1, 1, 2]
 
 
@@ -104,7 +105,7 @@ def test_a_lost_generation_becomes_a_second_parent_and_its_bundles_are_full(host
     host.set_payload("same")
     host.build(file)
     assert [host.build(file, after=LOST), host.build(file, after=LOST), host.build(file)] == [42, 42, 42]
-    later = host.record(host.file("ha.yaml", f"{FILE}maxPods: 90\n"))
+    later = host.record(host.file("ha.yaml", merged(FILE, "kubelet: {maxPods: 90}")))
     assert history.lineage(later).adopted == {LOST.digest} and not scope(later).omitted
     assert scope(host.record(file, since=42)).omitted == {"same"}
 
@@ -115,7 +116,11 @@ def test_a_worker_names_the_generation_that_last_changed_it(host: Host) -> None:
         return [history.lineage(build, node).generation.number for node in build.cluster.nodes]
 
     assert numbers(FILE + POOL) == [1, 1, 1, 1]
-    text = FILE + POOL.replace("count: 3", "count: 4") + "admins: [alice]\napiServer: {extraArgs: {v: '3'}}\n"
+    text = merged(
+        FILE + POOL.replace("count: 3", "count: 4"),
+        "access: {clusterAdmins: [alice]}",
+        "kubernetes: {apiServer: {extraArgs: {v: '3'}}}",
+    )
     assert numbers(text) == [2, 1, 1, 1, 2]
     main.rekey(host.create_build(host.root / "ha.yaml"), ["worker-4"])
     assert numbers(text) == [3, 1, 1, 1, 3]
@@ -129,10 +134,12 @@ def test_a_machine_that_returns_gets_another_token(host: Host) -> None:
 
 
 def test_the_comparison_names_machines_people_and_credentials(host: Host) -> None:
-    file = host.file("ha.yaml", with_users(f"{FILE}{POOL}admins: [admin, carol]\n", "alice", "bob"))
+    file = host.file(
+        "ha.yaml", with_users(merged(FILE + POOL, "access: {clusterAdmins: [admin, carol]}"), "alice", "bob")
+    )
     host.build(file)
     main.rekey(host.create_build(file), ["admin.conf", "control-1"])
-    host.file("ha.yaml", with_users(f"{FILE}admins: [admin, dave]\n", "alice"))
+    host.file("ha.yaml", with_users(merged(FILE, "access: {clusterAdmins: [admin, dave]}"), "alice"))
     recorded = history.recorded(host.record(file))
     assert facts.describe(facts.between(recorded.parent.facts, recorded.facts)) == [
         "changed machines: control-1",  # without workers, it runs workloads
@@ -165,7 +172,7 @@ def test_an_older_nodebake_is_a_downgrade(host: Host, monkeypatch: pytest.Monkey
     older = {"runc": replace(load_components()["runc"], version="v1.1.0")}
     monkeypatch.setattr("nodebake.builder.tasks.facts.load_components", lambda: older)
     with pytest.raises(BakeError, match="accept=nodebake,runc"):
-        host.build(host.file("ha.yaml", f"{FILE}maxPods: 90\n"))
+        host.build(host.file("ha.yaml", merged(FILE, "kubelet: {maxPods: 90}")))
 
 
 def test_the_summary_names_overridden_checks(host: Host) -> None:
@@ -192,7 +199,11 @@ def test_git_cannot_merge_two_branches_that_have_both_built(host: Host) -> None:
         return subprocess.run(command, cwd=host.root, capture_output=True).returncode
 
     git("init")
-    for branch, start, line in (("first", (), ""), ("a", ("first",), "maxPods: 90"), ("b", ("first",), "swap: 'off'")):
+    for branch, start, line in (
+        ("first", (), ""),
+        ("a", ("first",), "kubelet: {maxPods: 90}"),
+        ("b", ("first",), "operatingSystem: {swap: 'off'}"),
+    ):
         git("checkout", "-b", branch, *start)
         host.build(host.file("ha.yaml", FILE + line))
         assert git("add", "ha.history") == git("commit", "-m", branch) == 0

@@ -77,8 +77,8 @@ def test_the_commented_settings_are_valid(site: Path) -> None:
     create_site(site, REQUIRED | {"workers": "0"})
     assert len(addresses(site)) == 3
     file = site / "fra1.yaml"
-    keys = "gateway|nameservers|ntp|pools|installDisk|users|debianMirror|debianSecurityMirror"
-    text = re.sub(rf"# (?=({keys}):|  - )", "", file.read_text())
+    keys = "gateway|nameservers|ntp|pools|installDisk|access|downloads"
+    text = re.sub(rf"# (?=({keys}):|  )", "", file.read_text())
     file.write_text(text.replace("ssh-ed25519 AAAA...", PUBLIC_KEY))
     assert len(addresses(site)) == 6
     assert cluster_in(site).users and cluster_in(site).warnings == ()

@@ -21,6 +21,7 @@ from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol.generation import Generation
 from tests.support.build_host import FILE, NOW, Host
+from tests.support.cluster_files import merged
 
 
 @pytest.fixture
@@ -208,7 +209,7 @@ def test_deleting_the_history_disables_no_guard(host: Host) -> None:
 def test_a_history_that_was_reverted_without_the_store_stops_the_build(host: Host) -> None:
     host.build(host.file("ha.yaml"))
     first = (host.root / "ha.history").read_text()
-    build = host.record(host.file("ha.yaml", f"{FILE}maxPods: 90\n"))
+    build = host.record(host.file("ha.yaml", merged(FILE, "kubelet: {maxPods: 90}")))
     store.change_last_build(build.store_dir, build.key, history.generation(build).digest, lambda _: b"{}")
     host.file("ha.history", first)
     assert "lacks the secret store's last build" in error(host, build.cluster.file)

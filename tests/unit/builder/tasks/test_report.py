@@ -15,22 +15,25 @@ from tests.support import artifacts, samples
 
 LONG_NAME = "w" * 63
 CLUSTER = f"""
+apiVersion: nodebake/v1
 name: long
 machineNetwork: {{subnet: 192.168.10.0/24, gateway: 192.168.10.1}}
-storageClasses: [local-nvme]
+addons: {{storageClasses: [local-nvme]}}
 nodes:
-  - {{name: control-1, role: control-plane, address: 192.168.10.11, interface: eno1}}
+  - {{name: control-1, role: control-plane, address: 192.168.10.11, machineNetwork: {{interface: eno1}}}}
   - name: {LONG_NAME}
     role: worker
     address: 192.168.10.21
-    links: [{{name: nic0, mac: "52:54:00:00:10:15"}}, {{name: nic1, mac: "52:54:00:00:11:15"}}]
-    bond: active-backup
+    machineNetwork:
+      links: [{{name: nic0, mac: "52:54:00:00:10:15"}}, {{name: nic1, mac: "52:54:00:00:11:15"}}]
+      bond: active-backup
     extraNetworks: [{{subnet: 10.30.0.0/24, address: 10.30.0.21, vlan: 30}}]
     storage: nvme
     labels: {{example.internal/rack: r07}}
     taints: ["dedicated=db:NoSchedule"]
     volumes: [{{name: data, path: /srv/data, size: 5Gi}}]
-    disks: [{{device: /dev/vdb, mountPoint: /srv/data}}]
+    operatingSystem:
+      disks: [{{device: /dev/vdb, mountPoint: /srv/data}}]
 """
 
 

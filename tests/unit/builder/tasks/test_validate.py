@@ -56,7 +56,7 @@ def test_a_change_that_a_running_cluster_cannot_take_is_found_without_the_keys(h
     shutil.rmtree(host.root / "ha.yaml.secrets")
     assert not validate(host).errors
     [error] = validate(host, f"{FILE}networking: {{dnsDomain: other.local}}\n").errors
-    assert "ha.yaml:6:25: cannot change dnsDomain" in str(error)
+    assert "ha.yaml:7:25: cannot change networking.dnsDomain" in str(error)
 
 
 def lock_etcd(build: Build, content: bytes) -> Path:

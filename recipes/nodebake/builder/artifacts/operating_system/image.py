@@ -169,6 +169,6 @@ def _check_size(image: Path, cluster: Cluster) -> None:
     if (size := image.stat().st_size) > LARGEST_IMAGE:
         raise BakeError(
             f"cannot use an image of {size // 10**6} MB: some firmware loads only {LARGEST_IMAGE // 10**6} MB",
-            where=locations.parse(cluster.file).place("extraPackages", key=True),
+            where=locations.parse(cluster.file).place("operatingSystem", "extraPackages", key=True),
             remedy="remove large packages from extraPackages, and run those programs in containers",
         )

@@ -72,7 +72,7 @@ def add_packages(debs: Sequence[Fetched], root: Path) -> list[str]:
         if not all((root / name).is_symlink() for name in ("bin", "lib", "sbin")):
             raise BakeError(
                 f"cannot add {deb.origin.component} to the operating system: it has files in /bin, /lib or /sbin",
-                remedy="remove the package from extraPackages, or the one that depends on it",
+                remedy="remove the package from operatingSystem.extraPackages, or the one that depends on it",
             )
     units = [path for path in set((root / _UNITS).iterdir()) - known_units if not path.is_symlink() and path.is_file()]
     return sorted(path.name for path in units if "@" not in path.name and re.search("\nWantedBy=.", path.read_text()))

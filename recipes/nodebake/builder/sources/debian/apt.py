@@ -79,7 +79,7 @@ class Deb:
             if not re.fullmatch(pattern, value):
                 raise BakeError(
                     f"cannot use a Debian package: its {field} is malformed: {value!r}",
-                    remedy="restore the lock file, or set `debianMirror:` to another mirror of Debian",
+                    remedy="restore the lock file, or set `downloads.debianMirror` to another mirror of Debian",
                 )
 
     @property
@@ -179,12 +179,12 @@ class Archive:
             raise BakeError(
                 f"cannot use this mirror: its signature is not Debian's: {first_line(output)}",
                 where=uri,
-                remedy="update the package debian-archive-keyring on the build host, or correct `debianMirror:`",
+                remedy="update the build host's package debian-archive-keyring, or correct `downloads.debianMirror`",
             )
         raise BakeError(
             f"cannot read Debian 13 from this mirror: {first_line(output)}",
             where=uri,
-            remedy="check the network and apt's proxy, or set `debianMirror:` to a mirror of Debian 13 (trixie)",
+            remedy="check the network and apt's proxy, or set `downloads.debianMirror` to a mirror of Debian 13",
         )
 
     def _add_updates(self, main: str, updates: str, security_uris: Sequence[str]) -> None:
@@ -218,7 +218,7 @@ class Archive:
                     raise BakeError(
                         f"cannot use this mirror: its signature is not Debian's: {first_line(str(error))}",
                         where=uri or self.main,
-                        remedy="set `debianMirror:` and `debianSecurityMirror:` to other mirrors of Debian",
+                        remedy="set `downloads.debianMirror` and `downloads.debianSecurityMirror` to other mirrors",
                     ) from None
                 if uri and not _NOT_FOUND.search(str(error)):
                     reason = f"{uri}: {first_line(str(error))}"
@@ -255,8 +255,8 @@ class Archive:
             raise BakeError(
                 f"cannot choose versions of Debian packages: {self.security_problem}",
                 where=self._security or self.main,
-                remedy=f"check this host's clock, and set `debianSecurityMirror:` to a current mirror of {SECURITY}. "
-                f"To build without the latest security fixes, add accept={ACCEPT_INDEX}",
+                remedy="check this host's clock, and set `downloads.debianSecurityMirror` to a current mirror of "
+                f"{SECURITY}. To build without the latest security fixes, add accept={ACCEPT_INDEX}",
             )
         return self._resolve(names, scope, "")
 
@@ -350,7 +350,7 @@ class Archive:
             raise WrongBytes(
                 f"cannot use {deb}: its bytes are not those that Debian signed",
                 where=uri,
-                remedy="the mirror or a proxy damages or replaces files. Set `debianMirror:` to another mirror",
+                remedy="the mirror or a proxy alters files. Set `downloads.debianMirror` to another mirror",
             )
         if re.match(r"404|410", reason):
             return False
@@ -390,7 +390,7 @@ class Archive:
             error = Unresolvable(
                 f"cannot resolve the Debian packages: {'; '.join(reasons)}",
                 where=self.main,
-                remedy="set `debianMirror:` to a complete mirror of Debian 13 (trixie)",
+                remedy="set `downloads.debianMirror` to a complete mirror of Debian 13 (trixie)",
             )
             error.names = names
             raise error
@@ -423,7 +423,7 @@ def connect(arch: Arch, cluster: Cluster | None, build_host: BuildHost) -> Itera
         raise BakeError(
             "cannot find a Debian mirror in the apt configuration of this build host",
             where=mirrors.SETTINGS,
-            remedy="set `debianMirror:` in the cluster file to the URL of a mirror of Debian 13 (trixie)",
+            remedy="set `downloads.debianMirror` in the cluster file to the URL of a mirror of Debian 13 (trixie)",
         )
     root = (build_host.build / "apt" / arch).resolve()
     with locked(root / "lock"):

@@ -84,7 +84,7 @@ def _read(deb: Fetched, cache: Cache, copyright_file: Path | None) -> Package:
             control = archive.debcontrol()
             text = copyright_file.read_bytes() if copyright_file else _copyright(archive, deb.origin.component, cache)
     except (ArError, EOFError, lzma.LZMAError, tarfile.TarError) as error:
-        remedy = "set `debianMirror:` to another mirror"
+        remedy = "set `downloads.debianMirror` to another mirror"
         raise BakeError(f"cannot read {deb.name}: {error}", where=deb.path, remedy=remedy) from error
     source, *embedded = _sources(control)
     names = licenses.of_debian_source(source.name, text.decode(errors="replace"))

@@ -30,8 +30,8 @@ SECTION = "packages"  # section of the lock file that holds the locks
 SECCOMP = "libseccomp-dev"
 ACCEPT_UNLISTED = "unlistedPackages"  # for `doit accept=`
 _OTHER_MIRRORS = (
-    "set `debianMirror:` and `debianSecurityMirror:` to snapshots that have the locked versions, or take Debian's "
-    "current versions with os=current"
+    "set `downloads.debianMirror` and `downloads.debianSecurityMirror` to snapshots that have the locked versions, "
+    "or take Debian's current versions with os=current"
 )
 
 
@@ -71,7 +71,9 @@ def obtain_alone(names: Sequence[str], arch: Arch, cluster: Cluster, build_host:
 def choose(request: Request, archive: apt.Archive, build_host: BuildHost) -> list[dict[str, Any]]:
     """Download the mirror's current versions. Return the entry for the lock file, which the caller stores."""
     debs = archive.choose(request.names, request.scope)
-    _download(debs, archive, build_host, remedy="run doit again later, or set `debianMirror:` to another mirror")
+    _download(
+        debs, archive, build_host, remedy="run doit again later, or set `downloads.debianMirror` to another mirror"
+    )
     value = [asdict(deb) for deb in debs]
     request.entry(build_host).mark_verified(value)
     return value

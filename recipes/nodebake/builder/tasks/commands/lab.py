@@ -28,7 +28,7 @@ class LabCommands:
         background.check(self._build.cluster, self._images)
 
     def up(self) -> None:
-        """Boot the cluster. With `operatingSystem: none`, the image stands in for the site's own Linux."""
+        """Boot the cluster. With `operatingSystem.type: none`, the image stands in for the site's own Linux."""
         build = self._build
         cluster = build.cluster
         with_image = replace(cluster, operating_system="debian")  # so that apt reads the index of the firmware

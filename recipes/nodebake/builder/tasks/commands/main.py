@@ -162,7 +162,7 @@ def reveal(build: Build, words: Sequence[str]) -> None:
     elif any(node.name == name for node in build.cluster.nodes):
         raise BakeError(
             f"cannot reveal a passphrase: no ISO of {name} was built with one",
-            remedy="for a control plane or an etcd machine, set isoPassphrase: true, and run doit. "
+            remedy="for a control plane or an etcd machine, set media.isoPassphrase: true, and run doit. "
             "For the recovery key of a disk, name a copy of its recovery-key.age",
         )
     else:

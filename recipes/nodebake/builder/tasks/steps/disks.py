@@ -37,20 +37,20 @@ class Disks(MachineStep):
         cluster = self.build.cluster
         if not cluster.has_os_image:
             raise BakeError(
-                "cannot build disk images: the cluster has operatingSystem: none",
+                "cannot build disk images: the cluster has operatingSystem.type: none",
                 where=cluster.file,
                 remedy="remove that key, or install your own Linux and attach the machine's ISO",
             )
         if cluster.disk_encryption:
             raise BakeError(
-                "cannot build disk images: diskEncryption needs the machine's own TPM",
+                "cannot build disk images: operatingSystem.diskEncryption needs the machine's own TPM",
                 where=cluster.file,
                 remedy=f"install the machine from its ISO: doit node:{nodes[0].name}",
             )
         for node in nodes:
             if cluster.needs_passphrase(node):
                 raise BakeError(
-                    f"cannot build disk images: isoPassphrase cannot protect the image of {node.name}",
+                    f"cannot build disk images: media.isoPassphrase cannot protect the image of {node.name}",
                     where=cluster.file,
                     remedy="install this machine from its ISO. Name the other machines: doit disk:NAME",
                 )
