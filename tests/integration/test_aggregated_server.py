@@ -11,9 +11,9 @@ import pytest
 
 from nodebake.agent.kube.client import Api, ApiError
 from nodebake.agent.kube.client_certificates import Identity
+from nodebake.builder.addons.parts import READ
 from nodebake.builder.credentials.kubeconfig import Credential, kubeconfig
-from nodebake.builder.render.addons.parts import READ
-from nodebake.builder.render.resources import RBAC, resource, rule
+from nodebake.builder.model.resources import RBAC, resource, rule
 from tests.support import samples, upstream
 from tests.support.layout import Running, on_loopback
 from tests.support.plane import Stand, begun, is_ready

@@ -32,7 +32,7 @@ from nodebake.agent.kube.client_certificates import Identity
 from nodebake.agent.kube.resources import CONFIG_MAPS
 from nodebake.agent.update import commit, transitions
 from nodebake.builder.model.cluster import HelmChart
-from nodebake.builder.render.resources import RBAC, resource, rule
+from nodebake.builder.model.resources import RBAC, resource, rule
 from nodebake.builder.util.errors import Location
 from nodebake.builder.util.hashing import sha256_of
 from nodebake.protocol.generation import Generation

@@ -32,8 +32,8 @@ from nodebake.builder.artifacts.update import Update
 from nodebake.builder.credentials.profiles import update_owner
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import Cluster, ManifestFile
+from nodebake.builder.model.resources import resource
 from nodebake.builder.render import operator_objects
-from nodebake.builder.render.resources import resource
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.protocol import paths
 from nodebake.protocol.consent import RESTORE_STEP

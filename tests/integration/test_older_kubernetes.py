@@ -16,7 +16,7 @@ from nodebake.agent.kube.client import MERGE, ApiError
 from nodebake.agent.kube.resources import CONFIG_MAPS
 from nodebake.builder.checks import dry_runs
 from nodebake.builder.model.cluster import Cluster
-from nodebake.builder.render.resources import resource
+from nodebake.builder.model.resources import resource
 from nodebake.protocol.rollout import PROBE_LABEL
 from nodebake.protocol.types import Json
 from tests.support import samples

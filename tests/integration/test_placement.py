@@ -13,7 +13,7 @@ import pytest
 from nodebake.agent.kube.client import MERGE, Api, ApiError
 from nodebake.agent.kube.client_certificates import Identity
 from nodebake.agent.kube.resources import NODES
-from nodebake.builder.render.resources import RBAC, rule
+from nodebake.builder.model.resources import RBAC, rule
 from nodebake.protocol.rollout import PROBE_LABEL
 from nodebake.protocol.types import Json
 from tests.support import samples

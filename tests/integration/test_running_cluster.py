@@ -29,8 +29,8 @@ from nodebake.builder.checks import changes
 from nodebake.builder.credentials import certificates, store
 from nodebake.builder.credentials.profiles import CONTENT_CA, admin_owner
 from nodebake.builder.model.cluster import Cluster, ManifestFile
+from nodebake.builder.model.resources import ADDON_LABEL, resource
 from nodebake.builder.render import kinds
-from nodebake.builder.render.resources import ADDON_LABEL, resource
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from nodebake.builder import addons
 from nodebake.builder.checks import prerequisites
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.render import kinds, operator_objects
@@ -82,8 +83,9 @@ def test_the_kinds_of_the_addons_are_those_of_their_definitions(tmp_path: Path) 
     build_host = host.create_build(host.file("c.yaml")).host
     components = {name: component for name, component in load_components().items() if component.definitions}
     defined = definitions.read(definitions.obtain(component, build_host) for component in components.values())
-    assert set(defined) == {addon.component for addon in kinds.OF_ADDONS}
-    for addon, names in kinds.OF_ADDONS.items():
+    with_kinds = {addon: addon.kinds for addon in addons.ALL if addon.kinds}
+    assert set(defined) == {addon.component for addon in with_kinds}
+    for addon, names in with_kinds.items():
         listed = {(version, kind) for version in names for kind in names[version].split()}
         assert listed == kinds.defined_by(defined[addon.component])
         assert kinds.cluster_scoped(defined[addon.component]) == kinds.cluster_scoped([])

@@ -12,7 +12,7 @@ import shutil
 import tarfile
 from pathlib import Path
 
-from nodebake.builder.render.resources import resource
+from nodebake.builder.model.resources import resource
 from nodebake.protocol.image_names import containerd_name
 from tests.lab import rootfs
 from tests.lab.workload import write_image

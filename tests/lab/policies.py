@@ -8,7 +8,7 @@ from typing import Any
 
 from nodebake.builder.lab.lab import Lab
 from nodebake.builder.lab.machine import Machine
-from nodebake.builder.render.resources import resource
+from nodebake.builder.model.resources import resource
 from tests.lab import checks, workload
 
 PORTS = (80, 81)

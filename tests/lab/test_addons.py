@@ -10,10 +10,10 @@ import sys
 import time
 from pathlib import Path
 
+from nodebake.builder import addons
 from nodebake.builder.lab import host
 from nodebake.builder.lab.lab import Lab
-from nodebake.builder.model import addons
-from nodebake.builder.render.resources import resource
+from nodebake.builder.model.resources import resource
 from tests.lab import checks, workload
 from tests.lab.checks import apply, get, items
 from tests.lab.operators import Operator

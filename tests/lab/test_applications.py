@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 from nodebake.builder.lab.lab import Lab
-from nodebake.builder.render.resources import resource
+from nodebake.builder.model.resources import resource
 from tests.lab import applications, checks
 from tests.lab.checks import get
 from tests.lab.scenario import BOOT, Baker, install, run_steps, status, switched_on

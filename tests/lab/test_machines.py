@@ -18,7 +18,7 @@ from nodebake.builder.artifacts import seed
 from nodebake.builder.lab.container import Container
 from nodebake.builder.lab.lab import Lab
 from nodebake.builder.lab.machine import Machine
-from nodebake.builder.render.resources import resource
+from nodebake.builder.model.resources import resource
 from tests.lab import checks, rootfs, workload
 from tests.lab.checks import get, wait_ready
 from tests.lab.policy_checks import check_policies

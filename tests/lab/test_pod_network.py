@@ -6,7 +6,7 @@ from pathlib import Path
 
 from nodebake.builder.lab.host import LabError
 from nodebake.builder.lab.lab import Lab
-from nodebake.builder.render.resources import resource
+from nodebake.builder.model.resources import resource
 from nodebake.builder.sources.records import read_fetched
 from tests.lab import applications, checks, workload
 from tests.lab.scenario import BOOT, Baker, install, run_steps, switched_on, wait_healthy

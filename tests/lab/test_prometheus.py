@@ -17,7 +17,7 @@ from urllib.parse import quote
 from nodebake.agent.etcd.retention import Backup
 from nodebake.builder.lab.lab import Lab
 from nodebake.builder.lab.machine import wait
-from nodebake.builder.render.resources import resource
+from nodebake.builder.model.resources import resource
 from nodebake.protocol import paths
 from tests.lab import workload
 from tests.lab.checks import apply, fetch_from_machine, get

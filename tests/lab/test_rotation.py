@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from nodebake.builder.lab.lab import Lab
-from nodebake.builder.render.resources import resource
+from nodebake.builder.model.resources import resource
 from nodebake.protocol import paths
 from tests.conftest import Project
 from tests.lab import checks, updates, workload

@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from nodebake.builder.lab.lab import Lab
-from nodebake.builder.render.resources import resource
+from nodebake.builder.model.resources import resource
 from tests.lab import checks, workload
 from tests.lab.checks import get, items
 from tests.lab.operators import Operator

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from nodebake.builder.lab.lab import Lab
-from nodebake.builder.render.resources import resource
+from nodebake.builder.model.resources import resource
 from nodebake.builder.sources.components import load_components
 from tests.lab import checks, updates, workload
 from tests.lab.checks import items

@@ -1,31 +1,43 @@
-"""Generate the objects of the add-ons. Each add-on has a module with objects() and is_replaced_by()."""
+"""The add-ons: optional components, each with one key in the cluster file, and one package here that defines ADDON."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from nodebake.builder.model import addons
-from nodebake.builder.model.addons import Addon
-from nodebake.builder.model.cluster import Cluster
-from nodebake.builder.render.addons import addresses, ingress, metrics, parts, policies, storage
-from nodebake.builder.render.addons.parts import Inputs
-from nodebake.builder.render.resources import ADDON_LABEL, rule
+from nodebake.builder.addons import addresses, ingress, metrics, parts, policies, storage
+from nodebake.builder.addons.addon import Addon, Declaration
+from nodebake.builder.addons.parts import Inputs
+from nodebake.builder.model.cluster import Cluster, Role
+from nodebake.builder.model.resources import ADDON_LABEL, rule
 from nodebake.builder.util.compact_json import Object
 
-__all__ = ["Inputs", "installed", "objects"]
+__all__ = ["Declaration", "Inputs"]
 
-_MODULES = {
-    addons.POLICIES: policies,
-    addons.METRICS: metrics,
-    addons.STORAGE: storage,
-    addons.ADDRESSES: addresses,
-    addons.INGRESS: ingress,
-}
+ALL = (policies.ADDON, metrics.ADDON, storage.ADDON, addresses.ADDON, ingress.ADDON)
+HELM = "helm"  # not an add-on, but also a component that only some clusters need
+
+
+def enabled(cluster: Cluster) -> list[Addon]:
+    """Return the add-ons that the cluster file switches on."""
+    return [addon for addon in ALL if addon.is_enabled(cluster)]
+
+
+def unused_components(cluster: Cluster) -> list[str]:
+    """Return the names of the components that this cluster does not need."""
+    unused = [addon.component for addon in ALL if addon not in enabled(cluster)]
+    return unused if cluster.has_helm else [*unused, HELM]
+
+
+def needs_image(role: Role, name: str) -> bool:
+    """Return whether machines of a role may have to run the image with this name."""
+    return role == "control-plane" or (
+        role == "worker" and all(name not in addon.control_plane_images for addon in ALL)
+    )
 
 
 def installed(cluster: Cluster, others: Sequence[Object]) -> list[Addon]:
     """Return the enabled add-ons, without those that the operator's objects contain in another version."""
-    return [addon for addon in addons.enabled(cluster) if not any(map(_MODULES[addon].is_replaced_by, others))]
+    return [addon for addon in enabled(cluster) if not any(map(addon.is_replaced_by, others))]
 
 
 def objects(inputs: Inputs, others: Sequence[Object]) -> list[Object]:
@@ -41,7 +53,7 @@ def objects(inputs: Inputs, others: Sequence[Object]) -> list[Object]:
         items += inputs.definitions.get(addon.component, ())
         for_status = [rule("apps", "daemonsets deployments", "list")]
         for item in (
-            *_MODULES[addon].objects(inputs),
+            *addon.objects(inputs),
             *parts.grant("status", parts.NODES, for_status, addon.namespace),
         ):
             item["metadata"]["labels"][ADDON_LABEL] = addon.key

@@ -1,57 +1,60 @@
-"""The add-ons: optional components, each switched by one key of the cluster file."""
+"""The interface of an add-on."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from nodebake.builder.model.cluster import Cluster, Role
+from nodebake.builder.addons.parts import Inputs
+from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.builder.model.findings import Finding, Loc
+from nodebake.builder.util.compact_json import Object
+from nodebake.protocol.ports import Port
 
 
-class Addon(NamedTuple):
+class Declaration(NamedTuple):
+    """The facts about a cluster file that a Cluster lacks.
+
+    Attributes:
+        entries: Location of each node and pool -> its first machine.
+        explicit: Field of the section `addons` -> value, without the fields that the file omits.
+    """
+
+    entries: Mapping[Loc, Node]
+    explicit: Mapping[str, object]
+
+
+@dataclass(frozen=True, eq=False)
+class Addon:
     """One add-on.
 
     Attributes:
         key: The key of the cluster file that enables the add-on.
         component: Its name in components.yaml.
         namespace: Contains the add-on's objects and nothing else, so that it can be deleted with the add-on.
+        is_enabled: Returns whether a cluster has the add-on.
+        objects: Returns its Kubernetes objects.
+        is_replaced_by: Returns whether an operator's object belongs to another installation of the component.
+        findings: Yields errors and warnings about the cluster file. It also runs for a disabled add-on.
+        kinds: API version -> its custom kinds, separated by spaces. Their definitions are known only after a download.
+        control_plane_images: Images that workers never run, so that a stolen worker does not get their permissions.
+        shell_images: Names of further images, which contain only BusyBox's shell.
+        node_ports: Ports that nodes open to each other.
+        pod_ports: Ports that nodes open to each other and to pods.
+        service_ports: Ports of its LoadBalancer Services.
     """
 
     key: str
     component: str
     namespace: str
-
-
-POLICIES = Addon("networkPolicy", "kube-network-policies", "nodebake-policies")
-METRICS = Addon("metricsServer", "metrics-server", "nodebake-metrics")
-STORAGE = Addon("localStorage", "local-path-provisioner", "nodebake-storage")
-ADDRESSES = Addon("serviceAddresses", "metallb", "nodebake-addresses")
-INGRESS = Addon("ingress", "traefik", "nodebake-ingress")
-ALL = (POLICIES, METRICS, STORAGE, ADDRESSES, INGRESS)
-
-HELM = "helm"  # not an add-on, but also a component that only some clusters need
-STORAGE_CLASS = "local-path"
-# These programs run only on control planes, so that a stolen worker does not get their permissions.
-_CONTROL_PLANE_IMAGES = ("local-path-provisioner", "metallb-controller", "metrics-server")
-
-
-def enabled(cluster: Cluster) -> list[Addon]:
-    """Return the add-ons that the cluster file switches on."""
-    settings = {
-        POLICIES: cluster.network_policy,
-        METRICS: cluster.metrics,
-        STORAGE: cluster.local_storage,
-        ADDRESSES: cluster.service_addresses,
-        INGRESS: cluster.ingress,
-    }
-    return [addon for addon in ALL if settings[addon]]
-
-
-def unused_components(cluster: Cluster) -> list[str]:
-    """Return the names of the components that this cluster does not need."""
-    unused = [addon.component for addon in ALL if addon not in enabled(cluster)]
-    return unused if cluster.has_helm else [*unused, HELM]
-
-
-def needs_image(role: Role, name: str) -> bool:
-    """Return whether machines of a role may have to run the image with this name."""
-    return role == "control-plane" or (role == "worker" and name not in _CONTROL_PLANE_IMAGES)
+    is_enabled: Callable[[Cluster], bool]
+    objects: Callable[[Inputs], list[Object]]
+    is_replaced_by: Callable[[Object], bool]
+    findings: Callable[[Cluster, Declaration], Iterable[Finding]] = field(default=lambda cluster, declaration: ())
+    kinds: Mapping[str, str] = field(default_factory=dict)
+    control_plane_images: tuple[str, ...] = ()
+    shell_images: tuple[str, ...] = ()
+    node_ports: tuple[Port, ...] = ()
+    pod_ports: tuple[Port, ...] = ()
+    service_ports: tuple[Port, ...] = ()

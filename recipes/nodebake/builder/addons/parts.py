@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from math import ceil
 from typing import Any
 
-from nodebake.builder.model import sizing
 from nodebake.builder.model.cluster import Cluster
-from nodebake.builder.render.resources import RBAC, resource
+from nodebake.builder.model.resources import RBAC, resource
 from nodebake.builder.util.compact_json import Object
 
 READ = "get list watch"
@@ -87,7 +87,7 @@ def container(name: str, inputs: Inputs, health: Object, *, security: Mapping[st
         security: Changes to its securityContext.
         **fields: Further fields of the container, which replace the defaults.
     """
-    memory = sizing.controller_memory(len(inputs.cluster.kubelets))
+    memory = _memory(len(inputs.cluster.kubelets))
     return {
         "name": name,
         "image": inputs.image[name],
@@ -156,3 +156,8 @@ def _workload(main: Object, pod: Object) -> Object:
         "selector": {"matchLabels": labels},
         "template": {"metadata": {"labels": labels}, "spec": {**spec, **pod}},
     }
+
+
+def _memory(nodes: int) -> int:
+    """Return the requested MiB of an add-on that keeps all Nodes or Services in memory. This is an estimate."""
+    return 24 + 8 * ceil(nodes / 100)

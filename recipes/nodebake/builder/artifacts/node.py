@@ -19,6 +19,7 @@ from pathlib import Path, PurePosixPath
 from types import MappingProxyType
 from typing import Any
 
+from nodebake.builder import addons
 from nodebake.builder.artifacts import charts, sbom
 from nodebake.builder.artifacts.payload import BuiltPayload, versions, wanted_links
 from nodebake.builder.credentials import certificates, store, tokens
@@ -26,16 +27,7 @@ from nodebake.builder.formats import signed_tarball, targz
 from nodebake.builder.model.cluster import Arch, Cluster, HelmChart, Node, Role
 from nodebake.builder.model.distribution import Fetch
 from nodebake.builder.model.files import File
-from nodebake.builder.render import (
-    addons,
-    machine,
-    monitoring,
-    network,
-    objects,
-    operator_objects,
-    overlays,
-    registries,
-)
+from nodebake.builder.render import machine, monitoring, network, objects, operator_objects, overlays, registries
 from nodebake.builder.util import compact_json
 from nodebake.builder.util.compact_json import Object
 from nodebake.protocol import paths as agent_paths

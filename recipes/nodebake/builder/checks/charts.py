@@ -16,11 +16,12 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from nodebake.builder import addons
 from nodebake.builder.checks import effect, prerequisites, references
 from nodebake.builder.clusterfile import fields
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import Cluster, HelmChart, ManifestFile
-from nodebake.builder.render import addons, kinds, operator_objects
+from nodebake.builder.render import kinds, operator_objects
 from nodebake.builder.sources.components import components_of
 from nodebake.builder.util.errors import BakeError, BakeErrors
 

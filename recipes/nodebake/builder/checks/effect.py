@@ -9,9 +9,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from nodebake.builder.addons.storage.objects import STORAGE_CLASS
 from nodebake.builder.checks import pod_security, references
 from nodebake.builder.formats.kubeyaml import Manifest
-from nodebake.builder.model.addons import STORAGE_CLASS
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.render import kinds, operator_objects
 from nodebake.protocol.image_names import containerd_name

@@ -11,10 +11,11 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from nodebake.builder import addons
 from nodebake.builder.checks import effect
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import Cluster
-from nodebake.builder.render import addons, kinds, operator_objects
+from nodebake.builder.render import kinds, operator_objects
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError, BakeErrors
 
@@ -88,7 +89,7 @@ class _Supply:
         self.kinds = kinds.defined_by(objects)
         for addon in addons.installed(cluster, objects):
             self.namespaces.add(addon.namespace)
-            for api_version, names in kinds.OF_ADDONS.get(addon, {}).items():
+            for api_version, names in addon.kinds.items():
                 self.kinds |= {(api_version, kind) for kind in names.split()}
         services = [name.partition(".") for name in _names(objects, "apiregistration.k8s.io", "APIService")]
         self.aggregated = {f"{group}/{version}" for version, _, group in services}
@@ -157,8 +158,8 @@ def _remedy_for_kind(api_version: str, kind: str, supply: _Supply) -> str:
     if api_version.partition("/")[0] in _CHART_GROUPS:
         return "remove the object, and list the chart with its values in helmCharts"
     remedy = "add the CustomResourceDefinition to extraObjects (helm template needs --include-crds)"
-    for addon, names in kinds.OF_ADDONS.items():
-        if kind in names.get(api_version, "").split():
+    for addon in addons.ALL:
+        if kind in addon.kinds.get(api_version, "").split():
             return f"switch on addons.{addon.key} in the cluster file, or {remedy}"
     same_group = sorted(pair for pair in supply.kinds if pair[0].partition("/")[0] == api_version.partition("/")[0])
     for similar in difflib.get_close_matches(kind, [name for _, name in same_group], n=1, cutoff=0.8):

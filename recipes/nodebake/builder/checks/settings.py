@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 from nodebake.builder.checks import dry_runs
 from nodebake.builder.checks.dry_runs import UNKNOWN_FIELD, DryRun, Fields, difference
 from nodebake.builder.clusterfile import locations, schema, settings_rules
-from nodebake.builder.clusterfile.locations import Loc
 from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.model.findings import Loc
 from nodebake.builder.util.errors import BakeError
 
 _UNKNOWN_FLAG = re.compile("unknown flag|flag provided but not defined")

@@ -7,10 +7,9 @@ from collections.abc import Iterator
 from typing import Final
 
 from nodebake.builder.clusterfile import fields
-from nodebake.builder.clusterfile.locations import Loc
-from nodebake.builder.clusterfile.reachability import Finding
 from nodebake.builder.clusterfile.schema import ChartEntry, ClusterFile
 from nodebake.builder.model.cluster import OCI_SCHEME
+from nodebake.builder.model.findings import Finding, Loc
 
 _LONGEST_NAME: Final = 53  # Helm v4.3, pkg/chart/v2/util/validate_name.go
 _VERSION: Final = re.compile(r"v?\d+\.\d+\.\d+(-[0-9A-Za-z.-]+)?(\+[0-9A-Za-z.-]+)?")  # Semantic Versioning 2.0.0

@@ -15,10 +15,10 @@ from typing import Any, Final
 
 import yaml
 
+from nodebake.builder.model.findings import Loc
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.portable_yaml import LOADER, resolve
 
-Loc = tuple[str | int, ...]  # the keys and indices that lead to a value
 MAX_DEPTH: Final = 20  # bounds the recursion
 
 # Control characters, line breaks that only YAML 1.1 knows, and characters that reverse the direction of writing and so

@@ -9,9 +9,8 @@ from typing import Final
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from nodebake.builder.clusterfile.locations import Loc
-from nodebake.builder.clusterfile.reachability import Finding
 from nodebake.builder.clusterfile.schema import FileEntry, OperatingSystem, SystemSettings
+from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.model.machine import DataDisk, MachineSettings, OperatorFile
 from nodebake.protocol.installer_settings import SMALLEST_DISK, DiskRule, is_persistent
 

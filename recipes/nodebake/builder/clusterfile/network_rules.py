@@ -7,10 +7,10 @@ from fnmatch import fnmatchcase
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
-from nodebake.builder.clusterfile.locations import Loc
-from nodebake.builder.clusterfile.reachability import Finding, Machine
+from nodebake.builder.clusterfile.reachability import Machine
 from nodebake.builder.clusterfile.schema import ClusterFile, ExtraNetwork, NodeEntry, Pool, RouteEntry
 from nodebake.builder.model.cluster import Address, Link, Network, Node, Route
+from nodebake.builder.model.findings import Finding, Loc
 
 _DEFAULT_MTU: Final = 1500
 

@@ -11,9 +11,9 @@ from operator import attrgetter
 from typing import Final, Literal, NamedTuple
 from urllib.parse import urlsplit
 
-from nodebake.builder.clusterfile.locations import Loc
 from nodebake.builder.clusterfile.schema import ClusterFile, NodeEntry, Pool
 from nodebake.builder.model.cluster import Node
+from nodebake.builder.model.findings import Finding, Loc
 
 Host = IPv4Address | str
 LOCALHOST: Final = "localhost"  # resolved without a name server
@@ -25,24 +25,6 @@ class Machine(NamedTuple):
     node: Node
     loc: Loc
     entry: NodeEntry | Pool
-
-
-class Finding(NamedTuple):
-    """An error or a warning about the cluster file.
-
-    Attributes:
-        problem: The text of the message.
-        remedy: The correction, as an imperative.
-        loc: Keys and indices that lead to the value.
-        fatal: True if the cluster cannot work. False if it works in part, or after a change outside the cluster file.
-        key: True if an error is about the key of the value.
-    """
-
-    problem: str
-    remedy: str
-    loc: Loc
-    fatal: bool = True
-    key: bool = False
 
 
 class _Server(NamedTuple):

@@ -21,8 +21,9 @@ from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue, NoDefault
 from pydantic_core import ErrorDetails, PydanticCustomError
 
 from nodebake.builder.clusterfile import fields, locations, machine_fields
-from nodebake.builder.clusterfile.locations import Document, Loc, YamlValue
+from nodebake.builder.clusterfile.locations import Document, YamlValue
 from nodebake.builder.model.cluster import AddressRange, Approval, Arch, Endpoint, KeyType, Media, Role
+from nodebake.builder.model.findings import Loc
 from nodebake.builder.model.lifetimes import Lifetimes
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.builder.util.portable_yaml import AmbiguousScalar

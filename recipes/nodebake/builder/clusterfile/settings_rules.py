@@ -14,9 +14,8 @@ from typing import Any, Final
 
 from nodebake.builder.clusterfile import settings_tables as tables
 from nodebake.builder.clusterfile.fields import Malformed, host_of_url
-from nodebake.builder.clusterfile.locations import Loc
-from nodebake.builder.clusterfile.reachability import Finding
 from nodebake.builder.clusterfile.schema import ClusterFile, Kubernetes, MachineEntry
+from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.model.settings import Settings, merge
 from nodebake.builder.util.portable_yaml import AmbiguousScalar
 

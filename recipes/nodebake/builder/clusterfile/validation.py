@@ -19,8 +19,8 @@ from pathlib import Path, PurePosixPath
 from typing import Any, Final, TypeVar
 from urllib.parse import urlsplit
 
+from nodebake.builder import addons
 from nodebake.builder.clusterfile import (
-    addon_rules,
     chart_rules,
     fields,
     network_rules,
@@ -28,10 +28,10 @@ from nodebake.builder.clusterfile import (
     schema,
     settings_rules,
 )
-from nodebake.builder.clusterfile.locations import Document, Loc
+from nodebake.builder.clusterfile.locations import Document
 from nodebake.builder.clusterfile.machine_rules import MachineRules
 from nodebake.builder.clusterfile.manifest_folders import manifests_in
-from nodebake.builder.clusterfile.reachability import Finding, Machine, first_of_each_entry
+from nodebake.builder.clusterfile.reachability import Machine, first_of_each_entry
 from nodebake.builder.clusterfile.schema import (
     MAX_WORKERS,
     ClusterFile,
@@ -58,6 +58,7 @@ from nodebake.builder.model.cluster import (
     scale_of,
     vlan_device,
 )
+from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.model.lifetimes import Lifetimes
 from nodebake.builder.util.errors import BakeError
 
@@ -145,10 +146,9 @@ class _Rules:
         manifests = tuple(self._manifests())
         self._check_operating_system()
         charts = tuple(self._charts())
-        if not self.errors:  # an error may be the reason why something is out of reach
-            self._report(chain(reachability.findings(spec, machines), addon_rules.findings(spec, machines)))
-        if self.errors:
+        if self.errors:  # an error may be the reason why something is out of reach
             return None
+        self._report(reachability.findings(spec, machines))
         # Most settings have the same name in their group and in Cluster.
         groups = [group for _, group in spec if isinstance(group, schema.Section)]
         settings: dict[str, Any] = dict(chain(spec, *groups))
@@ -181,10 +181,18 @@ class _Rules:
             "extra_objects": manifests,
             "helm_charts": charts,
             "has_helm": self.document.contains("helmCharts"),
-            "warnings": tuple(self.warnings),
+            "warnings": (),
         }
         settings |= {key: tuple(value) for key, value in settings.items() if isinstance(value, list)}
-        return Cluster(**{field.name: settings[field.name] for field in dataclasses.fields(Cluster)})
+        cluster = Cluster(**{field.name: settings[field.name] for field in dataclasses.fields(Cluster)})
+        self._check_addons(cluster, machines)
+        return None if self.errors else dataclasses.replace(cluster, warnings=tuple(self.warnings))
+
+    def _check_addons(self, cluster: Cluster, machines: Sequence[Machine]) -> None:
+        entries = {machine.loc: machine.node for machine in first_of_each_entry(machines)}
+        explicit = {name: value for name, value in self.spec.addons if name in self.spec.addons.model_fields_set}
+        for addon in addons.ALL:
+            self._report(addon.findings(cluster, addons.Declaration(entries, explicit)))
 
     def _check_operating_system(self) -> None:
         system = self.spec.operating_system
@@ -590,7 +598,7 @@ class _Rules:
             self.error(problem, f"Use /{mask - 16} or narrower.", "networking", "podSubnet")
         if nodes > parts:
             problem = f"podSubnet {pods} has {parts} networks of /{mask}, but each of the {nodes} nodes needs one"
-            remedy = f"Use /{mask - (nodes - 1).bit_length()} or wider, or a larger nodeCIDRMaskSize."
+            remedy = f"Use /{sizing.pod_prefix(nodes, mask)} or wider, or a larger nodeCIDRMaskSize."
             self.error(problem, remedy, "networking", "podSubnet")
         room = 2 ** (32 - mask) - RESERVED_PER_NODE
         if spec.kubelet.max_pods > room:

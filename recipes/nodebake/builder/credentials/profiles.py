@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from functools import cache
 from typing import Literal
 
-from nodebake.builder.model.addons import METRICS
+from nodebake.builder.addons.metrics.objects import METRICS_HOST, METRICS_PKI
 from nodebake.builder.model.cluster import Cluster, Node, Role
 from nodebake.protocol import paths
 from nodebake.protocol.administrators import ADMIN_USER
@@ -31,7 +31,6 @@ UPDATE_KEY = "/etc/nodebake/update.key"
 WORKERS_KEY = "/etc/nodebake/workers.key"
 WORKERS = "_workers"  # owns the key to all workers' files in an update. Only control planes have this key.
 CONTENT_CA = "/etc/nodebake/content-ca.crt"
-METRICS_PKI = "/etc/kubernetes/metrics-server"  # a folder of its own, because a pod mounts it
 CONTENT_API_USER = "nodebake:content"  # the content service as a client of the API server
 
 
@@ -140,7 +139,7 @@ _API_SERVER = Sans(
     _api_server_names,
 )
 _MACHINE = Sans("node name, localhost, 127.0.0.1, node addresses", _machine_names)
-_METRICS = f"{METRICS.component}.{METRICS.namespace}.svc"
+
 
 AUTHORITIES: tuple[AuthoritySpec, ...] = (
     AuthoritySpec(
@@ -270,7 +269,7 @@ PROFILES: tuple[CertificateSpec, ...] = (
         "control-plane",
         f"{METRICS_PKI}/server",
         server=True,
-        sans=Sans(_METRICS, lambda cluster, node: (_METRICS,)),
+        sans=Sans(METRICS_HOST, lambda cluster, node: (METRICS_HOST,)),
     ),
     CertificateSpec(
         "content",

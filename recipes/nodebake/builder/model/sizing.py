@@ -123,25 +123,6 @@ def dns_estimate(pods: int) -> int:
     return max(70, 54 + 10 * ceil(pods / 10_000))
 
 
-# ---- add-ons
-
-
-def metrics_requests(nodes: int) -> tuple[int, int]:
-    """Return millicores and MiB for metrics-server: 1 and 2 for each node (its README, "Scaling"), in steps of 100."""
-    rounded = 100 * ceil(nodes / 100)
-    return rounded, 2 * rounded
-
-
-def controller_memory(nodes: int) -> int:
-    """Return the requested MiB of an add-on that keeps all Nodes or Services in memory. This is an estimate."""
-    return 24 + 8 * ceil(nodes / 100)
-
-
-def ingress_replicas(nodes: int) -> int:
-    """Return one replica for each 100 nodes that run workloads, and at least two if possible."""
-    return max(1, min(nodes, 2), ceil(nodes / 100))
-
-
 # ---- payloads, which machines with thin media download from one server
 
 

@@ -17,8 +17,8 @@ import yaml
 
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.kubernetes import MinorVersion
+from nodebake.builder.model.resources import resource
 from nodebake.builder.render.overlays import OVERLAYS
-from nodebake.builder.render.resources import resource
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.portable_yaml import LOADER
 from nodebake.protocol.helm_records import POLICY, REVISION_LABEL

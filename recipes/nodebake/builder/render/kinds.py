@@ -1,12 +1,10 @@
-"""The kinds of Kubernetes objects: which ones have no namespace, and which ones the add-ons define."""
+"""The kinds of Kubernetes objects: which ones have no namespace, and which ones other objects define."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Final
 
-from nodebake.builder.model import addons
-from nodebake.builder.model.addons import Addon
 from nodebake.builder.util.compact_json import Object
 
 _DEFINITION: Final = ("apiextensions.k8s.io", "CustomResourceDefinition")
@@ -31,20 +29,6 @@ _CLUSTER_SCOPED: Final = {
     "scheduling.k8s.io": "PriorityClass",
     "storage.k8s.io": "CSIDriver CSINode StorageClass VolumeAttachment VolumeAttributesClass",
     "storagemigration.k8s.io": "StorageVersionMigration",
-}
-# Add-on -> API version -> kinds. The definitions themselves are known only after a download (sources/definitions.py).
-OF_ADDONS: Final[Mapping[Addon, Mapping[str, str]]] = {
-    addons.ADDRESSES: {
-        "metallb.io/v1beta1": (
-            "BFDProfile BGPAdvertisement BGPPeer Community ConfigurationState IPAddressPool L2Advertisement"
-            " ServiceBGPStatus ServiceL2Status"
-        ),
-        "metallb.io/v1beta2": "BGPPeer",
-    },
-    addons.INGRESS: {
-        "gateway.networking.k8s.io/v1": "BackendTLSPolicy GRPCRoute Gateway GatewayClass HTTPRoute",
-        "gateway.networking.k8s.io/v1beta1": "Gateway GatewayClass HTTPRoute ReferenceGrant",
-    },
 }
 
 

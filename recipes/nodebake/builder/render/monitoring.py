@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import get_args
 
 from nodebake.builder.model.cluster import Cluster, Node, Role
-from nodebake.builder.render.resources import ADDON_LABEL, resource
+from nodebake.builder.model.resources import ADDON_LABEL, resource
 from nodebake.builder.util.compact_json import Object
 from nodebake.protocol.daemons import METRICS_PORT
 

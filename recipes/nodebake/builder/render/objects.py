@@ -14,8 +14,8 @@ from typing import Any
 from nodebake.builder.credentials.profiles import CONTENT_API_USER
 from nodebake.builder.model import sizing
 from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.builder.model.resources import LOW_PORTS, RBAC, resource, rule
 from nodebake.builder.render import admission, operator_objects
-from nodebake.builder.render.resources import LOW_PORTS, RBAC, resource, rule
 from nodebake.builder.util import portable_yaml
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.quoting import word

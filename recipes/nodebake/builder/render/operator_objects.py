@@ -19,8 +19,8 @@ from nodebake.builder.formats import kubeyaml
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import ManifestFile
 from nodebake.builder.model.kubernetes import MinorVersion
+from nodebake.builder.model.resources import ADDON_LABEL
 from nodebake.builder.render import kinds
-from nodebake.builder.render.resources import ADDON_LABEL
 from nodebake.builder.util.compact_json import Object, canonical_json
 from nodebake.builder.util.errors import BakeError, BakeErrors
 

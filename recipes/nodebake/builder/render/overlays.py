@@ -19,7 +19,8 @@ from typing import Any
 import yaml
 from jinja2 import ChoiceLoader, Environment, FileSystemLoader, StrictUndefined, TemplateError
 
-from nodebake.builder.model import addons, sizing
+from nodebake.builder import addons
+from nodebake.builder.model import sizing
 from nodebake.builder.model.cluster import Cluster, Node, Role
 from nodebake.builder.model.distribution import Fetch
 from nodebake.builder.model.files import USERS, File

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
+from nodebake.builder import addons
 from nodebake.builder.model.cluster import Cluster, Node
-from nodebake.builder.render.addons import addresses, ingress
 from nodebake.builder.render.overlays import layers
 from nodebake.builder.report.machines import ROLES, address_runs, by_role, grouped, without_denied
 from nodebake.protocol import ports
@@ -61,8 +61,6 @@ def inside(cluster: Cluster) -> Iterator[Rule]:
         yield Rule(ports.API, kubelets, [_VIRTUAL_IP])
     yield Rule(ports.CONTENT, everybody, planes)
     yield Rule(ports.KUBELET, planes, kubelets)
-    if cluster.metrics:
-        yield Rule(ports.KUBELET._replace(purpose="kubectl top"), [*kubelets, _PODS], kubelets)
     if cluster.monitoring_namespace:
         yield Rule(ports.METRICS, [*kubelets, _PODS], everybody)
         if cluster.etcd == "external":
@@ -78,8 +76,9 @@ def inside(cluster: Cluster) -> Iterator[Rule]:
         yield Rule(ports.NTP, everybody, planes)
     if holders:
         yield Rule(ports.VRRP, holders, holders)
-    if cluster.service_addresses:
-        yield Rule(Port(_BOTH, addresses.SPEAKER_PORT, "MetalLB's speakers"), kubelets, kubelets)
+    for addon in addons.enabled(cluster):
+        yield from (Rule(port, kubelets, kubelets) for port in addon.node_ports)
+        yield from (Rule(port, [*kubelets, _PODS], kubelets) for port in addon.pod_ports)
 
 
 def inbound(cluster: Cluster) -> Iterator[Rule]:
@@ -93,9 +92,9 @@ def inbound(cluster: Cluster) -> Iterator[Rule]:
     yield Rule(ports.CONTENT._replace(purpose="pushing images (optional)"), [_ADMINISTRATORS], planes)
     if cluster.users:
         yield Rule(_SSH, [_ADMINISTRATORS], _groups_of(cluster.nodes))
-    if cluster.ingress and cluster.service_addresses:
-        for number in ingress.PORTS.values():
-            yield Rule(Port("TCP", number, "ingress"), ["clients"], list(map(str, cluster.service_addresses)))
+    if addresses := list(map(str, cluster.service_addresses)):
+        for addon in addons.enabled(cluster):
+            yield from (Rule(port, ["clients"], addresses) for port in addon.service_ports)
 
 
 def outbound(cluster: Cluster) -> Iterator[Rule]:

@@ -208,7 +208,7 @@ pause:  # a whole image. If its registry is unreachable, images.py builds one wi
     image: registry.k8s.io/pause:{version}
     sha256: f548e0e8e3dc1896ca956272154dde3314e8cc4fde0a57577ee9fa1c63f5baf4
 
-# ---- add-ons. Only clusters that use them obtain them: see recipes/nodebake/builder/model/addons.py.
+# ---- add-ons. Only clusters that use them obtain them: see recipes/nodebake/builder/addons/.
 
 kube-network-policies:
   version: v0.8.0

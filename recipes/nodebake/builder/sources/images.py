@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
 
+from nodebake.builder import addons
 from nodebake.builder.credentials.registry_login import credentials
 from nodebake.builder.model.cluster import Arch, Cluster, HelmChart, Source
 from nodebake.builder.model.files import Fetched, Image, Origin
@@ -56,8 +57,8 @@ def obtain(
         _pause(load_components()["pause"], arch, build_host, cluster),
         *(_with_program(arch, build_host, program) for program in programs),
     ]
-    if cluster.local_storage:
-        images.append(_volume_helper(arch, build_host, cluster))
+    for addon in addons.enabled(cluster):
+        images += [_with_shell(name, arch, build_host, cluster) for name in addon.shell_images]
     for source in cluster.images:
         if Path(source).is_absolute():
             listed = _operators_archive(Path(source), arch, cluster, build_host)
@@ -84,7 +85,8 @@ def obtain(
 
 def debian_requests(cluster: Cluster, arch: Arch) -> list[Request]:
     """Return the requests for the Debian packages from which images may be built."""
-    names = ["catatonit", "busybox-static"] if cluster.local_storage else ["catatonit"]
+    needs_shell = any(addon.shell_images for addon in addons.enabled(cluster))
+    names = ["catatonit", "busybox-static"] if needs_shell else ["catatonit"]
     return [Request.of([name], "only", arch) for name in names]
 
 
@@ -138,12 +140,12 @@ def _with_program(arch: Arch, build_host: BuildHost, program: Fetched) -> Image:
     return build_image(name, reference, arch, members, config, build_host, program.origin)
 
 
-def _volume_helper(arch: Arch, build_host: BuildHost, cluster: Cluster) -> Image:
-    """Build the image that creates and deletes the folders of volumes. BusyBox's shell has mkdir and rm built in."""
+def _with_shell(name: str, arch: Arch, build_host: BuildHost, cluster: Cluster) -> Image:
+    """Build an image with BusyBox's shell, which has mkdir and rm built in."""
     program = packages.static_program("busybox-static", "busybox", arch, build_host, cluster)
     members = [Member("bin/", 0o755), Member("bin/sh", 0o755, source=program.path)]
     # The tag has no version, because Debian's versions may differ between architectures.
-    return build_image("volume-helper", f"{OURS}/volume-helper:1", arch, members, {}, build_host, program.origin)
+    return build_image(name, f"{OURS}/{name}:1", arch, members, {}, build_host, program.origin)
 
 
 # -- images from the cluster file --------------------------------------------------------------------------------------

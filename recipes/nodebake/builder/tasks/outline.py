@@ -8,9 +8,9 @@ import sys
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
+from nodebake.builder import addons
 from nodebake.builder.artifacts import charts, payload
 from nodebake.builder.artifacts.operating_system.image import definition_digest
-from nodebake.builder.model import addons
 from nodebake.builder.model.cluster import Arch, Cluster, Role
 from nodebake.builder.model.files import File
 from nodebake.builder.render import kinds, overlays

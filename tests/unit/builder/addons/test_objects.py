@@ -7,12 +7,13 @@ from pathlib import Path
 import pytest
 
 from nodebake.agent.controller.recorded_apply import ADDON_LABEL
+from nodebake.builder import addons
+from nodebake.builder.addons import ALL, needs_image
+from nodebake.builder.addons.parts import as_default
 from nodebake.builder.checks import closure, pod_security
-from nodebake.builder.model.addons import ALL, needs_image
 from nodebake.builder.model.cluster import Cluster
-from nodebake.builder.render import addons, operator_objects
-from nodebake.builder.render.addons.parts import as_default
-from nodebake.builder.render.resources import resource
+from nodebake.builder.model.resources import resource
+from nodebake.builder.render import operator_objects
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeErrors
 from tests.support import artifacts, samples

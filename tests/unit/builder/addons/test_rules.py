@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.builder.model import addons
+from nodebake.builder import addons
 from tests.support.cluster_files import cluster, errors, load, node
 
 

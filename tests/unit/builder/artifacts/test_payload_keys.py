@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from nodebake.builder import addons
 from nodebake.builder.artifacts import payload
 from nodebake.builder.clusterfile import schema, validation
-from nodebake.builder.model import addons
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.render import overlays
 from tests.support import artifacts, samples

@@ -10,8 +10,8 @@ import pytest
 
 from nodebake.builder.checks import prerequisites
 from nodebake.builder.model.cluster import Cluster, ManifestFile
+from nodebake.builder.model.resources import RBAC, resource, rule
 from nodebake.builder.render import operator_objects
-from nodebake.builder.render.resources import RBAC, resource, rule
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeErrors
 from tests.support import samples

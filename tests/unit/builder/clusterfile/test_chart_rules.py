@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from nodebake.builder import addons
 from nodebake.builder.artifacts import payload
-from nodebake.builder.model import addons
 from nodebake.builder.util.errors import BakeErrors
 from tests.support.build_host import FILE, Host
 from tests.support.cluster_files import cluster, errors, load

@@ -11,8 +11,8 @@ from cryptography import x509
 
 from nodebake.agent.metrics.gauges import Gauge
 from nodebake.builder.credentials import certificates, store
+from nodebake.builder.model.resources import ADDON_LABEL
 from nodebake.builder.render import monitoring
-from nodebake.builder.render.resources import ADDON_LABEL
 from nodebake.protocol import paths
 from tests.support import artifacts, prometheus, samples
 from tests.support.certificates import data

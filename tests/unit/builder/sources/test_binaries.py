@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 import yaml
 
-from nodebake.builder.model import addons
+from nodebake.builder import addons
 from nodebake.builder.model.files import Fetched
 from nodebake.builder.sources import binaries, golang
 from nodebake.builder.sources.binaries import check_toolchain, obtain, obtain_all

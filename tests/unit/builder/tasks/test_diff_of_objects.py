@@ -8,8 +8,8 @@ from pathlib import Path
 
 from nodebake.agent.controller import inventory
 from nodebake.builder.model.cluster import ManifestFile
+from nodebake.builder.model.resources import resource
 from nodebake.builder.render import kinds
-from nodebake.builder.render.resources import resource
 from nodebake.builder.tasks.commands import diff
 from nodebake.builder.util.compact_json import Object
 from tests.support.build_host import Host

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import json
 
-from nodebake.builder.model import addons
+from nodebake.builder.addons import parts
+from nodebake.builder.addons.parts import READ, Inputs
 from nodebake.builder.model.cluster import AddressRange, Cluster
-from nodebake.builder.render.addons import parts
-from nodebake.builder.render.addons.parts import READ, Inputs
-from nodebake.builder.render.resources import resource, rule
+from nodebake.builder.model.resources import resource, rule
 from nodebake.builder.util.compact_json import Object
 
-SPEAKER_PORT = 7946  # MetalLB's default, TCP and UDP
-_HOME = addons.ADDRESSES.namespace
+HOME = "nodebake-addresses"
 _GROUP = "metallb.io"
-_CONTROLLER = "metallb-controller"
+CONTROLLER = "metallb-controller"
 _SPEAKER = "metallb-speaker"
 _HEALTH = {"path": "/healthz", "port": 17472}
 _WRITE = f"{READ} create delete patch update"
@@ -30,18 +28,18 @@ _AT_HOME = [
     rule(_GROUP, f"{_SETTINGS} servicebgpstatuses", READ),
     rule(_GROUP, "configurationstates configurationstates/status", _WRITE),
 ]
-_ARGUMENTS = [f"--namespace={_HOME}", "--port=0"]
+_ARGUMENTS = [f"--namespace={HOME}", "--port=0"]
 
 
 def is_replaced_by(item: Object) -> bool:
     metadata = item["metadata"]
     is_speaker = item["kind"] == "DaemonSet" and "speaker" in metadata["name"] and "metallb" in json.dumps(metadata)
-    return is_speaker and metadata.get("namespace") != _HOME
+    return is_speaker and metadata.get("namespace") != HOME
 
 
 def objects(inputs: Inputs) -> list[Object]:
     return [
-        parts.namespace(_HOME, "privileged"),  # speakers use the node's network
+        parts.namespace(HOME, "privileged"),  # speakers use the node's network
         *_controller(inputs),
         *_speakers(inputs),
         *(item for addresses in inputs.cluster.service_addresses for item in _pool(inputs.cluster, addresses)),
@@ -57,11 +55,11 @@ def _controller(inputs: Inputs) -> list[Object]:
         rule(_GROUP, "ipaddresspools/status", "update"),
     ]
     # No webhook: the build host has checked the addresses, and they can be applied before the controller runs.
-    arguments = [*_ARGUMENTS, "--webhook-mode=disabled", f"--deployment={_CONTROLLER}", "--ml-secret-name=memberlist"]
-    main = parts.container(_CONTROLLER, inputs, _HEALTH, args=arguments, env=_variables(POD_NAME="metadata.name"))
+    arguments = [*_ARGUMENTS, "--webhook-mode=disabled", f"--deployment={CONTROLLER}", "--ml-secret-name=memberlist"]
+    main = parts.container(CONTROLLER, inputs, _HEALTH, args=arguments, env=_variables(POD_NAME="metadata.name"))
     return [
-        *parts.account(_CONTROLLER, _HOME, everywhere, at_home),
-        *parts.deployment(_HOME, main, 1, **parts.on_control_planes(inputs.cluster)),
+        *parts.account(CONTROLLER, HOME, everywhere, at_home),
+        *parts.deployment(HOME, main, 1, **parts.on_control_planes(inputs.cluster)),
     ]
 
 
@@ -89,10 +87,10 @@ def _speakers(inputs: Inputs) -> list[Object]:
     ]
     of_pods = json.dumps({"announcedInterfacesToExclude": ["^(cali|cilium|cni|flannel|lxc|veth)", "^lo$"]})
     return [
-        *parts.account(_SPEAKER, _HOME, everywhere, at_home),
-        resource("v1", "ResourceQuota", "statuses", namespace=_HOME, spec=quota),
-        resource("v1", "ConfigMap", "interfaces", namespace=_HOME, data={"excludel2.yaml": of_pods}),
-        parts.daemon_set(_HOME, main, hostNetwork=True, tolerations=[{"operator": "Exists"}], volumes=volumes),
+        *parts.account(_SPEAKER, HOME, everywhere, at_home),
+        resource("v1", "ResourceQuota", "statuses", namespace=HOME, spec=quota),
+        resource("v1", "ConfigMap", "interfaces", namespace=HOME, data={"excludel2.yaml": of_pods}),
+        parts.daemon_set(HOME, main, hostNetwork=True, tolerations=[{"operator": "Exists"}], volumes=volumes),
     ]
 
 
@@ -110,8 +108,8 @@ def _pool(cluster: Cluster, addresses: AddressRange) -> list[Object]:
         by_name = {"key": "kubernetes.io/hostname", "operator": "In", "values": nodes}
         advertisement["nodeSelectors"] = [{"matchExpressions": [by_name]}]
     return [
-        resource(api, "IPAddressPool", name, namespace=_HOME, spec={"addresses": [str(addresses)]}),
-        resource(api, "L2Advertisement", name, namespace=_HOME, spec=advertisement),
+        resource(api, "IPAddressPool", name, namespace=HOME, spec={"addresses": [str(addresses)]}),
+        resource(api, "L2Advertisement", name, namespace=HOME, spec=advertisement),
     ]
 
 

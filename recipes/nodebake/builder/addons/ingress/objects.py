@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from nodebake.builder.model import addons, sizing
-from nodebake.builder.render.addons import parts
-from nodebake.builder.render.addons.parts import READ, Inputs
-from nodebake.builder.render.resources import LOW_PORTS, resource, rule
+from math import ceil
+
+from nodebake.builder.addons import parts
+from nodebake.builder.addons.parts import READ, Inputs
+from nodebake.builder.model.resources import LOW_PORTS, resource, rule
 from nodebake.builder.util.compact_json import Object
 
-_NAME = addons.INGRESS.component
-_HOME = addons.INGRESS.namespace
+NAME = "traefik"
+HOME = "nodebake-ingress"
 _GATEWAY = "gateway.networking.k8s.io"
 _WITH_STATUS = ("backendtlspolicies", "gatewayclasses", "gateways", "grpcroutes", "httproutes")
 PORTS = {"web": 80, "websecure": 443}  # the same in the pod, because Traefik compares them with a Gateway's ports
@@ -17,8 +18,8 @@ PORTS = {"web": 80, "websecure": 443}  # the same in the pod, because Traefik co
 
 def is_replaced_by(item: Object) -> bool:
     metadata = item["metadata"]
-    is_traefik = item["kind"] in ("DaemonSet", "Deployment") and f"-{metadata['name']}".endswith(f"-{_NAME}")
-    return is_traefik and metadata.get("namespace") != _HOME
+    is_traefik = item["kind"] in ("DaemonSet", "Deployment") and f"-{metadata['name']}".endswith(f"-{NAME}")
+    return is_traefik and metadata.get("namespace") != HOME
 
 
 def objects(inputs: Inputs) -> list[Object]:
@@ -37,26 +38,31 @@ def objects(inputs: Inputs) -> list[Object]:
         # Serve on until the address has moved to another node.
         *(f"--entryPoints.{name}.transport.lifeCycle.requestAcceptGraceTimeout=5s" for name in PORTS),
         "--entryPoints.websecure.http.tls=true",
-        f"--providers.kubernetesIngress.ingressEndpoint.publishedService={_HOME}/{_NAME}",
-        f"--providers.kubernetesGateway.statusAddress.service.namespace={_HOME}",
-        f"--providers.kubernetesGateway.statusAddress.service.name={_NAME}",
+        f"--providers.kubernetesIngress.ingressEndpoint.publishedService={HOME}/{NAME}",
+        f"--providers.kubernetesGateway.statusAddress.service.namespace={HOME}",
+        f"--providers.kubernetesGateway.statusAddress.service.name={NAME}",
     ]
-    main = parts.container(_NAME, inputs, {"path": "/ping", "port": 8080}, args=arguments)
-    replicas = sizing.ingress_replicas(sum(not node.taints for node in inputs.cluster.kubelets))
+    main = parts.container(NAME, inputs, {"path": "/ping", "port": 8080}, args=arguments)
+    replicas = _replicas(sum(not node.taints for node in inputs.cluster.kubelets))
     networks = {frozenset(address.network for address in node.network.addresses) for node in inputs.cluster.kubelets}
     service = {
         "type": "LoadBalancer",
         # Local keeps the addresses of clients. But it needs a replica in the network of the Service's address.
         "externalTrafficPolicy": "Local" if len(networks) == 1 else "Cluster",
-        "selector": parts.selector(_NAME),
+        "selector": parts.selector(NAME),
         "ports": [{"name": name, "port": port} for name, port in PORTS.items()],
     }
     ingress_class = {"controller": "traefik.io/ingress-controller"}
     return [
-        parts.namespace(_HOME, "restricted"),
-        *parts.account(_NAME, _HOME, rules),
-        *parts.deployment(_HOME, main, replicas, securityContext={"sysctls": [LOW_PORTS]}),
-        resource("v1", "Service", _NAME, namespace=_HOME, spec=service),
-        parts.as_default(resource("networking.k8s.io/v1", "IngressClass", _NAME, spec=ingress_class)),
-        resource(f"{_GATEWAY}/v1", "GatewayClass", _NAME, spec={"controllerName": "traefik.io/gateway-controller"}),
+        parts.namespace(HOME, "restricted"),
+        *parts.account(NAME, HOME, rules),
+        *parts.deployment(HOME, main, replicas, securityContext={"sysctls": [LOW_PORTS]}),
+        resource("v1", "Service", NAME, namespace=HOME, spec=service),
+        parts.as_default(resource("networking.k8s.io/v1", "IngressClass", NAME, spec=ingress_class)),
+        resource(f"{_GATEWAY}/v1", "GatewayClass", NAME, spec={"controllerName": "traefik.io/gateway-controller"}),
     ]
+
+
+def _replicas(nodes: int) -> int:
+    """Return one replica for each 100 nodes that run workloads, and at least two if possible."""
+    return max(1, min(nodes, 2), ceil(nodes / 100))

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import base64
 import hashlib
+from math import ceil
 
-from nodebake.builder.credentials.profiles import METRICS_PKI
-from nodebake.builder.model import addons, sizing
-from nodebake.builder.render.addons import parts
-from nodebake.builder.render.addons.parts import READ, Inputs
-from nodebake.builder.render.resources import RBAC, resource, rule
+from nodebake.builder.addons import parts
+from nodebake.builder.addons.parts import READ, Inputs
+from nodebake.builder.model.resources import RBAC, resource, rule
 from nodebake.builder.util.compact_json import Object
 
-_NAME = addons.METRICS.component
-_HOME = addons.METRICS.namespace
+NAME = "metrics-server"
+HOME = "nodebake-metrics"
+METRICS_PKI = "/etc/kubernetes/metrics-server"  # a folder of its own, because a pod mounts it
+METRICS_HOST = f"{NAME}.{HOME}.svc"
 _PORT = 10250
 _GROUP = "metrics.k8s.io"
 _VERSION = "v1beta1"
@@ -30,36 +31,36 @@ def objects(inputs: Inputs) -> list[Object]:
         rule("authentication.k8s.io", "tokenreviews", "create"),
         rule("authorization.k8s.io", "subjectaccessreviews", "create"),
     ]
-    subject = {"kind": "ServiceAccount", "name": _NAME, "namespace": _HOME}
+    subject = {"kind": "ServiceAccount", "name": NAME, "namespace": HOME}
     client_cas = rule("", "configmaps", READ, resourceNames=["extension-apiserver-authentication"])
-    service = {"selector": parts.selector(_NAME), "ports": [{"name": "https", "port": 443, "targetPort": _PORT}]}
+    service = {"selector": parts.selector(NAME), "ports": [{"name": "https", "port": 443, "targetPort": _PORT}]}
     api = {
         "group": _GROUP,
         "version": _VERSION,
         "groupPriorityMinimum": 100,
         "versionPriority": 100,
-        "service": {"namespace": _HOME, "name": _NAME},
+        "service": {"namespace": HOME, "name": NAME},
         "caBundle": base64.b64encode(inputs.front_proxy_ca).decode(),
     }
     viewers = {f"{RBAC}/aggregate-to-view": "true"}
     metrics = [rule(_GROUP, "nodes pods", READ)]
     return [
-        parts.namespace(_HOME, "privileged"),  # for the host path
-        *parts.account(_NAME, _HOME, rules),
-        *parts.grant(_NAME, subject, [client_cas], "kube-system"),
+        parts.namespace(HOME, "privileged"),  # for the host path
+        *parts.account(NAME, HOME, rules),
+        *parts.grant(NAME, subject, [client_cas], "kube-system"),
         resource(f"{RBAC}/v1", "ClusterRole", "nodebake:view-metrics", labels=viewers, rules=metrics),
-        resource("v1", "ConfigMap", "kubelet-ca", namespace=_HOME, data={"ca.crt": inputs.kubelet_ca.decode()}),
+        resource("v1", "ConfigMap", "kubelet-ca", namespace=HOME, data={"ca.crt": inputs.kubelet_ca.decode()}),
         *_deployment(inputs),
-        resource("v1", "Service", _NAME, namespace=_HOME, spec=service),
+        resource("v1", "Service", NAME, namespace=HOME, spec=service),
         resource("apiregistration.k8s.io/v1", "APIService", f"{_VERSION}.{_GROUP}", spec=api),
     ]
 
 
 def _deployment(inputs: Inputs) -> list[Object]:
     cluster = inputs.cluster
-    cpu, memory = sizing.metrics_requests(len(cluster.kubelets))
+    cpu, memory = _requests(len(cluster.kubelets))
     main = parts.container(
-        _NAME,
+        NAME,
         inputs,
         # Do not wait for the first metrics. While the API is unavailable, no namespace can be deleted.
         {"path": "/livez", "port": _PORT, "scheme": "HTTPS"},
@@ -83,4 +84,10 @@ def _deployment(inputs: Inputs) -> list[Object]:
         {"name": "kubelet-ca", "configMap": {"name": "kubelet-ca"}},
     ]
     replicas = min(2, len(cluster.control_planes))
-    return parts.deployment(_HOME, main, replicas, volumes=volumes, **parts.on_control_planes(cluster))
+    return parts.deployment(HOME, main, replicas, volumes=volumes, **parts.on_control_planes(cluster))
+
+
+def _requests(nodes: int) -> tuple[int, int]:
+    """Return millicores and MiB for metrics-server: 1 and 2 for each node (its README, "Scaling"), in steps of 100."""
+    rounded = 100 * ceil(nodes / 100)
+    return rounded, 2 * rounded

@@ -5,13 +5,12 @@ recipes/nodebake/agent/helpers/policy_token.py explains how the service authenti
 
 from __future__ import annotations
 
-from nodebake.builder.model import addons
-from nodebake.builder.render.addons import parts
-from nodebake.builder.render.addons.parts import NODES, Inputs
-from nodebake.builder.render.resources import RBAC, rule
+from nodebake.builder.addons import parts
+from nodebake.builder.addons.parts import NODES, Inputs
+from nodebake.builder.model.resources import RBAC, rule
 from nodebake.builder.util.compact_json import Object
 
-_HOME = addons.POLICIES.namespace
+HOME = "nodebake-policies"
 _ACCOUNT = "network-policies"
 _USER = "nodebake:network-policies"
 
@@ -25,8 +24,8 @@ def objects(inputs: Inputs) -> list[Object]:
     reading = [rule("", "namespaces pods", "list watch"), rule("networking.k8s.io", "networkpolicies", "list watch")]
     request = rule("", "serviceaccounts/token", "create", resourceNames=[_ACCOUNT])
     return [
-        parts.namespace(_HOME, "restricted"),
-        *parts.account(_ACCOUNT, _HOME, reading),
+        parts.namespace(HOME, "restricted"),
+        *parts.account(_ACCOUNT, HOME, reading),
         *parts.grant("policy-token", NODES, [rule("", "users", "impersonate", resourceNames=[_USER])]),
-        *parts.grant("policy-token", {"apiGroup": RBAC, "kind": "User", "name": _USER}, [request], _HOME),
+        *parts.grant("policy-token", {"apiGroup": RBAC, "kind": "User", "name": _USER}, [request], HOME),
     ]

@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import json
 
-from nodebake.builder.model import addons
-from nodebake.builder.render.addons import parts
-from nodebake.builder.render.addons.parts import READ, Inputs
-from nodebake.builder.render.resources import resource, rule
+from nodebake.builder.addons import parts
+from nodebake.builder.addons.parts import READ, Inputs
+from nodebake.builder.model.resources import resource, rule
 from nodebake.builder.util.compact_json import Object
 
-_NAME = addons.STORAGE.component
-_HOME = addons.STORAGE.namespace
+NAME = "local-path-provisioner"
+HOME = "nodebake-storage"
+STORAGE_CLASS = "local-path"
+HELPER = "volume-helper"  # the image that creates and deletes the folders of volumes
 
 
 def is_replaced_by(item: Object) -> bool:
     metadata = item["metadata"]
-    return item["kind"] == "Deployment" and _NAME in metadata["name"] and metadata.get("namespace") != _HOME
+    return item["kind"] == "Deployment" and NAME in metadata["name"] and metadata.get("namespace") != HOME
 
 
 def objects(inputs: Inputs) -> list[Object]:
@@ -28,11 +29,11 @@ def objects(inputs: Inputs) -> list[Object]:
     ]
     at_home = [rule("", "pods", f"{READ} create delete"), rule("", "configmaps pods/log", READ)]
     main = parts.container(
-        _NAME,
+        NAME,
         inputs,
         {"path": "/health", "port": 8080},
         # Helper pods run on workers. With the provisioner's account, a worker could take over any node.
-        args=["start", f"--namespace={_HOME}", "--service-account-name=default", "--config=/config/config.json"],
+        args=["start", f"--namespace={HOME}", "--service-account-name=default", "--config=/config/config.json"],
         env=[{"name": "CONFIG_MOUNT_PATH", "value": "/config"}],
         volumeMounts=[{"name": "config", "mountPath": "/config", "readOnly": True}],
     )
@@ -40,16 +41,16 @@ def objects(inputs: Inputs) -> list[Object]:
     storage_class = resource(
         "storage.k8s.io/v1",
         "StorageClass",
-        addons.STORAGE_CLASS,
+        STORAGE_CLASS,
         provisioner="rancher.io/local-path",
         volumeBindingMode="WaitForFirstConsumer",
         reclaimPolicy="Delete",
     )
     return [
-        parts.namespace(_HOME, "privileged"),  # helper pods mount a host path
-        *parts.account(_NAME, _HOME, everywhere, at_home),
-        resource("v1", "ConfigMap", "local-path-config", namespace=_HOME, data=_configuration(inputs)),
-        *parts.deployment(_HOME, main, 1, volumes=volumes, **parts.on_control_planes(inputs.cluster)),
+        parts.namespace(HOME, "privileged"),  # helper pods mount a host path
+        *parts.account(NAME, HOME, everywhere, at_home),
+        resource("v1", "ConfigMap", "local-path-config", namespace=HOME, data=_configuration(inputs)),
+        *parts.deployment(HOME, main, 1, volumes=volumes, **parts.on_control_planes(inputs.cluster)),
         parts.as_default(storage_class, defaultVolumeType="local"),  # the kubelet ignores fsGroup for the type hostPath
     ]
 
@@ -59,7 +60,7 @@ def _configuration(inputs: Inputs) -> dict[str, str]:
         "automountServiceAccountToken": False,
         "priorityClassName": "system-node-critical",  # it must be able to free a full disk
         "tolerations": [{"operator": "Exists"}],
-        "containers": [{"name": "helper-pod", "image": inputs.image["volume-helper"]}],
+        "containers": [{"name": "helper-pod", "image": inputs.image[HELPER]}],
     }
     folders = [{"node": "DEFAULT_PATH_FOR_NON_LISTED_NODES", "paths": [f"{inputs.cluster.local_storage}/claims"]}]
     return {

@@ -7,14 +7,15 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from datetime import datetime
 from pathlib import Path
 
+from nodebake.builder import addons
+from nodebake.builder.addons import installed
 from nodebake.builder.artifacts import disk, payload
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.credentials import store
 from nodebake.builder.credentials.profiles import admin_owner, expiries, owner_word
-from nodebake.builder.model import addons, sizing
+from nodebake.builder.model import sizing
 from nodebake.builder.model.cluster import ROLE_LABEL, SCALES, Cluster, Network, Node
 from nodebake.builder.render import operator_objects
-from nodebake.builder.render.addons import installed
 from nodebake.builder.sources.debian.versions import security_status
 from nodebake.builder.sources.records import read_fetched, read_images
 from nodebake.builder.tasks.context import Build

@@ -9,9 +9,9 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from nodebake.builder.addons import HELM
 from nodebake.builder.artifacts import node as node_recipe
 from nodebake.builder.checks import charts, effect, prerequisites, settings
-from nodebake.builder.model.addons import HELM
 from nodebake.builder.render import objects
 from nodebake.builder.sources import binaries
 from nodebake.builder.sources.charts import find

@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from nodebake.builder.addons import HELM
 from nodebake.builder.checks import charts as chart_checks
-from nodebake.builder.model.addons import HELM
 from nodebake.builder.model.cluster import HelmChart
 from nodebake.builder.sources import binaries, charts, records
 from nodebake.builder.sources.components import load_components

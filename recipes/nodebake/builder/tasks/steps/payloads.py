@@ -9,11 +9,11 @@ from functools import cached_property, partial
 from itertools import chain
 from pathlib import Path
 
+from nodebake.builder import addons
 from nodebake.builder.artifacts import payload, sbom, seed, served_images
 from nodebake.builder.checks import closure
 from nodebake.builder.credentials import store
 from nodebake.builder.formats import squashfs
-from nodebake.builder.model import addons
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import Fetched, Image
 from nodebake.builder.render import overlays

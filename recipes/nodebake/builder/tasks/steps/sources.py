@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from nodebake.builder.model import addons
+from nodebake.builder import addons
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.render import overlays
 from nodebake.builder.sources import binaries, definitions, images, records

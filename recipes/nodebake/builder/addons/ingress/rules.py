@@ -1,0 +1,17 @@
+"""Check that the ingress controller gets an address."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from nodebake.builder.addons.addon import Declaration
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.model.findings import Finding
+
+
+def findings(cluster: Cluster, declaration: Declaration) -> Iterator[Finding]:
+    if cluster.ingress and not cluster.service_addresses:
+        remedy = "Add addons.serviceAddresses: [FIRST-LAST], with unused addresses of the nodes' network."
+        # The operator's objects may contain another controller for LoadBalancer Services.
+        has_objects = bool(cluster.extra_objects or cluster.helm_charts)
+        yield Finding("the ingress controller gets no address", remedy, ("addons", "ingress"), fatal=not has_objects)

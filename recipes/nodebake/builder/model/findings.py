@@ -1,0 +1,25 @@
+"""Errors and warnings about the cluster file."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+Loc = tuple[str | int, ...]  # the keys and indices that lead to a value
+
+
+class Finding(NamedTuple):
+    """An error or a warning about the cluster file.
+
+    Attributes:
+        problem: The text of the message.
+        remedy: The correction, as an imperative.
+        loc: Keys and indices that lead to the value.
+        fatal: True if the cluster cannot work. False if it works in part, or after a change outside the cluster file.
+        key: True if an error is about the key of the value.
+    """
+
+    problem: str
+    remedy: str
+    loc: Loc
+    fatal: bool = True
+    key: bool = False
