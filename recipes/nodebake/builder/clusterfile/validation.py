@@ -204,7 +204,7 @@ class _Rules:
             if value and system.type == "none":
                 problem = f"cannot use {key} with operatingSystem.type: none: such ISOs install no operating system"
                 self.error(problem, "Remove one of the two keys.", group, key, key=True)
-        entries = (self.spec, *self.spec.nodes, *self.spec.pools)
+        entries: list[ClusterFile | NodeEntry | Pool] = [self.spec, *self.spec.nodes, *self.spec.pools]
         mount_points = sorted({disk.mount_point for entry in entries for disk in entry.operating_system.disks})
         if system.disk_encryption and mount_points:
             problem = f"diskEncryption does not encrypt the disks for {', '.join(mount_points)}"
