@@ -1,4 +1,4 @@
-# Programs of Debian 13 that payloads bring, for each layer: package -> what to take out of it. Programs go to
+# Programs of Debian 13 that payloads bring, for each tree: package -> what to take out of it. Programs go to
 # /opt/nodebake/current/bin. The build adds all libraries that they need, so they run on any distribution.
 common:
   python3: [usr/bin/python3.13, usr/lib/python3.13] # the agent

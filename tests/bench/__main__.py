@@ -3,8 +3,10 @@
 `python -m tests.bench [ROUNDS]`: build the sample cluster, and compare the time with the least work.
 `python -m tests.bench boot [ROUNDS]`: boot clusters in the lab.
 `python -m tests.bench installation`: compare an empty server with a disk image, from power-on to Ready.
+`python -m tests.bench bundles`: measure the bundles and the restarts for changes of the software.
 `python -m tests.bench updates`: apply small changes to six machines in the lab.
 `python -m tests.bench addons`: compare builds with and without the default add-ons.
+`python -m tests.bench large-image [MB]`: measure the memory for building, carrying and serving a large image.
 `python -m tests.bench scale`: build clusters of up to 5,000 machines.
 `python -m tests.bench report`: measure how long the report of 5,000 workers takes to write and to open.
 `python -m tests.bench phases`: measure where a full build spends its time.
@@ -29,11 +31,12 @@ from nodebake.builder.util.workers import CORES
 from tests.bench import (
     addons,
     boot,
+    bundles,
     content,
     crowd,
     flood,
-    images,
     installation,
+    large_image,
     measure,
     others,
     phases,
@@ -45,6 +48,7 @@ from tests.bench import (
 from tests.bench.measure import Floor, Goal, Run
 from tests.bench.table import Result, written
 from tests.conftest import REMEMBERED, ROOT, Project, copy_project
+from tests.support.artifacts import layer_files
 
 CLUSTER = "ha"
 
@@ -56,6 +60,9 @@ def main() -> None:
     if sys.argv[1:2] == ["installation"]:
         installation.main(build_host())
         return
+    if sys.argv[1:2] == ["bundles"]:
+        bundles.main(build_host())
+        return
     if sys.argv[1:2] == ["updates"]:
         updates.main(build_host())
         return
@@ -64,6 +71,9 @@ def main() -> None:
         return
     if sys.argv[1:2] == ["content"]:
         content.main(build_host())
+        return
+    if sys.argv[1:2] == ["large-image"]:
+        large_image.main(build_host(), int(sys.argv[2]) if len(sys.argv) > 2 else 5000)
         return
     if sys.argv[1:2] == ["scale"]:
         scale.main(build_host())
@@ -109,13 +119,12 @@ def bench(project: Project, rounds: int) -> Result:
             seconds,
             median(floor.seconds for floor in floors),
             1.5,
-            "hashing, packing and writing the same files once",
+            "hashing and writing the same files once",
         ),
         Goal("peak memory", max(run.peak for run in bakes), 300e6, 1, "300 MB", "MB"),
     ]
     parts = {
         "floor: hashing": median(floor.hashing for floor in floors),
-        "floor: packing": median(floor.packing for floor in floors),
         "floor: writing, synced": median(floor.writing for floor in floors),
         "processor, build": median(run.processor for run in bakes),
         "processor, floor": median(floor.processor for floor in floors),
@@ -128,32 +137,24 @@ def rebakes(project: Project, rounds: int) -> tuple[list[Run], list[Floor]]:
     bakes: list[Run] = []
     floors: list[Floor] = []
     build = project.root / "build" / CLUSTER
-    unpacked = project.root / "build" / "unpacked"
-    with images.tools(project, CLUSTER) as tools:
-        unpacked.mkdir()
-        for image in sorted(build.glob("payloads/*.img")):
-            tools.unpack(image, unpacked / image.stem)
-        payloads = sorted(unpacked.iterdir())
-        packed = [path for path in unpacked.rglob("*") if path.is_file() and not path.is_symlink()]
-        for number in range(rounds):
-            tell(f"full build {number + 1} of {rounds}")
-            read = inputs(project)
-            measure.warm(read)
-            shutil.rmtree(build)
-            measure.sync_pending()
-            bakes.append(measure.run(project.command(), project.root))
-            copied = [path for path in artifacts(project) if path.suffix != ".img"]
-            measure.warm([*read, *packed, *copied])
-            measure.sync_pending()
-            floors.append(measure.floor(read, payloads, copied, tools.pack, project.root / "build" / "floor"))
-    shutil.rmtree(unpacked)
+    for number in range(rounds):
+        tell(f"full build {number + 1} of {rounds}")
+        read = inputs(project)
+        measure.warm(read)
+        shutil.rmtree(build)
+        measure.sync_pending()
+        bakes.append(measure.run(project.command(), project.root))
+        copied = artifacts(project)
+        measure.warm([*read, *copied])
+        measure.sync_pending()
+        floors.append(measure.floor(read, copied, project.root / "build" / "floor"))
     return bakes, floors
 
 
 def artifacts(project: Project) -> list[Path]:
-    """Return the payloads, node tarballs and seeds, which are all large files that a build writes."""
+    """Return the node tarballs and seeds, which are all large files that a build writes."""
     folder = project.root / "build" / CLUSTER
-    return sorted(path for path in folder.rglob("*") if path.suffix in (".img", ".tar", ".iso"))
+    return sorted(path for path in folder.rglob("*") if path.suffix in (".tar", ".iso"))
 
 
 def inputs(project: Project) -> list[Path]:
@@ -163,7 +164,8 @@ def inputs(project: Project) -> list[Path]:
     # Packages are only listed in the bill of materials. Their programs are in the first file, an archive.
     files += [records.read_fetched(record)[0] for record in folder.glob("packages/*.json")]
     files += [image.archive for record in folder.glob("images/*.json") for image in records.read_images(record)]
-    return sorted({project.root / file.path for file in files})
+    layers = {path for role in ("control-plane", "worker") for path in layer_files(folder, role).values()}
+    return sorted({project.root / file.path for file in files} | layers)
 
 
 def build_host() -> str:

@@ -55,9 +55,9 @@ _SERVICES = (
 _BOOTED = ("running\n", "degraded\n")
 # Replace the payload by plain files, so that only Nodebake pays for decompressing.
 _UNPACK = """
-set -e; cd /opt/nodebake; release=$(readlink current)
-cp -a $release plain; rm /etc/systemd/system/local-fs.target.wants/opt-nodebake-* /etc/systemd/system/opt-nodebake-*
-umount --lazy $release; mv -T plain $release
+set -e; cp -a /run/nodebake_layers /opt/plain; find /etc/systemd/system -name 'run-nodebake_layers-*' -delete
+umount --lazy /run/nodebake_layers/*; rm -r /run/nodebake_layers; ln -s /opt/plain /run/nodebake_layers
+echo 'L /run/nodebake_layers - - - - /opt/plain' >/etc/tmpfiles.d/plain.conf
 """
 # Remove everything that the cluster wrote on a machine.
 _WIPE = """

@@ -117,7 +117,7 @@ def run(way: Way, machines: int, size: int, ready: float) -> Result:
     with tempfile.TemporaryDirectory(prefix="crowd-", dir=FOLDER) as temporary:
         folder = Path(temporary)
         data = os.urandom(size)
-        (folder / "payload").write_bytes(data)
+        (folder / hashlib.sha256(data).hexdigest()).write_bytes(data)
         limit = f"limit_conn all {way.limit};" if way.limit else ""
         (folder / "nginx.conf").write_text(NGINX.format(server=SERVER, limit=limit))
         namespaces = Namespaces()
@@ -156,7 +156,7 @@ def inside(words: str) -> None:
         share = int.from_bytes(hashlib.sha256(f"worker-{number}".encode()).digest()[:8]) / 2**64
         after = begin + share * job["span"]
         log = folder / f"{number}.log"
-        url = f"http://{SERVER}/payload"
+        url = f"http://{SERVER}"
         target = f"{folder}/{number}.payload"
         fetch = [sys.executable, "-I", str(overlays.AGENT / "install/fetch.py")]
         download = [url, job["digest"], str(job["size"]), f"{after:.2f}", target]

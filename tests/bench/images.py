@@ -1,4 +1,4 @@
-"""Pack and unpack payload images with Debian's squashfs-tools, which every build keeps in its cache."""
+"""Unpack layers with Debian's squashfs-tools, which every build keeps in its cache."""
 
 from __future__ import annotations
 
@@ -23,19 +23,17 @@ class Tools:
 
     folder: Path
 
-    def pack(self, files: Path, image: Path) -> None:
-        """Write an image with the files of a folder, compressed as a build does it."""
-        options = ("-noappend", "-no-xattrs", "-no-progress", "-quiet", *squashfs._COMPRESSION)
-        self._run("mksquashfs", files, image, *options)
-
     def unpack(self, image: Path, target: Path) -> None:
-        """Unpack an image into a new folder."""
-        self._run("unsquashfs", "-no-progress", "-quiet", "-dest", target, image)
+        """Unpack an image into a folder."""
+        self._run("unsquashfs", "-no-progress", "-quiet", "-force", "-dest", target, image)
+
+    def command(self, program: str) -> list[str]:
+        """Return the first words of a command that runs one of the package's programs."""
+        loader = next(self.folder.glob("usr/lib/*/ld-linux-*.so.*"))
+        return [str(loader), "--library-path", str(loader.parent), str(self.folder / "usr/bin" / program)]
 
     def _run(self, program: str, *arguments: str | Path) -> None:
-        loader = next(self.folder.glob("usr/lib/*/ld-linux-*.so.*"))
-        command = [loader, "--library-path", loader.parent, self.folder / "usr/bin" / program, *arguments]
-        subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+        subprocess.run([*self.command(program), *arguments], check=True, stdout=subprocess.DEVNULL)
 
 
 @contextmanager

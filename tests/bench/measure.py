@@ -35,16 +35,15 @@ class Times(NamedTuple):
 
 @dataclass(frozen=True)
 class Floor:
-    """The times of the least work for a build, in seconds. processor: processor time of all three parts together."""
+    """The times of the least work for a build, in seconds. processor: processor time of both parts together."""
 
     hashing: float
-    packing: float
     writing: float
     processor: float
 
     @property
     def seconds(self) -> float:
-        return self.hashing + self.packing + self.writing
+        return self.hashing + self.writing
 
 
 @dataclass(frozen=True)
@@ -107,21 +106,13 @@ def sync_pending() -> None:
     os.sync()
 
 
-def floor(
-    inputs: Sequence[Path],
-    payloads: Sequence[Path],
-    copied: Sequence[Path],
-    pack: Callable[[Path, Path], object],
-    target: Path,
-) -> Floor:
-    """Measure the least work for a build: hash its inputs, pack its payloads, and write its other artifacts.
+def floor(inputs: Sequence[Path], copied: Sequence[Path], target: Path) -> Floor:
+    """Measure the least work for a build: hash its inputs, and write its artifacts.
 
     The parts run one after the other. Everything is synced to the disk, and removed after the measurement.
 
     inputs: files that the build reads. Each is hashed once, on all cores.
-    payloads: one folder for each payload, with its files
-    copied: the other artifacts. Each is copied inside the kernel.
-    pack: writes an image (second argument) with the files of a folder (first argument)
+    copied: the artifacts. Each is copied inside the kernel.
     target: a folder for the results, which does not exist yet
     """
     target.mkdir(parents=True)
@@ -129,11 +120,9 @@ def floor(
         before = _processor_time()
         with ThreadPoolExecutor(CORES) as pool:
             hashing = _timed(lambda: list(pool.map(_hash, inputs)))
-        images = {folder: target / f"{number}.img" for number, folder in enumerate(payloads)}
-        packing = _timed(lambda: [pack(folder, image) for folder, image in images.items()])
         copies = {path: target / str(number) for number, path in enumerate(copied)}
-        writing = _timed(lambda: _write_all(images.values(), copies))
-        return Floor(hashing, packing, writing, _processor_time() - before)
+        writing = _timed(lambda: _write_all(copies))
+        return Floor(hashing, writing, _processor_time() - before)
     finally:
         shutil.rmtree(target)
 
@@ -154,10 +143,7 @@ def _processor_time() -> float:
     return sum(os.times()[:4])
 
 
-def _write_all(images: Iterable[Path], copies: Mapping[Path, Path]) -> None:
-    for image in images:
-        with image.open("rb") as file:
-            os.fsync(file.fileno())
+def _write_all(copies: Mapping[Path, Path]) -> None:
     for source, target in copies.items():
         with source.open("rb") as file, target.open("wb") as out:
             filecopy.copy_range(file, out, source.stat().st_size)

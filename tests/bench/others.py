@@ -17,12 +17,13 @@ from statistics import median
 
 from nodebake.builder.credentials import pki
 from nodebake.builder.credentials.profiles import AUTHORITIES, profiles_of
-from nodebake.builder.formats import signed_tarball
 from nodebake.builder.model.cluster import Address
+from nodebake.protocol.payload import NODE_FILES
 from tests.bench import images, measure, scale, table
 from tests.bench.measure import Goal, Run
 from tests.conftest import ROOT, Project, copy_project
 from tests.support import samples
+from tests.support.artifacts import content_of, layer_files, payload_of
 from tests.support.cluster_files import edit
 
 BY_HAND = Path(__file__).parent / "by_hand"
@@ -116,8 +117,12 @@ def stage(build: Path, staged: Path, tools: images.Tools) -> None:
         role = "control-plane" if name.startswith("control") else "worker"
         shared = staged.with_name(role)
         if not shared.exists():
-            shared.parent.mkdir(parents=True, exist_ok=True)
-            tools.unpack(build / "payloads" / f"{role}-amd64.img", shared)
+            (shared / "images").mkdir(parents=True)
+            for layer in layer_files(build, role).values():
+                tools.unpack(layer, shared)
+            for blob in payload_of(build, role).blobs:
+                if blob.part.name.startswith("images/"):
+                    (shared / blob.part.name).write_bytes(content_of(blob))
         root = staged / name / "root"
         root.parent.mkdir(parents=True)
         subprocess.run(["cp", "-al", shared, root], check=True)
@@ -127,14 +132,14 @@ def stage(build: Path, staged: Path, tools: images.Tools) -> None:
 
 def unpack_node_files(tarball: Path, root: Path) -> None:
     """Unpack the node files of a node tarball into an existing folder."""
-    packed = subprocess.run(["tar", "-xOf", tarball, signed_tarball.NODE], check=True, capture_output=True).stdout
+    packed = subprocess.run(["tar", "-xOf", tarball, NODE_FILES], check=True, capture_output=True).stdout
     subprocess.run(["tar", "-xz", "-C", root], input=packed, check=True)
 
 
 def documents(iso: Path, target: Path) -> None:
     """Extract the documents of a seed, which are all its files except the tarball."""
     target.mkdir()
-    names = ("user-data", "meta-data", "network-config", "valid-for", "SHA256SUMS", "SHA256SUMS.sig", "first-boot")
+    names = ("user-data", "meta-data", "network-config", "manifest", "first-boot")
     wanted = [word for name in names for word in ("-extract", f"/{name}", str(target / name))]
     subprocess.run(["xorriso", "-osirrox", "on", "-indev", iso, *wanted], check=True, capture_output=True)
     for name in names:

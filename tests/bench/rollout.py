@@ -20,7 +20,6 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import asdict
-from functools import partial
 from math import ceil, inf
 from pathlib import Path
 
@@ -192,13 +191,9 @@ def _upload_manifest(stand: plane.Stand) -> str:
         digest = hashlib.sha256(node.name.encode()).hexdigest()
         token_digest = "" if node.role == "worker" else hashlib.sha256(_TOKEN.encode()).hexdigest()
         address = str(node.address)
-        machines[node.name] = Target(
-            node.role, node.arch, address, digest, digest, digest, "0" * 16, 0, 0, token_digest
-        )
-    manifest = UpdateRound(
-        Lineage(Generation(1, "0" * 64)), payload.versions(stand.cluster), Keys(), [], "", {}, [], machines
-    )
-    signed = manifest.signed(partial(store.sign, stand.secrets))
+        machines[node.name] = Target(node.role, node.arch, address, digest, 9999, 99999, 0, 9999, token_digest)
+    manifest = UpdateRound(Lineage(Generation(1, "0" * 64)), payload.versions(stand.cluster), Keys(), machines)
+    signed = store.sign_manifest(stand.secrets, manifest.as_manifest())
     digest = hashlib.sha256(signed).hexdigest()
     root = _client(stand, [stand.machine.path(f"{PKI}/content.{kind}") for kind in ("crt", "key")])
     root.send("PUT", f"/blobs/{digest}", signed)

@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 from nodebake.agent.content.client import local_client
+from nodebake.agent.host.system import System
 from nodebake.agent.update import command, follower, transitions
 from nodebake.agent.update.coordinator import Coordinator
 from nodebake.agent.update.rollout_configmap import RolloutConfigMap
@@ -18,12 +19,12 @@ from nodebake.protocol.rollout import Rollout
 
 
 def coordinate(name: str) -> None:
-    follower._repeat("coordinate cluster updates", Coordinator(name, local_client(30)).reconcile)
+    follower._repeat("coordinate cluster updates", Coordinator(System(), name, local_client(30)).reconcile)
 
 
 def start(fields: str) -> None:
     """Offer a rollout and start it, as `nodebake update` does. Print the peak memory of this process, in bytes."""
-    config_map = RolloutConfigMap(Path(paths.UPDATE_RUNTIME))
+    config_map = RolloutConfigMap(System(), Path(paths.UPDATE_RUNTIME))
     offer = Rollout(started=time.time(), **json.loads(fields))
     command._modify(config_map, lambda stored: offer)
     command._wait_until_prepared(config_map, local_client(), offer)
@@ -33,5 +34,7 @@ def start(fields: str) -> None:
 
 
 if __name__ == "__main__":
-    paths.UPDATE_RUNTIME = tempfile.mkdtemp(dir=".")  # the processes share one machine's files, but not this folder
+    paths.UPDATE_RUNTIME = tempfile.mkdtemp(
+        dir=Path.cwd()
+    )  # the processes share one machine's files, but not this folder
     {"coordinate": coordinate, "start": start}[sys.argv[1]](sys.argv[2])

@@ -30,7 +30,7 @@ PHASES = {
     ("/recipes/nodebake/builder/sources/binaries.py", "from_cache"): "hash",
     ("/recipes/nodebake/builder/sources/images.py", ""): "make images",
     ("/recipes/nodebake/builder/formats/targz.py", "compress"): COMPRESS,
-    ("/recipes/nodebake/builder/formats/targz.py", "put"): COMPRESS,  # waits for mksquashfs
+    ("/recipes/nodebake/builder/formats/targz.py", "compress_range"): COMPRESS,
     ("/recipes/nodebake/builder/util/filecopy.py", ""): "copy payloads",
     ("/recipes/nodebake/builder/formats/targz.py", ""): PACK,
     ("/recipes/nodebake/builder/formats/squashfs.py", ""): COMPRESS,

@@ -100,13 +100,14 @@ def full_media(project: Project) -> Goal:
     lines = ["set -e"]
     for tarball in sorted((build / "nodes").iterdir()):
         role = "control-plane" if tarball.name.startswith("control") else "worker"
-        payload = build / "payloads" / f"{role}-amd64.img"
+        payload = parts / role
         rest = parts / f"{tarball.name}.rest"
         copy = parts / tarball.name
-        with tarball.open("rb") as source:
-            source.seek(tarfile.BLOCKSIZE + payload.stat().st_size)
-            rest.write_bytes(source.read())
-        lines += [f"cat {payload} {rest} >{copy}", f"cat {copy} >{copy}.iso"]
+        with tarfile.open(tarball) as tar, tarball.open("rb") as source:
+            rest.write_bytes(source.read(tar.getmembers()[2].offset))
+            if not payload.exists():
+                payload.write_bytes(source.read())
+        lines += [f"cat {rest} {payload} >{copy}", f"cat {copy} >{copy}.iso"]
     shutil.rmtree(build / "nodes")
     shutil.rmtree(build / "seeds")
     measure.sync_pending()

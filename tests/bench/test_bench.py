@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
@@ -41,14 +41,12 @@ def test_a_run_that_fails_is_no_measurement(tmp_path: Path) -> None:
     assert error.value.returncode == 3 and str(tmp_path).encode() in error.value.output
 
 
-def test_the_floor_hashes_packs_and_writes_everything_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_floor_hashes_and_writes_everything_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     inputs = [tmp_path / name for name in "ab"]
     for path in inputs:
         path.write_bytes(path.name.encode() * 5_000_000)
-    payloads = [tmp_path / "worker", tmp_path / "etcd"]
     out = tmp_path / "out"
     hashed: list[Path] = []
-    packed: list[Path] = []
     written: dict[str, bytes] = {}
     digest = measure._hash
     write = measure._write_all
@@ -57,21 +55,17 @@ def test_the_floor_hashes_packs_and_writes_everything_once(tmp_path: Path, monke
         hashed.append(path)
         return digest(path)
 
-    def pack(folder: Path, image: Path) -> None:
-        packed.append(folder)
-        image.write_text(folder.name)
-
-    def write_all(images: Iterable[Path], copies: Mapping[Path, Path]) -> None:
-        write(images, copies)
+    def write_all(copies: Mapping[Path, Path]) -> None:
+        write(copies)
         written.update((path.name, path.read_bytes()) for path in out.iterdir())
 
     monkeypatch.setattr(measure, "_hash", hash_one)
     monkeypatch.setattr(measure, "_write_all", write_all)
-    floor = measure.floor(inputs, payloads, inputs[:1], pack, out)
-    assert sorted(hashed) == inputs and packed == payloads
-    assert written == {"0.img": b"worker", "1.img": b"etcd", "0": inputs[0].read_bytes()}
+    floor = measure.floor(inputs, inputs[:1], out)
+    assert sorted(hashed) == inputs
+    assert written == {"0": inputs[0].read_bytes()}
     assert not out.exists()
-    assert floor.seconds == floor.hashing + floor.packing + floor.writing > 0 and floor.processor > 0
+    assert floor.seconds == floor.hashing + floor.writing > 0 and floor.processor > 0
 
 
 def test_warming_reads_all_bytes(tmp_path: Path) -> None:

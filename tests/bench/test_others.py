@@ -10,10 +10,13 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from nodebake.builder.formats import signed_tarball, targz
+from nodebake.builder.formats import targz
+from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.files import File
+from nodebake.protocol.payload import NODE_FILES
 from tests.bench import others
 from tests.conftest import ROOT
+from tests.support import manifests
 
 
 def test_certificates_say_the_same(tmp_path: Path) -> None:
@@ -61,7 +64,7 @@ def test_each_worker_gets_its_own_files(tmp_path: Path) -> None:
 
 def test_node_files_are_unpacked_from_a_node_tarball(tmp_path: Path) -> None:
     data, _ = targz.pack([File("/etc/nodebake/node.env", data=b"NODE_NAME=worker-1\n")], mtime=0)
-    signed_tarball.write(bytes(signed_tarball.SIGNATURE_SIZE), data, tmp_path / "worker-1.tar", mtime=0)
+    (tmp_path / "worker-1.tar").write_bytes(manifests.archive_of(b"manifest", [Blob.of(NODE_FILES, data)]))
     (tmp_path / "root").mkdir()
     others.unpack_node_files(tmp_path / "worker-1.tar", tmp_path / "root")
     assert (tmp_path / "root/etc/nodebake/node.env").read_text() == "NODE_NAME=worker-1\n"

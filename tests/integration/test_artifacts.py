@@ -23,12 +23,14 @@ from typing import Any, cast
 import pytest
 import yaml
 
-from nodebake.builder.artifacts import payload
+from nodebake.agent.host import images as agent_images
+from nodebake.builder.artifacts import layers, payload, served_images
 from nodebake.builder.checks import closure
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.credentials import store
 from nodebake.builder.model.cluster import Arch, Cluster, Node
 from nodebake.builder.model.files import USERS, Fetched, File, Image
+from nodebake.builder.render.overlays import CURRENT
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import load_components
 from nodebake.builder.sources.debian import runtime
@@ -38,8 +40,11 @@ from nodebake.builder.tasks.context import Build
 from nodebake.builder.util.errors import BakeErrors
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
+from nodebake.protocol import image_catalog
 from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.payload import mount_point
 from tests.conftest import Project, copy_project
+from tests.support.artifacts import content_of, layer_files, payload_of
 from tests.support.cluster_files import merged
 from tests.support.needs import require, unavailable
 from tests.support.samples import SSH_KEY
@@ -49,9 +54,8 @@ SEED = {
     "user-data",
     "meta-data",
     "network-config",
-    "valid-for",
-    "SHA256SUMS",
-    "SHA256SUMS.sig",
+    "manifest",
+    "nodebake.grubenv",
     "first-boot",
     "node.tar",
 }
@@ -148,7 +152,7 @@ def make_app(target: Path) -> None:
 class Machine:
     """The contents of a node tarball, unpacked with tar and unsquashfs.
 
-    image: the payload
+    image: the files of all layers
     node: the node files
     """
 
@@ -165,8 +169,9 @@ class Machine:
 def unpacked(tarball: Path, folder: Path, unsquashfs: list[str]) -> Machine:
     folder.mkdir()
     subprocess.run(["tar", "-xf", tarball, "-C", folder], check=True)
-    output(*unsquashfs, "-no-progress", "-quiet", "-d", folder / "image", folder / "payload.img")
-    (folder / "payload.img").unlink()
+    for layer in folder.glob("layers/*"):
+        output(*unsquashfs, "-no-progress", "-quiet", "-force", "-d", folder / "image", layer)
+        layer.unlink()
     (folder / "node").mkdir()
     owner = "--same-owner" if ROOT else "--no-same-owner"
     output("tar", "-xzpf", folder / "node-files.tar.gz", "-C", folder / "node", "--numeric-owner", owner)
@@ -204,10 +209,9 @@ def node_files(tarball: Path) -> dict[str, bytes]:
         return members(cast(io.BufferedReader, tar.extractfile("node-files.tar.gz")).read())
 
 
-def record(cluster: Path, role: str) -> list[dict[str, Any]]:
-    """Return the files that the record beside a payload lists. cluster: the cluster's build folder"""
-    files: list[dict[str, Any]] = json.loads((cluster / "payloads" / f"{role}-amd64.json").read_text())["files"]
-    return files
+def record(cluster: Path, role: str) -> list[list[Any]]:
+    """Return component, version, source, files and bytes from a payload's record. cluster: its build folder"""
+    return list(payload.read_record(cluster / "payloads" / f"{role}-amd64.json", "components")[0])
 
 
 def members(data: bytes) -> dict[str, bytes]:
@@ -269,7 +273,8 @@ def test_all_programs_read_the_same_tarball_contents(baked: Project, worker: Mac
     tarball = ha(baked) / "nodes" / "worker-1.tar"
     packed = worker.node.with_name("node-files.tar.gz")
     assert members_by_bsdtar(tarball) == members_by_python(tarball)
-    assert list(members_by_python(tarball)) == ["payload.img", "node-files.tar.gz", "seal"]
+    names = [part.name for part in payload_of(ha(baked), "worker").payload.parts]
+    assert list(members_by_python(tarball)) == ["manifest", "node-files.tar.gz", *names]
     contents = members_by_python(packed)
     assert members_by_bsdtar(packed) == contents
     by_tar = {
@@ -284,23 +289,20 @@ def files_below(folder: Path) -> list[Path]:
 
 
 @pytest.mark.parametrize(("name", "role"), [("plane", "control-plane"), ("worker", "worker")])
-def test_the_record_lists_all_files_of_a_payload(
+def test_the_record_counts_all_files_of_a_payload(
     baked: Project, name: str, role: str, request: pytest.FixtureRequest
 ) -> None:
     machine: Machine = request.getfixturevalue(name)
     pinned = {component.name: component.version for component in load_components().values()}
-    entries = record(ha(baked), role)
-    listed = {entry["path"].lstrip("/"): entry["size"] for entry in entries}
-    assert len(listed) == len(entries)
-    sizes = {
-        path.relative_to(machine.image).as_posix(): 0 if path.is_symlink() else path.stat().st_size
-        for path in files_below(machine.image)
-    }
-    assert sizes == listed
-    for entry in entries:
-        if re.match(r"/(bin|cni)/", entry["path"]) and entry["source"] not in ("baked", "debian"):
-            assert entry["version"] == pinned[entry["component"]], entry
-            assert entry["source"] == "release" or entry["source"].startswith("modules (go1."), entry
+    rows = record(ha(baked), role)
+    images = image_catalog.read(machine.image / image_catalog.FILE).pinned
+    byte_code = list(machine.image.glob("nodebake/**/*.pyc"))  # is added while the layer is packed
+    assert len(byte_code) == len(list(machine.image.glob("nodebake/**/*.py")))
+    assert sum(count for *_, count, _ in rows) == len(files_below(machine.image)) - len(byte_code) + len(images)
+    for component, version, source, *_ in rows:
+        if source not in ("Nodebake", "debian"):
+            assert version == pinned[component]
+            assert source == "release" or source.startswith("modules (go1."), component
 
 
 @pytest.mark.parametrize("name", ["plane", "worker"])
@@ -312,7 +314,7 @@ def test_owners_modes_and_times_are_fixed(baked: Project, name: str, request: py
     for folder in (machine.image, machine.node):
         for path in files_below(folder):
             status = path.lstat()
-            assert status.st_mtime == generated.timestamp(), path
+            assert status.st_mtime == (layers.MTIME if folder == machine.image else generated.timestamp()), path
             if ROOT:
                 assert status.st_uid == status.st_gid
                 assert status.st_uid in ((0,) if folder == machine.image else (0, USERS["nodebake"])), path
@@ -332,25 +334,18 @@ def test_owners_modes_and_times_are_fixed(baked: Project, name: str, request: py
 
 CHECK = """
 set -eu
-tar -xOf "$1" seal >seal
-sed '/^signature /,$d' seal >signed
-sed -n 's/^signature //p' seal | base64 -d >signature
-sed -n '/BEGIN/,/END/p' seal >key
-openssl dgst -sha256 -verify key -signature signature signed
-read -r _ _ payload _ <<END
-$(grep ^payload seal)
-END
-read -r _ _ node _ <<END
-$(grep ^node seal)
-END
-tar -xOf "$1" payload.img | sha256sum | grep "^$payload "
-tar -xOf "$1" node-files.tar.gz | sha256sum | grep "^$node "
+tar -xf "$1"
+sed '$d' manifest >signed
+sed -n 's/^# signature //p' manifest | base64 -d >signature
+sed -n 's/^# key //p' manifest | base64 -d >key
+openssl dgst -sha256 -keyform DER -verify key -signature signature signed
+sha256sum --check --strict manifest
 """
 
 
 def test_openssl_and_coreutils_can_check_tarballs(baked: Project, tmp_path: Path) -> None:
     require("openssl", "sha256sum")
-    command = ["sh", "-c", CHECK, "sh", str(ha(baked) / "nodes" / "control-1.tar")]
+    command = ["sh", "-c", CHECK, "sh", str(ha(baked) / "nodes" / "worker-1.tar")]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
 
@@ -360,16 +355,12 @@ def test_openssl_and_coreutils_can_check_tarballs(baked: Project, tmp_path: Path
 NO_FLAG = {"kubectl": ["version", "--client"], "etcdctl": ["version"], "etcdutl": ["version"]}
 
 
-def test_programs_have_the_pinned_version_and_architecture(baked: Project, plane: Machine) -> None:
-    entries = record(ha(baked), "control-plane")
-    without_version = ("baked", "debian")
-    programs = [
-        entry for entry in entries if re.match(r"/(bin|cni)/", entry["path"]) and entry["source"] not in without_version
-    ]
-    names = {Path(entry["path"]).name for entry in programs}
+def test_programs_have_the_pinned_version_and_architecture(plane: Machine) -> None:
+    pinned = {name: component.version for component in load_components().values() for name in component.files}
+    programs = [path for path in (*plane.image.glob("bin/*"), *plane.image.glob("cni/*")) if path.name in pinned]
+    names = {path.name for path in programs}
     assert {"kube-apiserver", "etcd", "kubelet", "containerd", "runc", "flanneld", "crictl", "bridge"} <= names
-    for entry in programs:
-        path = plane.image / entry["path"].lstrip("/")
+    for path in programs:
         with path.open("rb") as stream:
             head = stream.read(20)
         assert head[:6] == b"\x7fELF\x02\x01" and int.from_bytes(head[18:20], "little") == 62, path.name
@@ -377,7 +368,7 @@ def test_programs_have_the_pinned_version_and_architecture(baked: Project, plane
             continue
         words = NO_FLAG.get(path.name, ["--version"])
         done = subprocess.run([path, *words], stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120)
-        number = re.escape(entry["version"].removeprefix("v"))
+        number = re.escape(pinned[path.name].removeprefix("v"))
         assert re.search(rf"\bv?{number}\b", done.stdout + done.stderr), f"{path.name}: {done.stdout}{done.stderr}"
 
 
@@ -397,13 +388,35 @@ def blobs(archive: Path) -> tuple[dict[str, bytes], dict[str, int]]:
     return documents, sizes
 
 
-def test_image_archives_are_oci_layouts(plane: Machine, worker: Machine) -> None:
-    archives = sorted((plane.image / "images").iterdir())
-    shared = {path.stem: sha256(path) for path in (worker.image / "images").iterdir()}
+def image_archives(image: Path, blob_store: Path, folder: Path) -> dict[str, Path]:
+    """Write the archives that a machine imports, and return them by the short names of their images."""
+    catalog = image_catalog.read(image / image_catalog.FILE)
+    archives = {}
+    for reference in catalog.pinned:
+        name = Path(reference).name.partition(":")[0]
+        archives[name] = folder / f"{name}.tar"
+        with archives[name].open("wb") as out:
+            out.writelines(agent_images._layout(catalog, reference, blob_store))
+    return archives
+
+
+@pytest.fixture(scope="module")
+def archives(thin: Thin, module_path: Path, unsquashfs: list[str]) -> dict[str, Path]:
+    """The images of a control plane that also has an image of the operator."""
+    folder = module_path / "images"
+    output(*unsquashfs, "-d", folder, layer_files(thin.folder("single"), "control-plane")["role"])
+    for blob in payload_of(thin.folder("single"), "control-plane").blobs:
+        if blob.part.name.startswith("images/"):
+            (folder / blob.part.digest).write_bytes(content_of(blob))
+    return image_archives(folder, folder, folder)
+
+
+def test_images_are_oci_layouts(archives: dict[str, Path], worker: Machine, tmp_path: Path) -> None:
+    shared = image_archives(worker.image, worker.image.with_name("images"), tmp_path)
     assert shared.keys() == {"coredns", "pause", "volume-helper"}
-    assert {path.stem for path in archives} == {*shared, "local-path-provisioner", "metrics-server"}
-    for path in archives:
-        assert path.stem not in shared or sha256(path) == shared[path.stem]
+    assert archives.keys() == {*shared, "app", "local-path-provisioner", "metrics-server"}
+    for path in archives.values():
+        assert path.stem not in shared or sha256(path) == sha256(shared[path.stem])
         documents, sizes = blobs(path)
 
         def document(descriptor: dict[str, Any], *, documents: dict[str, bytes], sizes: dict[str, int]) -> Any:
@@ -457,15 +470,10 @@ def containerd(plane: Machine, tmp_path: Path) -> Iterator[list[str]]:
 
 
 def test_containerd_imports_all_required_images(
-    plane: Machine, thin: Thin, containerd: list[str], tmp_path: Path, unsquashfs: list[str]
+    plane: Machine, archives: dict[str, Path], containerd: list[str]
 ) -> None:
-    program = plane.path("usr/local/lib/nodebake/import-images").read_text()
-    options = ["images", "import", "--local", "--sync-fs"]
-    assert " ".join(options) in program
-    options.append("--label=io.cri-containerd.pinned=pinned")
-    single = thin.folder("single") / "payloads" / "control-plane-amd64.img"
-    output(*unsquashfs, "-no-progress", "-d", tmp_path / "single", single, "images/app.tar")
-    for archive in [*(plane.image / "images").iterdir(), tmp_path / "single/images/app.tar"]:
+    options = ["images", "import", "--local", "--label=io.cri-containerd.pinned=pinned"]
+    for archive in archives.values():
         output(*containerd, *options, archive)
     listed = {line.split()[0]: line for line in output(*containerd, "images", "ls").splitlines()[1:]}
     config = plane.path("etc/containerd/config.toml").read_text()
@@ -483,7 +491,7 @@ DEBIAN_PROGRAMS = {
     "ip": ["-V"],
     "keepalived": ["--version"],
     "nft": ["--version"],
-    "python3.13": ["-BI", "/opt/nodebake/current/nodebake/agent", "--help"],
+    "python3.13": ["--version"],
     "xtables-nft-multi": ["iptables", "-m", "comment", "--help"],
 }
 MODULES = "import ssl, sqlite3, urllib.request, cryptography.x509; print(ssl.create_default_context())"
@@ -491,44 +499,36 @@ MODULES = "import ssl, sqlite3, urllib.request, cryptography.x509; print(ssl.cre
 
 @pytest.mark.needs("root")
 def test_debian_s_programs_need_nothing_from_the_machine(
-    baked: Project, plane: Machine, worker: Machine, thin: Thin, unsquashfs: list[str], tmp_path: Path
+    baked: Project, thin: Thin, unsquashfs: list[str], tmp_path: Path
 ) -> None:
-    """They run in a folder that has only the payload: no other loader, library or configuration."""
-    balancer = thin.folder("external-etcd") / "payloads" / "load-balancer-amd64.img"
-    output(*unsquashfs, "-no-progress", "-quiet", "-d", tmp_path / "balancer", balancer)
+    """They run in a folder that has only the first two layers: no other loader, library or configuration."""
     tested = set()
-    for folder, image in (
-        (ha(baked) / "payloads/control-plane-amd64.json", plane.image),
-        (ha(baked) / "payloads/worker-amd64.json", worker.image),
-        (balancer.with_suffix(".json"), tmp_path / "balancer"),
-    ):
-        release = json.loads(folder.read_text())["release"]
-        root = image.with_name("root")
-        (root / "opt/nodebake").mkdir(parents=True)
-        (root / "opt/nodebake/current").symlink_to(release)
-        if (image / "files/etc/keepalived").exists():
-            shutil.copytree(image / "files/etc/keepalived", root / "etc/keepalived")
-        image.rename(root / "opt/nodebake" / release)
-        try:
-            run = ["/usr/sbin/chroot", str(root)]
-            names = {path.name for path in (root / "opt/nodebake" / release / "bin").iterdir()} & DEBIAN_PROGRAMS.keys()
-            for name in sorted(names):
-                command = [*run, f"/opt/nodebake/current/bin/{name}", *DEBIAN_PROGRAMS[name]]
-                done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True)
-                assert done.returncode == 0 and done.stdout + done.stderr, f"{name}: {done.stdout}{done.stderr}"
-            if image == plane.image:
-                command = [*run, "/opt/nodebake/current/bin/python3.13", "-BIc", MODULES]
-                subprocess.run(command, env=ENVIRONMENT, check=True)
-            tested |= names
-        finally:
-            (root / "opt/nodebake" / release).rename(image)
+    folders = {"control-plane": ha(baked), "worker": ha(baked), "load-balancer": thin.folder("external-etcd")}
+    for role, folder in folders.items():
+        built = payload_of(folder, role)
+        root = tmp_path / role
+        for blob in built.blobs[:2]:
+            target = Path(f"{root}{mount_point(blob.part)}")
+            target.parent.mkdir(parents=True, exist_ok=True)
+            output(*unsquashfs, "-no-progress", "-quiet", "-d", target, blob.source)
+        shutil.copytree(baked.root / "overlays/virtual-address/etc/keepalived", root / "etc/keepalived")
+        debian = mount_point(built.blobs[0].part)
+        names = {path.name for path in Path(f"{root}{debian}/bin").iterdir()} & DEBIAN_PROGRAMS.keys()
+        commands = [[f"{debian}/bin/{name}", *DEBIAN_PROGRAMS[name]] for name in names]
+        commands.append([*built.payload.entry.split(), "--help"])
+        if role == "control-plane":
+            commands.append([f"{debian}/bin/python3.13", "-BIc", MODULES])
+        environment = {**ENVIRONMENT, "XTABLES_LIBDIR": f"{debian}/lib/xtables"}
+        for command in commands:
+            done = subprocess.run(["/usr/sbin/chroot", root, *command], env=environment, capture_output=True, text=True)
+            assert done.returncode == 0 and done.stdout + done.stderr, f"{command}: {done.stdout}{done.stderr}"
+        tested |= names
     assert tested == DEBIAN_PROGRAMS.keys()
 
 
 ENVIRONMENT = {
     "CRYPTOGRAPHY_OPENSSL_NO_LEGACY": "1",
     "OPENSSL_CONF": "/dev/null",
-    "XTABLES_LIBDIR": "/opt/nodebake/current/lib/xtables",
 }
 
 
@@ -545,17 +545,15 @@ def test_the_bill_of_materials_lists_the_packages_of_all_files(
     }
     contents: dict[str, set[str]] = {}  # file name -> packages
     _, build = loaded(baked, "ha")
-    _, *debs = read_fetched(build.record("packages", f"{role}-amd64"))
+    archive, *debs = read_fetched(build.record("packages", f"{role}-amd64"))
     for deb in debs:
         for line in output("dpkg-deb", "--contents", deb.path).splitlines():
             file_name = line.split(" -> ")[0].rpartition("/")[2]
             contents.setdefault(file_name, set()).add(deb.origin.component)
-    used = [entry for entry in record(ha(baked), role) if entry["source"] == "debian" and entry["path"][:5] != "/lice"]
     names = {package for package, _ in listed}
-    for entry in used:
-        file_name = entry["path"].rpartition("/")[2]
-        if not file_name.endswith(".pyc") and entry["component"] == "runtime":
-            assert contents[file_name] & names, f"{entry['path']} is from {contents[file_name]}"
+    for path in map(Path, runtime.listing(archive).heads):
+        if path.suffix != ".pyc" and path.parts[0] != "licenses":
+            assert contents[path.name] & names, f"{path} is from {contents[path.name]}"
     assert {path.name for path in (machine.image / "licenses").iterdir()} == {deb.origin.component for deb in debs}
     assert {(deb.origin.component, deb.origin.version) for deb in debs} == {
         (package, version) for package, version in listed if package not in ("busybox-static", "catatonit")
@@ -688,21 +686,12 @@ def test_thin_media(thin: Thin, tmp_path: Path) -> None:
         with volume.open("rb") as stream:
             stream.seek(16 * 2048 + 40)
             assert stream.read(32).rstrip() == b"nodebake"
-        payloads = sorted((folder / "payloads").glob("*.img"))
-        assert output("bsdtar", "-tf", volume).split() == [".", "payloads.signed", *(path.name for path in payloads)]
-    smallest = thin.folder("external-etcd") / "payloads" / "load-balancer-amd64.img"
-    volume = smallest.with_name("payloads.iso")
-    assert digest_of_output("bsdtar", "-xOf", volume, smallest.name) == sha256(smallest)
-
-
-# -- first boot -------------------------------------------------------------------------------------------------------
-
-
-def test_first_boot_accepts_built_artifacts(baked: Project, thin: Thin) -> None:
-    program = baked.root / "overlays/common/opt/nodebake/first-boot"
-    output("sh", program, "verify", ha(baked) / "nodes" / "worker-1.tar")
-    payload_image = thin.folder("external-etcd") / "payloads" / "load-balancer-amd64.img"
-    output("sh", program, "verify", thin.node("external-etcd", "balancer-2"), payload_image)
+        assert output("bsdtar", "-tf", volume).split() == [".", "payloads.tar"]
+        output("bsdtar", "-xf", volume, "-C", tmp_path, "payloads.tar")
+        carried = {name: digest for name, (_, digest) in members_by_python(tmp_path / "payloads.tar").items()}
+        del carried["manifest"]
+        payloads = [payload_of(folder, *kind).payload for kind in loaded(thin.project, name)[0].payloads]
+        assert carried == {part.name: part.digest for item in payloads for part in item.parts}
 
 
 # -- the closure check of real files ----------------------------------------------------------------------------------
@@ -720,7 +709,7 @@ class Parts:
 
 
 @pytest.fixture(scope="module")
-def parts(baked: Project, module_path: Path) -> Parts:
+def parts(baked: Project) -> Parts:
     cluster, build = loaded(baked, "ha")
     node = cluster.control_planes[0]
     by_component: dict[str, list[Fetched]] = {}
@@ -728,8 +717,9 @@ def parts(baked: Project, module_path: Path) -> Parts:
         by_component.setdefault(file.origin.component, []).append(file)
     images = read_images(build.record("images", "amd64"))
     archive, *_ = read_fetched(build.record("packages", "control-plane-amd64"))
-    programs = runtime.extract(archive.path, module_path / "runtime")
-    contents = payload.files(cluster.payload_view, node.role, node.arch, by_component, images, programs)
+    contents = payload.files(cluster.payload_view, node.role, node.arch, by_component, layers.debian_id(archive))
+    contents += served_images.for_payload(images, {})[0]
+    contents += [File(f"{CURRENT}/{name}", data=head) for name, head in runtime.listing(archive).heads.items()]
     built = nodefiles.built_payload(build, node.role, node.arch)
     node_files = [
         *nodefiles.settings(build, node.role, node.arch),
@@ -759,13 +749,13 @@ def test_built_artifacts_pass_the_closure_check(parts: Parts) -> None:
         (r"/bin/kube-scheduler$", "kube-scheduler"),
         (r"/bin/runc$", "runc"),
         (r"/bin/ctr$", "ctr"),
-        (r"/images/pause\.tar$", "pause"),
-        (r"/images/coredns\.tar$", "coredns"),
+        (r"/images\.json$", "pause"),
+        (r"/images\.json$", "coredns"),
         (r"/bin/python3\.13$", "python3.13"),
         (r"/bin/xtables-nft-multi$", "xtables-nft-multi"),
         (r"/system/containerd\.service$", "containerd.service"),
         (r"/system/etcd\.service$", "etcd.service"),
-        (r"/lib/nodebake/import-images$", "import-images"),
+        (r"/lib/nodebake/bypass-proxy$", "bypass-proxy"),
         (r"/etc/kubernetes/pki/kube-apiserver\.key$", "kube-apiserver.key"),
         (r"/etc/kubernetes/audit-policy\.yaml$", "audit-policy.yaml"),
         (r"/etc/nodebake/node\.env$", "node.env"),
@@ -796,18 +786,18 @@ def test_the_closure_check_finds_programs_for_another_architecture(parts: Parts,
 def test_a_failed_closure_check_keeps_the_old_payload(rebaking: Project) -> None:
     unit = rebaking.root / "overlays/kubelet/etc/systemd/system/containerd.service"
     unit.write_text(unit.read_text().replace("[Service]\n", "[Service]\nExecStartPre=/usr/bin/no-such-program\n"))
-    before = sha256(ha(rebaking) / "payloads" / "worker-amd64.img")
+    before = sha256(ha(rebaking) / "payloads" / "worker-amd64.json")
     errors = rebaking.doit("payload:worker-amd64", fails=True).stdout
     assert "this file refers to /usr/bin/no-such-program, which is not in the artifact" in errors
     assert "containerd.service" in errors and "Traceback" not in errors
-    assert sha256(ha(rebaking) / "payloads" / "worker-amd64.img") == before
+    assert sha256(ha(rebaking) / "payloads" / "worker-amd64.json") == before
 
 
 def test_a_failed_closure_check_stops_only_its_machine(rebaking: Project) -> None:
     """The payload is not packed again, because its record lists its contents."""
     template = rebaking.root / "overlays/per-node/etc/nodebake/node.env.j2"
     template.write_text(template.read_text() + "{% if node.name == 'worker-2' %}EXTRA=/srv/absent{% endif %}\n")
-    names = ("nodes/worker-1.tar", "nodes/worker-2.tar", "seeds/worker-2.iso", "payloads/worker-amd64.img")
+    names = ("nodes/worker-1.tar", "nodes/worker-2.tar", "seeds/worker-2.iso", "payloads/worker-amd64.json")
     before = {name: (ha(rebaking) / name).stat() for name in names}
     rebaking.doit("node:worker-1")
     errors = rebaking.doit("node:worker-2", fails=True).stdout
@@ -823,15 +813,10 @@ def test_a_failed_closure_check_stops_only_its_machine(rebaking: Project) -> Non
 # -- images, registries and passwords of the operator -----------------------------------------------------------------
 
 
-def test_artifacts_contain_the_operator_s_images_and_registries(
-    thin: Thin, unsquashfs: list[str], tmp_path: Path
-) -> None:
-    [entry] = [file for file in record(thin.folder("single"), "control-plane") if file["path"] == "/images/app.tar"]
-    assert entry["source"] == "operator"
+def test_artifacts_contain_the_operator_s_images_and_registries(thin: Thin, archives: dict[str, Path]) -> None:
+    assert [APP, "", "operator"] in [row[:3] for row in record(thin.folder("single"), "control-plane")]
+    assert blobs(thin.project.clusters / "app.tar")[0]["layer.tar"] in blobs(archives["app"])[0].values()
     folder = "etc/containerd/certs.d/docker.io"
-    image = thin.folder("single") / "payloads" / "control-plane-amd64.img"
-    output(*unsquashfs, "-no-progress", "-d", tmp_path / "image", image, "images/app.tar")
-    assert sha256(tmp_path / "image/images/app.tar") == sha256(thin.project.clusters / "app.tar")
     files = node_files(thin.node("single", "only"))
     hosts = files[f"{folder}/hosts.toml"].decode()
     assert '[host."https://mirror.example.internal"]' in hosts and f'ca = "/{folder}/ca.crt"' in hosts
@@ -949,7 +934,7 @@ def test_load_balancers_have_no_certificate_and_etcd_machines_no_token(thin: Thi
 
 
 def test_a_build_fails_if_an_artifact_would_leak_a_secret(rebaking: Project) -> None:
-    before = sha256(ha(rebaking) / "payloads" / "worker-amd64.img")
+    before = sha256(ha(rebaking) / "payloads" / "worker-amd64.json")
     token = json.loads((rebaking.clusters / "ha.yaml.secrets" / "tokens.json").read_text())["content"]["worker-2"]
     overlay_file = rebaking.root / "overlays/load-balancer/etc/motd"  # a layer that control planes do not have
     overlay_file.write_text(f"{base64.b64encode(token.encode()).decode()}\n")
@@ -957,7 +942,7 @@ def test_a_build_fails_if_an_artifact_would_leak_a_secret(rebaking: Project) -> 
     assert (
         "ERROR: payload worker amd64:/etc/motd: this file must not contain the bootstrap token of worker-2\n" in errors
     )
-    assert sha256(ha(rebaking) / "payloads" / "worker-amd64.img") == before
+    assert sha256(ha(rebaking) / "payloads" / "worker-amd64.json") == before
     overlay_file.unlink()
     template = rebaking.root / "overlays/per-node/etc/nodebake/node.env.j2"
     template.write_text(template.read_text() + f"{{% if node.name == 'worker-1' %}}A={token}{{% endif %}}\n")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import re
@@ -16,9 +15,13 @@ from pathlib import Path
 
 import pytest
 
+from nodebake.agent.host.system import System
+from nodebake.agent.install import blobs, generation_store
 from nodebake.agent.update.bundle import Bundle
+from nodebake.builder.artifacts import node as nodes
 from nodebake.builder.artifacts.update import Update
 from nodebake.builder.credentials import store
+from nodebake.builder.model.history import blob_id
 from nodebake.builder.render import overlays
 from nodebake.protocol import paths
 from nodebake.protocol.generation import Lineage
@@ -48,6 +51,8 @@ def install(machine: Layout, secrets: store.Secrets, lineage: Lineage) -> None:
         paths.KEY_STATE: json.dumps(secrets.keys._asdict()),
         paths.SIGNING_PUBLIC_KEY: secrets.signing.public_pem.decode(),
         paths.VERSIONS: "{}",
+        "/bin/mount": "#!/bin/sh\n",
+        "/bin/sync": "#!/bin/sh\n",
         "/bin/systemctl": f'#!/bin/sh\necho "$@" >>{machine.root}/commands\n',
         "/bin/systemd-run": f'#!/bin/sh\necho "$@" >>{machine.root}/commands\n',
     }
@@ -55,7 +60,7 @@ def install(machine: Layout, secrets: store.Secrets, lineage: Lineage) -> None:
         machine.path(name).parent.mkdir(exist_ok=True)
         machine.path(name).write_text(content)
         machine.path(name).chmod(0o755)
-    for folder in (paths.UPDATE_FOLDER, paths.PAYLOAD_IMAGES):
+    for folder in (paths.UPDATE_FOLDER, paths.BLOBS):
         machine.path(folder).mkdir(parents=True, exist_ok=True)
 
 
@@ -84,7 +89,7 @@ def call(machine: Layout, code: str) -> None:
 
 def reconcile(machine: Layout) -> str:
     """Let a control plane compare itself with the cluster, and return the problem that it reports."""
-    call(machine, f"CatchUp({machine.node.name!r}).reconcile()")
+    call(machine, f"CatchUp(System(), {machine.node.name!r}, lambda: None).reconcile()")
     return machine.path(paths.BEHIND).read_text() if machine.path(paths.BEHIND).exists() else ""
 
 
@@ -102,37 +107,40 @@ def starting_api_server(machine: Layout) -> Iterator[Running]:
 
 
 def finish_update(site: Site) -> Bundle:
-    """Give a bundle to the peer, and record its generation as finished."""
+    """Give a bundle to the peer, and record its generation as finished. Each machine has one omitted layer."""
     cluster = site.peer.cluster
     folder = site.peer.root.parent
     update = Update(cluster, site.secrets, CURRENT, {})
     parts = artifacts.Parts(folder / "parts", addons=True)
     for node in cluster.control_planes:
-        tarball = artifacts.bake(folder, cluster, node, parts, site.secrets)[1]
-        update.add(node, tarball, artifacts.fake_payload(folder, cluster, node, parts))
-    update.write(folder / "update.tar", mtime=7, omitted=())
+        built, tarball = artifacts.bake(folder, cluster, node, parts, site.secrets)
+        update.add(node, nodes.read(tarball, site.secrets).packed, built)
+    for machine, blob in zip((site.old, site.peer), built.blobs[:2], strict=True):
+        machine.path(f"{paths.BLOBS}/{blob.part.digest}").write_bytes(artifacts.content_of(blob))
+    update.write(folder / "update.tar", omitted=[blob_id(blob.part.digest) for blob in built.blobs[:2]])
     content = client(site.peer)
     with (folder / "update.tar").open("rb") as file:
-        bundle = Bundle(file, site.peer.path(paths.SIGNING_PUBLIC_KEY))
-        for digest in bundle.manifest.included:
-            content.send("PUT", f"/blobs/{digest}", bundle.read_blob(digest))
+        bundle = Bundle(System(site.peer.root), file)
+        for part in bundle.manifest.included:
+            content.send("PUT", f"/blobs/{part.digest}", bundle.archive.read(part))
     content.send("PUT", f"/blobs/{bundle.digest}", bundle.signed_manifest)
-    content.call("PUT", "/entries/update/offered", [bundle.digest, *bundle.manifest.sizes])
+    content.call("PUT", "/entries/update/offered", [bundle.digest, *(part.digest for part in bundle.archive.carried)])
     call(
         site.peer,
         f"import nodebake.agent.content.client as content, nodebake.agent.update.catch_up as module;"
         f"context = content.client_context(paths.CONTENT_CERTIFICATE, paths.CONTENT_KEY);"
         f"module.local_client = lambda seconds: Client('{site.peer.node.address}', context, seconds);"
-        f"record_finished({bundle.digest!r}, update_round.parse({bundle.signed_manifest!r}))",
+        f"record_finished(System(), {bundle.digest!r}, update_round.parse({bundle.signed_manifest!r}))",
     )
     return bundle
 
 
 def assert_is_being_installed(machine: Layout, bundle: Bundle) -> None:
-    target = bundle.manifest.machines[machine.node.name]
-    assert hashlib.sha256(machine.path(paths.UPDATE_MEDIA_TARBALL).read_bytes()).hexdigest() == target.tarball
-    assert machine.path(f"{paths.PAYLOAD_IMAGES}/{target.release}.img").exists()
-    assert f"first-boot install --media {machine.path(paths.UPDATE_FOLDER)}" in machine.path("commands").read_text()
+    system = System(machine.root)
+    prepared = generation_store.prepared(system)
+    assert prepared and prepared.manifest == bundle.manifest.manifest_of(machine.node.name)
+    assert not blobs.missing(system, prepared.payload.parts)
+    assert f"--reason=update {prepared.folder}" in machine.path("commands").read_text()
 
 
 def test_a_control_plane_with_retired_keys_catches_up_before_it_serves(binaries: Path, tmp_path: Path) -> None:

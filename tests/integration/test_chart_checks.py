@@ -2,24 +2,19 @@
 
 from __future__ import annotations
 
-import gzip
 import json
 import tempfile
 from pathlib import Path
-from typing import Any, cast
 
 import pytest
 
 from nodebake.builder.checks import charts
 from nodebake.builder.clusterfile import validation
-from nodebake.builder.sources.components import load_components
 from nodebake.builder.util.errors import BakeError
-from nodebake.builder.util.hashing import sha256_of
-from tests.conftest import Project, copy_project
+from tests.conftest import copy_project
 from tests.support import upstream
 from tests.support.build_host import FILE, NOW, Host
-from tests.support.charts import job, package, publish_image
-from tests.support.image_archives import tar_of
+from tests.support.charts import job, package, publish_helm, publish_image
 
 pytestmark = pytest.mark.built  # they need helm
 ISSUER = "{apiVersion: cert-manager.io/v1, kind: Issuer, metadata: {name: own, namespace: app}, spec: {selfSigned: {}}}"
@@ -144,18 +139,6 @@ def test_a_mistake_is_reported_at_the_charts_entry(problem: str, tmp_path: Path)
     assert message.startswith(f"{tmp_path}/c.yaml:7:14: cannot ") and problem in message and remedy.startswith("  -> ")
 
 
-def publish_helm(project: Project, mirror: Path) -> None:
-    """Make the Helm of the tests the project's upstream release, so that nothing has to be compiled."""
-    helm = load_components()["helm"]
-    release = mirror / helm.fill(str(helm.release.url), arch="amd64").removeprefix("https://")
-    release.parent.mkdir(parents=True)
-    tar_of(mirror / "helm.tar", {"linux-amd64/helm": upstream.helm().read_bytes()})
-    release.write_bytes(gzip.compress((mirror / "helm.tar").read_bytes(), 0, mtime=0))
-    components = project.root / "recipes/nodebake/builder/sources/components.yaml"
-    pinned = cast(Any, helm.release.sha256)["amd64"][""]
-    components.write_text(components.read_text().replace(pinned, sha256_of(release)))
-
-
 @pytest.mark.long  # it packs a payload
 def test_doit_builds_a_cluster_with_a_chart(warm_cache: None, tmp_path: Path) -> None:
     project = copy_project(tmp_path)
@@ -182,7 +165,7 @@ def test_doit_builds_a_cluster_with_a_chart(warm_cache: None, tmp_path: Path) ->
     assert "passed objects" in " ".join(project.doit(cluster, "validate").stdout.split())
     values.write_text("ui: {message: second-secret}")
     output = project.doit(cluster, "diff").stdout
-    assert "Helm release default/web" in output and "restarts nothing" in output and "-secret" not in output
+    assert "Helm release default/web" in output and "payload: unknown" in output and "-secret" not in output
     project.doit(cluster, "update")
     project.doit(cluster, "verify", "build/charts/nodes/control-1.tar")
     file.write_text(file.read_text().replace(entry, ""))

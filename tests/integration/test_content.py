@@ -13,7 +13,6 @@ import tarfile
 from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -26,20 +25,23 @@ from nodebake.agent.content.index import LOSS_MARKER
 from nodebake.agent.content.replication import Replication
 from nodebake.agent.content.store import RequestError, Store
 from nodebake.agent.host.files import write_atomic
-from nodebake.agent.host.system import CommandResult, System
+from nodebake.agent.host.system import System
 from nodebake.agent.install import fetch, share_payloads
 from nodebake.agent.update import command, prepare
 from nodebake.agent.update.bundle import Bundle
+from nodebake.builder.artifacts import node as nodes
 from nodebake.builder.artifacts import seed
 from nodebake.builder.artifacts.update import Update
 from nodebake.builder.checks.secret_placement import Audit
-from nodebake.builder.credentials import pki, store
+from nodebake.builder.credentials import store
 from nodebake.builder.credentials.profiles import CONTENT_CA, PKI, WORKERS
+from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.files import File
 from nodebake.protocol import paths, update_round
-from nodebake.protocol.errors import AgentError, InstallError, UpdateError
+from nodebake.protocol.errors import AgentError, InstallError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.payload import Payload
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout
 from nodebake.protocol.rotation import Keys
 from tests.lab.workload import write_image
@@ -113,11 +115,25 @@ def test_a_machine_reports_only_its_own_health(planes: list[Layout]) -> None:
     assert client(planes[0]).call("GET", "/health") == {"worker-1": "worker?", "control-2": "plane?"}
 
 
-def test_a_machine_refuses_an_update_whose_payload_nobody_has(planes: list[Layout]) -> None:
-    target = update_round.Target("worker", "amd64", "", "", "", "0" * 64, "missing", 0, 0, "")
-    update = update_round.UpdateRound(Lineage(Generation(7)), {}, Keys(), [], "", {}, [], {}, base=5)
-    with pytest.raises(UpdateError, match=r"incremental.*from generation 5 on.*include=all"):
-        prepare.download_payload(update, target, [client(planes[0], NODE)])
+def test_of_its_own_blobs_a_control_plane_publishes_only_intact_parts_for_all_pools(planes: list[Layout]) -> None:
+    names = ("layers/runc-1.img", "images/limited", "layers/unlisted-1.img", "images/common")
+    layer, image, unlisted, common = (Blob.of(name, name.encode()).part for name in names)
+    for part in (layer, image, unlisted, common):
+        write_atomic(planes[0].path(f"{paths.BLOBS}/{part.digest}"), part.name)
+    payloads = {"control-plane-amd64": Payload([layer, image, common], ""), "worker-amd64": Payload([common], "")}
+    update = update_round.UpdateRound(Lineage(Generation(7)), {}, Keys(), {}, payloads, served=["worker-amd64"])
+    manifest = update.as_manifest().encode()
+    digest = hashlib.sha256(manifest).hexdigest()
+    client(planes[0]).send("PUT", f"/blobs/{digest}", manifest)
+    client(planes[0]).call("PUT", "/entries/update/offered", [digest])
+    anybody = client(planes[0], "")
+    assert anybody.send("GET", f"/payloads/{layer.digest}") == layer.name.encode()
+    assert [prepare.lacks(anybody, part) for part in (layer, image, unlisted, common)] == [False, True, True, False]
+    assert not list(command._thin_media_warnings(update, anybody))
+    write_atomic(planes[0].path(f"{paths.BLOBS}/{common.digest}"), common.name.upper())
+    assert prepare.lacks(anybody, common), "a damaged copy counts as none"
+    [warning] = command._thin_media_warnings(update_round.parse(manifest), anybody)
+    assert "lack images/common." in warning and warning.endswith("doit update include=all")
 
 
 @pytest.mark.needs("skopeo")
@@ -262,7 +278,7 @@ def test_a_download_continues_at_whichever_control_plane_answers(planes: list[La
     client(planes[0]).send("PUT", f"/blobs/{digest}", content)
     client(planes[0]).call("PUT", "/entries/volume/worker", [digest])
     part.write_bytes(content[:1000])
-    urls = " ".join(f"https://{plane.node.address}:6444/payloads/{digest}" for plane in planes[:2])
+    urls = " ".join(f"https://{plane.node.address}:6444/payloads" for plane in planes[:2])
     done = subprocess.run(
         [sys.executable, "-I", fetch.__file__, urls, digest, str(len(content)), "0", part], capture_output=True
     )
@@ -341,7 +357,7 @@ def test_a_lost_payload_does_not_block_an_update_that_does_not_bring_it(tmp_path
             root.send("PUT", f"/blobs/{digest}", blob)
         root.call("PUT", "/entries/update/started", [kept, lost])
         stored_file(plane, lost).unlink()
-        offered = command._blobs(Mock(sizes=dict.fromkeys(blobs, 4), included=[]), root)
+        offered = command._blobs(Mock(digests=set(blobs), included=[]), root)
         root.call("PUT", "/entries/update/offered", offered)
     assert offered == [kept]
 
@@ -406,46 +422,33 @@ def machine(planes: list[Layout], secrets: store.Secrets, tmp_path: Path, monkey
     system = System(tmp_path / "machine")
     write_atomic(system.path("/dev/disk/by-label/nodebake"), "")
     write_atomic(system.path(paths.SIGNING_PUBLIC_KEY), secrets.signing.public_pem)
-    monkeypatch.setattr(share_payloads, "run", lambda command, **options: CommandResult("", 0))  # mount and umount
     monkeypatch.setattr(share_payloads, "local_client", lambda: client(planes[0]))
     return system
 
 
-def attach_volume(machine: System, payload: bytes, key: bytes) -> Path:
-    """Build payloads.iso, sign it with a private key, and unpack it to its mount point. Return that folder."""
-    image = machine.path("payload")
-    image.write_bytes(payload)
-    payloads = {"etcd-amd64": image, "worker-amd64": image}
-    volume = seed.write_payloads(payloads, machine.path("payloads.iso"), sign=partial(pki.sign, key), mtime=1)
-    folder = machine.path(paths.PAYLOADS_ISO_MOUNT)
-    folder.mkdir(parents=True, exist_ok=True)
-    subprocess.run(["bsdtar", "-xf", volume.path, "-C", folder], check=True)
-    subprocess.run(["chmod", "-R", "u+w", folder], check=True)
-    return folder
+def attach_volume(machine: System, payload: bytes, secrets: store.Secrets) -> Path:
+    """Put a payloads.iso with two layers into the drive, and return the device."""
+    blobs = [Blob.of("layers/first.img", b"first"), Blob.of("layers/second.img", payload)]
+    return seed.write_payloads(blobs, machine.path("/dev/disk/by-label/nodebake"), secrets, mtime=1)
 
 
-@pytest.mark.needs("bsdtar")
 @pytest.mark.parametrize(
     ("fault", "exit_code"),
     [
-        ("no list", ExitCode.BAD_SIGNATURE),
+        ("no manifest", ExitCode.CORRUPT_ARTIFACT),
         ("another key", ExitCode.BAD_SIGNATURE),
         ("another payload", ExitCode.CORRUPT_ARTIFACT),
-        ("a pipe", ExitCode.CORRUPT_ARTIFACT),
     ],
 )
 def test_a_volume_that_the_cluster_has_not_signed_stores_nothing(
     planes: list[Layout], secrets: store.Secrets, machine: System, fault: str, exit_code: ExitCode
 ) -> None:
-    key = pki.new_key("ecdsa-p256") if fault == "another key" else secrets.signing.private_pem
-    folder = attach_volume(machine, fault.encode(), key)
-    if fault == "no list":
-        (folder / "payloads.signed").unlink()
+    signer = artifacts.secrets(machine.root, samples.ha()) if fault == "another key" else secrets
+    device = attach_volume(machine, b"genuine", signer)
+    if fault == "no manifest":
+        device.write_bytes(device.read_bytes().replace(b"manifest", b"whatever"))
     elif fault == "another payload":
-        damage(folder / "worker-amd64.img")
-    elif fault == "a pipe":
-        (folder / "worker-amd64.img").unlink()
-        os.mkfifo(folder / "worker-amd64.img")
+        device.write_bytes(device.read_bytes().replace(b"genuine", b"swapped"))
     before = set(planes[0].path(paths.CONTENT_STORE).rglob("*"))
     with pytest.raises(InstallError) as caught:
         share_payloads.upload_from_iso(machine)
@@ -453,17 +456,14 @@ def test_a_volume_that_the_cluster_has_not_signed_stores_nothing(
     assert set(planes[0].path(paths.CONTENT_STORE).rglob("*")) == before
 
 
-@pytest.mark.needs("bsdtar")
 def test_the_volume_of_an_earlier_build_displaces_no_payload(
     planes: list[Layout], secrets: store.Secrets, machine: System
 ) -> None:
     for payload in (b"current", b"earlier"):
-        folder = attach_volume(machine, payload, secrets.signing.private_pem)
-        (folder / "unlisted.img").write_bytes(b"unlisted")
+        attach_volume(machine, payload, secrets)
         share_payloads.upload_from_iso(machine)
     for payload in (b"current", b"earlier"):
         assert client(planes[0], "").send("GET", f"/payloads/{hashlib.sha256(payload).hexdigest()}") == payload
-    assert not stored_file(planes[0], hashlib.sha256(b"unlisted").hexdigest()).exists()
 
 
 # ---- the update bundle
@@ -481,21 +481,21 @@ def file(planes: list[Layout], secrets: store.Secrets) -> Path:
     update = Update(cluster, secrets, Lineage(Generation(7)), {})
     parts = artifacts.Parts(folder / "parts", addons=True)
     for node in cluster.nodes:
-        tarball = artifacts.bake(folder, cluster, node, parts, secrets)[1]
-        update.add(node, tarball, artifacts.fake_payload(folder, cluster, node, parts))
-    update.write(folder / "update.tar", mtime=7, omitted=())
-    (folder / "signing.pub").write_bytes(secrets.signing.public_pem)
+        built, tarball = artifacts.bake(folder, cluster, node, parts, secrets)
+        update.add(node, nodes.read(tarball, secrets).packed, built)
+    update.write(folder / "update.tar")
+    write_atomic(System(folder).path(paths.SIGNING_PUBLIC_KEY), secrets.signing.public_pem)
     return folder / "update.tar"
 
 
-def read(content: bytes, key: Path) -> tuple[Bundle, dict[str, bytes]]:
-    bundle = Bundle(io.BytesIO(content), key)
-    return bundle, {digest: b"".join(bundle.read_blob(digest)) for digest in bundle.manifest.included}
+def read(content: bytes, root: Path) -> tuple[Bundle, dict[str, bytes]]:
+    bundle = Bundle(System(root), io.BytesIO(content))
+    return bundle, {part.digest: b"".join(bundle.archive.read(part)) for part in bundle.manifest.included}
 
 
 def test_the_iso_and_the_tar_archive_have_the_same_content(file: Path) -> None:
-    iso = seed.write_iso({file.name: file}, file.with_suffix(".iso"), label="nodebake-update", mtime=7).path
-    bundle, blobs = read(iso.read_bytes(), file.with_name("signing.pub"))
+    iso = seed.write_iso({file.name: file}, file.with_suffix(".iso"), label="nodebake-update", mtime=7)
+    bundle, blobs = read(iso.read_bytes(), file.parent)
     with tarfile.open(file) as tar:
         assert [part.read() for member in tar if (part := tar.extractfile(member))] == [
             bundle.signed_manifest,
@@ -509,25 +509,44 @@ def test_changed_and_foreign_files_are_refused(file: Path, secrets: store.Secret
         places = [member.offset_data + step for member in tar for step in (0, member.size // 2, member.size - 1)]
     for at in (0, *places):
         for wrong in (content[:at], content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :]):
-            with pytest.raises(UpdateError):
-                read(wrong, file.with_name("signing.pub"))
-    (tmp_path / "other.pub").write_bytes(secrets.service_account.public_pem)
-    with pytest.raises(UpdateError, match="for another cluster"):
-        read(content, tmp_path / "other.pub")
+            with pytest.raises(InstallError):
+                read(wrong, file.parent)
+    write_atomic(System(tmp_path).path(paths.SIGNING_PUBLIC_KEY), secrets.service_account.public_pem)
+    with pytest.raises(InstallError, match="of another cluster"):
+        read(content, tmp_path)
+
+
+def test_a_machine_derives_the_manifest_of_its_tarball(file: Path, secrets: store.Secrets) -> None:
+    bundle, blobs = read(file.read_bytes(), file.parent)
+    assert len(blobs) == len(bundle.archive.carried), "a layer that roles share is carried once"
+    for name in bundle.manifest.machines:
+        assert bundle.manifest.manifest_of(name) == nodes.read(file.parent / f"nodes/{name}.tar", secrets).manifest
+
+
+def test_a_blob_that_was_cut_out_of_a_bundle_is_named_before_any_upload(file: Path) -> None:
+    with tarfile.open(file) as tar:
+        removed, following = tar.getmembers()[-2:]
+    content = file.read_bytes()
+    bundle = Bundle(System(file.parent), io.BytesIO(content[: removed.offset] + content[following.offset :]))
+    service = Mock()
+    with pytest.raises(InstallError, match=f"{removed.name}: it is missing.*Copy the file"):
+        command._distribute(bundle, service)
+    assert not service.mock_calls
 
 
 def test_only_one_key_opens_the_files_of_a_machine(planes: list[Layout], file: Path, secrets: store.Secrets) -> None:
     Audit(planes[0].cluster, secrets).payload([File("/update", data=file.read_bytes())], "the update")
-    bundle, blobs = read(file.read_bytes(), file.with_name("signing.pub"))
+    bundle, blobs = read(file.read_bytes(), file.parent)
     targets = bundle.manifest.machines
-    encrypted = blobs[bundle.manifest.tarballs_blob]
+    encrypted = blobs[bundle.manifest.node_files.digest]
     assert sum(target.size for target in targets.values()) == len(encrypted)
     for name, target in targets.items():
         part = encrypted[target.offset :][: target.size]
         keys = {
             owner: pyrage.x25519.Identity.from_str(key.decode().strip()) for owner, key in secrets.update_keys.items()
         }
-        assert b"Nodebake seal" in pyrage.decrypt(part, [keys.pop(WORKERS if target.role == "worker" else name)])
+        packed = pyrage.decrypt(part, [keys.pop(WORKERS if target.role == "worker" else name)])
+        assert hashlib.sha256(packed).hexdigest() == target.node_files
         with pytest.raises(pyrage.DecryptError):
             pyrage.decrypt(part, list(keys.values()))
 
@@ -536,7 +555,7 @@ def test_only_one_key_opens_the_files_of_a_machine(planes: list[Layout], file: P
 def test_a_machine_gets_only_its_own_files_and_reports_only_for_itself(
     planes: list[Layout], file: Path, secrets: store.Secrets
 ) -> None:
-    bundle, blobs = read(file.read_bytes(), file.with_name("signing.pub"))
+    bundle, blobs = read(file.read_bytes(), file.parent)
     root = client(planes[0])
     rollout = Rollout(bundle.digest, 7, 1.0, 10, 60)
     for digest, content in {bundle.digest: bundle.signed_manifest, **blobs}.items():
@@ -557,8 +576,8 @@ def test_a_machine_gets_only_its_own_files_and_reports_only_for_itself(
             if name != owner:
                 with pytest.raises(ContentError, match=f"only {name} may read"):
                     machine.send("GET", f"/update/files/{name}")
-    tarball = clients["worker-1"].send("GET", "/update/files/worker-1")
-    assert hashlib.sha256(tarball).hexdigest() == bundle.manifest.machines["worker-1"].tarball
+    packed = clients["worker-1"].send("GET", "/update/files/worker-1")
+    assert hashlib.sha256(packed).hexdigest() == bundle.manifest.machines["worker-1"].node_files
     assert clients["control-2"].send("GET", "/update/files/control-2").startswith(b"age-encryption.org")
     reasons = {
         name: report["reason"] for name, report in root.call("GET", "/update/reports").items() if report["reason"]
@@ -572,7 +591,7 @@ def test_nobody_waits_for_the_report_of_a_worker_that_the_update_adds(tmp_path: 
     plane.path(paths.CONTENT_USERS).write_text(
         json.dumps({"pools": {}, "servers": {}, "nodes": ["system:node:worker-2"]})
     )
-    bundle, _ = read(file.read_bytes(), file.with_name("signing.pub"))
+    bundle, _ = read(file.read_bytes(), file.parent)
     rollout = Rollout(bundle.digest, 7, 1.0, 10, 60)
     root = client(plane)
     with serving(plane):

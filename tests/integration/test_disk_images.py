@@ -13,6 +13,7 @@ import pytest
 
 from nodebake.builder.sources.records import read_fetched
 from nodebake.protocol import disk_layout, os_image
+from nodebake.protocol.media import CLOUD_INIT_DOCUMENTS
 from tests.conftest import copy_project
 from tests.support.cluster_files import SMALL, merged
 from tests.support.doit_runs import BuildHost, add_cluster, edited, sha256, tasks_in
@@ -53,7 +54,7 @@ def test_the_esp_is_that_of_an_installed_machine(small: BuildHost, raw: Path, tm
     run("dd", f"if={raw}", f"of={partition}", "bs=1M", "skip=1", f"count={esp['size'] * 512 // MIB}", "conv=sparse")
     run("fsck.vfat", "-n", partition)
     run("mcopy", "-s", "-i", partition, "::*", tmp_path)
-    [marker] = re.findall("marker=(.+)", run("bsdtar", "-xOf", seed_of(small), "valid-for").decode())
+    [marker] = re.findall("marker=(.+)", run("bsdtar", "-xOf", seed_of(small), "nodebake.grubenv").decode())
     assert (tmp_path / marker).exists()
     assert esp["name"] == disk_layout.esp_name(marker)
     assert b"\ngood=a\n" in (tmp_path / os_image.ENVIRONMENT).read_bytes()
@@ -72,7 +73,7 @@ def test_the_root_partition_has_the_files_of_the_seed(small: BuildHost, raw: Pat
     run("e2fsck", "-fn", root)
     for path in (
         disk_layout.TARBALL,
-        *(f"var/lib/cloud/seed/nocloud/{name}" for name in disk_layout.CLOUD_INIT_DOCUMENTS),
+        *(f"var/lib/cloud/seed/nocloud/{name}" for name in CLOUD_INIT_DOCUMENTS),
     ):
         assert run("debugfs", "-R", f"cat {path}", root) == run("bsdtar", "-xOf", seed_of(small), Path(path).name)
     listing = run("debugfs", "-R", f"ls -p {Path(disk_layout.TARBALL).parent}", root).decode()

@@ -8,6 +8,7 @@ import re
 import shutil
 import sqlite3
 import subprocess
+import uuid
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,6 +17,7 @@ import pytest
 from nodebake.builder.credentials.profiles import PROFILES
 from nodebake.builder.sources.components import load_components
 from tests.conftest import Project, copy_project
+from tests.support.artifacts import layer_files, payload_of
 from tests.support.cluster_files import SMALL, merged
 from tests.support.doit_runs import (
     KINDS,
@@ -343,7 +345,7 @@ def test_a_copied_cluster_file_touches_nothing_of_the_first_cluster(small: Build
     before = small.times()
     for words in (["clean"], ["clean", "node"], ["lab:down"], []):
         output = small.project.doit(*words, f"cluster={copy}", fails=True).stdout
-        assert f"{copy}:1:7: " in output and "belongs to another cluster named small" in output
+        assert f"{copy}:2:7: " in output and "belongs to another cluster named small" in output
         assert f"store is {small.store}" in output and tasks_in(output) == set()
     assert small.times() == before
     assert not list(copy.with_name("copy.yaml.secrets").rglob("*.key"))
@@ -518,19 +520,33 @@ def test_a_changed_record_is_replaced_and_not_used(small: BuildHost, name: str) 
 
 def test_a_changed_payload_is_not_used_for_machines(editing: BuildHost) -> None:
     record = editing.build / "payloads/worker-amd64.json"
-    tarball = editing.build / "payloads/worker-amd64.img"
+    # No other test has a layer with this file.
+    (editing.project.root / "overlays/load-balancer/etc/motd").write_text(str(uuid.uuid4()))
+    editing.doit("node")
     text = record.read_text()
-    data = tarball.read_bytes()
     record.write_text(text.replace('"release": "', '"release": "0')[: len(text)])
     assert tasks_in(editing.doit("node")) == {"payload:worker-amd64"}
-    assert record.read_text() == text and tarball.read_bytes() == data
-    damaged = bytearray(data)
-    damaged[len(data) // 2] ^= 1
-    tarball.unlink()  # it may be a hard link
-    tarball.write_bytes(damaged)
+    assert record.read_text() == text
+    layer = layer_files(editing.build, "worker")["role"]
+    layer.write_bytes(layer.read_bytes()[::-1])
     (editing.build / "nodes/worker-2.tar").unlink()
-    output = editing.doit("node:worker-2", fails=True)
-    assert "worker-amd64.img: cannot use this file: it is missing or has changed since the last build" in output
+    assert "its copy in the cache is missing or damaged" in editing.doit("node:worker-2", fails=True)
+    editing.doit("node:worker-2")
+    assert record.read_text() == text and sha256(layer) == layer.name
+
+
+def test_clusters_share_their_payloads(small: BuildHost, baked: Project) -> None:
+    assert payload_of(small.build, "worker").payload == payload_of(baked.root / "build/ha", "worker").payload
+
+
+def test_a_payload_server_gets_exactly_the_current_blobs(editing: BuildHost) -> None:
+    editing.file.write_text(merged(SMALL, "media: {payloadServer: 'http://192.168.10.2'}"))
+    (editing.build / "payloads" / ("0" * 64)).write_text("a layer of an earlier build")
+    editing.doit("node:worker-1")
+    blobs = [blob for role in ("control-plane", "worker") for blob in payload_of(editing.build, role).blobs]
+    files = {path.name: sha256(path) for path in editing.build.glob("payloads/*") if not path.suffix}
+    assert files == {blob.part.digest: blob.part.digest for blob in blobs}
+    assert all(f"{name}  payloads/{name}\n" in (editing.build / "SHA256SUMS").read_text() for name in files)
 
 
 # ---- a newer Nodebake ----------------------------------------------------------------------------------------------

@@ -12,13 +12,15 @@ import struct
 import subprocess
 import termios
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
 
+from nodebake.builder.sources.cache import Cache
 from tests.conftest import Project, copy_project
+from tests.support.artifacts import layer_files
 from tests.support.doit_runs import (
     BuildHost,
     add_cluster,
@@ -51,8 +53,26 @@ pytestmark = pytest.mark.built
 
 
 @pytest.fixture(scope="module")
-def project(warm_cache: None, module_path: Path) -> Project:
-    return copy_project(module_path)
+def project(warm_cache: None, module_path: Path) -> Iterator[Project]:
+    """A project whose cache has its own temporary files, and can forget layers without disturbing other tests."""
+    project = copy_project(module_path)
+    downloads = project.root / "build/downloads"
+    shared = Cache(downloads.resolve())
+    downloads.unlink()
+    downloads.mkdir()
+    with shared.temporary_folder() as temporary:
+        for path in shared.root.iterdir():
+            if path.name == "derived":
+                shutil.copytree(path, downloads / path.name, ignore=shutil.ignore_patterns(".*"))
+            else:
+                (downloads / path.name).symlink_to(temporary if path.name == "temp" else path)
+        yield project
+
+
+def notes_of_layer(apart: BuildHost) -> list[str]:
+    """Return the files without which the load balancer's largest layer is packed again."""
+    digest = layer_files(apart.build, "load-balancer")["debian"].name
+    return [str(path) for path in apart.build.glob("../downloads/derived/*") if digest in path.read_text()]
 
 
 @pytest.fixture(scope="module")
@@ -122,8 +142,8 @@ def interrupt(build_host: BuildHost, pattern: str, deleted: list[str], number: s
 # The temporary file to wait for, the artifacts to delete first, and the tasks that are left after the interruption.
 MOMENTS = {
     "payload": (
-        "payloads/.load-balancer-amd64.img.*",
-        ["payloads/load-balancer-amd64.img", "payloads/load-balancer-amd64.json", "nodes/balancer-1.tar"],
+        "../downloads/temp/*/.debian.img.*",
+        ["payloads/load-balancer-amd64.json", "nodes/balancer-1.tar"],
         {"payload:load-balancer-amd64", "node:balancer-1"},
     ),
     "node": ("nodes/.balancer-1.tar.*", ["nodes/balancer-1.tar", "seeds/balancer-1.iso"], {"node:balancer-1"}),
@@ -145,6 +165,8 @@ MOMENTS = {
 )
 def test_the_next_run_continues_after_an_interruption(apart: BuildHost, moment: str, number: signal.Signals) -> None:
     partial_file, deleted, expected_tasks = MOMENTS[moment]
+    if moment == "payload":
+        deleted = [*deleted, *notes_of_layer(apart)]
     before = apart.digests()
     code, output = interrupt(apart, partial_file, deleted, number)
     assert code == (-9 if number == signal.SIGKILL else 130), output
@@ -256,14 +278,17 @@ COLOUR = re.compile(r"\x1b\[(?:\d+;)*(?:3[0-7]|9[0-7]|38;[\d;]+)m")
 
 
 def test_a_terminal_shows_a_progress_bar(apart: BuildHost) -> None:
-    payload = apart.build / "payloads/load-balancer-amd64.img"
-    payload.unlink()
+    def forget_layer() -> None:
+        for name in [*notes_of_layer(apart), "payloads/load-balancer-amd64.json"]:
+            (apart.build / name).unlink()
+
+    forget_layer()
     output = on_a_terminal(apart)
-    assert len(set(re.findall(r"pack the payload apart/load-balancer-amd64.*?([\d.]+ MB) of [\d.]+ MB", output))) > 1, (
+    assert len(set(re.findall(r"pack the layer debian.*?([\d.]+ MB) of [\d.]+ MB", output))) > 1, (
         "the progress does not change"
     )
     assert COLOUR.search(output)
-    payload.unlink()
+    forget_layer()
     assert not COLOUR.search(on_a_terminal(apart, NO_COLOR="1"))
 
 
@@ -289,7 +314,7 @@ def test_changed_links_and_execute_bits_in_overlays_rebuild_payloads(apart: Buil
         link.write_text("/run/missing-on-the-build-host\n")
         assert tasks_in(apart.doit("payload:load-balancer-amd64")) == {"payload:load-balancer-amd64"}
         listing = subprocess.run(
-            [*unsquashfs, "-lls", apart.build / "payloads/load-balancer-amd64.img"], capture_output=True, text=True
+            [*unsquashfs, "-lls", layer_files(apart.build, "load-balancer")["role"]], capture_output=True, text=True
         ).stdout
     assert re.search(r"-rwxr-xr-x .* squashfs-root/files/usr/local/bin/example$", listing, re.MULTILINE), listing
     assert "etc/nodebake/zones -> /run/missing-on-the-build-host" in listing

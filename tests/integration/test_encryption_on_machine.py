@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from nodebake.agent.etcd.client import Credentials, Etcd
+from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import Api, ApiError
 from nodebake.agent.kube.client_certificates import Authority, Identity
 from nodebake.agent.update import key_rotation
@@ -59,7 +60,9 @@ def test_the_encryption_key_can_be_replaced_without_losing_secrets(binaries: Pat
             api.call("POST", SECRETS, {"metadata": {"name": "kept"}, "immutable": True, "data": {"word": "dGV4dA=="}})
             assert key_in_etcd(machine).startswith(b"baked-1-"), "other API servers may not have the new key yet"
         with serving(machine, use) as api:
-            assert list(key_rotation.update_objects(api, use.keys)) == ["encrypting Secrets with the new key: 1 to go"]
+            assert list(key_rotation.update_objects(System(machine.root), api, use.keys)) == [
+                "encrypting Secrets with the new key: 1 to go"
+            ]
             assert key_in_etcd(machine).startswith(b"baked-2-")
         with serving(machine, trust) as api:  # like an API server that has not switched yet, or has gone back
             assert api.call("GET", f"{SECRETS}/kept")["data"] == {"word": "dGV4dA=="}

@@ -12,8 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from nodebake.agent.host.system import System
+from nodebake.agent.install import blobs
 from nodebake.agent.install.fetch import FetchExitCode
 from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.manifest import Part
 from tests.support import servers
 from tests.support.servers import Server, body, status
 
@@ -23,7 +26,7 @@ MISSING = 66
 FULL = 73
 DATA = bytes(range(256)) * 20_000  # 5 MB
 SHA256 = hashlib.sha256(DATA).hexdigest()
-PATH = "/worker-amd64.img"
+PATH = f"/{SHA256}"
 HALF = len(DATA) // 2
 
 
@@ -45,7 +48,7 @@ class Client:
             text = text.replace(old, new)
         program = self.file.with_name("fetch.py")
         program.write_text(text)
-        arguments = [url or self.server.url + PATH, sha256, str(size), str(after), str(self.file)]
+        arguments = [url or self.server.url, sha256, str(size), str(after), str(self.file)]
         return subprocess.run([sys.executable, "-I", program, *arguments], capture_output=True, text=True, timeout=60)
 
     @property
@@ -153,10 +156,25 @@ def test_http_errors_are_reported(client: Client, code: int, requests: int, mess
 
 def test_an_unreachable_server_is_reported(client: Client) -> None:
     with servers.serving() as stopped:
-        url = stopped.url + PATH
+        url = stopped.url
     result = client.fetch(url=url)
     assert result.returncode == MISSING and "Connection refused" in result.stdout
     assert result.stderr.count("trying again") == 2
+
+
+def test_a_failing_server_delays_only_the_first_blob(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("nodebake.agent.install.fetch.MAX_PAUSE_S", 0)
+    system = System(tmp_path)
+    parts = []
+    with servers.serving() as failing, servers.serving() as working:
+        for number in range(16):
+            content = bytes([number])
+            digest = hashlib.sha256(content).hexdigest()
+            parts.append(Part(f"images/{digest}", digest, len(content)))
+            failing.answers[f"/{digest}"] = [status(503)]
+            working.answers[f"/{digest}"] = [body(content)]
+        blobs.download(system, parts, [failing.url, working.url], "/store")
+    assert len(working.requests) == len(parts) and len(failing.requests) <= 1
 
 
 def test_a_partial_file_is_kept_for_the_next_run(client: Client) -> None:

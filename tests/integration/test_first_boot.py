@@ -1,7 +1,9 @@
-"""Test how the first-boot program checks artifacts: a real shell runs its command `verify` on real tarballs."""
+"""Test how the first-boot program verifies artifacts. A real shell runs it, with all paths below a temporary folder."""
 
 from __future__ import annotations
 
+import io
+import re
 import shutil
 import subprocess
 import tarfile
@@ -11,10 +13,16 @@ from typing import NamedTuple
 
 import pytest
 
+from nodebake.builder.artifacts import node
+from nodebake.builder.artifacts.payload import BuiltPayload
 from nodebake.builder.artifacts.seed import FIRST_BOOT
 from nodebake.builder.credentials import store
-from nodebake.builder.formats import signed_tarball
+from nodebake.builder.formats import archive
 from nodebake.builder.render import overlays
+from nodebake.protocol import manifest, paths
+from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.manifest import ManifestKind, fingerprint_of
+from nodebake.protocol.payload import mount_point
 from tests.support import artifacts, samples
 
 PROGRAM = overlays.OVERLAYS / "common" / FIRST_BOOT
@@ -22,12 +30,20 @@ DAMAGED = 65
 MISSING = 66
 FORGED = 67
 USAGE = 64
+STAND_INS = """
+id() { echo 0; }
+uname() { echo x86_64; }
+tar() { command tar "$@" --no-same-owner; }
+mountpoint() { false; }
+mount() { echo "mount $*"; }
+umount() { true; }
+"""
 
 
 class Tarballs(NamedTuple):
     """The payload of worker-1, its node tarballs with and without this payload, and the secrets that signed them."""
 
-    payload: Path
+    payload: BuiltPayload
     full: Path
     thin: Path
     secrets: store.Secrets
@@ -40,8 +56,8 @@ def tarballs(tmp_path_factory: pytest.TempPathFactory) -> Tarballs:
     secrets = artifacts.secrets(folder, cluster)
     parts = artifacts.Parts(folder / "cache")
     payload, full = artifacts.bake(folder, cluster, cluster.workers[0], parts, secrets)
-    thin_node = cluster.workers[0]._replace(media="thin")
-    _, thin = artifacts.bake(folder / "thin", cluster, thin_node, parts, secrets)
+    thin = folder / "thin.tar"
+    thin.write_bytes(node.read(full, secrets).thin())
     return Tarballs(payload, full, thin, secrets)
 
 
@@ -51,76 +67,74 @@ def stranger(tmp_path_factory: pytest.TempPathFactory) -> store.Secrets:
     return artifacts.secrets(tmp_path_factory.mktemp("stranger"), samples.ha())
 
 
-def run(*arguments: object, shell: str = "sh") -> subprocess.CompletedProcess[str]:
-    command = [shell, str(PROGRAM), *map(str, arguments)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=60)
+def run(folder: Path, *arguments: object, shell: str = "sh") -> subprocess.CompletedProcess[str]:
+    """Run the program. It only prints the commands that mount layers and start the agent."""
+    text = re.sub(r"(?<=[= ])/(?=run/|var/|etc/|dev/disk)", f"{folder}/", PROGRAM.read_text())
+    text = text.replace("set -eu\n", f"set -eu\n{STAND_INS}").replace("$(field entry)", "echo $(field entry)")
+    (folder / "program").write_text(text)
+    return subprocess.run([shell, folder / "program", *map(str, arguments)], capture_output=True, text=True, timeout=60)
 
 
-@pytest.mark.parametrize("shell", ["sh", "dash", "bash"])
-def test_an_intact_tarball_is_accepted(
-    tarballs: Tarballs, tmp_path: Path, shell: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("TMPDIR", str(tmp_path))
-    fingerprint = store.fingerprint_of(tarballs.secrets.signing.public_pem)
-    for tarball in (tarballs.full, tarballs.thin):
-        done = run("verify", "--fingerprint", fingerprint, tarball, shell=shell)
-        assert (done.returncode, done.stderr) == (0, ""), done.stderr
-        assert f"signed with the key {fingerprint}" in done.stdout and f"{tarball} is intact" in done.stdout
-        assert ("does not contain the payload, which was not checked" in done.stdout) == (tarball == tarballs.thin)
-    assert not list(tmp_path.iterdir()), "checking must leave nothing behind"
+def check(folder: Path, tarball: bytes, *options: str, shell: str = "sh") -> subprocess.CompletedProcess[str]:
+    (folder / "node.tar").write_bytes(tarball)
+    shutil.rmtree(folder / "run", ignore_errors=True)
+    return run(folder, "check", "--media", folder, *options, shell=shell)
 
 
-def test_a_folder_is_checked_like_an_iso(tarballs: Tarballs, tmp_path: Path) -> None:
-    shutil.copy(tarballs.full, tmp_path / "node.tar")
-    assert run("verify", tmp_path).returncode == 0
+def signed_again(
+    tarballs: Tarballs, key: bytes, signer: store.Secrets, kind: ManifestKind = ManifestKind.MACHINE
+) -> bytes:
+    """Return the full node tarball with a new envelope."""
+    old = node.read(tarballs.full, tarballs.secrets)
+    signed = old.manifest._replace(kind=kind).signed(key, partial(store.sign, signer))
+    out = io.BytesIO()
+    blobs = [archive.Blob(blob.part, artifacts.content_of(blob)) for blob in tarballs.payload.blobs]
+    archive.write(out, signed, [old.packed.blob, *blobs])
+    return out.getvalue()
+
+
+@pytest.mark.parametrize("shell", ["dash", "bash"])
+def test_an_intact_tarball_is_accepted(tarballs: Tarballs, tmp_path: Path, shell: str) -> None:
+    fingerprint = fingerprint_of(tarballs.secrets.signing.public_pem)
+    done = check(tmp_path, tarballs.full.read_bytes(), "--fingerprint", fingerprint, shell=shell)
+    assert (done.returncode, done.stderr) == (0, ""), done.stderr
+    payload = tarballs.payload.payload
+    for layer in payload.layers[:2]:
+        assert f"{tmp_path}{paths.MEMORY_BLOBS}/{layer.digest} {tmp_path}{mount_point(layer)}\n" in done.stdout
+    assert done.stdout.endswith(f"{payload.entry} install --check --reason apply {tmp_path}/run/nodebake/stage\n")
+    assert not (tmp_path / "run/nodebake/stage").exists() and not (tmp_path / "var").exists()
 
 
 def test_only_the_payload_of_the_same_build_belongs_to_a_thin_tarball(tarballs: Tarballs, tmp_path: Path) -> None:
-    done = run("verify", tarballs.thin, tarballs.payload)
-    assert done.returncode == 0 and "not checked" not in done.stdout, done.stderr
-    cluster = samples.ha(network_policy=True)  # one more program
-    other = artifacts.fake_payload(tmp_path, cluster, cluster.workers[0], artifacts.Parts(tmp_path / "cache"))
-    done = run("verify", tarballs.thin, other.path)
-    assert done.returncode == DAMAGED and "or not the payload of" in done.stderr, done.stderr
+    data = tarballs.full.read_bytes()
+    (tmp_path / "payloads.tar").write_bytes(data)
+    assert check(tmp_path, tarballs.thin.read_bytes()).returncode == 0
+    debian, agent = tarballs.payload.blobs[:2]
+    (tmp_path / "payloads.tar").write_bytes(data.replace(artifacts.content_of(agent), artifacts.content_of(debian)))
+    done = check(tmp_path, tarballs.thin.read_bytes())
+    assert done.returncode == MISSING and f"cannot find {agent.part.name}" in done.stderr, done.stderr
 
 
-SIGNATURE_PARTS = (b"Nodebake seal", b"payload ", b"node ", b"BEGIN PUBLIC", b"\nMFkw", b"END PUBLIC", b"\nsignature ")
+PLACES = (b"hsqs", b"\x1f\x8b\x08", b"# nodebake", b"# entry ", b"# size ", b"# key ", b"# signature ")
 
 
-@pytest.mark.parametrize("part", [b"hsqs", b"\x1f\x8b\x08", *SIGNATURE_PARTS], ids=repr)
-def test_a_changed_byte_is_found(tarballs: Tarballs, tmp_path: Path, part: bytes) -> None:
-    """The byte is in the payload, in the node files, or in any part of the signature block."""
+@pytest.mark.parametrize("text", PLACES, ids=repr)
+def test_a_changed_byte_is_found(tarballs: Tarballs, tmp_path: Path, text: bytes) -> None:
+    """The byte is in the first layer, in the node files, or in any part of the manifest."""
     data = bytearray(tarballs.full.read_bytes())
-    start = data.rindex(part) if part in SIGNATURE_PARTS else data.index(part)
-    for place in (start + 1, start + len(part) + 6):
+    start = data.index(text)
+    for place in (start + 1, start + len(text) + 6):
         changed = data.copy()
         changed[place] ^= 1
-        (tmp_path / "node.tar").write_bytes(changed)
-        done = run("verify", tmp_path)
+        done = check(tmp_path, bytes(changed))
         assert done.returncode in (DAMAGED, FORGED) and "\n  -> " in done.stderr, (place, done.stdout, done.stderr)
-        assert "is intact" not in done.stdout
-
-
-def signed_again(tarball: Path, folder: Path, key: bytes, signer: store.Secrets) -> Path:
-    """Copy a full node tarball with a new signature block."""
-    old = signed_tarball.read_signature_block(tarball)
-    assert old is not None
-    with tarfile.open(tarball) as tar:
-        node_files = tar.extractfile(signed_tarball.NODE)
-        payload = tar.extractfile(signed_tarball.PAYLOAD)
-        assert node_files is not None and payload is not None
-        text = signed_tarball.signature_block(old.payload, old.node, key, partial(store.sign, signer))
-        (folder / "payload.img").write_bytes(payload.read())
-        target = folder / "signed-again.tar"
-        signed_tarball.write(text, node_files.read(), target, mtime=artifacts.MTIME, payload=folder / "payload.img")
-    return target
+        assert "squashfs" not in done.stdout
 
 
 def test_a_forged_signature_is_refused(tarballs: Tarballs, stranger: store.Secrets, tmp_path: Path) -> None:
-    """The signature block names the cluster's key, but another key signed it."""
-    forged = signed_again(tarballs.full, tmp_path, tarballs.secrets.signing.public_pem, stranger)
-    done = run("verify", forged)
-    assert done.returncode == FORGED and f"the signature of {forged} is not valid" in done.stderr, done.stderr
+    """The manifest names the cluster's key, but another key signed it."""
+    done = check(tmp_path, signed_again(tarballs, tarballs.secrets.signing.public_pem, stranger))
+    assert done.returncode == FORGED and "node.tar is not valid" in done.stderr, done.stderr
 
 
 def test_another_key_is_refused_if_the_fingerprint_is_known(
@@ -128,44 +142,47 @@ def test_another_key_is_refused_if_the_fingerprint_is_known(
 ) -> None:
     """Without a fingerprint, this computer has nothing to compare the key with, and only prints it."""
     key = stranger.signing.public_pem
-    copied = signed_again(tarballs.full, tmp_path, key, stranger)
-    done = run("verify", copied)
-    assert done.returncode == 0 and f"signed with the key {store.fingerprint_of(key)}" in done.stdout, done.stderr
-    done = run("verify", "--fingerprint", store.fingerprint_of(tarballs.secrets.signing.public_pem), copied)
-    assert done.returncode == FORGED and f"signed with the key {store.fingerprint_of(key)}, not" in done.stderr
+    copied = signed_again(tarballs, key, stranger)
+    done = check(tmp_path, copied)
+    assert done.returncode == 0 and f"signed with the key {fingerprint_of(key)}" in done.stdout, done.stderr
+    done = check(tmp_path, copied, "--fingerprint", fingerprint_of(tarballs.secrets.signing.public_pem))
+    assert done.returncode == FORGED and f"signed with the key {fingerprint_of(key)}, not" in done.stderr
 
 
-def test_a_truncated_or_extended_tarball_is_refused(tarballs: Tarballs, tmp_path: Path) -> None:
+def test_a_newer_format_names_the_version_that_it_needs(
+    tarballs: Tarballs, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old = node.read(tarballs.full, tarballs.secrets)
+    monkeypatch.setattr(manifest, "FORMAT", 2)
+    monkeypatch.setattr(manifest, "FORMAT_SINCE", "7.1.0")
+    out = io.BytesIO()
+    archive.write(out, store.sign_manifest(tarballs.secrets, old.manifest), [])
+    done = check(tmp_path, out.getvalue())
+    assert done.returncode == ExitCode.UNKNOWN_FORMAT and "needs Nodebake 7.1.0" in done.stderr, done.stderr
+
+
+def test_a_manifest_of_another_kind_is_refused(tarballs: Tarballs, tmp_path: Path) -> None:
+    secrets = tarballs.secrets
+    done = check(tmp_path, signed_again(tarballs, secrets.signing.public_pem, secrets, ManifestKind.UPDATE))
+    assert done.returncode == DAMAGED and "its kind is update, not machine" in done.stderr
+
+
+def test_a_truncated_tarball_is_refused(tarballs: Tarballs, tmp_path: Path) -> None:
     data = tarballs.full.read_bytes()
-    for changed in (data[:-100], data[:-1024], data[: len(data) // 2], data[512:], data[1:], data + bytes(512)):
-        (tmp_path / "node.tar").write_bytes(changed)
-        assert run("verify", tmp_path).returncode == DAMAGED
+    for changed in (data[: data.index(b"hsqs") + 9], data[:5000], data[:600], data[512:], data[1:]):
+        assert check(tmp_path, changed).returncode == DAMAGED
 
 
-def test_other_files_are_refused(tarballs: Tarballs, tmp_path: Path) -> None:
+def test_other_files_are_refused(tmp_path: Path) -> None:
+    assert run(tmp_path, "check", "--media", tmp_path).returncode == MISSING
     with tarfile.open(tmp_path / "other.tar", "w") as tar:
         tar.add(PROGRAM)
-    (tmp_path / "empty").write_bytes(b"")
-    for file in (tmp_path / "other.tar", tmp_path / "empty", tarballs.payload):
-        done = run("verify", file)
+    for content in ((tmp_path / "other.tar").read_bytes(), b"", b"hsqs" * 500):
+        done = check(tmp_path, content)
         assert done.returncode == DAMAGED and "not a Nodebake tarball" in done.stderr
-    assert run("verify", tmp_path / "missing.tar").returncode == MISSING
-    assert run("verify", tmp_path).returncode == MISSING, "the folder has no node.tar"
 
 
-@pytest.mark.parametrize(
-    "arguments",
-    [
-        "",
-        "help",
-        "verify",
-        "verify --unknown x",
-        "verify a b c",
-        "verify --fingerprint",
-        "install x",
-        "install --media",
-    ],
-)
-def test_wrong_usage_is_reported(arguments: str) -> None:
-    done = run(*arguments.split())
-    assert done.returncode == USAGE and "first-boot verify" in done.stderr
+@pytest.mark.parametrize("arguments", ["", "help", "check", "install --unknown x", "install x", "install --media"])
+def test_wrong_usage_is_reported(tmp_path: Path, arguments: str) -> None:
+    done = run(tmp_path, *arguments.split())
+    assert done.returncode == USAGE and "first-boot check" in done.stderr

@@ -17,7 +17,7 @@ from nodebake.agent.controller.bootstrap_tokens import SECRETS
 from nodebake.agent.kube.client import Api, ApiError
 from nodebake.agent.kube.client_certificates import Identity
 from nodebake.builder.artifacts import node as nodes
-from nodebake.builder.artifacts.payload import BuiltPayload
+from nodebake.builder.artifacts.payload import NOT_BUILT
 from nodebake.builder.artifacts.update import Update
 from nodebake.builder.credentials import store
 from nodebake.builder.credentials.profiles import admin_owner
@@ -26,14 +26,13 @@ from nodebake.builder.render import overlays
 from nodebake.protocol import facts, paths
 from nodebake.protocol.descent import Head
 from nodebake.protocol.facts import REVOKED, Topic
-from tests.support import samples
+from tests.support import artifacts, samples
 from tests.support.content import serving
 from tests.support.generations import ADOPTION, FIRST, FORK, NEWEST
 from tests.support.layout import IMAGES, Layout, on_loopback
 from tests.support.plane import RECORD, Stand, begun, eventually
 
 pytestmark = pytest.mark.needs("age")
-PAYLOAD = BuiltPayload(Path("payload.img"), 1, "5" * 64, "0123456789abcdef")
 STATE_FILES = (paths.GENERATION, paths.FACTS, paths.VERSIONS, paths.KEY_STATE, paths.SIGNING_PUBLIC_KEY)
 PRELUDE = """
 import sys
@@ -51,8 +50,8 @@ for name in "preflight removal_plan plan progress _distribute _wait_until_prepar
     setattr(command, name, Mock())
 command.preflight.check_cluster.return_value = command.preflight.reboot_warnings.return_value = []
 command.plan.describe.return_value = command.removal_plan.create().lines = []
-command._begin_rollout = lambda config_map, content, offer, *arguments: offer
-command.start(Path({file!r}), None, command.Options({dry_run}, True, 10, 60, 0))
+command._begin_rollout = lambda system, config_map, content, offer, *arguments: offer
+command.start(System(), Path({file!r}), None, command.Options({dry_run}, True, 10, 60, 0))
 """
 
 
@@ -64,11 +63,11 @@ class Build:
     secrets: store.Secrets
 
     def files(self, machine: Layout) -> list[File]:
-        return nodes.node_files(
+        return artifacts.all_node_files(
             machine.cluster,
             machine.node,
             self.secrets,
-            PAYLOAD,
+            NOT_BUILT,
             image=IMAGES,
             lineage=self.head.lineage,
             facts=self.head.facts,
@@ -83,16 +82,14 @@ class Build:
 
     def update(self, machine: Layout, answer: str = "", *, dry_run: bool = False) -> str:
         """Run `nodebake update --yes` with a signed bundle, and return the output."""
-        tarball = machine.path("node.tar")
         files = [
             File(str(machine.path(file.path)), data=file.data)
             for file in self.files(machine)
             if file.path in STATE_FILES
         ]
-        nodes.write(nodes.pack(files, mtime=0), tarball, self.secrets, mtime=0, payload=PAYLOAD, full=False)
         bundle = Update(machine.cluster, self.secrets, self.head.lineage, {})
-        bundle.add(machine.node, tarball, PAYLOAD)
-        bundle.write(machine.path("update.tar"), mtime=0, omitted=[PAYLOAD.sha256])
+        bundle.add(machine.node, nodes.pack(files, mtime=0), NOT_BUILT)
+        bundle.write(machine.path("update.tar"))
         return run(machine, UPDATE.format(file=str(machine.path("update.tar")), dry_run=dry_run), answer)
 
 

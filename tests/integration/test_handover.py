@@ -25,8 +25,9 @@ from nodebake.builder.util import atomic
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
+from nodebake.protocol import manifest
 from tests.conftest import copy_project
-from tests.support import artifacts, doit_runs, runbook, samples
+from tests.support import artifacts, doit_runs, manifests, runbook, samples
 from tests.support.cluster_files import SMALL
 from tests.support.doit_runs import artifacts_of, tasks_in
 
@@ -36,7 +37,8 @@ SEED = "seeds/worker-1.iso"
 SBOM = "os/amd64.cdx.json"
 SIGN = (
     "openssl ecparam -genkey -name prime256v1 -out ../key;"
-    "openssl dgst -sha256 -sign ../key -out SHA256SUMS.sig SHA256SUMS"
+    "sed -i '$d' SHA256SUMS;"
+    'echo "# signature $(openssl dgst -sha256 -sign ../key SHA256SUMS | base64 -w0)" >>SHA256SUMS'
 )
 
 
@@ -60,13 +62,13 @@ def failing_step(folder: Path, fingerprint: str) -> runbook.Step | None:
 
 
 def listed(folder: Path) -> set[str]:
-    return set((folder / "SHA256SUMS").read_text().split()[1::2])
+    return {part.name for part in manifest.parse((folder / "SHA256SUMS").read_bytes()).parts}
 
 
 def finish_with(build: Build, *names: str) -> set[str]:
     """End a build that has written these files, and return what it lists."""
     receipt = handover.receipt(build, [build.paths.folder / name for name in names])
-    handover.write(build, handover.digests_in([receipt]))
+    handover.write(build, handover.parts_in([receipt]))
     return listed(build.paths.folder)
 
 
@@ -90,7 +92,7 @@ def build(tmp_path: Path) -> Build:
 def test_the_page_copies_no_kubeconfig_and_no_leftover(build: Build, tmp_path: Path) -> None:
     copy = hand_over(build.paths.folder, tmp_path / "copy")
     names = {str(path.relative_to(copy)) for path in copy.rglob("*") if path.is_file()}
-    assert names == {SEED, SBOM, "trust.tar.gz", "known_hosts", "SHA256SUMS", "SHA256SUMS.sig", "signing.pub"}
+    assert names == {SEED, SBOM, "trust.tar.gz", "known_hosts", "SHA256SUMS", "signing.pub"}
     assert failing_step(copy, build.secrets.cluster_id) is None
     assert failing_step(build.paths.folder, build.secrets.cluster_id) == ADDED
     some_files = FILES.commands.replace("--quiet", "--ignore-missing")
@@ -103,9 +105,12 @@ def test_no_plain_tarball_travels_with_an_encrypted_iso(build: Build) -> None:
 
 
 def test_the_reviewer_finds_each_manipulation(build: Build, tmp_path: Path) -> None:
+    (tmp_path / "other-kind").write_bytes(manifests.signed(manifest.ManifestKind.SEED, [], build.secrets))
     manipulations = {
         f"{SIGN}; openssl pkey -in ../key -pubout -out signing.pub": KEY,
         SIGN: LIST,
+        "sed -i '$s/$/smuggled/' SHA256SUMS": LIST,
+        "cp ../other-kind SHA256SUMS": LIST,
         "touch more; sha256sum more >>SHA256SUMS": LIST,
         "rm known_hosts; sed -i /known_hosts/d SHA256SUMS": LIST,
         f"echo >>{SEED}": FILES,
@@ -187,7 +192,7 @@ def test_verify_checks_files_that_contain_no_signature(build: Build, tmp_path: P
         assert ", intact" in verifier.verify(path)
         content = path.read_bytes()
         path.write_bytes(content + b"\n")
-        with pytest.raises(BakeError, match="changed"):
+        with pytest.raises(BakeError, match=r"changed|damaged"):
             verifier.verify(path)
         path.write_bytes(content)
     earlier = hand_over(paths.folder, tmp_path / "earlier")
@@ -195,7 +200,7 @@ def test_verify_checks_files_that_contain_no_signature(build: Build, tmp_path: P
     finish_with(build, SBOM)
     assert verifier.verify(earlier / SBOM) == f"{SBOM} of the cluster ha, intact"
     bash(f"{SIGN}; openssl pkey -in ../key -pubout -out signing.pub", earlier).check_returncode()
-    with pytest.raises(BakeError, match="changed"):
+    with pytest.raises(BakeError, match=r"changed|damaged"):
         verifier.verify(earlier / SBOM)
 
 
@@ -225,7 +230,7 @@ def test_the_reviewer_accepts_a_real_build(complete: doit_runs.BuildHost, tmp_pa
     assert failing_step(hand_over(complete.build, tmp_path / "copy"), fingerprint) is None
     files = {str(path.relative_to(complete.build)) for path in complete.build.rglob("[!.]*") if path.is_file()}
     records = {name for name in files if name.endswith(".json") and not name.endswith(".cdx.json")}
-    assert files - listed(complete.build) == {*records, "admin.conf", "SHA256SUMS", "SHA256SUMS.sig", "signing.pub"}
+    assert files - listed(complete.build) == {*records, "admin.conf", "SHA256SUMS", "signing.pub"}
 
 
 @pytest.mark.built

@@ -25,8 +25,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nodebake.builder.artifacts import tarball
-from nodebake.builder.formats import iso, signed_tarball
+from nodebake.builder.credentials import pki
+from nodebake.builder.formats import iso
+from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import ManifestFile
 from nodebake.builder.model.files import Fetched, Origin
 from nodebake.builder.model.kubernetes import minor_version
@@ -41,12 +42,14 @@ from nodebake.builder.sources.http_client import NotServed, Unreachable
 from nodebake.builder.sources.oci.pull import pull_image
 from nodebake.builder.sources.retries import RetryPolicy
 from nodebake.builder.sources.unpack import unpack
-from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError, reported_for
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
 from nodebake.protocol import untrusted
+from nodebake.protocol.manifest import Manifest, ManifestKind
+from nodebake.protocol.media import check_archive
 from nodebake.protocol.untrusted import InvalidArchive
-from tests.support import samples
+from tests.support import manifests, samples
 from tests.support.image_archives import docker, oci, tar_of
 from tests.support.servers import Request, Server, serving, status
 
@@ -205,17 +208,19 @@ def test_any_image_archive_is_accepted_or_rejected(data: bytes, work_dir: Path) 
 @few
 @given(data=tarballs(), key=st.sampled_from([KEY, b"AAAA", b"A", b"=", b"\n"]), signature=st.binary(max_size=80))
 def test_a_foreign_tarball_is_rejected(data: bytes, key: bytes, signature: bytes, work_dir: Path) -> None:
-    """The same data is checked without a signature block, and with a well-formed block whose signature is invalid."""
+    """The same data is checked without a manifest, and with a well-formed manifest whose signature is invalid."""
     key_here, other = (b"-----BEGIN PUBLIC KEY-----\n" + text + b"\n-----END PUBLIC KEY-----\n" for text in (KEY, key))
-    payload = signed_tarball.Payload(1, "0" * 64, "0" * 16)
-    node_files = signed_tarball.NodeFiles(1, "0" * 64, 1)
+    blob = Blob.of("node-files.tar.gz", data)
+    forged = Manifest(ManifestKind.MACHINE, "id", {}, [blob.part]).signed(other, lambda _: signature)
     path = work_dir / "node.tar"
-    for content in (
-        data,
-        data + signed_tarball.signature_block(payload, node_files, other, lambda _: signature) + bytes(1024),
-    ):
+
+    def check() -> None:
+        with reported_for(path, "copy it again"):
+            check_archive(path, ManifestKind.MACHINE, key_here, pki.is_valid_signature)
+
+    for content in (data, manifests.archive_of(forged, [blob])):
         path.write_bytes(content)
-        assert not accepts(lambda: tarball.check(path, path, key_here))
+        assert not accepts(check)
 
 
 DOCUMENTS = st.recursive(

@@ -23,7 +23,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from nodebake.builder.artifacts import node, seed
-from nodebake.builder.artifacts.payload import BuiltPayload
+from nodebake.builder.artifacts.payload import NOT_BUILT
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.clusterfile.fields import taint
 from nodebake.builder.credentials import certificates, store
@@ -41,7 +41,6 @@ from tests.support.artifacts import ADDON_IMAGES
 NOW = datetime(2026, 11, 23, 12, tzinfo=UTC)
 IMAGES = {"pause": "registry.k8s.io/pause:3.10.2", "coredns": "registry.k8s.io/coredns/coredns:v1.14.6"}
 IMAGES |= {name: f"nodebake.local/{name}:v1" for name in ADDON_IMAGES.split()}
-BUILT = BuiltPayload(Path("payload.img"), 1, "0" * 64, "0" * 16)
 Loc = tuple[str | int, ...]
 
 # Each text occurs only once, and in no other file of a machine.
@@ -448,11 +447,11 @@ def render(cluster: Cluster, secrets: store.Secrets) -> dict[str, File]:
         files = node.settings(cluster, role, arch, IMAGES)
         files_of[role] = [file for file in files if not file.path.startswith(NOT_COMPARED)]
     for number, machine in enumerate(cluster.nodes):
-        documents = seed.documents(cluster, machine, secrets.life(machine.name), sha256="0" * 64, sign=bytes)
-        fetch = distribution.fetch(cluster, machine, sha256="0" * 64, size=1)
+        documents = seed.documents(cluster, machine, secrets, sha256="0" * 64)
+        fetch = distribution.fetch(cluster, machine, size=1)
         files_of[str(number)] = [
             *node.own_files(
-                cluster, machine, secrets, BUILT, fetch=fetch, image=IMAGES, lineage=Lineage(Generation(7))
+                cluster, machine, secrets, NOT_BUILT, fetch=fetch, image=IMAGES, lineage=Lineage(Generation(7))
             ),
             *(File(name, data=data) for name, data in documents.items() if name in CLOUD_INIT_FILES),
         ]
@@ -461,7 +460,7 @@ def render(cluster: Cluster, secrets: store.Secrets) -> dict[str, File]:
         for name in cluster.admins
     ]
     for files in files_of.values():
-        targz._checked(file for file in files if file.path.startswith("/"))
+        targz.checked(file for file in files if file.path.startswith("/"))
     return {f"{owner} {file.path}": file for owner, files in files_of.items() for file in files}
 
 

@@ -1,4 +1,4 @@
-"""Test import-images, which keeps the payload's images in containerd's store, with a fake ctr and with containerd."""
+"""Test how the agent keeps the payload's images in containerd's store, with a fake ctr and with containerd."""
 
 from __future__ import annotations
 
@@ -12,18 +12,26 @@ import subprocess
 import tarfile
 import time
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
 
+from nodebake.agent.host import images
 from nodebake.agent.host.files import write_atomic
+from nodebake.agent.host.system import System
 from nodebake.builder.artifacts import served_images
 from nodebake.builder.model.cluster import Registry
 from nodebake.builder.model.files import Fetched, Image, Origin
 from nodebake.builder.render import overlays, registries
-from nodebake.protocol import paths
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.oci.archive import compress_layers
+from nodebake.builder.util.progress import Lines
+from nodebake.builder.util.statefile import StateFile
+from nodebake.protocol import image_catalog, paths
+from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.image_names import NAME, REF_NAME, containerd_name
 from tests.support import content as service
 from tests.support import samples
@@ -33,7 +41,6 @@ from tests.support.layout import Layout, on_loopback
 from tests.support.needs import require
 from tests.support.servers import serving, status
 
-PROGRAM = "usr/local/lib/nodebake/import-images"
 UNITS = overlays.OVERLAYS / "kubelet/etc/systemd/system"
 PINNED = "io.cri-containerd.pinned"
 
@@ -44,7 +51,7 @@ def image(
     names: list[str],
     *,
     docker: bool = False,
-    content: str = "",
+    content: str | bytes = "",
     annotation: str = NAME,
 ) -> Image:
     """Return a small valid image.
@@ -82,7 +89,8 @@ def image(
     sha256 = hashlib.sha256(data).hexdigest()
     (folder / sha256).write_bytes(data)
     fetched = Fetched(f"{name}.tar", folder / sha256, sha256, len(data), Origin(name, "1", "operator"))
-    return Image(name, names[0], fetched)
+    host = BuildHost(build=folder, progress=Lines(), choices=StateFile(folder / "choices.json"))
+    return Image(name, names[0], fetched, compressed=tuple(compress_layers(fetched, host)))
 
 
 def packed(files: Mapping[str, str | bytes]) -> bytes:
@@ -98,9 +106,10 @@ def packed(files: Mapping[str, str | bytes]) -> bytes:
 
 @dataclass
 class Machine:
-    """A directory with import-images and the files that it uses."""
+    """A directory with the files that the agent uses for images."""
 
     root: Path
+    log: pytest.LogCaptureFixture
 
     @property
     def current(self) -> Path:
@@ -111,39 +120,16 @@ class Machine:
         return self.root / "var/lib/containerd/nodebake-images"
 
     def bring(self, parts: Parts) -> None:
-        """Install a payload's images, and the list of images."""
-        cluster = samples.ha()
-        files = {file.path: file for file in parts.payload(cluster, cluster.workers[0])}
-        shutil.rmtree(self.current / "images", ignore_errors=True)
-        (self.current / "images").mkdir(parents=True)
-        for path, file in files.items():
-            if "/images/" in path and file.source is not None:
-                shutil.copy(file.source, self.current / "images" / Path(path).name)
-        listed = files["/etc/nodebake/images"].data
-        assert listed is not None
-        for folder in ("etc/nodebake", "var/lib/containerd"):
-            (self.root / folder).mkdir(parents=True, exist_ok=True)
-        (self.root / "etc/nodebake/images").write_bytes(listed)
-        text = (overlays.OVERLAYS / "kubelet" / PROGRAM).read_text()
-        for path in ("/opt/nodebake/current", "/etc/nodebake/", "/var/lib/containerd/"):
-            assert path in text
-            text = text.replace(path, f"{self.root}{path}")
-        (self.root / "import-images").write_text(text)
+        """Install a payload's images, and their catalog."""
+        self.mark.parent.mkdir(parents=True, exist_ok=True)
+        service.switch_to(self.root, service.add_generation(self.root, parts.images, {}))
 
-    def start(self, **environment: str) -> subprocess.Popen[str]:
-        return subprocess.Popen(
-            ["sh", self.root / "import-images"],
-            env={**os.environ, **environment},
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-        )
-
-    def run(self, **environment: str) -> tuple[int, str]:
-        """Return the exit code and the output."""
-        process = self.start(**environment)
-        output, _ = process.communicate(timeout=60)
-        return process.returncode, output
+    def run(self) -> tuple[int, str]:
+        """Return the number of failures, and all messages."""
+        self.log.clear()
+        with self.log.at_level("INFO", images.__name__):
+            failures = images._sync(System(self.root))
+        return len(failures), "\n".join([*self.log.messages, *failures.values()])
 
 
 @pytest.fixture
@@ -156,8 +142,10 @@ def parts(tmp_path: Path) -> Parts:
 # ---- with a stand-in for ctr: a store is a folder, an image in it a file with its status, a record of calls beside it
 
 CTR = """#!/bin/sh
-case "$CONTAINERD_NAMESPACE $1 $2" in
-"k8s.io images check")
+[ "$1" = --namespace=k8s.io ] || exit 9
+shift
+case "$1 $2" in
+"images check")
     [ "$3" = 'labels."io.cri-containerd.pinned"==pinned' ] || exit 9
     echo "REF TYPE DIGEST STATUS SIZE UNPACKED"
     for file in @/store/*; do
@@ -165,25 +153,17 @@ case "$CONTAINERD_NAMESPACE $1 $2" in
         echo "$(basename "$file" | tr = /) type sha256:x $(cat "$file") (2/2) 1 KiB/1 KiB true"
     done
     ;;
-"k8s.io images import")
-    sha256=$(sha256sum)
-    sha256=${sha256%% *}
-    name=$(sed -n "s/^$sha256 \\([^ ]*\\) .*/\\1/p" @/etc/nodebake/images | head -n 1)
+"images import")
+    reference=$(tar -xO index.json | sed 's/.*image.name": "//; s/".*//')
+    name=$(basename "${reference%:*}")
     echo "$name" >>@/imported
     [ ! -e "@/broken-$name" ] || exit 1
-    while read -r digest _ reference; do
-        if [ "$digest" = "$sha256" ]; then echo complete >"@/store/$(echo "$reference" | tr / =)"; fi
-    done <@/etc/nodebake/images
+    echo complete >"@/store/$(echo "$reference" | tr / =)"
     ;;
-"k8s.io images label")
+"images label")
     [ "$4" = "io.cri-containerd.pinned=" ] || exit 9
     [ ! -e @/silent ] || exit 1
     rm "@/store/$(echo "$3" | tr / =)" # the question above does not tell of it any more
-    ;;
-"k8s.io images ls")
-    [ ! -e @/silent ] || exit 1
-    name=$(echo "$4" | sed 's/^name=="//; s/"$//')
-    [ ! -e "@/store/$(echo "$name" | tr / =)" ] || echo "$name"
     ;;
 *) exit 9 ;;
 esac
@@ -202,7 +182,7 @@ class FakeMachine(Machine):
         return self.root / "store" / reference.replace("/", "=")
 
     def imported(self) -> list[str]:
-        """Return the archives that were imported since the last call."""
+        """Return the short names of the images that were imported since the last call."""
         record = self.root / "imported"
         names = record.read_text().split() if record.exists() else []
         record.unlink(missing_ok=True)
@@ -210,16 +190,16 @@ class FakeMachine(Machine):
 
 
 @pytest.fixture
-def machine(tmp_path: Path, parts: Parts) -> FakeMachine:
-    machine = FakeMachine(tmp_path / "machine")
+def machine(tmp_path: Path, parts: Parts, caplog: pytest.LogCaptureFixture) -> FakeMachine:
+    machine = FakeMachine(tmp_path / "machine", caplog)
     machine.bring(parts)
     return machine
 
 
 def test_images_are_imported_once(machine: FakeMachine) -> None:
     code, output = machine.run()
-    assert code == 0 and "image nodebake.local/coredns:1 into containerd from the archive coredns.tar" in output
-    assert machine.imported() == ["coredns.tar", "pause.tar"]
+    assert code == 0 and "image nodebake.local/coredns:1 into containerd" in output
+    assert machine.imported() == ["coredns", "pause"]
     changed = machine.mark.stat().st_mtime_ns
     assert machine.run() == (0, "")
     assert machine.imported() == []
@@ -235,7 +215,7 @@ def test_missing_and_damaged_images_are_imported_again(machine: FakeMachine, sta
     else:
         machine.file("nodebake.local/coredns:1").write_text(status)
     assert machine.run()[0] == 0
-    assert machine.imported() == ["coredns.tar"]
+    assert machine.imported() == ["coredns"]
     assert machine.run() == (0, "")
 
 
@@ -245,7 +225,7 @@ def test_a_new_archive_with_the_same_reference_is_imported(machine: FakeMachine,
     parts.images[1] = image(parts.folder, "coredns", ["nodebake.local/coredns:1"], content="other bytes")
     machine.bring(parts)
     machine.run()
-    assert machine.imported() == ["coredns.tar"]
+    assert machine.imported() == ["coredns"]
     assert machine.run() == (0, "")
 
 
@@ -256,16 +236,16 @@ def test_all_images_are_imported_into_an_empty_store(machine: FakeMachine) -> No
     (machine.root / "store").mkdir()
     machine.mark.unlink()
     assert machine.run()[0] == 0
-    assert machine.imported() == ["coredns.tar", "pause.tar"]
+    assert machine.imported() == ["coredns", "pause"]
 
 
 def test_a_failed_import_is_reported_and_does_not_stop_the_others(machine: FakeMachine) -> None:
-    broken = machine.root / "broken-coredns.tar"
+    broken = machine.root / "broken-coredns"
     broken.touch()
     for _ in range(2):
         code, output = machine.run()
         assert code == 1 and "cannot import the container image nodebake.local/coredns:1" in output
-    assert machine.imported() == ["coredns.tar", "coredns.tar", "pause.tar"]
+    assert machine.imported() == ["coredns", "coredns", "pause"]
     broken.unlink()
     assert machine.run()[0] == 0
     assert machine.run() == (0, "")
@@ -276,22 +256,40 @@ def test_a_failed_import_of_a_newer_image_is_retried(machine: FakeMachine, parts
     machine.run()
     parts.images[1] = image(parts.folder, "coredns", ["nodebake.local/coredns:1"], content="other bytes")
     machine.bring(parts)
-    (machine.root / "broken-coredns.tar").touch()
+    (machine.root / "broken-coredns").touch()
     assert machine.run()[0] == 1
-    (machine.root / "broken-coredns.tar").unlink()
+    (machine.root / "broken-coredns").unlink()
     machine.imported()
     assert machine.run()[0] == 0
-    assert machine.imported() == ["coredns.tar"]
+    assert machine.imported() == ["coredns"]
 
 
-def test_two_references_can_share_an_archive(machine: FakeMachine, parts: Parts) -> None:
-    parts.images.append(replace(parts.images[1], reference="another.example/name:2"))
-    machine.bring(parts)
+def test_an_offered_image_is_pinned_until_the_offer_ends(machine: FakeMachine, parts: Parts) -> None:
+    """A new image under an installed name waits for the activation."""
     machine.run()
-    assert machine.imported() == ["coredns.tar", "pause.tar"]
-    machine.file("another.example/name:2").unlink()
+    machine.imported()
+    system = System(machine.root)
+    new = image(parts.folder, "new", ["registry.example/new:1"])
+    changed = image(parts.folder, "coredns", [REFERENCE], content="other bytes")
+    images.offer(system, service.add_generation(machine.root, [new, changed], {}))
+    assert machine.imported() == ["new"]
+    assert machine.run() == (0, "")
+    images.withdraw(system)
     machine.run()
-    assert machine.imported() == ["coredns.tar"]
+    assert not machine.file(new.reference).exists() and machine.file(REFERENCE).exists()
+
+
+def test_an_offer_needs_space_and_a_successful_import(
+    machine: FakeMachine, parts: Parts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tree = service.add_generation(machine.root, [image(parts.folder, "new", ["registry.example/new:1"])], {})
+    (machine.root / "broken-new").touch()
+    with pytest.raises(UpdateError, match=r"cannot import the container image registry\.example/new:1"):
+        images.offer(System(machine.root), tree)
+    assert machine.run() == (0, ""), "a refused update does not make the machine unhealthy"
+    monkeypatch.setattr(images, "_UNPACK_FACTOR", 1 << 50)
+    with pytest.raises(UpdateError, match="not enough disk space in /var/lib/containerd"):
+        images.offer(System(machine.root), tree)
 
 
 @pytest.mark.parametrize("present", [True, False], ids=["present", "removed by hand"])
@@ -303,14 +301,14 @@ def test_images_of_an_earlier_payload_are_unpinned(machine: FakeMachine, parts: 
     if not present:
         machine.file(coredns.reference).unlink()
     code, output = machine.run()
-    assert code == 0 and f"{coredns.reference} belongs to an earlier payload" in output
+    assert code == 0 and (f"unpinning the container image {coredns.reference}" in output) == present
     assert not machine.file(coredns.reference).exists() and machine.file("nodebake.local/pause:1").exists()
     assert machine.run() == (0, "")
     machine.imported()
     parts.images.append(coredns)  # the way back
     machine.bring(parts)
     assert machine.run()[0] == 0
-    assert machine.imported() == ["coredns.tar"]
+    assert machine.imported() == ["coredns"]
 
 
 def test_unpinning_is_retried_after_an_error(machine: FakeMachine, parts: Parts) -> None:
@@ -320,7 +318,7 @@ def test_unpinning_is_retried_after_an_error(machine: FakeMachine, parts: Parts)
     machine.bring(parts)
     (machine.root / "silent").touch()
     for _ in range(2):
-        assert "belongs to an earlier payload" in machine.run()[1]
+        assert "unpinning" in machine.run()[1]
     (machine.root / "silent").unlink()
     assert machine.run()[0] == 0
     assert not machine.file(coredns.reference).exists()
@@ -328,34 +326,30 @@ def test_unpinning_is_retried_after_an_error(machine: FakeMachine, parts: Parts)
 
 
 def test_parallel_runs_import_each_image_once(machine: FakeMachine) -> None:
-    runs = [machine.start() for _ in range(4)]
-    output = [process.communicate(timeout=60)[0] for process in runs]
-    assert [process.returncode for process in runs] == [0] * 4
-    assert machine.imported() == ["coredns.tar", "pause.tar"]
-    assert sorted(map(bool, output)) == [False, False, False, True]
+    with ThreadPoolExecutor() as pool:
+        assert not any(pool.map(images._sync, [System(machine.root)] * 4))
+    assert machine.imported() == ["coredns", "pause"]
 
 
 # ---- what the payload brings
 
 
-def test_the_payload_lists_every_reference(parts: Parts) -> None:
+def test_images_and_roles_share_a_layer_which_is_compressed_if_it_shrinks(tmp_path: Path) -> None:
+    first = image(tmp_path, "a", ["registry.example/a:1"], content="text" * 250_000)
+    second = image(tmp_path, "b", ["registry.example/b:1"], content="text" * 250_000, docker=True)
+    _, of_worker = served_images.for_payload([second], {})
+    _, of_plane = served_images.for_payload([first], {"amd64": [first, second]})
+    assert {blob.part for blob in of_worker} < {blob.part for blob in of_plane}
+    assert len(of_plane) == 4, "one layer, one configuration and two manifests"
+    assert sum(blob.part.size for blob in of_plane) < 50_000
+    assert not image(tmp_path, "c", ["registry.example/c:1"], content=os.urandom(1 << 20)).compressed
+
+
+def test_the_payload_enables_the_service_and_its_timer(parts: Parts) -> None:
     cluster = samples.ha()
-    reference = f"registry.example/app:1@sha256:{'0' * 64}"
-    parts.images.append(replace(parts.images[1], reference=reference))
-    files = {file.path: file for file in parts.payload(cluster, cluster.workers[0])}
-    pause, coredns = (image.archive.sha256 for image in parts.images[:2])
-    assert (files["/etc/nodebake/images"].data or b"").decode().splitlines() == sorted(
-        [
-            f"{pause} pause.tar nodebake.local/pause:1",
-            f"{coredns} coredns.tar nodebake.local/coredns:1",
-            f"{coredns} coredns.tar registry.example/app:1",
-            f"{coredns} coredns.tar registry.example/app@sha256:{'0' * 64}",
-        ]
-    )
+    files = {file.path for file in parts.payload(cluster, cluster.workers[0])}
     wants = "/etc/systemd/system/{}.target.wants/nodebake-images.{}"
-    assert {wants.format("timers", "timer"), wants.format("multi-user", "service")} < set(files)
-    apart = samples.external_etcd()
-    assert "/etc/nodebake/images" not in {file.path for file in parts.payload(apart, apart.etcd_members[0])}
+    assert {wants.format("timers", "timer"), wants.format("multi-user", "service")} < files
 
 
 # ---- the units
@@ -370,7 +364,7 @@ def test_systemd_accepts_the_units(tmp_path: Path) -> None:
             shutil.copytree(place, tmp_path / "usr/lib/systemd/system", symlinks=True)
     for path in [*UNITS.glob("nodebake-images.*"), UNITS / "containerd.service"]:
         text = path.read_text().replace("/usr/local/lib/nodebake/bypass-proxy", "/true")
-        (folder / path.name).write_text(text.replace("/usr/local/lib/nodebake/import-images", "/true"))
+        (folder / path.name).write_text(text.replace("/usr/local/bin/nodebake", "/true"))
     (tmp_path / "true").write_text("#!/bin/sh\n")
     (tmp_path / "true").chmod(0o755)
     command = ["systemd-analyze", f"--root={tmp_path}", "--man=no", "verify", "nodebake-images.timer"]
@@ -400,8 +394,11 @@ def containerd(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Iter
 
 
 @pytest.fixture
-def real(containerd: Layout, parts: Parts, binaries: Path) -> Iterator[Machine]:
-    machine = Machine(containerd.root)
+def real(
+    containerd: Layout, parts: Parts, binaries: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Machine]:
+    machine = Machine(containerd.root, caplog)
+    monkeypatch.setenv("CONTAINERD_ADDRESS", f"{machine.root}/run/containerd/containerd.sock")
     machine.bring(parts)
     for program in binaries.iterdir():
         if not (machine.current / "bin" / program.name).exists():
@@ -411,12 +408,8 @@ def real(containerd: Layout, parts: Parts, binaries: Path) -> Iterator[Machine]:
     machine.mark.unlink(missing_ok=True)
 
 
-def environment(machine: Machine) -> dict[str, str]:
-    return {"CONTAINERD_ADDRESS": f"{machine.root}/run/containerd/containerd.sock"}
-
-
 def ask(machine: Machine, program: str, *words: str) -> str:
-    socket = environment(machine)["CONTAINERD_ADDRESS"]
+    socket = os.environ["CONTAINERD_ADDRESS"]
     end = f"unix://{socket}"
     where = ["-n", "k8s.io", "-a", socket] if program == "ctr" else ["-r", end, "-i", end, "-t", "60s"]
     command = [str(machine.current / "bin" / program), *where, *words]
@@ -425,10 +418,10 @@ def ask(machine: Machine, program: str, *words: str) -> str:
 
 def cri(machine: Machine) -> dict[str, bool]:
     """Return the images that the kubelet sees: reference -> whether the image is pinned."""
-    images = json.loads(ask(machine, "crictl", "images", "-o", "json"))["images"]
+    listed = json.loads(ask(machine, "crictl", "images", "-o", "json"))["images"]
     return {
         name: bool(image.get("pinned"))
-        for image in images
+        for image in listed
         for name in [*image["repoTags"], *image["repoDigests"]]
         if name
     }
@@ -470,50 +463,65 @@ def damage(machine: Machine) -> None:
 
 @pytest.mark.parametrize("harm", [delete_by_cri, delete_name, unpin, damage])
 def test_containerd_gets_lost_images_back(real: Machine, harm: Callable[[Machine], None]) -> None:
-    code, output = real.run(**environment(real))
+    code, output = real.run()
     assert code == 0, output
     wanted = {"nodebake.local/pause:1": True, REFERENCE: True}
     with soon() as wait:
         wait(lambda: cri(real) == wanted)
-        assert real.run(**environment(real)) == (0, "")
+        assert real.run() == (0, "")
         harm(real)
-        code, output = real.run(**environment(real))
-        assert code == 0 and "from the archive coredns.tar" in output and "pause" not in output
+        code, output = real.run()
+        assert code == 0 and REFERENCE in output and "pause" not in output
         wait(lambda: cri(real) == wanted)
         status = ask(real, "ctr", "images", "check", f"name=={REFERENCE}")
         assert "complete (2/2)" in status and "true" in status
-        assert real.run(**environment(real)) == (0, "")
+        assert real.run() == (0, "")
+
+
+@pytest.mark.parametrize("size", [1, 50_000], ids=["plain", "compressed"])
+def test_containerd_refuses_a_damaged_blob(real: Machine, parts: Parts, size: int) -> None:
+    parts.images[1] = image(parts.folder, "coredns", [REFERENCE], content="damaged" * size)
+    real.bring(parts)
+    catalog = image_catalog.read(real.current / image_catalog.FILE)
+    layer = System(real.root).path(paths.BLOBS) / catalog.blobs[catalog.pinned[REFERENCE][-1]].part
+    content = layer.read_bytes()
+    for damaged in (content[:100], content[:100] + b"x" + content[101:]):
+        layer.write_bytes(damaged)
+        code, output = real.run()
+        assert code == 1 and f"cannot import the container image {REFERENCE}" in output
+    layer.write_bytes(content)
+    assert real.run()[0] == 0
 
 
 def test_containerd_unpins_images_of_an_earlier_payload(real: Machine, parts: Parts) -> None:
-    assert real.run(**environment(real))[0] == 0
+    assert real.run()[0] == 0
     parts.images.pop()
     real.bring(parts)
-    assert real.run(**environment(real))[0] == 0
+    assert real.run()[0] == 0
     with soon() as wait:
         wait(lambda: cri(real) == {"nodebake.local/pause:1": True, REFERENCE: False})
-    assert real.run(**environment(real)) == (0, "")
+    assert real.run() == (0, "")
 
 
 def test_containerd_pulls_baked_images_from_a_control_plane(real: Machine, containerd: Layout, parts: Parts) -> None:
-    """The kubelet asks for such a pull at each start of a pod with imagePullPolicy: Always."""
-    saved = image(parts.folder, "saved", ["docker.io/library/app:1.0"], docker=True)
-    layout = image(parts.folder, "layout", ["registry.example/layout:1"])
+    """The kubelet pulls at each start of a pod with imagePullPolicy: Always, and after `helm rollback`."""
+    saved = image(parts.folder, "saved", ["docker.io/library/app:1.0"], docker=True, content="saved" * 50_000)
+    layout = image(parts.folder, "layout", ["registry.example/layout:1"], content="layout" * 50_000)
     cluster = containerd.cluster
     plane = Layout(containerd.root.with_name("plane"), cluster, cluster.control_planes[0])
-    for file in served_images.files({"amd64": [saved, layout]}, []):
-        plane.path(file.path).write_bytes(file.source.read_bytes() if file.source else file.data or b"")
+    for served in ([layout], [saved], [saved]):  # the last update changes no image
+        service.switch_to(plane.root, service.add_generation(plane.root, [], {"amd64": served}))
     hosts = registries.default_hosts(cluster, containerd.node)
     write_atomic(containerd.path(hosts.path), containerd.moved((hosts.data or b"").decode()))
     client_file = service.certificate(plane, f"system:node:{containerd.node.name}")
     write_atomic(containerd.path(paths.KUBELET_CERTIFICATE), client_file.read_bytes())
     parts.images.append(saved)  # the node has one image already, and lacks the other
     real.bring(parts)
-    assert real.run(**environment(real))[0] == 0
+    assert real.run()[0] == 0
     with service.serving(plane):
         for baked in (saved, layout):
             ask(real, "crictl", "pull", baked.reference)
-    assert real.run(**environment(real))[0] == 0
+    assert real.run()[0] == 0
     with soon() as wait:
         wait(lambda: cri(real).get(saved.reference) is True and layout.reference in cri(real))
 
@@ -530,9 +538,9 @@ def test_containerd_has_the_names_in_the_list_of_images(real: Machine, parts: Pa
     parts.images += [replace(by_digest, reference=reference), replace(saved, reference="docker.io/library/app:1.0")]
     parts.images += [plain, skopeo]
     real.bring(parts)
-    code, output = real.run(**environment(real))
+    code, output = real.run()
     assert code == 0, output
-    listed = {line.split()[2] for line in (real.root / "etc/nodebake/images").read_text().splitlines()}
+    listed = set(image_catalog.read(real.current / image_catalog.FILE).pinned)
     names = {name for name in ask(real, "ctr", "images", "ls", "-q").split() if not name.startswith("sha256:")}
     assert names == listed
     assert len(names) == 7
@@ -552,7 +560,7 @@ def test_containerd_has_the_names_in_the_list_of_images(real: Machine, parts: Pa
         with pytest.raises(subprocess.CalledProcessError):
             ask(real, "crictl", "inspecti", name)
         assert containerd_name(name) not in names
-    assert real.run(**environment(real)) == (0, "")
+    assert real.run() == (0, "")
 
 
 def test_containerd_sends_a_registrys_password_to_its_mirrors(real: Machine, tmp_path: Path) -> None:

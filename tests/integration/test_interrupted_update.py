@@ -10,6 +10,7 @@ import pytest
 
 from nodebake.agent.cli import parser
 from nodebake.agent.install import main
+from nodebake.agent.install.artifact import Artifact
 from nodebake.protocol.paths import INSTALLED, PENDING_ARTIFACT
 from tests.support.machine import Killed, Machine, power_failure, without_host
 
@@ -33,20 +34,20 @@ def test_an_installation_can_be_interrupted_at_each_step(
     whole = copy("whole")
     assert whole.install(whole.artifact(then)) == 0
     expected = whole.state()
-    machine.artifact("b")
+    digest = machine.artifact("b").digest
     for step in range(1000):
         copied = copy(str(step))
         try:
             with power_failure(step):
-                copied.install(copied.artifact("b"))
+                copied.install(Artifact.read(copied.system, copied.path("/run/nodebake/stage")))
         except Killed:
             assert copied.release in "ab", step
         else:
             assert step > 50
             break
-        if then == "c" and copied.system.text(INSTALLED) == "digest of b\n":
+        if then == "c" and copied.system.text(INSTALLED) == f"{digest}\n":
             break
-        if then == "b" and copied.path(PENDING_ARTIFACT).exists():
+        if then == "b" and copied.path(PENDING_ARTIFACT).is_symlink():
             assert copied.install() == 0, step
         else:
             assert copied.install(copied.artifact(then)) == 0, step

@@ -8,16 +8,16 @@ import termios
 import zlib
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 import pyrage
 import pytest
 
+from nodebake.builder.artifacts import node as nodes
 from nodebake.builder.artifacts import seed
-from nodebake.builder.artifacts.operating_system import installer
+from nodebake.builder.artifacts.seed import installer_settings
 from nodebake.builder.credentials import passphrases, recovery, store
-from nodebake.builder.formats import iso, signed_tarball
+from nodebake.builder.formats import iso
 from nodebake.builder.tasks.commands import main
 from nodebake.builder.tasks.commands.verify import Verifier
 from nodebake.builder.tasks.context import Build
@@ -26,6 +26,7 @@ from nodebake.installer import encryption, passphrase
 from nodebake.installer.console import Console
 from nodebake.installer.seed import Seed
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.manifest import Manifest, ManifestKind
 from nodebake.protocol.rotation import KINDS
 from tests.support import artifacts, cluster_files, samples
 from tests.support.build_host import FILE, NOW, Host
@@ -66,8 +67,8 @@ def test_the_installer_asks_until_the_passphrase_is_right(build: Build, tmp_path
     word = build.secrets.iso_passphrases["control-1"]
     encrypted = tmp_path / "node.tar.age"
     encrypted.write_bytes(passphrases.encrypt(b"tarball", word, SEED))
-    settings = installer.settings(build.cluster, build.cluster.nodes[0], build.secrets, "", {})
-    locked = Seed({}, settings, tmp_path / "node.tar")
+    settings = installer_settings(build.cluster, build.cluster.nodes[0], build.secrets)
+    locked = Seed(Manifest(ManifestKind.SEED, "", {}, []), b"", {}, settings, tmp_path / "node.tar")
     (screen, screen_device), (serial, serial_device) = (os.openpty() for _ in range(2))
     console = Console([Path(os.ttyname(device)) for device in (screen_device, serial_device)])
 
@@ -122,21 +123,19 @@ def test_an_iso_with_a_passphrase_has_no_plain_secret(build: Build, tmp_path: Pa
     payload, tarball = artifacts.bake(
         tmp_path / "out", build.cluster, node, artifacts.Parts(tmp_path / "parts"), secrets
     )
-    sha256 = signed_tarball.without_payload(tarball)[0].node.sha256
-    documents = seed.documents(
-        build.cluster, node, secrets.life(node.name), sha256=sha256, sign=partial(store.sign, secrets)
-    )
-    image = seed.write(documents, tarball, tmp_path / "seed.iso", mtime=artifacts.MTIME).path
+    verified = nodes.read(tarball, secrets)
+    documents = seed.documents(build.cluster, node, secrets, sha256=verified.packed.sha256)
+    image = seed.write(documents, tarball, tmp_path / "seed.iso", mtime=artifacts.MTIME)
     with pytest.raises(BakeError, match="must not contain the etcd-"):
         scan(build, image)
 
-    encrypted = seed.encrypted_files(node, secrets, tarball, payload)
+    encrypted = seed.encrypted_files(node, secrets, verified.thin(), payload.blobs)
     seed.write_iso({**documents, **encrypted}, image, label=seed.LABEL, mtime=artifacts.MTIME)
     scan(build, image)
     assert Verifier(build).verify(image).startswith("etcd-1 ")  # builds the same bytes again
 
     intact = image.read_bytes()
-    for name, message in (("payload.img", "payload is changed"), ("node.tar.age", "cannot decrypt")):
+    for name, message in (("payloads.tar", "cannot accept layers/"), ("node.tar.age", "cannot decrypt")):
         changed = bytearray(intact)
         changed[sum(iso.read(image).files[name]) - 1] ^= 1
         image.write_bytes(changed)
@@ -153,7 +152,7 @@ def test_a_machine_without_a_tpm_is_refused(tmp_path: Path, monkeypatch: pytest.
 def test_no_machine_may_have_these_secrets(build: Build) -> None:
     for secret in (build.secrets.recovery_identity, build.secrets.iso_passphrases["control-1"]):
         with pytest.raises(BakeError, match="must not contain"):
-            build.audit.seed({"valid-for": secret}, build.cluster.nodes[0])
+            build.audit.seed({"manifest": secret}, build.cluster.nodes[0])
 
 
 @pytest.mark.parametrize(("group", "key"), [("operatingSystem", "diskEncryption"), ("media", "isoPassphrase")])

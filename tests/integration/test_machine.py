@@ -1,30 +1,41 @@
 """Test how first boot finds, checks and copies an artifact, in a chroot with a real Debian 13.
 
 The chroot has plain files instead of /proc and /sys, so that each test can change one property of the machine.
-Stand-ins replace the mounts, and the agent: it prints its arguments. tests/unit/agent/install tests the real agent.
+Stand-ins replace the mounts and the entry point. The agent then runs in this process, until it has all blobs.
+tests/unit/agent/install tests the rest of the agent.
 """
 
 from __future__ import annotations
 
 import fcntl
 import gzip
-import hashlib
+import io
 import re
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator
+from contextlib import redirect_stderr
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
+from nodebake.agent.cli import main as cli
+from nodebake.agent.host.system import CommandResult, System
+from nodebake.agent.install import identity_check, layers, main
+from nodebake.builder.artifacts import seed
+from nodebake.builder.artifacts.payload import BuiltPayload
 from nodebake.builder.credentials import store
-from nodebake.builder.formats import signed_tarball, targz
+from nodebake.builder.formats import archive, targz
 from nodebake.builder.lab import host
 from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.model.files import File
+from nodebake.protocol import manifest, paths
+from nodebake.protocol.archive import read_manifest
+from nodebake.protocol.payload import NODE_FILES
 from tests.lab import rootfs
 from tests.support import artifacts, samples, servers
 from tests.support.needs import unavailable
@@ -42,14 +53,14 @@ FIB_TRIE = """Local:
 # A volume LABEL is the folder /volumes/LABEL.
 MOUNT = """#!/bin/sh
 for where in "$@"; do what=$last last=$where; done
-echo "$*" >>/mounts
+echo "$*" >>/run/mounts
 case $2 in
 squashfs)
     mkdir -p "$where/bin"
-    printf '#!/bin/sh\\necho "agent: $*"\\n' >"$where/bin/python3.13"
+    printf '#!/bin/sh\\necho "agent: $*"; cp -a /run/nodebake/stage /run/handed\\n' >"$where/bin/python3.13"
     chmod +x "$where/bin/python3.13"
     ;;
-*) cp -r "/volumes/${what##*/}/." "$where" ;;
+iso9660) cp -r "/volumes/${what##*/}/." "$where" ;;
 esac
 """
 
@@ -92,12 +103,49 @@ class Machine:
         """Run first boot with these arguments, by default with the artifact in /media."""
         command = ["chroot", f"--userspec={user}:{user}", str(self.root), "/bin/sh", "/program", "install"]
         words = arguments or ("--media", "/media")
-        return subprocess.run([*command, *filter(None, words)], capture_output=True, text=True, timeout=120)
+        shutil.rmtree(self.path("/run/handed"), ignore_errors=True)
+        done = subprocess.run([*command, *filter(None, words)], capture_output=True, text=True, timeout=120)
+        if done.returncode == 0 and "agent: " in done.stdout:
+            with redirect_stderr(io.StringIO()) as output:
+                done.returncode = self._run_agent(started(done))
+            done.stderr += output.getvalue()
+        return done
+
+    def _run_agent(self, arguments: str) -> int:
+        media = self.path("/run/handed/media")
+        if media.exists():
+            media.write_text(f"{self.root}{media.read_text()}")
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(main, "System", lambda: System(self.root))
+            patch.setattr(main, "activate", main._load)
+            patch.setattr(main, "_finish", Mock())
+            patch.setattr(main, "_run_preflight_checks", Mock())
+            patch.setattr(identity_check, "time", Mock())
+            patch.setattr(layers, "run", Mock(return_value=CommandResult("", 0)))
+            patch.setattr(shutil, "disk_usage", self._disk_usage)
+            code = cli.main(arguments.replace(f"{RUN}/stage", str(media.parent)).split())
+        if code == 0:
+            shutil.rmtree(self.path(paths.MEMORY_BLOBS))
+        return code
+
+    def _disk_usage(self, folder: Path) -> SimpleNamespace:
+        is_full = self.path("/full").exists() and not folder.is_relative_to(self.path("/run"))
+        return SimpleNamespace(free=1 if is_full else 1 << 30)
+
+    def interrupt(self, reason: str) -> None:
+        """Leave an unfinished activation of the artifact in /media."""
+        started(self.first_boot())
+        self.path("/run/handed").rename(self.path("/generation"))
+        self.write("/generation/reason", reason)
+        self.write("/generation/media", str(self.path(f"{RUN}/media/cidata" if reason == "install" else "/gone")))
+        self.path(STATE).mkdir(exist_ok=True)
+        self.path(paths.PENDING_ARTIFACT).symlink_to("/generation")
 
     def files(self) -> set[tuple[str, int, int]]:
-        """Return path, size and modification time of every file, except those in memory."""
-        paths = (path for path in self.root.rglob("*") if not path.is_dir() or path.is_symlink())
-        stats = ((f"/{path.relative_to(self.root)}", path.lstat()) for path in paths)
+        """Return path, size and modification time of every changed file, except those in memory."""
+        upper = self.root.with_name("upper")
+        changed = (path for path in upper.rglob("*") if not path.is_dir() or path.is_symlink())
+        stats = ((f"/{path.relative_to(upper)}", path.lstat()) for path in changed)
         return {(name, stat.st_size, stat.st_mtime_ns) for name, stat in stats if not name.startswith("/run/")}
 
     @property
@@ -106,8 +154,12 @@ class Machine:
         return {path.name for path in self.path(STATE).iterdir()}
 
     @property
-    def payloads(self) -> list[bytes]:
-        return [path.read_bytes() for path in self.path(f"{STATE}/payloads").glob("*")]
+    def blobs(self) -> dict[str, bytes]:
+        return {path.name: path.read_bytes() for path in self.path(paths.BLOBS).glob("*")}
+
+
+def blobs_of(payload: BuiltPayload) -> dict[str, bytes]:
+    return {blob.part.digest: artifacts.content_of(blob) for blob in payload.blobs}
 
 
 def bake(folder: Path, cluster: Cluster, node: Node, parts: artifacts.Parts, generated: datetime = NOW) -> Path:
@@ -141,8 +193,8 @@ def tarballs(tmp_path_factory: pytest.TempPathFactory, parts: artifacts.Parts) -
 
 
 @pytest.fixture(scope="module")
-def payload(tarballs: dict[str, Path]) -> Path:
-    return tarballs["thin"].parents[1] / "payloads/worker-amd64.img"
+def payload(parts: artifacts.Parts) -> BuiltPayload:
+    return artifacts.fake_payload(parts.folder, samples.ha(), samples.ha().workers[0], parts)
 
 
 @pytest.fixture
@@ -155,7 +207,7 @@ def machine(tmp_path: Path, tarballs: dict[str, Path]) -> Iterator[Machine]:
     host.run(["mount", "-t", "overlay", "overlay", "-o", layers, root])
     try:
         machine = Machine(root)
-        machine.write("/proc/filesystems", "\tsquashfs\n")
+        machine.write("/proc/meminfo", "MemTotal: 4000000 kB\n")
         machine.write("/proc/net/fib_trie", FIB_TRIE.format(address="192.168.10.21"))
         machine.write("/sys/class/net/eth0/address", "52:54:00:00:10:15\n")
         machine.write("/sys/class/dmi/id/product_serial", "VM-1\n")
@@ -163,7 +215,7 @@ def machine(tmp_path: Path, tarballs: dict[str, Path]) -> Iterator[Machine]:
             if not machine.path(f"/dev/{name}").exists():
                 host.run(["mknod", "-m", "666", machine.path(f"/dev/{name}"), "c", "1", minor])
         machine.program("mount", MOUNT)
-        machine.program("umount", 'rm -r "$1"/*')
+        machine.program("umount", "")
         machine.program("sleep", "")
         shutil.copy(PROGRAM, machine.path("/program"))
         machine.path("/media").mkdir(exist_ok=True)
@@ -175,21 +227,17 @@ def machine(tmp_path: Path, tarballs: dict[str, Path]) -> Iterator[Machine]:
 
 def started(done: subprocess.CompletedProcess[str]) -> str:
     """Return the arguments with which first boot has started the agent."""
-    match = re.search(r"^agent: -BI /opt/nodebake/[0-9a-f]{16}/nodebake/agent (.*)$", done.stdout, re.MULTILINE)
+    match = re.search(r"^agent: -BI /run/nodebake_layers/[0-9a-f]{16}/nodebake/agent (.*)$", done.stdout, re.MULTILINE)
     assert done.returncode == 0 and match, done.stdout + done.stderr
     return match[1]
 
 
-def test_a_verified_artifact_is_handed_to_the_agent(machine: Machine, payload: Path) -> None:
-    stage = machine.path(started(machine.first_boot()).removeprefix("install "))
-    assert machine.payloads == [payload.read_bytes()]
-    assert {path.name for path in stage.iterdir()} == {"files", "release", "digest", "payload", "media"}
-    assert (stage / "media").read_text() == "/media\n"
-    assert (stage.stat().st_mode & 0o777, machine.path(STATE).stat().st_mode & 0o777) == (0o700, 0o700)
-    assert (stage / "files/etc/kubernetes/bootstrap-kubelet.conf").stat().st_mode & 0o777 == 0o600
-    (mounted,) = machine.path("/mounts").read_text().splitlines()
-    release = (stage / "release").read_text().strip()
-    assert mounted == (f"-t squashfs -o loop,ro,nodev,nosuid {STATE}/payloads/{release}.img /opt/nodebake/{release}")
+def test_a_verified_artifact_is_handed_to_the_agent(machine: Machine, payload: BuiltPayload) -> None:
+    assert started(machine.first_boot()) == f"install --reason apply {RUN}/stage"
+    assert machine.blobs == blobs_of(payload)
+    modes = {RUN: 0o700, paths.BLOBS: 0o750, "/run/handed/files/etc/kubernetes/bootstrap-kubelet.conf": 0o600}
+    assert {name: machine.path(name).stat().st_mode & 0o777 for name in modes} == modes
+    assert machine.path("/run/mounts").read_text().count("-t squashfs -o loop,ro,nodev,nosuid") == 2
 
 
 # ---- refusals
@@ -204,12 +252,11 @@ def another_address(machine: Machine) -> None:
 
 
 def small_disk(machine: Machine) -> None:
-    machine.program("stat", "case $4 in /run/*) echo 99999999 ;; *) echo 1 ;; esac")  # free bytes
+    machine.write("/full", "")
 
 
 def no_squashfs(machine: Machine) -> None:
-    machine.write("/proc/filesystems", "\text4\n")
-    machine.program("modprobe", "exit 1")
+    machine.program("mount", '[ "$2" = tmpfs ]')
 
 
 def another_cluster(machine: Machine) -> None:
@@ -224,13 +271,31 @@ def no_tarball(machine: Machine) -> None:
     machine.path("/media/node.tar").unlink()
 
 
+def damaged_last_layer(machine: Machine) -> None:
+    tarball = machine.path("/media/node.tar")
+    tarball.write_bytes(b"????".join(tarball.read_bytes().rsplit(b"hsqs", 1)))
+
+
+def truncated(machine: Machine) -> None:
+    tarball = machine.path("/media/node.tar")
+    tarball.write_bytes(tarball.read_bytes()[:-1500])
+
+
+def extended(machine: Machine) -> None:
+    tarball = machine.path("/media/node.tar")
+    tarball.write_bytes(tarball.read_bytes() + bytes(512))
+
+
 def nothing(machine: Machine) -> None:
     pass
 
 
 REFUSED: list[tuple[int, str, Callable[[Machine], None], str]] = [
+    (65, "worker", damaged_last_layer, "cannot accept layers/role-"),
+    (65, "worker", truncated, "cannot accept layers/role-"),
+    (65, "worker", extended, "it has data after its end"),
     (66, "worker", no_tarball, "cannot read /media/node.tar"),
-    (66, "thin", nothing, "cannot find the payload worker-amd64.img"),
+    (66, "thin", nothing, "cannot find layers/debian-"),
     (67, "worker", another_cluster, "signed with the key of another cluster"),
     (67, "worker", another_trust, "which this system does not trust"),
     (80, "worker", another_card, "no network card has the MAC address 52:54:00:00:10:15 of worker-1"),
@@ -239,8 +304,8 @@ REFUSED: list[tuple[int, str, Callable[[Machine], None], str]] = [
     (83, "arm64", nothing, "this machine is amd64, but the artifact is for arm64"),
     (85, "tomorrow", nothing, "is earlier than the build"),
     (86, "last year", nothing, "the artifact has expired: installBy was"),
-    (88, "worker", small_disk, "not enough space for /var/lib/nodebake/payloads"),
-    (94, "worker", no_squashfs, "has no module squashfs"),
+    (88, "worker", small_disk, "not enough space for /var/lib/nodebake-blobs"),
+    (94, "worker", no_squashfs, "use a kernel with squashfs"),
 ]
 
 
@@ -265,7 +330,7 @@ def test_a_machine_that_does_not_match_is_refused_and_not_changed(
     assert done.returncode == code, done.stdout + done.stderr
     assert message in done.stderr and "\n  -> " in done.stderr
     assert machine.files() == before
-    assert not list(machine.path(RUN).glob("stage.*")), "no copy of the secrets is left"
+    assert not list(machine.path(RUN).glob("stage")), "no copy of the secrets is left"
 
 
 def test_only_root_can_install(machine: Machine) -> None:
@@ -273,11 +338,11 @@ def test_only_root_can_install(machine: Machine) -> None:
 
 
 def test_a_trusted_key_is_accepted(machine: Machine, tarballs: dict[str, Path]) -> None:
-    block = signed_tarball.read_signature_block(tarballs["worker"])
-    assert block is not None
+    with tarballs["worker"].open("rb") as file:
+        key = manifest.claimed_key(read_manifest(file))
     another_trust(machine)
-    machine.write("/etc/nodebake-trust/b.pub", block.key.decode())
-    machine.write("/etc/nodebake/signing.pub", block.key.decode())
+    machine.write("/etc/nodebake-trust/b.pub", key.decode())
+    machine.write("/etc/nodebake/signing.pub", key.decode())
     started(machine.first_boot())
 
 
@@ -291,7 +356,7 @@ def test_an_installed_machine_accepts_an_artifact_after_install_by(machine: Mach
 def test_volumes_are_only_mounted_as_iso_9660(machine: Machine) -> None:
     """Otherwise the kernel would try all its file systems on an untrusted volume."""
     machine.attach("cidata")
-    machine.program("mount", 'echo "$*" >/mounts; exit 32')
+    machine.program("mount", 'echo "$*" >/mounts; [ "$2" = tmpfs ]')
     done = machine.first_boot("")
     assert done.returncode == 74 and "cannot mount the volume cidata" in done.stderr, done.stderr
     assert done.stderr.endswith("\n  First boot tries again every 20 seconds.\n"), done.stderr
@@ -303,93 +368,105 @@ def test_volumes_are_only_mounted_as_iso_9660(machine: Machine) -> None:
 
 @pytest.mark.parametrize("source", ["folder", "volume"])
 def test_thin_media_get_their_payload_from_the_folder_or_a_volume(
-    machine: Machine, tarballs: dict[str, Path], payload: Path, source: str
+    machine: Machine, tarballs: dict[str, Path], payload: BuiltPayload, source: str
 ) -> None:
-    """Damaged payloads are ignored."""
+    """A damaged archive is ignored."""
     shutil.copy(tarballs["thin"], machine.path("/media/node.tar"))
-    machine.write("/media/payload.img", "damaged")
-    if source == "folder":
-        shutil.copy(payload, machine.path("/media/worker-amd64.img"))
-    else:
-        machine.attach("nodebake", **{"worker-amd64_img": payload})
+    secrets = store.open(tarballs["thin"].parents[2] / "secrets", samples.ha(), now=NOW)
+    iso = seed.write_payloads(reversed(payload.blobs), machine.path("/payloads.iso"), secrets, mtime=1)
+    data = iso.read_bytes()
+    beside = machine.path("/media/payloads.tar")
+    beside.write_bytes(data[data.index(b"manifest\0") :])
+    if source == "volume":
+        machine.attach("nodebake", payloads_tar=beside)
+        iso.replace(machine.path("/dev/disk/by-label/nodebake"))
+        beside.write_text("damaged")
     done = machine.first_boot()
     started(done)
-    assert "ignoring /media/payload.img: it is damaged" in done.stdout
-    assert machine.payloads == [payload.read_bytes()]
+    assert ("/media/payloads.tar: cannot accept" in done.stderr) == (source == "volume")
+    assert machine.blobs == blobs_of(payload)
 
 
 @pytest.fixture
-def served(machine: Machine, parts: artifacts.Parts, tmp_path: Path) -> Iterator[tuple[Server, bytes]]:
-    """Give the machine a thin tarball. Yield the payload server, and the payload."""
+def server(machine: Machine, parts: artifacts.Parts, payload: BuiltPayload, tmp_path: Path) -> Iterator[Server]:
+    """Give the machine a thin tarball, and yield the payload server."""
     with servers.serving() as server:
         cluster = samples.ha(payload_server=server.url)
         tarball = bake(tmp_path / "baked", cluster, cluster.workers[0]._replace(media="thin"), parts)
         shutil.copy(tarball, machine.path("/media/node.tar"))
-        yield server, (tarball.parents[1] / "payloads/worker-amd64.img").read_bytes()
+        server.answers.update({f"/{digest}": [servers.body(data)] for digest, data in blobs_of(payload).items()})
+        yield server
 
 
-def test_a_payload_is_fetched_and_verified(machine: Machine, served: tuple[Server, bytes]) -> None:
+@pytest.mark.parametrize("index", [0, -1], ids=["by the shell program", "by the agent"])
+def test_a_payload_is_fetched_and_verified(machine: Machine, server: Server, payload: BuiltPayload, index: int) -> None:
     """After an interrupted download, the next run resumes it."""
-    server, payload = served
-    path = "/worker-amd64.img"
-    half = len(payload) // 2
+    blob = payload.blobs[index]
+    data = artifacts.content_of(blob)
+    path = f"/{blob.part.digest}"
     before = machine.files()
-    server.answers[path] = [servers.body(payload[:-1])]
+    server.answers[path] = [servers.body(data[:-1])]
     assert machine.first_boot().returncode == 65
-    server.answers[path] = [servers.body(payload, cut=half), servers.status(404)]
+    server.answers[path] = [servers.body(data, cut=100), servers.status(404)]
     done = machine.first_boot()
     assert done.returncode == 66, done.stderr
-    assert f"cannot fetch the payload from {server.url}{path}: the server answers 404 Not Found" in done.stderr
-    assert len(machine.files() - before) == 1 and machine.payloads == [payload[:half]]
-    server.answers[path] = [servers.body(payload)]
+    assert f"cannot fetch {blob.part.name} from {server.url}: the server answers 404 Not Found" in done.stderr
+    assert machine.files() == before
+    server.answers[path] = [servers.body(data)]
+    server.requests.clear()
     started(machine.first_boot())
-    assert server.requests[-1][1]["Range"] == f"bytes={half}-" and machine.payloads == [payload]
+    assert server.requests[0][1]["Range"] == "bytes=100-" and machine.blobs == blobs_of(payload)
 
 
-def test_nothing_is_fetched_for_another_machine_or_a_damaged_tarball(
-    machine: Machine, served: tuple[Server, bytes]
-) -> None:
+def test_another_machine_fetches_only_the_agent_and_only_once(machine: Machine, server: Server) -> None:
     tarball = machine.path("/media/node.tar")
-    data = bytearray(tarball.read_bytes())
-    data[1000] ^= 1
-    another_card(machine)
-    assert machine.first_boot().returncode == 80
+    data = tarball.read_bytes()
+    tarball.write_bytes(data.replace(b"\x1f\x8b\x08", b"???"))
+    assert machine.first_boot().returncode == 65 and not server.requests
     tarball.write_bytes(data)
-    assert machine.first_boot().returncode == 65
-    assert served[0].requests == []
+    another_card(machine)
+    assert machine.first_boot().returncode == machine.first_boot().returncode == 80
+    assert len(server.requests) == 2
 
 
-def test_a_payload_is_copied_only_once(machine: Machine, payload: Path) -> None:
+@pytest.mark.parametrize("index", [0, -1])
+def test_a_payload_is_copied_only_once(machine: Machine, payload: BuiltPayload, index: int) -> None:
     """A damaged copy is replaced."""
     started(machine.first_boot())
-    (image,) = machine.path(f"{STATE}/payloads").iterdir()
+    image = machine.path(paths.BLOBS) / payload.blobs[index].part.digest
     before = (image.stat().st_ino, image.stat().st_mtime_ns)
     started(machine.first_boot())
     assert (image.stat().st_ino, image.stat().st_mtime_ns) == before
     image.write_bytes(b"damaged")
     done = machine.first_boot()
-    assert started(done) and "the payload on this machine is damaged, and will be replaced" in done.stdout
-    assert image.read_bytes() == payload.read_bytes() and "restart" in machine.left
+    assert started(done) and "on this machine is damaged, and will be replaced" in done.stderr
+    assert machine.blobs == blobs_of(payload) and "restart" in machine.left
 
 
-def test_a_damaged_payload_is_not_copied_again_and_again(machine: Machine, tarballs: dict[str, Path]) -> None:
-    with machine.path("/media/node.tar").open("r+b") as tarball:
-        tarball.seek(512)
-        tarball.write(b"?")
+def test_a_damaged_payload_is_not_copied_again_and_again(
+    machine: Machine, tarballs: dict[str, Path], payload: BuiltPayload
+) -> None:
+    """The payload does not fit into memory."""
+    machine.write("/proc/meminfo", "MemTotal: 1 kB\n")
+    data = artifacts.content_of(payload.blobs[3])
+    machine.path("/media/node.tar").write_bytes(tarballs["worker"].read_bytes().replace(data, bytes(len(data))))
     assert machine.first_boot().returncode == 65
-    written = machine.path(f"{STATE}/payloads").stat().st_mtime_ns
+    written = machine.path(paths.BLOBS).stat().st_mtime_ns
     assert machine.first_boot().returncode == 65
-    assert machine.path(f"{STATE}/payloads").stat().st_mtime_ns == written and machine.payloads == []
+    assert machine.path(paths.BLOBS).stat().st_mtime_ns == written and machine.blobs.items() < blobs_of(payload).items()
     shutil.copy(tarballs["worker"], machine.path("/media/node.tar"))
     started(machine.first_boot())
 
 
-def test_a_full_disk_leaves_no_incomplete_payload(machine: Machine) -> None:
-    """The disk fills up after first boot has looked at it."""
-    machine.program("dd", 'case $2 in skip=512) printf x; exit 1 ;; *) /usr/bin/dd "$@" ;; esac')
-    done = machine.first_boot()
-    assert done.returncode == 65 and "or the disk is full" in done.stderr, done.stderr
-    assert machine.payloads == []
+def test_a_full_disk_leaves_no_incomplete_payload(
+    machine: Machine, payload: BuiltPayload, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The disk fills up after the agent has looked at it."""
+    started(machine.first_boot())
+    (machine.path(paths.BLOBS) / payload.blobs[3].part.digest).unlink()
+    monkeypatch.setattr("nodebake.protocol.archive.read_part", Mock(side_effect=OSError(28, "No space left")))
+    assert machine.first_boot().returncode == 73
+    assert machine.blobs.items() < blobs_of(payload).items()
 
 
 # ---- interruptions
@@ -399,10 +476,8 @@ def test_an_interrupted_installation_continues_without_media(
     machine: Machine, tarballs: dict[str, Path], tmp_path: Path
 ) -> None:
     """Another ISO replaces it, because its artifact may be the reason why the installation does not end."""
-    stage = machine.path(started(machine.first_boot()).removeprefix("install "))
-    stage.rename(machine.path(f"{STATE}/next"))
+    machine.interrupt("install")
     assert started(machine.first_boot("")) == "install"
-    machine.path(f"{STATE}/next/media").unlink()  # as if it came from an ISO
     (tmp_path / "overwritten.tar").write_bytes(bytes(5000))
     for tarball in (tarballs["worker"], tmp_path / "overwritten.tar"):
         machine.attach("cidata", node_tar=tarball)
@@ -413,24 +488,20 @@ def test_an_interrupted_installation_continues_without_media(
 
 def test_an_iso_does_not_replace_an_interrupted_update(machine: Machine, tarballs: dict[str, Path]) -> None:
     """The machine's first ISO may still be in the drive."""
-    stage = machine.path(started(machine.first_boot()).removeprefix("install "))
-    stage.rename(machine.path(f"{STATE}/next"))
+    machine.interrupt("update")
     machine.attach("cidata", node_tar=tarballs["with a serial"])
     assert started(machine.first_boot("")) == "install"
 
 
+@pytest.mark.parametrize(("index", "code"), [(0, 65), (-1, 66)])
 def test_an_interrupted_installation_checks_its_payload_again(
-    machine: Machine, tarballs: dict[str, Path], payload: Path
+    machine: Machine, tarballs: dict[str, Path], payload: BuiltPayload, index: int, code: int
 ) -> None:
-    """The interruption was between the two renames that replace an earlier unfinished installation."""
-    machine.path(started(machine.first_boot()).removeprefix("install ")).rename(machine.path(f"{STATE}/stage.new"))
-    machine.path(f"{STATE}/stage.next").mkdir()
-    assert started(machine.first_boot("")) == "install"
-    next(machine.path(f"{STATE}/payloads").iterdir()).write_text("damaged")
+    machine.interrupt("install")
+    machine.write(f"{paths.BLOBS}/{payload.blobs[index].part.digest}", "damaged")
+    assert machine.first_boot("").returncode == code
     machine.attach("cidata", node_tar=tarballs["worker"])
-    assert machine.first_boot("").returncode == 65
-    machine.path(f"{STATE}/next/media").unlink()  # as if it came from the ISO
-    assert started(machine.first_boot("")) != "install" and machine.payloads == [payload.read_bytes()]
+    assert started(machine.first_boot("")) == "install" and machine.blobs == blobs_of(payload)
 
 
 def test_a_fingerprint_replaces_a_damaged_key(machine: Machine) -> None:
@@ -460,35 +531,28 @@ def test_only_one_run_at_a_time(machine: Machine) -> None:
 # ---- artifacts of attackers. A machine that knows no key yet accepts every key
 
 
-def attack(machine: Machine, tarball: Path, node_files: bytes, unpacked: int) -> None:
+def attack(machine: Machine, payload: BuiltPayload, node_files: bytes, unpacked: int) -> None:
     """Put a tarball with these node files into /media, signed with its own key."""
-    old = signed_tarball.read_signature_block(tarball)
-    assert old is not None
     secrets = artifacts.secrets(machine.root.parent / "stranger", samples.ha())
-    described = signed_tarball.NodeFiles(len(node_files), hashlib.sha256(node_files).hexdigest(), unpacked)
-    text = signed_tarball.signature_block(
-        old.payload, described, secrets.signing.public_pem, partial(store.sign, secrets)
-    )
-    signed_tarball.write(text, node_files, machine.path("/media/node.tar"), mtime=1)
+    blob = archive.Blob.of(NODE_FILES, node_files)
+    with machine.path("/media/node.tar").open("wb") as out:
+        archive.write(out, store.sign_manifest(secrets, payload.payload.manifest("c", blob.part, unpacked)), [blob])
 
 
 @pytest.mark.parametrize("target", ["/outside", "../../../../../outside"])
-def test_node_files_cannot_be_written_through_links(machine: Machine, tarballs: dict[str, Path], target: str) -> None:
+def test_node_files_cannot_be_written_through_links(machine: Machine, payload: BuiltPayload, target: str) -> None:
     machine.path("/outside").mkdir()
     link, _ = targz.pack([File("/etc", link=target)], mtime=1)
     through, unpacked = targz.pack([File("/etc/job", data=b"* * * * * root reboot\n")], mtime=1)
-    attack(machine, tarballs["thin"], gzip.compress(gzip.decompress(link)[:512]) + through, unpacked + 512)
+    attack(machine, payload, gzip.compress(gzip.decompress(link)[:512]) + through, unpacked + 512)
     assert machine.first_boot().returncode == 73
     assert not list(machine.path("/outside").iterdir())
 
 
 @pytest.mark.parametrize("is_honest", [True, False])
-def test_a_decompression_bomb_does_not_fill_the_disk(
-    machine: Machine, tarballs: dict[str, Path], is_honest: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(signed_tarball, "LARGEST_RATIO", 2000)  # an attacker's program has no such limit
+def test_a_decompression_bomb_does_not_fill_the_disk(machine: Machine, payload: BuiltPayload, is_honest: bool) -> None:
     bomb, unpacked = targz.pack([File("/zeros", data=bytes(64 << 20))], mtime=1)
-    attack(machine, tarballs["thin"], bomb, unpacked if is_honest else 1 << 20)
+    attack(machine, payload, bomb, unpacked if is_honest else 1 << 20)
     machine.program("tar", '/usr/bin/tar "$@"; code=$?; du -sm "$3" >>/used; exit $code')
     done = machine.first_boot()
     assert done.returncode == (65 if is_honest else 73), done.stderr

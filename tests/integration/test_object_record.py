@@ -21,15 +21,15 @@ from nodebake.agent.controller.object_record import AppliedObject, ObjectRecord
 from nodebake.agent.controller.recorded_apply import RecordedApply
 from nodebake.agent.etcd.client import API_SERVER, Credentials, Etcd
 from nodebake.agent.etcd.member import removal
+from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, ApiError
 from nodebake.agent.kube.resources import CONFIG_MAPS
 from nodebake.agent.update import commit, removal_plan
 from nodebake.agent.update.bundle import Bundle
 from nodebake.agent.update.removal_plan import RemovalPlan
 from nodebake.builder.artifacts import node as nodes
-from nodebake.builder.artifacts.payload import BuiltPayload
+from nodebake.builder.artifacts.payload import NOT_BUILT
 from nodebake.builder.artifacts.update import Update
-from nodebake.builder.credentials.profiles import update_owner
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import Cluster, ManifestFile
 from nodebake.builder.model.resources import resource
@@ -242,7 +242,7 @@ def test_a_tenants_owner_references_block_nothing_and_keep_no_permission(plane: 
 
 
 def test_a_refused_object_keeps_no_binding_and_is_reported(plane: Stand, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nodebake.agent.update.masters.connect", lambda: nullcontext(plane.control_plane))
+    monkeypatch.setattr("nodebake.agent.update.masters.connect", lambda system: nullcontext(plane.control_plane))
     monkeypatch.setattr("nodebake.agent.update.removals._DELETION_S", 0)
     monkeypatch.setattr(commit, "catch_up", Mock())
     monkeypatch.setattr(commit, "_retire_members", Mock(return_value={}))
@@ -260,15 +260,15 @@ def test_a_refused_object_keeps_no_binding_and_is_reported(plane: Stand, monkeyp
     assert "immutable" in commit.unapplied_objects(plane.admin, manifest)
 
     store(plane, rollout, Trigger.DONE, Trigger.ROLLBACK)
-    list(commit.revoke(rollout))
+    list(commit.revoke(System(), rollout))
     assert exists(plane, path)
-    list(commit.revoke(store(plane, rollout, Trigger.DONE)))
+    list(commit.revoke(System(), store(plane, rollout, Trigger.DONE)))
     assert "subjects" not in plane.admin.call("GET", path) and exists(plane, f"{CORE}/secrets/waiting")
 
     plane.admin.call("PATCH", path, {"metadata": {"finalizers": None}}, kind=MERGE)  # as the garbage collector does
     forced = store(plane, replace(rollout, has_blocked_objects=True, is_forced=True), Trigger.DONE, Trigger.DONE)
     warnings: list[str] = []
-    list(commit.run(forced, manifest, warnings.append))
+    list(commit.run(System(), forced, manifest, warnings.append))
     assert warnings == ["not applied: Secret default/frozen"] and not exists(plane, f"{CORE}/secrets/waiting")
 
 
@@ -317,30 +317,27 @@ def test_the_plan_names_what_a_bundle_removes(plane: Stand, tmp_path: Path, monk
     run_controller(plane, 1, secret("planned"), secret("unchanged"), resource("v1", "Namespace", "planned"))
     cluster = replace(with_objects(plane, secret("unchanged")), has_helm=True)
     node = cluster.nodes[0]
-    payload = BuiltPayload(Path("payload.img"), 1, "5" * 64, "0123456789abcdef")
+    payload = NOT_BUILT
     beginning = nodes.pack_beginning(nodes.settings(cluster, node.role, node.arch, IMAGES), mtime=0)
     packed = nodes.pack(
         nodes.own_files(cluster, node, plane.secrets, payload, image=IMAGES), mtime=0, beginning=beginning
     )
-    nodes.write(packed, tmp_path / "node.tar", plane.secrets, mtime=0, payload=payload, full=False)
     update = Update(cluster, plane.secrets, Lineage(Generation(2)), {})
-    update.add(node, tmp_path / "node.tar", payload)
-    update.write(tmp_path / "update.tar", mtime=0, omitted=[payload.sha256])
-    (tmp_path / "public.pem").write_bytes(plane.secrets.signing.public_pem)
-    (tmp_path / "key").write_bytes(plane.secrets.update_keys[update_owner(node)])
-    monkeypatch.setattr(paths, "UPDATE_KEY", str(tmp_path / "key"))
+    update.add(node, packed, payload)
+    update.write(tmp_path / "update.tar")
+    plane.machine.path(paths.SIGNING_PUBLIC_KEY).write_bytes(plane.secrets.signing.public_pem)
     monkeypatch.setattr(paths, "PROGRAMS", Path(str(shutil.which("age"))).parent)
     credentials = Credentials(*(plane.machine.path(str(path)) for path in astuple(API_SERVER)))
     etcd = Etcd(credentials, f"https://{node.address}:2379")
     monkeypatch.setattr("nodebake.agent.install.cluster_head.ask_etcd", lambda system: (etcd, None))
-    monkeypatch.setattr("nodebake.agent.update.masters.connect", lambda: nullcontext(plane.control_plane))
+    monkeypatch.setattr("nodebake.agent.update.masters.connect", lambda system: nullcontext(plane.control_plane))
     monkeypatch.setattr(commit, "catch_up", Mock())
     monkeypatch.setattr("nodebake.agent.update.removals._DELETION_S", 0)
     with (tmp_path / "update.tar").open("rb") as file:
-        bundle = Bundle(file, tmp_path / "public.pem")
-        earlier = removal_plan.create(bundle, bundle.manifest, node.name)
+        bundle = Bundle(System(plane.machine.root), file)
+        earlier = removal_plan.create(System(), bundle, bundle.manifest, node.name)
         etcd.call("cluster/member/add", {"peerURLs": ["https://127.0.0.99:2380"], "isLearner": True})
-        later = removal_plan.create(bundle, bundle.manifest, node.name)
+        later = removal_plan.create(System(), bundle, bundle.manifest, node.name)
     uid = reference_to(plane, f"{CORE}/secrets/planned")["uid"]
     assert later.lines == [
         "removed at the end of the update: etcd member 127.0.0.99",
@@ -350,7 +347,7 @@ def test_the_plan_names_what_a_bundle_removes(plane: Stand, tmp_path: Path, monk
 
     def finish(rollout: Rollout) -> str:
         warnings: list[str] = []
-        list(commit.run(store(plane, rollout, Trigger.DONE, Trigger.DONE), bundle.manifest, warnings.append))
+        list(commit.run(System(), store(plane, rollout, Trigger.DONE, Trigger.DONE), bundle.manifest, warnings.append))
         return "".join(warnings)
 
     apply(plane, 2, secret("unchanged"))

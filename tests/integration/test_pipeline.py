@@ -79,7 +79,7 @@ def test_a_clone_builds_the_same_bytes_and_follows_its_lock_file(operator: Opera
 
 def test_diff_works_in_a_clone_without_a_cache(operator: Operator, runner: BuildHost) -> None:
     (runner.project.root / "build/downloads").unlink()
-    assert runner.doit("diff", operator.key) == "No machine changes.\n"
+    assert runner.doit("diff", "os=locked", operator.key) == "No machine changes.\n"
     runner.file.write_text(merged(SITE, "kubelet: {maxPods: 90}"))
     output = runner.doit("diff", operator.key)
     assert "  ~ /etc/kubernetes/kubelet.yaml\n" in output and "restarts kubelet" in output
@@ -129,7 +129,7 @@ def test_diff_remembers_the_machines_that_a_build_has_left_out(operator: Operato
     host = BuildHost(operator.host.project.clone(tmp_path / "copy"), "site")
     host.file.write_text(merged(SITE, "kubelet: {maxPods: 90}"))
     host.doit("node:worker-1", operator.key)
-    output = host.doit("diff", operator.key)
+    output = host.doit("diff", "os=locked", operator.key)
     assert output.startswith("control-1:\n") and output.endswith("Unchanged: worker-1\n")
 
 

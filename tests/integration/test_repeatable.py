@@ -20,7 +20,7 @@ from tests.conftest import Project, copy_project
 
 pytestmark = pytest.mark.built
 NOBODY = 65534
-KINDS = ("payloads/*.img", "payloads/*.json", "nodes/*.tar", "seeds/*.iso", "admin.conf", "SHA256SUMS*")
+KINDS = ("payloads/*.json", "nodes/*.tar", "seeds/*.iso", "admin.conf", "SHA256SUMS*")
 
 
 def digests(project: Project, cluster: str = "ha") -> dict[str, str]:
@@ -84,8 +84,8 @@ def again(baked: Project) -> Iterator[Again]:
                 shutil.copytree(baked.root / name, root / name, symlinks=True)
             else:
                 shutil.copy2(baked.root / name, root / name)
+        own_cache(root / "build" / "downloads")
         if user:
-            own_cache(root / "build" / "downloads")
             for path in (folder, *folder.rglob("*")):
                 if not path.is_relative_to(root / "build" / "downloads" / "sha256") or path.is_dir():
                     os.chown(path, NOBODY, NOBODY, follow_symlinks=False)
@@ -93,6 +93,7 @@ def again(baked: Project) -> Iterator[Again]:
         environment = {
             "PATH": os.environ["PATH"],
             "HOME": str(folder),
+            "PYTHONPATH": str(root / "recipes"),
             "TZ": "Asia/Kathmandu",
             "LC_ALL": "C",
             "PYTHONHASHSEED": "77",
@@ -101,7 +102,8 @@ def again(baked: Project) -> Iterator[Again]:
         mask = os.umask(0o077)
         try:
             done = subprocess.run(
-                ["taskset", "--cpu-list", "0", *network, *user, *project.command()],  # mksquashfs uses all processors
+                # mksquashfs uses all processors
+                ["taskset", "--cpu-list", "0", *network, *user, sys.executable, "-m", "doit"],
                 cwd=root,
                 env=environment,
                 stdout=subprocess.PIPE,
@@ -117,7 +119,10 @@ def again(baked: Project) -> Iterator[Again]:
 
 
 def own_cache(downloads: Path) -> None:
-    """Replace the link to the cache with folders that another user can own, and with links to the same files."""
+    """Replace the link to the cache with folders that another user can own, and with links to the same files.
+
+    The new cache lacks the folder derived/, so all layers are packed again.
+    """
     cache = downloads.resolve()
     downloads.unlink()
     downloads.mkdir()
@@ -131,8 +136,8 @@ def own_cache(downloads: Path) -> None:
 def test_artifacts_are_the_same_in_another_environment(baked: Project, again: Again) -> None:
     first = digests(baked)
     second = digests(again.project)
-    # 2 payloads with 2 JSON files each, 6 tarballs, 6 ISOs, admin.conf, and SHA256SUMS with its signature
-    assert len(first) == 21, sorted(first)
+    # 2 payloads with 2 JSON files each, 6 tarballs, 6 ISOs, admin.conf, and SHA256SUMS
+    assert len(first) == 18, sorted(first)
     assert second == first
 
 
@@ -157,14 +162,17 @@ def test_the_umask_does_not_change_modes(baked: Project, again: Again) -> None:
 
 def test_source_date_epoch_sets_all_times(rebaking: Project, baked: Project) -> None:
     folder = rebaking.root / "build" / "ha"
-    names = ("payloads/worker-amd64.img", "nodes/worker-1.tar", "seeds/worker-1.iso")
+    names = ("payloads/worker-amd64.cdx.json", "nodes/worker-1.tar", "seeds/worker-1.iso")
     before = digests(baked)
     moment = "1600000000"
     rebaking.doit("node:worker-1", SOURCE_DATE_EPOCH=moment)
     first = {name: digest_of(folder / name) for name in names}
     assert all(first[name] != before[name] for name in names)
-    with tarfile.open(folder / names[1]) as tar:
+    with tarfile.open(folder / names[1]) as outer, tarfile.open(fileobj=outer.extractfile("node-files.tar.gz")) as tar:
         assert {member.mtime for member in tar} == {int(moment)}
+    assert digest_of(folder / "payloads/worker-amd64.json") == before["payloads/worker-amd64.json"], (
+        "layers have no time"
+    )
     description = subprocess.run(["isoinfo", "-d", "-i", folder / names[2]], capture_output=True, text=True).stdout
     assert not description or "cidata" in description
     for name in names[1:]:

@@ -60,7 +60,7 @@ class Cluster:
         self.stand = stand
         self.admin = stand.admin
         self.reports = dict.fromkeys(WORKERS, MachineReport(phase=Phase.READY, needs_drain=True))
-        self.config_map = RolloutConfigMap(folder)
+        self.config_map = RolloutConfigMap(System(), folder)
         self.store(STARTED)
         self._content = Mock(call=lambda *_: {name: asdict(report) for name, report in self.reports.items()})
         self.replace_leader()
@@ -76,7 +76,7 @@ class Cluster:
         assert self.config_map.write(rollout)
 
     def replace_leader(self) -> None:
-        self._coordinator = Coordinator("control-1", self._content)
+        self._coordinator = Coordinator(System(), "control-1", self._content)
 
     def reconcile(self, times: int = 5) -> str:
         for _ in range(times):
@@ -210,7 +210,7 @@ def test_a_key_rotation_skips_an_immutable_token_but_waits_for_an_operators_poli
         metadata = {"name": name, "annotations": {"kubernetes.io/service-account.name": "default"}}
         token = {"type": "kubernetes.io/service-account-token", "data": {"token": "b2xk"}}
         stand.admin.call("POST", secrets, {"metadata": metadata, "immutable": name == "frozen", **token})
-    messages = key_rotation.update_objects(stand.admin, Keys(["first"], [SERVICE_ACCOUNT], RotationStep.USE))
+    messages = key_rotation.update_objects(System(), stand.admin, Keys(["first"], [SERVICE_ACCOUNT], RotationStep.USE))
     assert next(message for message in messages if not message.startswith("replacing")).startswith("waiting a minute")
     assert "data" not in stand.admin.call("GET", f"{secrets}/normal")
 
@@ -224,7 +224,7 @@ def test_a_key_rotation_skips_an_immutable_token_but_waits_for_an_operators_poli
     try:
         for attempt in range(30):  # the API server needs a moment until it applies a new policy
             messages = key_rotation.update_objects(
-                stand.admin, Keys([str(attempt)], [SERVICE_ACCOUNT], RotationStep.USE)
+                System(), stand.admin, Keys([str(attempt)], [SERVICE_ACCOUNT], RotationStep.USE)
             )
             message = next(message for message in messages if not message.startswith("replacing"))
             if "denied request" in message:

@@ -73,7 +73,7 @@ def test_a_release_without_module_versions_is_scanned(scan: Scanner, tmp_path: P
         unavailable(f"{program} not found: install conda-forge's package kubernetes-server=1.34 there")
     file = File("/bin/kubelet", source=program, sha256="0" * 64, origin=Origin("kubernetes", "v1.34.1", "release"))
     document = tmp_path / "release.cdx.json"
-    document.write_bytes(sbom.payload("release", "1", "amd64", [file], {}, [], [], mtime=0).data or b"")
+    document.write_bytes(sbom.payload("amd64", [file], {}, [], []).as_json("release"))
     affected = [Advisory("go-module", "k8s.io/kubernetes", "1.34.2"), Advisory("go-module", "k8s.io/api", "0.34.2")]
     fixed = [Advisory("go-module", "k8s.io/kubernetes", "1.34.1"), Advisory("go-module", "k8s.io/api", "0.34.1")]
     assert scan(document, affected + fixed, tmp_path) == {(advisory, advisory.package) for advisory in affected}

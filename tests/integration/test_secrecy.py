@@ -223,7 +223,7 @@ def test_only_the_store_and_the_artifacts_contain_secrets(build_host: BuildHost,
     """Check removed files, doit's database, all output and each program's command line too."""
     payloads = build_host.project.root / "build/canary/payloads"  # compressed: test_artifacts.py checks their content
     files = [path for path in build_host.folder.rglob("*") if path.is_file() and not path.is_symlink()]
-    files = [path for path in files if not (path.parent == payloads and path.suffix in (".img", ".iso"))]
+    files = [path for path in files if not (path.parent == payloads and path.suffix == ".iso")]
     assert any(path.name.startswith(".state.db") for path in files)
     files += recent_cache_files(build_host)
     removed = build_host.removed()
@@ -250,7 +250,8 @@ def recent_cache_files(build_host: BuildHost) -> Iterator[Path]:
 def test_nothing_is_written_outside_the_project(build_host: BuildHost) -> None:
     written = [Path(path) for _, path in build_host.events("written")]
     assert len(written) > 20
-    inside = (build_host.folder, build_host.cache, Path("/dev/null"), Path("/dev/tty"))
+    key_folder = Path(os.environ.get("XDG_STATE_HOME", Path.home() / ".local/state"), "nodebake")
+    inside = (build_host.folder, build_host.cache, key_folder, Path("/dev/null"), Path("/dev/tty"))
     assert [path for path in written if not any(path.is_relative_to(place) for place in inside)] == []
 
 

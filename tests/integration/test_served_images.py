@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import hashlib
 import json
 import os
 import shutil
@@ -16,7 +17,6 @@ import zstandard
 
 from nodebake.agent.content import images as added
 from nodebake.agent.content.client import ContentError
-from nodebake.builder.artifacts import served_images
 from nodebake.builder.credentials.profiles import CONTENT_CA, PKI
 from nodebake.builder.model.files import Image
 from nodebake.builder.sources import images as baked
@@ -24,10 +24,12 @@ from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
+from nodebake.protocol import image_catalog, paths
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.image_archive import read_archive
 from tests.lab.workload import write_image
 from tests.support import samples
-from tests.support.content import certificate, client, serving
+from tests.support.content import add_generation, certificate, client, serving, switch_to
 from tests.support.image_archives import docker, oci, tar_of
 from tests.support.layout import Layout, on_loopback
 
@@ -50,13 +52,14 @@ def plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Layout]:
     nodes = (*single.nodes, samples.node("worker-1", "worker", 21), gpu)
     cluster = on_loopback(replace(single, nodes=nodes, image_pools=(("cuda.tar", ("gpu",)),)))
     plane = Layout(folder / "plane", cluster, cluster.nodes[0])
-    (folder / "data").write_bytes(os.urandom(100_000))
+    (folder / "data").write_bytes(os.urandom(100_000).hex().encode())
     amd64 = bake(plane, write_image(folder / "app.tar", "ghcr.io/team/app:1", {"data": folder / "data"}))
     amd64 += bake(plane, tar_of(folder / "amd64.tar", docker(["both:1"])))
     arm64 = bake(plane, tar_of(folder / "arm64.tar", docker(["both:1"], "arm64")), "arm64")
     [cuda] = bake(plane, tar_of(folder / "cuda.tar", {**docker(["cuda:1"], "arm64"), "l/layer.tar": b"gpu"}), "arm64")
-    for file in served_images.files({"amd64": amd64, "arm64": [*arm64, replace(cuda, pools=("gpu",))]}, []):
-        plane.path(file.path).write_bytes(file.source.read_bytes() if file.source else file.data or b"")
+    switch_to(
+        plane.root, add_generation(plane.root, [], {"amd64": amd64, "arm64": [*arm64, replace(cuda, pools=("gpu",))]})
+    )
     with serving(plane):
         yield plane
 
@@ -113,6 +116,48 @@ def test_only_the_nodes_of_its_pools_get_a_limited_image(plane: Layout) -> None:
             client(plane, NODE).send("GET", f"/v2/cuda/{path}")
 
 
+def test_a_compressed_layer_keeps_its_digest_and_can_be_resumed(plane: Layout) -> None:
+    [original] = read_archive(plane.root.parent / "app.tar")
+    node = client(plane, NODE)
+    layer = node.call("GET", f"/v2/app/manifests/sha256:{original.digest}")["layers"][0]["digest"]
+    assert not plane.path(f"{paths.BLOBS}/{layer.removeprefix('sha256:')}").exists()
+    content = node.send("GET", f"/v2/app/blobs/{layer}")
+    assert f"sha256:{hashlib.sha256(content).hexdigest()}" == layer
+    node._headers["Range"] = "bytes=70000-"
+    assert node.send("GET", f"/v2/app/blobs/{layer}") == content[70_000:]
+
+
+def test_the_running_service_has_the_images_of_all_kept_generations(plane: Layout, tmp_path: Path) -> None:
+    def archive(layer: bytes, *names: str) -> Path:
+        return tar_of(tmp_path / "a.tar", {**docker(list(names)), "l/layer.tar": layer})
+
+    def generation(layer: bytes, *names: str, pools: tuple[str, ...] = ()) -> Path:
+        images = [replace(image, pools=pools) for image in bake(plane, archive(layer, *names))]
+        return add_generation(plane.root, [], {"amd64": images})
+
+    def pull(tag: str, user: str = NODE) -> bytes:
+        node = client(plane, user)
+        layer = node.call("GET", f"/v2/kept/manifests/{tag}")["layers"][0]["digest"]
+        return node.send("GET", f"/v2/kept/blobs/{layer}")
+
+    original = plane.path(f"{paths.CURRENT_PAYLOAD}/{image_catalog.FILE}").resolve().parent
+    old = generation(b"old", "kept:1", "kept:latest", "kept:added")
+    new = generation(b"new", "kept:2", "kept:latest")
+    generation(b"limited", "kept:gpu", pools=("gpu",))
+    for current, latest in ((new, b"new"), (old, b"old"), (original, b"new")):
+        switch_to(plane.root, current)
+        assert [pull("1"), pull("2"), pull("latest")] == [b"old", b"new", latest]
+    assert pull("gpu", GPU_NODE) == b"limited"
+    with pytest.raises(ContentError, match="limited to the pools gpu"):
+        pull("gpu")
+    added.add(client(plane), archive(b"added", "kept:added"))
+    assert pull("added") == b"added"
+    shutil.rmtree(old)
+    with pytest.raises(ContentError, match="does not have"):
+        pull("1")
+    assert pull("added") == b"added"
+
+
 def test_a_baked_image_is_neither_replaced_nor_removed(plane: Layout, tmp_path: Path) -> None:
     with pytest.raises(ContentError, match="is baked into the cluster"):
         added.add(client(plane), tar_of(tmp_path / "app.tar", oci("ghcr.io/team/app:1")))
@@ -143,7 +188,7 @@ def test_the_same_archives_are_baked_and_added(plane: Layout, tmp_path: Path, co
     archive.write_bytes(compress(plain))
     images = bake(plane, archive)
     assert [image.reference for image in images] == added.add(client(plane), archive)
-    assert images[0].archive.path.read_bytes() == plain, "containerd imports only plain archives"
+    assert images[0].archive.path.read_bytes() == plain, "blobs are copied from their offsets"
     assert client(plane, NODE).call("GET", "/v2/many/tags/list?n=1&last=1") == {"name": "many", "tags": ["2"]}
     archive.write_bytes(compress(plain[:1030]))
     with pytest.raises(BakeError) as baking:

@@ -149,7 +149,7 @@ def test_doit_checks_the_settings_of_machines_with_another_architecture(tmp_path
 def test_a_build_puts_settings_into_node_files_and_stops_at_a_mistake(rebaking: Project) -> None:
     file = rebaking.clusters / "ha.yaml"
     seed = rebaking.root / "build/ha/seeds/worker-1.iso"
-    built = {path: path.stat().st_mtime_ns for path in [seed, *rebaking.root.glob("build/ha/payloads/*.img")]}
+    built = {path: path.stat().st_mtime_ns for path in [seed, *rebaking.root.glob("build/ha/payloads/*.json")]}
     original = file.read_text()
     file.write_text(original + VALID.replace("port-range", "port-rnage"))
     assert "Did you mean service-node-port-range?" in rebaking.doit(fails=True).stdout

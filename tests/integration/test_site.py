@@ -74,7 +74,7 @@ def modification_times(folder: Path) -> dict[Path, int]:
 
 def artifacts(build: Path) -> dict[str, str]:
     """Return the SHA-256 of each file that machines or administrators get."""
-    patterns = ("nodes/*", "payloads/*.img", "*/*.iso", "*/*.cdx.json", "*.conf", "*.tar.gz")
+    patterns = ("nodes/*", "payloads/*.json", "*/*.iso", "*/*.cdx.json", "*.conf", "*.tar.gz")
     return {str(path.relative_to(build)): sha256(path) for pattern in patterns for path in build.glob(pattern)}
 
 
@@ -174,7 +174,7 @@ def test_the_checkout_builds_the_same_bytes_as_the_wheel(installation: Installat
     assert "Documentation: recipes/docs/" in help_text, "Python imports the checkout's code, not the wheel's"
     installation.run(checkout, "python", "-m", "doit", "cluster=copy/fra1.yaml", PYTHONPATH="recipes")
     from_wheel = artifacts(sites.complete / "build/fra1")
-    assert {"seeds/control-1.iso", "boot-amd64/boot.iso", "payloads/worker-amd64.img", "admin.conf"} <= set(from_wheel)
+    assert {"seeds/control-1.iso", "boot-amd64/boot.iso", "payloads/worker-amd64.json", "admin.conf"} <= set(from_wheel)
     assert artifacts(checkout / "build/fra1") == from_wheel
 
 

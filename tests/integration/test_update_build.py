@@ -11,7 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from nodebake.agent.host.files import write_atomic
+from nodebake.agent.host.system import System
 from nodebake.agent.update.bundle import Bundle
+from nodebake.protocol import paths
 from nodebake.protocol.update_round import UpdateRound
 from tests.conftest import Project, copy_project
 from tests.support.cluster_files import edit
@@ -23,7 +26,7 @@ OS_FILES = ["os-amd64/initrd.img", "os-amd64/os.img", "os-amd64/vmlinuz"]
 def test_diff_names_machines_and_files_and_changes_no_secret(rebaking: Project) -> None:
     file = rebaking.clusters / "ha.yaml"
     store = rebaking.clusters / "ha.yaml.secrets"
-    assert rebaking.doit("diff").stdout == "No machine changes.\n"
+    assert rebaking.doit("diff", "os=locked").stdout == "No machine changes.\n"
     earlier = shutil.copy(file, file.with_name("earlier.yaml"))
     record = (store / "cluster.json").read_bytes()
     edit(file, "access: {denied: [worker-3], clusterAdmins: [alice]}")
@@ -40,10 +43,16 @@ def test_diff_names_machines_and_files_and_changes_no_secret(rebaking: Project) 
     assert (store / "cluster.json").read_bytes() == record
 
 
-def bundle_payloads(project: Project, *words: str) -> list[str]:
+def machine_of(project: Project) -> System:
+    system = System(project.root / "build/machine")
+    write_atomic(system.path(paths.SIGNING_PUBLIC_KEY), (project.clusters / "ha.yaml.secrets/signing.pub").read_bytes())
+    return system
+
+
+def bundled_blobs(project: Project, *words: str) -> list[str]:
     project.doit("update", *words)
     with tarfile.open(last_bundle(project.root / "build/ha").with_suffix(".tar")) as tar:
-        return sorted(tar.getnames()[2:])
+        return sorted(re.sub(r"^layers/(.*)-\w+\.img", r"\1", name) for name in tar.getnames()[2:])
 
 
 def test_a_small_change_is_a_small_update(rebaking: Project) -> None:
@@ -52,7 +61,7 @@ def test_a_small_change_is_a_small_update(rebaking: Project) -> None:
     objects = rebaking.clusters / "objects.yaml"
     objects.write_text("{apiVersion: v1, kind: ConfigMap, metadata: {name: shop, namespace: default}, data: {a: b}}\n")
     worker = '  - {name: worker-4, role: worker, address: 192.168.10.24, mac: "52:54:00:00:10:18"}\n'
-    images = sorted((rebaking.root / "build/ha/payloads").glob("*.img"))
+    images = sorted((rebaking.root / "build/ha/payloads").glob("*.json"))
     built = [image.stat().st_mtime_ns for image in images]
     for old, new, expected in (
         ("nodes:\n", "kubelet: {maxPods: 90}\nnodes:\n", {"restarts kubelet"}),
@@ -62,42 +71,44 @@ def test_a_small_change_is_a_small_update(rebaking: Project) -> None:
         output = rebaking.doit("diff").stdout
         assert set(re.findall("restarts .*", output)) == expected and "payload: new" not in output, output
         assert ("+ object ConfigMap default/shop\n" in output) == ("extraObjects" in new)
-        assert bundle_payloads(rebaking) == []
+        assert bundled_blobs(rebaking) == []
         assert last_bundle(rebaking.root / "build/ha").stat().st_size < 2e6
     assert [image.stat().st_mtime_ns for image in images] == built, "no payload was packed again"
 
 
-def test_an_update_has_only_the_payloads_that_the_machines_lack(rebaking: Project) -> None:
+def test_an_update_has_only_the_blobs_that_the_machines_lack(rebaking: Project) -> None:
     file = rebaking.root / "overlays/load-balancer/etc/motd"  # a layer that control planes do not have
     file.write_text("new\n")
     assert "restarts api-balancer, containerd, " in rebaking.doit("diff").stdout, "no unit names this file"
-    assert bundle_payloads(rebaking) == ["worker-amd64.img"]
+    assert bundled_blobs(rebaking) == ["role"]
     rebaking.doit("rekey", "control-1")
-    assert bundle_payloads(rebaking) == ["worker-amd64.img"], "the first bundle may never have left the build host"
-    assert bundle_payloads(rebaking, "since=2") == []
-    assert bundle_payloads(rebaking, "include=all") == ["control-plane-amd64.img", *OS_FILES, "worker-amd64.img"]
+    assert bundled_blobs(rebaking) == ["role"], "the first bundle may never have left the build host"
+    assert bundled_blobs(rebaking, "since=2") == []
+    everything = bundled_blobs(rebaking, "include=all")
+    assert set(OS_FILES) < set(everything) and list(map(everything.count, ("debian", "agent", "kubelet"))) == [2, 1, 1]
 
 
 def test_an_update_has_the_operating_system_once_after_each_change(rebaking: Project) -> None:
     def manifest() -> UpdateRound:
         with last_bundle(rebaking.root / "build/ha").open("rb") as iso:
-            bundle = Bundle(iso, rebaking.clusters / "ha.yaml.secrets/signing.pub")
-            bundle.verify_blobs()
+            bundle = Bundle(machine_of(rebaking), iso)
+            for part in bundle.manifest.included:
+                bundle.archive.check(part)
             return bundle.manifest
 
     file = rebaking.clusters / "ha.yaml"
     edit(file, "operatingSystem: {extraPackages: [tree]}")
     output = rebaking.doit("diff").stdout
     assert "+ operating system: package tree" in output and "reboot: yes" in output and "drain: no" not in output
-    assert bundle_payloads(rebaking) == OS_FILES
+    assert bundled_blobs(rebaking) == OS_FILES
     rebaking.share_choices("ha")
     first = manifest()
     digests = first.operating_systems["amd64"].files
     assert digests["os.img"].encode() in (rebaking.root / "build/ha/seeds/worker-1.iso").read_bytes()
-    assert rebaking.doit("diff").stdout == "No machine changes.\n"
+    assert rebaking.doit("diff", "os=locked").stdout == "No machine changes.\n"
     rebaking.doit("rekey", "control-1")
-    assert bundle_payloads(rebaking, "since=2") == []
-    assert set(digests.values()) <= manifest().sizes.keys(), "control planes keep the files for late machines"
+    assert bundled_blobs(rebaking, "since=2") == []
+    assert set(digests.values()) <= manifest().digests, "control planes keep the files for late machines"
 
 
 @pytest.mark.built
@@ -114,7 +125,7 @@ def test_an_update_has_the_rounds_that_its_base_lacks(rebaking: Project) -> None
     def rounds(*words: str) -> list[int]:
         rebaking.doit("update", *words)
         with last_bundle(rebaking.root / "build/ha").open("rb") as file:
-            manifests = Bundle(file, rebaking.clusters / "ha.yaml.secrets/signing.pub").rounds().values()
+            manifests = Bundle(machine_of(rebaking), file).rounds().values()
         assert all(before.generation.number < after.generation.number for before, after in pairwise(manifests))
         return [manifest.keys.number for manifest in manifests]
 

@@ -10,18 +10,16 @@ import tarfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 
 import pycdlib
 import pytest
 
-from nodebake.builder.artifacts import payload, seed, update
-from nodebake.builder.artifacts.operating_system import installer
+from nodebake.builder.artifacts import disk, seed, update
+from nodebake.builder.artifacts import node as nodes
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.artifacts.operating_system.media import BootFiles
-from nodebake.builder.credentials import store
-from nodebake.builder.formats import signed_gzip, signed_tarball, targz
+from nodebake.builder.formats import targz
 from nodebake.builder.formats.iso import EFI_IMAGE
 from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.model.files import Fetched, Origin
@@ -29,21 +27,18 @@ from nodebake.builder.sources import records
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.tasks.commands.verify import Verifier
 from nodebake.builder.tasks.context import Build
-from nodebake.builder.tasks.steps import disks
 from nodebake.builder.tasks.steps.operating_system import built_os
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
-from nodebake.protocol import os_image
+from nodebake.protocol import media, os_image
 from nodebake.protocol.generation import Generation, Lineage
 from tests.conftest import Project
-from tests.support import artifacts, samples
+from tests.support import artifacts, manifests, samples
 
 SECTOR = 2048
-TRAILER = (
-    tarfile.BLOCKSIZE + signed_tarball.SIGNATURE_SIZE + 2 * tarfile.BLOCKSIZE
-)  # bytes of the last member and the end of the archive
+TRAILER = 2 * tarfile.BLOCKSIZE  # bytes that end an archive
 
 
 @dataclass(frozen=True)
@@ -53,13 +48,10 @@ class BuiltCluster:
     build: Build
     full: Node
     thin: Node
+    layer: Path
 
     def tarball(self, node: Node) -> Path:
         return self.build.paths.tarball(node)
-
-    @property
-    def payload(self) -> Path:
-        return self.build.paths.payload("worker", "amd64")
 
     def verify(self, *paths: Path) -> list[str]:
         verifier = Verifier(self.build)
@@ -103,28 +95,22 @@ def build_cluster(folder: Path, cluster: Cluster) -> BuiltCluster:
     boot = record_os(build, "first")
     boot.write_iso(build.paths.boot_iso("amd64"))
     for node in (full, thin):
-        image, tarball = artifacts.bake(build.paths.folder, cluster, node, parts, build.secrets)
-        payload.record_beside(image).write_text(json.dumps({"sha256": hash_file(image)}))
-        sha256 = Verifier(build)._check_tarball(tarball, tarball).sha256
-        life = build.secrets.life(node.name)
-        sign = partial(store.sign, build.secrets)
-        settings = installer.settings(cluster, node, build.secrets, sha256, boot.digests)
-        documents = seed.documents(cluster, node, life, sha256=sha256, sign=sign, installer=settings)
+        payload, tarball = artifacts.bake(build.paths.folder, cluster, node, parts, build.secrets)
+        sha256 = nodes.read(tarball, build.secrets).packed.sha256
+        documents = seed.documents(cluster, node, build.secrets, sha256=sha256, boot=boot.parts)
         contents = {**documents, **boot.contents} if node is full else documents
         seed.write(contents, tarball, build.paths.seed(node), mtime=artifacts.MTIME)
-    seed.write_payloads(
-        {"worker-amd64": build.paths.payload("worker", "amd64")}, build.paths.volume, sign=sign, mtime=artifacts.MTIME
-    )
+    seed.write_payloads(payload.blobs, build.paths.volume, build.secrets, mtime=artifacts.MTIME)
     systems = {full.arch: built_os(build, full.arch)}
     first_round, last_round = (
         update.Update(cluster, build.secrets, Lineage(Generation(number)), systems) for number in (6, 7)
     )
     for bundle in (first_round, last_round):
-        bundle.add(full, build.paths.tarball(full), artifacts.fake_payload(build.paths.folder, cluster, full, parts))
+        bundle.add(full, nodes.read(build.paths.tarball(full), build.secrets).packed, payload)
     iso, archive = build.paths.update(7, is_complete=False)
-    last_round.write(archive, mtime=artifacts.MTIME, omitted=(), earlier=[first_round])
+    last_round.write(archive, earlier=[first_round])
     update.write_iso(archive, iso, mtime=artifacts.MTIME)
-    return BuiltCluster(build, full, thin)
+    return BuiltCluster(build, full, thin, build.paths.served_blob(payload.blobs[0].part.digest))
 
 
 @pytest.fixture(scope="module")
@@ -142,28 +128,45 @@ def other_cluster(tmp_path_factory: pytest.TempPathFactory) -> BuiltCluster:
 
 
 def test_intact_artifacts_are_described(built: BuiltCluster) -> None:
-    full, thin, payload = built.verify(built.tarball(built.full), built.tarball(built.thin), built.payload)
+    full, thin, payload = built.verify(built.tarball(built.full), built.tarball(built.thin), built.layer)
     assert full.startswith(
         "worker-1 (worker, amd64) of the cluster ha, intact; keys created 2026-11-01, install by 2027-01-30"
     )
     assert thin.startswith("worker-2 ")
-    assert payload == "payload worker-amd64 of the cluster ha, intact"
+    assert payload.startswith("layers/debian-")
     seeds = built.verify(
         built.build.paths.seed(built.full), built.build.paths.seed(built.thin), built.build.paths.volume
     )
-    assert seeds == [full, thin, "payloads worker-amd64 of the cluster ha, intact"]
+    assert seeds == [full, thin, "payloads of the cluster ha, intact"]
     assert not list(built.build.paths.folder.glob(".verify-*")), "temporary files contain secrets"
 
 
-def test_a_payload_is_checked_with_the_tarball_of_a_machine(built: BuiltCluster, tmp_path: Path) -> None:
-    """The tarball is named before the payload, if the payload is not in the build folder."""
-    elsewhere = BuiltCluster(
-        replace(built.build, host=replace(built.build.host, build=tmp_path)), built.full, built.thin
-    )
-    for path in (built.payload, built.build.paths.volume):
-        assert "cannot verify this payload" in elsewhere.error(path)
-        assert len(elsewhere.verify(built.tarball(built.thin), path)) == 2
-        assert len(elsewhere.verify(built.build.paths.seed(built.thin), path)) == 2
+def test_a_blob_is_checked_with_a_file_that_lists_it(built: BuiltCluster, tmp_path: Path) -> None:
+    assert "not from a build of this cluster" in built.error(built.layer)
+    damaged = tmp_path / built.layer.name
+    damaged.write_bytes(built.layer.read_bytes()[:-1])
+    for listing in (built.tarball(built.thin), built.build.paths.seed(built.thin), built.build.paths.volume):
+        assert built.verify(listing, built.layer)
+        with pytest.raises(BakeError, match="damaged"):
+            built.verify(listing, damaged)
+
+
+def test_a_newer_format_names_the_version(built: BuiltCluster, tmp_path: Path) -> None:
+    newer = manifests.newer_format(built.build.secrets)
+    (tmp_path / "SHA256SUMS").write_bytes(newer)
+    (tmp_path / "node.tar").write_bytes(manifests.archive_of(newer))
+    (tmp_path / "disk.gz").write_bytes(disk._MEMBER_START + newer + disk._MEMBER_END)
+    seed.write_iso({"manifest": newer}, tmp_path / "seed.iso", label=seed.LABEL, mtime=1)
+    update.write_iso(tmp_path / "node.tar", tmp_path / "update.iso", mtime=1)
+    for path in tmp_path.iterdir():
+        assert "needs Nodebake 7.0.0" in built.error(path)
+
+
+def test_no_file_of_an_iso_is_written_outside_of_the_temporary_folder(built: BuiltCluster, tmp_path: Path) -> None:
+    path = seed.write_iso({"up-escaped": b"x"}, tmp_path / "hostile.iso", label=seed.LABEL, mtime=1)
+    path.write_bytes(path.read_bytes().replace(b"up-escaped", b"../escaped"))
+    assert built.error(path)
+    assert not (built.build.paths.folder / "escaped").exists()
 
 
 def test_isos_with_an_earlier_operating_system_stay_valid(other_cluster: BuiltCluster, tmp_path: Path) -> None:
@@ -183,16 +186,15 @@ def test_isos_with_an_earlier_operating_system_stay_valid(other_cluster: BuiltCl
 def test_an_iso_without_an_operating_system_is_intact(built: BuiltCluster, tmp_path: Path) -> None:
     build = built.build
     tarball = built.tarball(built.full)
-    sha256 = Verifier(build)._check_tarball(tarball, tarball).sha256
-    life = build.secrets.life(built.full.name)
-    documents = seed.documents(build.cluster, built.full, life, sha256=sha256, sign=partial(store.sign, build.secrets))
-    assert built.verify(seed.write(documents, tarball, tmp_path / "plain.iso", mtime=artifacts.MTIME).path)
+    sha256 = nodes.read(tarball, build.secrets).packed.sha256
+    documents = seed.documents(build.cluster, built.full, build.secrets, sha256=sha256)
+    assert built.verify(seed.write(documents, tarball, tmp_path / "plain.iso", mtime=artifacts.MTIME))
 
 
 def test_an_artifact_of_another_cluster_is_refused(built: BuiltCluster, other_cluster: BuiltCluster) -> None:
     error = built.error(other_cluster.tarball(other_cluster.full))
     assert "another cluster" in error
-    key = built.build.secrets.signing.public_pem
+    key = other_cluster.build.secrets.signing.public_pem
     command = ["openssl", "pkey", "-pubin", "-outform", "DER"]
     der = subprocess.run(command, input=key, capture_output=True, check=True).stdout
     digest = subprocess.run(["sha256sum"], input=der, capture_output=True, check=True).stdout.decode().split()[0]
@@ -215,7 +217,6 @@ def header(name: str, size: int = 0) -> bytes:
         lambda data: data[:-2048] + b"more" + data[-2048:],
         lambda data: data[: len(data) // 2],
         lambda data: data[: len(data) // 2] + data[-TRAILER:],
-        lambda data: data[-TRAILER:],
         lambda data: data + bytes(512),
         lambda data: data + b"more",
     ],
@@ -224,8 +225,7 @@ def header(name: str, size: int = 0) -> bytes:
         "member after",
         "longer",
         "half",
-        "half with signature block",
-        "only signature block",
+        "half with end",
         "zeros after",
         "text after",
     ],
@@ -236,26 +236,26 @@ def test_a_tarball_with_more_or_less_data_is_refused(
     path = tmp_path / "node.tar"
     for node in (built.full, built.thin):
         path.write_bytes(change(built.tarball(node).read_bytes()))
-        assert "this tarball" in built.error(path)
+        assert "cannot accept" in built.error(path)
 
 
 def test_parts_of_two_machines_are_refused(built: BuiltCluster, tmp_path: Path) -> None:
     """This cluster has signed both parts, but not together."""
     path = tmp_path / "node.tar"
-    full, thin = (built.tarball(node).read_bytes() for node in (built.full, built.thin))
-    path.write_bytes(full[:-TRAILER] + thin[-TRAILER:])
-    assert "differs from the signed content" in built.error(path)
+    full, thin = (nodes.read(built.tarball(node), built.build.secrets) for node in (built.full, built.thin))
+    path.write_bytes(manifests.archive_of(full.signed, [thin.packed.blob]))
+    assert "node-files.tar.gz: it is damaged" in built.error(path)
 
 
 def test_nothing_is_parsed_before_the_signature_is_checked(
     built: BuiltCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = bytearray(built.tarball(built.full).read_bytes())
-    data[data.index(b"\nnode ") + 7] ^= 1  # in the signature block; a first digit could become 0
+    data[data.index(b"# size ") + 8] ^= 1
     path = tmp_path / "node.tar"
     path.write_bytes(data)
-    monkeypatch.setattr(signed_tarball, "layout", lambda *_: pytest.fail("the content was read"))
-    assert "its signature is invalid" in built.error(path)
+    monkeypatch.setattr(media, "Archive", lambda *_: pytest.fail("the content was read"))
+    assert "its signature is not valid" in built.error(path)
 
 
 def test_other_files_are_refused(built: BuiltCluster, tmp_path: Path) -> None:
@@ -332,7 +332,7 @@ def test_a_changed_byte_anywhere_in_an_iso_is_refused(built: BuiltCluster, tmp_p
 
 
 def test_a_changed_byte_anywhere_in_a_tarball_is_refused(built: BuiltCluster, tmp_path: Path) -> None:
-    for tarball in (built.tarball(built.full), built.tarball(built.thin), built.payload):
+    for tarball in (built.tarball(built.full), built.tarball(built.thin)):
         data = tarball.read_bytes()
         positions = [*ignored_by_gzip(data), *range(0, len(data), len(data) // 40), *range(len(data) - 20, len(data))]
         for position in changed_bytes(data, positions, tmp_path / "changed.tar"):
@@ -345,19 +345,18 @@ def test_an_iso_with_another_machines_seed_is_refused(built: BuiltCluster, tmp_p
     cluster = built.build.cluster
     secrets = built.build.secrets
     other = cluster.control_planes[0]
-    sign = partial(store.sign, secrets)
-    documents = seed.documents(cluster, other, secrets.life(other.name), sha256="0" * 64, sign=sign)
+    documents = seed.documents(cluster, other, secrets, sha256="0" * 64)
     seed.write(documents, built.tarball(built.full), path, mtime=artifacts.MTIME)
-    assert "the part of this ISO outside of the tarball" in built.error(path)
+    assert "node.tar: it belongs to another machine" in built.error(path)
 
 
 def test_a_changed_disk_image_is_refused(built: BuiltCluster, other_cluster: BuiltCluster, tmp_path: Path) -> None:
     image = tmp_path / "worker.raw.gz"
     image.write_bytes(gzip.compress(b"a disk"))
     with image.open("r+b") as file:
-        about = dict.fromkeys(disks.DESCRIPTION, "x")
-        signed_gzip.append_signature(file, about, partial(store.sign, built.build.secrets))
-    assert built.verify(image)[0].startswith("x (x, x) of the cluster x, intact")
+        about = nodes.read(built.tarball(built.full), built.build.secrets).packed.about()
+        disk.append_manifest(file, {"machine": json.dumps(about)}, built.build.secrets)
+    assert built.verify(image) == built.verify(built.tarball(built.full))
     assert "another cluster" in other_cluster.error(image)
     data = image.read_bytes()
     assert gzip.decompress(data) == b"a disk"
@@ -378,23 +377,21 @@ def test_an_update_bundle_is_checked_with_its_headers_and_padding(
         assert "another cluster" in other_cluster.error(path)
     data = archive.read_bytes()
     with tarfile.open(archive) as tar:
-        assert tar.getnames()[1:5] == ["node-files.age", "round-1.age", "round-1", "worker-amd64.img"]
         edges = [edge for part in tar for edge in (part.offset + 1, part.offset_data, part.offset_data + part.size)]
-    signature_end = data.index(b"\n")
-    positions = [*edges, *(edge - 1 for edge in edges), *range(signature_end - 4, signature_end), len(data) - 1]
+    positions = [*edges, *(edge - 1 for edge in edges), len(data) - 1]
     path = tmp_path / "changed.tar"
     for position in changed_bytes(data, positions, path):
         assert built.error(path), position
     for other in (data[:100], data[: len(data) // 2], data[:-1], data + b"\0"):
         path.write_bytes(other)
-        assert "changed or cut off" in built.error(path)
+        assert built.error(path)
 
 
 # ---- the command ----------------------------------------------------------------------------------------------------
 
 
 def test_doit_verify_checks_each_file(rebaking: Project, tmp_path: Path) -> None:
-    names = [f"build/ha/{name}" for name in ("nodes/worker-1.tar", "seeds/control-1.iso", "payloads/worker-amd64.img")]
+    names = [f"build/ha/{name}" for name in ("nodes/worker-1.tar", "seeds/control-1.iso", "nodes/worker-2.tar")]
     lines = rebaking.doit("verify", *names).stdout.splitlines()
     assert [line.partition(": ")[0] for line in lines] == names
     damaged = tmp_path / "damaged.tar"
@@ -403,5 +400,5 @@ def test_doit_verify_checks_each_file(rebaking: Project, tmp_path: Path) -> None
     damaged.write_bytes(data)
     output = rebaking.doit("verify", str(damaged), names[2], fails=True).stdout
     assert output.count("ERROR") == 1 and str(damaged) in output and "Traceback" not in output
-    assert f"{names[2]}: payload worker-amd64" in output, "an error must not prevent the check of other files"
+    assert f"{names[2]}: worker-2" in output, "an error must not prevent the check of other files"
     assert "no file is named" in rebaking.doit("verify", fails=True).stdout

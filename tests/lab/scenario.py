@@ -210,7 +210,9 @@ def snapshot(machine: Machine) -> str:
     Files of workloads and logs are left out. Any write to a file changes its line.
     """
     return machine.run(
-        "find /etc /usr /usr/local /opt /var/lib/nodebake -xdev ! -type d -printf '%p %s %T@ %i\\n' | sort", timeout=120
+        "find /etc /usr /usr/local /opt /var/lib/nodebake /var/lib/nodebake-blobs /var/lib/nodebake-generations"
+        " -xdev ! -type d -printf '%p %s %T@ %i\\n' | sort",
+        timeout=120,
     ).stdout
 
 

@@ -14,11 +14,12 @@ from pathlib import Path
 from typing import Any
 
 from nodebake.agent.status.first_boot import STEPS
-from nodebake.builder.artifacts import payload
 from nodebake.builder.lab import host
 from nodebake.builder.lab.lab import Lab
 from nodebake.builder.lab.machine import Machine
-from nodebake.protocol import paths
+from nodebake.protocol import manifest, paths
+from nodebake.protocol.archive import Archive, read_manifest
+from nodebake.protocol.payload import Payload, mount_point
 from tests.conftest import Project
 from tests.lab import checks
 from tests.lab.checks import get
@@ -36,13 +37,14 @@ from tests.lab.scenario import (
     wait_healthy,
     wait_settled,
 )
-from tests.lab.updates import change_payloads, copy_tarball, damaged_copy
+from tests.lab.updates import change_payloads, copy_tarball
+from tests.support import artifacts
 from tests.support.cluster_files import merged
 
 CLUSTER = "roles"
 RACK = "example.internal/rack"
 NEW_VIRTUAL_IP = "192.168.10.90"
-DISKS = {"/opt": "16M", "/var/lib/nodebake": "1500M"}  # separate file systems of the etcd machine
+DISKS = {"/opt": "16M", "/var/lib/nodebake": "16M", paths.BLOBS: "1500M"}  # separate on the etcd machine
 IN_MEMORY = "/run/update"  # like /tmp on Debian 13
 KEY = "/etc/etcd/pki/server.key"
 COPYING = MESSAGES[3]  # first boot has not accepted the artifact yet
@@ -72,12 +74,12 @@ class BuildResult:
 
     Attributes:
         nodes: The folder with the nodes' tarballs.
-        releases: For each role, the name of the payload's folder below /opt/nodebake.
+        payloads: Role -> its payload.
         unit: A systemd unit that only this build contains.
     """
 
     nodes: Path
-    releases: dict[str, str]
+    payloads: dict[str, Payload]
     unit: str
 
 
@@ -100,7 +102,7 @@ class Subject:
 
     def assert_etcd_has(self, result: BuildResult) -> None:
         wait_healthy(self.etcd)
-        assert self.etcd.run("readlink /opt/nodebake/current").stdout.strip() == result.releases["etcd"]
+        assert current_payload(self.etcd).release == result.payloads["etcd"].release
 
 
 def test_a_later_artifact_is_applied_to_running_machines(bake: Baker) -> None:
@@ -132,9 +134,12 @@ def build_cluster(bake: Baker, name: str) -> BuildResult:
     overlay.unlink()
     marker.unlink()
     nodes = shutil.copytree(build / "nodes", build.with_name(f"nodes-{name}"))
-    images = (build / "payloads").glob("*.img")
-    releases = {image.stem.removesuffix("-amd64"): payload.read_record(image, "release")[0] for image in images}
-    return BuildResult(nodes, releases, overlay.name)
+    roles = ("control-plane", "etcd", "load-balancer", "worker")
+    return BuildResult(nodes, {role: artifacts.payload_of(build, role).payload for role in roles}, overlay.name)
+
+
+def current_payload(machine: Machine) -> Payload:
+    return Payload.of(manifest.parse(machine.run(f"cat {paths.CURRENT_PAYLOAD}/../manifest").stdout.encode()))
 
 
 def install_with_power_cuts(lab: Lab) -> None:
@@ -170,7 +175,12 @@ def refuse_wrong_artifacts(subject: Subject) -> None:
     worker = subject.lab.machine("worker-1")
     nodes = subject.later.nodes
     assert_refused(worker, nodes / "control-1.tar", 80, "no network card has the MAC address")
-    assert_refused(worker, damaged_copy(nodes / "worker-1.tar", nodes), 65, "is damaged")
+    damaged = shutil.copyfile(nodes / "worker-1.tar", nodes / "damaged.tar")
+    with damaged.open("r+b") as file:  # in a new layer, because the machine reads no part that it has
+        offsets = Archive(file, manifest.parse(read_manifest(file))).carried
+        file.seek(offsets[subject.later.payloads["worker"].layers[-1]])
+        file.write(b"?")
+    assert_refused(worker, damaged, 65, "is damaged")
 
 
 def refuse_on_full_disks(subject: Subject) -> None:
@@ -259,10 +269,10 @@ def apply_on_the_other_roles(subject: Subject) -> None:
 
 
 def repair_a_machine_that_does_not_start(subject: Subject) -> None:
-    """Damage a key and the payload. The installed artifact must repair both."""
+    """Damage a key and all layers. The installed artifact must repair both."""
     machine = subject.etcd
     key = machine.read(KEY)
-    for file in (KEY, f"{paths.PAYLOAD_IMAGES}/$(readlink /opt/nodebake/current).img"):
+    for file in (KEY, *(f"{paths.BLOBS}/{layer.digest}" for layer in current_payload(machine).layers)):
         machine.run(f"dd if=/dev/zero of={file} bs=100 count=1 conv=notrunc,fsync")
     machine.crash()
     machine.power_on()
@@ -305,9 +315,9 @@ def running(machine_status: dict[str, Any]) -> dict[str, str]:
 def assert_installed(machine: Machine, result: BuildResult, other: BuildResult) -> None:
     """Assert that files, units, running programs and `nodebake status` match this build and not the other."""
     wait_healthy(machine)
-    release = result.releases[machine.node.role]
-    assert release != other.releases[machine.node.role]
-    assert machine.run("readlink /opt/nodebake/current").stdout.strip() == release
+    payload = result.payloads[machine.node.role]
+    assert current_payload(machine).release == payload.release != other.payloads[machine.node.role].release
+    layers = tuple(map(mount_point, payload.layers))
     machine_status = status(machine)
     assert machine_status["healthy"] and machine_status["problems"] == []
     assert [(step["name"], step["state"]) for step in machine_status["first_boot"]["steps"]] == [
@@ -317,7 +327,7 @@ def assert_installed(machine: Machine, result: BuildResult, other: BuildResult) 
     for name in running(machine_status):
         pid = machine.run("systemctl", "show", "--property=MainPID", "--value", name).stdout.strip()
         program = machine.run("readlink", f"/proc/{pid}/exe").stdout.strip()
-        assert not program.startswith("/opt/nodebake/") or program.startswith(f"/opt/nodebake/{release}/"), program
+        assert not program.startswith(paths.LAYER_MOUNTS) or program.startswith(layers), program
     assert machine.run("systemctl", "is-active", other.unit, check=False).stdout.strip() == "inactive"
     assert machine.run("systemctl --failed --no-legend --plain").stdout == ""
 

@@ -92,7 +92,7 @@ def cut_the_machine_off(lab: Lab) -> None:
     output = result.stdout + result.stderr
     assert result.returncode != 0 and WORKER in output, output
     check_changed_network(lab)
-    assert "the new network settings cut the machine off" in output, output
+    assert f"cannot change the network: the gateway {GATEWAY} does not answer" in output, output
     assert f"the gateway {GATEWAY} does not answer" in lab.machine(WORKER).run("journalctl -u nodebake-apply").stdout
 
 

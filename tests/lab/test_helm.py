@@ -1,4 +1,4 @@
-"""Install, upgrade and uninstall upstream's Helm charts."""
+"""Install, upgrade, roll back and uninstall upstream's Helm charts."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from tests.lab.updates import WHOLE, build, carry
 from tests.support import upstream
 
 CLUSTER = "applications"
+NEW_WORKER = 'pools: [{name: new, role: worker, count: 1, firstAddress: 192.168.10.31, macs: ["52:54:00:00:10:1f"]}]'
 
 
 def test_podinfo_and_cert_manager_are_installed_upgraded_and_uninstalled(bake: Baker, tmp_path: Path) -> None:
@@ -21,17 +22,17 @@ def test_podinfo_and_cert_manager_are_installed_upgraded_and_uninstalled(bake: B
     applications.cert_manager_images(tmp_path)
     for version in ("6.9.1", "6.9.2"):
         applications.podinfo_image(tmp_path / f"podinfo-{version}.tar", version)
-    images = sorted(map(str, tmp_path.glob("*.tar")))
-    bake.write(CLUSTER, f"images: {images}", charts(tmp_path, "6.9.1", replicas=1))
+    bake.write(CLUSTER, images(tmp_path, without="6.9.2"), charts(tmp_path, "6.9.1", replicas=1))
     bake.run(CLUSTER)
     with switched_on(bake, CLUSTER) as lab:
         install(lab)
         plane = lab.machine("control-1")
         lab.wait(lambda: deployed(lab) == {"cert-manager": "1", "podinfo": "1"}, BOOT, "both releases are installed")
         wait_podinfo(lab, "6.9.1")
+        old_image = get(lab, "deploy/podinfo")["spec"]["template"]["spec"]["containers"][0]["image"]
         issue_certificate(lab, "installed")
 
-        iso = build(lab, bake.project, charts(tmp_path, "6.9.2", replicas=2))
+        iso = build(lab, bake.project, images(tmp_path, without="6.9.1"), charts(tmp_path, "6.9.2", replicas=2))
         plane.run(f"nodebake update {carry(plane, iso)} --yes", timeout=WHOLE)
         assert deployed(lab) == {"cert-manager": "2", "podinfo": "2"}
         assert get(lab, "-n=cert-manager", "deploy/cert-manager")["spec"]["replicas"] == 2
@@ -39,11 +40,30 @@ def test_podinfo_and_cert_manager_are_installed_upgraded_and_uninstalled(bake: B
         issue_certificate(lab, "upgraded")
         checks.check_no_image_was_pulled(lab)
 
+        iso = build(lab, bake.project, NEW_WORKER)  # changes credentials, but no software or setting
+        plane.run(f"nodebake update {carry(plane, iso)} --yes", timeout=WHOLE)
+        roll_back_podinfo(lab, old_image)
+
         iso = build(lab, bake.project, "helmCharts: []")
         plane.run(f"nodebake update {carry(plane, iso)} --yes", timeout=WHOLE)
         lab.wait(lambda: not items(lab, "secrets", "-A", "-l=owner=helm"), BOOT, "both releases are uninstalled")
         assert not items(lab, "deployments", "-A", "-l=app.kubernetes.io/managed-by=Helm")
         lab.wait(lambda: "Helm" not in str(status(plane)["warnings"]), 60, "nothing remains to be done")
+
+
+def roll_back_podinfo(lab: Lab, old_image: str) -> None:
+    """Run `helm rollback` after the nodes have deleted the old image, as the kubelet does with unpinned images."""
+    for machine in lab.machines.values():
+        machine.run(f"/opt/nodebake/current/bin/crictl rmi {old_image}")
+    plane = lab.machine("control-1")
+    plane.run(f"/opt/nodebake/current/bin/helm --kubeconfig={carry(plane, lab.admin_conf)} rollback podinfo 1")
+    wait_podinfo(lab, "6.9.1")
+    assert any(event["reason"] == "Pulling" and old_image in event["message"] for event in items(lab, "events"))
+
+
+def images(folder: Path, *, without: str) -> str:
+    """Return the line of the cluster file with all images except one version of podinfo."""
+    return f"images: {sorted(str(path) for path in folder.glob('*.tar') if path.name != f'podinfo-{without}.tar')}"
 
 
 def charts(folder: Path, podinfo_version: str, *, replicas: int) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import re
 import shutil
@@ -15,8 +14,8 @@ from typing import Any
 import pytest
 
 from nodebake.builder.artifacts import seed
-from nodebake.builder.artifacts.operating_system import installer
 from nodebake.builder.artifacts.operating_system.image import OsImage
+from nodebake.builder.artifacts.operating_system.media import BootFiles
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.formats.iso import EFI_IMAGE
 from nodebake.builder.lab import host
@@ -24,7 +23,7 @@ from nodebake.builder.lab.lab import Lab
 from nodebake.builder.lab.machine import wait
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.sources import records
-from nodebake.protocol.installer_settings import ARCHIVE, DiskRule
+from nodebake.protocol.installer_settings import DiskRule
 from tests.lab.scenario import Baker, temporary_baker
 from tests.lab.server import FAILURES, Disk, Server, server
 from tests.support import artifacts
@@ -56,15 +55,9 @@ class Media:
         """Write the machine's ISO, with these changes to its Node."""
         node = self.cluster.node(NAME)._replace(**changes)
         tarball = self.folder / "node.tar"
-        digests = {name: file.sha256 for name, file in self.system.files.items()}
-        digests[ARCHIVE] = hashlib.sha256(installer.archive()).hexdigest()
-        contents: dict[str, bytes | Path] = {
-            **seed_documents(self.cluster, node, self._secrets, digests, tarball),
-            **{name: file.path for name, file in self.system.files.items()},
-            ARCHIVE: installer.archive(),
-            "EFI/debian/grub.cfg": installer.grub_config(),
-        }
-        return seed.write(contents, tarball, self.iso, mtime=artifacts.MTIME).path
+        boot = BootFiles.from_image(self.system)
+        contents = {**seed_documents(self.cluster, node, self._secrets, boot.parts, tarball), **boot.contents}
+        return seed.write(contents, tarball, self.iso, mtime=artifacts.MTIME)
 
 
 @pytest.fixture(scope="module")

@@ -23,7 +23,7 @@ from nodebake.builder.lab.packet_filter import Stray
 from nodebake.builder.model.cluster import Cluster, Node
 from tests.conftest import copy_project
 from tests.lab import rootfs
-from tests.support import samples
+from tests.support import manifests
 from tests.support.samples import two_machines
 
 ROOT = Path(__file__).parents[2]
@@ -48,7 +48,7 @@ def write_seeds(cluster: Cluster, folder: Path) -> Path:
     tarball.write_bytes(b"nothing worth installing")
     (folder / "seeds").mkdir()
     for node in cluster.nodes:
-        documents = seed.documents(cluster, node, samples.LIFE, sha256="0", sign=bytes)
+        documents = seed.documents(cluster, node, manifests.signer(), sha256="0")
         seed.write(documents, tarball, folder / "seeds" / f"{node.name}.iso", mtime=1_790_000_000)
     return folder
 
@@ -127,12 +127,12 @@ def test_an_iso_is_mounted_by_its_label_and_read_only(lab: Lab, build: Path) -> 
 def test_isos_can_be_inserted_and_ejected_while_a_machine_runs(lab: Lab, tmp_path: Path) -> None:
     machine = lab.machine("worker-1")
     (tmp_path / "payload").write_text("payload")
-    seed.write_payloads(
-        {"worker-amd64": tmp_path / "payload"}, tmp_path / "payloads.iso", sign=bytes, mtime=1_790_000_000
+    seed.write_iso(
+        {"payloads.tar": tmp_path / "payload"}, tmp_path / "payloads.iso", label=seed.PAYLOAD_LABEL, mtime=1_790_000_000
     )
     machine.insert(tmp_path / "payloads.iso")
     machine.run("mkdir -p /mnt/shared && mount -t iso9660 -o ro /dev/disk/by-label/nodebake /mnt/shared")
-    assert machine.run("cat /mnt/shared/worker-amd64.img && umount /mnt/shared").stdout == "payload"
+    assert machine.run("cat /mnt/shared/payloads.tar && umount /mnt/shared").stdout == "payload"
     machine.eject("nodebake")
     assert machine.run("ls /dev/disk/by-label").stdout == "cidata\n"
 
@@ -140,8 +140,8 @@ def test_isos_can_be_inserted_and_ejected_while_a_machine_runs(lab: Lab, tmp_pat
 def test_a_truncated_iso_is_not_mounted(lab: Lab, tmp_path: Path) -> None:
     machine = lab.machine("worker-1")
     (tmp_path / "whole").write_bytes(os.urandom(1 << 20))
-    seed.write_payloads(
-        {"worker-amd64": tmp_path / "whole"}, tmp_path / "payloads.iso", sign=bytes, mtime=1_790_000_000
+    seed.write_iso(
+        {"payloads.tar": tmp_path / "whole"}, tmp_path / "payloads.iso", label=seed.PAYLOAD_LABEL, mtime=1_790_000_000
     )
     with (tmp_path / "payloads.iso").open("r+b") as iso:
         iso.truncate(1 << 19)

@@ -73,6 +73,7 @@ def update(site: Site) -> None:
     change_payloads(site.project)
     plane = lab.machine("control-1")
     bundle = carry(plane, build(lab, site.project, "kubelet: {maxPods: 90}"))
+    assert int(plane.run("stat", "--format=%s", bundle).stdout) < 3e6, "the bundle has only the changed layers"
 
     result = plane.run(f"nodebake update {bundle} --yes --canary=10", check=False, timeout=WHOLE)
 

@@ -45,6 +45,6 @@ def test_ipxe_installs_a_server_and_then_starts_its_disk(bake: Baker, tmp_path: 
             "step 5 of 5",
             "Booting from SAN device",  # the network stays first in the boot order
             "Start this machine from its disk",
-            "first-boot: fetching the payload",
+            "first-boot: fetching layers/debian-",
         ):
             server.expect(text, failures=failures)

@@ -46,17 +46,17 @@ def test_a_machine_with_another_machines_iso_is_refused(bake: Baker) -> None:
         wait_console(machine, "no network card has the MAC address 52:54:00:00:10:15 of worker-1")
         for path in ("/opt/nodebake", "/etc/kubernetes/kubelet.yaml", "/etc/nodebake", "/usr/local/bin/nodebake"):
             assert machine.run(f"test -e {path}", check=False).returncode == 1, f"{path} is there"
-        assert machine.run("test -d /run/nodebake/media/cidata && ls /run/nodebake/media/cidata").stdout == ""
+        machine.wait(lambda: not machine.run("ls /run/nodebake/media/cidata").stdout, 15, "the ISO is unmounted")
         machine.crash()
 
         machine.insert(lab.build / "seeds" / "control-1.iso")
         machine.power_on()
         wait_console(machine, "ID 801 belongs to 'other'")
-        assert machine.run("find /opt /var/lib/nodebake -mindepth 1").stdout == "/var/lib/nodebake/first-boot\n"
+        assert machine.run("find /opt /var/lib/nodebake* -mindepth 1").stdout == "/var/lib/nodebake/first-boot\n"
 
         machine.run("groupdel other && systemctl --no-block restart nodebake-first-boot")
         checks.wait_machine_installed(machine, BOOT)
-        machine.wait(lambda: not machine.run("ls -A /run/nodebake/payloads").stdout, 30, "the payload has left memory")
+        machine.wait(lambda: not machine.run("ls -A /run/nodebake/blobs").stdout, 30, "the payload has left memory")
         checks.check_nothing_was_sent_outside(lab)
 
 
@@ -185,6 +185,6 @@ def test_no_package_is_changed_and_no_library_of_the_machine_is_loaded(lab: Lab,
     assert isinstance(machine, Debian13)
     assert f"VERSION_CODENAME={machine.root.suite}\n" in machine.read("/etc/os-release")
     assert machine.read("/var/lib/dpkg/status") == (rootfs.obtain(machine.root) / "var/lib/dpkg/status").read_text()
-    maps = machine.run("find /proc/[0-9]*/exe -lname '/opt/nodebake/*' -printf '%h/maps\\n'", check=False).stdout
+    maps = machine.run("find /proc/[0-9]*/exe -lname '/run/nodebake_layers/*' -printf '%h/maps\\n'", check=False).stdout
     libraries = [word for word in machine.run("cat", *maps.split(), check=False).stdout.split() if ".so" in word]
-    assert libraries and [path for path in libraries if not path.startswith("/opt/nodebake/")] == []
+    assert libraries and [path for path in libraries if not path.startswith("/run/nodebake_layers/")] == []

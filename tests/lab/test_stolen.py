@@ -16,11 +16,11 @@ import pytest
 import yaml
 
 from nodebake.builder.clusterfile import validation
-from nodebake.builder.formats.signed_tarball import NODE
 from nodebake.builder.lab import host, media
 from nodebake.builder.lab.background import ready_nodes
 from nodebake.builder.lab.host import Argument
 from nodebake.builder.lab.lab import Lab
+from nodebake.protocol.payload import NODE_FILES
 from tests.lab import checks
 from tests.lab.checks import get, items, wait_ready
 from tests.lab.scenario import BOOT, Baker, power_on, report
@@ -41,8 +41,8 @@ class Thief:
         self.name = name
         self.folder = folder
         media.unpack(lab.build / "seeds" / f"{name}.iso", folder)  # the boot files are the same for all clusters
-        host.run(["tar", "-xf", folder / "node.tar", "-C", folder, NODE])
-        host.run(["tar", "-xzf", folder / NODE, "-C", folder, "--wildcards", "etc/*"])
+        host.run(["tar", "-xf", folder / "node.tar", "-C", folder, NODE_FILES])
+        host.run(["tar", "-xzf", folder / NODE_FILES, "-C", folder, "--wildcards", "etc/*"])
         config: dict[str, Any] = yaml.safe_load((folder / "etc/kubernetes/bootstrap-kubelet.conf").read_text())
         config["clusters"][0]["cluster"]["server"] = f"https://{lab.cluster.control_planes[0].address}:6443"
         self._config = config

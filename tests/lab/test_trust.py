@@ -94,14 +94,14 @@ def test_a_system_with_the_clusters_key_refuses_foreign_media(project: Project, 
     plain = seed.write_iso(
         {**documents, "note": tmp_path / "note"}, tmp_path / "plain.iso", label=seed.LABEL, mtime=1_790_000_000
     )
-    assert_refused(machine, plain.path, "the volume cidata is not an ISO of Nodebake: SHA256SUMS is missing")
+    assert_refused(machine, plain, "manifest: the file is missing")
 
     # The seed's documents are from the right cluster, but the artifact is not. First boot refuses the artifact.
     own_seed = unpack(own_iso, tmp_path / "own-seed")
     other_seed = unpack(project.root / "other.iso", tmp_path / "other-seed")
     shutil.copy(other_seed / "node.tar", own_seed)
     contents = {path.name: path if path.suffix == ".tar" else path.read_bytes() for path in own_seed.iterdir()}
-    machine.insert(seed.write_iso(contents, tmp_path / "mixed.iso", label=seed.LABEL, mtime=1_790_000_000).path)
+    machine.insert(seed.write_iso(contents, tmp_path / "mixed.iso", label=seed.LABEL, mtime=1_790_000_000))
     machine.power_on()
     machine.wait(lambda: "which this system does not trust" in machine.console, 120, "first boot refuses the artifact")
     machine.run("test ! -e /opt/nodebake -a ! -e /etc/nodebake")

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from nodebake.builder.lab.lab import Lab
 from nodebake.builder.model.resources import resource
+from nodebake.protocol import paths
 from tests.lab import checks, workload
 from tests.lab.checks import get, items
 from tests.lab.operators import Operator
@@ -181,12 +182,12 @@ def refuse_wrong_bundles_and_a_full_disk(operator: Operator) -> None:
     before = releases(lab)
     change_payloads(operator.project)
     iso = build(lab, operator.project, "kubelet: {maxPods: 90}")
-    assert_refused(plane, carry(plane, damaged_copy(iso, lab.folder)), "incomplete or damaged")
-    assert_refused(plane, carry(plane, lab.build / "seeds/worker-1.iso"), "not an update bundle")
+    assert_refused(plane, carry(plane, damaged_copy(iso.with_suffix(".tar"), lab.folder)), "cannot accept")
+    assert_refused(plane, carry(plane, lab.build / "nodes/worker-1.tar"), "its kind is machine, not update")
     assert progress(worker) == {"state": "none"}
-    worker.run("mount -t tmpfs -o size=20m,mode=700 full /var/lib/nodebake/update")
+    worker.run(f"mount -t tmpfs -o size=20m,mode=700 full {paths.BLOBS}")
     assert_refused(plane, f"{carry(plane, iso)} --yes", "not enough disk space")
-    worker.run("umount /var/lib/nodebake/update")
+    worker.run(f"umount {paths.BLOBS}")
     assert releases(lab) == before
 
 
@@ -206,7 +207,7 @@ def update_with_a_pause_and_power_cuts(operator: Operator) -> None:
     assert [name for name, release in releases(lab).items() if release != before[name]] == ["control-1"]
 
     third.run("nodebake update resume")
-    second.wait(lambda: second.run("test -e /var/lib/nodebake/next"), BOOT, "it has begun to replace its files")
+    second.wait(lambda: second.run(f"test -e {paths.PENDING_ARTIFACT}"), BOOT, "it has begun to replace its files")
     second.crash()
     second.power_on()
 

@@ -73,10 +73,11 @@ def copy_tarball(machine: Machine, tarball: Path, folder: str = "/root/later") -
 def damaged_copy(tarball: Path, folder: Path) -> Path:
     damaged = folder / "damaged.tar"
     shutil.copyfile(tarball, damaged)
+    middle = damaged.stat().st_size // 2
     with damaged.open("r+b") as file:
-        file.seek(1_000_000)
+        file.seek(middle)
         byte = file.read(1)[0]
-        file.seek(1_000_000)
+        file.seek(middle)
         file.write(bytes([byte ^ 1]))
     return damaged
 
@@ -98,7 +99,7 @@ def wait_message(machine: Machine, beginning: str) -> dict[str, Any]:
 def releases(lab: Lab) -> dict[str, str]:
     """Return the name of the payload of each machine that is on."""
     machines = [machine for machine in lab.machines.values() if machine.is_on]
-    return {machine.name: machine.run("readlink /opt/nodebake/current").stdout.strip() for machine in machines}
+    return {machine.name: json.loads(machine.read(paths.NODE_JSON))["release"] for machine in machines}
 
 
 def built_releases(lab: Lab) -> dict[str, str]:

@@ -1,25 +1,32 @@
 """Small fake binaries, images and programs, from which tests build whole artifacts in milliseconds.
 
-The payload of such an artifact is not a real image. Tests that mount an image build the sample cluster.
+The layers of such an artifact are not real images. Tests that mount a layer build the sample cluster.
 """
 
 from __future__ import annotations
 
 import hashlib
 import io
-import struct
 import tarfile
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
+from nodebake.builder.artifacts import layers, payload, served_images
 from nodebake.builder.artifacts import node as nodes
-from nodebake.builder.artifacts import payload
 from nodebake.builder.artifacts.payload import BuiltPayload
 from nodebake.builder.credentials import store
+from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model import distribution
-from nodebake.builder.model.cluster import Arch, Cluster, Node
+from nodebake.builder.model.cluster import Arch, Cluster, Node, Role
 from nodebake.builder.model.files import Fetched, File, Image, Origin
+from nodebake.builder.render.overlays import CURRENT
+from nodebake.builder.sources import records
+from nodebake.builder.sources.cache import Cache
+from nodebake.builder.tasks.context import Build
 from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.manifest import Part
 from tests.support.image_archives import oci
 
 NOW = datetime(2026, 11, 1, 12, 0, tzinfo=UTC)
@@ -84,8 +91,14 @@ class Parts:
             path.chmod(0o755 if name.startswith("bin/") else 0o644)
         return files
 
+    def debian(self) -> list[File]:
+        return [File(f"{CURRENT}/{name}", source=path, mode=0o755) for name, path in self.runtime.items()]
+
     def payload(self, cluster: Cluster, node: Node) -> list[File]:
-        return payload.files(cluster, node.role, node.arch, self.binaries, self.images, self.runtime)
+        """Return the files of all layers, by their paths on the machine."""
+        files = payload.files(cluster, node.role, node.arch, self.binaries, layers.id_of(self.debian()))
+        image_files, _ = served_images.for_payload(self.images if node.runs_kubelet else (), {})
+        return sorted([*files, *self.debian(), *image_files], key=lambda file: file.path)
 
     @property
     def references(self) -> dict[str, str]:
@@ -97,26 +110,69 @@ def secrets(folder: Path, cluster: Cluster) -> store.Secrets:
 
 
 def fake_payload(folder: Path, cluster: Cluster, node: Node, parts: Parts) -> BuiltPayload:
-    """Write a file that begins like a squashfs image, and changes with every file of the machine's payload."""
-    release = payload.release_of(parts.payload(cluster, node))
-    path = folder / "payloads" / f"{node.role}-{node.arch}.img"
-    path.parent.mkdir(parents=True, exist_ok=True)
-    data = struct.pack("<4sII", b"hsqs", 0, MTIME) + release.encode() * 300
-    path.write_bytes(data)
-    return BuiltPayload(path, len(data), hashlib.sha256(data).hexdigest(), release)
+    """Write a file folder/payloads/DIGEST for each layer, which changes with every file of that layer."""
+    debian = parts.debian()
+    others = payload.by_layer(file for file in parts.payload(cluster, node) if file not in debian)
+    (folder / "payloads").mkdir(parents=True, exist_ok=True)
+    blobs = []
+    for name, files in {"debian": debian, **others}.items():
+        layer_id = layers.id_of(files)
+        data = b"hsqs" + layer_id.encode() * 40
+        path = folder / "payloads" / hashlib.sha256(data).hexdigest()
+        path.write_bytes(data)
+        blobs.append(Blob(Part(f"layers/{name}-{layer_id}.img", path.name, len(data)), path))
+    return BuiltPayload.of(blobs, payload.entry(blobs[0].part, blobs[1].part))
+
+
+def content_of(blob: Blob) -> bytes:
+    if isinstance(blob.source, bytes):
+        return blob.source
+    with blob.source.open("rb") as file:
+        file.seek(blob.offset)
+        return file.read(blob.part.size)
+
+
+def record_payload(build: Build, role: Role, arch: Arch, built: BuiltPayload) -> None:
+    """Pretend that a build has built this payload."""
+    record = build.paths.payload_record(role, arch)
+    blobs = [Blob(blob.part, content_of(blob)) for blob in built.blobs]
+    payload.write_record(record, BuiltPayload(built.payload, blobs), build.host.cache)
+    records.remember(record, build.record_digests)
+
+
+def payload_of(folder: Path, role: str, arch: str = "amd64") -> BuiltPayload:
+    """Return a payload of the cluster that has this build folder."""
+    return payload.read(folder / "payloads" / f"{role}-{arch}.json", Cache(folder.parent / "downloads"))
+
+
+def layer_files(folder: Path, role: str, arch: str = "amd64") -> dict[str, Path]:
+    """Return name -> file for the layers of payload_of(). All tests share these files: never change one."""
+    return {
+        part.name.removeprefix("layers/").rpartition("-")[0]: Cache(folder.parent / "downloads").path(part.digest)
+        for part in payload_of(folder, role, arch).payload.layers
+    }
+
+
+def all_node_files(
+    cluster: Cluster, node: Node, secrets: store.Secrets, built: BuiltPayload, *, image: Mapping[str, str], **own: Any
+) -> list[File]:
+    """Return settings() and own_files() of a machine, sorted by path."""
+    files = nodes.settings(cluster, node.role, node.arch, image)
+    files += nodes.own_files(cluster, node, secrets, built, image=image, **own)
+    return sorted(files, key=lambda file: file.path)
 
 
 def node_files(cluster: Cluster, node: Node, parts: Parts, secrets: store.Secrets, built: BuiltPayload) -> list[File]:
-    fetch = distribution.fetch(cluster, node, sha256=built.sha256, size=built.size)
-    return nodes.node_files(
+    fetch = distribution.fetch(cluster, node, size=built.size)
+    return all_node_files(
         cluster, node, secrets, built, fetch=fetch, image=parts.references, lineage=Lineage(Generation(7))
     )
 
 
-def bake(folder: Path, cluster: Cluster, node: Node, parts: Parts, secrets: store.Secrets) -> tuple[Path, Path]:
-    """Write a machine's artifact, and return the paths of its payload and its node tarball."""
+def bake(folder: Path, cluster: Cluster, node: Node, parts: Parts, secrets: store.Secrets) -> tuple[BuiltPayload, Path]:
+    """Write a machine's artifact, and return its payload and the path of its node tarball."""
     built = fake_payload(folder, cluster, node, parts)
     packed = nodes.pack(node_files(cluster, node, parts, secrets, built), mtime=MTIME)
     tarball = folder / "nodes" / f"{node.name}.tar"
-    nodes.write(packed, tarball, secrets, mtime=MTIME, payload=built, full=node.media == "full")
-    return built.path, tarball
+    nodes.write(packed, tarball, secrets, payload=built, full=node.media == "full")
+    return built, tarball

@@ -59,11 +59,12 @@ class Host:
         """Like record(), but return the number of the build's generation."""
         return history.generation(self.record(file, secrets, **arguments)).number
 
-    def set_payload(self, digest: str, role: str = "control-plane") -> None:
-        """Pretend that the cluster ha has a payload with this digest."""
-        record = self.root / f"build/ha/payloads/{role}-amd64.json"
+    def set_payload(self, digests: str, role: str = "control-plane", arch: str = "amd64") -> None:
+        """Pretend that the cluster ha has a payload whose blobs have these digests, separated by spaces."""
+        record = self.root / f"build/ha/payloads/{role}-{arch}.json"
         record.parent.mkdir(parents=True, exist_ok=True)
-        record.write_text(json.dumps({"sha256": digest}))
+        blobs = [{"part": [f"images/{digest}", digest, 1], "file": "0" * 64, "offset": 0} for digest in digests.split()]
+        record.write_text(json.dumps({"release": digests[-16:], "entry": "", "blobs": blobs}))
 
 
 def lock_openssl(cluster_file: Path, version: str) -> None:

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import gzip
 import hashlib
 import io
 import json
 import tarfile
 from pathlib import Path
+from typing import Any, cast
 
+from nodebake.builder.sources.components import load_components
+from nodebake.builder.util.hashing import sha256_of
 from nodebake.protocol.image_names import parse, server_of
-from tests.support.image_archives import MANIFEST
+from tests.conftest import Project
+from tests.support import upstream
+from tests.support.image_archives import MANIFEST, tar_of
 
 
 def package(target: Path, *templates: str, version: str = "1.0.0") -> Path:
@@ -50,3 +56,15 @@ def publish_image(mirror: Path, reference: str, content: bytes = b"layer") -> st
     digest = upload(repository / "manifests", manifest, MANIFEST)["digest"]
     (repository / "manifests" / name.tag).write_bytes(manifest)
     return str(digest)
+
+
+def publish_helm(project: Project, mirror: Path) -> None:
+    """Make the Helm of the tests the project's upstream release, so that nothing has to be compiled."""
+    helm = load_components()["helm"]
+    release = mirror / helm.fill(str(helm.release.url), arch="amd64").removeprefix("https://")
+    release.parent.mkdir(parents=True)
+    tar_of(mirror / "helm.tar", {"linux-amd64/helm": upstream.helm().read_bytes()})
+    release.write_bytes(gzip.compress((mirror / "helm.tar").read_bytes(), 0, mtime=0))
+    components = project.root / "recipes/nodebake/builder/sources/components.yaml"
+    pinned = cast(Any, helm.release.sha256)["amd64"][""]
+    components.write_text(components.read_text().replace(pinned, sha256_of(release)))

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import time
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from nodebake.agent.content.client import Client, client_context
+from nodebake.agent.host.files import set_link, write_atomic
+from nodebake.agent.host.system import System
 from nodebake.agent.kube.client_certificates import Authority, issue
+from nodebake.builder.artifacts import served_images
 from nodebake.builder.credentials.profiles import CONTENT_CA, PKI
+from nodebake.builder.model.cluster import Arch
+from nodebake.builder.model.files import Image
+from nodebake.protocol import image_catalog, paths
 from tests.support.layout import Layout, Running
 
 
@@ -19,6 +26,24 @@ def serving(machine: Layout) -> Iterator[Running]:
         service.until("serving")
         yield service
         assert "Traceback" not in service.said, service.said
+
+
+def add_generation(root: Path, images: Sequence[Image], served: Mapping[Arch, Sequence[Image]]) -> Path:
+    """Put the catalog and the blobs of a new generation on a machine, and return the generation's tree."""
+    system = System(root)
+    [catalog], blobs = served_images.for_payload(images, served)
+    system.path(paths.BLOBS).mkdir(parents=True, exist_ok=True)
+    for blob in blobs:
+        with system.path(f"{paths.BLOBS}/{blob.part.digest}").open("wb") as out:
+            blob.copy_to(out)
+    tree = system.path(f"{paths.GENERATIONS}/{time.monotonic_ns()}/tree")
+    write_atomic(tree / image_catalog.FILE, catalog.data or b"")
+    return tree
+
+
+def switch_to(root: Path, tree: Path) -> None:
+    """Make the catalog of a generation the current catalog."""
+    set_link(System(root).path(paths.CURRENT_PAYLOAD) / image_catalog.FILE, str(tree / image_catalog.FILE))
 
 
 def certificate(machine: Layout, user: str) -> Path:

@@ -117,7 +117,7 @@ def artifacts_of(name: str) -> set[str]:
 
 
 def payload_files(role: str) -> set[str]:
-    return {f"payloads/{role}-amd64.{ending}" for ending in ("img", "json", "cdx.json")}
+    return {f"payloads/{role}-amd64.{ending}" for ending in ("json", "cdx.json")}
 
 
 def tasks_in(output: str) -> set[str]:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import os
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
+from nodebake.agent.host import identity
 from nodebake.agent.host.identity import Machine
-from nodebake.agent.update import activation
+from nodebake.agent.host.system import System
+from nodebake.agent.install.artifact import Reason
 from nodebake.agent.update.follower import Follower
 from nodebake.protocol import paths
 from nodebake.protocol.generation import Generation, Lineage
@@ -18,8 +21,8 @@ from nodebake.protocol.rotation import Keys
 from nodebake.protocol.update_round import Target, UpdateRound
 
 VERSIONS = {"kubernetes": "v1.37.1", "etcd": "v3.6.5", "runc": "v1.5.1"}
-TARGET = Target("worker", "amd64", "10.0.0.2", "new-files", "tarball", "payload", "new", 0, 9, "")
-MANIFEST = UpdateRound(Lineage(Generation(7)), VERSIONS, Keys(), [], "blob", {}, [], {"worker-1": TARGET})
+TARGET = Target("worker", "amd64", "10.0.0.2", "new-files")
+MANIFEST = UpdateRound(Lineage(Generation(7)), VERSIONS, Keys(), {"worker-1": TARGET})
 WAITING = Rollout("digest", 7, started=1000.0, batch_percent=10, timeout=60, state=RolloutState.UPDATING)
 ASSIGNED = replace(WAITING, assignments={"worker-1": Assignment.ACTIVATE})
 
@@ -31,37 +34,41 @@ class Worker:
         unhealthy_release: The payload with which the worker is not healthy.
         new_release: The payload that the update installs. The update always changes the settings.
         impact: The result of the preparation.
-        installations: The option with which the installer was called, for each call.
+        installations: The reason of each activation.
     """
 
-    def __init__(self) -> None:
-        self.follower = Follower(Machine(node="worker-1", role="worker"), Mock(problems=[]))
+    def __init__(self, root: Path) -> None:
+        self.system = System(root)
+        self.write(paths.VERSIONS, json.dumps(VERSIONS))
+        self.write(paths.KUBELET_CERTIFICATE, "")
+        self.follower = Follower(self.system, Machine(node="worker-1", role="worker"), Mock(problems=[]))
         self.unhealthy_release = ""
         self.new_release = "new"
         self.impact = Impact(["kubelet.service"])
         self.clock = Clock()
         self.probe = Mock(check=Mock(return_value=None))
-        self.installations: list[str] = []
+        self.installations: list[Reason] = []
         self.set_installed("old")
-        os.utime(paths.INSTALLED, (0, 0))
+        os.utime(self.system.path(paths.INSTALLED), (0, 0))
 
     def act(self, rollout: Rollout, manifest: UpdateRound = MANIFEST) -> MachineReport:
         return self.follower.act(rollout, manifest, [])
 
-    def set_installed(self, build: str) -> None:
-        Path(paths.CURRENT_PAYLOAD).unlink(missing_ok=True)
-        Path(paths.CURRENT_PAYLOAD).symlink_to(self.new_release if build == "new" else build)
-        Path(paths.SETTINGS).write_text(f"{build}-settings\n")
-        Path(paths.INSTALLED).write_text(f"{build}-files\n")
+    def write(self, name: str, text: str) -> None:
+        self.system.path(name).parent.mkdir(parents=True, exist_ok=True)
+        self.system.path(name).write_text(text)
 
-    def install(self, system: object, command: list[str], *arguments: object, **options: object) -> int:
-        option = command[command.index("install") + 1]
-        self.installations.append(option)
-        self.set_installed("new" if option == "--media" else "old")
-        return 0
+    def set_installed(self, build: str) -> None:
+        self.write(paths.NODE_JSON, json.dumps({"release": self.new_release if build == "new" else build}))
+        self.write(paths.SETTINGS, f"{build}-settings\n")
+        self.write(paths.INSTALLED, f"{build}-files\n")
+
+    def install(self, system: System, reason: Reason, title: str, *, seconds: int) -> None:
+        self.installations.append(reason)
+        self.set_installed("new" if reason == Reason.UPDATE else "old")
 
     def health_problems(self, *arguments: object) -> list[str]:
-        return ["the kubelet is down"] if activation.installed_release() == self.unhealthy_release else []
+        return ["the kubelet is down"] if identity.release(self.system) == self.unhealthy_release else []
 
 
 class Clock:

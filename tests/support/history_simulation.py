@@ -131,6 +131,7 @@ class Site:
         self._etcd = self._backup = Etcd(first.head, first.source.objects)
         self._revision = 1
         self._payload = self._previous_payload = first.source.payload
+        self._stored = set[str]()  # the blobs that bundles have brought, and that control planes still keep
         # The bookkeeping
         self._newest = self._finished = first
         self._line = set(first.source.seen)
@@ -242,6 +243,7 @@ class Site:
             if rollout.state == RolloutState.COMMITTING and rollout.manifest == self._newest.id:
                 self._finished = self._newest
                 self._payload = self._previous_payload = self._newest.source.payload
+                self._stored &= {self._payload}
 
     def roll_back(self) -> None:
         with suppress(UpdateError):
@@ -286,6 +288,7 @@ class Site:
             assert f"{name}-login" in plan and "administrators" in plan
         if media.source.payload in media.omitted:
             assert self._payload == media.source.payload, "a bundle leaves out only what the cluster has"
+            assert self._payload in {self._media[0].source.payload, *self._stored}, "a worker may have been off"
             self.outcomes["omitted payload"] += 1
         self.outcomes["skipped bundle"] += len(media.source.seen - self._line) > 1
 
@@ -300,6 +303,8 @@ class Site:
         self._etcd = Etcd(self._disk, self._etcd.objects | media.source.objects)
         self._previous_payload = self._payload
         self._payload = media.source.payload
+        self._stored &= {self._finished.source.payload, self._payload}
+        self._stored |= {self._payload} - media.omitted
         self._confirmed = frozenset(self._pending())
         self._store(transitions.confirm(transitions.start(self._offer(), 0), self._pending(), self._revision))
 

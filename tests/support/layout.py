@@ -104,7 +104,7 @@ class Layout:
             encryption = objects.document([objects.encryption_configuration(secrets.encryption_keys)])
             files.append(File("/etc/kubernetes/encryption.yaml", data=encryption, mode=0o600))
             files.append(content_users(cluster, secrets))
-            files += served_images.files(dict.fromkeys(cluster.node_architectures, ()), [])
+            files += served_images.for_payload([], dict.fromkeys(cluster.node_architectures, ()))[0]
         for file in files:
             if file.data is not None:
                 self._put(file)
@@ -147,6 +147,7 @@ class Layout:
         return self.root / name.lstrip("/")
 
     def moved(self, text: str) -> str:
+        text = text.replace('CURRENT_PAYLOAD = "', f'CURRENT_PAYLOAD = "{self.root}')  # in the agent's paths.py
         return _PATHS.sub(rf"{self.root}/\1", text).replace("127.0.0.1", self.localhost)
 
     @property

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
+import re
+import shutil
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
@@ -15,12 +18,14 @@ import pytest
 
 from nodebake.agent.cli import main as cli
 from nodebake.agent.host import files
-from nodebake.agent.host.system import System
-from nodebake.agent.install import main
-from nodebake.agent.install.artifact import Artifact
+from nodebake.agent.host.system import CommandResult, System
+from nodebake.agent.install import generation_store, layers, main
+from nodebake.agent.install.artifact import Artifact, Reason
 from nodebake.agent.install.preflight import PROGRAMS
 from nodebake.agent.status import etcd_disk
-from nodebake.protocol.paths import CURRENT_PAYLOAD, FIRST_BOOT, INSTALLED, PAYLOAD_MOUNTS
+from nodebake.protocol.manifest import Part
+from nodebake.protocol.paths import BLOBS, CURRENT_PAYLOAD, FIRST_BOOT, GENERATIONS, HELD_ARTIFACT, INSTALLED
+from nodebake.protocol.payload import NODE_FILES, Payload, mount_point
 
 Files = Mapping[str, str | Path]  # path on the machine -> content, or target of a symbolic link
 UNITS = "/etc/systemd/system"
@@ -73,8 +78,7 @@ class Machine:
         release: one character. Most files change with it.
         node, payload: more files
         """
-        name = release * 16
-        about = json.dumps({"clusterId": "c", "node": "worker-1"})
+        about = {"clusterId": "c", "node": "worker-1", "role": "worker", "release": release}
         settings = f"NODE_NAME=worker-1\nROLE=worker\nSWAP=refuse\nCLUSTER_NAME=demo\nRELEASE={release}\n"
         payload_files: Files = {
             "/etc/sysusers.d/nodebake.conf": "u etcd 801:801\n",
@@ -87,55 +91,95 @@ class Machine:
             **(payload or {}),
         }
         node_files: Files = {
-            "/etc/nodebake/node.json": about,
+            "/etc/nodebake/node.json": json.dumps(about),
             "/etc/nodebake/node.env": settings,
             "/etc/kubernetes/pki/node.key": f"key {release}",
             **(node or {}),
         }
-        stage = f"/run/nodebake/stage.{release}"
-        if not self.path(f"{PAYLOAD_MOUNTS}/{name}").exists():
-            for path, content in payload_files.items():
-                self.write(f"{PAYLOAD_MOUNTS}/{name}/files{path}", content)
-            self.write(f"/var/lib/nodebake/payloads/{name}.img", "")
+        role_files = {f"/files{path}": content for path, content in payload_files.items()}
+        parts = [
+            self.layer("debian", {"/bin/python3": "", "/lib/libc.so": ""}),
+            self.layer("role", {**role_files, "/bin/kubelet": release}),
+        ]
+        stage = "/run/nodebake/stage"
+        shutil.rmtree(self.path(stage), ignore_errors=True)
         for path, content in node_files.items():
             self.write(f"{stage}/files{path}", content)
         self.path(f"{stage}/files/etc/kubernetes/pki/node.key").chmod(0o600)
-        self.write(f"{stage}/release", f"{name}\n")
-        self.write(f"{stage}/digest", f"digest of {release}\n")
-        return Artifact(self.system, self.path(stage))
+        packed = Part(NODE_FILES, hashlib.sha256(repr((parts, node_files)).encode()).hexdigest(), 1)
+        self.write(f"{stage}/manifest", Payload(parts, f"agent-{release}").manifest("c", packed, 1).encode().decode())
+        return Artifact.read(self.system, self.path(stage))
 
-    def install(self, artifact: Artifact | None = None) -> int:
+    def layer(self, name: str, contents: Files) -> Part:
+        """Store and mount a layer. Its blob is JSON, with a list for each link."""
+        text = json.dumps(contents, default=lambda link: [str(link)])
+        digest = hashlib.sha256(text.encode()).hexdigest()
+        self.write(f"{BLOBS}/{digest}", text)
+        part = Part(f"layers/{name}-{digest[:16]}.img", digest, len(text))
+        layers.mount(self.system, [part])
+        return part
+
+    def install(self, artifact: Artifact | None = None, reason: Reason = Reason.APPLY) -> int:
         """Start the agent like first-boot does. Without an artifact, it continues."""
-        return cli.main(["install", str(artifact.folder)] if artifact else ["install"])
+        return cli.main(["install", f"--reason={reason}", str(artifact.folder)] if artifact else ["install"])
+
+    def revert(self) -> int:
+        return self.install(generation_store.linked(self.system, HELD_ARTIFACT), Reason.REVERT)
+
+    def follow(self, link: Path) -> Path:
+        return self.path(str(link.readlink()))
 
     @property
     def release(self) -> str:
-        """The payload in use, which must be complete."""
-        assert self.path(f"{CURRENT_PAYLOAD}/files{UNITS}/kubelet.service").exists()
-        return self.path(CURRENT_PAYLOAD).readlink().name[0]
+        """The payload in use, which must be mounted."""
+        return self.follow(self.follow(self.path(CURRENT_PAYLOAD)) / "bin/kubelet").read_text()
 
     @property
     def is_installed(self) -> bool:
         return self.path(INSTALLED).exists()
 
     def state(self) -> dict[str, tuple[int, str]]:
-        """Return mode and content of all files that an installation has left, except its journal."""
-        folders = (self.path(name) for name in ("/etc", "/var/lib/nodebake"))
-        paths = [self.path(CURRENT_PAYLOAD), *(path for folder in folders for path in folder.rglob("*"))]
+        """Return mode and content of all files that an installation has left, except its journal and its blobs.
+
+        Generations are numbered without gaps.
+        """
+        generations = sorted(self.path(GENERATIONS).glob("*"), key=lambda folder: int(folder.name))
+        ranks = {folder.name: str(rank) for rank, folder in enumerate(generations)}
+        renumbered = partial(re.sub, r"(?<=generations/)\d+", lambda number: ranks[number[0]])
+        folders = map(self.path, ("/etc", "/opt", "/var/lib/nodebake", GENERATIONS))
         return {
-            str(path.relative_to(self.root)): (
+            renumbered(str(path).removeprefix(str(self.root))): (
                 path.lstat().st_mode,
-                str(path.readlink()) if path.is_symlink() else path.read_text(),
+                renumbered(str(path.readlink())) if path.is_symlink() else path.read_text(),
             )
-            for path in paths
-            if (path.is_symlink() or path.is_file()) and path.name != "journal" and "/stage." not in str(path)
+            for folder in folders
+            for path in folder.rglob("*")
+            if (path.is_symlink() or path.is_file()) and path.name != "journal"
         }
+
+
+def _mount_or_unmount(command: list[str], **_: object) -> CommandResult:
+    """Replace mount and umount. A layer with a file `busy` has a running process."""
+    folder = Path(command[-1])
+    if command[0] == "umount":
+        if "--lazy" in command or not (folder / "busy").exists():
+            shutil.rmtree(folder, ignore_errors=True)
+        return CommandResult("", 0)
+    if not Path(command[-2]).exists():
+        return CommandResult("no such file", 32)
+    folder.mkdir(parents=True)
+    for path, content in json.loads(Path(command[-2]).read_text()).items():
+        Machine(folder).write(path, Path(*content) if isinstance(content, list) else content)
+    return CommandResult("", 0)
 
 
 def without_host(patch: pytest.MonkeyPatch) -> Mock:
     """Replace everything in the agent that changes this host. Return the replacement of services.py."""
     services = Mock()
     patch.setattr(main, "services", services)
+    patch.setattr(main, "accounts", Mock())
+    patch.setattr(layers, "run", _mount_or_unmount)
+    patch.setattr(layers, "is_mounted", lambda system, layer: system.exists(mount_point(layer)))
     patch.setattr(etcd_disk, "measure_latency", Mock())
     patch.setattr(files, "sync", Mock())
     patch.setattr(os, "fsync", lambda descriptor: None)
@@ -153,6 +197,9 @@ def power_failure(step: int) -> Iterator[None]:
 
     def change(*arguments: Any, real: Callable[..., object], **options: Any) -> object:
         nonlocal steps
+        is_futile = real is mkdir if os.path.lexists(arguments[0]) else real is unlink and not options
+        if is_futile:  # the disk stays as it is
+            return real(*arguments, **options)
         steps += 1
         if steps <= step:
             return real(*arguments, **options)
@@ -161,6 +208,8 @@ def power_failure(step: int) -> Iterator[None]:
             real(path, content[: len(content) // 2])
         raise Killed
 
+    mkdir = os.mkdir
+    unlink = os.unlink
     write_text = Path.write_text
     write_bytes = Path.write_bytes
     with pytest.MonkeyPatch.context() as patch:

@@ -41,7 +41,7 @@ from nodebake.agent.kube.client import MERGE, Api, ApiError
 from nodebake.agent.kube.resources import CONFIG_MAPS, NODES
 from nodebake.builder.artifacts import node as nodes
 from nodebake.builder.artifacts.charts import Package
-from nodebake.builder.artifacts.payload import BuiltPayload
+from nodebake.builder.artifacts.payload import NOT_BUILT
 from nodebake.builder.credentials import store
 from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.render import overlays
@@ -94,7 +94,7 @@ def address(text: str) -> x509.IPAddress:
 
 def bake(folder: Path, cluster: Cluster, node: Node, secrets: store.Secrets, generation: int) -> Path:
     """Write the controller's files from a control plane's artifact to a folder, which replaces /etc/nodebake."""
-    payload = BuiltPayload(Path("payload.img"), 1, "5" * 64, "0123456789abcdef")
+    payload = NOT_BUILT
     packages = {chart: Package(sha256_of(chart.file), chart.file) for chart in cluster.helm_charts if chart.file}
     files = nodes.own_files(
         cluster, node, secrets, payload, image=IMAGES, lineage=Lineage(Generation(generation)), packages=packages

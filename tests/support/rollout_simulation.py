@@ -148,17 +148,13 @@ class Simulation:
 
     def _manifest(self, step: RotationStep) -> UpdateRound:
         keys = Keys(["rotation"], [CA], step) if self._kind == "keys" else Keys()
-        targets = {name: Target(role, "", "", step.value, "", "", "", 0, 0, "") for name, role in self._roles.items()}
+        targets = {name: Target(role, node_files=step.value) for name, role in self._roles.items()}
         return UpdateRound(
             lineage=Lineage(Generation(2, "digest")),
             versions=UPDATES[self._kind],
             keys=keys,
-            earlier_rounds=[],
-            tarballs_blob="",
-            sizes={},
-            included=[],
             machines=targets,
-            operating_systems={"": OsTarget("new", {})},
+            operating_systems={"": OsTarget("new", ())},
         )
 
     # ---- time

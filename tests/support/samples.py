@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
 from typing import Any
 
-from nodebake.builder.credentials.store import Life
 from nodebake.builder.model.cluster import Address, AddressRange, Cluster, Link, Network, Node, Role, User
 from nodebake.builder.model.lifetimes import Lifetimes
 
 SSH_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJ8kC8m7kqD5l0R0vV5mS2x7n0m8Q3Zr1n2b3c4d5e6f admin@host"
-
-LIFE = Life(datetime(2026, 11, 1, 12, tzinfo=UTC), datetime(2027, 1, 30, 12, tzinfo=UTC))
 
 
 def address(text: str) -> Address:

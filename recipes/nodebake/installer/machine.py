@@ -39,10 +39,11 @@ class Machine(NamedTuple):
     def check_identity(self, seed: Seed) -> None:
         """Raise AgentError if the seed is for another machine."""
         name = seed.settings.name
+        fields = seed.manifest.fields
         for key, values, actual in (
             ("arch", [seed.settings.arch], [self.arch]),
-            ("mac", seed.values("mac"), self.macs),
-            ("serial", seed.values("serial"), [self.serial]),
+            ("mac", fields["macs"].split(), self.macs),
+            ("serial", fields["serial"].splitlines(), [self.serial]),
         ):
             if missing := [value for value in values if value not in actual]:
                 raise AgentError(
@@ -53,12 +54,12 @@ class Machine(NamedTuple):
 
     def check_clock(self, seed: Seed) -> None:
         """Raise AgentError if the seed is not valid yet, or has expired."""
-        built = int(seed.values("from")[0])
+        built = int(seed.manifest.fields["from"])
         if self.clock < built - _CLOCK_TOLERANCE:
             raise AgentError(
                 f"cannot install this machine: its clock is earlier than the build\n  Built: {_date(built)}", _SET_CLOCK
             )
-        install_by = int(seed.values("until")[0])
+        install_by = int(seed.manifest.fields["until"])
         if seed.settings.expires and self.clock >= install_by:
             raise AgentError(
                 f"cannot install this machine: the ISO has expired\n  installBy: {_date(install_by)}",

@@ -20,6 +20,7 @@ from nodebake.installer.seed import Seed
 from nodebake.protocol import disk_layout, os_image
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.installer_settings import Settings
+from nodebake.protocol.manifest import fingerprint_of
 
 _BOOT_FILES = Path("/")
 _MEDIA = Path("/media")
@@ -128,9 +129,8 @@ def _verify(console: Console, plan: Plan) -> Plan:
         plan.seed.verify_boot_files(_BOOT_FILES)
         plan = plan._replace(seed=passphrase.unlock(console, plan.seed, _DECRYPTED_TARBALL))
         with console.progress((plan.seed.payload or plan.seed.tarball).stat().st_size, plan.drive.bytes_read):
-            if not plan.seed.is_own_tarball(plan.seed.tarball, plan.seed.payload):
-                raise AgentError("cannot use the ISO: node.tar is damaged or cut off", seed.COPY_AGAIN)
-    console.say(f"  The ISO is intact, and signed with the key\n  {plan.seed.fingerprint}")
+            plan.seed.verify_tarball(plan.seed.tarball, plan.seed.payload)
+    console.say(f"  The ISO is intact, and signed with the key\n  {fingerprint_of(plan.seed.key)}")
     return plan
 
 

@@ -10,7 +10,8 @@ from pathlib import Path
 from nodebake.installer.console import Console
 from nodebake.installer.seed import COPY_AGAIN, Seed
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.installer_settings import ENCRYPTED_TARBALL, PAYLOAD
+from nodebake.protocol.media import ENCRYPTED_TARBALL
+from nodebake.protocol.payload import VOLUME_ARCHIVE
 
 
 def unlock(console: Console, seed: Seed, target: Path) -> Seed:
@@ -25,7 +26,7 @@ def unlock(console: Console, seed: Seed, target: Path) -> Seed:
     console.say(f"  This ISO needs its passphrase. On the build host: doit reveal {seed.settings.name}")
     while not _decrypt(encrypted, target, console.ask_secret("Passphrase (not shown): ")):
         console.say("Nodebake: wrong passphrase\n  -> type it again. If it is right, check this ISO: doit verify FILE")
-    payload = encrypted.with_name(PAYLOAD)
+    payload = encrypted.with_name(VOLUME_ARCHIVE)
     return seed._replace(tarball=target, payload=payload if payload.exists() else None)
 
 

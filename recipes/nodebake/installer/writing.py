@@ -18,6 +18,7 @@ from nodebake.installer import disks, encryption
 from nodebake.installer.programs import mounted, run
 from nodebake.installer.seed import Seed
 from nodebake.protocol import disk_layout
+from nodebake.protocol.errors import AgentError
 
 _MOUNT_POINT = Path("/written")
 _CHUNK = 1 << 20  # bytes
@@ -52,8 +53,10 @@ class Written(NamedTuple):
                 folder, {name: root[name] for name in root if name not in (disk_layout.TARBALL, disk_layout.PAYLOAD)}
             )
             # The tarball may not fit into memory, so its copy came from the drive, and needs its own verification.
-            if not seed.is_own_tarball(folder / disk_layout.TARBALL, seed.payload and folder / disk_layout.PAYLOAD):
-                raise OSError("node.tar differs from the original")
+            try:
+                seed.verify_tarball(folder / disk_layout.TARBALL, seed.payload and folder / disk_layout.PAYLOAD)
+            except AgentError as error:
+                raise OSError("node.tar differs from the original") from error
 
     def commit(self) -> None:
         """Make the disk bootable."""

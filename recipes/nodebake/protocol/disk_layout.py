@@ -6,14 +6,15 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from nodebake.protocol import os_image, paths
+from nodebake.protocol.media import CLOUD_INIT_DOCUMENTS
+from nodebake.protocol.payload import VOLUME_ARCHIVE
 
 Files = dict[str, bytes | Path]  # path in a partition -> content, or the file to copy
 
 ESP_SIZE = 2 << 30  # bytes
 ROOT_NAME = "nodebake-root"  # of the partition and its file system
-CLOUD_INIT_DOCUMENTS = ("user-data", "meta-data", "network-config")
 TARBALL = f"{paths.INSTALLER_SEED.lstrip('/')}/node.tar"  # in the root partition
-PAYLOAD = f"{paths.INSTALLER_SEED.lstrip('/')}/payload.img"  # only if the seed has the payload as a separate file
+PAYLOAD = f"{paths.INSTALLER_SEED.lstrip('/')}/{VOLUME_ARCHIVE}"  # only if the seed has this file
 NEW_RECOVERY_KEY = ".recovery-key"  # only in an encrypted root partition, for overlays/initrd/assemble-root
 
 

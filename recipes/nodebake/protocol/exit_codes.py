@@ -42,6 +42,7 @@ class ExitCode(IntEnum):
     UNENCRYPTED_DISK = 101
     REFUSED_GENERATION = 102
     UNCONFIRMED_ADOPTION = 103
+    UNKNOWN_FORMAT = 104
 
 
 FIRST_BOOT_REASONS = {
@@ -76,4 +77,5 @@ FIRST_BOOT_REASONS = {
     ExitCode.UNENCRYPTED_DISK: "the cluster has `diskEncryption`, but the machine's own Linux is not encrypted",
     ExitCode.REFUSED_GENERATION: "a fork, an older generation, revoked credentials, or a changed fixed setting",
     ExitCode.UNCONFIRMED_ADOPTION: "the artifact was built with `after=`, and nobody has confirmed it",
+    ExitCode.UNKNOWN_FORMAT: "the artifact is correctly signed, but needs a newer Nodebake",
 }

@@ -89,6 +89,12 @@ def architecture_of(config: Json) -> str:
     return architecture if system == "linux" else f"{system}/{architecture}"
 
 
+def media_type_of(document: Json) -> str:
+    """Return the media type of a manifest or an index, in which that field is optional."""
+    kind = "index" if "manifests" in document else "manifest"
+    return str(document.get("mediaType") or f"{OCI}.{kind}.v1+json")
+
+
 def check_architectures(name: str, architectures: Collection[str], machines: Collection[str]) -> None:
     """Raise InvalidArchive unless an image has at least one of the machines' architectures."""
     if set(architectures).isdisjoint(machines):
@@ -234,8 +240,7 @@ class _Contents:
         yield from (self._file(_blob_path(part["digest"])) for part in (document["config"], *document["layers"]))
         if "attestation-manifest" not in json.dumps(entry.get("annotations", {})):
             architecture = architecture_of(self._document(_blob_path(document["config"]["digest"])))
-            media_type = str(document.get("mediaType") or f"{OCI}.manifest.v1+json")
-            platforms.setdefault(architecture, self._file(path).descriptor(media_type))
+            platforms.setdefault(architecture, self._file(path).descriptor(media_type_of(document)))
 
     def _from_docker(self, entry: Json) -> Iterator[ArchivedImage]:
         config = self._file(entry["Config"])

@@ -1,54 +1,69 @@
-"""The catalog of baked container images, from which control planes serve them.
+"""The catalog of a payload's container images. Nodes import from it, and control planes also serve from it.
 
-The build host writes the catalog into the payload of control planes. Blobs are sent straight from the payload's
-archives. So baked images need no second copy on the disk, and follow each update and rollback.
+Each OCI blob is one part of the payload. An uncompressed layer is stored with gzip, and uncompressed whenever it is
+read. Changing the layer in the image instead would change the image's digest, which pods may name.
 """
 
 from __future__ import annotations
 
+import gzip
 import json
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from pathlib import Path
+from typing import IO, NamedTuple, cast
 
-FILE = "registry/catalog.json"  # in the payload
+FILE = "images.json"  # in the payload
 
 
 class BakedBlob(NamedTuple):
     """A manifest, an index, a configuration or a layer.
 
     Attributes:
-        file: Path in the payload of the file that contains the blob.
-        offset: Bytes before the blob in that file.
+        part: SHA-256 (hex) of the payload's part. If it differs from the blob's digest, the part is compressed.
         size: Bytes of the blob.
         pools: The pools whose nodes may pull the blob. Empty if all nodes may.
     """
 
-    file: str
-    offset: int
+    part: str
     size: int
     pools: Sequence[str]
 
 
 class Catalog(NamedTuple):
-    """The baked images of a cluster.
+    """The baked images of a payload. Digests are SHA-256 in hex, and names are complete, with a tag or a digest.
 
     Attributes:
-        architectures: The architectures of the cluster's nodes.
-        names: Full name with a tag or a digest -> SHA-256 (hex) of the manifest or index.
-        blobs: SHA-256 (hex) -> blob.
+        architectures: The architectures of the cluster's nodes. Only control planes list them.
+        names: Name of an image to serve -> digest of its manifest or index.
+        pinned: Name of an image to keep in containerd -> digests of its manifest or index, and then of its other blobs.
+        blobs: Digest -> blob.
     """
 
-    architectures: Sequence[str]
-    names: Mapping[str, str]
-    blobs: Mapping[str, BakedBlob]
+    architectures: Sequence[str] = ()
+    names: Mapping[str, str] = {}
+    pinned: Mapping[str, Sequence[str]] = {}
+    blobs: Mapping[str, BakedBlob] = {}
 
     def encode(self) -> bytes:
         """Return the content of FILE."""
         return json.dumps(self._asdict(), sort_keys=True).encode() + b"\n"
+
+    def open(self, digest: str, store: Path) -> IO[bytes]:
+        """Open a blob in the directory that has the payload's parts."""
+        path = store / self.blobs[digest].part
+        return path.open("rb") if path.name == digest else cast(IO[bytes], gzip.open(path))
 
 
 def parse(content: bytes) -> Catalog:
     """Parse the content of FILE."""
     document = json.loads(content)
     blobs = {digest: BakedBlob(*fields) for digest, fields in document["blobs"].items()}
-    return Catalog(document["architectures"], document["names"], blobs)
+    return Catalog(document["architectures"], document["names"], document["pinned"], blobs)
+
+
+def read(path: Path) -> Catalog:
+    """Return the catalog in a file, or an empty catalog if the file does not exist."""
+    try:
+        return parse(path.read_bytes())
+    except FileNotFoundError:
+        return Catalog()

@@ -1,19 +1,15 @@
-"""The installer's settings. The build host writes them into the seed's signed document `valid-for`."""
+"""The installer's settings. The build host writes them into the seed's manifest, as the field `installer`."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from nodebake.protocol import os_image
 
 ARCHIVE = "installer.img"
 BOOT_FILES = (*os_image.SLOT_FILES, ARCHIVE)  # the media's GRUB puts them into the root folder of the initrd
-# A seed with a passphrase has these files in place of node.tar. The tarball has no payload, so it fits into memory.
-ENCRYPTED_TARBALL = "node.tar.age"
-PAYLOAD = "payload.img"  # not on thin media
-VERIFIER = "/installer/first-boot"  # the installer's own copy
 SMALLEST_DISK = 8 << 30  # bytes
 
 
@@ -56,9 +52,6 @@ class Settings(NamedTuple):
     Attributes:
         name: The machine's name.
         marker: From os_image.machine_marker().
-        key: The cluster's public signing key, PEM.
-        node_files: SHA-256 (hex) of the packed node files. It ties the tarball to this seed.
-        boot_files: SHA-256 (hex) of each of BOOT_FILES, and of the boot loaders.
         expires: First boot refuses this machine after installBy.
         data_disks: The devices in the key `disks`.
         recovery_recipient: The age recipient of the recovery key, or None if the disk is not to be encrypted.
@@ -67,21 +60,16 @@ class Settings(NamedTuple):
     name: str
     arch: str
     marker: str
-    key: str
-    node_files: str
-    boot_files: Mapping[str, str]
     expires: bool
     rule: DiskRule
     data_disks: Sequence[str]
     recovery_recipient: str | None = None
 
-    def lines(self) -> list[str]:
-        """Return the first lines of `valid-for`. With this header, GRUB's load_env can read the marker."""
-        fields = self._asdict() | {"rule": self.rule._asdict()}
-        return ["# GRUB Environment Block", f"marker={self.marker}", f"installer {json.dumps(fields)}"]
+    def to_json(self) -> str:
+        return json.dumps(self._asdict() | {"rule": self.rule._asdict()})
 
     @classmethod
     def parse(cls, text: str) -> Settings:
-        """Parse the value of the line `installer`."""
+        """Parse the result of to_json()."""
         fields = json.loads(text)
         return cls(**fields | {"rule": DiskRule(**fields["rule"])})

@@ -6,8 +6,8 @@ from pathlib import Path
 
 # The payload
 
-OWN_PAYLOAD = Path(__file__).parents[2]  # the payload that this agent runs from
-PROGRAMS = OWN_PAYLOAD / "bin"
+CURRENT_PAYLOAD = "/opt/nodebake/current"  # link to the current generation's links into its layers
+PROGRAMS = Path(CURRENT_PAYLOAD, "bin")
 NODEBAKE = "/usr/local/bin/nodebake"
 RUNBOOK = "/opt/nodebake/runbook"
 FIRST_BOOT = "/opt/nodebake/first-boot"
@@ -43,6 +43,8 @@ POLICY_CREDENTIALS = "/run/secrets/kubernetes.io/serviceaccount"  # kube-network
 KUBELET_CERTIFICATE = "/var/lib/kubelet/pki/kubelet-client-current.pem"
 KUBELET_SERVING_CERTIFICATE = "/var/lib/kubelet/pki/kubelet-server-current.pem"
 KUBELET_PKI = "/var/lib/kubelet/pki"
+CONTAINERD_DATA = "/var/lib/containerd"
+IMPORTED_IMAGES = f"{CONTAINERD_DATA}/nodebake-images"  # name -> digest of the images that the agent has pinned
 FLANNEL_SUBNET = "/run/flannel/subnet.env"  # flanneld writes this machine's part of the pod network there
 ENCRYPTION_CONFIGURATION = "/etc/kubernetes/encryption.yaml"  # only on control planes
 JOINED_CLUSTER = "/var/lib/nodebake/cluster"  # on workers: UID of kube-system in the cluster that they have joined
@@ -62,10 +64,11 @@ ETCD_DISK_LATENCY = "/var/lib/nodebake/etcd-disk"
 
 # Installation
 
-PAYLOAD_MOUNTS = "/opt/nodebake"  # one mount point for each payload, named after its release
-CURRENT_PAYLOAD = f"{PAYLOAD_MOUNTS}/current"  # link to the mount point of the active payload
+GENERATIONS = "/var/lib/nodebake-generations"  # see agent/install/generation_store.py
+# One mount point for each layer, named after its ID. In memory, so that a refused machine writes nothing to its disk.
+LAYER_MOUNTS = "/run/nodebake_layers"  # a hyphen would need an escape in the names of mount units
+BLOBS = "/var/lib/nodebake-blobs"  # layers and blobs of images, each named after its SHA-256. Only root writes there
 PROGRAM_DIGESTS = "/etc/nodebake/programs.json"  # path -> digest, for programs that can outlive their payload
-PAYLOAD_IMAGES = "/var/lib/nodebake/payloads"  # one file RELEASE.img for each payload
 FIRST_BOOT_JOURNAL = "/var/lib/nodebake/journal"
 # Counts how often the installer has passed on to an installed system.
 START_ATTEMPTS = "/sys/firmware/efi/efivars/NodebakePassedOn-5d0c7b0e-6a54-4b8e-9d3f-2f6c1e8a47b1"
@@ -74,12 +77,14 @@ INSTALLED = "/var/lib/nodebake/installed"  # exists after a complete installatio
 HIGHEST_GENERATION = "/var/lib/nodebake/highest-generation.json"  # no rollback lowers it
 CLUSTER_GENERATION = "/var/lib/nodebake/cluster-generation.json"  # with its ancestors and revocations
 FINISHED_GENERATION = "/var/lib/nodebake/finished-generation.json"  # returns to etcd after a restore
-PENDING_ARTIFACT = "/var/lib/nodebake/next"  # the accepted artifact, until its installation is complete
-PREVIOUS_ARTIFACT = "/var/lib/nodebake/previous"  # the release and the configuration that a rollback returns to
+PENDING_ARTIFACT = "/var/lib/nodebake/pending"  # link to a generation, until its activation is complete
+HEALTHY_ARTIFACT = "/var/lib/nodebake/healthy"  # link to the last generation that has become healthy
+HELD_ARTIFACT = "/var/lib/nodebake/held"  # link to the generation that returns if the running update fails
+PREPARED_ARTIFACT = "/var/lib/nodebake/prepared"  # the manifest and the node files of an offered update
 ETCD_DATA_OWNER = "/var/lib/nodebake/etcd-of"  # the cluster and the machine that the data of etcd belongs to
 FIRST_BOOT_RUNTIME = "/run/nodebake"  # in memory: locks, and artifacts that are not accepted yet
 FIRST_BOOT_LOCK = f"{FIRST_BOOT_RUNTIME}/lock"
-PAYLOADS_ISO_MOUNT = f"{FIRST_BOOT_RUNTIME}/media/nodebake"
+MEMORY_BLOBS = f"{FIRST_BOOT_RUNTIME}/blobs"  # verified blobs that may not be written to the disk yet
 FIRST_BOOT_COPY = "/var/lib/nodebake/first-boot"  # the copy of FIRST_BOOT that nodebake-first-boot.service runs
 # Exists while services of an earlier artifact may be running, and lists those to restart or reload. Empty means all.
 RESTART_MARKER = "/var/lib/nodebake/restart"
@@ -121,15 +126,10 @@ SIGNING_PUBLIC_KEY = "/etc/nodebake/signing.pub"  # verifies artifacts and updat
 UPDATE_KEY = "/etc/nodebake/update.key"  # decrypts this machine's node files in an update bundle; workers have none
 KEY_STATE = "/etc/nodebake/keys.json"  # progress of key rotations; only on control planes
 VERSIONS = "/etc/nodebake/versions.json"  # name of a component or of a fixed setting -> value
-IMAGE_LIST = "/etc/nodebake/images"
 FRONT_PROXY_CA = "/etc/kubernetes/pki/front-proxy-ca.crt"
 EMULATION = "/var/lib/nodebake/emulation.env"  # exists while a control plane emulates the previous Kubernetes version
 UPDATE_FOLDER = "/var/lib/nodebake/update"
-UPDATE_ARTIFACT = f"{UPDATE_FOLDER}/artifact.tar"  # the prepared node tarball
-UPDATE_MEDIA_TARBALL = f"{UPDATE_FOLDER}/node.tar"  # a copy for first-boot, which deletes it
-UPDATE_MEDIA_PAYLOAD = f"{UPDATE_FOLDER}/payload.img"  # first-boot replaces a damaged payload by this file
 UPDATE_PINNED_IMAGES = f"{UPDATE_FOLDER}/pinned"  # images that were pinned for an artifact that is not installed yet
-UPDATE_SAVED_FILES = f"{UPDATE_FOLDER}/saved"  # the node files from before an activation
 ACTIVATION_STATE = f"{UPDATE_FOLDER}/activation.json"
 ACTIVATION_UNIT = "/etc/systemd/system/nodebake-activate.service"  # in no payload, whose installation would restart it
 ROLLOUT_SEQUENCE = "/var/lib/nodebake/rollout-sequence"  # the highest Rollout.sequence that was ever received

@@ -5,7 +5,7 @@ The inputs of a unit are:
 
 - its unit file and drop-ins, and the files that _UNNAMED_INPUTS lists for it
 - systemd's defaults for all services
-- every file, folder and program that one of its inputs names
+- every file, folder and program that one of its inputs names. The agent counts only for its own daemons
 - the variables of node.env that it gets
 - the operator's files that name the unit under `restart`
 
@@ -15,16 +15,20 @@ A missed restart is worse than a needless one. So a changed file that nothing he
 from __future__ import annotations
 
 import hashlib
+import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from fnmatch import translate
 from functools import cache, lru_cache
 from typing import NamedTuple
 
-from . import paths
+from . import paths, versions
 from .daemons import BALANCER, CONTENT, CONTROLLER, METRICS, NETWORK_POLICIES, enabled_units
 
+# In paths.PROGRAM_DIGESTS, these keys have the IDs of two layers. Processes keep loading files from both layers.
 AGENT = f"{paths.CURRENT_PAYLOAD}/nodebake"
+DEBIAN = paths.CURRENT_PAYLOAD  # stands for all programs without a digest of their own
 _UNITS = "/etc/systemd/system"
 _API_SERVER = "kube-apiserver.service"
 
@@ -117,8 +121,8 @@ NAMED_VARIABLES = re.compile(
 )
 # Folders with files of many units. A unit that names such a folder does not read all of its files.
 _SHARED_FOLDERS = ("/etc", "/etc/nodebake", "/opt", "/usr", "/var", f"{paths.CURRENT_PAYLOAD}/bin")
-# `start-etcd` replaces itself by etcd. All other daemons of the agent keep loading modules from their payload.
-_AGENT_DAEMON = re.compile(rf"^ExecStart={paths.NODEBAKE} (?!start-etcd )", re.MULTILINE)
+# Calls of the agent that leave no process of the agent running. `start-etcd` replaces itself by etcd.
+_SHORT_CALL = re.compile(rf"ExecStartPre=\+?{paths.NODEBAKE} |{paths.NODEBAKE} (start-etcd|import-images)\b")
 _COMMENT = re.compile(r"^\s*#.*", re.MULTILINE)
 _PATH = re.compile(r"(?<![\w./])(?:/[\w.@+:-]+)+")
 _VARIABLE = re.compile(r"\$\{?(\w+)")
@@ -137,9 +141,7 @@ class Content(NamedTuple):
     attributes: str = ""
 
 
-# Path -> content, for all files that an artifact puts on a machine. paths.CURRENT_PAYLOAD has the release, and the
-# entries of paths.PROGRAM_DIGESTS have their digests. All other programs of the payload change with the release.
-Files = Mapping[str, Content]
+Files = Mapping[str, Content]  # path -> content, for all files that an artifact copies to a machine's disk
 
 
 class Impact(NamedTuple):
@@ -166,9 +168,9 @@ class Impact(NamedTuple):
         """True if the change touches no unit, and no setting of the host."""
         return not (self.restarted or self.reloaded or self.stopped or self.host_files)
 
-    def describe(self) -> str:
+    def describe(self, no_restarts: str = "nothing") -> str:
         """Return a text such as "restarts kubelet; reloads api-balancer", or "restarts nothing"."""
-        parts = [f"restarts {_names(self.restarted) or 'nothing'}"]
+        parts = [f"restarts {_names(self.restarted) or no_restarts}"]
         if self.reloaded:
             parts.append(f"reloads {_names(self.reloaded)}")
         if self.stopped:
@@ -182,14 +184,8 @@ class Impact(NamedTuple):
         return self._replace(restarted=tuple(sorted(restarted)), reloaded=tuple(sorted(reloaded)))
 
 
-def impact(before: Files, after: Files, *, needs_drain: bool = False) -> Impact:
-    """Return what happens to the units of a machine whose files change.
-
-    Args:
-        before: The files with which the units are running.
-        after: The new files.
-        needs_drain: The result of versions.needs_drain() for this change.
-    """
+def impact(before: Files, after: Files) -> Impact:
+    """Return what happens to the units that run with the files `before`, when the machine gets the files `after`."""
     old_units = enabled_units("\n".join(before))
     units = enabled_units("\n".join(after))
     old_inputs = inputs(before)
@@ -222,7 +218,7 @@ def impact(before: Files, after: Files, *, needs_drain: bool = False) -> Impact:
         restarted=tuple(sorted(restarted)),
         reloaded=tuple(sorted(reloaded - restarted)),
         stopped=tuple(sorted(stopped)),
-        needs_drain=needs_drain,
+        needs_drain=_needs_drain(before, after),
         host_files=tuple(sorted(path for path in changed_files if path in listed or _matches(path, _HOST_SETTINGS))),
         host_digest=hashlib.sha256(repr(contents).encode()).hexdigest()[:8] if contents else "",
     )
@@ -231,6 +227,8 @@ def impact(before: Files, after: Files, *, needs_drain: bool = False) -> Impact:
 def inputs(files: Files) -> dict[str, Files]:
     """Return unit -> its inputs. A variable of node.env has the key "$NAME"."""
     tracked = {path: content for path, content in files.items() if not _matches(path, READ_AT_EACH_USE)}
+    with suppress(KeyError, ValueError, AttributeError):  # without the digests, the programs count as changed
+        tracked |= {path: Content(digest) for path, digest in json.loads(files[paths.PROGRAM_DIGESTS].text).items()}
     names = {path.split("/")[4].removesuffix(".d") for path in tracked if path.startswith(f"{_UNITS}/")}
     by_unit: dict[str, Files] = {unit: _own_inputs(unit, tracked) for unit in names - HOST_UNITS.keys()}
     for unit, patterns in HOST_UNITS.items():
@@ -239,13 +237,13 @@ def inputs(files: Files) -> dict[str, Files]:
 
 
 def unaccounted(files: Files, by_unit: Mapping[str, Files]) -> set[str]:
-    """Return the files that are neither an input of a unit nor read at each use. Programs do not count.
+    """Return the files that are neither an input of a unit nor read at each use.
 
     Args:
         files: The files of a machine.
         by_unit: The result of inputs() for these files.
     """
-    patterns = (*READ_AT_EACH_USE, paths.NODE_ENV, f"{paths.CURRENT_PAYLOAD}*")
+    patterns = (*READ_AT_EACH_USE, paths.NODE_ENV)
     return {path for path in set(files).difference(_listed(files), *by_unit.values()) if not _matches(path, patterns)}
 
 
@@ -256,6 +254,14 @@ def listed_files(listing: str) -> dict[str, list[str]]:
 
 def _listed(files: Files) -> dict[str, list[str]]:
     return listed_files(files.get(paths.MACHINE_SETTINGS, Content("")).text)
+
+
+def _needs_drain(before: Files, after: Files) -> bool:
+    try:
+        old, new = (json.loads(files[paths.VERSIONS].text) for files in (before, after))
+        return versions.needs_drain(json.loads(after[paths.NODE_JSON].text)["role"], old, new)
+    except (ValueError, LookupError, TypeError):  # a new machine, or a repair
+        return False
 
 
 def _own_inputs(unit: str, files: Files) -> Files:
@@ -273,7 +279,7 @@ def _own_inputs(unit: str, files: Files) -> Files:
             waiting += [f"${variable}" for variable in variables if not NAMED_VARIABLES.fullmatch(variable)]
             continue
         collected[name] = Content(variables[name[1:]]) if name.startswith("$") else files[name]
-        references = (AGENT,) if name == paths.NODEBAKE else _references(collected[name].text)
+        references = (AGENT, DEBIAN) if name == paths.NODEBAKE else _references(collected[name].text)
         for reference in references:
             if reference.startswith("/"):
                 waiting += _files_at(reference, files)
@@ -285,22 +291,20 @@ def _own_inputs(unit: str, files: Files) -> Files:
 @lru_cache(maxsize=256)  # most files are the same before and after a change, and on all machines
 def _references(text: str) -> tuple[str, ...]:
     """Return the absolute paths and the variables ("$NAME") that a text names outside of comments."""
-    text = _COMMENT.sub("", text)
+    text = _SHORT_CALL.sub("", _COMMENT.sub("", text))
     references = {f"${name}" for name in _VARIABLE.findall(text)}
     for path in _PATH.findall(text):
         references.update(path.split(":"))  # as in PATH
-    if _AGENT_DAEMON.search(text):
-        references.add(paths.CURRENT_PAYLOAD)
     return tuple(references)
 
 
 def _files_at(path: str, files: Files) -> Iterator[str]:
-    """Yield the file with this path, or the files in this folder. The release stands for programs without a digest."""
+    """Yield the file with this path, the files in this folder, or DEBIAN for another program of the payload."""
     if path in _SHARED_FOLDERS:
         return
     names = [path] if path in files else [name for name in files if name.startswith(f"{path}/")]
-    if not names and path.startswith(f"{paths.CURRENT_PAYLOAD}/") and paths.CURRENT_PAYLOAD in files:
-        yield paths.CURRENT_PAYLOAD
+    if not names and path.startswith(f"{paths.CURRENT_PAYLOAD}/") and DEBIAN in files:
+        yield DEBIAN
     yield from names
 
 

@@ -1,52 +1,52 @@
-"""The manifest of an update bundle: the signed list of what each machine must run.
+"""One round of an update: the signed list of what each machine must run.
 
-A manifest has a line with its signature (ECDSA with SHA-256, DER, base64), a line that names the format, and JSON.
+A round is a manifest of the kind update, with JSON in the field `round`. Its parts are what the bundle carries.
 """
 
 from __future__ import annotations
 
-import base64
 import hashlib
 import hmac
 import json
-from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import starmap
 from typing import NamedTuple
 
+from . import manifest
 from .generation import Generation, Lineage
+from .manifest import Manifest, ManifestKind, Part
+from .payload import NODE_FILES, Payload
 from .rotation import Keys, RotationStep
-
-MEMBER_NAME = "nodebake-update"  # of the manifest in the bundle's tar archive
-MAX_BYTES = 16 << 20  # of a signed manifest
-FORMAT_LINE = b"Nodebake update 5\n"  # signed too, so that nothing else with this key's signature is a manifest
 
 
 class Target(NamedTuple):
-    """The artifact that one machine must run. Digests are SHA-256 in hex.
+    """One machine in a round. Digests are SHA-256 in hex, and sizes are bytes.
 
     Attributes:
-        role: The machine's role.
-        arch: The machine's processor architecture.
         address: The machine's IP address.
         node_files: Digest of the packed node files.
-        tarball: Digest of the tarball that contains the node files.
-        payload: Digest of the payload.
-        release: Name of the payload.
-        offset: Start of the encrypted tarball in the blob UpdateRound.tarballs_blob, in bytes.
-        size: Size of the encrypted tarball in bytes.
+        packed: Size of the packed node files.
+        unpacked: Size of their tar archive.
+        offset: Start of the encrypted node files in UpdateRound.node_files.
+        size: Size of the encrypted node files.
         token_digest: Digest of the token with which the machine reports. Empty for workers.
     """
 
     role: str
-    arch: str
-    address: str
-    node_files: str
-    tarball: str
-    payload: str
-    release: str
-    offset: int
-    size: int
-    token_digest: str
+    arch: str = ""
+    address: str = ""
+    node_files: str = ""
+    packed: int = 0
+    unpacked: int = 0
+    offset: int = 0
+    size: int = 0
+    token_digest: str = ""
+
+    @property
+    def payload(self) -> str:
+        """The machine's key in UpdateRound.payloads."""
+        return f"{self.role}-{self.arch}"
 
 
 class OsTarget(NamedTuple):
@@ -54,40 +54,96 @@ class OsTarget(NamedTuple):
 
     Attributes:
         version: The content of os_image.VERSION_FILE.
-        files: Name -> SHA-256 in hex, for os_image.SLOT_FILES.
+        parts: One for each of os_image.SLOT_FILES, named os-ARCH/FILE.
     """
 
     version: str
-    files: Mapping[str, str]
+    parts: Sequence[Part]
+
+    @property
+    def files(self) -> dict[str, str]:
+        """Name in a slot -> SHA-256 in hex."""
+        return {part.name.rpartition("/")[2]: part.digest for part in self.parts}
 
 
 @dataclass(frozen=True)
 class UpdateRound:
-    """One round of an update. Digests are SHA-256 in hex.
+    """One round of an update.
 
     Attributes:
         lineage: The generation of the desired state in this round, with its ancestors.
         versions: Name of a component or of a fixed setting -> value. See versions.py.
         keys: State of the shared keys in the node files.
-        earlier_rounds: Digests of the manifests of the earlier rounds, which are blobs. Only the last round has them.
-        tarballs_blob: Digest of the blob with the encrypted tarballs of all machines.
-        sizes: Digest -> bytes, for all blobs and payloads.
-        included: Digests of the blobs in the bundle, in their order. Earlier bundles have delivered the others.
-        machines: Machine name -> artifact.
-        operating_systems: Architecture -> operating system. Empty if the cluster has no image.
+        machines: By name.
+        payloads: By Target.payload.
+        operating_systems: By architecture. Empty if the cluster has no image.
+        included: The parts that the bundle carries. The cluster has the other ones already.
+        earlier_rounds: Digests of the included manifests of earlier rounds. Only the last round has them.
         base: Number of the generation from which on the bundle works.
+        cluster: The cluster's ID.
+        served: The payloads that machines with thin media download from the control planes.
     """
 
     lineage: Lineage
     versions: Mapping[str, str]
     keys: Keys
-    earlier_rounds: list[str]
-    tarballs_blob: str
-    sizes: Mapping[str, int]
-    included: list[str]
     machines: Mapping[str, Target]
+    payloads: Mapping[str, Payload] = field(default_factory=dict)
     operating_systems: Mapping[str, OsTarget] = field(default_factory=dict)
+    included: Sequence[Part] = ()
+    earlier_rounds: Sequence[str] = ()
     base: int = 0
+    cluster: str = ""
+    served: Sequence[str] = ()
+
+    @classmethod
+    def of(cls, verified: Manifest) -> UpdateRound:
+        """Return the round in a manifest. Values that later versions have added are ignored."""
+        fields = json.loads(verified.fields["round"])
+        rotations, kinds, step, *_ = fields["keys"]
+        return cls(
+            lineage=Lineage.parse(fields["lineage"]),
+            versions=fields["versions"],
+            keys=Keys(rotations, kinds, RotationStep(step)),
+            machines={name: Target(*values[: len(Target._fields)]) for name, values in fields["machines"].items()},
+            payloads={
+                name: Payload(tuple(starmap(Part, parts)), entry)
+                for name, (parts, entry, *_) in fields["payloads"].items()
+            },
+            operating_systems={
+                arch: OsTarget(version, tuple(starmap(Part, parts)))
+                for arch, (version, parts, *_) in fields["operating_systems"].items()
+            },
+            included=verified.parts,
+            earlier_rounds=tuple(fields["earlier_rounds"]),
+            base=fields["base"],
+            cluster=verified.cluster,
+            served=tuple(fields["served"]),
+        )
+
+    def as_manifest(self) -> Manifest:
+        """Return the manifest to sign."""
+        document = vars(self) | {"lineage": self.lineage.document()}
+        del document["cluster"], document["included"]
+        return Manifest(ManifestKind.UPDATE, self.cluster, {"round": json.dumps(document)}, self.included)
+
+    def manifest_of(self, name: str) -> Manifest:
+        """Return the manifest of a machine, as its node tarball has it."""
+        target = self.machines[name]
+        node_files = Part(NODE_FILES, target.node_files, target.packed)
+        return self.payloads[target.payload].manifest(self.cluster, node_files, target.unpacked)
+
+    @property
+    def node_files(self) -> Part:
+        """The encrypted node files of all machines."""
+        return self.included[0]
+
+    @property
+    def digests(self) -> set[str]:
+        """The digests of all parts, including those that the bundle leaves out."""
+        groups = [self.included, *(payload.parts for payload in self.payloads.values())]
+        groups += [system.parts for system in self.operating_systems.values()]
+        return {part.digest for parts in groups for part in parts}
 
     @property
     def generation(self) -> Generation:
@@ -107,27 +163,15 @@ class UpdateRound:
         target = self.operating_systems.get(self.machines[name].arch)
         return target if target and running_version not in ("", target.version) else None
 
-    def signed(self, sign: Callable[[bytes], bytes]) -> bytes:
-        """Serialize the manifest, with the signature that `sign` returns."""
-        text = FORMAT_LINE + json.dumps(asdict(self) | {"lineage": self.lineage.document()}).encode()
-        return base64.b64encode(sign(text)) + b"\n" + text
-
 
 def title(generation: int) -> str:
     """Return the name of an update for operators, such as "update to generation 7"."""
     return f"update to generation {generation}"
 
 
-def parse(signed: bytes) -> UpdateRound:
-    """Parse a manifest whose signature is known to be valid. Fields of later versions are ignored."""
-    fields = json.loads(signed.split(b"\n", 2)[2])
-    fields["machines"] = {name: Target(*values[: len(Target._fields)]) for name, values in fields["machines"].items()}
-    systems = fields.get("operating_systems", {})
-    fields["operating_systems"] = {arch: OsTarget(*values[: len(OsTarget._fields)]) for arch, values in systems.items()}
-    fields["lineage"] = Lineage.parse(fields["lineage"])
-    rotations, kinds, step, *_ = fields["keys"]
-    fields["keys"] = Keys(rotations, kinds, RotationStep(step))
-    return UpdateRound(**{name: fields[name] for name in UpdateRound.__dataclass_fields__})
+def parse(content: bytes) -> UpdateRound:
+    """Parse a trusted manifest."""
+    return UpdateRound.of(manifest.parse(content))
 
 
 def report_token(update_key: bytes) -> str:

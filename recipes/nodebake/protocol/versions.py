@@ -19,9 +19,9 @@ _OLDEST_EMULATED = "1.36"
 Versions = Mapping[str, str]  # name of a component or of a fixed setting -> value
 
 
-def installed() -> dict[str, str]:
+def installed(file: Path = Path(paths.VERSIONS)) -> dict[str, str]:
     """Return the versions and fixed settings of the installed payload."""
-    return dict(json.loads(Path(paths.VERSIONS).read_text()))
+    return dict(json.loads(file.read_text()))
 
 
 def minor(version: str) -> str:

@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import hashlib
 import shutil
 import time
 from pathlib import Path
@@ -8,13 +7,15 @@ from typing import Any
 
 import pytest
 
-from nodebake.builder.artifacts.seed import FIRST_BOOT
-from nodebake.builder.render import overlays
+from nodebake.builder.formats.archive import Blob
 from nodebake.installer import seed
 from nodebake.installer.machine import Machine
+from nodebake.protocol.archive import read_manifest
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.installer_settings import BOOT_FILES
-from tests.support import artifacts
+from nodebake.protocol.manifest import ManifestKind, parse
+from nodebake.protocol.media import DOCUMENTS
+from tests.support import manifests
 from tests.support.cluster_files import cluster, load, node
 from tests.support.installer import seed_documents
 
@@ -27,18 +28,17 @@ MAC = "52:54:00:00:10:ab"
 def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("seed")
     loaded = load(folder, cluster(node(f'mac: "{MAC}", serial: S1'), planes=1))
-    secrets = artifacts.secrets(tmp_path_factory.mktemp("secrets"), loaded)
-    digests = dict.fromkeys(BOOT_FILES, hashlib.sha256(b"boot").hexdigest())
-    seed_documents(loaded, loaded.node("w1"), secrets, digests, folder / "other.tar")
-    documents = seed_documents(loaded, loaded.node("x"), secrets, digests, folder / "node.tar")
+    secrets = manifests.signer()
+    boot = [Blob.of(name, b"boot").part for name in BOOT_FILES]
+    seed_documents(loaded, loaded.node("w1"), secrets, boot, folder / "other.tar")
+    documents = seed_documents(loaded, loaded.node("x"), secrets, boot, folder / "node.tar")
     for name, content in (documents | dict.fromkeys(BOOT_FILES, b"boot")).items():
         (folder / name).write_bytes(content)
     return folder
 
 
 @pytest.fixture
-def folder(original: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(seed, "VERIFIER", overlays.OVERLAYS / "common" / FIRST_BOOT)
+def folder(original: Path, tmp_path: Path) -> Path:
     return shutil.copytree(original, tmp_path / "seed")
 
 
@@ -48,9 +48,7 @@ def flip_a_bit(file: Path) -> None:
     file.write_bytes(content)
 
 
-@pytest.mark.parametrize(
-    "name", ["user-data", "meta-data", "network-config", "valid-for", "SHA256SUMS", "SHA256SUMS.sig", *BOOT_FILES]
-)
+@pytest.mark.parametrize("name", [*DOCUMENTS, "manifest", *BOOT_FILES])
 def test_a_changed_file_is_refused(folder: Path, name: str) -> None:
     seed.read(folder).verify_boot_files(folder)
     flip_a_bit(folder / name)
@@ -60,17 +58,37 @@ def test_a_changed_file_is_refused(folder: Path, name: str) -> None:
 
 def test_only_the_intact_tarball_of_this_machine_is_accepted(folder: Path) -> None:
     verified = seed.read(folder)
-    assert verified.is_own_tarball(verified.tarball)
-    assert not verified.is_own_tarball(folder / "other.tar")
+    verified.verify_tarball(verified.tarball)
     (folder / "short.tar").write_bytes(verified.tarball.read_bytes()[:-512])
-    assert not verified.is_own_tarball(folder / "short.tar")
     flip_a_bit(verified.tarball)
-    assert not verified.is_own_tarball(verified.tarball)
+    for name, reason in {"other.tar": "another machine", "short.tar": "truncated", "node.tar": "SHA-256"}.items():
+        with pytest.raises(AgentError, match=reason):
+            verified.verify_tarball(folder / name)
 
 
-def test_a_silent_verifier_accepts_nothing(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(seed, "VERIFIER", Path("/dev/null"))
-    assert not seed.read(folder).is_own_tarball(folder / "node.tar")
+def test_a_full_seed_needs_its_payload_in_or_beside_the_tarball(folder: Path) -> None:
+    verified = seed.read(folder)
+    with verified.tarball.open("rb") as file:
+        signed = read_manifest(file)
+    files, layer = (Blob(part, b"x" * part.size) for part in parse(signed).parts)
+    verified.tarball.write_bytes(manifests.archive_of(signed, [files]))
+    with pytest.raises(AgentError, match=f"{layer.part.name}: it is missing"):
+        verified.verify_tarball(verified.tarball)
+    volume = folder / "payloads.tar"
+    volume.write_bytes(
+        manifests.archive_of(manifests.signed(ManifestKind.VOLUME, [layer], manifests.signer()), [layer])
+    )
+    verified.verify_tarball(verified.tarball, volume)
+    flip_a_bit(volume)
+    with pytest.raises(AgentError, match=f"{layer.part.name}: it is damaged"):
+        verified.verify_tarball(verified.tarball, volume)
+
+
+def test_a_newer_seed_is_not_reported_as_damaged(folder: Path) -> None:
+    (folder / "manifest").write_bytes(manifests.newer_format(manifests.signer()))
+    with pytest.raises(AgentError, match="needs Nodebake 7") as caught:
+        seed.read(folder)
+    assert "damaged" not in str(caught.value)
 
 
 @pytest.mark.parametrize(

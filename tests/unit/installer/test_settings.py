@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.builder.artifacts.operating_system import installer
+from nodebake.builder.artifacts.seed import installer_settings
 from nodebake.protocol.installer_settings import DiskRule, Settings
 from tests.support import artifacts
 from tests.support.cluster_files import cluster, errors, load, merged, node
@@ -34,8 +34,7 @@ def test_the_rule_of_a_node_replaces_that_of_the_cluster(tmp_path: Path) -> None
         "x": DiskRule(serial="S1", min_size=400 * 10**9),
     }
     for name, rule in rules.items():
-        line = installer.settings(loaded, loaded.node(name), secrets, "0", {}).lines()[-1]
-        settings = Settings.parse(line.removeprefix("installer "))
+        settings = Settings.parse(installer_settings(loaded, loaded.node(name), secrets).to_json())
         assert (settings.rule, settings.data_disks) == (rule, ["/dev/sdb"])
 
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.builder.artifacts import payload
+from nodebake.builder.artifacts import layers, payload
 from nodebake.builder.credentials import rotation, store
 from nodebake.builder.model.cluster import Cluster, Registry
 from nodebake.builder.model.machine import MachineSettings, OperatorFile
@@ -25,6 +25,8 @@ from nodebake.builder.model.settings import Settings
 from nodebake.builder.render import overlays
 from nodebake.protocol import paths, restarts
 from nodebake.protocol.daemons import enabled_units
+from nodebake.protocol.manifest import Part
+from nodebake.protocol.payload import Payload
 from nodebake.protocol.restarts import Content, Files
 from tests.conftest import ROOT
 from tests.support import artifacts, samples
@@ -50,12 +52,10 @@ class Site:
         """Return the files of a machine, as the agent reads them."""
         node = cluster.node(name)
         shared = self.parts.payload(cluster, node)
-        built = payload.BuiltPayload(Path(), 1, "5" * 64, payload.release_of(shared))
+        built = payload.BuiltPayload(Payload([Part("all", layers.id_of(shared), 1)], ""))
         node_files = artifacts.node_files(cluster, node, self.parts, secrets or self.secrets(cluster), built)
         texts = {file.path: file.link or (file.data or b"").decode() for file in [*shared, *node_files]}
-        programs = json.loads(texts[paths.PROGRAM_DIGESTS]) | {paths.CURRENT_PAYLOAD: built.release}
-        copied = {path: text for path, text in texts.items() if not path.startswith(paths.CURRENT_PAYLOAD)}
-        return {path: Content(text) for path, text in (copied | programs).items()}
+        return {path: Content(text) for path, text in texts.items() if not path.startswith(paths.CURRENT_PAYLOAD)}
 
 
 @pytest.fixture(scope="module")
@@ -86,7 +86,7 @@ def machines(site: Site) -> list[Files]:
     rich = samples.with_addons(
         nodes=(*CLUSTER.nodes, denied), registries=(registry,), bake_ssh_host_keys=True, vip=IPv4Address("192.168.10.9")
     )
-    thin = replace(rich, nodes=tuple(node._replace(media="thin") for node in rich.nodes))
+    thin = replace(rich, monitoring_namespace="watch", nodes=tuple(node._replace(media="thin") for node in rich.nodes))
     return [
         site.files(rich, "control-1"),
         site.files(thin, "worker-1"),
@@ -145,7 +145,7 @@ def test_a_change_restarts_only_the_units_that_it_concerns(site: Site, plane: Fi
         after = site.files(cluster, machine)
         assert restarts.impact(before, after).describe() == expected
         assert restarts.impact(before, after).is_empty == (expected == NOTHING and name != "registry")
-        assert after[paths.CURRENT_PAYLOAD] == before[paths.CURRENT_PAYLOAD], "no setting changes the payload"
+        assert after[paths.NODE_JSON] == before[paths.NODE_JSON], "no setting changes the payload"
 
 
 @pytest.mark.parametrize(("path", "restarts_all"), [("/etc/hosts", False), ("/etc/systemd/system.conf.d/a.conf", True)])
@@ -175,23 +175,47 @@ def changed(files: Files, *names: str) -> Files:
     return {**files, **{name: Content(f"{files[name].text}\n") for name in names}}
 
 
-def test_a_new_payload_restarts_the_programs_that_have_changed_or_need_their_payload(plane: Files) -> None:
-    new_image = changed(plane, paths.CURRENT_PAYLOAD, paths.IMAGE_LIST)
-    from_debian = restarted(plane, new_image)
-    assert {"nodebake-images", "nodebake-content", "nodebake-update", "nodebake-heal", "nodebake-time"} <= from_debian
-    assert not from_debian & {"etcd", "kube-apiserver", "containerd", "kubelet", "kube-proxy", "flanneld"}
-    new_etcd = changed(new_image, f"{paths.CURRENT_PAYLOAD}/bin/etcd")
-    assert restarted(plane, new_etcd) - from_debian == {"etcd", *API.split(", ")} - from_debian
-    assert {"etcd", "kubelet"} <= restarted(plane, changed(new_image, restarts.AGENT)), "the agent starts them"
+def with_new(files: Files, *programs: str) -> Files:
+    digests = json.loads(files[paths.PROGRAM_DIGESTS].text)
+    assert digests.keys() >= set(programs)
+    return {**files, paths.PROGRAM_DIGESTS: Content(json.dumps(digests | dict.fromkeys(programs, "new")))}
+
+
+def test_only_daemons_that_run_from_a_layer_restart_with_it(machines: list[Files]) -> None:
+    def anywhere(layer: str) -> set[str]:
+        return {unit for files in machines for unit in restarted(files, with_new(files, layer))}
+
+    own = {f"nodebake-{name}" for name in ("audit", "content", "controller", "heal", "metrics", "update")}
+    assert anywhere(restarts.AGENT) == own
+    assert anywhere(restarts.DEBIAN) == own | {"api-balancer", "api-vip", "network-policies", "nodebake-time"}
+
+
+@pytest.mark.parametrize(
+    ("programs", "expected"),
+    [
+        ("runc", "containerd"),
+        ("etcd etcdctl", f"etcd, {API}"),
+        ("kube-apiserver kubectl kubelet kube-proxy", f"{API}, kubelet, kube-proxy"),
+    ],
+)
+def test_a_component_restarts_only_the_units_that_need_it(plane: Files, programs: str, expected: str) -> None:
+    after = with_new(plane, *(f"{paths.CURRENT_PAYLOAD}/bin/{name}" for name in programs.split()))
+    assert restarted(plane, after) == set(expected.split(", "))
+
+
+def test_damaged_digests_restart_every_program(plane: Files) -> None:
+    damaged = {**plane, paths.PROGRAM_DIGESTS: Content("[")}
+    assert {"etcd", "containerd", "kubelet", "nodebake-time", "nodebake-update"} <= restarted(damaged, plane)
 
 
 def test_every_program_of_a_unit_is_an_input(machines: list[Files]) -> None:
     for files in machines:
         by_unit = restarts.inputs(files)
+        digests = json.loads(files[paths.PROGRAM_DIGESTS].text)
         for unit in enabled_units("\n".join(files)):
             text = files[f"{UNITS}/{unit}"].text
             for program in re.findall(rf"{paths.CURRENT_PAYLOAD}/bin/[\w-]+", text):
-                assert (program if program in files else paths.CURRENT_PAYLOAD) in by_unit[unit], (unit, program)
+                assert (program if program in digests else restarts.DEBIAN) in by_unit[unit], (unit, program)
 
 
 def test_an_unknown_file_restarts_all_units(plane: Files) -> None:
@@ -316,7 +340,7 @@ def agent_code(files: Files) -> Iterator[tuple[str, Module]]:
 
 def missed_files(files: Files, inputs: Mapping[str, Files]) -> set[tuple[str, str]]:
     """Return (unit, path) for each file that a unit's Python code names, but that is not among the unit's inputs."""
-    tracked = files.keys() - {*restarts.READ_AT_EACH_USE, paths.NODE_ENV, paths.CURRENT_PAYLOAD}
+    tracked = files.keys() - {*restarts.READ_AT_EACH_USE, paths.NODE_ENV}
     return {
         (unit, path)
         for unit, module in agent_code(files)

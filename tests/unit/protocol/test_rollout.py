@@ -11,6 +11,8 @@ import pytest
 
 from nodebake.protocol import update_round
 from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.manifest import Part
+from nodebake.protocol.payload import Payload
 from nodebake.protocol.rollout import (
     TRANSITIONS,
     Assignment,
@@ -72,10 +74,18 @@ def test_an_untrusted_report_has_a_known_phase_and_short_printable_texts() -> No
 
 
 def test_a_manifest_survives_signing() -> None:
-    target = update_round.Target("worker", "amd64", "10.0.0.2", "files", "tarball", "payload", "release", 0, 9, "")
-    keys = Keys(["first"], [CA], RotationStep.USE)
+    parts = (Part("layers/agent-1.img", "a" * 64, 9),)
     original = update_round.UpdateRound(
-        Lineage(Generation(7, "ab")), {"etcd": "v3.6.5"}, keys, ["round"], "blob", {"blob": 9}, ["blob"], {"w": target}
+        lineage=Lineage(Generation(7, "ab")),
+        versions={"etcd": "v3.6.5"},
+        keys=Keys(["first"], [CA], RotationStep.USE),
+        machines={"w": update_round.Target("worker", "amd64", "10.0.0.2", "files", 1, 2, 3, 4)},
+        payloads={"worker-amd64": Payload(parts, "python agent")},
+        operating_systems={"amd64": update_round.OsTarget("6.12", parts)},
+        included=parts,
+        earlier_rounds=("round",),
+        base=5,
+        cluster="id",
     )
-    parsed = update_round.parse(original.signed(lambda text: b"signature"))
+    parsed = update_round.parse(original.as_manifest().signed(b"", lambda text: b"signature"))
     assert parsed == original and parsed.keys.step is RotationStep.USE

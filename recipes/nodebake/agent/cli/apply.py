@@ -50,7 +50,7 @@ def rollback(*, force: bool) -> ExitCode:
     """Roll back to the previous payload. `force` skips the comparison of the versions."""
     options = ["--force"] if force else []
     return _change(
-        [paths.NODEBAKE, "install", "--previous", *options],
+        [paths.NODEBAKE, "install", "--reason=rollback", *options],
         "Rolling back to the previous payload (Kubernetes software)",
     )
 

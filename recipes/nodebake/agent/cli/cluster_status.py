@@ -82,7 +82,10 @@ def _read_nodes() -> dict[str, Json] | None:
     from ..update.rollout_configmap import RolloutConfigMap  # it needs `cryptography`, which only control planes have
 
     try:
-        with tempfile.TemporaryDirectory(dir="/run") as folder, closing(RolloutConfigMap(Path(folder)).api) as api:
+        with (
+            tempfile.TemporaryDirectory(dir="/run") as folder,
+            closing(RolloutConfigMap(System(), Path(folder)).api) as api,
+        ):
             return {node["metadata"]["name"]: node for node in api.items(NODES)}
     except (OSError, ApiError) as error:
         log.warning("cannot read the Nodes from this machine's API server: %s", error)

@@ -272,13 +272,13 @@ def _add_etcd_commands(commands: _Commands) -> None:
 
 def _add_install_program(commands: _Commands) -> None:
     install = commands.add_program("install", "install.main:main", "install this machine", "first-boot: ")
-    source = install.add_mutually_exclusive_group()
-    add = source.add_argument
-    add("folder", nargs="?", type=Path, metavar="DIR", help="a verified artifact. Default: continue the installation")
-    add("--check", type=Path, metavar="DIR", help="only check that this machine can run the artifact")
-    add("--previous", action="store_true", help="roll back to the previous payload")
-    add("--saved", type=Path, metavar="DIR", help="restore the files that were saved before an update")
-    install.add_argument("--force", action="store_true", help="with --previous: do not compare the versions")
+    add = install.add_argument
+    add("folder", nargs="?", type=Path, metavar="DIR", help="a verified manifest with its node files")
+    reasons = ("install", "apply", "update", "rollback", "revert")
+    add("--reason", choices=reasons, help="default: continue an interrupted activation")
+    add("--check", action="store_true", help="with DIR: only check that this machine can run the artifact")
+    add("--force", action="store_true", help="in a rollback: do not compare the versions")
+    add("--result", type=Path, metavar="FILE", help="write the impact or the error to this file, as JSON")
 
 
 def _add_controller_program(commands: _Commands) -> None:
@@ -329,6 +329,7 @@ def _add_helper_programs(commands: _Commands) -> None:
     audit.add_argument("target", type=Path, help="the copy")
     audit.add_argument("size", nargs="?", type=_positive, default=100 << 20, help="bytes of each file of the copy")
 
+    commands.add_program("import-images", "host.images:main", "keep the payload's images in containerd")
     commands.add_program("policy-token", "helpers.policy_token:main", "get a token for kube-network-policies")
 
     sign = commands.add_program("sign-kubelet", "helpers.sign_kubelet:main", "issue the kubelet's first certificate")

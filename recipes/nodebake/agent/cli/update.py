@@ -7,9 +7,10 @@ import signal
 import sys
 from pathlib import Path
 
-from nodebake.protocol.errors import UsageError
+from nodebake.protocol.errors import InstallError, UpdateError, UsageError
 from nodebake.protocol.exit_codes import ExitCode
 
+from ..host.system import System
 from ..update import progress
 from .requirements import local_content_service
 
@@ -38,19 +39,21 @@ def update(
 
     _exit_on_signals()
     if argument == "pause":
-        command.pause()
+        command.pause(System())
     elif argument == "resume":
-        command.resume(force=force)
+        command.resume(System(), force=force)
     elif argument == "rollback":
-        command.roll_back(content)
+        command.roll_back(System(), content)
     elif argument == "abort":
-        command.abort()
+        command.abort(System())
     else:
         options = command.Options(
             dry_run=dry_run, yes=yes, batch_percent=batch_percent, timeout=timeout, canary_time=canary_time
         )
-        if not command.start(Path(argument), content, options):
-            return ExitCode.FAILURE
+        try:
+            return ExitCode.OK if command.start(System(), Path(argument), content, options) else ExitCode.FAILURE
+        except InstallError as error:  # the exit codes of first boot are not those of this command
+            raise UpdateError(error.problem, error.remedy) from error
     return ExitCode.OK
 
 
@@ -63,7 +66,7 @@ def reboot(*, dry_run: bool, yes: bool, batch_percent: int, timeout: int, canary
     options = command.Options(
         dry_run=dry_run, yes=yes, batch_percent=batch_percent, timeout=timeout, canary_time=canary_time
     )
-    return ExitCode.OK if command.reboot(content, options) else ExitCode.FAILURE
+    return ExitCode.OK if command.reboot(System(), content, options) else ExitCode.FAILURE
 
 
 def _exit_on_signals() -> None:
@@ -72,8 +75,8 @@ def _exit_on_signals() -> None:
 
 
 def _print_progress(*, as_json: bool) -> None:
-    rollout = progress.last_rollout()
+    rollout = progress.last_rollout(System())
     if as_json:
-        print(json.dumps(progress.as_json(rollout), indent=1))
+        print(json.dumps(progress.as_json(System(), rollout), indent=1))
     else:
-        print(*progress.as_lines(rollout), sep="\n")
+        print(*progress.as_lines(System(), rollout), sep="\n")

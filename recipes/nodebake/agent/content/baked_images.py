@@ -1,52 +1,69 @@
-"""Give the registry access to the container images in this control plane's payload."""
+"""Give the registry access to the container images of all generations that this control plane keeps."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import lru_cache
 from pathlib import Path
 
-from nodebake.protocol import image_catalog
-from nodebake.protocol.image_archive import Span, parts_at
+from nodebake.protocol import image_catalog, paths
+from nodebake.protocol.image_archive import Span
+from nodebake.protocol.image_catalog import BakedBlob, Catalog
 
 from .node_users import NodeUsers
 from .request import AccessLevel, Peer, Request
 
 
 class BakedImages:
-    """The images in the catalog of a mounted payload. The service restarts with each new payload.
+    """The images in the generations' catalogs, which come and go while the service runs."""
 
-    Attributes:
-        architectures: The architectures of the cluster's nodes.
-        names: Full name -> SHA-256 (hex) of the manifest or index.
-    """
-
-    def __init__(self, payload: Path, nodes: NodeUsers) -> None:
-        catalog = image_catalog.parse((payload / image_catalog.FILE).read_bytes())
-        self.architectures = catalog.architectures
-        self.names = catalog.names
-        self._blobs = catalog.blobs
-        self._payload = payload
+    def __init__(self, nodes: NodeUsers) -> None:
         self._nodes = nodes
 
-    def offers(self, digest: str, peer: Peer) -> bool:
-        """Return whether the payload has a blob, and the client may pull the blob."""
-        if digest not in self._blobs:
-            return False
-        pools = self._blobs[digest].pools
-        return not pools or peer.access >= AccessLevel.ADMINISTRATOR or self._nodes.pool_of(peer.user) in pools
+    @property
+    def current(self) -> Catalog:
+        """The catalog of the running generation."""
+        return _catalog_of(Path(paths.CURRENT_PAYLOAD))
 
-    def pools(self, digest: str) -> str:
-        """Return the pools that a blob is limited to, for a message."""
-        return ", ".join(self._blobs[digest].pools)
+    @property
+    def kept(self) -> Catalog:
+        """The names and blobs of all generations. The running generation wins, and then the newest."""
+        names: dict[str, str] = {}
+        blobs: dict[str, BakedBlob] = {}
+        trees = sorted(Path(paths.GENERATIONS).glob("[0-9]*/tree"), key=lambda tree: int(tree.parent.name))
+        for catalog in (*map(_catalog_of, trees), self.current):
+            names.update(catalog.names)
+            blobs.update(catalog.blobs)
+        return Catalog(names=names, blobs=blobs)
+
+    def offers(self, digest: str, peer: Peer) -> bool:
+        """Return whether a generation has a blob, and the client may pull the blob."""
+        blob = self.kept.blobs.get(digest)
+        if blob is None:
+            return False
+        is_unlimited = not blob.pools or peer.access >= AccessLevel.ADMINISTRATOR
+        return is_unlimited or self._nodes.pool_of(peer.user) in blob.pools
 
     def read(self, digest: str, limit: int) -> bytes:
         """Return at most `limit` bytes of a blob."""
-        blob = self._blobs[digest]
-        with (self._payload / blob.file).open("rb") as file:
-            return b"".join(parts_at(file, Span(blob.offset, min(blob.size, limit))))
+        with self.kept.open(digest, Path(paths.BLOBS)) as file:
+            return file.read(limit)
 
     def send(self, request: Request, digest: str, headers: Mapping[str, str]) -> None:
         """Answer a request with a blob."""
-        blob = self._blobs[digest]
-        with (self._payload / blob.file).open("rb") as file:
-            request.answer_span(file, Span(blob.offset, blob.size), headers)
+        catalog = self.kept
+        with catalog.open(digest, Path(paths.BLOBS)) as file:
+            request.answer_span(file, Span(0, catalog.blobs[digest].size), headers)
+
+
+def _catalog_of(tree: Path) -> Catalog:
+    try:
+        return _parsed((tree / image_catalog.FILE).resolve(strict=True))
+    except OSError:  # the generation is incomplete or damaged, or was collected a moment ago
+        return Catalog()
+
+
+@lru_cache(maxsize=16)
+def _parsed(file: Path) -> Catalog:
+    """Read a catalog in a layer, whose path changes with its content."""
+    return image_catalog.parse(file.read_bytes())

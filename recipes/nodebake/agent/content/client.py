@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import http.client
 import json
 import logging
@@ -22,6 +23,7 @@ from ..kube.client import Connection
 log = logging.getLogger(__name__)
 
 _CONNECT_TIMEOUT_S = 3.0
+_SLOWEST_COPY = 2e6  # bytes per second
 
 
 class ContentError(AgentError, OSError):
@@ -70,6 +72,12 @@ class Client:
         self._context = context
         self._timeout_s = timeout_s
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
+
+    def waiting_for(self, size: int) -> Client:
+        """Return a client for requests that the service answers only after it has copied `size` bytes."""
+        patient = copy.copy(self)
+        patient._timeout_s += size / _SLOWEST_COPY
+        return patient
 
     def stream(self, method: str, path: str, body: bytes | Iterable[bytes] | None = None) -> Iterator[bytes]:
         """Send a request, and yield the parts of the answer."""

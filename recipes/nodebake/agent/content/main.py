@@ -59,9 +59,9 @@ def main(
         Route("GET /update/generation", AccessLevel.ANYBODY, send_generation),
         *Relay(store, workers_key, nodes).routes,
         *BundleList(store).routes,
-        *PayloadDownloads(store).routes,
+        *PayloadDownloads(store, Path(paths.BLOBS)).routes,
         *StoreApi(store, replication).routes,
-        *Registry(store, replication, BakedImages(paths.OWN_PAYLOAD, nodes)).routes,
+        *Registry(store, replication, BakedImages(nodes)).routes,
     ]
     context = tls_context(certificate, key, [paths.CONTENT_CA, paths.KUBERNETES_CA])
     api_context = client_context(api_certificate, api_key, authority=paths.KUBERNETES_CA)

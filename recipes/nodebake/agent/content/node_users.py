@@ -33,7 +33,7 @@ class NodeUsers:
         return len(self._current().pools)
 
     def pool_of(self, user: str) -> str:
-        """Return the pool of a node if images are limited to that pool, otherwise an empty string."""
+        """Return the pool of a node, or an empty string."""
         return self._current().pools.get(user, "")
 
     def has_token(self, name: str, token: str) -> bool:

@@ -4,7 +4,8 @@ An image keeps its full name. containerd names the original registry in the para
 before the repository: CONTROL-PLANE:6444/ghcr.io/team/app is ghcr.io/team/app, and CONTROL-PLANE:6444/app is app.
 
 The registry serves the baked images from the payload, and the added images from the store. If both have a tag, the
-baked image wins, because the nodes keep that one.
+baked image wins, because the nodes keep that one. The images of other kept generations come last: `helm rollback`
+needs them.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from urllib.parse import urlencode
 
 from nodebake.protocol import image_names
 from nodebake.protocol.daemons import CONTENT_PORT
-from nodebake.protocol.image_archive import OCI, architecture_of, check_architectures
+from nodebake.protocol.image_archive import architecture_of, check_architectures, media_type_of
 from nodebake.protocol.types import Json
 from nodebake.protocol.untrusted import InvalidArchive
 
@@ -61,11 +62,12 @@ class Registry:
         request.answer(HTTPStatus.OK, b"{}", {"Docker-Distribution-API-Version": "registry/2.0"})
 
     def _get_architectures(self, request: Request) -> None:
-        request.answer_json(self._baked.architectures)
+        request.answer_json(self._baked.current.architectures)
 
     def _list_tags(self, request: Request, repository: str) -> None:
         prefix = _full_name(request, repository, "")
-        names = {name for name, digest in self._baked.names.items() if self._baked.offers(digest, request.peer)}
+        baked = {name: digest for name, digest in self._baked.kept.names.items() if name.startswith(prefix)}
+        names = {name for name, digest in baked.items() if self._baked.offers(digest, request.peer)}
         names |= {name.removeprefix(IMAGE) for name, entry in self._store.entries.items() if entry.top}
         tags = sorted(name.removeprefix(prefix) for name in names if name.startswith(prefix))
         if not tags:
@@ -84,14 +86,13 @@ class Registry:
             is_baked = self._is_baked(request, digest)
         else:
             name = _full_name(request, repository, reference)
-            is_baked = name in self._baked.names
+            catalog = self._baked.current if self._added(name) else self._baked.kept
+            is_baked = name in catalog.names
             digest = self._resolve_baked(request, name) if is_baked else self._resolve_added(name)
         document = (
             json.loads(self._baked.read(digest, _MAX_DOCUMENT_PARTS << 20)) if is_baked else self._document(digest)
         )
-        kind = "index" if "manifests" in document else "manifest"
-        media_type = document.get("mediaType") or f"{OCI}.{kind}.v1+json"
-        self._send_blob(request, digest, str(media_type), is_baked=is_baked)
+        self._send_blob(request, digest, media_type_of(document), is_baked=is_baked)
 
     def _get_blob(self, request: Request, repository: str, digest: str) -> None:
         self._send_blob(request, digest, "application/octet-stream", is_baked=self._is_baked(request, digest))
@@ -143,7 +144,7 @@ class Registry:
 
     def _check_new_image(self, name: str, digest: str) -> None:
         """Raise RequestError if the image would take the place of a baked image, or of one that more nodes can run."""
-        if self._baked.names.get(name, digest) != digest:
+        if self._baked.current.names.get(name, digest) != digest:
             raise RequestError(
                 HTTPStatus.CONFLICT,
                 f"cannot add the container image {name}: another image with this name is baked into the cluster",
@@ -153,12 +154,11 @@ class Registry:
         if not architectures:  # a chart or a signature
             return
         try:
-            check_architectures(name, architectures, self._baked.architectures)
+            check_architectures(name, architectures, self._baked.current.architectures)
         except InvalidArchive as error:
             raise RequestError(HTTPStatus.BAD_REQUEST, f"cannot add the container image: {error}") from None
-        previous = self._store.entries.get(IMAGE + name)
-        if previous and previous.top:
-            lost = self._architectures(previous.top).intersection(self._baked.architectures) - architectures
+        if previous := self._added(name):
+            lost = self._architectures(previous).intersection(self._baked.current.architectures) - architectures
             if lost:
                 raise RequestError(
                     HTTPStatus.CONFLICT,
@@ -178,8 +178,7 @@ class Registry:
 
     def _delete(self, request: Request, repository: str, tag: str) -> None:
         name = _full_name(request, repository, tag)
-        entry = self._store.entries.get(IMAGE + name)
-        if name in self._baked.names and not (entry and entry.top):
+        if name in self._baked.current.names and not self._added(name):
             raise RequestError(
                 HTTPStatus.CONFLICT,
                 f"cannot remove the container image {name}: it is baked into the cluster",
@@ -192,20 +191,25 @@ class Registry:
         request.answer(HTTPStatus.ACCEPTED)
 
     def _resolve_baked(self, request: Request, name: str) -> str:
-        digest = self._baked.names[name]
+        digest = self._baked.kept.names[name]
         if not self._baked.offers(digest, request.peer):
+            pools = ", ".join(self._baked.kept.blobs[digest].pools)
             raise RequestError(
                 HTTPStatus.FORBIDDEN,
-                f"cannot send the container image {name}: it is limited to the pools {self._baked.pools(digest)}",
+                f"cannot send the container image {name}: it is limited to the pools {pools}",
                 "Run the pod there, or change the image's `pools` in the cluster file",
             )
         return digest
 
     def _resolve_added(self, name: str) -> str:
+        if digest := self._added(name):
+            return digest
+        raise _not_found(name)
+
+    def _added(self, name: str) -> str:
+        """Return the digest of an added image, or an empty string."""
         entry = self._store.entries.get(IMAGE + name)
-        if entry is None or not entry.top:
-            raise _not_found(name)
-        return entry.top
+        return entry.top if entry else ""
 
     def _document(self, digest: str) -> Json:
         parts = islice(self._store.read(digest), _MAX_DOCUMENT_PARTS)

@@ -160,7 +160,7 @@ class Relay:
         request.answer_blob(self._store, self._current.rollout.manifest)
 
     def _get_files(self, request: Request, name: str) -> None:
-        """Send a machine's node tarball. A worker has no key, so its tarball is decrypted here."""
+        """Send a machine's node files. A worker has no key, so its files are decrypted here."""
         target = self._authenticate(request, name)
         if self._current is None or target is None:
             raise RequestError(
@@ -168,15 +168,15 @@ class Relay:
                 f"cannot send the certificates and settings (node files) of {name}:"
                 f" only {name} may read them, and only during an update",
             )
-        with self._store.path(self._current.manifest.tarballs_blob).open("rb") as file:
+        with self._store.path(self._current.manifest.node_files.digest).open("rb") as file:
             file.seek(target.offset)
-            tarball = file.read(target.size)
+            node_files = file.read(target.size)
         if target.role == "worker":
             try:
-                tarball = decrypt(tarball, self._workers_key)
+                node_files = decrypt(node_files, self._workers_key)
             except UpdateError as error:
                 raise RequestError(HTTPStatus.INTERNAL_SERVER_ERROR, error.problem, error.remedy) from error
-        request.answer(HTTPStatus.OK, tarball)
+        request.answer(HTTPStatus.OK, node_files)
 
     def _next_poll(self, name: str, target: Target | None, report: MachineReport) -> float:
         """Return the seconds until a machine's next report. The machines that a rollout waits for report sooner."""

@@ -108,7 +108,7 @@ def _request_copy(name: str, entry: Entry, peer: Client) -> bool:
         RequestError: The peer has tried to copy a container image, and has failed.
     """
     try:
-        entries = parse_entries(peer.send("POST", "/entries"))
+        entries = parse_entries(peer.waiting_for(sum(entry.blobs.values())).send("POST", "/entries"))
         if name in entries and entries[name].time >= entry.time:
             return True
         if not name.startswith(IMAGE):  # a broken control plane must not stop the update that removes it

@@ -16,7 +16,8 @@ from cryptography import x509
 from nodebake.protocol import paths
 
 from ..host.files import set_link, write_atomic
-from ..kube.client_certificates import AUTHORITY, issue
+from ..host.system import System
+from ..kube.client_certificates import issue, kubernetes_ca
 from . import wait_for_api
 
 log = logging.getLogger(__name__)
@@ -34,7 +35,7 @@ def main(hours: int) -> None:
     start = now - timedelta(minutes=5)
     end = now + timedelta(hours=hours)
     file = link.with_name(f"kubelet-client-{now:%Y-%m-%d-%H-%M-%S}.pem")
-    write_atomic(file, issue(AUTHORITY, user, "system:nodes", start, end), mode=0o600)
+    write_atomic(file, issue(kubernetes_ca(System()), user, "system:nodes", start, end), mode=0o600)
     set_link(link, str(file))
     log.info("issued a client certificate for this machine's kubelet, valid until %s", f"{end:%Y-%m-%d}")
 

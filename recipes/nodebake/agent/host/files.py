@@ -9,9 +9,24 @@ import subprocess
 from contextlib import suppress
 from pathlib import Path
 
+from nodebake.protocol import paths
+from nodebake.protocol.errors import UpdateError
+
 from .system import System
 
-_WRITTEN = ("/etc", "/opt", "/usr/local", "/var/lib/nodebake")  # each may be a file system of its own
+# Each of these folders may be a file system of its own.
+_WRITTEN = ("/etc", "/opt", "/usr/local", "/var/lib/nodebake", paths.BLOBS, paths.GENERATIONS)
+_RESERVE_BYTES = 1 << 30  # disk space that has to stay free
+
+
+def check_space_for_update(system: System, folder: str, size: int) -> None:
+    """Raise UpdateError unless a folder has space for `size` bytes and a reserve."""
+    missing_bytes = size + _RESERVE_BYTES - shutil.disk_usage(system.path(folder)).free
+    if missing_bytes > 0:
+        raise UpdateError(
+            f"cannot prepare the update: not enough disk space in {folder}",
+            f"Free at least {(missing_bytes >> 20) + 1} MiB on that machine",
+        )
 
 
 def sync(system: System) -> None:
@@ -19,7 +34,7 @@ def sync(system: System) -> None:
 
     os.sync() would also wait for the volumes of pods, forever if a network file system hangs.
     """
-    file_systems = {folder.stat().st_dev: folder for folder in map(system.path, _WRITTEN)}
+    file_systems = {folder.stat().st_dev: folder for folder in map(system.path, _WRITTEN) if folder.exists()}
     subprocess.run(["sync", "--file-system", *file_systems.values()], check=False)
 
 
@@ -104,17 +119,6 @@ def set_link(link: Path, target: str) -> None:
 def links_to(link: Path, target: str) -> bool:
     """Return whether a path is a symbolic link with exactly this target."""
     return link.is_symlink() and str(link.readlink()) == target
-
-
-def replace_folder(folder: Path, new: Path | None = None) -> None:
-    """Replace a folder by another one, or remove it. After any interruption, the folder is complete or missing."""
-    old = folder.with_name(f"stage.{folder.name}")  # the next run of first-boot removes it after an interruption
-    shutil.rmtree(old, ignore_errors=True)
-    if folder.exists():
-        folder.rename(old)
-    if new is not None:
-        new.rename(folder)
-    shutil.rmtree(old, ignore_errors=True)
 
 
 def fsync(path: Path) -> None:

@@ -50,6 +50,11 @@ def identity(system: System) -> Machine:
     )
 
 
+def release(system: System) -> str:
+    """Return the name of the machine's payload, or "" if node.json is missing or damaged."""
+    return str(_parse_object(system.text(paths.NODE_JSON)).get("release", ""))
+
+
 def environment(system: System) -> dict[str, str]:
     """Return the variables of node.env, without those that are damaged."""
     variables = {}

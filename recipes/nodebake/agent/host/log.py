@@ -15,8 +15,9 @@ from nodebake.protocol.errors import AgentError
 
 AGENT_LOGGER = __name__.removesuffix(".host.log")  # the parent of the loggers of all modules
 DEBUG_VARIABLE = "NODEBAKE_DEBUG"
+NOTICE = 25  # the level for routine messages of units with LogLevelMax=notice
 _MAX_LINE = 2000  # characters
-_SYSLOG_PRIORITIES = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3}
+_SYSLOG_PRIORITIES = {logging.DEBUG: 7, logging.INFO: 6, NOTICE: 5, logging.WARNING: 4, logging.ERROR: 3}
 
 
 def configure(*, debug: bool = False, prefix: str = "") -> None:

@@ -9,7 +9,8 @@ import signal
 import stat
 import subprocess
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO
@@ -130,7 +131,7 @@ def _read(file: BinaryIO, limit: int) -> bytes:
 def run(
     command: Sequence[str],
     *,
-    data: bytes | None = None,
+    data: bytes | Iterable[bytes] | None = None,
     seconds: float = 20,
     limit: int = 4 << 20,
     errors: bool = False,
@@ -139,7 +140,7 @@ def run(
 
     Args:
         command: The program and its arguments, which must contain no secrets.
-        data: Standard input.
+        data: Standard input, whole or in chunks.
         seconds: Time after which the program is killed.
         limit: Maximum bytes of output, after which the program is killed.
         errors: Include standard error in the output.
@@ -169,16 +170,17 @@ def run(
     timer.start()
     try:
         if process.stdin is not None and data is not None:
-            try:
-                process.stdin.write(data)
-                process.stdin.close()
-            except BrokenPipeError:
-                pass
+            with suppress(BrokenPipeError), process.stdin:
+                process.stdin.writelines([data] if isinstance(data, bytes) else data)
         stdout = process.stdout
         output = stdout.read(limit + 1) if stdout is not None else b""
         if len(output) > limit:
             kill(process)
         code = process.wait()
+    except Exception:  # from the chunks
+        kill(process)
+        process.wait()
+        raise
     finally:
         timer.cancel()
         if process.stdout is not None:

@@ -1,4 +1,4 @@
 """Install this machine: check it, write the artifact's files, and start the services. Also roll an installation back.
 
-The shell program first-boot has verified the artifact and mounted its payload before it starts the agent.
+The caller, first-boot or an older agent, has verified the manifest and mounted the first two layers.
 """

@@ -38,10 +38,7 @@ def apply(system: System) -> None:
     Raises:
         InstallError: A program of the package passwd has failed.
     """
-    text = system.text(paths.ACCOUNTS)
-    if text is None:  # an artifact of an earlier version of Nodebake
-        return
-    wanted = json.loads(text)
+    wanted = json.loads(system.path(paths.ACCOUNTS).read_text())
     # Name -> whether the password is from the cluster file. A password that was set by hand stays.
     managed = dict.fromkeys(_from_cloud_init(system), False) | json.loads(system.text(paths.MANAGED_ACCOUNTS) or "{}")
     has_password = {name: account["passwordHash"] is not None for name, account in wanted.items()}

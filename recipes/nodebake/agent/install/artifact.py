@@ -1,43 +1,74 @@
-"""The artifact that is being installed: its payload is mounted, and its node files are in a folder of their own."""
+"""An artifact: the verified manifest of a machine, with its unpacked node files."""
 
 from __future__ import annotations
 
-import shutil
+import re
 from dataclasses import dataclass
+from enum import StrEnum
 from pathlib import Path
 
-from nodebake.protocol import paths
+from nodebake.protocol import manifest, paths
 from nodebake.protocol.daemons import enabled_units
+from nodebake.protocol.manifest import Manifest
+from nodebake.protocol.payload import NODE_FILES, Payload, mount_point
 
 from ..host import files
 from ..host.system import System
 
+_ABSOLUTE_PATH = re.compile(r"(/[ -.0-~]+)+")  # of printable ASCII characters
+
+
+class Reason(StrEnum):
+    """The reason for an activation."""
+
+    INSTALL = "install"  # first boot, from installation media
+    APPLY = "apply"
+    UPDATE = "update"
+    ROLLBACK = "rollback"  # to the previous software and settings, with the newest credentials
+    REVERT = "revert"  # after a failed update, with the earlier credentials
+
+    @property
+    def goes_back(self) -> bool:
+        """True if the machine has run the manifest before."""
+        return self in (Reason.ROLLBACK, Reason.REVERT)
+
 
 @dataclass(frozen=True)
 class Artifact:
-    """A verified and unpacked artifact.
+    """A staged artifact, or a generation directory.
 
     Attributes:
         system: The machine that gets the artifact.
-        folder: Contains `files/`, `release` and `digest`. Also contains `media` unless the artifact is from an ISO.
+        folder: Contains `manifest` and `files/`. Agents of different versions pass such folders to each other.
     """
 
     system: System
     folder: Path
+    manifest: Manifest
+
+    @classmethod
+    def read(cls, system: System, folder: Path) -> Artifact:
+        """Return the artifact in a folder."""
+        return cls(system, folder, manifest.parse((folder / manifest.FILE_NAME).read_bytes()))
+
+    @property
+    def payload(self) -> Payload:
+        """The layers and the blobs of images."""
+        return Payload.of(self.manifest)
 
     @property
     def release(self) -> str:
-        """The name of the payload's mount point in paths.PAYLOAD_MOUNTS."""
-        return (self.folder / "release").read_text().strip()
+        """The name of the payload."""
+        return self.payload.release
 
     @property
     def digest(self) -> str:
         """SHA-256 (hex) of the packed node files."""
-        return (self.folder / "digest").read_text().strip()
+        return self.manifest.part(NODE_FILES).digest
 
     @property
     def media(self) -> Path | None:
-        """The folder from `first-boot install --media`, or None if the artifact is from an ISO."""
+        """The folder in which first-boot has found node.tar, or None if the artifact is from elsewhere."""
         file = self.folder / "media"
         return Path(file.read_text().strip()) if file.exists() else None
 
@@ -47,39 +78,33 @@ class Artifact:
         return System(self.folder / "files")
 
     def files(self) -> dict[str, Path]:
-        """Return all files and links that belong on the machine's disk: path on the machine -> source."""
-        return {**payload_files(self.system, self.release), **files_below(self.folder / "files")}
+        """Return the node files and the mounted layers' files for the machine's disk: path on the machine -> source."""
+        sources: dict[str, Path] = {}
+        for layer in self.payload.layers:
+            sources |= files_below(self.system.path(f"{mount_point(layer)}/files"))
+        return sources | files_below(self.node_files.root)
 
     def units(self) -> list[str]:
         """Return the units that the artifact enables."""
         return enabled_units("\n".join(self.files()))
 
-    def commit(self) -> Artifact:
-        """Move this artifact to the disk. From now on, the installation continues after any interruption."""
-        pending = self.system.path(paths.PENDING_ARTIFACT)
-        stage = pending.with_name("stage.new")
-        for leftover in stage.parent.glob("stage.*"):  # first-boot trusts stage.new if stage.next exists too
-            shutil.rmtree(leftover)
-        stage.mkdir(mode=0o700)
-        copy_tree(self.folder, stage)
-        files.sync(self.system)
-        files.replace_folder(pending, stage)
-        shutil.rmtree(self.folder)
-        return Artifact(self.system, pending)
+    def copy_to(self, folder: Path) -> Artifact:
+        """Copy the manifest and the node files into a new folder. Only root can read the node files."""
+        copy = Artifact(self.system, folder, self.manifest)
+        copy.node_files.root.mkdir(mode=0o700, parents=True)
+        for path, source in files_below(self.node_files.root).items():
+            files.copy(source, copy.node_files.path(path))
+        (folder / manifest.FILE_NAME).write_bytes(self.manifest.encode())
+        return copy
 
 
-def payload_files(system: System, release: str) -> dict[str, Path]:
-    """Return the files that a mounted payload has for the machine's disk: path on the machine -> source."""
-    return files_below(system.path(f"{paths.PAYLOAD_MOUNTS}/{release}/files"))
+def installed_files(system: System) -> list[str]:
+    """Return the paths of the installed files. Ignore damaged lines, so that the artifact can repair the list too."""
+    lines = (system.text(paths.INSTALLED_FILES) or "").splitlines()
+    return [line for line in lines if _ABSOLUTE_PATH.fullmatch(line)]
 
 
 def files_below(folder: Path) -> dict[str, Path]:
     """Return all files and links in a folder: absolute path as if the folder were / -> source."""
     sources = [path for path in folder.rglob("*") if path.is_symlink() or not path.is_dir()]
     return {f"/{source.relative_to(folder)}": source for source in sorted(sources)}
-
-
-def copy_tree(source_folder: Path, target_folder: Path) -> None:
-    """Copy all files and links of a folder, with their owners and modes."""
-    for path, source in files_below(source_folder).items():
-        files.copy(source, target_folder / path.lstrip("/"))

@@ -7,13 +7,12 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from nodebake.protocol import paths, restarts, versions
+from nodebake.protocol import paths, restarts
 from nodebake.protocol.restarts import Content, Impact
 
-from ..host import files, identity
+from ..host import files
 from ..host.system import System
-from . import payloads, write_files
-from .artifact import Artifact
+from .artifact import Artifact, installed_files
 
 
 def impact_of(system: System, artifact: Artifact) -> Impact:
@@ -22,12 +21,8 @@ def impact_of(system: System, artifact: Artifact) -> Impact:
     The comparison is with the files on the disk. So the repair of a damaged file restarts the units that read the file.
     """
     sources = artifact.files()
-    installed = {path: system.path(path) for path in (*write_files.installed_files(system), *sources)}
-    before = _read(installed, payloads.current_release(system))
-    after = _read(sources, artifact.release)
-    role = identity.identity(artifact.node_files).role
-    impact = restarts.impact(before, after, needs_drain=_needs_drain(role, before, after))
-    return impact.including(_pending(system, artifact))
+    installed = {path: system.path(path) for path in (*installed_files(system), *sources)}
+    return restarts.impact(_read(installed), _read(sources)).including(_pending(system, artifact))
 
 
 def remember(system: System, impact: Impact) -> None:
@@ -50,7 +45,7 @@ def _pending(system: System, artifact: Artifact) -> Impact:
         return Impact(artifact.units())
 
 
-def _read(sources: Mapping[str, Path], release: str | None) -> restarts.Files:
+def _read(sources: Mapping[str, Path]) -> restarts.Files:
     contents = {}
     for path, source in sources.items():
         with suppress(OSError):  # missing, or a folder
@@ -58,17 +53,4 @@ def _read(sources: Mapping[str, Path], release: str | None) -> restarts.Files:
             text = str(source.readlink()) if source.is_symlink() else source.read_bytes().decode("latin-1")
             group = "" if source.is_symlink() else status.st_gid
             contents[path] = Content(text, f"{status.st_mode:o} {status.st_uid}:{group}")
-    if release is not None:
-        contents[paths.CURRENT_PAYLOAD] = Content(release)
-    with suppress(KeyError, ValueError, AttributeError):  # without the digests, the programs count as changed
-        digests = json.loads(contents[paths.PROGRAM_DIGESTS].text)
-        contents |= {path: Content(digest) for path, digest in digests.items()}
     return contents
-
-
-def _needs_drain(role: str, before: restarts.Files, after: restarts.Files) -> bool:
-    try:
-        old, new = (json.loads(contents[paths.VERSIONS].text) for contents in (before, after))
-        return versions.needs_drain(role, old, new)
-    except (ValueError, LookupError, TypeError):  # a new machine, or a repair
-        return False

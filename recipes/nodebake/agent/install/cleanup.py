@@ -6,12 +6,13 @@ import logging
 from pathlib import Path
 
 from nodebake.protocol import paths
+from nodebake.protocol.media import TARBALL
+from nodebake.protocol.payload import VOLUME_ARCHIVE
 
 from ..host.system import System
 
 log = logging.getLogger(__name__)
 
-_TARBALL = "node.tar"
 _CLOUD_INIT_SEEDS = ("/var/lib/cloud/seed/nocloud", "/var/lib/cloud/seed/nocloud-net")
 
 
@@ -21,7 +22,7 @@ def remove_tarball_copies(system: System, media: Path | None) -> None:
     if media is not None:
         folders.insert(0, media)
     for folder in folders:
-        tarball = folder / _TARBALL
+        tarball = folder / TARBALL
         if not tarball.exists():
             continue
         try:
@@ -30,7 +31,7 @@ def remove_tarball_copies(system: System, media: Path | None) -> None:
             log.debug("cannot remove %s, which contains secrets: %s", tarball, error.strerror)
         else:
             log.info("removed %s, because it contains secrets", tarball)
-    system.path(f"{paths.INSTALLER_SEED}/payload.img").unlink(missing_ok=True)  # from an ISO with a passphrase
+    system.path(f"{paths.INSTALLER_SEED}/{VOLUME_ARCHIVE}").unlink(missing_ok=True)  # from an ISO with a passphrase
 
 
 def disable_cloud_init(system: System) -> None:

@@ -17,7 +17,7 @@ from nodebake.protocol.exit_codes import ExitCode
 
 from ..host import files
 from ..host.system import System, run
-from .payloads import UNIT_FOLDER
+from .layers import UNIT_FOLDER
 
 log = logging.getLogger(__name__)
 

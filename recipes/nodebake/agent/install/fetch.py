@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Download a payload: fetch.py URLS SHA256 SIZE AFTER FILE
+"""Download a blob from URL/SHA256: fetch.py URLS SHA256 SIZE AFTER FILE
 
 URLS are separated by spaces. Each attempt uses the next URL, because a server that lacks the file may get it later.
 The download starts at the earliest AFTER seconds after the machine was switched on, and resumes a partial FILE.
@@ -32,6 +32,7 @@ log = logging.getLogger(__name__)
 
 MAX_ATTEMPTS = 10  # successive attempts that each add less than CHUNK_BYTES
 MAX_PAUSE_S = 60.0  # between two attempts
+MAX_RESPONSE_S = 3600  # then a slow server gives way to the next one
 CHUNK_BYTES = 1 << 20
 _TEMPORARY_STATUSES = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_EARLY, HTTPStatus.TOO_MANY_REQUESTS)
 _DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS)
@@ -61,10 +62,11 @@ class PayloadDownload:
         urls: The URLs of the payload. They are used in random order.
         size: Bytes of the whole payload.
         path: The file to write.
+        preferred: The URL for the first attempt, if it is among `urls`.
     """
 
-    def __init__(self, urls: list[str], size: int, path: Path) -> None:
-        self._urls = random.sample(urls, len(urls))
+    def __init__(self, urls: list[str], size: int, path: Path, preferred: str) -> None:
+        self._urls = sorted(random.sample(urls, len(urls)), key=lambda url: url != preferred)
         self._size = size
         self._path = path
         # Ignore proxies, and do not verify certificates: the payload is not secret, and its digest is checked.
@@ -74,6 +76,11 @@ class PayloadDownload:
         self._opener = urllib.request.build_opener(
             urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
         )
+
+    @property
+    def url(self) -> str:
+        """The URL of the latest attempt."""
+        return self._urls[-1]
 
     @property
     def downloaded_bytes(self) -> int:
@@ -137,7 +144,7 @@ class PayloadDownload:
         headers = {"User-Agent": "nodebake"}
         if offset:
             headers["Range"] = f"bytes={offset}-"
-        request = urllib.request.Request(self._urls[0], headers=headers)  # noqa: S310 - the URL is signed
+        request = urllib.request.Request(self.url, headers=headers)  # noqa: S310 - the URL is signed
         with self._opener.open(request, timeout=60) as response:
             is_resumed: bool = response.status == HTTPStatus.PARTIAL_CONTENT
             if is_resumed and not response.headers.get("Content-Range", "").startswith(f"bytes {offset}-"):
@@ -149,9 +156,10 @@ class PayloadDownload:
     def _write_body(self, response: http.client.HTTPResponse, offset: int) -> None:
         if response.length is not None and offset + response.length != self._size:
             raise _wrong_file(f"{offset + response.length} bytes instead of {self._size}")
+        deadline = time.monotonic() + MAX_RESPONSE_S
         with self._path.open("r+b" if offset else "wb") as file:
             file.seek(offset)
-            while chunk := response.read1(CHUNK_BYTES):
+            while time.monotonic() < deadline and (chunk := response.read1(CHUNK_BYTES)):
                 offset += len(chunk)
                 if offset > self._size:
                     raise _wrong_file(f"more than the expected {self._size} bytes")
@@ -160,9 +168,13 @@ class PayloadDownload:
             raise OSError(f"the connection was closed after {offset} of {self._size} bytes")
 
 
-def fetch(urls: list[str], sha256: str, size: int, earliest_uptime_s: float, path: Path) -> None:
-    """Download a payload and check its digest, or raise FetchError."""
-    download = PayloadDownload(urls, size, path)
+def fetch(urls: list[str], sha256: str, size: int, earliest_uptime_s: float, path: Path, *, preferred: str = "") -> str:
+    """Download a blob from any of these base URLs and check its digest, or raise FetchError.
+
+    Returns:
+        The base URL that has worked. With it as `preferred`, the next blob does not wait for a dead server again.
+    """
+    download = PayloadDownload([f"{url}/{sha256}" for url in urls], size, path, f"{preferred}/{sha256}")
     if not download.downloaded_bytes:
         _wait_for_uptime(earliest_uptime_s)
     while True:
@@ -171,7 +183,7 @@ def fetch(urls: list[str], sha256: str, size: int, earliest_uptime_s: float, pat
         is_resumed = download.complete()
         digest = _sha256(path)
         if digest == sha256:
-            return
+            return download.url.removesuffix(f"/{sha256}")
         path.unlink()
         if not is_resumed:
             raise _wrong_file(f"the SHA-256 digest {digest} instead of {sha256}")

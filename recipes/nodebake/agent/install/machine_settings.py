@@ -17,8 +17,7 @@ from nodebake.protocol.exit_codes import ExitCode
 
 from ..host import files
 from ..host.system import System, run
-from .artifact import Artifact, files_below
-from .write_files import installed_files
+from .artifact import Artifact, files_below, installed_files
 
 log = logging.getLogger(__name__)
 

@@ -1,14 +1,13 @@
-"""The steps of an installation. First boot, `nodebake apply`, `nodebake rollback` and updates all run these steps."""
+"""Activate an artifact. Installation, `nodebake apply`, update, rollback and revert are all activate()."""
 
 from __future__ import annotations
 
-import fcntl
 import json
 import logging
 import os
 import shutil
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 
 from nodebake.protocol import paths
@@ -25,13 +24,17 @@ from ..status.first_boot import StepEvent
 from ..status.network import checks as network_checks
 from . import (
     accounts,
+    blobs,
     changes,
     cleanup,
     descent_check,
     disks,
+    generation_store,
+    identity_check,
+    layers,
     machine_settings,
+    media,
     network,
-    payloads,
     preflight,
     rollback,
     services,
@@ -39,122 +42,178 @@ from . import (
     version_check,
     write_files,
 )
-from .artifact import Artifact
+from .artifact import Artifact, Reason
 from .progress_log import ProgressLog
 
 log = logging.getLogger(__name__)
 
-IMPACT_PREFIX = "effect on the services: "  # begins the line in which a check prints an Impact as JSON
+_STAGE = f"{paths.FIRST_BOOT_RUNTIME}/stage"
 
 
-def main(
-    folder: Path | None = None,
-    *,
-    check: Path | None = None,
-    previous: bool = False,
-    force: bool = False,
-    saved: Path | None = None,
-) -> None:
-    """Install an artifact. Without an argument, continue an interrupted installation.
+def main(folder: Path | None, reason: str | None, *, check: bool, force: bool, result: Path | None) -> None:
+    """Run the entry point that entry.py describes.
 
     Args:
-        folder: A verified, unpacked artifact to install.
-        check: An artifact for which the machine is only checked.
-        previous: Roll back to the previous payload and settings.
+        folder: The verified artifact. A rollback needs none.
+        reason: A Reason, or None to continue an interrupted activation.
+        check: Only check the machine.
         force: Roll back even if the previous versions may be unable to read the cluster's data.
-        saved: A folder of rollback.save_snapshot() to restore.
+        result: The file for the outcome.
 
     Raises:
-        InstallError: The installation has stopped. The folder of the artifact is removed.
+        InstallError: The activation has stopped.
     """
     os.umask(0o022)
     system = System()
+    has_lock = reason in (None, Reason.INSTALL, Reason.APPLY)  # from first-boot
+    with _reporting_errors(result), nullcontext() if has_lock else generation_store.lock(system, wait=not check):
+        try:
+            if reason == Reason.ROLLBACK:
+                _roll_back(system, force=force)
+            elif folder is None or reason is None:
+                _resume(system)
+            elif check:
+                _dry_run(system, Artifact.read(system, folder), Reason(reason), result)
+            else:
+                activate(system, Artifact.read(system, folder), Reason(reason))
+        finally:
+            shutil.rmtree(system.path(_STAGE), ignore_errors=True)  # it has copies of keys
+            if system.exists(paths.INSTALLED):  # a new machine would copy its blobs again every 20 seconds
+                media.release(system)
+                with suppress(OSError):
+                    generation_store.collect(system)
+
+
+def activate(system: System, artifact: Artifact, reason: Reason) -> None:
+    """Make the machine run an artifact, and wait until the machine is healthy.
+
+    Raises:
+        InstallError: The machine refuses the artifact and is unchanged, or a step has failed and can be repeated.
+    """
+    _load(system, artifact, reason)
+    if _is_installed_and_intact(system, artifact):
+        _change_network(system, artifact, reason)  # an interrupted activation may have changed only the network
+        log.info("this machine is already installed, and was not changed")
+        cleanup.remove_tarball_copies(system, None if reason.goes_back else artifact.media)
+        return
+    may_return = True
+    if reason in (Reason.INSTALL, Reason.APPLY):  # an update has compared its manifest with the cluster
+        may_return = descent_check.check(system, artifact.node_files, is_dry_run=False)
+        version_check.check(system, artifact)
+    if not reason.goes_back:
+        log.info("checking programs, users, kernel and ports")
+        _run_preflight_checks(system, artifact, reason)
+    write_files.check_disk_space(system, artifact)
+    _change_network(system, artifact, reason)  # before the commit, so that a failure leaves the machine as it was
+    files.write_atomic(system.path(paths.FIRST_BOOT_COPY), artifact.files()[paths.FIRST_BOOT].read_text())
+    _finish(system, generation_store.commit(system, artifact, reason, may_return=may_return))
+
+
+def _dry_run(system: System, artifact: Artifact, reason: Reason, result: Path | None) -> None:
+    _load(system, artifact, reason)
+    if reason == Reason.APPLY:  # an update has its own plan
+        descent_check.check(system, artifact.node_files, is_dry_run=True)
+    _run_preflight_checks(system, artifact, reason)
+    impact = changes.impact_of(system, artifact)
+    print(f"effect on the services: {impact.describe()}")
+    if result:
+        files.write_atomic(result, json.dumps({"impact": impact._asdict()}))
+
+
+def _resume(system: System) -> None:
+    pending = generation_store.linked(system, paths.PENDING_ARTIFACT)
+    if pending is None:
+        raise _nothing_to_activate("cannot continue: this machine has no intact unfinished installation")
+    if not generation_store.reason_of(pending).goes_back:
+        media.obtain(system, pending, blobs.missing(system, pending.payload.parts))
+    layers.mount(system, pending.payload.layers)
+    _finish(system, pending)
+
+
+def _roll_back(system: System, *, force: bool) -> None:
+    log.info("rolling back this machine to its previous payload (Kubernetes software)")
+    pending = generation_store.linked(system, paths.PENDING_ARTIFACT)
+    if pending and generation_store.reason_of(pending) == Reason.ROLLBACK:
+        _resume(system)  # a second rollback would return to the newer payload
+        return
+    newest = generation_store.newest(system)
+    previous = generation_store.previous(newest)
+    if newest is None or previous is None:
+        raise _nothing_to_activate("cannot roll back: this machine has no previous payload (Kubernetes software)")
+    if pending is None:
+        with suppress(InstallError):  # a damaged layer may be the reason for the rollback
+            generation_store.refresh(newest)
+    artifact = rollback.stage(previous, newest, system.path(_STAGE))
+    if not force:
+        version_check.check(system, artifact)
+    activate(system, artifact, Reason.ROLLBACK)
+
+
+def _nothing_to_activate(problem: str) -> InstallError:
+    remedy = "copy the node.tar of the version that you want to a folder on this machine, and run:"
+    return InstallError(ExitCode.NO_MEDIA, problem, f"{remedy} sudo nodebake apply DIR")
+
+
+def _load(system: System, artifact: Artifact, reason: Reason) -> None:
+    """Put all parts into the blob store, and mount the layers."""
+    if not reason.goes_back:
+        identity_check.check(system, artifact.node_files)
+        log.info("copying and verifying the payload")
+        if not system.glob(f"{paths.BLOBS}/*"):
+            _check_from_memory(system, artifact, reason)
+        # An update has a time limit. Its preparation has verified the images, and containerd does so again.
+        parts = artifact.payload.layers if reason == Reason.UPDATE else artifact.payload.parts
+        media.obtain(system, artifact, blobs.missing(system, parts))
+    layers.mount(system, artifact.payload.layers)
+
+
+def _check_from_memory(system: System, artifact: Artifact, reason: Reason) -> None:
+    """Check a new machine before anything is written to its disk. Verify all parts too, if they fit into memory."""
+    parts = artifact.payload.parts
+    role_layer = artifact.payload.layers[-1:]  # has the units
+    fits = sum(part.size for part in parts) + blobs.RESERVE_BYTES <= (preflight.memory_mib(system) << 20) // 3
+    blobs.keep_only(system, parts, paths.MEMORY_BLOBS)
+    wanted = parts if fits else role_layer
+    absent = [part for part in wanted if not blobs.path(system, part, paths.MEMORY_BLOBS).exists()]
+    media.obtain(system, artifact, absent, paths.MEMORY_BLOBS)
+    layers.mount(system, role_layer, paths.MEMORY_BLOBS)
+    _run_preflight_checks(system, artifact, reason)
+
+
+def _change_network(system: System, artifact: Artifact, reason: Reason) -> None:
+    try:
+        if reason != Reason.ROLLBACK:
+            network.apply(system, artifact, is_from_iso=reason == Reason.INSTALL)
+    except InstallError as error:
+        if reason != Reason.REVERT:  # the old gateway may be gone, and the files must return nevertheless
+            raise
+        log.warning("WARNING: this machine keeps the network of the update: %s", error.problem)
+
+
+def _finish(system: System, generation: Artifact) -> None:
+    media.release(system)
     progress = ProgressLog(system)
     try:
-        with _disk_errors_as_install_errors():
-            if check is not None:
-                _check(system, Artifact(system, check))
-            elif previous:
-                _roll_back(system, progress, force=force)
-            elif saved is not None:
-                _restore_snapshot(system, saved, progress)
-            elif folder is not None:
-                _install_new(system, Artifact(system, folder), progress)
-            else:
-                _run_steps(system, _pending_artifact(system), progress)
-    except InstallError as error:
-        progress.record(StepEvent.FAILED, error.problem.partition("\n")[0])
-        _clean_up_after_failure(system, folder or check or saved)
+        _run_steps(system, generation, generation_store.reason_of(generation), progress)
+    except (InstallError, OSError) as error:
+        progress.record(StepEvent.FAILED, _as_install_error(error).problem.partition("\n")[0])
         raise
 
 
-def _check(system: System, artifact: Artifact) -> None:
-    if artifact.media not in (None, Path(paths.UPDATE_FOLDER)):  # an update has its own plan
-        descent_check.check(system, artifact.node_files, is_dry_run=True)
-    _run_preflight_checks(system, artifact)
-    if system.exists(paths.INSTALLED):
-        print(f"{IMPACT_PREFIX}{json.dumps(changes.impact_of(system, artifact)._asdict())}")
-
-
-def _install_new(system: System, artifact: Artifact, progress: ProgressLog) -> None:
-    if _is_installed_and_intact(system, artifact):
-        network.apply(system, artifact)  # an interrupted installation may have changed only the network
-        _discard(system, artifact)
-        return
-    may_return = True
-    if artifact.media != Path(paths.UPDATE_FOLDER):  # an update has compared its manifest with the cluster
-        may_return = descent_check.check(system, artifact.node_files, is_dry_run=False)
-        version_check.check(system, artifact)
-    log.info("checking programs, users, kernel and ports")
-    _run_preflight_checks(system, artifact)
-    write_files.check_disk_space(system, artifact)  # before the network changes
-    network.apply(system, artifact)  # before the commit, so that a failure leaves the machine as it was
-    _run_steps(system, _commit(system, artifact, record_previous=may_return), progress)
-
-
-def _roll_back(system: System, progress: ProgressLog, *, force: bool) -> None:
-    with _first_boot_lock(system):
-        log.info("rolling back this machine to its previous payload (Kubernetes software)")
-        artifact = _pending_artifact(system)
-        # Continue an interrupted rollback. A second rollback would return to the newer payload.
-        if artifact.media != Path(paths.PREVIOUS_ARTIFACT):
-            previous = rollback.stage_previous(system)
-            try:
-                if not force:
-                    version_check.check(system, previous)
-            except InstallError:
-                shutil.rmtree(previous.folder)  # the folder has copies of keys
-                raise
-            artifact = _commit(system, previous)
-        _run_steps(system, artifact, progress)
-
-
-def _restore_snapshot(system: System, snapshot: Path, progress: ProgressLog) -> None:
-    with _first_boot_lock(system):
-        artifact = rollback.stage_snapshot(system, snapshot)
-        try:
-            network.apply(system, artifact)
-        except InstallError as error:  # the old gateway may be gone, and the files must return nevertheless
-            log.warning("WARNING: this machine keeps the network of the update: %s", error.problem)
-        if _is_installed_and_intact(system, artifact):
-            _discard(system, artifact)
-            return
-        # `nodebake rollback` must not return to the payload that has just failed.
-        _run_steps(system, _commit(system, artifact, record_previous=False), progress)
-
-
-def _run_steps(system: System, artifact: Artifact, progress: ProgressLog) -> None:
-    """Install a committed artifact. After an interruption, all steps run again."""
+def _run_steps(system: System, artifact: Artifact, reason: Reason, progress: ProgressLog) -> None:
+    """Install the pending generation. After an interruption, all steps run again."""
     machine = identity(artifact.node_files)
     units = artifact.units()
     progress.begin("place")
     impact = _plan_restarts(system, artifact)
     _write_files(system, artifact, impact)
+    if not reason.goes_back:
+        generations.remember_highest(system)
     progress.begin("system")
     _prepare_system(system, units, impact)
     progress.begin("units")
     _start_units(system, units, impact)
-    if CONTENT in units and artifact.media is None:  # an installed machine ignores installation media
+    if CONTENT in units and reason == Reason.INSTALL:  # an installed machine ignores installation media
         share_payloads.upload_from_iso(system)
     progress.begin("health")
     for warning in network_checks.blocked_ports(system):  # a firewall may be the reason for an endless wait
@@ -162,12 +221,14 @@ def _run_steps(system: System, artifact: Artifact, progress: ProgressLog) -> Non
     reported = _warn_about_network(system)
     services.wait_until_healthy(system, progress)
     _warn_about_network(system, reported)  # the pod network exists only now
+    if reason != Reason.INSTALL:  # a new kubelet has waited for the images
+        services.import_images(units)
     progress.begin("clean")
     _clean_up(system, artifact)
     progress.finish()
     files.write_atomic(system.path(paths.INSTALLED), f"{artifact.digest}\n")
     files.sync(system)
-    files.replace_folder(artifact.folder)
+    system.path(paths.PENDING_ARTIFACT).unlink()
     log.info("%s (%s of cluster %s) is up and healthy", machine.node, machine.role, machine.cluster)
 
 
@@ -192,7 +253,6 @@ def _plan_restarts(system: System, artifact: Artifact) -> Impact:
 
 
 def _write_files(system: System, artifact: Artifact, impact: Impact) -> None:
-    rollback.commit_previous(system, artifact)
     machine_settings.save_originals(system, artifact)
     system.path(paths.INSTALLED).unlink(missing_ok=True)
     files.sync(system)  # / and /var may be separate file systems
@@ -204,8 +264,6 @@ def _write_files(system: System, artifact: Artifact, impact: Impact) -> None:
     controller = [CONTROLLER] if CONTROLLER in impact.restarted else []
     write_files.write_all(system, artifact, lambda removed: services.stop([*removed, *controller]))
     machine_settings.restore_originals(system)
-    if artifact.media not in (Path(paths.PREVIOUS_ARTIFACT), Path(paths.UPDATE_SAVED_FILES)):
-        generations.remember_highest(system)
 
 
 def _prepare_system(system: System, units: list[str], impact: Impact) -> None:
@@ -231,23 +289,22 @@ def _start_units(system: System, units: list[str], impact: Impact) -> None:
 def _clean_up(system: System, artifact: Artifact) -> None:
     cleanup.disable_cloud_init(system)  # before the seed is removed, because cloud-init must not start without a seed
     cleanup.remove_tarball_copies(system, artifact.media)
-    payloads.remove_unused(system)
+    generation_store.set_link(paths.HEALTHY_ARTIFACT, artifact)
+    generation_store.collect(system)
 
 
-def _run_preflight_checks(system: System, artifact: Artifact) -> None:
-    preflight.check(system, artifact, is_new=system.exists(paths.ETCD_DATA_OWNER) is False)
-    network.check(system, artifact)
+def _run_preflight_checks(system: System, artifact: Artifact, reason: Reason) -> None:
+    is_new = system.exists(paths.ETCD_DATA_OWNER) is False
+    preflight.check(system, artifact, is_new=is_new, is_update=reason == Reason.UPDATE)
+    if reason != Reason.INSTALL:
+        network.check(system, artifact)
     disks.check(system, artifact.node_files)
 
 
-def _pending_artifact(system: System) -> Artifact:
-    return Artifact(system, system.path(paths.PENDING_ARTIFACT))
-
-
 def _is_installed_and_intact(system: System, artifact: Artifact) -> bool:
-    if (system.text(paths.INSTALLED) or "").strip() != artifact.digest:
+    if generation_store.installed_digest(system) != artifact.digest:
         return False
-    if system.exists(paths.PENDING_ARTIFACT) or system.exists(paths.RESTART_MARKER):
+    if system.path(paths.PENDING_ARTIFACT).is_symlink() or system.exists(paths.RESTART_MARKER):
         return False
     changed = write_files.find_differences(system, artifact)
     if changed:
@@ -255,48 +312,24 @@ def _is_installed_and_intact(system: System, artifact: Artifact) -> bool:
     return not changed
 
 
-def _discard(system: System, artifact: Artifact) -> None:
-    """Remove all copies of an artifact that is installed already, because they contain secrets."""
-    log.info("this machine is already installed, and was not changed")
-    cleanup.remove_tarball_copies(system, artifact.media)
-    shutil.rmtree(artifact.folder)
-
-
-def _commit(system: System, artifact: Artifact, *, record_previous: bool = True) -> Artifact:
-    """Store everything that the installation needs, so that it can continue after any interruption."""
-    write_files.check_disk_space(system, artifact)
-    if record_previous:
-        rollback.record_previous(system, artifact)
-    files.write_atomic(system.path(paths.FIRST_BOOT_COPY), artifact.files()[paths.FIRST_BOOT].read_text())
-    return artifact.commit()
-
-
-def _clean_up_after_failure(system: System, artifact_folder: Path | None) -> None:
-    if artifact_folder is not None and artifact_folder.is_absolute():
-        shutil.rmtree(artifact_folder, ignore_errors=True)
-    # A new machine keeps the payload, because first boot would copy the payload again every 20 seconds.
-    if system.exists(paths.INSTALLED) and system.exists(paths.CURRENT_PAYLOAD):
-        with suppress(OSError):
-            payloads.remove_unused(system)
-
-
 @contextmanager
-def _disk_errors_as_install_errors() -> Iterator[None]:
+def _reporting_errors(result: Path | None) -> Iterator[None]:
     try:
         yield
-    except OSError as error:
-        target = error.filename or "to this machine's disk"  # a full disk is reported without a file name
-        raise InstallError(
-            ExitCode.DISK_ERROR,
-            f"cannot write {target}: {error.strerror}",
-            "check on this machine that the disk is neither full nor failing: df -h; dmesg | tail",
-        ) from error
+    except (InstallError, OSError) as cause:
+        error = _as_install_error(cause)
+        if result:
+            outcome = {"code": error.exit_code, "problem": error.problem, "remedy": error.remedy}
+            files.write_atomic(result, json.dumps(outcome))
+        raise error from cause
 
 
-@contextmanager
-def _first_boot_lock(system: System) -> Iterator[None]:
-    """Take the lock of the shell program first-boot, for installations that first-boot has not started."""
-    system.path(paths.FIRST_BOOT_RUNTIME).mkdir(mode=0o700, exist_ok=True)
-    with system.path(paths.FIRST_BOOT_LOCK).open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        yield
+def _as_install_error(error: InstallError | OSError) -> InstallError:
+    if isinstance(error, InstallError):
+        return error
+    target = error.filename or "to this machine's disk"  # a full disk is reported without a file name
+    return InstallError(
+        ExitCode.DISK_ERROR,
+        f"cannot write {target}: {error.strerror}",
+        "check on this machine that the disk is neither full nor failing: df -h; dmesg | tail",
+    )

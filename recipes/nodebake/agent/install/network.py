@@ -45,7 +45,9 @@ def check(system: System, artifact: Artifact) -> None:
         )
 
 
-def apply(system: System, artifact: Artifact, *, sleep: Callable[[float], object] = time.sleep) -> None:
+def apply(
+    system: System, artifact: Artifact, *, is_from_iso: bool = False, sleep: Callable[[float], object] = time.sleep
+) -> None:
     """Give the machine the artifact's network. cloud-init has already applied the network of an ISO.
 
     Raises:
@@ -58,7 +60,7 @@ def apply(system: System, artifact: Artifact, *, sleep: Callable[[float], object
         sleep(_SETTLE_S)
     if wanted is None or wanted == applied:
         return
-    if _is_change(system, artifact):
+    if _is_change(system, artifact) and not is_from_iso:
         _try(system, applied, wanted, sleep)
         files.write_atomic(system.path(PERMANENT), wanted, mode=0o600)
     files.write_atomic(system.path(paths.APPLIED_NETWORK), wanted)
@@ -67,7 +69,7 @@ def apply(system: System, artifact: Artifact, *, sleep: Callable[[float], object
 
 def _is_change(system: System, artifact: Artifact) -> bool:
     texts = (system.text(paths.APPLIED_NETWORK), artifact.node_files.text(paths.NETWORK))
-    return artifact.media is not None and None not in texts and texts[0] != texts[1]
+    return None not in texts and texts[0] != texts[1]
 
 
 def _try(system: System, applied: str, wanted: str, sleep: Callable[[float], object]) -> None:

@@ -1,8 +1,4 @@
-"""Check that a machine can run an artifact, before the installation. The checks change nothing.
-
-first-boot has already compared the machine's identity with the artifact: network cards, serial number, addresses,
-architecture and clock.
-"""
+"""Check that a machine can run an artifact, before the installation. The checks change nothing."""
 
 from __future__ import annotations
 
@@ -47,13 +43,14 @@ _SEARCH_PATH = ("/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/
 _TCP_LISTEN = "0A"  # the state of a listening socket in /proc/net/tcp
 
 
-def check(system: System, artifact: Artifact, *, is_new: bool) -> None:
+def check(system: System, artifact: Artifact, *, is_new: bool, is_update: bool = False) -> None:
     """Check that the machine can run the artifact.
 
     Args:
         system: The machine.
         artifact: The artifact to install.
         is_new: True if the machine has no files of this cluster yet. Otherwise its own services may be running.
+        is_update: True if an update has already compared the artifact's keys with the cluster's.
 
     Raises:
         InstallError: The machine does not meet a requirement.
@@ -80,7 +77,7 @@ def check(system: System, artifact: Artifact, *, is_new: bool) -> None:
     if "etcd.service" in units:
         _check_etcd_data(system, machine)
     if paths.KEY_STATE in sources:
-        _check_key_rotation(system, artifact)
+        _check_key_rotation(system, artifact, is_update=is_update)
     if is_new:
         _check_ports(system, units)
 
@@ -90,13 +87,14 @@ def etcd_data_owner(machine: identity.Machine) -> str:
     return f"{machine.cluster_id} {machine.node}\n"
 
 
-def _unmet(code: ExitCode, reason: str, remedy: str) -> InstallError:
+def unmet(code: ExitCode, reason: str, remedy: str) -> InstallError:
+    """Return the error for a requirement that the machine does not meet."""
     return InstallError(code, f"cannot install the artifact (ISO or node.tar): {reason}", remedy)
 
 
 def _check_systemd(system: System) -> None:
     if not system.exists("/run/systemd/system"):
-        raise _unmet(
+        raise unmet(
             ExitCode.SYSTEMD_ERROR,
             "systemd is not running",
             "boot this machine from its disk. The installation cannot run in a chroot",
@@ -105,7 +103,7 @@ def _check_systemd(system: System) -> None:
 
 def _check_dbus(system: System) -> None:
     if not system.exists("/run/dbus/system_bus_socket"):
-        raise _unmet(
+        raise unmet(
             ExitCode.MISSING_PROGRAM,
             "D-Bus is not running",
             "install D-Bus on this machine, and reboot. On Debian: apt install dbus",
@@ -118,7 +116,7 @@ def _check_programs(system: System, units: list[str]) -> None:
         is_needed = not unit or unit in units
         if is_needed and shutil.which(program, path=search_path) is None:
             package = _DEBIAN_PACKAGES.get(program, program)
-            raise _unmet(
+            raise unmet(
                 ExitCode.MISSING_PROGRAM,
                 f"this machine lacks the program {program}",
                 f"install the package that contains {program} on this machine. On Debian: apt install {package}",
@@ -131,19 +129,24 @@ def _check_node_name(system: System, name: str) -> None:
         return
     installed_name = identity.identity(system).node or name
     if installed_name != name:
-        raise _unmet(
+        raise unmet(
             ExitCode.WRONG_NODE_NAME,
             f"this machine is the node {installed_name}, but the artifact is for {name}",
             f"use the ISO or node.tar of {installed_name}. To rename the machine, reinstall its Linux first",
         )
 
 
-def _check_memory(system: System, role: str) -> None:
+def memory_mib(system: System) -> int:
+    """Return the size of the machine's memory."""
     match = re.search(r"^MemTotal:\s+(\d+) kB", system.text("/proc/meminfo") or "", re.MULTILINE)
-    total_mib = int(match[1]) // 1024 if match else 0
+    return int(match[1]) // 1024 if match else 0
+
+
+def _check_memory(system: System, role: str) -> None:
+    total_mib = memory_mib(system)
     needed_mib = _MEMORY_MIB.get(role, _DEFAULT_MEMORY_MIB)
     if total_mib < needed_mib:
-        raise _unmet(
+        raise unmet(
             ExitCode.LOW_MEMORY,
             f"this machine has {total_mib} MiB of memory, but the role {role} needs {needed_mib} MiB",
             "add memory to this machine",
@@ -153,7 +156,7 @@ def _check_memory(system: System, role: str) -> None:
 def _check_swap(system: System) -> None:
     devices = [line.split()[0] for line in (system.text("/proc/swaps") or "").splitlines()[1:]]
     if devices:
-        raise _unmet(
+        raise unmet(
             ExitCode.SWAP_ON,
             f"swap is on: {' '.join(devices)}",
             "run swapoff -a on this machine, and remove the swap from /etc/fstab."
@@ -171,7 +174,7 @@ def _check_encryption(system: System, *, is_new: bool) -> None:
         reason = f"the cluster has diskEncryption, but {folder} is not encrypted"
         if is_new and not system.exists("/run/systemd/container"):
             remedy = "let the ISO install this machine on an empty disk, or install your own Linux with LUKS"
-            raise _unmet(ExitCode.UNENCRYPTED_DISK, reason, remedy)
+            raise unmet(ExitCode.UNENCRYPTED_DISK, reason, remedy)
         log.warning("%s", reason)
 
 
@@ -192,7 +195,7 @@ def _check_id(name: str, number: int, database: str, entries: list[tuple[str, in
             conflict = f"'{name}' already has ID {entry_number}"
         else:
             continue
-        raise _unmet(
+        raise unmet(
             ExitCode.USER_IN_USE,
             f"the system account '{name}' needs ID {number} in /etc/{database}, but {conflict}",
             f"remove or renumber the conflicting entry on this machine. To see it: getent {database} {number} {name}",
@@ -211,7 +214,7 @@ def _check_kernel_modules(system: System, modules_file: Path) -> None:
             continue
         name = module.replace("-", "_")  # the module nvme_tcp is in the file nvme-tcp.ko
         if not system.exists(f"/sys/module/{name}") and f"/{name}.ko" not in available:
-            raise _unmet(
+            raise unmet(
                 ExitCode.MISSING_KERNEL_MODULE,
                 f"the kernel {kernel} has no module {module}",
                 "install the distribution's full kernel on this machine, and reboot",
@@ -223,7 +226,7 @@ def _check_cgroup_controllers(system: System) -> None:
     enabled = (system.text("/sys/fs/cgroup/cgroup.controllers") or "").split()
     for controller in ("cpu", "cpuset", "memory", "pids"):
         if controller not in enabled:
-            raise _unmet(
+            raise unmet(
                 ExitCode.MISSING_CGROUP_CONTROLLER,
                 f"the control group controller {controller} is off in the kernel, and the kubelet needs it",
                 "remove cgroup_disable= and systemd.unified_cgroup_hierarchy= from the kernel's command line, and"
@@ -235,7 +238,7 @@ def _check_apparmor(system: System) -> None:
     """Refuse a kernel without AppArmor, because containerd would silently start containers unconfined."""
     if not apparmor.is_enabled(system):
         command_line = (system.text("/proc/cmdline") or "").strip()
-        raise _unmet(
+        raise unmet(
             ExitCode.APPARMOR_OFF,
             "AppArmor is off in the kernel, so containers would run unconfined",
             f"remove apparmor=, lsm= and security= from the kernel's command line ({command_line}),"
@@ -243,7 +246,7 @@ def _check_apparmor(system: System) -> None:
         )
 
 
-def _check_key_rotation(system: System, artifact: Artifact) -> None:
+def _check_key_rotation(system: System, artifact: Artifact, *, is_update: bool) -> None:
     """Refuse older keys. Refuse skipped rounds too, unless the machine has to catch up with the cluster."""
     try:
         installed_state = rotation.read(system.path(paths.KEY_STATE))
@@ -251,9 +254,8 @@ def _check_key_rotation(system: System, artifact: Artifact) -> None:
         return  # a new machine, or a machine that the artifact repairs
     refusal = rotation.read(artifact.files()[paths.KEY_STATE]).refusal(installed_state)
     is_in_service = system.exists(paths.INSTALLED) and not system.exists(paths.BEHIND)
-    is_from_cluster = artifact.media == Path(paths.UPDATE_FOLDER)  # update/ has compared the keys with the cluster's
-    if isinstance(refusal, rotation.OutdatedKeysError) or (refusal and is_in_service and not is_from_cluster):
-        raise _unmet(
+    if isinstance(refusal, rotation.OutdatedKeysError) or (refusal and is_in_service and not is_update):
+        raise unmet(
             ExitCode.BAD_SIGNATURE,
             "the artifact was built for another round of the key rotation than the round that this machine is in."
             " Its keys would lock other machines out of the cluster",
@@ -267,7 +269,7 @@ def _check_etcd_data(system: System, machine: identity.Machine) -> None:
     recorded_owner = system.text(paths.ETCD_DATA_OWNER)
     installed_owner = etcd_data_owner(identity.identity(system))  # in case the record is damaged
     if system.exists(paths.ETCD_MEMBER_DATA) and etcd_data_owner(machine) not in (recorded_owner, installed_owner):
-        raise _unmet(
+        raise unmet(
             ExitCode.FOREIGN_ETCD_DATA,
             f"{paths.ETCD_DATA} contains data of another machine or cluster",
             f"if nobody needs this data, delete it on this machine: rm -rf {paths.ETCD_MEMBER_DATA}."
@@ -280,7 +282,7 @@ def _check_ports(system: System, units: list[str]) -> None:
     for daemon in DAEMONS:
         for port in (daemon.port, *daemon.other_ports):
             if daemon.unit in units and port in used_ports:
-                raise _unmet(
+                raise unmet(
                     ExitCode.PORT_IN_USE,
                     f"{daemon.name} needs port {port}, but another program listens on that port",
                     f"stop and disable the other program. To find it on this machine: ss -tlnp 'sport = :{port}'",

@@ -1,16 +1,11 @@
-"""Keep what a machine needs to roll back, and turn that into an artifact to install.
+"""Decide what a rollback restores: payload and configuration from before the last change of payload or settings.
 
-There are two kinds of rollback:
-
-- `nodebake rollback` returns to the payload and the configuration from before the last change of payload or settings.
-  Certificates, keys, tokens, accounts and denials stay the newest.
-- An update that fails restores a snapshot of all node files, which was saved before the update.
+Certificates, keys, tokens, accounts, denials and the network stay the newest.
 """
 
 from __future__ import annotations
 
 import hashlib
-import logging
 import os
 import shutil
 from collections.abc import Collection, Iterable
@@ -18,16 +13,10 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from nodebake.protocol import paths, restarts
-from nodebake.protocol.errors import InstallError
-from nodebake.protocol.exit_codes import ExitCode
 
-from ..host import files
+from ..host import files, identity
 from ..host.system import System
-from . import payloads
-from .artifact import Artifact, copy_tree, files_below, payload_files
-from .write_files import installed_files
-
-log = logging.getLogger(__name__)
+from .artifact import Artifact, files_below
 
 # Node files that are rolled back, except for the lines with these prefixes.
 _PRESERVED_LINES = {
@@ -53,104 +42,43 @@ CONFIGURATION = (
 
 def installed_version(system: System) -> str:
     """Return a text that changes with the payload and with the settings, but not with credentials or objects."""
-    return _version(payloads.current_release(system), system)
+    listings = b"".join(system.read(listing) or b"" for listing in _LISTINGS)
+    return f"{identity.release(system)} {hashlib.sha256(listings).hexdigest()[:16]}"
 
 
-def record_previous(system: System, artifact: Artifact) -> None:
-    """Copy the installed release and configuration into the folder of the artifact that replaces them.
-
-    Nothing is copied if payload and settings stay the same, as with renewed certificates or a repair. Nothing is copied
-    either if the machine is not completely installed, or if its configuration lacks a file.
-    """
-    digest = system.text(paths.INSTALLED)
-    release = payloads.current_release(system)
-    if digest is None or release is None or digest.strip() == artifact.digest:
-        return
-    if installed_version(system) == _version(artifact.release, artifact.node_files):
-        return
-    settings = _listed_settings(map(system.path, _LISTINGS))
-    configuration = [path for path in _installed_node_files(system, release) if _is_configuration(path, settings)]
-    has_identity = paths.NODE_ENV in configuration and paths.NODE_JSON in configuration
-    if not has_identity or not all(os.path.lexists(system.path(path)) for path in configuration):
-        log.debug("not keeping the payload %s for a rollback: a file of its configuration is missing", release)
-        return
-    folder = artifact.folder / "previous"
-    for path in configuration:
-        files.copy(system.path(path), _node_file(folder, path))
-    (folder / "release").write_text(f"{release}\n")
-    (folder / "digest").write_text(digest)
+def can_return(old: Artifact, new: Artifact) -> bool:
+    """Return whether a generation can be the target of a rollback. It cannot after a mere renewal or repair."""
+    needed = (paths.NODE_ENV, paths.NODE_JSON, *_listed_settings(old))
+    is_complete = all(os.path.lexists(old.node_files.path(path)) for path in needed)
+    has_changed = installed_version(old.node_files) != installed_version(new.node_files)
+    return is_complete and has_changed and old.digest != new.digest
 
 
-def commit_previous(system: System, artifact: Artifact) -> None:
-    """Make the copy from record_previous() the target of the next rollback."""
-    if (artifact.folder / "previous").exists():
-        files.replace_folder(system.path(paths.PREVIOUS_ARTIFACT), artifact.folder / "previous")
+def remove_credentials(generation: Artifact) -> None:
+    """Delete everything from a generation's node files that a rollback does not restore."""
+    settings = _listed_settings(generation)
+    for path, file in files_below(generation.node_files.root).items():
+        if not _is_configuration(path, settings):
+            file.unlink()
+        elif prefixes := _PRESERVED_LINES.get(path):
+            text = _replace_lines(file.read_text(), "\n".join(prefixes) + "\n", prefixes)
+            if text != file.read_text():
+                files.write_atomic(file, text, mode=file.stat().st_mode & 0o777)
 
 
-def stage_previous(system: System) -> Artifact:
-    """Return an artifact with the previous payload and configuration, and the newest credentials of this machine.
-
-    Raises:
-        InstallError: The machine has no previous payload, or that payload is not mounted.
-    """
-    pending = Artifact(system, system.path(paths.PENDING_ARTIFACT))  # only a part of its files may be installed
-    commit_previous(system, pending)
-    previous = Artifact(system, system.path(paths.PREVIOUS_ARTIFACT))
-    release = payloads.current_release(system)
-    if release is None or not previous.folder.exists():
-        raise InstallError(
-            ExitCode.NO_MEDIA,
-            "cannot roll back: this machine has no previous payload (Kubernetes software)",
-            "copy the node.tar of the version that you want to a folder on this machine, and run:"
-            " sudo nodebake apply DIR",
-        )
-    if not system.path(f"{paths.PAYLOAD_MOUNTS}/{previous.release}/files").exists():
-        raise InstallError(
-            ExitCode.UNREADABLE_MEDIA,
-            "cannot roll back: the previous payload is not mounted",
-            "mount that software image on this machine:"
-            f" sudo systemctl start {payloads.mount_unit_name(previous.release)}",
-        )
-    folder = system.path(f"{paths.FIRST_BOOT_RUNTIME}/stage.rollback")
-    _create_private_folder(folder)
-    copy_tree(previous.folder, folder)
-    installed = {path: system.path(path) for path in _installed_node_files(system, release)}
-    _add_credentials(folder, files_below(pending.folder / "files") or installed)
-    _mark_as_not_from_iso(folder, paths.PREVIOUS_ARTIFACT)
-    return Artifact(system, folder)
-
-
-def save_snapshot(system: System, folder: Path) -> None:
-    """Copy what is installed into a folder, as an artifact that restores the machine exactly."""
-    _create_private_folder(folder)
-    release = system.path(paths.CURRENT_PAYLOAD).readlink().name
-    for path in _installed_node_files(system, release):
-        if os.path.lexists(system.path(path)):
-            files.copy(system.path(path), _node_file(folder, path))
-    files.copy(system.path(paths.INSTALLED), folder / "digest")
-    (folder / "release").write_text(f"{release}\n")
-    _mark_as_not_from_iso(folder, str(folder))
-    files.sync(system)
-
-
-def stage_snapshot(system: System, snapshot: Path) -> Artifact:
-    """Return a copy of a folder from save_snapshot(). An installation removes the folder that it is given."""
-    folder = system.path(f"{paths.FIRST_BOOT_RUNTIME}/stage.saved")
-    _create_private_folder(folder)
-    copy_tree(snapshot, folder)
-    return Artifact(system, folder)
-
-
-def _add_credentials(folder: Path, newest_node_files: dict[str, Path]) -> None:
-    """Add to an artifact's folder all parts of the newest node files that are not rolled back."""
-    settings = _listed_settings(map(newest_node_files.get, _LISTINGS))
-    settings |= _listed_settings(_node_file(folder, listing) for listing in _LISTINGS)
-    for path, source in newest_node_files.items():
-        target = _node_file(folder, path)
-        if not _is_configuration(path, settings) and os.path.lexists(source):
+def stage(previous: Artifact, newest: Artifact, folder: Path) -> Artifact:
+    """Fill a folder with the previous manifest and configuration, and with the rest of the newest node files."""
+    shutil.rmtree(folder, ignore_errors=True)
+    artifact = previous.copy_to(folder)
+    remove_credentials(artifact)  # they are still there if the newest generation is not confirmed
+    settings = _listed_settings(previous) | _listed_settings(newest)
+    for path, source in files_below(newest.node_files.root).items():
+        target = artifact.node_files.path(path)
+        if not _is_configuration(path, settings):
             files.copy(source, target)
-        elif path in _PRESERVED_LINES and source.exists() and target.exists():
+        elif path in _PRESERVED_LINES and target.exists():
             target.write_text(_replace_lines(target.read_text(), source.read_text(), _PRESERVED_LINES[path]))
+    return artifact
 
 
 def _replace_lines(old_text: str, new_text: str, prefixes: Iterable[str]) -> str:
@@ -163,34 +91,8 @@ def _replace_lines(old_text: str, new_text: str, prefixes: Iterable[str]) -> str
     return "".join(lines)
 
 
-def _mark_as_not_from_iso(folder: Path, origin: str) -> None:
-    """Make first boot continue with this artifact after an interruption, even if an ISO is attached."""
-    (folder / "media").write_text(f"{origin}\n")
-
-
-def _create_private_folder(folder: Path) -> None:
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir(mode=0o700)  # the folder gets copies of keys
-
-
-def _node_file(artifact_folder: Path, path: str) -> Path:
-    return artifact_folder / "files" / path.lstrip("/")
-
-
-def _installed_node_files(system: System, release: str) -> list[str]:
-    """Return the installed files that do not come from the payload."""
-    return sorted(set(installed_files(system)) - payload_files(system, release).keys())
-
-
-def _version(release: str | None, node_files: System) -> str:
-    listings = b"".join(node_files.read(listing) or b"" for listing in _LISTINGS)
-    return f"{release} {hashlib.sha256(listings).hexdigest()[:16]}"
-
-
-def _listed_settings(listings: Iterable[Path | None]) -> set[str]:
-    """Return the paths in copies of _LISTINGS, which may be missing."""
-    texts = [listing.read_text(errors="replace") for listing in listings if listing is not None and listing.is_file()]
-    return set(restarts.listed_files("\n".join(texts)))
+def _listed_settings(artifact: Artifact) -> set[str]:
+    return set(restarts.listed_files("\n".join(artifact.node_files.text(listing) or "" for listing in _LISTINGS)))
 
 
 def _is_configuration(path: str, settings: Collection[str]) -> bool:

@@ -23,6 +23,7 @@ log = logging.getLogger(__name__)
 
 _KERNEL_UNITS = ("systemd-modules-load.service", "systemd-sysctl.service")
 _STARTED_FIRST = ("kube-apiserver.service", "etcd.service", "nodebake-heal.service")
+_IMAGES = "nodebake-images.service"
 _MAX_PAUSE_S = 15
 _PAUSE_FACTOR = 12  # a pause is at least this many times as long as the health check before it
 
@@ -89,6 +90,13 @@ def start(units: Sequence[str], *, restarted: Collection[str]) -> None:
             _systemctl("--no-block", "start", unit)
     if to_start:
         _systemctl("--no-block", "start", *to_start)
+
+
+def import_images(units: Collection[str]) -> None:
+    """Import the current generation's images. A long import continues, and a timer repeats a failed one."""
+    # A running import may have read the previous catalog.
+    if _IMAGES in units and run(["systemctl", "restart", _IMAGES], seconds=60).code != 0:
+        log.warning("WARNING: some container images are not imported yet: journalctl -u nodebake-images")
 
 
 def restart_if_running(units: Sequence[str]) -> None:

@@ -6,7 +6,6 @@ Each file is replaced atomically, and only if it differs.
 from __future__ import annotations
 
 import logging
-import re
 import shutil
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -18,19 +17,12 @@ from nodebake.protocol.exit_codes import ExitCode
 
 from ..host import files
 from ..host.system import System
-from . import payloads
-from .artifact import Artifact
+from . import generation_store, layers
+from .artifact import Artifact, installed_files
 
 log = logging.getLogger(__name__)
 
 _OVERHEAD_BYTES = 8192  # what a file may need beyond its size: the rest of its last block, and a folder
-_ABSOLUTE_PATH = re.compile(r"(/[ -.0-~]+)+")  # of printable ASCII characters
-
-
-def installed_files(system: System) -> list[str]:
-    """Return the paths of the installed files. Ignore damaged lines, so that the artifact can repair the list too."""
-    lines = (system.text(paths.INSTALLED_FILES) or "").splitlines()
-    return [line for line in lines if _ABSOLUTE_PATH.fullmatch(line)]
 
 
 def find_differences(system: System, artifact: Artifact) -> list[str]:
@@ -38,10 +30,8 @@ def find_differences(system: System, artifact: Artifact) -> list[str]:
     sources = artifact.files()
     changed = {path for path, source in sources.items() if not files.is_same(source, system.path(path))}
     changed |= set(installed_files(system)).symmetric_difference(sources)
-    if not files.links_to(system.path(paths.CURRENT_PAYLOAD), artifact.release):
+    if not generation_store.is_current(system, artifact):
         changed.add(paths.CURRENT_PAYLOAD)
-    if not payloads.is_mount_enabled(system, artifact.release):
-        changed.add(payloads.mount_unit_path(artifact.release))
     return sorted(changed)
 
 
@@ -50,7 +40,7 @@ def check_disk_space(system: System, artifact: Artifact) -> None:
     needed_bytes: Counter[int] = Counter()  # by device
     folders: dict[int, Path] = {}  # one folder on each device
     for path, source in artifact.files().items():
-        for target in (system.path(path), system.path(paths.PENDING_ARTIFACT)):
+        for target in (system.path(path), system.path(f"{paths.GENERATIONS}/new")):
             folder = next(parent for parent in target.parents if parent.is_dir())
             device = folder.stat().st_dev
             folders.setdefault(device, folder)
@@ -71,7 +61,7 @@ def write_all(system: System, artifact: Artifact, stop_units: Callable[[list[str
 
     Args:
         system: The machine.
-        artifact: The artifact to install.
+        artifact: The pending generation.
         stop_units: Called with the sorted names of the services and timers that are about to be removed.
 
     Raises:
@@ -86,12 +76,12 @@ def write_all(system: System, artifact: Artifact, stop_units: Callable[[list[str
         files.remove(system.path(path))
     # Write all files before the first one is replaced. Otherwise a full disk could separate a certificate from its key.
     changed = _write_temporary_copies(system, sources, obsolete)
-    payloads.enable_mount(system, artifact.release)
+    layers.enable(system, artifact.payload.layers)
     files.sync(system)
     for path in changed:
         log.debug("replacing the file %s", path)
         files.temporary(system.path(path)).replace(system.path(path))
-    files.set_link(system.path(paths.CURRENT_PAYLOAD), artifact.release)
+    files.set_link(system.path(paths.CURRENT_PAYLOAD), f"{generation_store.location(artifact)}/{generation_store.TREE}")
     stop_units([Path(path).name for path in obsolete if _is_service_or_timer(path)])
     for path in obsolete:
         log.debug("removing the file %s, which only an earlier artifact had", path)
@@ -137,4 +127,4 @@ def _record_installed(system: System, installed: Iterable[str]) -> None:
 
 def _is_service_or_timer(path: str) -> bool:
     folder, _, name = path.rpartition("/")
-    return folder == payloads.UNIT_FOLDER and name.endswith((".service", ".timer"))
+    return folder == layers.UNIT_FOLDER and name.endswith((".service", ".timer"))

@@ -20,6 +20,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from nodebake.protocol import paths
 
 from ..host.files import write_atomic
+from ..host.system import System
 
 log = logging.getLogger(__name__)
 
@@ -46,7 +47,9 @@ class Authority:
     key: Path
 
 
-AUTHORITY = Authority(Path(paths.KUBERNETES_CA), Path(paths.KUBERNETES_CA_KEY))
+def kubernetes_ca(system: System) -> Authority:
+    """Return the cluster's CA. Only control planes have its key."""
+    return Authority(system.path(paths.KUBERNETES_CA), system.path(paths.KUBERNETES_CA_KEY))
 
 
 class Identity:

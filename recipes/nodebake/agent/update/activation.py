@@ -11,10 +11,8 @@ from __future__ import annotations
 
 import json
 import logging
-import shutil
-import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
@@ -22,11 +20,13 @@ from pathlib import Path
 
 from nodebake.protocol import paths, versions
 from nodebake.protocol.errors import AgentError, UpdateError
-from nodebake.protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
+from nodebake.protocol.payload import mount_point
 
 from ..host import files, identity, slots
 from ..host.system import System, run
-from ..install import rollback, transient_unit, version_check
+from ..install import entry, generation_store, rollback, transient_unit, version_check
+from ..install.artifact import Reason
+from ..install.generation_store import installed_digest
 from ..kube.client import ApiError
 from ..status import health
 from . import os_trial, renewal
@@ -63,12 +63,12 @@ _EMULATING_UNITS = ("kube-scheduler", "kube-controller-manager", "kube-apiserver
 _UNIT_TEXT = """\
 [Unit]
 Description=Nodebake: activate an update on this machine
-RequiresMountsFor={folder}
+RequiresMountsFor={mounts}
 After=network-online.target
 
 [Service]
 Environment=OPENSSL_CONF=/dev/null
-ExecStart={python} -BI {folder}/nodebake/agent activate
+ExecStart={entry} activate
 Restart=on-failure
 RestartSec=20
 """
@@ -84,7 +84,7 @@ _ACTION_DESCRIPTIONS: Mapping[Action, str] = {
     Action.REBOOT: "restarting the machine",
 }
 _PHASE_DESCRIPTIONS: Mapping[ActivationPhase, str] = {
-    ActivationPhase.SAVING: "saving this machine's current files, in case the change fails",
+    ActivationPhase.SAVING: "keeping this machine's current generation, in case the change fails",
     ActivationPhase.APPLYING: "making the change, and waiting until this machine is healthy",
     ActivationPhase.REVERTING: "the change has failed, restoring this machine's previous state",
     ActivationPhase.DONE: "finished, and this machine is healthy",
@@ -120,7 +120,6 @@ class Activation:
         previous_os_version: The operating system that the update replaces, or "".
         renewed_keys: Keys.number of the last round in which this node has begun to renew its credentials.
         initial_emulated_version: emulated_version() when this activation began.
-        initial_release: installed_release() when this activation began.
         initial_version: installed_version() when this activation began.
         initial_node_files_digest: installed_digest() when this activation began.
     """
@@ -146,7 +145,6 @@ class Activation:
     previous_os_version: str = ""
     renewed_keys: int = 0
     initial_emulated_version: str = ""
-    initial_release: str = ""
     initial_version: str = ""
     initial_node_files_digest: str = ""
 
@@ -156,14 +154,14 @@ class Activation:
         return self.phase not in (ActivationPhase.DONE, ActivationPhase.FAILED)
 
 
-def load() -> Activation:
+def load(system: System) -> Activation:
     """Return the last activation, or the default if the machine has had none.
 
     Raises:
         UpdateError: The file is damaged. The machine may be in the middle of an activation.
     """
     try:
-        fields = json.loads(Path(paths.ACTIVATION_STATE).read_text())
+        fields = json.loads(system.path(paths.ACTIVATION_STATE).read_text())
         stored = Activation(
             **{name: value for name, value in fields.items() if name in Activation.__dataclass_fields__}
         )
@@ -178,33 +176,7 @@ def load() -> Activation:
         ) from error
 
 
-def installed_version() -> str:
-    """Return an ID of everything that a rollback replaces: the payload and the settings."""
-    return rollback.installed_version(System())
-
-
-def installed_release() -> str:
-    """Return the name of the installed payload."""
-    return Path(paths.CURRENT_PAYLOAD).readlink().name
-
-
-def installed_digest() -> str:
-    """Return the digest of the installed node files, or "" during an installation."""
-    return (System().text(paths.INSTALLED) or "").strip()
-
-
-def emulated_version() -> str:
-    """Return the older minor version of Kubernetes that this control plane emulates, or ""."""
-    return version_check.emulated_version(System())
-
-
-def create_media() -> str:
-    """Return a folder from which first-boot can install the prepared artifact. first-boot deletes its copy."""
-    shutil.copyfile(paths.UPDATE_ARTIFACT, paths.UPDATE_MEDIA_TARBALL)
-    return paths.UPDATE_FOLDER
-
-
-def begin(activation: Activation) -> None:
+def begin(system: System, activation: Activation) -> None:
     """Store a new activation with the machine's current state, and start the unit that carries it out."""
     activation = replace(
         activation,
@@ -212,54 +184,54 @@ def begin(activation: Activation) -> None:
         reason="",
         has_requested_reboot=False,
         has_new_loaders=False,
-        initial_emulated_version=emulated_version(),
-        initial_release=installed_release(),
-        initial_version=installed_version(),
-        initial_node_files_digest=installed_digest(),
+        initial_emulated_version=version_check.emulated_version(system),
+        initial_version=rollback.installed_version(system),
+        initial_node_files_digest=installed_digest(system),
     )
-    start_unit(_store(activation))
+    _store(system, activation)
+    start_unit(system)
 
 
-def start_unit(activation: Activation) -> None:
+def start_unit(system: System) -> None:
     """Install the unit that runs main(), and start the unit unless it is running."""
-    unit = Path(paths.ACTIVATION_UNIT)
-    if not unit.exists():
-        payload = Path(paths.PAYLOAD_MOUNTS, activation.initial_release)
-        files.set_link(_boot_link(), f"../{unit.name}")
-        files.write_atomic(unit, _UNIT_TEXT.format(folder=payload, python=next(payload.glob("bin/python3.*"))))
+    unit = system.path(paths.ACTIVATION_UNIT)
+    if not unit.exists() and (current := generation_store.current(system)):
+        mounts = " ".join(map(mount_point, current.payload.layers[:2]))
+        files.set_link(_boot_link(system), f"../{unit.name}")
+        files.write_atomic(unit, _UNIT_TEXT.format(mounts=mounts, entry=current.payload.entry))
         run(["systemctl", "daemon-reload"], seconds=120)
     run(["systemctl", "--no-block", "start", unit.name])
 
 
 def main() -> None:
+    """Run `nodebake activate`."""
+    carry_out(System())
+
+
+def carry_out(system: System) -> None:
     """Carry out the stored activation from its current phase, and store the outcome."""
-    activation = load()
-    system = System()
+    activation = load(system)
     try:
         if activation.phase == ActivationPhase.SAVING:
-            rollback.save_snapshot(system, Path(paths.UPDATE_SAVED_FILES))
-            activation = _store(replace(activation, phase=ActivationPhase.APPLYING))
+            generation_store.hold(system)
+            activation = _store(system, replace(activation, phase=ActivationPhase.APPLYING))
         if activation.phase == ActivationPhase.APPLYING:
             _reboot_once(system, activation)
             if not activation.keeps_files:
                 _apply(system, activation)
             _confirm(system, activation)
-            activation = _store(replace(activation, phase=ActivationPhase.DONE))
-            shutil.rmtree(paths.UPDATE_SAVED_FILES, ignore_errors=True)  # the folder contains the replaced keys
+            activation = _store(system, replace(activation, phase=ActivationPhase.DONE))
     except Exception as error:  # after a crash, systemd would repeat the activation for ever
-        is_final = not _needs_revert(activation, error)
-        phase = ActivationPhase.FAILED if is_final else ActivationPhase.REVERTING
+        phase = ActivationPhase.REVERTING if _needs_revert(activation, error) else ActivationPhase.FAILED
         activation = replace(activation, phase=phase, reason=_describe(error))
         with suppress(OSError):  # on a full disk, try to roll back anyway
-            _store(activation)
-        if is_final:
-            shutil.rmtree(paths.UPDATE_SAVED_FILES, ignore_errors=True)
+            _store(system, activation)
     if activation.phase == ActivationPhase.REVERTING:
         outcome = _revert(system, activation)
-        _store(replace(activation, phase=ActivationPhase.FAILED, reason=f"{activation.reason}. {outcome}"))
-        if outcome == _REVERTED:  # not earlier, because a power failure would repeat the rollback without its files
-            shutil.rmtree(paths.UPDATE_SAVED_FILES, ignore_errors=True)
-    for file in (Path(paths.UPDATE_MEDIA_PAYLOAD), Path(paths.ACTIVATION_UNIT), _boot_link()):
+        _store(system, replace(activation, phase=ActivationPhase.FAILED, reason=f"{activation.reason}. {outcome}"))
+    with suppress(OSError):  # not earlier, because a power failure would repeat the rollback without its keys
+        generation_store.confirm(system)
+    for file in (system.path(paths.ACTIVATION_UNIT), _boot_link(system)):
         file.unlink(missing_ok=True)
 
 
@@ -279,9 +251,9 @@ def _describe(error: Exception) -> str:
     return f"unexpected error: {error!r}"[:_MAX_REASON]
 
 
-def _boot_link() -> Path:
+def _boot_link(system: System) -> Path:
     """Return the link that starts the unit at boot."""
-    unit = Path(paths.ACTIVATION_UNIT)
+    unit = system.path(paths.ACTIVATION_UNIT)
     return unit.parent / "multi-user.target.wants" / unit.name
 
 
@@ -302,7 +274,7 @@ def _reboot_once(system: System, activation: Activation) -> None:
     elif has_rebooted or activation.action != Action.REBOOT:
         return
     system.path(paths.REBOOT_PENDING).touch()
-    _store(replace(activation, has_requested_reboot=True))
+    _store(system, replace(activation, has_requested_reboot=True))
     os_trial.restart(system)
 
 
@@ -315,7 +287,7 @@ def _confirm(system: System, activation: Activation) -> None:
     os_trial.accept(system)
     # A rollback keeps the loaders, because a newer shim may have revoked the older ones.
     if activation.action == Action.UPDATE and not activation.has_new_loaders and os_trial.update_loaders(system):
-        _store(replace(activation, has_new_loaders=True, keeps_files=True))
+        _store(system, replace(activation, has_new_loaders=True, keeps_files=True))
         os_trial.restart(system)  # otherwise a broken loader would reach all machines before any of them starts it
 
 
@@ -325,19 +297,19 @@ def _apply(system: System, activation: Activation) -> None:
         previous_version = activation.previous_versions["kubernetes"]
         target_version = activation.target_versions["kubernetes"]
         if versions.distance(previous_version, target_version) and identity.identity(system).role == "control-plane":
-            _set_emulated_version(versions.version_to_emulate(previous_version, target_version))
-        _install(system, [paths.FIRST_BOOT, "install", "--media", create_media()], activation.timeout)
+            _set_emulated_version(system, versions.version_to_emulate(previous_version, target_version))
+        entry.activate(system, Reason.UPDATE, "Installing", seconds=activation.timeout)
     elif activation.action == Action.FINALIZE:
-        _set_emulated_version("")
+        _set_emulated_version(system, "")
         run(["systemctl", "restart", *_EMULATING_UNITS], seconds=activation.timeout)
     elif activation.action == Action.RENEW:
         renewal.renew(system, activation.timeout)
     else:
         # After a power failure, first boot may have completed the rollback.
-        if installed_version() == activation.initial_version or not installed_digest():
-            _install(system, _install_command("--previous"), activation.timeout)
-        if emulated_version() == versions.minor(activation.previous_versions["kubernetes"]):
-            _set_emulated_version("")
+        if rollback.installed_version(system) == activation.initial_version or not installed_digest(system):
+            entry.activate(system, Reason.ROLLBACK, "Rolling back", seconds=activation.timeout)
+        if version_check.emulated_version(system) == versions.minor(activation.previous_versions["kubernetes"]):
+            _set_emulated_version(system, "")
 
 
 def _wait_until_healthy(system: System, activation: Activation) -> None:
@@ -395,15 +367,15 @@ def _restore_files(system: System, activation: Activation) -> str:
     """Restore payload and node files, including credentials, which may be the cause. Return the outcome."""
     if activation.action == Action.UPDATE and _may_have_upgraded_etcd(system, activation):
         return "The machine keeps the update, because the previous etcd version may no longer be able to read the data"
-    _set_emulated_version(activation.initial_emulated_version)
+    _set_emulated_version(system, activation.initial_emulated_version)
     if activation.action == Action.FINALIZE:
         run(["systemctl", "restart", *_EMULATING_UNITS], seconds=activation.timeout)
-    _install(system, _install_command("--saved", paths.UPDATE_SAVED_FILES), activation.timeout)
+    entry.activate(system, Reason.REVERT, "Restoring", seconds=activation.timeout)
     return _REVERTED
 
 
 def _may_have_upgraded_etcd(system: System, activation: Activation) -> bool:
-    if installed_digest() == activation.initial_node_files_digest and not system.exists(paths.PENDING_ARTIFACT):
+    if installed_digest(system) == activation.initial_node_files_digest and not system.exists(paths.PENDING_ARTIFACT):
         return False  # the installation has not begun
     old = activation.previous_versions["etcd"]
     new = activation.target_versions["etcd"]
@@ -414,22 +386,6 @@ def _may_have_upgraded_etcd(system: System, activation: Activation) -> bool:
             return True
         time.sleep(2)
     return False
-
-
-def _install_command(*arguments: str) -> list[str]:
-    return [sys.executable, "-BI", str(paths.OWN_PAYLOAD / "nodebake/agent"), "install", *arguments]
-
-
-def _install(system: System, command: Sequence[str], timeout: int) -> None:
-    exit_code = transient_unit.run_in_unit(system, command, "Installing", seconds=timeout)
-    if not exit_code:
-        return
-    remedy = "Read the log on that machine: journalctl -u nodebake-apply"
-    if exit_code in FIRST_BOOT_REASONS:
-        raise UpdateError(f"the installation has failed: {FIRST_BOOT_REASONS[ExitCode(exit_code)]}", remedy)
-    if problems := health.find_problems(system):
-        raise UpdateError(f"the installation has failed: {'; '.join(problems)}")
-    raise UpdateError(f"the installation has failed with exit code {exit_code}", remedy)
 
 
 def _own_problem(system: System) -> HealthProblem | None:
@@ -447,18 +403,18 @@ def _node_problem(probe: Probe, activation: Activation) -> HealthProblem | None:
     return problem
 
 
-def _set_emulated_version(version: str) -> None:
+def _set_emulated_version(system: System, version: str) -> None:
     """Set the minor version that the control plane emulates from its next start. "" ends the emulation."""
     if version:
-        files.write_atomic(Path(paths.EMULATION), f"{version_check.EMULATION_PREFIX}{version}\n")
+        files.write_atomic(system.path(paths.EMULATION), f"{version_check.EMULATION_PREFIX}{version}\n")
     else:
-        Path(paths.EMULATION).unlink(missing_ok=True)
+        system.path(paths.EMULATION).unlink(missing_ok=True)
 
 
-def _store(activation: Activation) -> Activation:
+def _store(system: System, activation: Activation) -> Activation:
     level = logging.ERROR if activation.reason else logging.INFO
     reason = f": {activation.reason}" if activation.reason else ""
     log.log(level, "%s: %s%s", _ACTION_DESCRIPTIONS[activation.action], _PHASE_DESCRIPTIONS[activation.phase], reason)
-    files.write_atomic(Path(paths.ACTIVATION_STATE), json.dumps(asdict(activation)))
-    files.sync(System())
+    files.write_atomic(system.path(paths.ACTIVATION_STATE), json.dumps(asdict(activation)))
+    files.sync(system)
     return activation

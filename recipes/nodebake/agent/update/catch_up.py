@@ -12,13 +12,12 @@ import json
 import logging
 import ssl
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from pathlib import Path
 
 from nodebake.protocol import paths, rotation, versions
 from nodebake.protocol.descent import Head, Relation, relation
-from nodebake.protocol.errors import AgentError, UpdateError
+from nodebake.protocol.errors import AgentError
 from nodebake.protocol.update_round import UpdateRound, report_token_digest
 
 from ..content.client import Client, ContentError, client_context, local_client
@@ -29,8 +28,11 @@ from ..etcd.finished import Finished
 from ..host import files, generations
 from ..host.crypto import decrypt, verify_manifest
 from ..host.system import System, run
-from ..install import cluster_head, transient_unit
+from ..install import cluster_head, generation_store
+from ..install.artifact import Reason
+from ..install.entry import activate
 from ..kube import api_servers
+from ..kube.client import loopback_context as unverified_context
 from . import activation, behind, prepare
 
 log = logging.getLogger(__name__)
@@ -43,7 +45,7 @@ _API_SERVER = "kube-apiserver.service"
 _UNKNOWN_AUTHORITY = "CERTIFICATE_VERIFY_FAILED"  # in OpenSSL's message
 
 
-def record_finished(manifest_digest: str, manifest: UpdateRound) -> None:
+def record_finished(system: System, manifest_digest: str, manifest: UpdateRound) -> None:
     """Record that all control planes have a round of an update, and keep its files for those that come later.
 
     Raises:
@@ -52,9 +54,9 @@ def record_finished(manifest_digest: str, manifest: UpdateRound) -> None:
     """
     content = local_client(60)
     stored = {digest for entry in parse_entries(content.send("GET", "/entries")).values() for digest in entry.blobs}
-    blobs = sorted({manifest.tarballs_blob, *manifest.sizes} & stored)
+    blobs = sorted(manifest.digests & stored)
     content.call("PUT", f"/entries/{FINISHED}", [manifest_digest, *blobs])
-    member, _ = cluster_head.ask_etcd(System())
+    member, _ = cluster_head.ask_etcd(system)
     finished.record(member, Finished(manifest.generation, manifest.keys, manifest.versions))
 
 
@@ -82,12 +84,11 @@ def is_suitable(
     return entry == STARTED and is_later and is_alike and head.includes(manifest.lineage)
 
 
-def check_etcd_machine() -> float:
+def check_etcd_machine(system: System) -> float:
     """Compare an etcd machine with the cluster's generation, and return the seconds until the next call.
 
     A member with a fork keeps running, because the cluster may need its vote.
     """
-    system = System()
     with suppress(etcd.EtcdError):  # nodebake-heal.service reports a missing majority
         behind.report(system, behind.refusal(system, cluster_head.synchronize(system, etcd.Etcd(etcd.CLIENT))))
     return _INTERVAL_S
@@ -96,13 +97,17 @@ def check_etcd_machine() -> float:
 class CatchUp:
     """Compares a control plane with the last finished generation, and installs that generation if necessary.
 
+    Args:
+        before_install: Called before the prepared generation is replaced.
+
     Attributes:
         problem: Why the control plane is out of service, with the remedy. Empty if it is not known to be behind.
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, system: System, name: str, before_install: Callable[[], None]) -> None:
         self._name = name
-        self._system = System()
+        self._system = system
+        self._before_install = before_install
         self._due = 0.0  # monotonic time of the next check
         self._last_checked: behind.Installed | None = None
         self.problem = ""
@@ -112,7 +117,7 @@ class CatchUp:
         try:
             local = behind.installed(self._system)
             is_due = time.monotonic() >= self._due or local != self._last_checked
-            if is_due and not activation.load().is_running:
+            if is_due and not activation.load(self._system).is_running:
                 self._due = time.monotonic() + _INTERVAL_S
                 self._last_checked = local
                 self._check(local)
@@ -140,7 +145,7 @@ class CatchUp:
     def _continue_without_etcd(self, local: behind.Installed, error: etcd.EtcdError) -> None:
         """Ask the other control planes during an installation: etcd may refuse the certificates of an old ISO."""
         log.debug("cannot read the finished generation: %s", error)
-        if activation.installed_digest():
+        if generation_store.installed_digest(self._system):
             self._report("")
             return
         reason = ""
@@ -169,49 +174,51 @@ class CatchUp:
     def _offers(self) -> Iterator[tuple[str, UpdateRound]]:
         """Yield entry and verified manifest of each bundle that another control plane has for this machine."""
         # The token itself must not go to an unverified peer.
-        token_digest = report_token_digest(Path(paths.UPDATE_KEY).read_bytes())
+        token_digest = report_token_digest(self._system.path(paths.UPDATE_KEY).read_bytes())
         manifests: dict[str, UpdateRound] = {}
-        for peer in self._peers(_unverified_context()):
+        for peer in self._peers(unverified_context()):
             try:
                 entries = json.loads(_receive(peer, f"/update/bundles/{token_digest}"))
                 for entry in (FINISHED, STARTED, OFFERED):
                     if (digest := entries.get(entry)) and digest not in manifests:
-                        manifests[digest] = verify_manifest(_download(digest, [peer]))
+                        manifests[digest] = verify_manifest(self._system, _download(digest, [peer]))
                     if digest and self._name in manifests[digest].machines:
                         yield entry, manifests[digest]
-            except (ContentError, UpdateError, ValueError, TypeError, AttributeError) as error:
+            except (AgentError, ValueError, TypeError, AttributeError) as error:
                 log.debug("cannot list the update bundles of the control plane %s: %s", peer.address, error)
 
     def _install(self, manifest: UpdateRound) -> None:
         log.warning("this control plane is behind, and installs %s from the other control planes", manifest.generation)
         target = manifest.machines[self._name]
-        peers = self._peers(_unverified_context())
-        tarballs = _download(manifest.tarballs_blob, peers)
-        tarball = decrypt(tarballs[target.offset : target.offset + target.size], Path(paths.UPDATE_KEY))
-        prepare.download_payload(manifest, target, peers)
-        files.write_atomic(Path(paths.UPDATE_MEDIA_TARBALL), tarball, mode=0o600)
+        peers = self._peers(unverified_context())
+        encrypted = _download(manifest.node_files.digest, peers)[target.offset : target.offset + target.size]
+        node_files = decrypt(encrypted, self._system.path(paths.UPDATE_KEY))
+        self._before_install()
+        prepare.stage(self._system, manifest, self._name, node_files, peers)
         self._report("")  # the installation waits until the machine has no problem
-        command = [paths.FIRST_BOOT, "install", "--media", paths.UPDATE_FOLDER]
-        title = f"Installing {manifest.generation}"
-        if transient_unit.run_in_unit(self._system, command, title, seconds=_INSTALL_S):
-            raise UpdateError("the installation has not finished", "Its log: journalctl -u nodebake-apply")
+        activate(self._system, Reason.UPDATE, f"Installing {manifest.generation}", seconds=_INSTALL_S)
 
     def _maintain_record(self, member: etcd.Etcd, cluster: Finished | None) -> None:
         """Raise the record in etcd if no rollout will: after an installation by hand, and after a restore of etcd."""
         running = generations.running(self._system)
-        digest = activation.installed_digest()
+        digest = generation_store.installed_digest(self._system)
         if running is None or not digest:
             return
-        local = Finished(running, rotation.read(Path(paths.KEY_STATE)), versions.installed())
+        keys = rotation.read(self._system.path(paths.KEY_STATE))
+        local = Finished(running, keys, versions.installed(self._system.path(paths.VERSIONS)))
         marker = generations.last_finished(self._system)
         was_finished = marker is not None and marker.generation == running
         if cluster is not None and cluster.generation.number >= running.number:
+            if (staged := generation_store.prepared(self._system)) and staged.digest == digest and was_finished:
+                generation_store.discard_prepared(self._system)  # no rollout deletes the keys that _install() staged
             if cluster.generation == running and not was_finished and (head := generations.of_node_files(self._system)):
-                files.write_atomic(Path(paths.FINISHED_GENERATION), head.to_json())
+                files.write_atomic(self._system.path(paths.FINISHED_GENERATION), head.to_json())
         elif was_finished:
             finished.record(member, local)
-        elif digest != activation.load().target_node_files_digest:
-            finished.record_installation(member, self._name, local, [server.name for server in _control_planes()])
+        elif digest != activation.load(self._system).target_node_files_digest:
+            finished.record_installation(
+                member, self._name, local, [server.name for server in _control_planes(self._system)]
+            )
 
     def _stop_serving(self) -> None:
         """Restart an API server that was cut off during an update. Its unit then waits in wait_until_current()."""
@@ -228,22 +235,17 @@ class CatchUp:
         return False
 
     def _peers(self, context: ssl.SSLContext) -> list[Client]:
-        return [Client(server.host, context, 30) for server in _control_planes() if server.name != self._name]
+        return [
+            Client(server.host, context, 30) for server in _control_planes(self._system) if server.name != self._name
+        ]
 
     def _report(self, problem: str) -> None:
         behind.report(self._system, problem)
         self.problem = problem
 
 
-def _control_planes() -> Sequence[api_servers.ApiServer]:
-    return api_servers.listed(Path(paths.API_SERVERS).read_text())
-
-
-def _unverified_context() -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
-    return context
+def _control_planes(system: System) -> Sequence[api_servers.ApiServer]:
+    return api_servers.listed(system.path(paths.API_SERVERS).read_text())
 
 
 def _download(digest: str, peers: Sequence[Client]) -> bytes:

@@ -1,6 +1,6 @@
 """Implement `nodebake update BUNDLE`, `pause`, `resume`, `rollback` and `abort`, and `nodebake reboot`.
 
-The commands print their progress to standard output. All of them raise UpdateError, EtcdError, ApiError or OSError.
+The commands print their progress to standard output. All of them raise AgentError or OSError.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from nodebake.protocol import descent, rotation
+from nodebake.protocol import descent, paths, rotation
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.rollout import PAUSED_STATES, Assignment, MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.rotation import RotationStep
@@ -29,7 +29,7 @@ from ..host import identity
 from ..host.system import System
 from ..kube.backoff import RetryLoop
 from ..kube.client import ApiError
-from . import coordinator, drain, machine_list, plan, preflight, progress, removal_plan, transitions
+from . import coordinator, drain, machine_list, plan, preflight, prepare, progress, removal_plan, transitions
 from .bundle import Bundle
 from .fast_forward import FastForward
 from .removal_plan import RemovalPlan
@@ -61,7 +61,7 @@ class Options:
     canary_time: int
 
 
-def start(bundle_path: Path, content: Client, options: Options) -> bool:
+def start(system: System, bundle_path: Path, content: Client, options: Options) -> bool:
     """Check and distribute an update bundle, start the rollout, and print its progress until it ends.
 
     Args:
@@ -72,22 +72,23 @@ def start(bundle_path: Path, content: Client, options: Options) -> bool:
     Returns:
         Whether the rollout, or the dry run, has succeeded.
     """
-    with _connect() as (config_map, previous):
+    with _connect(system) as (config_map, previous):
         with bundle_path.open("rb") as file:
-            bundle = Bundle(file)
-            fast_forward = FastForward(bundle)
-            _check_may_start(bundle.manifest, previous)
-            rounds = _remaining_rounds(bundle, previous)
-            node = identity.identity(System()).node
+            bundle = Bundle(system, file)
+            fast_forward = FastForward(system, bundle)
+            _check_may_start(system, bundle.manifest, previous)
+            rounds = _remaining_rounds(system, bundle, previous)
+            node = identity.identity(system).node
             changes = fast_forward.plan(next(iter(rounds.values())), node)
-            warnings = preflight.check_cluster(config_map.api, bundle.manifest, has_new_keys=len(rounds) > 1)
+            warnings = preflight.check_cluster(system, config_map.api, bundle.manifest, has_new_keys=len(rounds) > 1)
             _distribute(bundle, content)
-            removals = removal_plan.create(bundle, next(iter(rounds.values())), node)
-        with _offer(config_map, rounds, options) as offer:
+            warnings += _thin_media_warnings(bundle.manifest, content)
+            removals = removal_plan.create(system, bundle, next(iter(rounds.values())), node)
+        with _offer(system, config_map, rounds, options) as offer:
             reports = _wait_until_prepared(config_map, content, offer)
             preflight.check_machines(rounds[offer.manifest], reports)
             warnings += preflight.reboot_warnings(config_map.api, rounds[offer.manifest], reports, node)
-            lines = plan.describe(list(rounds.values()), reports, options.batch_percent, warnings)
+            lines = plan.describe(system, list(rounds.values()), reports, options.batch_percent, warnings)
             print(*changes, *lines, *removals.lines, sep="\n")
             if options.dry_run:
                 print("The checks have passed. This was a dry run, so no machine was updated.")
@@ -97,24 +98,24 @@ def start(bundle_path: Path, content: Client, options: Options) -> bool:
                 _ask_for_confirmation("start the update")
             _require_offer(config_map.read(), offer)
             fast_forward.commit(typed_id)
-            rollout = _begin_rollout(config_map, content, offer, rounds, removals)
-    if not progress.follow(rollout):
+            rollout = _begin_rollout(system, config_map, content, offer, rounds, removals)
+    if not progress.follow(system, rollout):
         return False
     print(f"For a smaller bundle next time, run on the build host: doit update since={rollout.generation}")
     return True
 
 
-def reboot(content: Client, options: Options) -> bool:
+def reboot(system: System, content: Client, options: Options) -> bool:
     """Restart all machines in the order of an update, and print the progress. Otherwise like start()."""
     action = "restart the machines"
-    manifest = machine_list.read(System())
-    blob = manifest.signed(lambda text: b"")
+    manifest = machine_list.read(system)
+    blob = manifest.as_manifest().encode()
     digest = hashlib.sha256(blob).hexdigest()
-    with _connect() as (config_map, previous):
+    with _connect(system) as (config_map, previous):
         _check_may_reboot(previous)
         content.send("PUT", f"/blobs/{digest}", blob)
         content.call("PUT", f"/entries/{REBOOT}?spread=yes", [digest])
-        with _offer(config_map, {digest: manifest}, options, is_reboot=True) as offer:
+        with _offer(system, config_map, {digest: manifest}, options, is_reboot=True) as offer:
             reports = _wait_until_prepared(config_map, content, offer)
             preflight.check_machines(manifest, reports, action)
             warnings = list(preflight.reboot_warnings(config_map.api, manifest, reports, offer.leader))
@@ -129,30 +130,30 @@ def reboot(content: Client, options: Options) -> bool:
             rollout = _modify(
                 config_map, lambda stored: transitions.start(_require_offer(stored, offer), offer.keys_begun)
             )
-    return progress.follow(rollout)
+    return progress.follow(system, rollout)
 
 
-def pause() -> None:
+def pause(system: System) -> None:
     """Give no further assignments. Machines that are activating the update go on."""
-    _change_rollout(transitions.pause)
+    _change_rollout(system, transitions.pause)
 
 
-def resume(*, force: bool) -> None:
+def resume(system: System, *, force: bool) -> None:
     """Continue a paused rollout. Machines that failed try again. `force` overrides blocked drains or objects."""
-    _change_rollout(partial(transitions.resume, force=force))
+    _change_rollout(system, partial(transitions.resume, force=force))
 
 
-def roll_back(content: Client) -> None:
+def roll_back(system: System, content: Client) -> None:
     """Return all machines to their previous versions, unless the update has become irreversible."""
     _change_rollout(
-        lambda rollout: transitions.roll_back(rollout, coordinator.fetch_reports(content, rollout).values())
+        system, lambda rollout: transitions.roll_back(rollout, coordinator.fetch_reports(content, rollout).values())
     )
 
 
-def abort() -> None:
+def abort(system: System) -> None:
     """End the rollout, and uncordon its Nodes. This needs only the API server: no coordinator and no update bundle."""
-    aborted = _change_rollout(transitions.abort)
-    with _connect() as (config_map, _):
+    aborted = _change_rollout(system, transitions.abort)
+    with _connect(system) as (config_map, _):
         for name in aborted.assigned(Assignment.RELEASE):
             try:
                 drain.release(config_map.api, name, f"aborted: {aborted.title}")
@@ -163,10 +164,10 @@ def abort() -> None:
 
 
 @contextmanager
-def _connect() -> Iterator[tuple[RolloutConfigMap, Rollout | None]]:
+def _connect(system: System) -> Iterator[tuple[RolloutConfigMap, Rollout | None]]:
     """Yield the rollout's ConfigMap, and the rollout that it contains now."""
-    with tempfile.TemporaryDirectory(dir="/run") as folder:
-        config_map = RolloutConfigMap(Path(folder))
+    with tempfile.TemporaryDirectory(dir=system.path("/run")) as folder:
+        config_map = RolloutConfigMap(system, Path(folder))
         try:
             rollout = config_map.read()
         except (ApiError, OSError) as error:
@@ -186,7 +187,7 @@ def _modify(config_map: RolloutConfigMap, change: Callable[[Rollout | None], Rol
         time.sleep(0.2)
 
 
-def _change_rollout(change: Callable[[Rollout], Rollout]) -> Rollout:
+def _change_rollout(system: System, change: Callable[[Rollout], Rollout]) -> Rollout:
     def change_if_present(rollout: Rollout | None) -> Rollout:
         if rollout is None:
             raise UpdateError(
@@ -195,19 +196,19 @@ def _change_rollout(change: Callable[[Rollout], Rollout]) -> Rollout:
             )
         return change(rollout)
 
-    with _connect() as (config_map, _):
+    with _connect(system) as (config_map, _):
         changed = _modify(config_map, change_if_present)
     print(changed.message)
     return changed
 
 
-def _check_may_start(manifest: UpdateRound, previous: Rollout | None) -> None:
+def _check_may_start(system: System, manifest: UpdateRound, previous: Rollout | None) -> None:
     if previous is not None and previous.is_running:
         raise UpdateError(
             f"cannot start another update: the {previous.title} is running",
             "Wait until that update has finished, or end it first: sudo nodebake update abort",
         )
-    machine = identity.identity(System())
+    machine = identity.identity(system)
     if machine.node not in manifest.machines:
         raise UpdateError(
             f"cannot start the update on {machine.node}: the update bundle does not list this machine",
@@ -223,25 +224,25 @@ def _check_may_reboot(previous: Rollout | None) -> None:
         )
 
 
-def _key_progress(previous: Rollout | None) -> tuple[int, int]:
+def _key_progress(system: System, previous: Rollout | None) -> tuple[int, int]:
     """Return Keys.number of the last round that any machine may have begun, and of the last finished round."""
-    installed = rotation.read()
+    installed = rotation.read(system.path(paths.KEY_STATE))
     if previous is not None and previous.keys_begun:
         return max(installed.number, previous.keys_begun), previous.keys_finished
     finished = installed.number if installed.step == RotationStep.RETIRE else 0
     return installed.number, finished
 
 
-def _remaining_rounds(bundle: Bundle, previous: Rollout | None) -> dict[str, UpdateRound]:
+def _remaining_rounds(system: System, bundle: Bundle, previous: Rollout | None) -> dict[str, UpdateRound]:
     """Return digest -> manifest for the bundle's rounds, from the round that the cluster has begun last."""
-    begun, finished = _key_progress(previous)
+    begun, finished = _key_progress(system, previous)
     rounds = {digest: manifest for digest, manifest in bundle.rounds().items() if manifest.keys.number >= begun}
     if not rounds:
         raise rotation.OutdatedKeysError
     first_keys = next(iter(rounds.values())).keys
     if first_keys.number > begun > finished or first_keys.number > begun + 1:
         raise rotation.UnfinishedRotationError(bundle.manifest.incomplete_remedy)
-    if error := first_keys.refusal(rotation.read()):
+    if error := first_keys.refusal(rotation.read(system.path(paths.KEY_STATE))):
         raise error
     return rounds
 
@@ -249,15 +250,27 @@ def _remaining_rounds(bundle: Bundle, previous: Rollout | None) -> dict[str, Upd
 def _distribute(bundle: Bundle, content: Client) -> None:
     """Verify the bundle's blobs, and copy them to all control planes."""
     manifest = bundle.manifest
-    megabytes = sum(manifest.sizes[digest] for digest in manifest.included) / 1e6
-    print(f"verifying the {title(manifest.generation.number)}: {megabytes:.1f} MB")
-    bundle.verify_blobs()
+    sizes = {part.digest: part.size for part in manifest.included}
+    print(f"verifying the {title(manifest.generation.number)}: {sum(sizes.values()) / 1e6:.1f} MB")
+    for part in manifest.included:
+        bundle.archive.check(part)
     print("copying the update bundle to all control planes")
-    content.call("POST", "/room", {digest: manifest.sizes[digest] for digest in manifest.included})
-    for digest in manifest.included:
-        content.send("PUT", f"/blobs/{digest}", bundle.read_blob(digest))
+    content = content.waiting_for(sum(sizes.values()))
+    content.call("POST", "/room", sizes)
+    for part in manifest.included:
+        content.send("PUT", f"/blobs/{part.digest}", bundle.archive.read(part))
     content.send("PUT", f"/blobs/{bundle.digest}", bundle.signed_manifest)
     content.call("PUT", "/entries/update/offered?spread=yes", [bundle.digest, *_blobs(manifest, content)])
+
+
+def _thin_media_warnings(manifest: UpdateRound, content: Client) -> Iterator[str]:
+    """Name what new machines could not download. A reinstalled control plane may have lost its copy of payloads.iso."""
+    parts = {part for name in manifest.served for part in manifest.payloads[name].parts} - set(manifest.included)
+    if names := sorted(part.name for part in parts if prepare.lacks(content, part)):
+        yield (
+            f"cannot install machines from thin media: the bundle and this control plane lack {abbreviate(names)}."
+            " Update the cluster with a full bundle. Build it on the build host: doit update include=all"
+        )
 
 
 def _blobs(manifest: UpdateRound, content: Client) -> list[str]:
@@ -266,7 +279,7 @@ def _blobs(manifest: UpdateRound, content: Client) -> list[str]:
         content.send("POST", "/entries")  # copies them if another control plane has them
     entries = parse_entries(content.send("GET", "/entries"))
     stored_blobs = {digest for entry in entries.values() for digest in entry.blobs} - _lost_blobs(content)
-    return [digest for digest in manifest.sizes if digest in stored_blobs or digest in manifest.included]
+    return sorted((manifest.digests & stored_blobs) | {part.digest for part in manifest.included})
 
 
 def _lost_blobs(content: Client) -> set[str]:
@@ -275,7 +288,12 @@ def _lost_blobs(content: Client) -> set[str]:
 
 @contextmanager
 def _offer(
-    config_map: RolloutConfigMap, rounds: Mapping[str, UpdateRound], options: Options, *, is_reboot: bool = False
+    system: System,
+    config_map: RolloutConfigMap,
+    rounds: Mapping[str, UpdateRound],
+    options: Options,
+    *,
+    is_reboot: bool = False,
 ) -> Iterator[Rollout]:
     """Store a rollout in which machines only prepare, and yield it. Withdraw it afterwards unless it has started."""
     digest = next(iter(rounds))
@@ -288,7 +306,7 @@ def _offer(
         timeout=options.timeout,
         canary_time=options.canary_time,
         rounds=tuple(rounds),
-        leader=identity.identity(System()).node,
+        leader=identity.identity(system).node,
         is_reboot=is_reboot,
     )
     if is_reboot:
@@ -298,8 +316,8 @@ def _offer(
         if is_reboot:
             _check_may_reboot(previous)
         else:
-            _check_may_start(manifest, previous)
-        begun, finished = _key_progress(previous)
+            _check_may_start(system, manifest, previous)
+        begun, finished = _key_progress(system, previous)
         offer = replace(offer, keys_begun=begun, keys_finished=finished)
         if stored := config_map.write(offer):
             break
@@ -375,6 +393,7 @@ def _ask_for_confirmation(action: str) -> None:
 
 
 def _begin_rollout(
+    system: System,
     config_map: RolloutConfigMap,
     content: Client,
     offer: Rollout,
@@ -382,7 +401,7 @@ def _begin_rollout(
     removals: RemovalPlan,
 ) -> Rollout:
     """Back up etcd, and turn the offer into a running rollout with the consent to these removals."""
-    backup = backups.create(identity.environment(System()), is_before_update=True)
+    backup = backups.create(identity.environment(system), is_before_update=True)
     print(f"etcd is backed up in {backup}")
     last_digest = list(rounds)[-1]
     content.call("PUT", "/entries/update/started?spread=yes", [last_digest, *_blobs(rounds[last_digest], content)])

@@ -55,14 +55,14 @@ def _unapplied(api: Api, record: InventoryRecord) -> dict[str, str]:
     return messages
 
 
-def revoke(rollout: Rollout) -> Iterator[str]:
+def revoke(system: System, rollout: Rollout) -> Iterator[str]:
     """Delete the confirmed RBAC bindings. Yield and raise like run(), which tries again and reports the failures."""
     if bindings := {title for title in rollout.consent if title.startswith(consent.BINDINGS)}:
-        with masters.connect() as api:
+        with masters.connect(system) as api:
             yield from removals.delete_objects(api, bindings)
 
 
-def run(rollout: Rollout, manifest: UpdateRound, warn: Callable[[str], None]) -> Iterator[str]:
+def run(system: System, rollout: Rollout, manifest: UpdateRound, warn: Callable[[str], None]) -> Iterator[str]:
     """Take the irreversible steps of a round, with a short-lived administrator's certificate. All can be repeated.
 
     Args:
@@ -78,16 +78,16 @@ def run(rollout: Rollout, manifest: UpdateRound, warn: Callable[[str], None]) ->
         OSError: The API server or etcd does not answer.
     """
     yield "recording the finished generation"
-    catch_up.record_finished(rollout.manifest, manifest)
-    with masters.connect() as api:
-        yield from key_rotation.update_objects(api, manifest.keys)
+    catch_up.record_finished(system, rollout.manifest, manifest)
+    with masters.connect(system) as api:
+        yield from key_rotation.update_objects(system, api, manifest.keys)
         if rollout.round < len(rollout.rounds):
             return
         failures = yield from removals.run(api, rollout)
         record = inventory_configmap.get(api) if rollout.skips_objects else None
         skipped = _unapplied(api, record) if record else {}
         yield "retiring the etcd members of removed machines"  # last, because this control plane may be among them
-        failures |= _retire_members(api, rollout, manifest)
+        failures |= _retire_members(system, api, rollout, manifest)
     if skipped:
         warn(f"not applied: {abbreviate(skipped)}")
     lines = [printable(f"{name} ({reason})", 400) for name, reason in failures.items()]
@@ -97,11 +97,11 @@ def run(rollout: Rollout, manifest: UpdateRound, warn: Callable[[str], None]) ->
         warn(f"not removed: {abbreviate(lines)}")
 
 
-def _retire_members(api: Api, rollout: Rollout, manifest: UpdateRound) -> dict[str, str]:
+def _retire_members(system: System, api: Api, rollout: Rollout, manifest: UpdateRound) -> dict[str, str]:
     """Return title -> reason for the announced members that are not retired."""
     announced = {name: "" for name in rollout.consent if name.startswith(consent.MEMBER)}
     allowed = stored_consent.allowed(api, announced)
     addresses = [name.removeprefix(consent.MEMBER) for name in allowed]
-    etcd, _ = cluster_head.ask_etcd(System())
+    etcd, _ = cluster_head.ask_etcd(system)
     removal.retire(etcd, manifest.generation.number, addresses, removal.staying(manifest))
     return {name: removals.NOT_ALLOWED for name in announced if name not in allowed}

@@ -12,7 +12,6 @@ import random
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict, replace
-from pathlib import Path
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
@@ -22,6 +21,7 @@ from nodebake.protocol.update_round import UpdateRound, parse
 from ..content.client import Client
 from ..host.crypto import verify_manifest
 from ..host.log import printable
+from ..host.system import System
 from ..kube import events
 from . import commit, drain, key_rotation, scheduler
 from .rollout_configmap import OBJECT_REFERENCE, RolloutConfigMap
@@ -64,10 +64,11 @@ class Coordinator:
         content: Client for this control plane's content service.
     """
 
-    def __init__(self, name: str, content: Client) -> None:
+    def __init__(self, system: System, name: str, content: Client) -> None:
+        self._system = system
         self._name = name
         self._content = content
-        self._config_map = RolloutConfigMap(Path(paths.UPDATE_RUNTIME))
+        self._config_map = RolloutConfigMap(system, system.path(paths.UPDATE_RUNTIME))
         self._api = self._config_map.api
         self._sequence = -1  # of the last rollout that was read or written
         self._changed_at = 0.0  # monotonic time at which the sequence last changed
@@ -167,7 +168,7 @@ class Coordinator:
     def _reports(self, rollout: Rollout) -> dict[str, MachineReport]:
         if self._manifest is None or self._manifest[0] != rollout.manifest:
             blob = self._content.send("GET", f"/blobs/{rollout.manifest}")
-            manifest = parse(blob) if rollout.is_reboot else verify_manifest(blob)
+            manifest = parse(blob) if rollout.is_reboot else verify_manifest(self._system, blob)
             self._manifest = rollout.manifest, manifest
             self._roles = {name: target.role for name, target in manifest.machines.items()}
         reports = fetch_reports(self._content, rollout)
@@ -242,12 +243,14 @@ class Coordinator:
             return seen  # the rollout had finished before, and has only updated late machines since
         manifest = self._manifest[1]
         if rollout.state == RolloutState.COMMITTING:
-            pending = self._continue(self._work or commit.run(rollout, manifest, self._commit_warnings.append))
+            pending = self._continue(
+                self._work or commit.run(self._system, rollout, manifest, self._commit_warnings.append)
+            )
             return replace(seen, pending=pending, warning="; ".join(self._commit_warnings))
         unapplied = commit.unapplied_objects(self._api, manifest)
         if unapplied == commit.NOT_TRIED:
             return replace(seen, pending=unapplied)
-        pending = self._continue(self._work or commit.revoke(rollout))
+        pending = self._continue(self._work or commit.revoke(self._system, rollout))
         if unapplied and not rollout.skips_objects:
             return replace(seen, pending=unapplied, can_skip=True)
         return replace(seen, pending=pending or key_rotation.blocker(self._api, manifest.keys, seen.reports))

@@ -25,10 +25,11 @@ class FastForward:
         id_to_type: The ID with which the operator has to confirm an adoption, otherwise "".
     """
 
-    def __init__(self, bundle: Bundle) -> None:
+    def __init__(self, system: System, bundle: Bundle) -> None:
+        self._system = system
         self._bundle = bundle
         self._offered = Head(bundle.manifest.lineage)
-        self._cluster = _find()
+        self._cluster = _find(self._system)
         self.id_to_type = descent.id_to_type(self._offered, self._cluster)
         self._check(self._cluster, self.id_to_type)
 
@@ -37,27 +38,27 @@ class FastForward:
         if head := Head.from_files(self._bundle.node_files(first_round, node).get):
             self._offered = replace(self._offered, facts=head.facts)
         self._check(self._cluster, self.id_to_type)
-        installed = generations.last_finished(System()) or generations.of_node_files(System())
+        installed = generations.last_finished(self._system) or generations.of_node_files(self._system)
         return descent.describe(self._offered, self._cluster, installed)
 
     def commit(self, typed_id: str) -> None:
         """Make the bundle's generation the cluster's. The cluster may have changed while the operator read the plan."""
-        member, _ = cluster_head.ask_etcd(System())
-        on_disks = _find()
+        member, _ = cluster_head.ask_etcd(self._system)
+        on_disks = _find(self._system)
         while True:
             recorded, revision = finished.read_head(member)
             cluster = descent.combine([recorded, on_disks])
             self._check(cluster, typed_id)
             if finished.swap_head(member, cluster.merge(self._offered) if cluster else self._offered, revision):
                 break
-        cluster_head.synchronize(System(), member)
+        cluster_head.synchronize(self._system, member)
 
     def _check(self, cluster: Head | None, typed_id: str) -> None:
         if error := descent.bundle_refusal(self._offered, cluster, typed_id):
             raise UpdateError(error.problem, error.remedy)
 
 
-def _find() -> Head | None:
+def _find(system: System) -> Head | None:
     """Like cluster_head.find(), but etcd has to answer."""
-    member, _ = cluster_head.ask_etcd(System())
-    return descent.combine([cluster_head.synchronize(System(), member), cluster_head.find(System())])
+    member, _ = cluster_head.ask_etcd(system)
+    return descent.combine([cluster_head.synchronize(system, member), cluster_head.find(system)])

@@ -9,14 +9,13 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import asdict, replace
-from functools import cached_property
-from pathlib import Path
+from functools import cached_property, partial
 from threading import Thread
 from typing import TYPE_CHECKING, NoReturn
 
 from nodebake.protocol import paths, versions
 from nodebake.protocol.descent import Head, Relation, relation
-from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.errors import AgentError, UpdateError
 from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import MAX_PROBLEM_LENGTH, MachineReport, Phase, Rollout, poll_interval
 from nodebake.protocol.update_round import UpdateRound, report_token
@@ -28,9 +27,9 @@ from ..host import firmware, generations, identity, slots
 from ..host.crypto import verify_manifest
 from ..host.log import printable
 from ..host.system import System
+from ..install import generation_store, rollback, version_check
 from ..kube import api_servers
 from ..kube.backoff import RetryLoop
-from ..kube.client import ApiError
 from ..metrics.snapshot import Snapshot
 from ..status import health
 from ..status.console import Console
@@ -55,19 +54,20 @@ _NOT_CHECKED = "the machine has not checked its health since the rollout became 
 
 def main() -> None:
     """Follow rollouts. A control plane also coordinates them. If either thread ends, systemd starts both again."""
-    machine = identity.identity(System())
-    firmware.confirm_start(System())
-    Path(paths.UPDATE_FOLDER).mkdir(mode=0o700, exist_ok=True)
-    console = Console(System()) if slots.running(System()) else None  # the console of another Linux is not Nodebake's
-    monitor = HealthMonitor(System(), console)
-    loops = {"check for cluster updates": Follower(machine, monitor).reconcile}
+    system = System()
+    machine = identity.identity(system)
+    firmware.confirm_start(system)
+    system.path(paths.UPDATE_FOLDER).mkdir(mode=0o700, exist_ok=True)
+    console = Console(system) if slots.running(system) else None  # the console of another Linux is not Nodebake's
+    monitor = HealthMonitor(system, console)
+    loops = {"check for cluster updates": Follower(system, machine, monitor).reconcile}
     loops["check and show this machine's health"] = monitor.refresh
-    loops["collect this machine's metrics"] = Snapshot(System(), monitor).refresh
+    loops["collect this machine's metrics"] = Snapshot(system, monitor).refresh
     loops["check which cluster this machine works for"] = guard_for(machine.role)
     if machine.role == "control-plane":
-        loops["coordinate cluster updates"] = _LazyCoordinator(machine.node).reconcile
+        loops["coordinate cluster updates"] = _LazyCoordinator(system, machine.node).reconcile
     elif machine.role == "etcd":
-        loops["compare this machine with the cluster's generation"] = check_etcd_machine
+        loops["compare this machine with the cluster's generation"] = partial(check_etcd_machine, system)
     threads = [Thread(target=_repeat, args=loop, daemon=True) for loop in loops.items()]
     for thread in threads:
         thread.start()
@@ -82,7 +82,7 @@ def _repeat(action: str, reconcile: Callable[[], float]) -> NoReturn:
         try:
             delay = reconcile() * random.uniform(0.8, 1)  # noqa: S311 - machines must not poll at the same time
             retries.succeeded()
-        except (OSError, ApiError, UpdateError) as error:
+        except (OSError, AgentError) as error:
             delay = retries.failed(error)
         time.sleep(delay)
 
@@ -90,7 +90,8 @@ def _repeat(action: str, reconcile: Callable[[], float]) -> NoReturn:
 class _LazyCoordinator:
     """Runs the coordinator once the cluster has had a rollout. Until then, it needs no memory and no API requests."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, system: System, name: str) -> None:
+        self._system = system
         self._name = name
         self._is_needed = False
 
@@ -98,7 +99,7 @@ class _LazyCoordinator:
     def _coordinator(self) -> Coordinator:
         from .coordinator import Coordinator
 
-        return Coordinator(self._name, local_client(30))
+        return Coordinator(self._system, self._name, local_client(30))
 
     def reconcile(self) -> float:
         self._is_needed = self._is_needed or not {OFFERED, REBOOT}.isdisjoint(local_client(30).call("GET", "/entries"))
@@ -108,7 +109,8 @@ class _LazyCoordinator:
 class Follower:
     """The part of one machine in rollouts."""
 
-    def __init__(self, machine: identity.Machine, monitor: HealthMonitor) -> None:
+    def __init__(self, system: System, machine: identity.Machine, monitor: HealthMonitor) -> None:
+        self._system = system
         self._machine = machine
         self._monitor = monitor
         self._report = MachineReport()
@@ -117,16 +119,18 @@ class Follower:
         self._preparation: tuple[str, Future[Impact]] | None = None  # with its attempt ID
         self._background = ThreadPoolExecutor(1)
         self._health: tuple[float, str] | None = None  # monotonic time of the last check, and its problems
-        self._catch_up = CatchUp(machine.node) if machine.role == "control-plane" else None
+        self._catch_up = None
+        if machine.role == "control-plane":
+            self._catch_up = CatchUp(system, machine.node, self._end_preparation)
 
     def reconcile(self) -> float:
         """Send the last report, act on the newest rollout, and return the seconds until the next call."""
         with suppress(UpdateError):  # act() reports a damaged file
-            if (last := activation.load()).is_running:  # activation.begin() may have been interrupted
-                activation.start_unit(last)
+            if activation.load(self._system).is_running:  # activation.begin() may have been interrupted
+                activation.start_unit(self._system)
         if self._catch_up:  # in this thread, so that no activation begins meanwhile
             self._catch_up.reconcile()
-        if self._machine.role == "worker" and not Path(paths.KUBELET_CERTIFICATE).exists():
+        if self._machine.role == "worker" and not self._system.path(paths.KUBELET_CERTIFICATE).exists():
             return self._interval
         control_planes = self._control_planes()
         rollout = self._exchange(control_planes)
@@ -134,7 +138,7 @@ class Follower:
             self._report = MachineReport()  # the last report would become outdated
             return self._interval
         previous = self._report
-        progress.store(rollout)
+        progress.store(self._system, rollout)
         try:
             if rollout.is_reboot:
                 report = self.act_on_reboot(rollout)
@@ -142,7 +146,7 @@ class Follower:
                 report = self.act(rollout, self._fetch_manifest(rollout.manifest, control_planes), control_planes)
         except ContentError as error:
             report = MachineReport(reason=str(error))
-        except (UpdateError, OSError) as error:
+        except (AgentError, OSError) as error:
             report = MachineReport(phase=Phase.REFUSED, reason=str(error))
         report = replace(report, attempt_id=rollout.attempt_id, health_problem=self._health_problem(rollout, report))
         self._report = MachineReport.parse(asdict(report))  # cuts long texts, which control planes would reject
@@ -157,10 +161,10 @@ class Follower:
 
         Raises:
             ContentError: A download has failed, and a later call tries again.
-            UpdateError: The machine refuses the update.
+            AgentError: The machine refuses the update.
             OSError: The machine's disk fails.
         """
-        last = activation.load()
+        last = activation.load(self._system)
         if last.is_running:  # the machine's files are being replaced
             return MachineReport(phase=Phase.ACTIVATING)
         if self._catch_up and self._catch_up.problem:  # the machine installs the update without an assignment
@@ -169,28 +173,28 @@ class Follower:
         report = assessment.assess(rollout, manifest, local)
         has_files = local.digest == manifest.machines[local.name].node_files
         if has_files and local.role in _WITHOUT_ETCD and transitions.is_started(rollout):
-            _remember_followed(manifest)
+            _remember_followed(self._system, manifest)
         if report.phase == Phase.PREPARING:
             impact = self._prepare(rollout.attempt_id, manifest, control_planes)
             report = report if impact is None else assessment.prepared(manifest, local, impact)
-        action = assessment.next_action(rollout, local.name, report.phase, progress.highest_sequence())
+        action = assessment.next_action(rollout, local.name, report.phase, progress.highest_sequence(self._system))
         if action is not None:
-            activation.begin(assessment.plan_activation(action, rollout, manifest, local, report))
+            activation.begin(self._system, assessment.plan_activation(action, rollout, manifest, local, report))
             return MachineReport(phase=Phase.ACTIVATING)
         if report.phase in (Phase.DONE, Phase.SKIPPED) and (self._preparation is None or self._preparation[1].done()):
             self._preparation = None
-            prepare.discard()
+            prepare.discard(self._system)
         if report.phase == Phase.DONE:
-            return replace(report, reason=System().text(paths.LOADER_WARNING) or "")
+            return replace(report, reason=self._system.text(paths.LOADER_WARNING) or "")
         return report
 
     def act_on_reboot(self, rollout: Rollout) -> MachineReport:
         """Like act(), for the rollout of `nodebake reboot`."""
-        local = self._local_state(activation.load())
+        local = self._local_state(activation.load(self._system))
         report = assessment.assess_reboot(rollout, local)
-        if assessment.next_action(rollout, local.name, report.phase, progress.highest_sequence()) is None:
+        if assessment.next_action(rollout, local.name, report.phase, progress.highest_sequence(self._system)) is None:
             return report
-        activation.begin(assessment.plan_reboot(rollout, local))
+        activation.begin(self._system, assessment.plan_reboot(rollout, local))
         return MachineReport(phase=Phase.ACTIVATING)
 
     def _exchange(self, control_planes: Sequence[Client]) -> Rollout | None:
@@ -205,7 +209,7 @@ class Follower:
     def _wait_for_activation(self) -> float:
         """Wait until the activation ends or the next report is due. The coordinator should learn of the end at once."""
         due = time.monotonic() + max(self._interval, _ACTIVATING_POLL_S)
-        while time.monotonic() < due and activation.load().is_running:
+        while time.monotonic() < due and activation.load(self._system).is_running:
             time.sleep(_NEWS_S)
         return 0
 
@@ -216,47 +220,47 @@ class Follower:
         if not rollout.is_active:  # a check takes 0.3 s of processor time
             return _NOT_CHECKED
         if self._health is None or time.monotonic() - self._health[0] > _HEALTH_S:
-            problems = "; ".join(health.find_problems(System()))
+            problems = "; ".join(health.find_problems(self._system))
             self._health = time.monotonic(), problems
         return self._health[1]
 
     def _local_state(self, last: Activation) -> LocalState:
-        digest = activation.installed_digest()
+        digest = generation_store.installed_digest(self._system)
         return LocalState(
             name=self._machine.node,
             role=self._machine.role,
             digest=digest,
-            installed_at=Path(paths.INSTALLED).stat().st_mtime if digest else 0,
-            version=activation.installed_version(),
-            components=versions.installed(),
-            is_emulating=bool(activation.emulated_version()),
-            has_kubelet=Path(paths.KUBELET_CERTIFICATE).exists(),
+            installed_at=self._system.path(paths.INSTALLED).stat().st_mtime if digest else 0,
+            version=rollback.installed_version(self._system),
+            components=versions.installed(self._system.path(paths.VERSIONS)),
+            is_emulating=bool(version_check.emulated_version(self._system)),
+            has_kubelet=self._system.path(paths.KUBELET_CERTIFICATE).exists(),
             last=last,
-            os_version=os_trial.running_version(System()),
+            os_version=os_trial.running_version(self._system),
         )
 
     def _highest_number(self, manifest: UpdateRound) -> int | None:
         """Return LocalState.highest_generation."""
-        highest = generations.highest(System())
+        highest = generations.highest(self._system)
         if highest is None:
             return None
         if relation(highest.lineage, manifest.lineage) == Relation.FORK:
             return 0
-        is_rolled_back = generations.running(System()) != highest.generation
+        is_rolled_back = generations.running(self._system) != highest.generation
         return None if is_rolled_back and self._machine.role in _WITHOUT_ETCD else highest.generation.number
 
     def _control_planes(self) -> list[Client]:
         """Return clients for the control planes of the payload and of the update. Any of them may lead."""
-        addresses = {server.host for server in api_servers.listed(Path(paths.API_SERVERS).read_text())}
+        addresses = {server.host for server in api_servers.listed(self._system.path(paths.API_SERVERS).read_text())}
         if self._manifest:
             targets = self._manifest[1].machines.values()
             addresses |= {target.address for target in targets if target.role == "control-plane"}
         if self._machine.role == "worker":
-            context = client_context(Path(paths.KUBELET_CERTIFICATE))
+            context = client_context(self._system.path(paths.KUBELET_CERTIFICATE))
             token = ""
         else:
             context = client_context()
-            token = report_token(Path(paths.UPDATE_KEY).read_bytes())
+            token = report_token(self._system.path(paths.UPDATE_KEY).read_bytes())
         return [Client(address, context, 10, token) for address in sorted(addresses)]
 
     def _send_report(self, control_plane: Client) -> tuple[float, Rollout | None] | None:
@@ -274,13 +278,20 @@ class Follower:
     def _fetch_manifest(self, digest: str, control_planes: Sequence[Client]) -> UpdateRound:
         if self._manifest is None or self._manifest[0] != digest:
             signed = prepare.download(control_planes, f"/update/manifest/{self._machine.node}", digest)
-            self._manifest = digest, verify_manifest(signed)
+            self._manifest = digest, verify_manifest(self._system, signed)
         return self._manifest[1]
+
+    def _end_preparation(self) -> None:
+        """Wait for a preparation, and forget its result, because the machine has room for one prepared generation."""
+        if self._preparation:
+            wait([self._preparation[1]])
+        self._preparation = None
 
     def _prepare(self, attempt_id: str, manifest: UpdateRound, control_planes: Sequence[Client]) -> Impact | None:
         """Prepare in the background, so that reports go on. Return None until prepare() has returned or raised."""
         if self._preparation is None or self._preparation[0] != attempt_id:
-            self._preparation = attempt_id, self._background.submit(prepare.prepare, manifest, control_planes)
+            started = self._background.submit(prepare.prepare, self._system, manifest, control_planes)
+            self._preparation = attempt_id, started
         future = self._preparation[1]
         if wait([future], timeout=4).not_done:
             return None
@@ -291,10 +302,10 @@ class Follower:
         return future.result()
 
 
-def _remember_followed(manifest: UpdateRound) -> None:
-    stored = generations.of_cluster(System())
+def _remember_followed(system: System, manifest: UpdateRound) -> None:
+    stored = generations.of_cluster(system)
     head = Head(manifest.lineage)
-    generations.remember_cluster(System(), head.merge(stored) if stored else head)
+    generations.remember_cluster(system, head.merge(stored) if stored else head)
 
 
 def _log_report(rollout: Rollout, report: MachineReport) -> None:

@@ -9,7 +9,6 @@ import logging
 import time
 from collections.abc import Iterator, Mapping
 from http import HTTPStatus
-from pathlib import Path
 
 from nodebake.protocol import paths
 from nodebake.protocol.rollout import MachineReport, Phase
@@ -17,9 +16,9 @@ from nodebake.protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys, Ro
 from nodebake.protocol.types import Json
 
 from ..host.log import printable
+from ..host.system import System
 from ..kube.as_node import is_ready
 from ..kube.client import MERGE, METADATA, METADATA_LIST, Api, ApiError
-from ..kube.client_certificates import AUTHORITY
 from ..kube.resources import CONFIG_MAPS, NODES
 from .scheduler import abbreviate
 
@@ -55,7 +54,7 @@ def blocker(api: Api, keys: Keys, reports: Mapping[str, MachineReport]) -> str:
     )
 
 
-def update_objects(api: Api, keys: Keys) -> Iterator[str]:
+def update_objects(system: System, api: Api, keys: Keys) -> Iterator[str]:
     """Rewrite the Kubernetes objects that depend on the old keys.
 
     Args:
@@ -74,7 +73,7 @@ def update_objects(api: Api, keys: Keys) -> Iterator[str]:
     if keys.step == RotationStep.USE and SERVICE_ACCOUNT in keys.kinds:
         yield from _replace_tokens(api, keys.rotations[-1])
     if keys.step == RotationStep.RETIRE and CA in keys.kinds:
-        yield from _remove_old_authorities(api)
+        yield from _remove_old_authorities(system, api)
 
 
 def _encrypt_secrets(api: Api) -> Iterator[str]:
@@ -97,11 +96,11 @@ def _replace_tokens(api: Api, rotation_id: str) -> Iterator[str]:
         time.sleep(1)
 
 
-def _remove_old_authorities(api: Api) -> Iterator[str]:
+def _remove_old_authorities(system: System, api: Api) -> Iterator[str]:
     """Rewrite the CAs that aggregated API servers trust. The API servers add CAs, but remove only expired CAs."""
     data = {
-        "client-ca-file": AUTHORITY.certificate.read_text(),
-        "requestheader-client-ca-file": Path(paths.FRONT_PROXY_CA).read_text(),
+        "client-ca-file": system.path(paths.KUBERNETES_CA).read_text(),
+        "requestheader-client-ca-file": system.path(paths.FRONT_PROXY_CA).read_text(),
     }
     yield from _patch(api, f"{CONFIG_MAPS}/extension-apiserver-authentication", {"data": data})
 

@@ -17,8 +17,6 @@ from nodebake.protocol.update_round import Target, UpdateRound
 from ..controller import inventory
 from ..host.system import System
 
-_WORKER = Target("worker", "", "", "", "", "", "", 0, 0, "")
-
 
 def read(system: System) -> UpdateRound:
     """Return the machines in this control plane's node files, except the denied machines.
@@ -29,20 +27,12 @@ def read(system: System) -> UpdateRound:
     try:
         listed = inventory.parse(system.path(paths.INVENTORY).read_bytes())
         servers = json.loads(system.path(paths.CONTENT_USERS).read_bytes())["servers"]
-        machines = {name: _WORKER._replace(role=role, token_digest=digest) for name, (role, digest) in servers.items()}
+        machines = {name: Target(role, token_digest=digest) for name, (role, digest) in servers.items()}
     except (OSError, ValueError, LookupError, TypeError) as error:
         raise UpdateError(
             f"cannot list the cluster's machines: {paths.INVENTORY} or {paths.CONTENT_USERS} is missing or damaged",
             "Run this command on another control plane",
         ) from error
     workers = [name for name, kubelet in listed.kubelets.items() if kubelet.role == "worker" and not kubelet.denied]
-    return UpdateRound(
-        lineage=Lineage(Generation(listed.generation)),
-        versions={},
-        keys=Keys(),
-        earlier_rounds=[],
-        tarballs_blob="",
-        sizes={},
-        included=[],
-        machines=machines | dict.fromkeys(workers, _WORKER),
-    )
+    machines |= dict.fromkeys(workers, Target("worker"))
+    return UpdateRound(Lineage(Generation(listed.generation)), {}, Keys(), machines)

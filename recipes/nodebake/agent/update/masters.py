@@ -10,14 +10,16 @@ from pathlib import Path
 from nodebake.protocol import paths
 from nodebake.protocol.daemons import API_PORT
 
+from ..host.system import System
 from ..kube.client import Api
-from ..kube.client_certificates import AUTHORITY, Identity
+from ..kube.client_certificates import Identity, kubernetes_ca
 
 
 @contextmanager
-def connect() -> Iterator[Api]:
+def connect(system: System) -> Iterator[Api]:
     """Yield a client of the group system:masters. Its certificate is deleted afterwards."""
-    with tempfile.TemporaryDirectory(dir=paths.UPDATE_RUNTIME) as folder:
-        identity = Identity(AUTHORITY, Path(folder, "masters.pem"), "nodebake:rekey", "system:masters")
-        with closing(Api(f"https://127.0.0.1:{API_PORT}", AUTHORITY.certificate, identity, timeout=15)) as api:
+    authority = kubernetes_ca(system)
+    with tempfile.TemporaryDirectory(dir=system.path(paths.UPDATE_RUNTIME)) as folder:
+        identity = Identity(authority, Path(folder, "masters.pem"), "nodebake:rekey", "system:masters")
+        with closing(Api(f"https://127.0.0.1:{API_PORT}", authority.certificate, identity, timeout=15)) as api:
             yield api

@@ -29,9 +29,9 @@ def running_version(system: System) -> str:
     return current.version if current else ""
 
 
-def download_path(digest: str) -> Path:
+def download_path(system: System, digest: str) -> Path:
     """Return where the preparation puts the file of a slot that has this SHA-256."""
-    return Path(paths.UPDATE_FOLDER, f"{digest}.os")
+    return system.path(f"{paths.UPDATE_FOLDER}/{digest}.os")
 
 
 def request(system: System, current: RunningOs, digests: Mapping[str, str], seconds: int) -> None:
@@ -43,7 +43,7 @@ def request(system: System, current: RunningOs, digests: Mapping[str, str], seco
     """
     if digests:
         log.info("writing the new operating system into slot %s", current.other_slot)
-        slots.write_other(system, current, {name: download_path(digest) for name, digest in digests.items()})
+        slots.write_other(system, current, {name: download_path(system, digest) for name, digest in digests.items()})
         if damaged := slots.damaged_files(system, current.other_slot, digests):
             raise UpdateError(
                 f"cannot write {damaged[0]} into slot {current.other_slot}: the disk returns other bytes",

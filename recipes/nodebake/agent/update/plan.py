@@ -4,15 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from nodebake.protocol import versions
+from nodebake.protocol import paths, versions
 from nodebake.protocol.rollout import MachineReport, Phase
 from nodebake.protocol.update_round import UpdateRound
 
+from ..host.system import System
 from .scheduler import MAX_CANARIES, abbreviate, is_drained
 
 
 def describe(
-    rounds: Sequence[UpdateRound], reports: Mapping[str, MachineReport], batch_percent: int, warnings: Sequence[str]
+    system: System,
+    rounds: Sequence[UpdateRound],
+    reports: Mapping[str, MachineReport],
+    batch_percent: int,
+    warnings: Sequence[str],
 ) -> list[str]:
     """Return the lines of the plan.
 
@@ -23,7 +28,7 @@ def describe(
         warnings: The warnings of the preflight checks.
     """
     lines = _key_rotation(rounds)
-    lines += _version_changes(rounds[0])
+    lines += _version_changes(system, rounds[0])
     lines += _machine_groups(rounds[0], reports, batch_percent)
     lines += [f"warning: {warning}" for warning in dict.fromkeys(warnings)]
     return lines
@@ -53,8 +58,8 @@ def _key_rotation(rounds: Sequence[UpdateRound]) -> list[str]:
     return [f"new keys: {', '.join(kinds)}. The key rotation takes {len(rounds)} rounds. Plan of the first round:"]
 
 
-def _version_changes(manifest: UpdateRound) -> list[str]:
-    old = versions.installed()
+def _version_changes(system: System, manifest: UpdateRound) -> list[str]:
+    old = versions.installed(system.path(paths.VERSIONS))
     new = manifest.versions
     return [f"{name}: {old[name]} -> {new[name]}" for name in versions.COMPONENTS if old[name] != new[name]]
 

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 
-from nodebake.protocol import versions
+from nodebake.protocol import paths, versions
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.rollout import MachineReport, Phase
 from nodebake.protocol.types import Json
@@ -21,7 +21,7 @@ from ..status import certificates
 from .scheduler import abbreviate, is_drained
 
 
-def check_cluster(api: Api, manifest: UpdateRound, *, has_new_keys: bool) -> list[str]:
+def check_cluster(system: System, api: Api, manifest: UpdateRound, *, has_new_keys: bool) -> list[str]:
     """Check the versions and the Kubernetes objects of the cluster against an update.
 
     Args:
@@ -37,7 +37,7 @@ def check_cluster(api: Api, manifest: UpdateRound, *, has_new_keys: bool) -> lis
         ApiError: The API server has refused a request.
         OSError: The API server does not answer.
     """
-    installed = versions.installed()
+    installed = versions.installed(system.path(paths.VERSIONS))
     new_version = manifest.versions["kubernetes"]
     versions.check_change("control-plane", installed, manifest.versions)
     warnings = _check_nodes(api, manifest, has_new_keys=has_new_keys)
@@ -46,7 +46,7 @@ def check_cluster(api: Api, manifest: UpdateRound, *, has_new_keys: bool) -> lis
     has_other_nodes = sum(target.role in ("control-plane", "worker") for target in manifest.machines.values()) > 1
     if has_other_nodes and versions.needs_drain("worker", installed, manifest.versions):
         warnings += _drain_warnings(api)
-    expiring = [entry for entry in certificates.check_all(System(), datetime.now(UTC)) if entry.warning]
+    expiring = [entry for entry in certificates.check_all(system, datetime.now(UTC)) if entry.warning]
     if expiring:
         warnings.append(f"the certificate {expiring[0].path} {expiring[0].warning}")
     return warnings

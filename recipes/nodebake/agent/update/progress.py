@@ -7,7 +7,6 @@ import logging
 import time
 from collections.abc import Mapping
 from dataclasses import asdict
-from pathlib import Path
 
 from nodebake.protocol import paths
 from nodebake.protocol.rollout import PAUSED_STATES, Phase, Rollout, RolloutState
@@ -58,35 +57,35 @@ def describe_phase(rollout: Rollout, phase: Phase) -> str:
     return (_REBOOT_DESCRIPTIONS if rollout.is_reboot else _PHASE_DESCRIPTIONS)[phase]
 
 
-def last_rollout() -> Rollout | None:
+def last_rollout(system: System) -> Rollout | None:
     """Return the last rollout that this machine has received since it booted, if any."""
     try:
-        return Rollout.parse(json.loads(Path(paths.LAST_ROLLOUT).read_text()))
+        return Rollout.parse(json.loads(system.path(paths.LAST_ROLLOUT).read_text()))
     except FileNotFoundError:
         return None
 
 
-def highest_sequence() -> int:
+def highest_sequence(system: System) -> int:
     """Return the highest Rollout.sequence that this machine has ever received, or 0."""
-    text = (System().text(paths.ROLLOUT_SEQUENCE) or "").strip()
+    text = (system.text(paths.ROLLOUT_SEQUENCE) or "").strip()
     return int(text) if text.isdecimal() else 0
 
 
-def store(rollout: Rollout) -> None:
+def store(system: System, rollout: Rollout) -> None:
     """Keep a received rollout for `nodebake update`, and its sequence across reboots. Only the follower writes them.
 
     Raises:
         OSError: The machine's memory for files is full.
     """
-    write_atomic(Path(paths.LAST_ROLLOUT), json.dumps(asdict(rollout)))
-    if rollout.sequence > highest_sequence():
+    write_atomic(system.path(paths.LAST_ROLLOUT), json.dumps(asdict(rollout)))
+    if rollout.sequence > highest_sequence(system):
         try:
-            write_atomic(Path(paths.ROLLOUT_SEQUENCE), f"{rollout.sequence}\n")
+            write_atomic(system.path(paths.ROLLOUT_SEQUENCE), f"{rollout.sequence}\n")
         except OSError as error:  # a machine with a full disk must still report that
             log.warning("cannot write %s: %s", paths.ROLLOUT_SEQUENCE, error)
 
 
-def as_json(rollout: Rollout | None) -> Json:
+def as_json(system: System, rollout: Rollout | None) -> Json:
     """Return the progress for programs."""
     if rollout is None:
         return {"state": "none"}
@@ -103,11 +102,11 @@ def as_json(rollout: Rollout | None) -> Json:
         "round": rollout.round,
         "rounds": len(rollout.rounds),
         "machines": rollout.counts,
-        "age": _age_seconds(),
+        "age": _age_seconds(system),
     }
 
 
-def as_lines(rollout: Rollout | None) -> list[str]:
+def as_lines(system: System, rollout: Rollout | None) -> list[str]:
     """Return the progress for operators."""
     if rollout is None:
         return ["This machine knows of no update. To start an update, on a control plane: sudo nodebake update BUNDLE"]
@@ -118,7 +117,7 @@ def as_lines(rollout: Rollout | None) -> list[str]:
         lines.append(f"no progress for {rollout.waited:.0f} s; this wait ends after {rollout.deadline} s")
     if rollout.state in PAUSED_STATES:
         lines.append(_REBOOT_PAUSE_REMEDY if rollout.is_reboot else _PAUSE_REMEDY)
-    age = _age_seconds()
+    age = _age_seconds(system)
     if age > _OUTDATED_S:
         lines.append(
             f"This status may be outdated: no control plane has sent the update's state for {age // 60} minutes."
@@ -126,7 +125,7 @@ def as_lines(rollout: Rollout | None) -> list[str]:
     return lines
 
 
-def follow(started: Rollout) -> bool:
+def follow(system: System, started: Rollout) -> bool:
     """Print each change while a rollout is running. Return whether the rollout has succeeded."""
     print("The rollout continues if you end this command. To see its progress, on any machine: nodebake update")
     started_at = time.monotonic()
@@ -134,11 +133,11 @@ def follow(started: Rollout) -> bool:
     total = 0
     while True:
         time.sleep(0.25)
-        rollout = last_rollout()
+        rollout = last_rollout(system)
         if rollout is None or rollout.sequence <= started.sequence:
             continue
         if not rollout.is_running:
-            print(*as_lines(rollout), sep="\n")
+            print(*as_lines(system, rollout), sep="\n")
             return _has_succeeded(rollout)
         remaining = _remaining_activations(rollout)
         total = max(total, remaining)
@@ -148,8 +147,8 @@ def follow(started: Rollout) -> bool:
             last_summary = rollout.summary
 
 
-def _age_seconds() -> int:
-    return round(time.time() - Path(paths.LAST_ROLLOUT).stat().st_mtime)
+def _age_seconds(system: System) -> int:
+    return round(time.time() - system.path(paths.LAST_ROLLOUT).stat().st_mtime)
 
 
 def _has_succeeded(rollout: Rollout) -> bool:

@@ -107,7 +107,7 @@ class RemovalPlan:
         self.lines.append(printable(line, 2000))
 
 
-def create(bundle: Bundle, manifest: UpdateRound, node: str) -> RemovalPlan:
+def create(system: System, bundle: Bundle, manifest: UpdateRound, node: str) -> RemovalPlan:
     """Return all removals that are pending with an update, including those that earlier updates have left.
 
     Args:
@@ -122,8 +122,8 @@ def create(bundle: Bundle, manifest: UpdateRound, node: str) -> RemovalPlan:
     files = bundle.node_files(manifest, node)
     inventory = files[paths.INVENTORY]
     lists = [json.loads(content) for path, content in files.items() if path.startswith(_OBJECTS_FOLDER)]
-    etcd, _ = cluster_head.ask_etcd(System())
-    with masters.connect() as api:
+    etcd, _ = cluster_head.ask_etcd(system)
+    with masters.connect(system) as api:
         plan = RemovalPlan(api)
         plan.add_members(removal.members(etcd), removal.staying(manifest))
         plan.add_releases(inventory)

@@ -41,9 +41,9 @@ def renew(system: System, timeout: int) -> None:
     """
     deadline = time.monotonic() + timeout
     pod_uids = _ready_pods(system)
-    _install_client_certificate(_request_client_certificate(system, deadline))
+    _install_client_certificate(system, _request_client_certificate(system, deadline))
     # A kubelet that starts requests a serving certificate if it has none, and new tokens for all pods.
-    for serving_certificate in Path(paths.KUBELET_PKI).glob("kubelet-server-*.pem"):
+    for serving_certificate in system.path(paths.KUBELET_PKI).glob("kubelet-server-*.pem"):
         serving_certificate.unlink()
     old_tokens = _token_folders(system, pod_uids)
     log.info("the kubelet has a new client certificate; restarting the services that use the certificate")
@@ -90,9 +90,9 @@ def _request_client_certificate(system: System, deadline: float) -> bytes:
     return base64.b64decode(csr["status"]["certificate"]) + key
 
 
-def _install_client_certificate(pem: bytes) -> None:
+def _install_client_certificate(system: System, pem: bytes) -> None:
     """Store a certificate as the kubelet does: in a file with the time in its name, and a link to that file."""
-    link = Path(paths.KUBELET_CERTIFICATE)
+    link = system.path(paths.KUBELET_CERTIFICATE)
     file = link.with_name(f"kubelet-client-{datetime.now(UTC):%Y-%m-%d-%H-%M-%S}.pem")
     files.write_atomic(file, pem, mode=0o600)
     files.set_link(link, str(file))

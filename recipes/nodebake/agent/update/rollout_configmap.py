@@ -16,8 +16,9 @@ from nodebake.protocol.daemons import API_PORT
 from nodebake.protocol.rollout import CONFIG_MAP, PAUSED_STATES, Rollout
 from nodebake.protocol.types import Json
 
+from ..host.system import System
 from ..kube.client import Api, ApiError
-from ..kube.client_certificates import AUTHORITY, Identity
+from ..kube.client_certificates import Identity, kubernetes_ca
 from ..kube.resources import CONFIG_MAPS
 from . import progress, transitions
 
@@ -42,9 +43,11 @@ class RolloutConfigMap:
         api: Client for this control plane's API server, with the rights that a rollout needs.
     """
 
-    def __init__(self, folder: Path) -> None:
-        identity = Identity(AUTHORITY, folder / "client.pem", "nodebake:update")
-        self.api = Api(f"https://127.0.0.1:{API_PORT}", AUTHORITY.certificate, identity, timeout=15)
+    def __init__(self, system: System, folder: Path) -> None:
+        self._system = system
+        authority = kubernetes_ca(system)
+        identity = Identity(authority, folder / "client.pem", "nodebake:update")
+        self.api = Api(f"https://127.0.0.1:{API_PORT}", authority.certificate, identity, timeout=15)
         self._metadata: Json = {}  # of the last read, with the resourceVersion
         self._highest_sequence = 0
 
@@ -52,8 +55,8 @@ class RolloutConfigMap:
         """Return the stored rollout, or None if there is none. An old copy of a rollout is aborted first."""
         while True:
             # The sequence is read before the ConfigMap, so a lower one in the ConfigMap cannot be a race.
-            self._highest_sequence = max(self._highest_sequence, progress.highest_sequence())
-            lost = _lost_rollout()
+            self._highest_sequence = max(self._highest_sequence, progress.highest_sequence(self._system))
+            lost = _lost_rollout(self._system)
             stored = self._read_stored() or lost
             if stored is None:
                 return None
@@ -109,9 +112,9 @@ class RolloutConfigMap:
             return {}
 
 
-def _lost_rollout() -> Rollout | None:
+def _lost_rollout(system: System) -> Rollout | None:
     """Return an outdated copy of the rollout that the machines still follow, although etcd does not have it."""
-    received = progress.last_rollout()
+    received = progress.last_rollout(system)
     if received is None or not (received.is_active or received.state in PAUSED_STATES):
         return None
     return replace(received, sequence=-1)

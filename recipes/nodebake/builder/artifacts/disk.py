@@ -1,6 +1,7 @@
 """Build a machine's disk image: what the installer would write, with a root partition that grows at the first start.
 
 Debian's own programs write the partitions into a file. They need no root, and always write the same bytes.
+The last gzip member of an image is empty. Its comment (RFC 1952, 2.3.1) is a manifest, whose part is all earlier bytes.
 """
 
 from __future__ import annotations
@@ -15,14 +16,21 @@ from pathlib import Path, PurePosixPath
 from typing import IO
 from uuid import UUID, uuid5
 
+from nodebake.builder.credentials import pki, store
 from nodebake.builder.formats import squashfs, targz
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import File
 from nodebake.builder.sources.debian.tools import Tools
+from nodebake.builder.util.hashing import hash_range
 from nodebake.builder.util.progress import Advance
 from nodebake.protocol import disk_layout, os_image
+from nodebake.protocol.archive import BadPartError
+from nodebake.protocol.manifest import Manifest, ManifestKind, Part, verify
 
 TOOLS = ("e2fsprogs", "fdisk", "libarchive13t64", "mtools", squashfs.PACKAGE)  # mke2fs reads tar with libarchive
+_MEMBER_START = b"\x1f\x8b\x08\x10\0\0\0\0\0\xff"  # with the flag FCOMMENT
+_MEMBER_END = b"\0\x03\0" + bytes(8)  # the comment's end, an empty block, and the checksum and size of no data
+_PART = "disk.raw.gz"
 _MIB = 1 << 20
 _SECTOR = 512  # bytes
 _ESP_START = _MIB
@@ -78,9 +86,28 @@ def write(installation: Installation, out: IO[bytes], tools: Tools, advance: Adv
         _write_table(installation, raw, tools)
         _write_root(installation, raw, tools)
         _write_esp(installation, raw, tools)
-        with raw.open("rb", buffering=0) as source, targz.GzipStream(out, advance) as stream:
-            stream.copy(source, disk_size)
-            stream.close()
+        with raw.open("rb") as source:
+            targz.compress_range(source, disk_size, out, advance)
+
+
+def append_manifest(file: IO[bytes], fields: Mapping[str, str], secrets: store.Secrets) -> None:
+    """Sign an image that is open for reading and writing."""
+    length = file.seek(0, os.SEEK_END)
+    part = Part(_PART, hash_range(file, 0, length), length)
+    signed = store.sign_manifest(secrets, Manifest(ManifestKind.DISK, secrets.cluster_id, fields, [part]))
+    file.write(_MEMBER_START + signed + _MEMBER_END)
+
+
+def check(path: Path, key: bytes) -> Manifest:
+    """Return the manifest of an image, or raise InstallError unless every byte is as this key (PEM) has signed it."""
+    with path.open("rb") as file:
+        offset = file.seek(max(0, file.seek(0, os.SEEK_END) - _MIB))
+        before, _, comment = file.read().rpartition(_MEMBER_START)
+        signed = comment.removesuffix(_MEMBER_END) if comment.endswith(_MEMBER_END) else b""
+        manifest = verify(signed, ManifestKind.DISK, key, pki.is_valid_signature)
+        if hash_range(file, 0, offset + len(before)) != manifest.part(_PART).digest:
+            raise BadPartError("the disk image", "it is damaged: its SHA-256 differs from the signed manifest")
+    return manifest
 
 
 def _root_size(tarball: Path) -> int:
@@ -139,7 +166,7 @@ def _write_archive(files: disk_layout.Files, target: Path, mtime: int) -> None:
         for folder in _folders(files):
             mode = 0o700 if folder == PurePosixPath(disk_layout.TARBALL).parent else 0o755
             out.write(targz.header(f"{folder}/", tarfile.DIRTYPE, mode, mtime=mtime))
-        targz.add(members, targz.PlainStream(out), mtime=mtime)
+        out.writelines(targz.chunks(members, mtime=mtime))
 
 
 def _folders(files: disk_layout.Files) -> list[PurePosixPath]:

@@ -14,7 +14,6 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path, PurePosixPath
 from types import MappingProxyType
 from typing import Any
@@ -22,17 +21,24 @@ from typing import Any
 from nodebake.builder import addons
 from nodebake.builder.artifacts import charts, sbom
 from nodebake.builder.artifacts.payload import BuiltPayload, versions, wanted_links
-from nodebake.builder.credentials import certificates, store, tokens
-from nodebake.builder.formats import signed_tarball, targz
+from nodebake.builder.credentials import certificates, pki, store, tokens
+from nodebake.builder.formats import archive, targz
+from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import Arch, Cluster, HelmChart, Node, Role
 from nodebake.builder.model.distribution import Fetch
 from nodebake.builder.model.files import File
 from nodebake.builder.render import machine, monitoring, network, objects, operator_objects, overlays, registries
 from nodebake.builder.util import compact_json
+from nodebake.builder.util.atomic import atomic_write
 from nodebake.builder.util.compact_json import Object
+from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import paths as agent_paths
+from nodebake.protocol.archive import END, Archive, read_manifest
+from nodebake.protocol.errors import InstallError
 from nodebake.protocol.facts import Facts
 from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.manifest import Manifest, ManifestKind, verify
+from nodebake.protocol.payload import ALWAYS_ALLOWED, LARGEST_RATIO, NODE_FILES
 from nodebake.protocol.update_round import report_token_digest
 
 HOST_KEY = "/etc/ssh/ssh_host_ed25519_key"
@@ -58,6 +64,33 @@ class Packed:
         """SHA-256 (hex). It changes with every file, and with the machine's payload."""
         return hashlib.sha256(self.data).hexdigest()
 
+    @property
+    def blob(self) -> Blob:
+        """The first part of the machine's manifest."""
+        return Blob.of(NODE_FILES, self.data)
+
+    def about(self) -> dict[str, str]:
+        """Return node.json from verified node files."""
+        with tarfile.open(fileobj=io.BytesIO(self.data)) as tar:
+            file = tar.extractfile(ABOUT.lstrip("/"))
+            assert file is not None  # noqa: S101 - this cluster has signed the archive
+            return dict(json.load(file))
+
+
+@dataclass(frozen=True, slots=True)
+class Tarball:
+    """A verified node tarball, without its payload. `signed` is the manifest in its envelope."""
+
+    signed: bytes
+    manifest: Manifest
+    packed: Packed
+
+    def thin(self) -> bytes:
+        """Return the same tarball for thin media."""
+        out = io.BytesIO()
+        archive.write(out, self.signed, [self.packed.blob])
+        return out.getvalue()
+
 
 def any_images(references: Mapping[str, str] = MappingProxyType({})) -> Mapping[str, str]:
     """Return name -> reference, with a placeholder for every other image, to render files before a build."""
@@ -79,26 +112,6 @@ def settings(cluster: Cluster, role: Role, arch: Arch, image: Mapping[str, str])
     lines = [f"{hashlib.sha256(file.data or b'').hexdigest()} {file.path}\n" for file in files]
     files.append(File(agent_paths.SETTINGS, data="".join(lines).encode()))
     files.append(machine.accounts_file(cluster.users))  # not listed, so that a rollback restores no removed key
-    return sorted(files, key=lambda file: file.path)
-
-
-def node_files(
-    cluster: Cluster,
-    node: Node,
-    secrets: store.Secrets,
-    payload: BuiltPayload,
-    *,
-    fetch: Fetch | None = None,
-    image: Mapping[str, str],
-    definitions: Mapping[str, Sequence[Object]] = MappingProxyType({}),
-    lineage: Lineage = _NO_LINEAGE,
-    facts: Facts = MappingProxyType({}),
-) -> list[File]:
-    """Return all node files of a machine, sorted by path: settings() and own_files(), with their arguments."""
-    files = settings(cluster, node.role, node.arch, image)
-    files += own_files(
-        cluster, node, secrets, payload, fetch=fetch, image=image, definitions=definitions, lineage=lineage, facts=facts
-    )
     return sorted(files, key=lambda file: file.path)
 
 
@@ -139,7 +152,7 @@ def own_files(
             generation=lineage.generation.number,
         ),
         File(agent_paths.SIGNING_PUBLIC_KEY, data=secrets.signing.public_pem),
-        sbom.node_files(f"{cluster.name}/{node.name}", f"{node.role}-{node.arch}", payload.sha256, life.generated),
+        sbom.node_files(f"{cluster.name}/{node.name}", f"{node.role}-{node.arch}", payload.release, life.generated),
         network.node_file(cluster, node),
         File(agent_paths.GENERATION, data=lineage.to_json().encode()),
         File(ABOUT, data=_about(cluster, node, secrets, payload)),
@@ -182,30 +195,41 @@ def pack_beginning(files: Sequence[File], *, mtime: int) -> Packed:
     Args:
         mtime: Seconds since 1970.
     """
-    archive = io.BytesIO()
-    targz.add(files, targz.PlainStream(archive), mtime=mtime)
-    entries = archive.getvalue()[: -2 * tarfile.BLOCKSIZE]  # without the blocks that end an archive
+    entries = b"".join(targz.chunks(files, mtime=mtime)).removesuffix(END)
     return Packed(bytes(targz.compress(entries)), len(entries))
 
 
-def write(
-    packed: Packed, target: Path, secrets: store.Secrets, *, mtime: int, payload: BuiltPayload, full: bool
-) -> None:
-    """Write the node tarball.
+def write(packed: Packed, target: Path, secrets: store.Secrets, *, payload: BuiltPayload, full: bool) -> None:
+    """Write the node tarball, which only its owner can read. It joins atomic.pending_syncs().
 
     Args:
-        packed: From pack().
-        mtime: Seconds since 1970.
-        payload: The machine's payload.
-        full: Include the payload. Otherwise only the signature block names it.
+        full: Include the payload. Otherwise only the manifest lists it.
+
+    Raises:
+        BakeError: Machines would refuse the node files, because they unpack to too many bytes.
     """
-    text = signed_tarball.signature_block(
-        signed_tarball.Payload(payload.size, payload.sha256, payload.release),
-        signed_tarball.NodeFiles(len(packed.data), packed.sha256, packed.unpacked),
-        secrets.signing.public_pem,
-        partial(store.sign, secrets),
-    )
-    signed_tarball.write(text, packed.data, target, mtime=mtime, payload=payload.path if full else None)
+    blob = packed.blob
+    if packed.unpacked > blob.part.size * LARGEST_RATIO + ALWAYS_ALLOWED:
+        raise BakeError(
+            f"cannot sign the node files: {blob.part.size} bytes unpack to {packed.unpacked}, which machines refuse",
+            remedy="remove large files of repeated bytes from your objects",
+        )
+    signed = store.sign_manifest(secrets, payload.payload.manifest(secrets.cluster_id, blob.part, packed.unpacked))
+    with atomic_write(target, defer_sync=True) as out:
+        archive.write(out, signed, [blob, *payload.blobs] if full else [blob])
+
+
+def read(tarball: Path, secrets: store.Secrets) -> Tarball:
+    """Read the manifest and the node files of a tarball from write(), or raise BakeError if they have changed."""
+    try:
+        with tarball.open("rb") as file:
+            signed = read_manifest(file)
+            manifest = verify(signed, ManifestKind.MACHINE, secrets.signing.public_pem, pki.is_valid_signature)
+            data = b"".join(Archive(file, manifest).read(manifest.parts[0]))
+    except InstallError as error:
+        remedy = "remove it, and run doit again"
+        raise BakeError("cannot read this tarball: it is damaged", where=tarball, remedy=remedy) from error
+    return Tarball(signed, manifest, Packed(data, int(manifest.fields["unpacked"])))
 
 
 def known_hosts(cluster: Cluster, secrets: store.Secrets) -> bytes:
@@ -254,13 +278,12 @@ def inventory_document(cluster: Cluster, secrets: store.Secrets, generation: int
 
 
 def content_users(cluster: Cluster, secrets: store.Secrets) -> File:
-    """Return the list of the nodes whose certificates the content service accepts, and the pools that images need.
+    """Return the list of the nodes whose certificates the content service accepts, and their pools.
 
     `nodebake reboot` also needs the role and the token's digest of each machine that is not a worker.
     """
     nodes = [f"system:node:{node.name}" for node in cluster.kubelets if not node.denied]
-    limiting = {pool for _, pools in cluster.image_pools for pool in pools}
-    pools = {f"system:node:{node.name}": node.pool for node in cluster.kubelets if node.pool in limiting}
+    pools = {f"system:node:{node.name}": node.pool for node in cluster.kubelets if node.pool}
     servers = {
         node.name: (node.role, report_token_digest(secrets.update_keys[node.name]))
         for node in cluster.nodes
@@ -300,7 +323,7 @@ def _control_plane(
     applied.append(tokens.for_control_plane(cluster, secrets))
     # Files are put in place one after the other. With these digests nodebake-controller can tell whether the inventory
     # and the objects come from the same artifact.
-    digests = {PurePosixPath(file.path).name: targz.entry_of(file).sha256 for file in applied}
+    digests = {PurePosixPath(file.path).name: hashlib.sha256(file.data or b"").hexdigest() for file in applied}
     document = inventory_document(cluster, secrets, lineage.generation.number)
     document |= {"objects": digests, "lineage": lineage.document()}
     if cluster.has_helm:

@@ -1,60 +1,81 @@
-"""Build the payload of a role: a read-only image that all machines of one role and architecture share.
+"""Build the payload of a role: the layers and images that all machines of one role and architecture share.
 
-A payload holds no secret and no setting: the cluster file only chooses its programs and images. In the image, `files/`
-has the files that the machine copies to their places. Everything else is used from where the image is mounted.
+A payload holds no secret and no setting: the cluster file only chooses its programs and images. Its blobs stay in the
+download cache, and a record in the build folder lists them.
 """
 
 from __future__ import annotations
 
-import hashlib
 import json
-import re
 from collections.abc import Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path, PurePosixPath
-from types import MappingProxyType
 from typing import Any
 
-from nodebake.builder.formats import squashfs
-from nodebake.builder.formats.targz import Entry
+from nodebake.builder.artifacts import layers, program_digests
+from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import Arch, Cluster, Role
-from nodebake.builder.model.files import Fetched, File, Image, Origin
+from nodebake.builder.model.files import Fetched, File
 from nodebake.builder.render import overlays
 from nodebake.builder.render.overlays import CURRENT
+from nodebake.builder.sources.cache import Cache
 from nodebake.builder.sources.components import components_of, load_components
+from nodebake.builder.sources.debian import runtime
 from nodebake.builder.util import atomic
 from nodebake.builder.util.errors import BakeError
-from nodebake.builder.util.hashing import sha256_of
-from nodebake.builder.util.progress import Progress
-from nodebake.builder.util.workers import CORES
 from nodebake.protocol import paths as agent_paths
-from nodebake.protocol import restarts
 from nodebake.protocol import versions as agent_versions
-from nodebake.protocol.image_names import containerd_names
+from nodebake.protocol.manifest import Part
+from nodebake.protocol.payload import Payload, mount_point
 
 INSTALL_FOLDER = "/opt/nodebake"
 UNITS = "/etc/systemd/system"
 
-_KUBELET = ("containerd", "containerd-shim-runc-v2", "crictl", "ctr", "kubelet", "runc")
-_DEBIAN = Origin("runtime", "", "debian")
+_CONTAINERD = ("containerd", "containerd-shim-runc-v2", "crictl", "ctr")
+_KUBELET = (*_CONTAINERD, "kubelet", "runc")
 _CONTROL_PLANE = ("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubectl")
+# Layer -> its programs. Programs share a layer if they change together, and if the same roles need them.
+_PROGRAM_LAYERS = {
+    "runc": ("runc",),
+    "containerd": _CONTAINERD,
+    "network": ("flanneld", "netpol"),
+    "etcd": ("etcd", "etcdctl", "etcdutl"),
+    "kubelet": ("kube-proxy", "kubelet"),
+    "control-plane": _CONTROL_PLANE,
+    "helm": ("helm",),
+}
+_LAYER_OF = {f"{CURRENT}/bin/{name}": layer for layer, names in _PROGRAM_LAYERS.items() for name in names}
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class BuiltPayload:
-    """A payload on the build host. Later tasks read the record beside it, see record_beside().
+    """A payload on the build host.
 
     Attributes:
-        size: Bytes of the image.
-        sha256: SHA-256 (hex) of the image.
-        release: Name of the folder below /opt/nodebake where machines mount the image.
+        blobs: The content of its parts, in their order. Rendering node files needs none.
     """
 
-    path: Path
-    size: int
-    sha256: str
-    release: str
+    payload: Payload
+    blobs: Sequence[Blob] = ()
+
+    @classmethod
+    def of(cls, blobs: Sequence[Blob], entry: str) -> BuiltPayload:
+        """Return the payload that consists of these blobs."""
+        return cls(Payload(tuple(blob.part for blob in blobs), entry), blobs)
+
+    @cached_property
+    def release(self) -> str:
+        """Payload.release, computed once for thousands of machines."""
+        return self.payload.release
+
+    @cached_property
+    def size(self) -> int:
+        """Bytes of all parts."""
+        return sum(part.size for part in self.payload.parts)
+
+
+NOT_BUILT = BuiltPayload.of((), "")  # to render node files before a build
 
 
 def programs(cluster: Cluster, role: Role) -> tuple[str, ...]:
@@ -82,102 +103,71 @@ def programs(cluster: Cluster, role: Role) -> tuple[str, ...]:
 def versions(cluster: Cluster) -> dict[str, str]:
     """Return the versions and fixed settings that machines compare before an update."""
     components = components_of(cluster)
-    return {name: components[name].version for name in agent_versions.COMPONENTS} | {
-        "networking.podSubnet": str(cluster.pod_subnet),
-        "networking.serviceSubnet": str(cluster.service_subnet),
-        "networking.dnsDomain": cluster.dns_domain,
-        "networking.nodeCIDRMaskSize": str(cluster.node_cidr_mask),
-        "networking.podNetwork": cluster.pod_network,
-        "networking.flannelBackend": cluster.flannel_backend,
-    }
+    return {name: components[name].version for name in agent_versions.COMPONENTS} | cluster.fixed_networking
 
 
 def files(
-    cluster: Cluster,
-    role: Role,
-    arch: Arch,
-    binaries: Mapping[str, Sequence[Fetched]],
-    images: Sequence[Image],
-    runtime: Mapping[str, Path],
+    cluster: Cluster, role: Role, arch: Arch, binaries: Mapping[str, Sequence[Fetched]], debian_id: str
 ) -> list[File]:
-    """Return all files of the payload except its bill of materials, sorted by their paths on the machine.
+    """Return the components' programs, the agent and the overlays' files, sorted by their paths on the machine.
 
     Args:
         binaries: Component -> its files for this architecture.
-        runtime: Path below /opt/nodebake/current -> file, for Debian's programs and their libraries.
+        debian_id: The ID of the layer with Debian's programs.
 
     Raises:
         BakeError: If `binaries` lacks a program that the role needs.
     """
-    runs_kubelet = role in ("control-plane", "worker")
-    component_files = _component_files(cluster, role, arch, binaries, images if runs_kubelet else ())
-    copied = overlays.payload(cluster, role)
-    contents = [*component_files, *copied, *runbook(), *map(_runtime_file, runtime.items())]
-    contents.append(_program_digests(component_files, copied))
-    if runs_kubelet:
-        contents.append(_image_list(images))
+    contents = [*_component_files(cluster, role, arch, binaries), *overlays.payload(cluster, role), *runbook()]
+    agent_id = layers.id_of(by_layer(contents)["agent"])
+    contents.append(program_digests.file(contents, agent=agent_id, debian=debian_id))
     return sorted([*contents, *wanted_links(contents)], key=lambda file: file.path)
 
 
-def release_of(contents: Sequence[File]) -> str:
-    """Return the name of the folder below /opt/nodebake where machines mount a payload with these files."""
-    sources = [file.source for file in contents if file.source]
-    with ThreadPoolExecutor(CORES) as pool:
-        digests = dict(zip(sources, pool.map(sha256_of, sources), strict=True))
-    digest = hashlib.sha256()
-    for file in contents:
-        content = file.link or (digests[file.source] if file.source else hashlib.sha256(file.data or b"").hexdigest())
-        digest.update(f"{file.path}\0{file.mode:o}\0{file.owner}\0{content}\n".encode())
-    return digest.hexdigest()[:16]
+def by_layer(contents: Iterable[File]) -> dict[str, list[File]]:
+    """Return name -> files for the layers that follow Debian's, in their order."""
+    grouped: dict[str, list[File]] = {name: [] for name in ("agent", *_PROGRAM_LAYERS, "role")}
+    for file in sorted(contents, key=lambda file: file.path):
+        if file.path.startswith((f"{CURRENT}/nodebake/", f"{agent_paths.RUNBOOK}/")):
+            grouped["agent"].append(file)
+        elif file.path.startswith(f"{CURRENT}/cni/"):
+            grouped["network"].append(file)
+        else:
+            grouped[_LAYER_OF.get(file.path, "role")].append(file)
+    return {name: members for name, members in grouped.items() if members}
 
 
-def write(
-    contents: Sequence[File],
-    target: Path,
-    tools: Path,
-    *,
-    release: str,
-    title: str,
-    mtime: int,
-    progress: Progress,
-    record_extras: Mapping[str, Any] = MappingProxyType({}),
-) -> BuiltPayload:
-    """Write the image, and a JSON record beside it that lists its files.
-
-    Args:
-        contents: From files().
-        target: Path of the image, <role>-<arch>.img.
-        tools: See squashfs.write().
-        release: From release_of(), before any program was changed for its place on the machine.
-        mtime: Seconds since 1970.
-        record_extras: Additional keys of the record.
-    """
-    total = sum(_size(file) for file in contents)
-    with progress.step(f"pack the payload {title}", total, "bytes") as advance:
-        entries = squashfs.write(map(_in_image, contents), target, tools, mtime=mtime, advance=advance)
-        sha256 = sha256_of(target)
-    document = {
-        "release": release,
-        "sha256": sha256,
-        "files": [_described(entry) for entry in entries],
-        **record_extras,
-    }
-    atomic.write(record_beside(target), json.dumps(document, indent=1, sort_keys=True).encode() + b"\n")
-    return BuiltPayload(target, target.stat().st_size, sha256, release)
+def entry(debian: Part, agent: Part) -> str:
+    """Return the command that starts the agent from these two layers."""
+    return f"{mount_point(debian)}/bin/{runtime.PYTHON} -BI {mount_point(agent)}/nodebake/agent"
 
 
-def record_beside(target: Path) -> Path:
-    """Return the path of the JSON record that write() puts beside a payload."""
-    return target.with_suffix(".json")
+def write_record(record: Path, built: BuiltPayload, cache: Cache, **details: object) -> None:
+    """Write the JSON record of a payload, with `details` as further keys. Add blobs from memory to the cache."""
+    blobs = []
+    for part, source, offset in built.blobs:
+        if isinstance(source, bytes) and cache.find(part.digest) is None:
+            with cache.temporary() as temporary:
+                temporary.write_bytes(source)
+                cache.add(temporary, part.digest)
+        blobs.append({"part": part, "file": source.name if isinstance(source, Path) else part.digest, "offset": offset})
+    document = {"release": built.release, "entry": built.payload.entry, "blobs": blobs, **details}
+    atomic.write(record, json.dumps(document, indent=1, sort_keys=True).encode() + b"\n")
 
 
-def read_record(target: Path, *keys: str) -> list[Any]:
-    """Return the values of these keys from the record beside a payload.
+def read(record: Path, cache: Cache) -> BuiltPayload:
+    """Return the payload in a record, without checking its files. The errors are those of read_record()."""
+    listed, command = read_record(record, "blobs", "entry")
+    blobs = [Blob(Part(*blob["part"]), cache.path(blob["file"]), blob["offset"]) for blob in listed]
+    return BuiltPayload.of(blobs, command)
+
+
+def read_record(record: Path, *keys: str) -> list[Any]:
+    """Return the values of these keys from the record of a payload.
 
     Raises:
         BakeError: If the record is missing or damaged, or lacks a key.
     """
-    record = record_beside(target)
     try:
         document = json.loads(record.read_text())
         return [document[key] for key in keys]
@@ -187,11 +177,6 @@ def read_record(target: Path, *keys: str) -> list[Any]:
             where=record,
             remedy="remove the file if it exists, then run doit again",
         ) from error
-
-
-def title(cluster: Cluster, role: Role, arch: Arch) -> str:
-    """Return the title of a payload, such as "ha/worker-amd64"."""
-    return f"{cluster.name}/{role}-{arch}"
 
 
 def runbook() -> list[File]:
@@ -233,10 +218,8 @@ def install_section(text: str) -> dict[str, tuple[str, ...]]:
     return settings
 
 
-def _component_files(
-    cluster: Cluster, role: Role, arch: Arch, binaries: Mapping[str, Sequence[Fetched]], images: Sequence[Image]
-) -> list[File]:
-    """Return the components' programs and the image archives.
+def _component_files(cluster: Cluster, role: Role, arch: Arch, binaries: Mapping[str, Sequence[Fetched]]) -> list[File]:
+    """Return the components' programs.
 
     Raises:
         BakeError: If a program is missing.
@@ -246,82 +229,19 @@ def _component_files(
         file.name: file for name, files in binaries.items() if components[name].install == "bin" for file in files
     }
     missing = [name for name in programs(cluster, role) if name not in by_name]
-    placed = [(f"bin/{name}", 0o755, by_name[name]) for name in programs(cluster, role) if name in by_name]
+    placed = [(f"bin/{name}", by_name[name]) for name in programs(cluster, role) if name in by_name]
     if role in ("control-plane", "worker"):
         plugins = [file for name, files in binaries.items() if components[name].install == "cni" for file in files]
         if not plugins:
             missing.append("CNI plugins")
-        placed += [(f"cni/{fetched.name}", 0o755, fetched) for fetched in plugins]
+        placed += [(f"cni/{fetched.name}", fetched) for fetched in plugins]
     if missing:
         raise BakeError(
             f"cannot build the payload {role} {arch}: no component provides {', '.join(missing)}",
             where="components.yaml",
             remedy="add these files to a component",
         )
-    placed += [(f"images/{name}", 0o644, fetched) for name, fetched in _archives(images).items()]
     return [
-        File(f"{CURRENT}/{path}", source=fetched.path, mode=mode, sha256=fetched.sha256, origin=fetched.origin)
-        for path, mode, fetched in placed
+        File(f"{CURRENT}/{path}", source=fetched.path, mode=0o755, sha256=fetched.sha256, origin=fetched.origin)
+        for path, fetched in placed
     ]
-
-
-def _program_digests(component_files: Iterable[File], copied: Iterable[File]) -> File:
-    """Return the digests of the components' programs and of the agent, by which machines decide what restarts.
-
-    Debian's programs are not listed. They load libraries from their own payload, so they restart with each payload.
-    """
-    digests = {file.path: file.sha256 for file in component_files if file.mode & 0o100}
-    digests[restarts.AGENT] = release_of([file for file in copied if file.path.startswith(f"{restarts.AGENT}/")])
-    return File(agent_paths.PROGRAM_DIGESTS, data=json.dumps(digests, indent=1, sort_keys=True).encode() + b"\n")
-
-
-def _runtime_file(item: tuple[str, Path]) -> File:
-    name, path = item
-    is_program = bool(path.stat().st_mode & 0o100)
-    return File(f"{CURRENT}/{name}", source=path, mode=0o755 if is_program else 0o644, origin=_DEBIAN)
-
-
-def _in_image(file: File) -> File:
-    """Return the file with its path in the image."""
-    is_used_there = file.path.startswith(f"{CURRENT}/")
-    return replace(file, path=file.path.removeprefix(CURRENT) if is_used_there else f"/files{file.path}")
-
-
-def _described(entry: Entry) -> dict[str, Any]:
-    origin = entry.origin or Origin("configuration", "", "baked")
-    source = {"component": origin.component, "version": origin.version, "source": origin.source}
-    return {"path": entry.path, "size": entry.size, **source}
-
-
-def _image_list(images: Sequence[Image]) -> File:
-    """Return the list of images that import-images keeps in containerd's store.
-
-    Each line has the SHA-256 of the archive, its file name, and one reference.
-    """
-    archives = {fetched.sha256: name for name, fetched in _archives(images).items()}
-    lines = [
-        f"{image.archive.sha256} {archives[image.archive.sha256]} {reference}\n"
-        for image in images
-        for reference in containerd_names(image.reference)
-    ]
-    return File(agent_paths.IMAGE_LIST, data="".join(sorted(set(lines))).encode())
-
-
-def _archives(images: Sequence[Image]) -> dict[str, Fetched]:
-    """Return the image archives by file name, in the order of the images.
-
-    An archive that holds several images appears once.
-    """
-    archives: dict[str, Fetched] = {}
-    for image in images:
-        if image.archive.sha256 in {fetched.sha256 for fetched in archives.values()}:
-            continue
-        name = re.sub(r"[^A-Za-z0-9._-]", "_", image.archive.name).removesuffix(".tar").lstrip(".")
-        if f"{name}.tar" in archives:
-            name += f"-{image.archive.sha256[:12]}"
-        archives[f"{name}.tar"] = image.archive
-    return archives
-
-
-def _size(file: File) -> int:
-    return len(file.data or b"") if file.source is None else file.source.stat().st_size

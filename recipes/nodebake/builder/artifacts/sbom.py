@@ -44,45 +44,35 @@ Entry = dict[str, Any]
 
 
 def payload(
-    title: str,
-    release: str,
     arch: Arch,
     contents: Iterable[File],
     binaries: Mapping[str, Sequence[Fetched]],
     images: Sequence[Image],
     packages: Iterable[Package],
-    *,
-    mtime: int,
-) -> File:
+) -> Document:
     """Return the bill of materials of a payload.
 
     Args:
-        title: The payload's title.
-        release: The digest that names the payload's folder, used as the version.
         binaries: Component -> its files. They are the contents of images that Nodebake builds.
         packages: The Debian packages from which the payload and its images have programs and libraries.
-        mtime: Seconds since 1970.
     """
-    document = _Document(arch, packages)
+    document = Document(arch, packages)
     for file in contents:
-        if file.source is None or file.origin is None or file.sha256 is None:
-            continue  # written by Nodebake, not fetched
-        archived_images = [image for image in images if image.archive.sha256 == file.sha256]
-        for image in archived_images:
-            programs = binaries.get(image.archive.origin.component, ())
-            document.add_image(file, image, [program for program in programs if program.name == image.name])
-        if not archived_images:
+        if file.source and file.origin and file.sha256:  # fetched, and not written by Nodebake
             document.add_program(PurePosixPath(file.path).name, file.source, file.origin, file.sha256, file.path)
-    return File(PATH, data=document.as_json(title, release, mtime))
+    for image in images:
+        programs = binaries.get(image.archive.origin.component, ())
+        document.add_image(image, [program for program in programs if program.name == image.name])
+    return document
 
 
-def node_files(title: str, payload_title: str, sha256: str, created: datetime) -> File:
+def node_files(title: str, payload_title: str, release: str, created: datetime) -> File:
     """Return the bill of materials of one machine's node files.
 
     None of them is a fetched file. So the document lists only the payload that the node files belong to.
 
     Args:
-        sha256: SHA-256 (hex) of the payload image.
+        release: The payload's release.
         created: When the machine's keys were generated.
     """
     # The prefixes are necessary, because a machine and a payload may have the same title.
@@ -92,7 +82,7 @@ def node_files(title: str, payload_title: str, sha256: str, created: datetime) -
         "type": "application",
         "bom-ref": payload_ref,
         "name": payload_title,
-        "hashes": _hashes(sha256),
+        "version": release,
         "externalReferences": [{"type": "bom", "url": f"file://{PATH}"}],
     }
     component = {"type": "application", "bom-ref": machine_ref, "name": title}
@@ -105,7 +95,7 @@ def system(title: str, release: str, arch: Arch, packages: Iterable[Package], *,
     Args:
         mtime: Seconds since 1970.
     """
-    document = _Document(arch, packages)
+    document = Document(arch, packages)
     return document.as_json(title, release, mtime)
 
 
@@ -129,7 +119,7 @@ def purl(
     return url
 
 
-class _Document:
+class Document:
     """Collects the components of a document and their dependencies, both by the component's reference (bom-ref)."""
 
     def __init__(self, arch: Arch, packages: Iterable[Package]) -> None:
@@ -197,7 +187,7 @@ class _Document:
                 fields |= _licenses(licenses.of_go_module(main_module.path))
         return self._add("application", origin, url, sha256, path, name=name, **fields)
 
-    def add_image(self, file: File, image: Image, programs: Sequence[Fetched]) -> None:
+    def add_image(self, image: Image, programs: Sequence[Fetched]) -> None:
         """Add an image. If Nodebake built the image, also add what it contains."""
         origin = image.archive.origin
         reference = parse(image.reference)
@@ -214,7 +204,7 @@ class _Document:
             },
         )
         image_origin = replace(origin, version=reference.tag or reference.digest)
-        ref = self._add("container", image_origin, url, file.sha256, file.path, name=image.reference)
+        ref = self._add("container", image_origin, url, image.archive.sha256, "", name=image.reference)
         if origin in self._packages:
             self._needs[ref] = {self._packages[origin]}
         elif programs:
@@ -227,8 +217,8 @@ class _Document:
             if "licenses" in self._components[part]:
                 self._components[ref]["licenses"] = self._components[part]["licenses"]
 
-    def as_json(self, title: str, release: str, mtime: int) -> bytes:
-        """Return the document.
+    def as_json(self, title: str, release: str = "", mtime: int | None = None) -> bytes:
+        """Return the document. The copy in a layer has no release, which follows from that layer, and no time.
 
         Args:
             mtime: Seconds since 1970.
@@ -239,7 +229,8 @@ class _Document:
             **self._needs,
         }
         component = {"type": "application", "bom-ref": root_ref, "name": title, "version": release}
-        return _document_json(component, self._components, needs, datetime.fromtimestamp(mtime, UTC), self._unknown)
+        created = None if mtime is None else datetime.fromtimestamp(mtime, UTC)
+        return _document_json(component, self._components, needs, created, self._unknown)
 
     def _add(
         self, kind: str, origin: Origin, url: str, sha256: str | None, path: str, *, name: str = "", **fields: Any
@@ -303,7 +294,7 @@ def _document_json(
     subject: Entry,
     components: Mapping[str, Entry],
     needs: Mapping[str, set[str]],
-    created: datetime,
+    created: datetime | None,
     unknown: Iterable[str] = (),
 ) -> bytes:
     """Return a document.
@@ -320,7 +311,6 @@ def _document_json(
         "specVersion": "1.6",
         "version": 1,
         "metadata": {
-            "timestamp": created.strftime("%Y-%m-%dT%H:%M:%SZ"),
             "tools": {"components": [{"type": "application", "name": "nodebake", "version": _VERSION}]},
             "component": subject,
         },
@@ -330,6 +320,8 @@ def _document_json(
             for ref in sorted({subject["bom-ref"], *components})
         ],
     }
+    if created:
+        document["metadata"]["timestamp"] = created.strftime("%Y-%m-%dT%H:%M:%SZ")
     if unknown_refs := sorted(unknown):
         document["compositions"] = [{"aggregate": "unknown", "assemblies": unknown_refs}]
     document["serialNumber"] = f"urn:uuid:{uuid5(_NAMESPACE, json.dumps(document, sort_keys=True))}"

@@ -7,23 +7,27 @@ because cloud-init keeps copies of user-data that every user of the machine can 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
-from functools import cache
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cache, lru_cache
 from pathlib import Path
 from typing import Any
 
-from nodebake.builder.credentials import passphrases
-from nodebake.builder.credentials.store import Life, Secrets
-from nodebake.builder.formats import iso_layout, signed_tarball
+from nodebake.builder.credentials import passphrases, recovery
+from nodebake.builder.credentials.store import Life, Secrets, sign_manifest
+from nodebake.builder.formats import archive, iso_layout
+from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import Cluster, Node, User
 from nodebake.builder.render import overlays
 from nodebake.builder.render.network import configuration
 from nodebake.builder.util import filecopy, portable_yaml, quoting
 from nodebake.builder.util.atomic import atomic_write
-from nodebake.builder.util.hashing import sha256_of
-from nodebake.protocol import payload_list
-from nodebake.protocol.installer_settings import ENCRYPTED_TARBALL, PAYLOAD, Settings
+from nodebake.protocol import os_image
+from nodebake.protocol.installer_settings import DiskRule, Settings
+from nodebake.protocol.manifest import FILE_NAME, Manifest, ManifestKind, Part
+from nodebake.protocol.media import ENCRYPTED_TARBALL, GRUB_VARIABLES, TARBALL
+from nodebake.protocol.payload import VOLUME_ARCHIVE
+
+Content = bytes | Path | archive.Contents  # of a file in an ISO
 
 LABEL = "cidata"  # cloud-init finds the seed ISO by this volume label
 PAYLOAD_LABEL = "nodebake"  # first boot finds a payload volume by this label
@@ -50,18 +54,6 @@ if find {_NETWORK_FOLDERS} -name '*cloud-init*' -type f -empty -print -delete 2>
   systemctl --no-block reboot
 fi
 """
-
-
-@dataclass(frozen=True, slots=True)
-class Seed:
-    """A written ISO.
-
-    Attributes:
-        size: Bytes of the ISO.
-    """
-
-    path: Path
-    size: int
 
 
 def user_data(cluster: Cluster) -> bytes:
@@ -146,51 +138,61 @@ def network_config(cluster: Cluster, node: Node) -> bytes:
 
 
 def documents(
-    cluster: Cluster,
-    node: Node,
-    life: Life,
-    *,
-    sha256: str,
-    sign: Callable[[bytes], bytes],
-    installer: Settings | None = None,
+    cluster: Cluster, node: Node, secrets: Secrets, *, sha256: str, boot: Sequence[Part] = ()
 ) -> dict[str, bytes]:
-    """Return the files of the ISO except for the tarball: name -> content.
+    """Return the documents of a seed and its signed manifest: name -> content.
 
     Args:
-        life: When the machine's keys were generated, and until when it may join.
         sha256: SHA-256 (hex) of the packed node files. It changes with every file in the tarball.
-        sign: Returns the signature over its argument. Systems that have the cluster's public key check this signature
-            before cloud-init reads the files. It also covers the machine and the time for which the files are valid.
-        installer: None if the cluster has no operating system image.
+        boot: The boot files. Empty if the cluster has no operating system image.
     """
     user = user_data(cluster)
     network = network_config(cluster, node)
-    signed_files = {
+    files = {
         "user-data": user,
         "meta-data": meta_data(node, hashlib.sha256(sha256.encode() + user + network).hexdigest()),
         "network-config": network,
-        "valid-for": _valid_for(node, life, installer),
-    }
-    signed = "".join(f"{hashlib.sha256(data).hexdigest()}  {name}\n" for name, data in signed_files.items()).encode()
-    return {
-        **signed_files,
-        "SHA256SUMS": signed,
-        "SHA256SUMS.sig": sign(signed),
         "first-boot": _common_overlay(FIRST_BOOT).encode(),
     }
+    fields = {"node-files": sha256, "media": node.media, **_validity(node, secrets.life(node.name))}
+    if boot:
+        settings = installer_settings(cluster, node, secrets)
+        fields["installer"] = settings.to_json()
+        files[GRUB_VARIABLES] = os_image.environment_block({"marker": settings.marker})
+    parts = [_part(name, data) for name, data in files.items()]
+    manifest = Manifest(ManifestKind.SEED, secrets.cluster_id, fields, [*parts, *boot])
+    return {**files, FILE_NAME: sign_manifest(secrets, manifest)}
 
 
-def _valid_for(node: Node, life: Life, installer: Settings | None) -> bytes:
-    """Return the machine and the time for which a seed is valid, one fact per line. Times are in seconds since 1970."""
-    # Deployed copies of check-seed accept further lines, but no further signed document.
-    lines = installer.lines() if installer else []
-    lines += [f"mac {link.mac}" for link in node.network.links if link.mac]
-    lines += [f"serial {node.serial}"] if node.serial is not None else []
-    lines += [f"from {life.generated.timestamp():.0f}", f"until {life.install_by.timestamp():.0f}"]
-    return "".join(f"{line}\n" for line in lines).encode()
+def installer_settings(cluster: Cluster, node: Node, secrets: Secrets) -> Settings:
+    """Return the installer's settings for a machine's seed."""
+    return Settings(
+        name=node.name,
+        arch=node.arch,
+        marker=os_image.machine_marker(secrets.cluster_id, node.name),
+        expires=node.role not in ("control-plane", "etcd"),
+        rule=node.install_disk or DiskRule(),
+        data_disks=[disk.device for disk in node.system.disks] if node.system and node.runs_kubelet else [],
+        recovery_recipient=recovery.recipient(secrets.recovery_identity) if cluster.disk_encryption else None,
+    )
 
 
-def write(contents: Mapping[str, bytes | Path], tarball: Path, target: Path, *, mtime: int) -> Seed:
+@lru_cache(maxsize=8)  # the two largest documents are the same in every seed
+def _part(name: str, data: bytes) -> Part:
+    return Blob.of(name, data).part
+
+
+def _validity(node: Node, life: Life) -> dict[str, str]:
+    """Return the machine and the time for which a seed is valid. Times are in seconds since 1970."""
+    return {
+        "macs": " ".join(link.mac for link in node.network.links if link.mac),
+        "serial": node.serial or "",
+        "from": f"{life.generated.timestamp():.0f}",
+        "until": f"{life.install_by.timestamp():.0f}",
+    }
+
+
+def write(contents: Mapping[str, bytes | Path], tarball: Path, target: Path, *, mtime: int) -> Path:
     """Write the seed ISO, with mode 0600 because the tarball in it is secret.
 
     The tarball is never read into memory as a whole, and may be larger than 4 GiB. The ISO is not yet synced to the
@@ -200,46 +202,46 @@ def write(contents: Mapping[str, bytes | Path], tarball: Path, target: Path, *, 
         contents: File name -> content, from documents(). A bootable ISO also has the boot files.
         mtime: Seconds since 1970.
     """
-    return write_iso({**contents, "node.tar": tarball}, target, label=LABEL, mtime=mtime)
+    return write_iso({**contents, TARBALL: tarball}, target, label=LABEL, mtime=mtime)
 
 
-def encrypted_files(node: Node, secrets: Secrets, tarball: Path, payload: Path | None) -> dict[str, bytes | Path]:
+def encrypted_files(node: Node, secrets: Secrets, thin: bytes, payload: Sequence[Blob] = ()) -> dict[str, Content]:
     """Return the files that a seed with a passphrase has in place of node.tar.
 
     Args:
-        payload: None for thin media. A payload has no secret, and is not encrypted.
+        thin: The thin node tarball.
+        payload: Empty for thin media. A payload has no secret, and is not encrypted.
     """
-    _, thin = signed_tarball.without_payload(tarball)
     encrypted = passphrases.encrypt(thin, secrets.iso_passphrases[node.name], secrets.serial_seed)
-    return {ENCRYPTED_TARBALL: encrypted, PAYLOAD: payload} if payload else {ENCRYPTED_TARBALL: encrypted}
+    files: dict[str, Content] = {ENCRYPTED_TARBALL: encrypted}
+    if payload:
+        files[VOLUME_ARCHIVE] = _volume(payload, secrets)
+    return files
 
 
-def write_payloads(images: Mapping[str, Path], target: Path, *, sign: Callable[[bytes], bytes], mtime: int) -> Seed:
-    """Write the payload volume, an ISO that machines with thin media share.
-
-    Args:
-        images: "<role>-<arch>" -> payload.
-        sign: Returns the cluster's signature of some bytes.
-        mtime: Seconds since 1970.
-    """
-    files = {f"{name}.img": path for name, path in images.items()}
-    listed = [payload_list.ListedPayload(name, sha256_of(path), path.stat().st_size) for name, path in files.items()]
-    contents: dict[str, bytes | Path] = {payload_list.FILE_NAME: payload_list.signed(listed, sign), **files}
-    return write_iso(contents, target, label=PAYLOAD_LABEL, mtime=mtime)
+def write_payloads(blobs: Iterable[Blob], target: Path, secrets: Secrets, *, mtime: int) -> Path:
+    """Write the payload volume, an ISO that machines with thin media share. `mtime` is in seconds since 1970."""
+    return write_iso({VOLUME_ARCHIVE: _volume(blobs, secrets)}, target, label=PAYLOAD_LABEL, mtime=mtime)
 
 
-def write_iso(contents: Mapping[str, bytes | Path], target: Path, *, label: str, mtime: int) -> Seed:
+def _volume(blobs: Iterable[Blob], secrets: Secrets) -> archive.Contents:
+    distinct = {blob.part: blob for blob in blobs}  # roles share layers
+    manifest = Manifest(ManifestKind.VOLUME, secrets.cluster_id, {}, list(distinct))
+    return archive.Contents(sign_manifest(secrets, manifest), list(distinct.values()))
+
+
+def write_iso(contents: Mapping[str, Content], target: Path, *, label: str, mtime: int) -> Path:
     """Write an ISO 9660 volume (interchange level 3, Joliet, Rock Ridge). The same files always give the same bytes.
 
     A volume with the file iso.EFI_IMAGE boots with UEFI, both as a CD and as a USB stick.
 
     Args:
-        contents: Path in the volume -> content, or the path of a file to copy. Copied files come last in the volume.
+        contents: Path in the volume -> content. Copied files and archives come last in the volume.
         label: The volume label.
         mtime: Seconds since 1970.
     """
-    ordered = sorted(contents.items(), key=lambda item: (isinstance(item[1], Path), item[0]))
-    sizes = {name: len(content) if isinstance(content, bytes) else content.stat().st_size for name, content in ordered}
+    ordered = sorted(contents.items(), key=lambda item: (not isinstance(item[1], bytes), item[0]))
+    sizes = {name: _size(content) for name, content in ordered}
     members = tuple(iso_layout.Member(name, size, is_program=name == "first-boot") for name, size in sizes.items())
     layout = iso_layout.lay_out(members, label=label, mtime=mtime)
     with atomic_write(target, defer_sync=True) as out:
@@ -250,8 +252,16 @@ def write_iso(contents: Mapping[str, bytes | Path], target: Path, *, label: str,
             out.seek(layout.offsets[name])
             if isinstance(content, bytes):
                 out.write(content)
+            elif isinstance(content, archive.Contents):
+                archive.write(out, *content)
             else:
                 with content.open("rb", buffering=0) as source:
                     filecopy.copy_range(source, out, sizes[name])
         out.truncate(layout.size)
-    return Seed(target, layout.size)
+    return target
+
+
+def _size(content: Content) -> int:
+    if isinstance(content, archive.Contents):
+        return content.size
+    return len(content) if isinstance(content, bytes) else content.stat().st_size

@@ -1,46 +1,60 @@
-"""Add the files to a control plane's payload that it needs to serve the baked images of the whole cluster."""
+"""Turn container images into parts of a payload, with the catalog from which machines import and serve them."""
 
 from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
+from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import File, Image
 from nodebake.builder.render.overlays import CURRENT
 from nodebake.builder.sources.oci.archive import images_in
 from nodebake.builder.util.compact_json import canonical_json
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import sha256_of
 from nodebake.protocol import image_catalog
 from nodebake.protocol.image_archive import OCI, ArchivedImage
 from nodebake.protocol.image_catalog import BakedBlob, Catalog
 from nodebake.protocol.image_names import containerd_names
+from nodebake.protocol.manifest import Part
+from nodebake.protocol.payload import IMAGES
 
 
-def files(images: Mapping[Arch, Sequence[Image]], payload: Iterable[File]) -> list[File]:
-    """Return the catalog, and the archives and manifests that the payload lacks.
+def for_payload(images: Sequence[Image], served: Mapping[Arch, Sequence[Image]]) -> tuple[list[File], list[Blob]]:
+    """Return the catalog, and the blobs of all images, sorted by digest. Without images, both lists are empty.
 
     Args:
-        images: Each architecture of the cluster's nodes -> the images to serve.
-        payload: The other files of the payload.
+        images: The images that the machines keep in containerd.
+        served: For control planes, each architecture of the cluster's nodes -> the images to serve.
+
+    Raises:
+        BakeError: A file in the cache has changed.
     """
-    builder = _Builder(payload)
+    if not images and not served:
+        return [], []
+    builder = _Builder()
+    pinned = {
+        archived.name: list(dict.fromkeys([archived.digest, *archived.blobs]))
+        for image in images
+        for archived in builder.add_image(image)
+    }
     by_name: dict[str, dict[Arch, ArchivedImage]] = defaultdict(dict)
     pools: dict[str, list[Sequence[str]]] = defaultdict(list)
-    for arch, listed in sorted(images.items()):
+    for arch, listed in sorted(served.items()):
         for image in listed:
-            for archived in images_in(image.archive.path, image.archive.sha256):
-                if archived.name in containerd_names(image.reference):
-                    builder.add_image(image, archived)
-                    by_name[archived.name][arch] = archived
-                    pools[archived.name].append(image.pools)
+            for archived in builder.add_image(image):
+                by_name[archived.name][arch] = archived
+                pools[archived.name].append(image.pools)
     names = {}
     for name, variants in by_name.items():
-        manifest = _manifest_for_all(variants, len(images))
+        manifest = _manifest_for_all(variants, len(served))
         for allowed in pools[name]:
             names[name] = builder.add_document(manifest, allowed)
-    catalog = Catalog(sorted(images), names, builder.blobs)
-    return [*builder.files, File(f"{CURRENT}/{image_catalog.FILE}", data=catalog.encode())]
+    catalog = Catalog(sorted(served), names, pinned, builder.blobs)
+    parts = [builder.parts[digest] for digest in sorted(builder.parts)]
+    return [File(f"{CURRENT}/{image_catalog.FILE}", data=catalog.encode())], parts
 
 
 def _manifest_for_all(variants: Mapping[Arch, ArchivedImage], architectures: int) -> bytes:
@@ -59,36 +73,39 @@ def _manifest_for_all(variants: Mapping[Arch, ArchivedImage], architectures: int
 
 
 class _Builder:
-    """Collects the blobs of the catalog, and the new files that contain them."""
+    """Collects the blobs of the catalog, and the parts that contain them."""
 
-    def __init__(self, payload: Iterable[File]) -> None:
-        self._archives = {file.sha256: file.path.removeprefix(f"{CURRENT}/") for file in payload if file.sha256}
-        self.files: list[File] = []
+    def __init__(self) -> None:
         self.blobs: dict[str, BakedBlob] = {}
+        self.parts: dict[str, Blob] = {}
 
-    def add_image(self, image: Image, archived: ArchivedImage) -> None:
-        archive = image.archive
-        if archive.sha256 not in self._archives:
-            path = f"registry/{archive.sha256}.tar"
-            self._archives[archive.sha256] = path
-            self.files.append(
-                File(f"{CURRENT}/{path}", source=archive.path, sha256=archive.sha256, origin=archive.origin)
-            )
-        for digest, span in archived.blobs.items():
-            self._add_blob(digest, BakedBlob(self._archives[archive.sha256], *span, image.pools))
-        self.add_document(archived.manifest, image.pools)
+    def add_image(self, image: Image) -> Iterator[ArchivedImage]:
+        """Add the blobs of an image, and yield the image once for each of its names."""
+        for file in (image.archive, *image.compressed):
+            if sha256_of(file.path) != file.sha256:
+                problem = f"cannot pack the image {image.reference}: its content changed after it was checked"
+                raise BakeError(problem, where=file.path, remedy="remove the changed file, then run doit again")
+        compressed = {file.name: Blob(_part(file.sha256, file.size), file.path) for file in image.compressed}
+        for archived in images_in(image.archive.path, image.archive.sha256):
+            if archived.name in containerd_names(image.reference):
+                self.add_document(archived.manifest, image.pools)
+                for digest, span in archived.blobs.items():
+                    plain = Blob(_part(digest, span.size), image.archive.path, span.offset)
+                    self._add_blob(digest, span.size, compressed.get(digest, plain), image.pools)
+                yield archived
 
     def add_document(self, content: bytes, pools: Sequence[str]) -> str:
         """Add a manifest or an index, and return its SHA-256 (hex)."""
         digest = hashlib.sha256(content).hexdigest()
-        path = f"registry/{digest}.json"
-        if digest not in self.blobs:
-            self.files.append(File(f"{CURRENT}/{path}", data=content))
-        self._add_blob(digest, BakedBlob(path, 0, len(content), pools))
+        self._add_blob(digest, len(content), Blob(_part(digest, len(content)), content), pools)
         return digest
 
-    def _add_blob(self, digest: str, blob: BakedBlob) -> None:
+    def _add_blob(self, digest: str, size: int, stored: Blob, pools: Sequence[str]) -> None:
         """Add a blob. If images share the blob, a node may pull it if the node may pull one of the images."""
-        first = self.blobs.get(digest, blob)
-        pools = sorted({*first.pools, *blob.pools}) if first.pools and blob.pools else []
-        self.blobs[digest] = first._replace(pools=pools)
+        first = self.blobs.get(digest, BakedBlob(stored.part.digest, size, pools))
+        self.blobs[digest] = first._replace(pools=sorted({*first.pools, *pools}) if first.pools and pools else [])
+        self.parts.setdefault(first.part, stored)
+
+
+def _part(digest: str, size: int) -> Part:
+    return Part(IMAGES + digest, digest, size)

@@ -122,12 +122,7 @@ def restricted_values(cluster: Cluster, key: bytes | None) -> Facts:
     return {
         Restricted.VERSIONS: {name: components[name].version for name in ("kubernetes", "etcd")},
         Restricted.SETTINGS: {
-            "networking.podSubnet": str(cluster.pod_subnet),
-            "networking.serviceSubnet": str(cluster.service_subnet),
-            "networking.dnsDomain": cluster.dns_domain,
-            "networking.nodeCIDRMaskSize": str(cluster.node_cidr_mask),
-            "networking.podNetwork": cluster.pod_network,
-            "networking.flannelBackend": cluster.flannel_backend,
+            **cluster.fixed_networking,
             "kubernetes.etcd.topology": cluster.etcd,
             "kubernetes.kubeProxy": "true" if cluster.kube_proxy else "false",
             "operatingSystem.diskEncryption": "true" if cluster.disk_encryption else "false",

@@ -10,7 +10,6 @@ from __future__ import annotations
 import posixpath
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import cache
 from itertools import chain
@@ -21,6 +20,7 @@ from nodebake.builder.checks.references import Requirement, requirements_of, sys
 from nodebake.builder.model.cluster import Arch, Cluster, Node, Role
 from nodebake.builder.model.files import File, Image, folders_of
 from nodebake.builder.render.overlays import CURRENT
+from nodebake.builder.sources.debian.runtime import PYTHON
 from nodebake.builder.sources.oci.archive import images_in
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.protocol import image_catalog
@@ -31,7 +31,6 @@ from nodebake.protocol.untrusted import InvalidArchive
 MACHINES: dict[Arch, int] = {"amd64": 62, "arm64": 183}  # ELF's e_machine
 
 _CREATED_PATH = re.compile(rb"^[dDf]!? +(/\S+)", re.MULTILINE)
-_ARCHIVES = f"{CURRENT}/images/"
 _PROGRAMS = (f"{CURRENT}/bin/", f"{CURRENT}/cni/")
 _MERGED = {f"/{name}": f"usr/{name}" for name in ("bin", "sbin", "lib")}
 
@@ -64,11 +63,7 @@ class CheckedPayload:
 
 
 def check_payload(
-    files: Sequence[File],
-    cluster: Cluster,
-    role: Role,
-    arch: Arch,
-    images: Sequence[Image] = (),
+    files: Sequence[File], cluster: Cluster, role: Role, arch: Arch, images: Sequence[Image]
 ) -> CheckedPayload:
     """Check a payload: the files that all machines of one role and architecture share.
 
@@ -85,12 +80,17 @@ def check_payload(
     Raises:
         BakeErrors: One error for each problem that no machine's node files can solve.
     """
+    programs = [file for file in files if file.path.startswith(_PROGRAMS) and file.link is None]
     requirements = [
         *chain.from_iterable(requirements_of(file, cluster) for file in files),
-        *chain.from_iterable(_invalid_parts(file, arch) for file in files),
+        *chain.from_iterable(_invalid_program(file, arch) for file in programs),
+        Requirement(
+            f"the agent needs {PYTHON}, which is not in the artifact", "manifest", (f"{CURRENT}/bin/{PYTHON}",)
+        ),
     ]
     if role in ("control-plane", "worker"):
         requirements += chain.from_iterable(map(_required_names, images))
+        requirements += chain.from_iterable(_invalid_archive(image, arch) for image in images)
     return _check_shared(_contents_of(files), requirements)
 
 
@@ -159,11 +159,9 @@ def _contents_of(files: Sequence[File]) -> CheckedPayload:
         names.update((file.path, *folders_of(file.path)))
         if file.path.startswith("/etc/tmpfiles.d/"):  # systemd-tmpfiles creates these paths
             names.update(path.decode() for path in _CREATED_PATH.findall(file.data or b""))
-        elif file.source is not None and file.path.startswith(_ARCHIVES):
-            with suppress(InvalidArchive):  # _invalid_parts() reports it
-                names.update(image.name for image in images_in(file.source, file.sha256))
         elif file.path == f"{CURRENT}/{image_catalog.FILE}":
-            names.update(image_catalog.parse(file.data or b"").names)
+            catalog = image_catalog.parse(file.data or b"")
+            names.update(catalog.names, catalog.pinned)
     links = {file.path: file.link for file in files if file.link is not None}
     owners = {file.path: file.owner for file in files if not file.mode & 0o004}
     return CheckedPayload(frozenset(names), links, (), owners)
@@ -239,17 +237,14 @@ def _folder(pattern: str) -> str:
 # -- errors that the node files of a machine cannot correct ----------------------------------------------------------
 
 
-def _invalid_parts(file: File, arch: Arch) -> Iterator[Requirement]:
-    """Yield an error for a program or image archive that is invalid or for another architecture."""
-    if file.path.startswith(_PROGRAMS) and file.link is None:
-        yield from _invalid_program(file, arch)
-    elif file.path.startswith(_ARCHIVES) and file.source is not None:
-        try:
-            for image in images_in(file.source, file.sha256):
-                check_architectures(image.name, image.platforms, [arch])
-        except InvalidArchive as error:
-            problem = f"cannot use this image archive: {error}"
-            yield Requirement(problem, file.path, remedy="create or download the archive again")
+def _invalid_archive(image: Image, arch: Arch) -> Iterator[Requirement]:
+    """Yield an error if the archive of an image is invalid or for another architecture."""
+    try:
+        for archived in images_in(image.archive.path, image.archive.sha256):
+            check_architectures(archived.name, archived.platforms, [arch])
+    except InvalidArchive as error:
+        problem = f"cannot use this image archive: {error}"
+        yield Requirement(problem, f"image {image.name}", remedy="create or download the archive again")
 
 
 def _invalid_program(file: File, arch: Arch) -> Iterator[Requirement]:

@@ -151,7 +151,7 @@ def _searchable_text(file: File) -> str | None:
 
     Return None for files that are not searched: secrets, cluster objects and binaries.
     """
-    if file.data is None or file.path.startswith(_NOT_SEARCHED) or _PEM.search(file.data):
+    if not file.data or file.path.startswith(_NOT_SEARCHED) or _PEM.search(file.data):
         return None
     try:
         text = file.data.decode("utf-8")

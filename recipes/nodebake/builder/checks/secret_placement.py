@@ -222,7 +222,7 @@ class Audit:
         for _, location in locations:
             if (file.mode, file.owner) != (0o600, location.owner):
                 yield file.path, f"this file contains a secret: set its owner to {location.owner} and its mode to 0600"
-        if file.data is None:
+        if not file.data:
             return
         findings = self._search(file.data)
         forbidden = sorted(str(item) for item in findings.secrets if not self._is_allowed(item, locations, machine))

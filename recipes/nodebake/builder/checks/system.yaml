@@ -40,4 +40,4 @@ units: >-
 runtime: >-
   /dev /proc /run /sys /tmp /var/lib/cloud /var/lib/containerd /var/lib/etcd /var/lib/kube-controller-manager
   /var/lib/kubelet /var/lib/nodebake /var/lib/nodebake-time /var/log/containers /var/log/kubernetes /var/log/pods
-  /etc/cni/net.d /etc/containerd/certs.d /etc/containerd/conf.d
+  /etc/cni/net.d /etc/containerd/certs.d /etc/containerd/conf.d /var/lib/nodebake-blobs

@@ -100,6 +100,8 @@ _SYSTEM_PATHS: Final = (
     "/sys",
     "/tmp",  # noqa: S108 - nothing is written there
     "/usr",
+    "/var/lib/nodebake-blobs",
+    "/var/lib/nodebake-generations",
     "/var/usrlocal",
     *(f"/var/{name}" for name in ("backups", "cache", "local", "lock", "log", "mail", "opt", "run", "spool", "tmp")),
     *(f"/var/lib/{name}" for name in ("apt", "cloud", "cni", "containerd", "dbus", "dpkg", "etcd", "kubelet")),

@@ -187,7 +187,7 @@ class _Parser:
         elif key.raw in siblings:
             first = siblings[key.raw].key or key
             problem = f"duplicate key {key.raw}: the first is in line {first.line}"
-            remedy = "Remove one of them."
+            remedy = "Merge the two into one." if siblings[key.raw].children else "Remove one of them."
         raise BakeError(problem, where=Location(self._file, key.line, key.column), remedy=remedy)
 
     def _error(self, event: Any, problem: str, remedy: str) -> BakeError:

@@ -557,11 +557,13 @@ _TYPES: Final = {
     "bool_type": ("true or false", "Write true or false."),
     "list_type": ("a list", "Write [{}], or one line for each item, beginning with '- '."),
     "dict_type": ("a mapping", "Write lines of the form key: value, indented."),
-    "model_type": ("a mapping", "Write lines of the form key: value, indented."),
 }
 # The end of a key's path -> the remedy, for keys and values that are usual in other installers' files.
 _TRANSLATIONS: Final = {
     ("apiVersion",): f"Begin the file with the line apiVersion: {API_VERSION}",
+    ("packages",): "Use operatingSystem.extraPackages to add some, or downloads.debianVersions to lock them.",
+    ("downloads", "packages"): "Did you mean downloads.debianVersions?",
+    ("os",): "Did you mean operatingSystem?",
     ("kubelet", "extraArgs"): "Write each flag as a field of config: read-only-port is readOnlyPort, for example.",
     ("kubeProxy", "disabled"): "Remove it. For a cluster without kube-proxy, write kubeProxy: false.",
     (
@@ -587,13 +589,13 @@ def _explain(document: Document, detail: ErrorDetails) -> BakeError:
         remedy = translation or f"Add {name}:; {REFERENCE} has an example."
     elif kind == "extra_forbidden":
         problem = f"unknown key {_dotted(loc)}"
-        remedy = translation or _nearest_key(loc)
+        remedy = translation or _nearest_key(loc, raw)
     elif isinstance(malformed := context.get("error"), fields.Malformed):
         problem = f"{names[-2 if is_key else -1]}: {malformed.problem}"
         remedy = malformed.remedy
     elif isinstance(node.value, AmbiguousScalar) and node.value.meaning == "nothing":
         problem = f"{name} has no value"
-        remedy = "Give it a value, or remove the key."
+        remedy = translation or "Give it a value, or remove the key."
     elif kind == "too_short":
         problem = f"{name} is an empty list"
         remedy = "Add at least one item."
@@ -611,11 +613,13 @@ def _explain(document: Document, detail: ErrorDetails) -> BakeError:
         close = difflib.get_close_matches(raw, re.split(", | or ", expected), n=1)
         problem = f"{name} must be {expected}, got {_describe(node, raw)}"
         remedy = f"Did you mean {close[0]}?" if close else translation or "Write one of these words."
+    elif kind == "model_type":
+        problem = f"{name} must be a mapping, got {_describe(node, raw)}"
+        remedy = _group_remedy(loc, raw)
     else:
         expected, remedy = _TYPES.get(kind, ("something else", f"See {REFERENCE}."))
         problem = f"{name} must be {expected}, got {_describe(node, raw)}"
-        key = _key_of_choice(loc, raw)
-        remedy = f"Write {{{key}: {raw}}}." if key else remedy.format(raw)
+        remedy = remedy.format(raw)
     return BakeError(problem, where=document.place(*loc, key=is_key), remedy=remedy)
 
 
@@ -657,20 +661,28 @@ def _similarity(word: str, path: Loc) -> float:
     return max(ratio, 0.8) if word in map(str.lower, other_names) else ratio
 
 
-def _nearest_key(loc: Loc) -> str:
-    """Return the remedy for an unknown key: the most similar key of any group. Of equal ones, the closest counts."""
+def _nearest_key(loc: Loc, value: str) -> str:
+    """Return the remedy for an unknown key: the most similar key of any group."""
     if "." in str(loc[-1]):
         return "A dot stands for a nested key: write a.b as a: {b: VALUE}."
     word = re.sub("[-_]", "", str(loc[-1])).lower()
-    paths = [path for path, _ in _keys(ClusterFile, loc) if path != loc[: len(path)]]
-    best = max(paths, key=lambda path: (_similarity(word, path), sum(map(eq, path, loc[:-1])), -len(path)))
+    choices = {path: get_args(kind) for path, kind in _keys(ClusterFile, loc) if path != loc[: len(path)]}
+
+    def rank(path: Loc) -> tuple[float, ...]:
+        common_groups = sum(map(eq, path, loc[:-1]))
+        return _similarity(word, path), value in choices[path], common_groups, -len(path)
+
+    best = max(choices, key=rank)
     if _similarity(word, best) < 0.7:
         return f"Remove it. {REFERENCE} describes every key."
-    return f"Did you mean {_dotted(best)}?"
+    is_too_deep = best == loc[-len(best) :]
+    return f"Did you mean {_dotted(best)}{', at the top level of the file' if is_too_deep else ''}?"
 
 
-def _key_of_choice(loc: Loc, word: str) -> str | int | None:
-    """Return the key in the group at loc that has this word among its choices: type for `media: thin`."""
-    return next(
-        (path[-1] for path, kind in _keys(ClusterFile, loc) if path[:-1] == loc and word in get_args(kind)), None
-    )
+def _group_remedy(loc: Loc, value: str) -> str:
+    """Return the remedy for a value in place of a group, such as `media: thin`."""
+    choices = {str(path[-1]): get_args(kind) for path, kind in _keys(ClusterFile, loc) if path[:-1] == loc}
+    for key, words in choices.items():
+        if value in words:
+            return f"Write {{{key}: {value}}}."
+    return f"Write indented lines of the form key: value. Its keys: {', '.join(choices)}."

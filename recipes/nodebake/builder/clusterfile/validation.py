@@ -373,7 +373,7 @@ class _Rules:
             storage_class = volume.storage_class or (classes[0] if len(classes) == 1 else "")
             if storage_class not in classes:
                 problem = f"the volume {volume.name} needs a storageClass that is in addons.storageClasses"
-                remedy = f"Write storageClass: {' or '.join(classes) or 'NAME, and add NAME to storageClasses'}."
+                remedy = f"Write storageClass: {' or '.join(classes) or 'NAME, and add NAME to addons.storageClasses'}."
                 self.error(problem, remedy, *loc, "volumes", at, "storageClass")
             if outer := paths & {str(path) for path in PurePosixPath(volume.path).parents}:
                 problem = f"the volume {volume.name} is inside the volume at {min(outer)}"

@@ -74,6 +74,7 @@ from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.locks import locked
 from nodebake.protocol.administrators import ADMIN_USER
+from nodebake.protocol.manifest import Manifest, fingerprint_of
 from nodebake.protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys
 
 _RECORD = "cluster.json"
@@ -397,10 +398,9 @@ def sign(cluster_secrets: Secrets, data: bytes) -> bytes:
     return pki.sign(cluster_secrets.signing.private_pem, data)
 
 
-def fingerprint_of(public_pem: bytes) -> str:
-    """Return the SHA-256 of a public key (DER SubjectPublicKeyInfo) in hex."""
-    body = [line for line in public_pem.splitlines() if not line.startswith(b"-----")]
-    return hashlib.sha256(base64.b64decode(b"".join(body))).hexdigest()
+def sign_manifest(cluster_secrets: Secrets, manifest: Manifest) -> bytes:
+    """Return a manifest in its envelope, with the cluster's signature."""
+    return manifest.signed(cluster_secrets.signing.public_pem, lambda data: sign(cluster_secrets, data))
 
 
 @dataclass(frozen=True)

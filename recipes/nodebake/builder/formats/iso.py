@@ -5,6 +5,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from io import FileIO
 from pathlib import Path
 
@@ -28,10 +29,12 @@ class Volume:
     Attributes:
         size: Bytes of the volume.
         files: Path (Rock Ridge) -> offset and length in bytes. A path is untrusted, and may contain "..".
+        mtime: Time of the root folder, in seconds since 1970.
     """
 
     size: int
     files: Mapping[str, tuple[int, int]]
+    mtime: int
 
 
 class _Index(FileIO):
@@ -63,6 +66,9 @@ def read(path: Path) -> Volume:
             iso.open_fp(file)
             block = iso.pvd.logical_block_size()
             size = iso.pvd.space_size * block
+            date = iso.pvd.root_directory_record().date
+            day = (1900 + date.years_since_1900, date.month, date.day_of_month)
+            time = datetime(*day, date.hour, date.minute, date.second, tzinfo=UTC)
             for name, record in _files_below(iso.pvd.root_directory_record()):
                 # A file over 4 GiB has several records of the same name. Its parts are adjacent.
                 start, length = files.get(name, (record.extent_location() * block, 0))
@@ -73,7 +79,7 @@ def read(path: Path) -> Volume:
     fit = all(0 <= start <= start + length <= size for start, length in files.values())
     if not fit or not sum(length for _, length in files.values()) <= size <= end:
         raise InvalidArchive("it is an ISO 9660 volume that is damaged or cut off")
-    return Volume(size, files)
+    return Volume(size, files, int(time.timestamp()))
 
 
 def _files_below(folder: DirectoryRecord, prefix: str = "") -> Iterator[tuple[str, DirectoryRecord]]:

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import os
 import subprocess
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
 from nodebake.builder.formats import targz
-from nodebake.builder.formats.targz import Entry, PlainStream
 from nodebake.builder.model.files import File
 from nodebake.builder.util.atomic import atomic_write
 from nodebake.builder.util.errors import BakeError
@@ -26,12 +25,12 @@ PACKAGE = "squashfs-tools"
 _COMPRESSION = ("-comp", "zstd", "-Xcompression-level", "3", "-b", "256K")
 _MEMORY = "64M"  # more makes it no faster; by default it takes a quarter of the build host's memory
 OPTIONS = ("-mem", _MEMORY, *_COMPRESSION)
+# The options of write() that decide the bytes of an image
+FORMAT = ("-no-xattrs", "-root-mode", "0755", "-root-uid", "0", "-root-gid", "0", *_COMPRESSION)
 
 
-def write(
-    files: Iterable[File], target: Path, tools: Path, *, mtime: int, advance: Advance = lambda _: None
-) -> Sequence[Entry]:
-    """Write an image with these files, whose paths begin at its root. Return its entries, sorted by path.
+def write(files: Iterable[File], target: Path, tools: Path, *, mtime: int, advance: Advance = lambda _: None) -> None:
+    """Write an image with these files, whose paths begin at its root.
 
     Args:
         files: The content of the image.
@@ -41,7 +40,7 @@ def write(
         advance: Called with the number of bytes read so far.
 
     Raises:
-        BakeError: A file cannot be packed (see targz.add()), or mksquashfs fails.
+        BakeError: A file cannot be packed (see targz.chunks()), or mksquashfs fails.
     """
     loader = next(tools.glob("usr/lib/*/ld-linux-*.so.*"))
     with atomic_write(target, mode=0o644) as out:
@@ -54,20 +53,15 @@ def write(
             f"/dev/fd/{out.fileno()}",
             "-tar",
             "-noappend",
-            "-no-xattrs",
+            "-mem",
+            _MEMORY,
             "-no-progress",
             "-quiet",
-            *OPTIONS,
+            *FORMAT,
             "-mkfs-time",
             str(mtime),
             "-root-time",
             str(mtime),
-            "-root-mode",
-            "0755",
-            "-root-uid",
-            "0",
-            "-root-gid",
-            "0",
         ]
         environment = {"LC_ALL": "C.UTF-8", "TZ": "UTC", "PATH": os.defpath}
         with subprocess.Popen(
@@ -79,10 +73,13 @@ def write(
             env=environment,
         ) as process:
             assert process.stdin is not None and process.stderr is not None  # noqa: S101 - requested above
+            sent = 0
             try:
-                entries = targz.add(files, PlainStream(process.stdin, advance), mtime=mtime, with_folders=True)
+                for chunk in targz.chunks(files, mtime=mtime, with_folders=True):
+                    sent += process.stdin.write(chunk)
+                    advance(sent)
             except BrokenPipeError:  # mksquashfs says why
-                entries = []
+                sent = 0
             except BaseException:
                 process.kill()
                 raise
@@ -90,10 +87,9 @@ def write(
                 with suppress(BrokenPipeError):  # it would replace the first error
                     process.stdin.close()
             errors = process.stderr.read().decode(errors="replace").strip()
-        if process.returncode or not entries:
+        if process.returncode or not sent:
             raise BakeError(
                 f"cannot write this image: mksquashfs failed: {errors[-500:]}",
                 where=target,
                 remedy="make sure that the disk has free space, then run doit again",
             )
-    return entries

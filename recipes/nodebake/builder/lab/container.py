@@ -19,9 +19,9 @@ SHIMS = Path(__file__).parent / "shims"
 OS_ROOT = Path("/run/os")  # the mounted operating system image, in the lab's namespaces
 # Folders below /var/lib that must not be on overlayfs: etcd's fsync and containerd's overlays need a real file system.
 _WITHOUT_OVERLAY = ("containerd", "kubelet", "etcd")
-# Device files for mounting payloads, see tmpfiles.d(5). All machines share the devices, and each needs up to three.
+# Device files for mounting layers, see tmpfiles.d(5). All machines share the devices, and each needs up to thirty.
 # Bind mounts would slow down every start of a service with a sandbox.
-_LOOP_DEVICES = "".join(f"b /dev/loop{number} 0660 - - - 7:{number}\n" for number in range(64))
+_LOOP_DEVICES = "".join(f"b /dev/loop{number} 0660 - - - 7:{number}\n" for number in range(512))
 
 
 class Container(Machine):

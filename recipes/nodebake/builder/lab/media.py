@@ -11,8 +11,8 @@ from nodebake.builder.formats.iso import EFI_IMAGE
 from nodebake.builder.lab import host
 from nodebake.protocol import os_image
 from nodebake.protocol.installer_settings import ARCHIVE
+from nodebake.protocol.media import CLOUD_INIT_DOCUMENTS, TARBALL
 
-_DOCUMENTS = ("user-data", "meta-data", "network-config")
 _BOOT_FILES = (*os_image.SLOT_FILES, EFI_IMAGE, ARCHIVE, "EFI", "grub.cfg")
 
 
@@ -60,7 +60,7 @@ class Drives:
         contents = self._contents / name
         result = unpack(iso, contents, check=False)
         if name == "cidata":
-            host.run(["bsdtar", "--extract", f"--file={iso}", f"--directory={self.seed}", *_DOCUMENTS])
+            host.run(["bsdtar", "--extract", f"--file={iso}", f"--directory={self.seed}", *CLOUD_INIT_DOCUMENTS])
         if result.returncode != 0:
             shutil.rmtree(contents)
         try:
@@ -70,7 +70,7 @@ class Drives:
 
     def add_tarball(self, tarball: Path) -> None:
         """Add a plain node tarball to a seed with a passphrase. A container has no installer that could ask."""
-        shutil.copyfile(tarball, self._contents / "cidata" / "node.tar")
+        shutil.copyfile(tarball, self._contents / "cidata" / TARBALL)
 
     def eject(self, name: str) -> None:
         (self.volumes / name).unlink()

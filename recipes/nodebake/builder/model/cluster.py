@@ -370,6 +370,18 @@ class Cluster:
         """Role and architecture of each payload that this cluster needs, sorted."""
         return tuple(sorted({(node.role, node.arch) for node in self.nodes}))
 
+    @property
+    def fixed_networking(self) -> dict[str, str]:
+        """The network settings that a running cluster cannot change, by their keys in the cluster file."""
+        return {
+            "networking.podSubnet": str(self.pod_subnet),
+            "networking.serviceSubnet": str(self.service_subnet),
+            "networking.dnsDomain": self.dns_domain,
+            "networking.nodeCIDRMaskSize": str(self.node_cidr_mask),
+            "networking.podNetwork": self.pod_network,
+            "networking.flannelBackend": self.flannel_backend,
+        }
+
     @cached_property
     def payload_view(self) -> Cluster:
         """The part of the cluster that a role's settings and workers may know.

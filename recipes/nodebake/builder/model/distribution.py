@@ -12,29 +12,24 @@ from nodebake.protocol.daemons import CONTENT_PORT
 
 @dataclass(frozen=True, slots=True)
 class Fetch:
-    """The file that a machine downloads during first boot.
+    """Where and when a machine downloads its payload during first boot.
 
     Attributes:
-        url: One or several URLs, separated by spaces.
-        sha256: Digest of the file as downloaded, in hex.
-        size: Bytes of the file as downloaded.
+        url: One or several base URLs, separated by spaces. Each blob is at URL/DIGEST.
         after: Seconds after power-on before which the download does not begin.
     """
 
     url: str
-    sha256: str
-    size: int
     after: int
 
 
-def fetch(cluster: Cluster, node: Node, *, sha256: str, size: int) -> Fetch | None:
+def fetch(cluster: Cluster, node: Node, *, size: int) -> Fetch | None:
     """Plan how a machine downloads its payload.
 
     Args:
         cluster: Provides the payload server or the control planes.
         node: The machine.
-        sha256: Digest of the payload image, in hex.
-        size: Bytes of the payload image.
+        size: Bytes of the payload.
 
     Returns:
         None if the machine has full media, or if no server could provide the payload.
@@ -43,10 +38,15 @@ def fetch(cluster: Cluster, node: Node, *, sha256: str, size: int) -> Fetch | No
         return None
     if cluster.payload_server is None:
         planes = [plane.address for plane in cluster.control_planes if plane.name != node.name]
-        urls = " ".join(f"https://{address}:{CONTENT_PORT}/payloads/{sha256}" for address in planes)
-        return Fetch(urls, sha256, size, _after(cluster, node, size)) if urls else None
-    url = f"{cluster.payload_server.rstrip('/')}/{node.role}-{node.arch}.img"
-    return Fetch(url, sha256, size, _after(cluster, node, size))
+        urls = " ".join(f"https://{address}:{CONTENT_PORT}/payloads" for address in planes)
+        return Fetch(urls, _after(cluster, node, size)) if urls else None
+    return Fetch(cluster.payload_server.rstrip("/"), _after(cluster, node, size))
+
+
+def served_payloads(cluster: Cluster) -> list[str]:
+    """Return ROLE-ARCH of the payloads that machines with thin media download from the control planes."""
+    nodes = () if cluster.payload_server else cluster.fetching
+    return sorted({f"{node.role}-{node.arch}" for node in nodes if not node.denied})
 
 
 def _after(cluster: Cluster, node: Node, size: int) -> int:

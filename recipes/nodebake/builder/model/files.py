@@ -59,6 +59,11 @@ class File:
     sha256: str | None = None
     origin: Origin | None = None
 
+    @property
+    def size(self) -> int:
+        """Bytes of the content."""
+        return self.source.stat().st_size if self.source else len(self.data or b"")
+
 
 @dataclass(frozen=True, slots=True)
 class Fetched:
@@ -80,12 +85,14 @@ class Image:
         reference: The name that pods use, such as "nodebake.local/coredns:v1.14.6".
         archive: The image archive in the cache.
         pools: If not empty, no node has the image in advance, and only the nodes of these pools may pull it.
+        compressed: Copies with gzip of the archive's uncompressed layers, each named after the layer's SHA-256 (hex).
     """
 
     name: str
     reference: str
     archive: Fetched
     pools: tuple[str, ...] = ()
+    compressed: tuple[Fetched, ...] = ()
 
 
 def folders_of(path: str) -> list[str]:

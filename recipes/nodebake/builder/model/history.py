@@ -16,6 +16,11 @@ Difference = Mapping[str, Mapping[str, str | None]]  # like Facts; None removes 
 ID_DIGITS = 12  # few enough to type. Only the holder of the signing key could search for a collision
 
 
+def blob_id(digest: str) -> str:
+    """Return the short name of a blob in the history. After a collision, machines would ask for a full bundle."""
+    return digest[:16]
+
+
 class Record(NamedTuple):
     """One generation. Its parent is the record before it.
 
@@ -118,10 +123,17 @@ class History:
             last |= values
         return first, last
 
-    def constant(self, topic: str) -> dict[str, str]:
-        """Return the facts of a topic that every generation from the base on has."""
-        changed = {name for record in self.after_base for name in record.difference.get(topic, ())}
-        return {name: value for name, value in self.base.facts.get(topic, {}).items() if name not in changed}
+    def held_since_base(self, topic: str) -> set[str]:
+        """Return the names in a topic that each present holder has had in every generation from the base on.
+
+        The topic's values are lists of holders, separated by spaces.
+        """
+        holders = {name: set(value.split()) for name, value in self.facts.get(topic, {}).items()}
+        base = self.base.facts.get(topic, {})
+        held = holders.keys() & base.keys()
+        for values in (base, *(record.difference.get(topic, {}) for record in self.after_base)):
+            held -= {name for name in held & values.keys() if holders[name] - set((values[name] or "").split())}
+        return held
 
     def with_store(self, revision: str, rekeyed: Iterable[str]) -> History:
         """Return the history after a change of the secret store."""

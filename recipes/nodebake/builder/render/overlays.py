@@ -1,7 +1,7 @@
 """Render overlays: directory trees with the files for the machines (see recipes/docs/reference/overlays.md).
 
 The path of a file in its tree is its path on the machine. Files that end in `.j2` are Jinja templates. They become node
-files, so that no setting changes a payload. Templates of a role's layers can use cluster, sizing, role, arch and image.
+files, so that no setting changes a payload. Templates of a role's trees can use cluster, sizing, role, arch and image.
 Templates of the tree `per-node` can use cluster, node, generated, install_by, fetch and generation.
 An unknown name is an error, never an empty string.
 """
@@ -79,7 +79,7 @@ class _Template:
         return File(self.target, data=text.encode(), mode=self.mode) if text.strip() else None
 
 
-def layers(cluster: Cluster, role: Role) -> tuple[str, ...]:
+def trees_of(cluster: Cluster, role: Role) -> tuple[str, ...]:
     """Return the trees that make up the payload of a role. Files of later trees replace those of earlier ones."""
     chosen = ["common"]
     if role in ("control-plane", "worker"):
@@ -104,42 +104,41 @@ def vip_role(cluster: Cluster) -> Role | None:
     return "load-balancer" if cluster.load_balancer == "nodes" else "control-plane"
 
 
-def packages(cluster: Cluster, role: Role, root: Path = OVERLAYS) -> dict[str, list[str]]:
+def packages(cluster: Cluster, role: Role) -> dict[str, list[str]]:
     """Return what the payload of a role takes from Debian packages, from overlays/packages.yaml: package -> paths."""
-    text = (root / "packages.yaml").read_text(encoding="utf-8")
-    by_layer: dict[str, dict[str, list[str]]] = yaml.load(text, Loader=LOADER)  # noqa: S506 - LOADER is a safe loader
-    chosen = {name: paths for layer in layers(cluster, role) for name, paths in by_layer[layer].items()}
+    text = (OVERLAYS / "packages.yaml").read_text(encoding="utf-8")
+    by_tree: dict[str, dict[str, list[str]]] = yaml.load(text, Loader=LOADER)  # noqa: S506 - LOADER is a safe loader
+    chosen = {name: paths for tree in trees_of(cluster, role) for name, paths in by_tree[tree].items()}
     return dict(sorted(chosen.items()))
 
 
-def payload(cluster: Cluster, role: Role, root: Path = OVERLAYS) -> list[File]:
-    """Return the files of a role's layers that are not templates, and the agent, sorted by path.
+def payload(cluster: Cluster, role: Role) -> list[File]:
+    """Return the files of a role's trees that are not templates, and the agent, sorted by path.
 
     Raises:
-        BakeError: A layer is missing.
+        BakeError: A tree is missing.
     """
-    files = [_file(tree, path) for tree, path in _sources(cluster, role, root) if not _is_template(path)]
+    files = [_file(tree, path) for tree, path in _sources(cluster, role) if not _is_template(path)]
     for path in agent_modules():
         name = f"{CURRENT}/nodebake/{path.relative_to(PACKAGE).as_posix()}"
         files.append(File(name, data=path.read_bytes(), mode=0o755 if path.stat().st_mode & 0o100 else 0o644))
     return sorted(files, key=lambda file: file.path)
 
 
-def settings(cluster: Cluster, role: Role, arch: str, image: Mapping[str, str], root: Path = OVERLAYS) -> list[File]:
-    """Render the templates of a role's layers, and return the files sorted by path.
+def settings(cluster: Cluster, role: Role, arch: str, image: Mapping[str, str]) -> list[File]:
+    """Render the templates of a role's trees, and return the files sorted by path.
 
     Args:
         cluster: The cluster that the files are for.
         role: The role of the machines that get the files.
         arch: The architecture of these machines.
         image: Name -> reference of the images in the payload.
-        root: The folder with the layers.
 
     Raises:
-        BakeError: A layer is missing, or a template cannot be rendered.
+        BakeError: A tree is missing, or a template cannot be rendered.
     """
     context = {"cluster": cluster, "sizing": sizing.for_cluster(cluster), "role": role, "arch": arch, "image": image}
-    templates = [_template(tree, path) for tree, path in _sources(cluster, role, root) if _is_template(path)]
+    templates = [_template(tree, path) for tree, path in _sources(cluster, role) if _is_template(path)]
     return _rendered(templates, context)
 
 
@@ -149,14 +148,7 @@ def agent_modules() -> list[Path]:
 
 
 def node_files(
-    cluster: Cluster,
-    node: Node,
-    *,
-    generated: str,
-    install_by: str,
-    fetch: Fetch | None = None,
-    generation: int = 0,
-    root: Path = OVERLAYS,
+    cluster: Cluster, node: Node, *, generated: str, install_by: str, fetch: Fetch | None = None, generation: int = 0
 ) -> list[File]:
     """Render the configuration that belongs to the node files of a machine.
 
@@ -167,13 +159,12 @@ def node_files(
         install_by: Until when the machine may join (ISO 8601, UTC).
         fetch: How the machine gets its payload from a server, or None if the payload comes with its media.
         generation: Number of the build's version of the cluster. Only etcd members need it.
-        root: The folder with the layers.
 
     Raises:
-        BakeError: The layer is missing, or a template cannot be rendered.
+        BakeError: The tree is missing, or a template cannot be rendered.
     """
     return render(
-        root / PER_NODE,
+        OVERLAYS / PER_NODE,
         {
             "cluster": cluster,
             "node": node,
@@ -211,9 +202,9 @@ def _read_tree(tree: Path) -> tuple[File | _Template, ...]:
     return tuple(_template(tree, path) if _is_template(path) else _file(tree, path) for path in _walk(tree))
 
 
-def _sources(cluster: Cluster, role: Role, root: Path) -> Iterable[tuple[Path, Path]]:
-    """Return tree and path of the file in the last layer that has one, for each path on a role's machines."""
-    trees = [root / layer for layer in layers(cluster, role)]
+def _sources(cluster: Cluster, role: Role) -> Iterable[tuple[Path, Path]]:
+    """Return tree and path of the file in the last tree that has one, for each path on a role's machines."""
+    trees = [OVERLAYS / name for name in trees_of(cluster, role)]
     sources = {_target(tree, path): (tree, path) for tree in trees for path in _walk(tree)}
     unused = () if cluster.kube_proxy else _KUBE_PROXY
     return [source for target, source in sources.items() if target not in unused]

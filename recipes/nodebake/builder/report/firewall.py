@@ -1,6 +1,6 @@
 """List the connections that a cluster needs, as rules for a firewall request.
 
-A role has a daemon if the role gets the daemon's layer of overlays/. Answers need no rules of their own.
+A role has a daemon if the role gets the daemon's tree of overlays/. Answers need no rules of their own.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from nodebake.builder import addons
 from nodebake.builder.model.cluster import Cluster, Node
-from nodebake.builder.render.overlays import layers
+from nodebake.builder.render.overlays import trees_of
 from nodebake.builder.report.machines import ROLES, address_runs, by_role, grouped, without_denied
 from nodebake.protocol import ports
 from nodebake.protocol.image_names import server_of
@@ -53,7 +53,7 @@ def address_range(run: Sequence[Node]) -> str:
 def inside(cluster: Cluster) -> Iterator[Rule]:
     """Yield the connections between the machines and pods of the cluster."""
     everybody, kubelets, planes, members, holders = (
-        _with_layer(cluster, layer) for layer in ("common", "kubelet", "control-plane", "etcd", "virtual-address")
+        _with_tree(cluster, tree) for tree in ("common", "kubelet", "control-plane", "etcd", "virtual-address")
     )
     balancers = _groups_of(cluster.with_role("load-balancer"))
     yield Rule(ports.API, [*balancers, *kubelets, _PODS], planes)
@@ -123,8 +123,8 @@ def _groups_of(nodes: Sequence[Node]) -> list[str]:
     return [f"{ROLES[role]}s" for role in by_role(nodes)]
 
 
-def _with_layer(cluster: Cluster, layer: str) -> list[str]:
-    return [f"{ROLES[role]}s" for role in by_role(cluster.nodes) if layer in layers(cluster, role)]
+def _with_tree(cluster: Cluster, tree: str) -> list[str]:
+    return [f"{ROLES[role]}s" for role in by_role(cluster.nodes) if tree in trees_of(cluster, role)]
 
 
 def _to_web_server(url: str, purpose: str, sources: Sequence[str]) -> Rule:

@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import hmac
+import json
 import os
+import pwd
 import re
 import shutil
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from nodebake.builder.util import atomic
 from nodebake.builder.util.atomic import disk_errors, fsync
+from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file, remember, sha256_of
 
 STALE = 2 * 86400.0  # seconds; older temporary files belong to runs that were killed
+_KEY_BYTES = 32
 
 
 class Cache:
@@ -67,6 +74,24 @@ class Cache:
         remember(path.stat(), sha256)
         return path
 
+    def derived(self, inputs: object, build: Callable[[], Path]) -> Path:
+        """Return the file that this user has made from the same inputs. Build it if it is missing or damaged.
+
+        A note with a MAC names that file, so neither a lock file nor a writer of the cache can name another one.
+        Concurrent builds need no lock, because they write the same bytes.
+
+        Args:
+            inputs: Everything that decides the file's bytes, as a JSON value.
+            build: Adds the file to the cache, and returns its path.
+        """
+        note = self.root / "derived" / _mac(inputs)
+        sha256, _, mac = (note.read_text("ascii", "ignore") if note.exists() else "").partition(" ")
+        path = self.find(sha256) if hmac.compare_digest(mac, _mac(inputs, sha256)) else None
+        if path is None:
+            path = build()
+            atomic.write(note, f"{path.name} {_mac(inputs, path.name)}".encode())
+        return path
+
     def reject(self, path: Path, name: str) -> Path:
         """Move a damaged or wrong file to root/rejected, where the operator can examine it. Return its new path."""
         rejected = self.root / "rejected" / name
@@ -108,6 +133,25 @@ class Cache:
             self._cleaned = True
             _remove_stale(folder)
         return folder
+
+
+def _mac(*values: object) -> str:
+    return hmac.new(_user_key(), json.dumps(values).encode(), "sha256").hexdigest()
+
+
+@functools.cache
+def _user_key() -> bytes:
+    """Return a secret from outside the cache. If the secret cannot be stored, the next run derives its files again."""
+    key = os.urandom(_KEY_BYTES)
+    with contextlib.suppress(OSError, KeyError, BakeError):
+        state = Path(os.environ.get("XDG_STATE_HOME", ""))
+        if not state.is_absolute():  # HOME may be unset, or be another user's under sudo
+            state = Path(pwd.getpwuid(os.geteuid()).pw_dir, ".local/state")
+        path = state / "nodebake/cache.key"
+        if path.exists() and path.stat().st_size == _KEY_BYTES:
+            return path.read_bytes()
+        atomic.write(path, key, mode=0o600)
+    return key
 
 
 def _remove_stale(folder: Path) -> None:

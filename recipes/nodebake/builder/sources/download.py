@@ -212,7 +212,9 @@ class _Download:
         range_headers: dict[str, str] = {}
         validator = self._load_validator()
         if validator:
-            digest, offset = _digest_of(self.partial, self.algorithm)
+            with self.partial.open("rb") as file:
+                digest = hashlib.file_digest(file, self.algorithm)
+                offset = file.tell()
             if digest.hexdigest() == self.expected:
                 return self.expected
             range_headers = {"Range": f"bytes={offset}-", "If-Range": validator}
@@ -311,16 +313,6 @@ def _copy(source: Path, target: Path, algorithm: str, title: str, build_host: Bu
     except (FileNotFoundError, IsADirectoryError, PermissionError) as error:
         raise NotServed(f"{message}: {error.strerror}", where=str(source)) from error
     return digest.hexdigest()
-
-
-def _digest_of(path: Path, algorithm: str) -> tuple[hashlib._Hash, int]:
-    digest = HASHES[algorithm]()
-    size = 0
-    with path.open("rb") as file:
-        while chunk := file.read(CHUNK):
-            digest.update(chunk)
-            size += len(chunk)
-    return digest, size
 
 
 def _parse_digest(digest: str, where: str) -> tuple[str, str]:

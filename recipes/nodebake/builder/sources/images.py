@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -19,7 +18,7 @@ from nodebake.builder.sources.debian import packages
 from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.http_client import NotServed, Unreachable
 from nodebake.builder.sources.lock_entry import LockEntry
-from nodebake.builder.sources.oci.archive import Member, build_image, pack_image
+from nodebake.builder.sources.oci.archive import Member, build_image, compress_layers, pack_image
 from nodebake.builder.sources.oci.pull import has_manifest, pull_image, resolve_tag
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.builder.util.hashing import hash_file
@@ -30,7 +29,7 @@ from nodebake.protocol.untrusted import InvalidArchive
 
 OURS = "nodebake.local"  # registry name of the images that are built on the build host; no such registry exists
 SECTION = "images"  # section of the lock file that holds the source of the pause image
-_TAGS = "tags"  # section of the lock file: image with its tag -> digest
+TAGS = "tags"  # section of the lock file: image with its tag -> digest
 
 
 def obtain(
@@ -178,7 +177,7 @@ def _operators_reference(reference: str, arch: Arch, cluster: Cluster, build_hos
     name = parse(reference)
     registry = next((registry for registry in cluster.registries if registry.host == name.registry), None)
     login = credentials(registry) if registry else None
-    entry = LockEntry(build_host, _TAGS, str(name))
+    entry = LockEntry(build_host, TAGS, str(name))
     digest = name.digest or entry.claimed()
     # The tag may have moved since it was locked, so only the repository can be checked.
     is_unverified = digest and not name.digest and not entry.verified()
@@ -195,8 +194,7 @@ def _operators_reference(reference: str, arch: Arch, cluster: Cluster, build_hos
 def _operators_archive(path: Path, arch: Arch, cluster: Cluster, build_host: BuildHost) -> list[Image]:
     """Check an image archive of docker save, skopeo or buildah, and copy it uncompressed into the cache.
 
-    Return an empty list if the archive is for another architecture of the cluster. Raises BakeError if the archive is
-    not usable.
+    Images for another architecture of the cluster are left out. Raises BakeError if the archive is not usable.
     """
     cache = build_host.cache
     try:
@@ -207,19 +205,14 @@ def _operators_archive(path: Path, arch: Arch, cluster: Cluster, build_host: Bui
             images = read_archive(copy)
             for image in images:
                 check_architectures(image.name, image.platforms, cluster.node_architectures)
-            foreign = [image.name for image in images if arch not in image.platforms]
-            if len(foreign) == len(images):
+            names = [image.name for image in images if arch in image.platforms]
+            if not names:
                 return []
-            if foreign:  # containerd imports an archive as a whole
-                raise InvalidArchive(f"it has images for {arch}, but {foreign[0]} is for another architecture")
             archive = cache.find(sha256) or cache.add(copy, sha256)
     except (InvalidArchive, OSError) as error:
         raise BakeError(
             f"cannot use this image archive: {error}", where=path, remedy=f"save the image again: {SAVE_AGAIN}"
         ) from error
-    size = archive.stat().st_size
-    file_name = re.sub(r"\.(gz|tgz|zst)$", "", path.name)
-    return [
-        Image(image.name, image.name, Fetched(file_name, archive, sha256, size, Origin(image.name, "", "operator")))
-        for image in images
-    ]
+    fetched = Fetched(path.name, archive, sha256, archive.stat().st_size, Origin(path.name, "", "operator"))
+    compressed = tuple(compress_layers(fetched, build_host))
+    return [Image(name, name, replace(fetched, origin=Origin(name, "", "operator")), (), compressed) for name in names]

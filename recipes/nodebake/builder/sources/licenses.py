@@ -64,6 +64,7 @@ _MAIN_LICENSES = {
 }
 
 
+@cache  # many packages share a copyright file, and parsing it is slow
 def of_debian_source(name: str, copyright_text: str) -> tuple[str, ...]:
     """Return the licences of all files of a source package, except Debian's packaging.
 

@@ -55,7 +55,9 @@ def is_complete(path: Path, digests: StateFile) -> bool:
     """Return True if a record is intact and all files that it lists exist. Their content is not checked."""
     if not is_intact(path, digests):
         return False
-    return all(Path(entry.get("archive", entry)["path"]).exists() for entry in json.loads(path.read_text()))
+    entries = json.loads(path.read_text())
+    files = [file for entry in entries for file in (entry.get("archive", entry), *entry.get("compressed", ()))]
+    return all(Path(file["path"]).exists() for file in files)
 
 
 def read_fetched(path: Path) -> list[Fetched]:
@@ -63,11 +65,12 @@ def read_fetched(path: Path) -> list[Fetched]:
 
 
 def read_images(path: Path) -> list[Image]:
-    entries = json.loads(path.read_text())
-    return [
-        Image(entry["name"], entry["reference"], _fetched(entry["archive"]), tuple(entry.get("pools", ())))
-        for entry in entries
-    ]
+    return [_image(entry) for entry in json.loads(path.read_text())]
+
+
+def _image(entry: dict[str, Any]) -> Image:
+    compressed = tuple(map(_fetched, entry["compressed"]))
+    return Image(entry["name"], entry["reference"], _fetched(entry["archive"]), tuple(entry["pools"]), compressed)
 
 
 def _key(path: Path) -> str:

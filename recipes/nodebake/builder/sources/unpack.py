@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import hashlib
+import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
 from nodebake.builder.sources.cache import Cache
-from nodebake.builder.sources.download import CHUNK
 from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import hash_file
 from nodebake.protocol.untrusted import InvalidArchive, members, opened
 
 
@@ -38,13 +38,10 @@ def unpack(archive: Path, names: Mapping[str, str], cache: Cache) -> dict[str, s
                 content = tar.extractfile(entry) if entry.isreg() else None
                 if content is None or name in digests:
                     raise InvalidArchive(f"{entry.name} is not a regular file, or occurs twice")
-                digest = hashlib.sha256()
                 with cache.temporary() as temp:
                     with temp.open("wb") as file:
-                        while chunk := content.read(CHUNK):
-                            file.write(chunk)
-                            digest.update(chunk)
-                    digests[name] = digest.hexdigest()
+                        shutil.copyfileobj(content, file)
+                    digests[name] = hash_file(temp)
                     cache.add(temp, digests[name])
                 if len(digests) == len(names):
                     break

@@ -80,6 +80,7 @@ def read_build(*, default: Path) -> Build:
         round=int(number) if number else None,
         after=_second_parent(),
         since=int(since) if since else None,
+        debian=argument("os", one_of=["current", "locked"]),
     )
 
 
@@ -97,7 +98,7 @@ def _second_parent() -> Generation | None:
 def wants_debian_updates(build: Build) -> bool:
     """Return whether this run replaces the locked versions of Debian's packages with the mirror's current ones."""
     default = build.cluster.packages if "update" in (Loader.requested or ()) else "locked"
-    return (argument("os", one_of=["current", "locked"]) or default) == "current"
+    return (build.debian or default) == "current"
 
 
 def requested_machines(build: Build, *kinds: str, needed_by: Collection[str] = ()) -> list[Node] | None:

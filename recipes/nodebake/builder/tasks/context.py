@@ -37,6 +37,7 @@ class Build:
         round: Build with the keys of this round of the last key rotation; 0 for the keys from before it.
         after: The installed generation of a lost history, which becomes a second parent.
         since: The number of a generation that the cluster has finished.
+        debian: The value of `os=`: "current" with Debian's updates, "locked" without them.
     """
 
     cluster: Cluster
@@ -48,6 +49,7 @@ class Build:
     round: int | None = None
     after: Generation | None = None
     since: int | None = None
+    debian: str | None = None
 
     @cached_property
     def paths(self) -> Paths:

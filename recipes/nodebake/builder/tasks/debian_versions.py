@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodebake.builder.artifacts import disk
+from nodebake.builder.artifacts import disk, layers
 from nodebake.builder.artifacts.operating_system import image
 from nodebake.builder.checks import downgrades
 from nodebake.builder.clusterfile import locations
@@ -13,7 +13,6 @@ from nodebake.builder.sources.debian import apt, packages, runtime, versions
 from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.tasks.context import Build
-from nodebake.builder.tasks.steps import payloads
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol.facts import Topic
 
@@ -64,7 +63,7 @@ def _shipped(cluster: Cluster) -> list[Request]:
 
 
 def _tools(cluster: Cluster) -> list[Request]:
-    groups: list[tuple[str, ...]] = [(runtime.PYTHON,), payloads.TOOLS]
+    groups: list[tuple[str, ...]] = [(runtime.PYTHON,), layers.TOOLS]
     if cluster.has_os_image:
         groups += [image.TOOLS, disk.TOOLS]
     requests = []

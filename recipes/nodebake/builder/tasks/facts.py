@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import asdict, fields, replace
 from functools import cache, partial
 from importlib.metadata import version
 from ipaddress import IPv4Address, IPv4Network
 
 from nodebake.builder.artifacts import node as node_recipe
-from nodebake.builder.artifacts.payload import BuiltPayload
+from nodebake.builder.artifacts import payload as payload_recipe
+from nodebake.builder.artifacts.operating_system.image import OsImage
+from nodebake.builder.artifacts.payload import NOT_BUILT
 from nodebake.builder.checks.downgrades import PINS
 from nodebake.builder.credentials import fingerprints
 from nodebake.builder.credentials.store import Token
 from nodebake.builder.model import distribution
 from nodebake.builder.model.cluster import Address, Cluster, Endpoint, Link, Network, Node
+from nodebake.builder.model.history import blob_id
 from nodebake.builder.report import components
 from nodebake.builder.report.machines import grouped
 from nodebake.builder.sources import records
@@ -28,6 +31,7 @@ from nodebake.protocol.facts import Facts, Topic
 
 # Topics that are not shown
 SOFTWARE = "software"  # "ROLE-ARCH" -> digest of the payload, and "os-ARCH" -> version of the operating system
+BLOBS = "blobs"  # blob_id() -> the holders from _held_blobs(), separated by spaces
 _SHARED_FILES = "shared node files"  # _kind() -> keyed digest
 _NOT_SETTINGS = ("nodes", "settings", "admins", "users")  # these fields of Cluster are described separately
 _COMPONENT_TOPICS = {components.Category.PROGRAM: Topic.PROGRAMS, components.Category.IMAGE: Topic.IMAGES}
@@ -58,6 +62,7 @@ def built(build: Build) -> Facts:
     nodebake = {"nodebake": version("nodebake")}
     facts: dict[str, dict[str, str]] = {
         SOFTWARE: inputs.software(build),
+        BLOBS: _holders(build),
         _SHARED_FILES: _shared_files(build),
         Topic.PACKAGES: debian_versions(build.host.choices),
         Topic.PROGRAMS: dict(nodebake),
@@ -87,6 +92,34 @@ def of_machine(node: Node) -> list[tuple[str, str]]:
     """Return (topic, name) of the facts that decide the node files of a worker or a load balancer."""
     by_name = [(topic, node.name) for topic in (Topic.MACHINES, Topic.ADDRESSES, Topic.CREDENTIALS)]
     return [*by_name, (_SHARED_FILES, _kind(node)), (SOFTWARE, f"{node.role}-{node.arch}")]
+
+
+def _holders(build: Build) -> dict[str, str]:
+    holders: dict[str, set[str]] = {}
+    for holder, digests in _held_blobs(build):
+        for digest in digests:
+            holders.setdefault(blob_id(digest), set()).add(holder)
+    return {name: " ".join(sorted(names)) for name, names in holders.items()}
+
+
+def _held_blobs(build: Build) -> Iterator[tuple[str, list[str]]]:
+    """Yield each holder of blobs with their digests. A bundle carries every blob that has got a new holder.
+
+    Control planes hold the blobs of thin media. Each version of the operating system is a holder of its own, because a
+    machine needs all files to fill a slot.
+    """
+    cluster = build.cluster
+    served = distribution.served_payloads(cluster)
+    for kind in {(node.role, node.arch) for node in cluster.nodes if not node.denied}:  # as in a bundle
+        if (record := build.paths.payload_record(*kind)).exists():
+            digests = [part.digest for part in payload_recipe.read(record, build.host.cache).payload.parts]
+            yield record.stem, digests
+            if record.stem in served:
+                yield "thin-media", digests
+    for arch in {arch for _, arch in cluster.payloads if cluster.has_os_image}:
+        if (record := build.paths.record("os", arch)).exists():
+            system = OsImage.from_record(records.read_fetched(record))
+            yield f"os-{system.version}", [file.sha256 for file in system.files.values()]
 
 
 def _conceal(build: Build, value: object) -> str:
@@ -136,9 +169,8 @@ def _example_files(build: Build, node: Node) -> object:
         address = Address(IPv4Address("192.0.2.1"), IPv4Network("192.0.2.0/24"))  # RFC 5737
         node = Node("example", node.role, node.arch, Network((Link("eth0"),), (address,)), node.media)
         secrets = replace(secrets, tokens={node.name: Token("", "")}, later={})
-    payload = BuiltPayload(build.paths.payload(node.role, node.arch), 1, "0" * 64, "0" * 16)
-    fetch = distribution.fetch(cluster, node, sha256=payload.sha256, size=payload.size)
+    fetch = distribution.fetch(cluster, node, size=1)
     view = replace(cluster.payload_view, bake_ssh_host_keys=False)
     files = node_recipe.settings(cluster, node.role, node.arch, node_recipe.any_images())
-    files += node_recipe.own_files(view, node, secrets, payload, fetch=fetch)
+    files += node_recipe.own_files(view, node, secrets, NOT_BUILT, fetch=fetch)
     return [(file.path, file.data, file.link) for file in files], cluster.bake_ssh_host_keys

@@ -14,7 +14,14 @@ from typing import Any
 
 from nodebake.builder.util.installation import PACKAGE
 
-LIBRARIES = ("cryptography", "deflate", "jinja2", "pycdlib", "pyyaml")  # their versions can change artifacts
+LIBRARIES = (
+    "cryptography",
+    "deflate",
+    "jinja2",
+    "patchelf",
+    "pycdlib",
+    "pyyaml",
+)  # their versions can change artifacts
 
 
 def digest(inputs: Mapping[str, object]) -> str:
@@ -76,5 +83,6 @@ def source_files() -> set[Path]:
     fetch.py into node files.
     """
     files = {*PACKAGE.rglob("*.py"), *PACKAGE.glob("builder/checks/*.yaml"), *PACKAGE.glob("builder/sources/*.yaml")}
+    files.discard(PACKAGE / "dodo.py")  # only a wheel has it there, and must build the same bytes as a checkout
     files -= {*PACKAGE.glob("builder/lab/**/*.py"), *PACKAGE.glob("agent/**/*.py")}
     return files | {*PACKAGE.glob("agent/install/fetch.py")}

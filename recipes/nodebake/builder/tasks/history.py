@@ -85,7 +85,7 @@ class BundleScope(NamedTuple):
 
     Attributes:
         base: Number of the oldest generation that can take the bundle.
-        omitted: Digests of payloads, and versions of operating systems.
+        omitted: blob_id() of layers, of blobs of images, and of files of operating systems.
         finished_rounds: How many rounds of key rotations are left out.
     """
 
@@ -100,7 +100,7 @@ def bundle_scope(history: History, *, is_complete: bool) -> BundleScope:
         return BundleScope(1)
     if is_complete:
         return BundleScope(_oldest_updatable(replace(history, since=0)))
-    omitted = frozenset(history.constant(facts.SOFTWARE).values())
+    omitted = frozenset(history.held_since_base(facts.BLOBS))
     return BundleScope(_oldest_updatable(history), omitted, int(history.base.facts[_STATE][_ROUNDS]))
 
 

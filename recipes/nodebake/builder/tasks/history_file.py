@@ -25,6 +25,7 @@ from nodebake.builder.util import atomic
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.protocol.facts import natural_order
 from nodebake.protocol.generation import Generation
+from nodebake.protocol.manifest import fingerprint_of
 
 _FORMAT = b"Nodebake history 1"  # signed too, so that no other signed document is a history
 _MERGE = (
@@ -70,7 +71,7 @@ def _verified(path: Path, data: bytes) -> SignedHistory:
             history = History(
                 _parse_records(lines[1:-2]), trailer["since"], trailer["store"], tuple(trailer["rekeyed"])
             )
-            return SignedHistory(history, store.fingerprint_of(key))
+            return SignedHistory(history, fingerprint_of(key))
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         pass
     raise BakeError(

@@ -85,10 +85,9 @@ def contents(build: Build) -> dict[str, object]:
 
 
 def software(build: Build) -> dict[str, str]:
-    """Return "ROLE-ARCH" -> SHA-256 (hex) for each built payload, and "os-ARCH" -> version for each system image."""
-    paths = build.paths
-    images = [paths.payload(*kind) for kind in build.cluster.payloads if paths.payload_record(*kind).exists()]
-    versions = {image.stem: payload.read_record(image, "sha256")[0] for image in images}
+    """Return "ROLE-ARCH" -> release for each built payload, and "os-ARCH" -> version for each system image."""
+    paths = [build.paths.payload_record(*kind) for kind in build.cluster.payloads]
+    versions = {path.stem: payload.read_record(path, "release")[0] for path in paths if path.exists()}
     for arch in sorted({arch for _, arch in build.cluster.payloads}):
         record = build.paths.record("os", arch)
         if build.cluster.has_os_image and record.exists():
@@ -108,7 +107,7 @@ def settings(build: Build, role: Role) -> Sequence[object]:
     """Return digests of the templates and files from which the settings of a role are made."""
     cluster = build.cluster
     authorities = [sha256_of(registry.ca) for registry in cluster.registries if registry.ca is not None]
-    return [digest_of_overlays(*overlays.layers(cluster, role)), authorities]
+    return [digest_of_overlays(*overlays.trees_of(cluster, role)), authorities]
 
 
 @cache

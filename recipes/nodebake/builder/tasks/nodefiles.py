@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import NamedTuple
 
 from nodebake.builder.artifacts import node as node_recipe
@@ -18,6 +19,7 @@ from nodebake.builder.model.files import File
 from nodebake.builder.sources import charts, definitions, records
 from nodebake.builder.tasks import history
 from nodebake.builder.tasks.context import Build
+from nodebake.builder.util.errors import BakeError
 from nodebake.protocol.facts import Facts
 from nodebake.protocol.generation import Lineage
 
@@ -66,12 +68,15 @@ def built_payload(build: Build, role: Role, arch: Arch) -> BuiltPayload:
     """Return a payload that was built.
 
     Raises:
-        BakeError: If the image or its record has changed since.
+        BakeError: If its record or a blob has changed since.
     """
-    records.verified(build.paths.payload_record(role, arch), build.record_digests)
-    path = records.verified(build.paths.payload(role, arch), build.record_digests)
-    sha256, release = payload_recipe.read_record(path, "sha256", "release")
-    return BuiltPayload(path, path.stat().st_size, sha256, release)
+    cache = build.host.cache
+    built = payload_recipe.read(build.record("payloads", f"{role}-{arch}"), cache)
+    for part, source, _ in built.blobs:
+        if isinstance(source, Path) and cache.find(source.name) is None:
+            problem = f"cannot use {part.name}: its copy in the cache is missing or damaged"
+            raise BakeError(problem, where=source, remedy="run doit again")
+    return built
 
 
 class _Shared(NamedTuple):
@@ -98,21 +103,21 @@ class NodeFiles:
         """
         build = self._build
         shared = self._shared(node.role, node.arch)
-        fetch = distribution.fetch(build.cluster, node, sha256=shared.payload.sha256, size=shared.payload.size)
+        fetch = distribution.fetch(build.cluster, node, size=shared.payload.size)
         files = render(build, node, shared.payload, history.lineage(build, node), history.recorded(build).facts, fetch)
         closure.check_machine(shared.checked, build.cluster, node, files)
         build.audit.node_files(files, node)
         return node_recipe.pack(files, mtime=build.mtime, beginning=shared.settings)
 
     def payload_of(self, node: Node) -> BuiltPayload:
-        """Return the payload of a machine. Its digest is checked only once."""
+        """Return the payload of a machine. Its digests are checked only once."""
         return self._shared(node.role, node.arch).payload
 
     def _shared(self, role: Role, arch: Arch) -> _Shared:
         if (role, arch) not in self._by_kind:
             build = self._build
             built = built_payload(build, role, arch)
-            [record] = payload_recipe.read_record(built.path, "closure")
+            [record] = payload_recipe.read_record(build.paths.payload_record(role, arch), "closure")
             files = settings(build, role, arch)
             checked = closure.check_settings(CheckedPayload.from_record(record), build.cluster, files)
             build.audit.payload(files, f"settings {role} {arch}")

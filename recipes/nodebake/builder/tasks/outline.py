@@ -1,97 +1,150 @@
-"""List the contents of a payload without building it, so that `doit diff` can compare payloads."""
+"""Describe a machine's software without building it, so that `doit diff` can compare it.
+
+An outline has the payload's files that machines copy to their disks, and the versions of components and images. For a
+part that only a build reveals, it has a digest of that part's inputs. The part changes only if this digest does.
+"""
 
 from __future__ import annotations
 
 import hashlib
 import json
 import sys
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from nodebake.builder import addons
-from nodebake.builder.artifacts import charts, payload
-from nodebake.builder.artifacts.operating_system.image import definition_digest
+from nodebake.builder.artifacts import charts, layers, payload, program_digests
+from nodebake.builder.artifacts.operating_system import image as system_image
 from nodebake.builder.model.cluster import Arch, Cluster, Role
 from nodebake.builder.model.files import File
 from nodebake.builder.render import kinds, overlays
-from nodebake.builder.sources.components import Component, components_of, load_components
+from nodebake.builder.sources import binaries, images
+from nodebake.builder.sources.charts import pinned_digest
+from nodebake.builder.sources.components import Component, components_of
+from nodebake.builder.sources.debian.packages import Request
+from nodebake.builder.sources.golang import native_arch
+from nodebake.builder.tasks import inputs
+from nodebake.builder.tasks.context import Build
 from nodebake.builder.tasks.fingerprint import digest
 from nodebake.builder.util.hashing import sha256_of
 from nodebake.protocol import paths, restarts
+from nodebake.protocol.image_names import parse
+from nodebake.protocol.restarts import Content
 
-Listing = dict[str, str]  # path or object -> text or digest, or name of an ingredient -> its version
+Listing = dict[str, Content]  # path or object -> text or digest, or name of an ingredient -> its version
 OBJECT = "object "  # in a Listing, precedes the title of a Kubernetes object
 RELEASE = f"{OBJECT}Helm release "  # precedes NAMESPACE/NAME
+UNBUILT = "? "  # precedes the name of a part that only a build reveals
+SYSTEM = "operating system"  # begins the names of that image's parts
+ARCHIVE = "image archive "  # precedes the name of the file
 _OBJECT_FILES = ("/etc/nodebake/objects/00-rights.yaml", "/etc/nodebake/objects/10-cluster.yaml")
 
 
-def outline(cluster: Cluster, role: Role) -> Listing:
-    """Return what a payload is made of, without building it. Debian's packages have no versions here."""
+def outline(build: Build, role: Role, arch: Arch, *, debian_updates: bool = False) -> Listing:
+    """Return what a payload and its operating system are made of, with Debian's locked versions or with its updates."""
+    cluster = build.cluster
+
+    def debian(requests: Iterable[Request]) -> object:
+        return debian_updates or [(request, request.entry(build.host).claimed()) for request in requests]
+
     files = overlays.payload(cluster, role)
     files += [*payload.wanted_links(files), *payload.runbook()]
-    listing = {f"package {name}": "" for name in overlays.packages(cluster, role)}
-    programs = payload.programs(cluster, role)
+    packages = overlays.packages(cluster, role)
+    runtime = layers.debian_digest(
+        digest({"paths": packages, "versions": debian([Request.of(packages, "whole", arch)])})
+    )
+    tools = Request.of(layers.TOOLS, "whole", native_arch() or arch)
+    known = {f"package {name}": "" for name in packages}
+    unbuilt: dict[str, object] = {
+        "output of Nodebake's changed code": (build.code, sha256_of(binaries.PINS)),
+        "Debian's packages": (runtime, debian([tools, *images.debian_requests(cluster, arch)])),
+    }
+    programs = []
     for name, component in components_of(cluster).items():
-        if name not in addons.unused_components(cluster) and _is_in_payload(name, component, role, programs):
-            listing[name] = component.version
-    limited = dict(cluster.image_pools)
-    for image in cluster.images if role in ("control-plane", "worker") else ():
-        if role == "worker" and image in limited:
-            continue
-        pools = "".join(f" for {pool}" for pool in limited.get(image, ()))
-        if image.startswith("/"):  # an archive
-            listing[f"image {Path(image).name}{pools}"] = sha256_of(Path(image))[:12]
-        else:
-            listing[f"image {image}{pools}"] = ""
-    return listing | listing_of(files)
+        if name not in addons.unused_components(cluster) and _is_in_payload(component, cluster, role):
+            identity = _identity(build, component, arch)
+            known[name] = component.version
+            unbuilt[f"binaries of {name}"] = identity
+            folder = f"{paths.CURRENT_PAYLOAD}/{component.install}"
+            programs += [File(f"{folder}/{program}", sha256=identity) for program in component.files]
+    if role in ("control-plane", "worker"):
+        for name, version in _images(build, role):  # archives in different folders may have the same name
+            known[name] = f"{known.get(name, '')} {version}".lstrip()
+        unbuilt["images of helmCharts"] = chart_inputs(build)
+    if role == "control-plane":
+        known["architectures"] = " ".join(cluster.node_architectures)  # the image catalog lists them
+    if cluster.has_os_image:
+        known[SYSTEM] = system_image.definition_digest(arch)[:12]
+        known |= {f"{SYSTEM}: package {name}": "" for name in cluster.extra_packages}
+        unbuilt[f"{SYSTEM}: Debian's packages"] = debian(system_image.debian_requests(cluster, arch))
+    known |= {UNBUILT + name: digest({"inputs": value}) for name, value in unbuilt.items()}
+    agent = digest({file.path: file for file in files if file.path.startswith((restarts.AGENT, paths.RUNBOOK))})
+    files.append(program_digests.file([*files, *programs], agent=agent, debian=runtime))
+    return {name: Content(text) for name, text in known.items()} | listing_of(files)
 
 
-def os_outline(cluster: Cluster, arch: Arch) -> Listing:
-    """Return what the operating system image is made of, like outline(). Empty if the cluster has no image."""
-    if not cluster.has_os_image:
-        return {}
-    extra_packages = {f"operating system: package {name}": "" for name in cluster.extra_packages}
-    return {"operating system": definition_digest(arch), **extra_packages}
+def chart_inputs(build: Build) -> str:
+    """Return a keyed digest of everything that decides which images the charts need. Empty without charts."""
+    cluster = build.cluster
+    if not cluster.helm_charts:
+        return ""
+    values = {
+        "archives": [pinned_digest(chart, build.host) for chart in cluster.helm_charts],
+        "values": [(chart.title, inputs.values(chart)) for chart in cluster.helm_charts],
+        "served kinds": (cluster.kubernetes_version, addons.unused_components(cluster), inputs.extra_objects(build)),
+        "registries": [registry.host for registry in cluster.registries],
+        "tags": build.host.choices.section(images.TAGS),
+    }
+    return inputs.keyed_digest(build, values)
 
 
 def listing_of(files: Iterable[File]) -> Listing:
-    """Return path -> text. The files in /opt/nodebake are large and configure no unit, so they have digests.
+    """Return path -> content. The agent and the runbook are large and configure no unit, so they have digests.
 
     Kubernetes objects are listed one by one, with digests, in place of their files.
     """
     listing = {}
     for file in files:
+        data = file.data or b""
         if file.path in (paths.GENERATION, paths.FACTS):  # they only describe the other files
             continue
-        if file.path.startswith(payload.INSTALL_FOLDER):
-            listing[file.path] = hashlib.sha256(file.data or b"").hexdigest()
+        if file.path.startswith((restarts.AGENT, paths.RUNBOOK)):
+            listing[file.path] = Content(hashlib.sha256(data).hexdigest())
         elif file.path in _OBJECT_FILES:
-            listing |= {OBJECT + kinds.title(item): digest(item) for item in json.loads(file.data or b"")["items"]}
+            listing |= {OBJECT + kinds.title(item): Content(digest(item)) for item in json.loads(data)["items"]}
         elif file.path == charts.RELEASES:
-            releases = json.loads(file.data or b"")
-            listing |= {f"{RELEASE}{title}": entry["digest"] for title, entry in releases.items()}
+            listing |= {RELEASE + title: Content(entry["digest"]) for title, entry in json.loads(data).items()}
         elif not file.path.startswith(f"{paths.CHARTS}/"):  # the digest of a release covers its archive
-            text = file.link or (file.data or b"").decode("latin-1")
-            listing[file.path] = sys.intern(text)  # most texts are on all machines
+            text = sys.intern(file.link or data.decode("latin-1"))  # most texts are on all machines
+            listing[file.path] = Content(text, "link" if file.link else f"{file.mode:o} {file.owner}")
     return listing
 
 
-def installed_files(payload_outline: Listing, node_files: Listing) -> restarts.Files:
-    """Return a machine's files for restarts.impact(). The versions of components stand for their programs' digests."""
-    agent = {path: text for path, text in payload_outline.items() if path.startswith(restarts.AGENT)}
-    texts = {path: text for path, text in payload_outline.items() if path.startswith("/") and path not in agent}
-    texts[restarts.AGENT] = digest(agent)
-    texts[overlays.CURRENT] = digest(payload_outline)
-    for name, component in load_components().items():
-        if name in payload_outline and component.install != "image":
-            texts |= {
-                f"{overlays.CURRENT}/{component.install}/{file}": payload_outline[name] for file in component.files
-            }
-    texts |= {path: text for path, text in node_files.items() if not path.startswith(OBJECT)}  # they restart nothing
-    return {path: restarts.Content(text) for path, text in texts.items()}
+def _identity(build: Build, component: Component, arch: Arch) -> str:
+    """Return a digest that changes with the binaries of a component."""
+    lock = build.host.choices
+    locked = lock.get("components", f"{component.name}/{arch}") or lock.get(images.SECTION, f"{component.name} {arch}")
+    source = locked.get("source") if isinstance(locked, dict) else locked
+    return digest({"version": component.version, "locked": locked, "source": build.host.source or source})
 
 
-def _is_in_payload(name: str, component: Component, role: Role, programs: Collection[str]) -> bool:
+def _images(build: Build, role: Role) -> Iterator[tuple[str, str]]:
+    """Yield the name and the abbreviated digest of each of the operator's images that a role gets."""
+    limited = dict(build.cluster.image_pools)
+    for image in build.cluster.images:
+        if role == "worker" and image in limited:
+            continue
+        pools = "".join(f" for {pool}" for pool in limited.get(image, ()))
+        if image.startswith("/"):  # an archive
+            yield f"{ARCHIVE}{Path(image).name}{pools}", sha256_of(Path(image))[:12]
+        elif locked := parse(image).digest or build.host.choices.get(images.TAGS, str(parse(image))):
+            yield f"image {image}{pools}", str(locked).removeprefix("sha256:")[:12]
+        else:
+            yield f"image {image}{pools}", "not locked"
+            yield f"{UNBUILT}digest of {image}", ""
+
+
+def _is_in_payload(component: Component, cluster: Cluster, role: Role) -> bool:
     if component.install == "bin":
-        return any(file in programs for file in component.files)
-    return any(addons.needs_image(role, file) for file in component.files or [name])
+        return any(file in payload.programs(cluster, role) for file in component.files)
+    return any(addons.needs_image(role, file) for file in component.files or [component.name])

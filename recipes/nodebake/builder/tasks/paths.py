@@ -33,8 +33,9 @@ class Paths:
         """JSON that lists what a step obtained: binaries, packages, images or os."""
         return self.folder / kind / f"{name}.json"
 
-    def payload(self, role: Role, arch: Arch) -> Path:
-        return self.folder / "payloads" / f"{role}-{arch}.img"
+    def served_blob(self, digest: str) -> Path:
+        """A blob for the operator's payload server."""
+        return self.folder / "payloads" / digest
 
     def payload_record(self, role: Role, arch: Arch) -> Path:
         return self.folder / "payloads" / f"{role}-{arch}.json"
@@ -91,9 +92,9 @@ class Paths:
         return self.folder / "trust.tar.gz"
 
     @property
-    def checksums(self) -> tuple[Path, Path, Path]:
-        """The list of the files to hand over, its signature, and the public key."""
-        return self.folder / "SHA256SUMS", self.folder / "SHA256SUMS.sig", self.folder / "signing.pub"
+    def checksums(self) -> tuple[Path, Path]:
+        """The manifest of the files to hand over, and the public key."""
+        return self.folder / "SHA256SUMS", self.folder / "signing.pub"
 
     @property
     def report(self) -> Path:

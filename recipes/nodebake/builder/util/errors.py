@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 from nodebake.builder.util.installation import with_installed_paths
+from nodebake.protocol.errors import InstallError
+from nodebake.protocol.exit_codes import ExitCode
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,3 +60,14 @@ class BakeErrors(BakeError):
 
     def __str__(self) -> str:
         return "\n".join(str(error) for error in self.errors)
+
+
+@contextmanager
+def reported_for(path: Path, remedy: str) -> Iterator[None]:
+    """Turn the verifier's refusal of a file into a BakeError, with a remedy for the build host."""
+    try:
+        yield
+    except InstallError as error:
+        if error.exit_code is ExitCode.UNKNOWN_FORMAT:
+            remedy = "install that version on the build host"
+        raise BakeError(error.problem, where=path, remedy=remedy) from error

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import errno
 import inspect
-import shutil
 import subprocess
 import sys
 import tomllib
@@ -16,12 +15,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.cli import parser, status
+from nodebake.agent.cli import parser, status, version
 from nodebake.agent.cli.main import main
 from nodebake.agent.host.log import DEBUG_VARIABLE
 from nodebake.builder.render.overlays import AGENT
 from nodebake.protocol.errors import AgentError, InstallError, UsageError
 from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.paths import NODE_JSON
+from tests.support.machine import Machine
 
 VERSION = tomllib.loads((AGENT.parents[2] / "pyproject.toml").read_text())["project"]["version"]
 HEALTH = "nodebake: cannot check this machine's health"
@@ -75,14 +76,11 @@ def test_the_version_is_that_of_the_project(capsys: pytest.CaptureFixture[str]) 
     assert capsys.readouterr().out == f"nodebake {VERSION}\n"
 
 
-def test_the_version_names_the_payload(tmp_path: Path) -> None:
-    shutil.copytree(AGENT.parent, tmp_path / "0123abcd/nodebake")
-    (tmp_path / "0123abcd/files").mkdir()
-    (tmp_path / "current").symlink_to("0123abcd")
-    output = subprocess.check_output(
-        [sys.executable, "-BI", tmp_path / "current/nodebake/agent", "--version"], text=True
-    )
-    assert output == f"nodebake {VERSION}, payload 0123abcd\n"
+def test_the_version_names_the_payload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    machine = Machine(tmp_path)
+    machine.write(NODE_JSON, '{"release": "0123abcd"}')
+    monkeypatch.setattr(version, "System", lambda: machine.system)
+    assert version.describe() == f"nodebake {VERSION}, payload 0123abcd"
 
 
 @pytest.mark.parametrize(

@@ -27,16 +27,14 @@ def artifact(machine: Machine, head: Head) -> Artifact:
         paths.FACTS: json.dumps(head.facts),
         paths.VERSIONS: json.dumps(VERSIONS),
     }
-    built = machine.artifact(head.generation.digest, files)
-    (built.folder / "media").write_text(str(machine.path("/root/update")))
-    return built
+    return machine.artifact(head.generation.digest, files)
 
 
 @pytest.mark.parametrize("head", [REKEYED, FORK], ids=["ancestor", "fork"])
 def test_a_machine_only_moves_forward_even_after_a_rollback(machine: Machine, head: Head) -> None:
     for installed in (FIRST, NEWEST):
         assert machine.install(artifact(machine, installed)) == 0
-    assert cli.main(["install", "--previous"]) == 0
+    assert cli.main(["install", "--reason=rollback"]) == 0
     assert machine.install(artifact(machine, head)) == ExitCode.REFUSED_GENERATION
     assert generations.running(machine.system) == FIRST.generation
     assert machine.install(artifact(machine, NEWEST)) == 0
@@ -47,7 +45,7 @@ def test_a_machine_with_a_fork_is_repaired_once_it_has_met_the_cluster(machine: 
     assert generations.of_cluster(machine.system) is None
     generations.remember_cluster(machine.system, NEWEST)
     assert machine.install(artifact(machine, REKEYED)) == 0
-    assert cli.main(["install", "--previous"]) == ExitCode.NO_MEDIA
+    assert cli.main(["install", "--reason=rollback"]) == ExitCode.NO_MEDIA
     assert machine.install(artifact(machine, FORK)) == ExitCode.REFUSED_GENERATION
 
 
@@ -62,7 +60,8 @@ def test_apply_shows_an_adoption_and_asks_for_the_id(
 ) -> None:
     def run(command: list[str]) -> Mock:
         return Mock(
-            returncode="check" in command and cli.main(["install", "--check", str(artifact(machine, ADOPTION).folder)])
+            returncode="check" in command
+            and cli.main(["install", "--reason=apply", "--check", str(artifact(machine, ADOPTION).folder)])
         )
 
     assert machine.install(artifact(machine, NEWEST)) == 0

@@ -19,12 +19,10 @@ MINE = "/etc/mine"  # the operating system has this file
 PARAMETER = "/proc/sys/vm/swappiness"
 
 
-def artifact(machine: Machine, name: str, settings: MachineSettings | None = None) -> Artifact:
+def artifact(machine: Machine, settings: MachineSettings | None = None) -> Artifact:
     """Return an artifact that differs from the others only in its settings."""
     files = settings_files(settings, runs_kubelet=True, runs_api_server=False) if settings else ()
-    result = machine.artifact("a", {file.path: (file.data or b"").decode() for file in files})
-    (result.folder / "digest").write_text(f"{name}\n")
-    return result
+    return machine.artifact("a", {file.path: (file.data or b"").decode() for file in files})
 
 
 def with_file(text: str, *restart: str) -> MachineSettings:
@@ -32,21 +30,21 @@ def with_file(text: str, *restart: str) -> MachineSettings:
 
 
 def test_a_file_is_changed_rolled_back_and_removed(machine: Machine, services: Mock) -> None:
-    assert machine.install(artifact(machine, "1", with_file("one"))) == 0
-    assert machine.install(artifact(machine, "2", with_file("two", "cron.service"))) == 0
+    assert machine.install(artifact(machine, with_file("one"))) == 0
+    assert machine.install(artifact(machine, with_file("two", "cron.service"))) == 0
     assert machine.path(MINE).read_text() == "two"
     services.restart_if_running.assert_called_with(["cron.service"])
     assert services.start.call_args.kwargs["restarted"] == ["cron.service"], "the kubelet keeps running"
-    assert cli.main(["install", "--previous", "--force"]) == 0
+    assert cli.main(["install", "--reason=rollback", "--force"]) == 0
     assert machine.path(MINE).read_text() == "one"
-    assert machine.install(artifact(machine, "3")) == 0
+    assert machine.install(artifact(machine)) == 0
     assert machine.path(MINE).read_text() == "kept"
 
 
 def test_a_rollback_removes_a_new_file(machine: Machine, services: Mock) -> None:
-    machine.install(artifact(machine, "1"))
-    machine.install(artifact(machine, "2", with_file("two", "kubelet.service")))
-    assert cli.main(["install", "--previous", "--force"]) == 0
+    machine.install(artifact(machine))
+    machine.install(artifact(machine, with_file("two", "kubelet.service")))
+    assert cli.main(["install", "--reason=rollback", "--force"]) == 0
     assert machine.path(MINE).read_text() == "kept"
     assert services.start.call_args.kwargs["restarted"] == ["kubelet.service"]
 
@@ -57,18 +55,18 @@ def test_a_removed_sysctl_gets_its_earlier_value(
     machine.write(PARAMETER, "60\n")
     for value in ("1", "2"):
         settings = MachineSettings(sysctls=(("vm.no_such_name", value), ("vm.swappiness", value)))
-        machine.install(artifact(machine, value, settings))
+        machine.install(artifact(machine, settings))
         machine.write(PARAMETER, value)  # as systemd-sysctl does
     assert services.prepare_system.call_args.args[0].restarted == ("systemd-sysctl.service",)
     assert "the kernel has no parameter vm.no_such_name" in capsys.readouterr().err
-    machine.install(artifact(machine, "3"))
+    machine.install(artifact(machine))
     assert machine.path(PARAMETER).read_text() == "60\n"
 
 
 def test_a_missing_kernel_module_is_refused(machine: Machine) -> None:
-    assert machine.install(artifact(machine, "1", MachineSettings(kernel_modules=("nvme_tcp",)))) == 94
+    assert machine.install(artifact(machine, MachineSettings(kernel_modules=("nvme_tcp",)))) == 94
     machine.write("/lib/modules/6.12/modules.builtin", "kernel/drivers/nvme/host/nvme-tcp.ko\n")
-    assert machine.install(artifact(machine, "1", MachineSettings(kernel_modules=("nvme_tcp",)))) == 0
+    assert machine.install(artifact(machine, MachineSettings(kernel_modules=("nvme_tcp",)))) == 0
 
 
 @pytest.mark.long
@@ -82,7 +80,7 @@ def test_the_system_trusts_a_ca_until_it_is_removed(machine: Machine, tmp_path: 
         context = ssl.create_default_context(cafile=machine.path("/etc/ssl/certs/ca-certificates.crt"))
         return ssl.PEM_cert_to_DER_cert(pem.decode()) in context.get_ca_certs(binary_form=True)
 
-    assert machine.install(artifact(machine, "1", MachineSettings(trusted_cas=(pem,)))) == 0
+    assert machine.install(artifact(machine, MachineSettings(trusted_cas=(pem,)))) == 0
     assert is_trusted()
-    assert machine.install(artifact(machine, "2")) == 0
+    assert machine.install(artifact(machine)) == 0
     assert not is_trusted()

@@ -13,15 +13,14 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.cli import main as cli
-from nodebake.agent.host.files import replace_folder
-from nodebake.agent.install import changes, rollback, write_files
-from nodebake.agent.install.artifact import Artifact
-from nodebake.agent.install.main import IMPACT_PREFIX
+from nodebake.agent.install import blobs, changes, generation_store, machine_settings, rollback, write_files
+from nodebake.agent.install.artifact import Artifact, Reason
 from nodebake.builder.credentials.kubeconfig import Credential, kubeconfig
 from nodebake.protocol import paths
 from nodebake.protocol.daemons import BALANCER
-from nodebake.protocol.paths import CURRENT_PAYLOAD, ETCD_DATA_OWNER, PAYLOAD_MOUNTS, PENDING_ARTIFACT
-from tests.support.machine import UNITS, WANTS, Killed, Machine, power_failure
+from nodebake.protocol.paths import CURRENT_PAYLOAD, ETCD_DATA_OWNER, PENDING_ARTIFACT
+from nodebake.protocol.payload import mount_point
+from tests.support.machine import UNITS, WANTS, Killed, Machine
 
 CONFIG = "/etc/containerd/config.toml"
 KEY = "/etc/kubernetes/pki/node.key"
@@ -58,24 +57,6 @@ def test_a_firewall_is_logged_once_and_stops_no_installation(
     assert output.count("WARNING: a port is closed") == output.count("WARNING: pods are cut off") == 1
 
 
-def test_a_folder_is_replaced_as_a_whole(tmp_path: Path) -> None:
-    """Otherwise an interrupted run would continue with a part of an artifact."""
-    for step in range(100):
-        for name in ("new", "folder"):
-            (tmp_path / str(step) / name).mkdir(parents=True)
-            for file in "abc":
-                (tmp_path / str(step) / name / file).write_text(name)
-        folder = tmp_path / str(step) / "folder"
-        try:
-            with power_failure(step):
-                replace_folder(folder, folder.with_name("new"))
-        except Killed:
-            assert not folder.exists() or len(list(folder.iterdir())) == 3, step
-        else:
-            break
-    assert step > 3 and {path.read_text() for path in folder.iterdir()} == {"new"}
-
-
 def test_a_full_disk_is_refused_before_anything_changes(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -87,7 +68,7 @@ def test_a_full_disk_is_refused_before_anything_changes(
     assert machine.state() == before
 
 
-@pytest.mark.parametrize("name", ["release", ".node.key.new", ".kubelet.service.new"])
+@pytest.mark.parametrize("name", ["manifest", ".node.key.new", ".kubelet.service.new"])
 def test_a_disk_that_fills_up_leaves_all_old_files_in_place(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], name: str
 ) -> None:
@@ -110,9 +91,9 @@ def test_a_disk_that_fills_up_leaves_all_old_files_in_place(
 
 def test_the_installed_artifact_cancels_an_interrupted_one(machine: Machine) -> None:
     machine.install(machine.artifact("a"))
-    machine.artifact("b").commit()
+    generation_store.commit(machine.system, machine.artifact("b"), Reason.APPLY, may_return=True)
     assert machine.install(machine.artifact("a")) == 0
-    assert machine.release == "a" and not machine.path(PENDING_ARTIFACT).exists()
+    assert machine.release == "a" and not machine.path(PENDING_ARTIFACT).is_symlink()
 
 
 @pytest.mark.parametrize("name", [ENVIRONMENT, f"{WANTS}/kubelet.service"])
@@ -151,7 +132,6 @@ DAMAGES: dict[str, tuple[str, Callable[[Path], object]]] = {
     "link": (f"{WANTS}/kubelet.service", redirect),
     "missing file": (f"{UNITS}/kubelet.service", Path.unlink),
     "payload": (CURRENT_PAYLOAD, Path.unlink),
-    "mount unit": (f"{UNITS}/opt-nodebake-{'a' * 16}.mount", Path.unlink),
 }
 
 
@@ -203,20 +183,17 @@ def with_settings(machine: Machine, proxy: str, key: str = "key a") -> Artifact:
         paths.SETTINGS: f"{proxy} {PROXY_CONFIG}\n",
         KEY: key,
     }
-    artifact = machine.artifact("a", node)
-    (artifact.folder / "digest").write_text(f"{proxy} {key}\n")
-    return artifact
+    return machine.artifact("a", node)
 
 
-def test_a_check_names_the_units_that_the_installation_restarts(
-    machine: Machine, services: Mock, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_check_names_the_units_that_the_installation_restarts(machine: Machine, services: Mock) -> None:
     machine.install(with_settings(machine, "old"))
     assert restarted(services) == [], "a new machine only starts its units"
     artifact = with_settings(machine, "new")
-    assert cli.main(["install", "--check", str(artifact.folder)]) == 0
-    planned = json.loads(capsys.readouterr().out.removeprefix(IMPACT_PREFIX))
-    assert machine.install(artifact) == 0
+    result = machine.path("/run/result")
+    assert cli.main(["install", "--reason=update", f"--result={result}", str(artifact.folder), "--check"]) == 0
+    planned = json.loads(result.read_text())["impact"]
+    assert machine.install(with_settings(machine, "new")) == 0
     assert planned["restarted"] == restarted(services) == [PROXY]
     assert services.prepare_system.call_args.args[0].restarted == (PROXY,)
 
@@ -247,7 +224,7 @@ def test_a_setting_can_be_rolled_back_without_a_new_payload(machine: Machine, se
     new_version = rollback.installed_version(machine.system)
     machine.install(with_settings(machine, "new", "renewed key"))
     assert rollback.installed_version(machine.system) == new_version != old_version
-    assert cli.main(["install", "--previous"]) == 0
+    assert cli.main(["install", "--reason=rollback"]) == 0
     assert (machine.path(PROXY_CONFIG).read_text(), machine.path(KEY).read_text()) == ("old", "renewed key")
     assert restarted(services) == [PROXY] and rollback.installed_version(machine.system) == old_version
 
@@ -284,12 +261,12 @@ def test_rollback_returns_the_payload_and_keeps_the_newest_credentials(machine: 
     extra = "/etc/kubernetes/kubelet.conf.d/10-node.conf"
     machine.install(machine.artifact("a", {ENVIRONMENT: denials("none") + "OLD=1\n", extra: "a"}))
     machine.install(machine.artifact("b", {ENVIRONMENT: denials("'--stolen=\\1'"), extra: "b"}))
-    assert cli.main(["install", "--previous"]) == 0
+    assert cli.main(["install", "--reason=rollback"]) == 0
     assert machine.release == machine.path(CONFIG).read_text() == machine.path(extra).read_text() == "a"
     assert machine.path(KEY).read_text() == "key b" and machine.path(KEY).stat().st_mode & 0o777 == 0o600
     assert machine.path(ENVIRONMENT).read_text() == denials("'--stolen=\\1'") + "OLD=1\n"
     assert machine.path(f"{UNITS}/only-a.service").exists() and not machine.path(f"{UNITS}/only-b.service").exists()
-    assert cli.main(["install", "--previous"]) == 0
+    assert cli.main(["install", "--reason=rollback"]) == 0
     assert machine.release == machine.path(extra).read_text() == "b", "the second time goes forward"
     assert machine.path(ENVIRONMENT).read_text() == denials("'--stolen=\\1'")
 
@@ -302,7 +279,7 @@ def test_rollback_during_an_installation_returns_to_the_last_healthy_payload(mac
         machine.install(machine.artifact("b"))
     services.wait_until_healthy.side_effect = None
     assert machine.release == "b" and not machine.is_installed
-    assert cli.main(["install", "--previous"]) == 0
+    assert cli.main(["install", "--reason=rollback"]) == 0
     assert machine.release == "a" and machine.is_installed
 
 
@@ -310,21 +287,21 @@ def test_an_interrupted_rollback_can_be_repeated(machine: Machine, monkeypatch: 
     """Before it is committed, the previous payload stays known. Afterwards, an attached ISO does not replace it."""
     machine.install(machine.artifact("a"))
     machine.install(machine.artifact("b"))
-    for module, step, is_committed in ((Artifact, "commit", False), (write_files, "write_all", True)):
+    for module, step, is_committed in ((generation_store, "commit", False), (write_files, "write_all", True)):
         with monkeypatch.context() as patch, pytest.raises(Killed):
             patch.setattr(module, step, Mock(side_effect=Killed))
-            cli.main(["install", "--previous"])
-        assert machine.path(f"{PENDING_ARTIFACT}/media").exists() == is_committed and machine.release == "b"
-    assert cli.main(["install", "--previous"]) == 0 and machine.release == "a"
+            cli.main(["install", "--reason=rollback"])
+        assert machine.path(PENDING_ARTIFACT).is_symlink() == is_committed and machine.release == "b"
+    assert cli.main(["install", "--reason=rollback"]) == 0 and machine.release == "a"
 
 
 def test_rollback_keeps_the_keys_of_an_interrupted_update(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     for release in "ab":
         machine.install(machine.artifact(release))
     with monkeypatch.context() as patch, pytest.raises(Killed):
-        patch.setattr(rollback, "commit_previous", Mock(side_effect=Killed))
+        patch.setattr(machine_settings, "save_originals", Mock(side_effect=Killed))
         machine.install(machine.artifact("c"))
-    assert cli.main(["install", "--previous"]) == 0
+    assert cli.main(["install", "--reason=rollback"]) == 0
     assert (machine.release, machine.path(KEY).read_text()) == ("b", "key c")
 
 
@@ -336,9 +313,8 @@ def test_rollback_after_a_renewal_restores_the_api_address_with_the_newest_token
 
     for release, token in ("a1", "b2", "b3"):
         artifact = machine.artifact(release, {name: config(release, token)})
-        (artifact.folder / "digest").write_text(token)
         machine.install(artifact)
-    assert cli.main(["install", "--previous"]) == 0
+    assert cli.main(["install", "--reason=rollback"]) == 0
     assert (machine.release, machine.path(name).read_text()) == ("a", config("a", "3"))
 
 
@@ -352,23 +328,18 @@ def test_damaged_records_do_not_prevent_an_update(machine: Machine, name: str) -
 
 
 def test_rollback_needs_a_previous_payload(machine: Machine, capsys: pytest.CaptureFixture[str]) -> None:
-    machine.install(machine.artifact("a"))
-    assert cli.main(["install", "--previous"]) == 66 and "no previous payload" in capsys.readouterr().err
+    first = machine.artifact("a")
+    machine.install(first)
+    assert cli.main(["install", "--reason=rollback"]) == 66 and "no previous payload" in capsys.readouterr().err
     machine.install(machine.artifact("b"))
-    shutil.rmtree(machine.path(f"{PAYLOAD_MOUNTS}/{'a' * 16}"))
-    assert cli.main(["install", "--previous"]) == 74
-    assert f"systemctl start opt-nodebake-{'a' * 16}.mount" in capsys.readouterr().err and machine.release == "b"
+    layer = first.payload.layers[-1]
+    shutil.rmtree(machine.path(mount_point(layer)))
+    blobs.path(machine.system, layer).unlink()
+    assert cli.main(["install", "--reason=rollback"]) == 74
+    assert f"cannot mount {layer.name}" in capsys.readouterr().err and machine.release == "b"
 
 
 def test_a_machine_with_a_missing_file_can_get_another_artifact(machine: Machine) -> None:
     machine.install(machine.artifact("a"))
     machine.path(ENVIRONMENT).unlink()
     assert machine.install(machine.artifact("b")) == 0 and machine.release == "b"
-
-
-def test_only_the_current_and_the_previous_payload_are_kept(machine: Machine) -> None:
-    for release in "abc":
-        machine.install(machine.artifact(release))
-    images = sorted(path.stem[0] for path in machine.path("/var/lib/nodebake/payloads").iterdir())
-    units = sorted(path.name.partition("opt-nodebake-")[2][:1] for path in machine.path(UNITS).glob("*.mount"))
-    assert images == units == ["b", "c"]

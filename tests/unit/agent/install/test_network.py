@@ -9,9 +9,8 @@ from typing import Any
 import pytest
 
 from nodebake.agent.host.system import CommandResult
-from nodebake.agent.install import network, rollback
+from nodebake.agent.install import generation_store, network
 from nodebake.agent.install.artifact import Artifact
-from nodebake.agent.install.main import main
 from nodebake.builder.render.network import node_file
 from nodebake.protocol import paths
 from nodebake.protocol.exit_codes import ExitCode
@@ -32,10 +31,7 @@ class Host:
         node = samples.ha().workers[0]
         file = node_file(samples.ha(), node._replace(network=node.network._replace(vlan=vlan, **changes)))
         files = {file.path: (file.data or b"").decode(), paths.API_SERVERS: "control-1 192.168.10.11\n"}
-        artifact = self.machine.artifact("a", files)
-        (artifact.folder / "digest").write_text(f"{vlan} {changes}\n")
-        (artifact.folder / "media").write_text(paths.UPDATE_FOLDER)
-        return artifact
+        return self.machine.artifact("a", files)
 
     def run(self, command: list[str], **options: object) -> CommandResult:
         if command == ["netplan", "apply"]:
@@ -62,11 +58,11 @@ def host(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> Host:
 
 
 def test_a_change_is_kept_until_a_failed_update_restores_its_snapshot(host: Host, machine: Machine) -> None:
-    rollback.save_snapshot(machine.system, machine.path("/saved"))
+    generation_store.hold(machine.system)
     assert machine.install(host.artifact(30)) == 0
     assert host.vlans == {"vlan30"} and "vlan30" in machine.path(network.PERMANENT).read_text()
     assert not machine.path(network.TRIAL).exists()
-    main(saved=machine.path("/saved"))
+    assert machine.revert() == 0
     assert host.vlans == {"vlan20"} and "vlan20" in machine.path(network.PERMANENT).read_text()
 
 
@@ -87,22 +83,22 @@ def test_the_rollback_ends_an_interrupted_trial(host: Host, machine: Machine) ->
     def kill(seconds: float) -> None:
         raise Killed
 
-    rollback.save_snapshot(machine.system, machine.path("/saved"))
+    generation_store.hold(machine.system)
     with pytest.raises(Killed):
         network.apply(machine.system, host.artifact(99), sleep=kill)
     assert host.in_use == "vlan99" and "vlan20" in machine.path(network.PERMANENT).read_text()
-    main(saved=machine.path("/saved"))
+    assert machine.revert() == 0
     assert host.vlans == {"vlan20"}
 
 
 def test_the_files_are_restored_even_if_the_old_network_is_gone(
     host: Host, machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    rollback.save_snapshot(machine.system, machine.path("/saved"))
+    generation_store.hold(machine.system)
     installed = machine.path(paths.INSTALLED).read_text()
     assert machine.install(host.artifact(30)) == 0
     monkeypatch.setattr(network, "_answers", lambda server: host.in_use == "vlan30")
-    main(saved=machine.path("/saved"))
+    assert machine.revert() == 0
     assert host.vlans == {"vlan30"} and machine.path(paths.INSTALLED).read_text() == installed
 
 

@@ -14,7 +14,11 @@ from nodebake.protocol.exit_codes import FIRST_BOOT_REASONS
 from tests.support.machine import WANTS, Machine
 
 ROLE = "NODE_NAME=worker-1\nROLE={role}\nSWAP={swap}\n"
-ETCD = {f"{WANTS}/etcd.service": "", "/etc/nodebake/node.env": ROLE.format(role="control-plane", swap="refuse")}
+ETCD = {
+    f"{WANTS}/etcd.service": "",
+    "/etc/nodebake/node.env": ROLE.format(role="control-plane", swap="refuse"),
+    "/etc/nodebake/node.json": '{"clusterId": "c"}',
+}
 
 
 @pytest.fixture(autouse=True)

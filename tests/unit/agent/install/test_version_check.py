@@ -29,7 +29,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
 
 def artifact(machine: Machine, release: str, kubernetes: str, etcd: str) -> Artifact:
     settings = "NODE_NAME=worker-1\nROLE=control-plane\nSWAP=refuse\nCLUSTER_NAME=demo\n"
-    identity = json.dumps({"clusterId": "c", "node": "worker-1", "role": "control-plane"})
+    identity = json.dumps({"clusterId": "c", "node": "worker-1", "role": "control-plane", "release": release})
     versions = json.dumps({"kubernetes": kubernetes, "etcd": etcd})
     return machine.artifact(release, {paths.NODE_ENV: settings, paths.NODE_JSON: identity}, {paths.VERSIONS: versions})
 
@@ -45,13 +45,13 @@ def test_an_older_or_a_skipped_minor_version_is_refused(machine: Machine, kubern
 @pytest.mark.parametrize(("kubernetes", "etcd"), [("v1.37.0", "v3.6.5"), ("v1.36.1", "v3.7.0")])
 def test_a_rollback_across_a_minor_version_needs_force(machine: Machine, kubernetes: str, etcd: str) -> None:
     assert machine.install(artifact(machine, "b", kubernetes, etcd)) == 0
-    assert cli.main(["install", "--previous"]) == ExitCode.UNSAFE_VERSION
-    assert machine.release == "b" and not machine.path(f"{paths.FIRST_BOOT_RUNTIME}/stage.rollback").exists()
-    assert cli.main(["install", "--previous", "--force"]) == 0
+    assert cli.main(["install", "--reason=rollback"]) == ExitCode.UNSAFE_VERSION
+    assert machine.release == "b" and not machine.path(f"{paths.FIRST_BOOT_RUNTIME}/stage").exists()
+    assert cli.main(["install", "--reason=rollback", "--force"]) == 0
     assert machine.release == "a"
 
 
 def test_a_control_plane_that_still_emulates_the_old_version_is_rolled_back(machine: Machine) -> None:
     assert machine.install(artifact(machine, "b", "v1.37.0", "v3.6.4")) == 0
     machine.write(paths.EMULATION, "EMULATION=--emulated-version=1.36\n")
-    assert cli.main(["install", "--previous"]) == 0
+    assert cli.main(["install", "--reason=rollback"]) == 0

@@ -17,7 +17,7 @@ from nodebake.protocol.update_round import UpdateRound
 
 KEYS = Keys(["first"], [ENCRYPTION], RotationStep.USE)
 CLUSTER = Finished(Generation(7), KEYS, {"kubernetes": "v1.37.1"})
-MANIFEST = UpdateRound(Lineage(CLUSTER.generation), CLUSTER.versions, KEYS, [], "blob", {}, [], {})
+MANIFEST = UpdateRound(Lineage(CLUSTER.generation), CLUSTER.versions, KEYS, {})
 FORKED = replace(MANIFEST, lineage=Lineage(Generation(9, "fork")))
 LATER = replace(MANIFEST, lineage=Lineage(Generation(8)))
 

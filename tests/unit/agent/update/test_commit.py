@@ -7,6 +7,7 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from nodebake.agent.etcd.client import EtcdError
+from nodebake.agent.host.system import System
 from nodebake.agent.update import commit
 from nodebake.protocol.rollout import Rollout
 
@@ -18,14 +19,14 @@ def test_no_object_changes_before_the_generation_is_recorded_as_finished(monkeyp
     monkeypatch.setattr("nodebake.agent.update.catch_up.record_finished", record_finished)
     monkeypatch.setattr(commit, "masters", api)
     with pytest.raises(EtcdError):
-        list(commit.run(Rollout("digest", 7, 1.0, 10, 60), manifest, Mock()))
-    record_finished.assert_called_once_with("digest", manifest)
+        list(commit.run(System(), Rollout("digest", 7, 1.0, 10, 60), manifest, Mock()))
+    record_finished.assert_called_once_with(System(), "digest", manifest)
     api.connect.assert_not_called()
 
 
 def test_only_the_last_round_removes_anything(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("catch_up", "masters", "key_rotation", "removals", "removal"):
         monkeypatch.setattr(commit, name, MagicMock())
-    list(commit.run(Mock(round=1, rounds=["first", "second"]), Mock(), Mock()))
+    list(commit.run(System(), Mock(round=1, rounds=["first", "second"]), Mock(), Mock()))
     vars(commit)["removals"].run.assert_not_called()
     vars(commit)["removal"].retire.assert_not_called()

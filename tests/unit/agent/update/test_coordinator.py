@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -13,6 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.host.identity import Machine
+from nodebake.agent.host.system import System
 from nodebake.agent.update import command, plan, progress
 from nodebake.agent.update.coordinator import Coordinator
 from nodebake.agent.update.drain import NodeDrain
@@ -24,9 +23,9 @@ from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutStat
 from nodebake.protocol.rotation import Keys
 from nodebake.protocol.update_round import Target, UpdateRound
 
-WORKER = Target("worker", "amd64", "10.0.0.2", "files", "tarball", "payload", "new", 0, 9, "")
+WORKER = Target("worker")
 MACHINES = {"control-1": WORKER._replace(role="control-plane"), "worker-1": WORKER}
-MANIFEST = UpdateRound(Lineage(Generation(7)), {}, Keys(), [], "blob", {}, [], MACHINES)
+MANIFEST = UpdateRound(Lineage(Generation(7)), {}, Keys(), MACHINES)
 STARTED = Rollout(
     "digest",
     7,
@@ -43,7 +42,10 @@ OPTIONS = command.Options(dry_run=False, yes=True, batch_percent=25, timeout=90,
 class Cluster:
     """An API server with one ConfigMap and one Node without pods, and a content service with the machines' reports."""
 
-    def __init__(self) -> None:
+    def __init__(self, root: Path) -> None:
+        self.system = System(root)
+        self.system.path("/run").mkdir()
+        self.system.path(paths.VERSIONS).parent.mkdir(parents=True)
         self.config_map: dict[str, Any] = {}
         self.node: dict[str, Any] = {"metadata": {"annotations": {}}, "spec": {}}
         self.reports = {
@@ -51,7 +53,7 @@ class Cluster:
             "worker-1": MachineReport(phase=Phase.READY, needs_drain=True),
         }
         self.commit = Mock(unapplied_objects=Mock(return_value=""), run=Mock(side_effect=lambda *_: iter(())))
-        self.commit.configure_mock(NOT_TRIED="not tried", revoke=Mock(side_effect=lambda _: iter(())))
+        self.commit.configure_mock(NOT_TRIED="not tried", revoke=Mock(side_effect=lambda *_: iter(())))
         self.content = Mock(call=lambda *_: {name: asdict(report) for name, report in self.reports.items()})
 
     def call(self, method: str, path: str, body: Any = None, **options: object) -> Any:
@@ -75,28 +77,20 @@ class Cluster:
 
 @pytest.fixture
 def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    cluster = Cluster()
-    monkeypatch.setattr(paths, "LAST_ROLLOUT", str(tmp_path / "rollout.json"))
-    monkeypatch.setattr(paths, "ROLLOUT_SEQUENCE", str(tmp_path / "sequence"))
+    cluster = Cluster(tmp_path)
     package = "nodebake.agent.update"
     monkeypatch.setattr(f"{package}.rollout_configmap.Identity", Mock())
     monkeypatch.setattr(f"{package}.rollout_configmap.Api", Mock(return_value=cluster))
     monkeypatch.setattr(f"{package}.coordinator.verify_manifest", Mock(return_value=MANIFEST))
     monkeypatch.setattr(f"{package}.coordinator.events", Mock())
     monkeypatch.setattr(f"{package}.coordinator.commit", cluster.commit)
-    config_map = RolloutConfigMap(tmp_path)
+    config_map = RolloutConfigMap(System(tmp_path), tmp_path)
     config_map.write(STARTED)
-
-    @contextmanager
-    def connect() -> Iterator[tuple[RolloutConfigMap, Rollout | None]]:
-        yield config_map, config_map.read()
-
-    monkeypatch.setattr(command, "_connect", connect)
     return cluster
 
 
 def reconcile(cluster: Cluster, times: int) -> None:
-    coordinator = Coordinator("control-1", cluster.content)
+    coordinator = Coordinator(cluster.system, "control-1", cluster.content)
     for _ in range(times):
         coordinator.reconcile()
 
@@ -112,13 +106,13 @@ def test_the_leader_drains_activates_and_uncordons_a_worker(cluster: Cluster) ->
 
 def test_the_last_message_names_what_was_not_removed(cluster: Cluster) -> None:
     cluster.reports["worker-1"] = MachineReport(phase=Phase.DONE)
-    cluster.commit.run.side_effect = lambda rollout, manifest, warn: warn("not removed: Secret a/b") or iter(())
+    cluster.commit.run.side_effect = lambda system, rollout, manifest, warn: warn("not removed: Secret a/b") or iter(())
     reconcile(cluster, 5)
     assert cluster.rollout.message == "finished; warning: not removed: Secret a/b"
 
 
 def overwrite(folder: Path, rollout: Rollout) -> None:
-    config_map = RolloutConfigMap(folder)
+    config_map = RolloutConfigMap(System(folder), folder)
     config_map.read()
     config_map.write(rollout)
 
@@ -148,7 +142,7 @@ def test_a_refused_object_delays_no_revocation_and_needs_its_own_force(cluster: 
     pass_deadline_of_objects(cluster, tmp_path, forced_drain, "refused")
     assert cluster.rollout.message.endswith("sudo nodebake update resume --force")
     cluster.commit.revoke.assert_called_once()
-    command.resume(force=True)
+    command.resume(cluster.system, force=True)
     assert not cluster.rollout.blocked_drains
     reconcile(cluster, 4)
     cluster.commit.run.assert_called_once()
@@ -172,7 +166,7 @@ def test_the_irreversible_steps_wait_for_all_machines_and_all_objects(cluster: C
     cluster.reports["worker-1"] = MachineReport(phase=Phase.FAILED, reason="not healthy")
     reconcile(cluster, 5)
     assert (cluster.rollout.state, cluster.rollout.provisional_generation) == (RolloutState.PAUSED, 7)
-    command.resume(force=False)
+    command.resume(cluster.system, force=False)
     cluster.reports["worker-1"] = MachineReport(phase=Phase.DONE)
     reconcile(cluster, 5)
     assert (cluster.rollout.state, cluster.rollout.message) == (RolloutState.VERIFYING, "an object is refused")
@@ -190,9 +184,9 @@ def test_a_restored_or_replayed_rollout_is_aborted_also_after_a_reboot(
     overwrite(tmp_path, replace(STARTED, state=state))
     reconcile(cluster, 2)
     backup = cluster.config_map
-    command.pause()
-    progress.store(cluster.rollout)
-    Path(paths.LAST_ROLLOUT).unlink()  # it is in memory
+    command.pause(cluster.system)
+    progress.store(cluster.system, cluster.rollout)
+    cluster.system.path(paths.LAST_ROLLOUT).unlink()  # it is in memory
     cluster.config_map = backup
     assert cluster.rollout.is_running and cluster.node["spec"]["unschedulable"]
     reconcile(cluster, 1)
@@ -201,7 +195,7 @@ def test_a_restored_or_replayed_rollout_is_aborted_also_after_a_reboot(
 
 
 def test_a_rollout_ends_if_the_restored_backup_is_older_than_any_rollout(cluster: Cluster, tmp_path: Path) -> None:
-    progress.store(cluster.rollout)
+    progress.store(cluster.system, cluster.rollout)
     cluster.config_map = {}
     reconcile(cluster, 1)
     assert cluster.rollout.state == RolloutState.ABORTED
@@ -220,7 +214,7 @@ def test_abort_ends_a_rollout_in_every_state_without_a_coordinator(
 ) -> None:
     reconcile(cluster, 2)
     overwrite(tmp_path, replace(cluster.rollout, state=state))
-    command.abort()
+    command.abort(cluster.system)
     assert cluster.rollout.state == RolloutState.ABORTED and not cluster.rollout.is_active
     assert not cluster.node["spec"]["unschedulable"]
 
@@ -229,10 +223,10 @@ def test_an_abort_during_a_step_of_the_leader_leaves_no_node_cordoned(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def abort_and_drain(api: Any, name: str) -> NodeDrain:
-        command.abort()
+        command.abort(cluster.system)
         return NodeDrain(api, name)
 
-    coordinator = Coordinator("control-1", cluster.content)
+    coordinator = Coordinator(cluster.system, "control-1", cluster.content)
     coordinator.reconcile()
     with monkeypatch.context() as patch:
         patch.setattr("nodebake.agent.update.drain.NodeDrain", abort_and_drain)
@@ -244,18 +238,18 @@ def test_an_abort_during_a_step_of_the_leader_leaves_no_node_cordoned(
 
 
 def test_pause_resume_and_rollback(cluster: Cluster) -> None:
-    command.pause()
+    command.pause(cluster.system)
     reconcile(cluster, 2)
-    progress.store(cluster.rollout)
-    assert progress.as_json(progress.last_rollout())["state"] == "paused"
-    assert "nodebake update resume" in progress.as_lines(progress.last_rollout())[-1]
+    progress.store(cluster.system, cluster.rollout)
+    assert progress.as_json(cluster.system, progress.last_rollout(cluster.system))["state"] == "paused"
+    assert "nodebake update resume" in progress.as_lines(cluster.system, progress.last_rollout(cluster.system))[-1]
     with pytest.raises(UpdateError, match="no drain has passed its deadline"):
-        command.resume(force=True)
-    command.resume(force=False)
+        command.resume(cluster.system, force=True)
+    command.resume(cluster.system, force=False)
     assert cluster.rollout.is_running and cluster.rollout.attempt == 1
     with pytest.raises(UpdateError, match=r'in the state "updating".*update pause\|rollback\|abort'):
-        command.resume(force=False)
-    command.roll_back(cluster.content)
+        command.resume(cluster.system, force=False)
+    command.roll_back(cluster.system, cluster.content)
     reconcile(cluster, 3)
     assert cluster.rollout.message == "rolling back worker-1"
 
@@ -263,7 +257,7 @@ def test_pause_resume_and_rollback(cluster: Cluster) -> None:
 def test_an_irreversible_update_is_not_rolled_back(cluster: Cluster) -> None:
     cluster.reports["control-1"] = MachineReport(phase=Phase.DONE, is_irreversible=True)
     with pytest.raises(UpdateError, match="a new minor version has stored data"):
-        command.roll_back(cluster.content)
+        command.roll_back(cluster.system, cluster.content)
     assert cluster.rollout.state == RolloutState.UPDATING
 
 
@@ -274,8 +268,8 @@ def bundle(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     installed = {"kubernetes": "v1.37.1", "etcd": "v3.6.5", "runc": "v1.5.1"}
     manifest = replace(MANIFEST, lineage=Lineage(Generation(8)), versions={**installed, "runc": "v1.5.2"})
     package = "nodebake.agent.update.command"
-    monkeypatch.setattr(command, "Bundle", lambda file: Mock(manifest=manifest, rounds=lambda: {"next": manifest}))
-    monkeypatch.setattr(command, "FastForward", lambda bundle: Mock(id_to_type="", plan=Mock(return_value=[])))
+    monkeypatch.setattr(command, "Bundle", lambda *_: Mock(manifest=manifest, rounds=lambda: {"next": manifest}))
+    monkeypatch.setattr(command, "FastForward", lambda *_: Mock(id_to_type="", plan=Mock(return_value=[])))
     monkeypatch.setattr(command, "_distribute", Mock())
     cluster.content.send.return_value = b"{}"  # the store has no entries
     monkeypatch.setattr(command, "_lost_blobs", lambda content: set())
@@ -283,17 +277,16 @@ def bundle(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(f"{package}.removal_plan.create", Mock(return_value=removals))
     monkeypatch.setattr(command, "backups", Mock())
     monkeypatch.setattr(f"{package}.identity.identity", lambda system: Machine(node="control-1"))
-    monkeypatch.setattr(f"{package}.rotation.read", Keys)
+    cluster.system.path(paths.KEY_STATE).write_text(json.dumps(Keys()._asdict()))
     monkeypatch.setattr(f"{package}.preflight.check_cluster", Mock(return_value=[]))
-    monkeypatch.setattr(f"{package}.progress.follow", lambda rollout: rollout.is_running)
-    monkeypatch.setattr("nodebake.protocol.versions.installed", lambda: installed)
-    monkeypatch.setattr(paths, "ACTIVATION_STATE", str(tmp_path / "activation.json"))
+    monkeypatch.setattr(f"{package}.progress.follow", lambda system, rollout: rollout.is_running)
+    cluster.system.path(paths.VERSIONS).write_text(json.dumps(installed))
     (tmp_path / "update.tar").touch()
     return tmp_path / "update.tar"
 
 
 def test_a_bundle_starts_a_rollout_and_a_second_one_is_refused(cluster: Cluster, bundle: Path) -> None:
-    assert command.start(bundle, cluster.content, OPTIONS)
+    assert command.start(cluster.system, bundle, cluster.content, OPTIONS)
     rollout = cluster.rollout
     assert (rollout.manifest, rollout.state, rollout.batch_percent, rollout.timeout) == (
         "next",
@@ -304,13 +297,13 @@ def test_a_bundle_starts_a_rollout_and_a_second_one_is_refused(cluster: Cluster,
     assert (rollout.consent, rollout.consent_revision) == ({"Secret shop/login": "uid"}, 5)
     assert vars(command)["backups"].create.call_args.kwargs == {"is_before_update": True}
     with pytest.raises(UpdateError, match="is running"):
-        command.start(bundle, cluster.content, OPTIONS)
+        command.start(cluster.system, bundle, cluster.content, OPTIONS)
 
 
 def test_a_dry_run_prints_the_plan_and_restores_the_previous_rollout(
     cluster: Cluster, bundle: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert command.start(bundle, cluster.content, replace(OPTIONS, dry_run=True))
+    assert command.start(cluster.system, bundle, cluster.content, replace(OPTIONS, dry_run=True))
     assert cluster.rollout.manifest == "digest" and cluster.rollout.state == RolloutState.FINISHED
     assert capsys.readouterr().out.splitlines()[:-1] == [
         "runc: v1.5.1 -> v1.5.2",
@@ -324,14 +317,15 @@ def test_a_dry_run_prints_the_plan_and_restores_the_previous_rollout(
 def test_a_machine_that_refuses_prevents_the_start(cluster: Cluster, bundle: Path) -> None:
     cluster.reports["worker-1"] = MachineReport(phase=Phase.REFUSED, reason="the disk is full")
     with pytest.raises(UpdateError, match="worker-1 has refused the bundle: the disk is full"):
-        command.start(bundle, cluster.content, OPTIONS)
+        command.start(cluster.system, bundle, cluster.content, OPTIONS)
     assert cluster.rollout.manifest == "digest"
 
 
-def test_the_plan_for_one_machine_announces_no_drain(bundle: Path) -> None:
-    manifest = replace(MANIFEST, versions=versions.installed(), machines={"control-1": MACHINES["control-1"]})
+def test_the_plan_for_one_machine_announces_no_drain(cluster: Cluster, bundle: Path) -> None:
+    installed = versions.installed(cluster.system.path(paths.VERSIONS))
+    manifest = replace(MANIFEST, versions=installed, machines={"control-1": MACHINES["control-1"]})
     reports = {"control-1": MachineReport(phase=Phase.READY, needs_drain=True, impact="restarts kubelet")}
-    assert plan.describe([manifest], reports, 10, []) == [
+    assert plan.describe(cluster.system, [manifest], reports, 10, []) == [
         "updated one at a time: control-1",
         "control-1: restarts kubelet",
     ]
@@ -341,14 +335,14 @@ def test_a_reboot_needs_no_bundle_and_commits_nothing(
     cluster: Cluster, bundle: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("nodebake.agent.update.machine_list.read", lambda system: MANIFEST)
-    cluster.content.send.return_value = MANIFEST.signed(lambda text: b"")
+    cluster.content.send.return_value = MANIFEST.as_manifest().encode()
     cluster.reports = dict.fromkeys(MACHINES, MachineReport(phase=Phase.READY, needs_drain=True, needs_reboot=True))
-    assert command.reboot(cluster.content, OPTIONS)
+    assert command.reboot(cluster.system, cluster.content, OPTIONS)
     assert "warning: the Kubernetes API is down during the restart of control-1" in capsys.readouterr().out
     with pytest.raises(UpdateError, match="the restart of all machines has not finished"):
-        command.reboot(cluster.content, OPTIONS)
+        command.reboot(cluster.system, cluster.content, OPTIONS)
     with pytest.raises(UpdateError, match="only restarts the machines"):
-        command.roll_back(cluster.content)
+        command.roll_back(cluster.system, cluster.content)
     cluster.reports["control-1"] = MachineReport(phase=Phase.DONE)
     reconcile(cluster, 3)
     assert cluster.rollout.message == "restarting worker-1" and cluster.node["spec"]["unschedulable"]

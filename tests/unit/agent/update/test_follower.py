@@ -5,20 +5,20 @@ from __future__ import annotations
 import hashlib
 import json
 from dataclasses import replace
-from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from nodebake.agent.content.client import ContentError
-from nodebake.agent.host.system import System
-from nodebake.agent.install import transient_unit
+from nodebake.agent.install import entry, generation_store
+from nodebake.agent.install.artifact import Reason
+from nodebake.agent.install.rollback import installed_version
 from nodebake.agent.update import activation, progress
 from nodebake.agent.update.prepare import check_descent, download
 from nodebake.agent.update.probe import HealthProblem
 from nodebake.protocol import paths
 from nodebake.protocol.descent import Head
-from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.errors import InstallError, UpdateError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.restarts import Impact
@@ -31,30 +31,30 @@ from tests.support.generations import FIRST, FORK, NEWEST, REKEYED, child
 @pytest.mark.parametrize("rollout", [WAITING, replace(WAITING, assignments={"worker-1": Assignment.DRAIN})])
 def test_a_prepared_machine_waits_for_its_assignment(worker: Worker, rollout: Rollout) -> None:
     assert worker.act(rollout) == MachineReport(phase=Phase.READY, impact="restarts kubelet")
-    assert activation.load() == activation.Activation()
+    assert activation.load(worker.system) == activation.Activation()
 
 
 @pytest.mark.parametrize("release", ["new", "old"], ids=["payload", "settings"])
 def test_an_assigned_machine_is_updated_and_can_be_rolled_back(worker: Worker, release: str) -> None:
     worker.new_release = release
-    old_version = activation.installed_version()
+    old_version = installed_version(worker.system)
     assert worker.act(ASSIGNED).phase == Phase.ACTIVATING
-    stored = activation.load()
+    stored = activation.load(worker.system)
     assert (stored.target_node_files_digest, stored.previous_version) == ("new-files", old_version)
-    activation.main()
+    activation.carry_out(worker.system)
     assert worker.act(ASSIGNED).phase == Phase.DONE
     rollback = replace(ASSIGNED, state=RolloutState.ROLLING_BACK, attempt=1)
     assert worker.act(rollback).phase == Phase.ACTIVATING
-    activation.main()
+    activation.carry_out(worker.system)
     assert worker.act(rollback).phase == Phase.DONE
-    assert worker.installations == ["--media", "--previous"]
+    assert worker.installations == [Reason.UPDATE, Reason.ROLLBACK]
 
 
 @pytest.mark.parametrize(("generation", "phase"), [(7, Phase.ACTIVATING), (8, Phase.DONE)])
 def test_a_rollback_undoes_no_earlier_update(worker: Worker, generation: int, phase: Phase) -> None:
     """Generation 7 was applied a second time, or generation 8 has changed only the control planes."""
     worker.act(ASSIGNED)
-    activation.main()
+    activation.carry_out(worker.system)
     rollback = replace(ASSIGNED, generation=generation, started=2000.0, state=RolloutState.ROLLING_BACK, attempt=1)
     assert worker.act(rollback, replace(MANIFEST, lineage=Lineage(Generation(generation)))).phase == phase
 
@@ -62,40 +62,41 @@ def test_a_rollback_undoes_no_earlier_update(worker: Worker, generation: int, ph
 def test_an_unhealthy_machine_rolls_back_by_itself_and_tries_again_only_in_the_next_attempt(worker: Worker) -> None:
     worker.unhealthy_release = "new"
     worker.act(ASSIGNED)
-    activation.main()
+    activation.carry_out(worker.system)
     report = worker.act(ASSIGNED)
     assert report.phase == Phase.FAILED and "the kubelet is down. The machine was rolled back" in report.reason
-    assert worker.installations == ["--media", "--saved"]
+    assert worker.installations == [Reason.UPDATE, Reason.REVERT]
     assert worker.act(replace(ASSIGNED, attempt=1)).phase == Phase.ACTIVATING
 
 
 def test_the_report_says_why_an_installation_has_stopped(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
     """A problem that the machine has afterwards is not the cause."""
-    monkeypatch.setattr(transient_unit, "run_in_unit", Mock(side_effect=[ExitCode.NETWORK_CHANGE, ExitCode.OK]))
+    error = InstallError(ExitCode.NETWORK_CHANGE, "the new network settings cut the machine off", "")
+    monkeypatch.setattr(entry, "activate", Mock(side_effect=[error, None]))
     worker.unhealthy_release = "old"
     worker.act(ASSIGNED)
-    activation.main()
+    activation.carry_out(worker.system)
     assert "the new network settings cut the machine off" in worker.act(ASSIGNED).reason
 
 
 def test_a_defect_of_the_agent_ends_the_activation(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the program crashed instead, systemd would repeat the installation for ever."""
-    monkeypatch.setattr(transient_unit, "run_in_unit", Mock(side_effect=KeyError("role")))
+    monkeypatch.setattr(entry, "activate", Mock(side_effect=KeyError("role")))
     worker.act(ASSIGNED)
-    activation.main()
+    activation.carry_out(worker.system)
     report = worker.act(ASSIGNED)
     assert report.phase == Phase.FAILED
     assert report.reason.startswith("unexpected error: KeyError('role'). The automatic rollback has failed too")
 
 
-def test_the_saved_files_stay_for_as_long_as_a_power_failure_would_repeat_the_rollback(
+def test_the_old_keys_stay_for_as_long_as_a_power_failure_would_repeat_the_rollback(
     worker: Worker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     phases = []
-    monkeypatch.setattr("shutil.rmtree", lambda *_, **__: phases.append(activation.load().phase))
+    monkeypatch.setattr(generation_store, "confirm", lambda _: phases.append(activation.load(worker.system).phase))
     worker.unhealthy_release = "new"
     worker.act(ASSIGNED)
-    activation.main()
+    activation.carry_out(worker.system)
     assert phases == [activation.ActivationPhase.FAILED]
 
 
@@ -117,22 +118,22 @@ def test_a_machine_is_skipped_only_if_it_may_have_had_the_update(
     worker: Worker, running: Head, highest: Head, phase: Phase
 ) -> None:
     worker.set_installed("other")
-    Path(paths.GENERATION).write_text(running.to_json())
-    Path(paths.HIGHEST_GENERATION).write_text(highest.to_json())
+    worker.write(paths.GENERATION, running.to_json())
+    worker.write(paths.HIGHEST_GENERATION, highest.to_json())
     assert worker.act(ASSIGNED, replace(MANIFEST, lineage=NEWEST.lineage)).phase == phase
 
 
 @pytest.mark.parametrize("other", [REKEYED, FORK], ids=["ancestor", "fork"])
 def test_only_a_started_rollout_makes_a_machine_refuse_other_updates(worker: Worker, other: Head) -> None:
     worker.set_installed("new")
-    Path(paths.GENERATION).write_text(FIRST.to_json())
+    worker.write(paths.GENERATION, FIRST.to_json())
     manifest = replace(MANIFEST, lineage=NEWEST.lineage)
     for state in (RolloutState.OFFERED, RolloutState.ABORTED):  # a dry run
         worker.act(replace(WAITING, state=state), manifest)
-    check_descent(System(), replace(MANIFEST, lineage=other.lineage))
+    check_descent(worker.system, replace(MANIFEST, lineage=other.lineage))
     worker.act(WAITING, manifest)
     with pytest.raises(UpdateError, match="git pull"):
-        check_descent(System(), replace(MANIFEST, lineage=other.lineage))
+        check_descent(worker.system, replace(MANIFEST, lineage=other.lineage))
 
 
 def test_the_report_asks_for_the_drain_that_the_preparation_has_found(worker: Worker) -> None:
@@ -150,7 +151,7 @@ def test_an_update_that_restarts_nothing_needs_no_probe_pod_and_no_wait(worker: 
     worker.impact = Impact()
     assert worker.act(WAITING).restarts_nothing
     worker.act(ASSIGNED)
-    activation.main()
+    activation.carry_out(worker.system)
     assert worker.act(ASSIGNED).phase == Phase.DONE and worker.clock.now == 0
     worker.probe.check.assert_not_called()
 
@@ -159,11 +160,11 @@ def test_a_rollback_of_settings_that_first_boot_has_completed_is_not_repeated(wo
     """A second rollback would return to the newer settings."""
     worker.new_release = "old"
     worker.act(ASSIGNED)
-    activation.main()
+    activation.carry_out(worker.system)
     worker.act(replace(ASSIGNED, state=RolloutState.ROLLING_BACK, attempt=1))
     worker.set_installed("old")
-    activation.main()
-    assert worker.installations == ["--media"]
+    activation.carry_out(worker.system)
+    assert worker.installations == [Reason.UPDATE]
 
 
 def test_a_node_renews_its_credentials_when_new_keys_are_in_use(worker: Worker) -> None:
@@ -171,16 +172,21 @@ def test_a_node_renews_its_credentials_when_new_keys_are_in_use(worker: Worker) 
     manifest = replace(MANIFEST, keys=Keys(["first"], [CA], RotationStep.USE))
     assert worker.act(WAITING, manifest).phase == Phase.STALE
     assert worker.act(replace(WAITING, assignments={"worker-1": Assignment.RENEW}), manifest).phase == Phase.ACTIVATING
-    assert (activation.load().action, activation.load().renewed_keys) == (activation.Action.RENEW, manifest.keys.number)
+    assert (activation.load(worker.system).action, activation.load(worker.system).renewed_keys) == (
+        activation.Action.RENEW,
+        manifest.keys.number,
+    )
 
 
-@pytest.mark.parametrize(("is_local", "installations"), [(True, ["--media", "--saved"]), (False, ["--media"])])
+@pytest.mark.parametrize(
+    ("is_local", "installations"), [(True, [Reason.UPDATE, Reason.REVERT]), (False, [Reason.UPDATE])]
+)
 def test_a_missing_probe_pod_causes_a_rollback_only_if_the_machine_is_the_cause(
-    worker: Worker, is_local: bool, installations: list[str]
+    worker: Worker, is_local: bool, installations: list[Reason]
 ) -> None:
     worker.probe.check.return_value = HealthProblem("the probe pod is missing", is_local)
     worker.act(ASSIGNED)
-    activation.main()
+    activation.carry_out(worker.system)
     report = worker.act(ASSIGNED)
     assert report.phase == Phase.FAILED and "the probe pod is missing" in report.reason
     assert worker.installations == installations
@@ -192,25 +198,25 @@ def test_the_canary_has_to_stay_healthy_for_longer(worker: Worker, canary: str, 
     worker.probe.check.side_effect = lambda: HealthProblem("not Ready") if worker.clock.now > 100 else None
     rollout = replace(ASSIGNED, canary=canary, canary_time=120)
     worker.act(rollout)
-    activation.main()
+    activation.carry_out(worker.system)
     assert worker.act(rollout).phase == phase
 
 
 def test_an_old_order_to_roll_back_does_not_run_after_a_reboot(worker: Worker) -> None:
     old_order = replace(ASSIGNED, state=RolloutState.ROLLING_BACK, attempt=1, sequence=5)
     later = replace(ASSIGNED, started=2000.0, sequence=9)
-    progress.store(later)
+    progress.store(worker.system, later)
     worker.act(later)
-    activation.main()
-    Path(paths.LAST_ROLLOUT).unlink()  # it is in memory
-    progress.store(old_order)
+    activation.carry_out(worker.system)
+    worker.system.path(paths.LAST_ROLLOUT).unlink()  # it is in memory
+    progress.store(worker.system, old_order)
     assert worker.act(old_order).phase == Phase.READY
     assert worker.act(replace(old_order, sequence=10)).phase == Phase.ACTIVATING
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", "{}", '{"action": "update", "phase": "other"}'])
 def test_a_damaged_record_of_the_last_activation_is_not_taken_for_none(worker: Worker, text: str) -> None:
-    Path(paths.ACTIVATION_STATE).write_text(text)
+    worker.write(paths.ACTIVATION_STATE, text)
     with pytest.raises(UpdateError, match=r"activation.json is damaged.*sudo rm"):
         worker.act(ASSIGNED)
 
@@ -221,12 +227,12 @@ def test_a_new_minor_version_of_etcd_is_rolled_back_only_if_etcd_proves_that_saf
 ) -> None:
     metrics = f'etcd_cluster_version{{cluster_version="{version}"}} 1' if version else ""
     monkeypatch.setattr("nodebake.agent.etcd.client.metrics", lambda: metrics)
-    Path(paths.ETCD_MEMBER_DATA).mkdir()
-    Path(paths.VERSIONS).write_text(json.dumps({**VERSIONS, "etcd": "v3.5.9"}))
+    worker.system.path(paths.ETCD_MEMBER_DATA).mkdir(parents=True)
+    worker.write(paths.VERSIONS, json.dumps({**VERSIONS, "etcd": "v3.5.9"}))
     worker.unhealthy_release = "new"
     worker.act(ASSIGNED)
-    activation.main()
-    assert ("--saved" in worker.installations) == is_rolled_back
+    activation.carry_out(worker.system)
+    assert (Reason.REVERT in worker.installations) == is_rolled_back
 
 
 def test_a_file_comes_from_the_control_plane_that_already_serves_the_update() -> None:

@@ -12,20 +12,23 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.host import files, slots
-from nodebake.agent.host.system import CommandResult, System
+from nodebake.agent.host import files, identity, slots
+from nodebake.agent.host.system import CommandResult
+from nodebake.agent.install.artifact import Reason
 from nodebake.agent.status import collect
-from nodebake.agent.update import activation, follower, os_trial, progress
+from nodebake.agent.update import activation, os_trial, progress
 from nodebake.agent.update.probe import HealthProblem
 from nodebake.protocol import os_image, paths
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.manifest import Part
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.update_round import OsTarget, UpdateRound
 from tests.support.follower import ASSIGNED, MANIFEST, TARGET, WAITING, Worker
 
 DIGESTS = {name: hashlib.sha256(f"new {name}".encode()).hexdigest() for name in os_image.SLOT_FILES}
-WITH_OS = replace(MANIFEST, operating_systems={"amd64": OsTarget("new", DIGESTS)})
+PARTS = [Part(f"os-amd64/{name}", digest, 1) for name, digest in DIGESTS.items()]
+WITH_OS = replace(MANIFEST, operating_systems={"amd64": OsTarget("new", PARTS)})
 ONLY_OS = replace(WITH_OS, machines={"worker-1": TARGET._replace(node_files="old-files")})
 REBOOT = replace(ASSIGNED, is_reboot=True, sequence=5)
 SHIM = "EFI/BOOT/BOOTX64.EFI"
@@ -49,27 +52,27 @@ class Server:
         before_trial: Runs when GRUB has found the request for a trial.
     """
 
-    def __init__(self, root: Path, node: Worker) -> None:
+    def __init__(self, node: Worker) -> None:
         self.node = node
-        self.system = System(root)
-        self.esp = Path(paths.ESP_MOUNT)
+        self.system = node.system
+        root = node.system.root
+        self.esp = self.system.path(paths.ESP_MOUNT)
         self.before_trial: Callable[[], object] = lambda: None
         self.steps_until_cut = -1
         self.boots: list[str] = []
         write(root / "sys/class/watchdog/watchdog0/identity", "iTCO_wdt\n")
         write(root / "sys/class/watchdog/watchdog0/state", "active\n")
         write(root / "sys/class/watchdog/watchdog1/identity", "Software Watchdog\n")
-        (root / root.parts[1]).symlink_to(f"/{root.parts[1]}")  # the worker's paths are absolute already
         self.secure_boot = self.system.path(f"{paths.EFI_VARIABLES}/SecureBoot-8be4df61-93ca-11d2-aa0d-00e098032b8c")
         write(self.secure_boot, "\6\0\0\0\0")
         self.install()
 
     def install(self) -> None:
-        Path(paths.ACTIVATION_STATE).unlink(missing_ok=True)
+        self.system.path(paths.ACTIVATION_STATE).unlink(missing_ok=True)
         for name, digest in DIGESTS.items():
             write(self.esp / "os/a" / name, f"old {name}")
             write(self.esp / "os/b" / name, f"older {name}")
-            write(os_trial.download_path(digest), f"new {name}")
+            write(os_trial.download_path(self.system, digest), f"new {name}")
         write(self.esp / SHIM, "old")
         write(self.esp / os_image.ENVIRONMENT, "good=a\n")
         self.boot()
@@ -102,7 +105,7 @@ class Server:
         write(self.system.path(f"{os_image.ESP_TEMPLATE}/{SHIM}"), version)
         write(self.system.path("/dev/watchdog1"), "1" if "trial" in options else "V")
         self._show_watchdog()
-        Path(paths.REBOOT_PENDING).unlink(missing_ok=True)
+        self.system.path(paths.REBOOT_PENDING).unlink(missing_ok=True)
 
     def _show_watchdog(self) -> None:
         state = "inactive" if self.system.text("/dev/watchdog1") == "V" else "active"
@@ -116,9 +119,9 @@ class Server:
         return CommandResult("", 0)
 
     def finish_activation(self) -> None:
-        while activation.load().is_running:
+        while activation.load(self.system).is_running:
             try:
-                activation.main()
+                activation.carry_out(self.system)
             except Restart:
                 self.boot()
         assert not slots.is_on_trial(self.system) and "try" not in self.variables
@@ -130,14 +133,12 @@ class Server:
 
     def assert_runs(self, version: str, release: str) -> None:
         assert self.variables["good"] == ("b" if version == "new" else "a")
-        assert (os_trial.running_version(self.system), activation.installed_release()) == (version, release)
+        assert (os_trial.running_version(self.system), identity.release(self.system)) == (version, release)
 
 
 @pytest.fixture
-def server(worker: Worker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Server:
-    server = Server(tmp_path / "root", worker)
-    for module in (activation, follower):
-        monkeypatch.setattr(module, "System", lambda: server.system)
+def server(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> Server:
+    server = Server(worker)
     monkeypatch.setattr(files, "fsync", server.step)
     monkeypatch.setattr(slots, "run", server.step)
     monkeypatch.setattr(os_trial, "run", Mock(side_effect=Restart))
@@ -154,7 +155,7 @@ def test_an_update_and_its_rollback_change_the_slot(server: Server, manifest: Up
     assert server.follow(replace(ASSIGNED, state=RolloutState.ROLLING_BACK, attempt=1), manifest).phase == Phase.DONE
     server.assert_runs("old", "old")
     assert server.boots == ["b", "b", "a"], "the second start proves the new shim"
-    assert server.node.installations == (["--media", "--previous"] if release == "new" else [])
+    assert server.node.installations == ([Reason.UPDATE, Reason.ROLLBACK] if release == "new" else [])
     assert (server.esp / SHIM).read_text() == "new", "the new shim may have revoked the old one"
 
 
@@ -212,7 +213,7 @@ def test_a_power_cut_at_any_step_leaves_all_of_the_update_or_nothing(server: Ser
         server.node.act(rollout, WITH_OS)
         server.steps_until_cut = steps
         server.finish_activation()
-        outcome = "new" if activation.load().phase == activation.ActivationPhase.DONE else "old"
+        outcome = "new" if activation.load(server.system).phase == activation.ActivationPhase.DONE else "old"
         server.assert_runs(outcome, outcome)
         assert (server.esp / SHIM).read_text() == outcome
         outcomes.add(outcome)
@@ -224,7 +225,7 @@ def test_a_power_cut_at_any_step_leaves_all_of_the_update_or_nothing(server: Ser
 
 
 def test_a_slot_that_reads_back_wrong_is_not_started(server: Server) -> None:
-    write(os_trial.download_path(DIGESTS["os.img"]), "new, with a flipped bit")
+    write(os_trial.download_path(server.system, DIGESTS["os.img"]), "new, with a flipped bit")
     assert "cannot write os.img into slot b" in server.follow().reason and not server.boots
 
 
@@ -264,7 +265,7 @@ def test_of_the_machines_installed_later_only_those_with_the_generation_get_its_
     """A worker's ISO may be newer than the bundle. A control plane that has caught up is known not to be newer."""
     server.node.set_installed("new")
     assert server.node.act(WAITING, WITH_OS).phase == Phase.SKIPPED
-    write(Path(paths.GENERATION), Lineage(Generation(7)).to_json())
+    write(server.system.path(paths.GENERATION), Lineage(Generation(7)).to_json())
     assert server.node.act(WAITING, WITH_OS).needs_reboot
 
 
@@ -278,5 +279,5 @@ def test_an_order_to_reboot_restarts_the_machine_once(server: Server, unhealthy_
 
 
 def test_an_old_order_to_reboot_does_not_run(server: Server) -> None:
-    progress.store(replace(WAITING, sequence=6))
+    progress.store(server.system, replace(WAITING, sequence=6))
     assert server.node.follower.act_on_reboot(REBOOT).phase == Phase.READY

@@ -18,7 +18,7 @@ from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout,
 from nodebake.protocol.update_round import Target
 
 NAMES = [f"w{number}" for number in range(5000)]
-WORKER = Target("worker", "amd64", "10.0.0.2", "files", "tarball", "payload", "new", 0, 9, "")
+WORKER = Target("worker")
 BATCH = dict.fromkeys(NAMES[:500], Assignment.DRAIN)
 ROLLOUT = Rollout("digest", 7, 1.0, 10, 600, state=RolloutState.UPDATING, assignments=BATCH, upcoming=NAMES[500:1000])
 

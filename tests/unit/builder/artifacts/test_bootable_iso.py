@@ -25,7 +25,7 @@ def write(target: Path) -> Path:
     for name, data in COPIED.items():
         target.with_name(name).write_bytes(data)
         contents[name] = target.with_name(name)
-    return seed.write_iso(contents, target, label=seed.LABEL, mtime=1).path
+    return seed.write_iso(contents, target, label=seed.LABEL, mtime=1)
 
 
 @pytest.fixture(scope="module")

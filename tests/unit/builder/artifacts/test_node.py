@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import tarfile
 from dataclasses import replace
@@ -14,19 +13,19 @@ import pytest
 from nodebake.agent.host.system import System
 from nodebake.agent.update import machine_list
 from nodebake.builder.artifacts import node as nodes
-from nodebake.builder.artifacts import tarball
-from nodebake.builder.artifacts.payload import BuiltPayload
+from nodebake.builder.artifacts.payload import NOT_BUILT, BuiltPayload
 from nodebake.builder.credentials import store
+from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model import distribution
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.files import File
+from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import paths
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.update_round import report_token_digest
 from tests.support import artifacts, samples
 
 IMAGE = {"pause": "nodebake.local/pause:3", "coredns": "nodebake.local/coredns:v1"}
-PAYLOAD = BuiltPayload(Path("worker-amd64.img"), 1, "5" * 64, "0123456789abcdef")
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +40,7 @@ def secrets(tmp_path_factory: pytest.TempPathFactory, cluster: Cluster) -> store
 
 def node_files(cluster: Cluster, name: str, secrets: store.Secrets) -> dict[str, File]:
     node = next(node for node in cluster.nodes if node.name == name)
-    files = nodes.node_files(cluster, node, secrets, PAYLOAD, image=IMAGE, lineage=Lineage(Generation(7)))
+    files = artifacts.all_node_files(cluster, node, secrets, NOT_BUILT, image=IMAGE, lineage=Lineage(Generation(7)))
     assert [file.path for file in files] == sorted({file.path for file in files})
     return {file.path: file for file in files}
 
@@ -98,7 +97,7 @@ def test_node_files_name_the_machine_its_payload_and_the_signing_key(cluster: Cl
     files = node_files(cluster, "worker-2", secrets)
     about = json.loads(files[nodes.ABOUT].data or b"")
     assert (about["cluster"], about["node"], about["role"], about["arch"]) == ("ha", "worker-2", "worker", "amd64")
-    assert (about["clusterId"], about["release"]) == (secrets.cluster_id, PAYLOAD.release)
+    assert (about["clusterId"], about["release"]) == (secrets.cluster_id, NOT_BUILT.release)
     assert about["installBy"].endswith("Z") and about["generated"] == "2026-11-01T12:00:00Z"
     assert files["/etc/nodebake/signing.pub"].data == secrets.signing.public_pem
 
@@ -107,8 +106,8 @@ def test_node_files_change_with_the_payload(cluster: Cluster, secrets: store.Sec
     """Only a change of the node files makes a machine install the new payload."""
     node = cluster.workers[0]
     packed = {
-        nodes.pack(nodes.node_files(cluster, node, secrets, payload, image=IMAGE), mtime=0).sha256
-        for payload in (PAYLOAD, replace(PAYLOAD, sha256="6" * 64), replace(PAYLOAD, release="f" * 16))
+        nodes.pack(artifacts.all_node_files(cluster, node, secrets, payload, image=IMAGE), mtime=0).sha256
+        for payload in (NOT_BUILT, *(BuiltPayload.of([Blob.of("layer", data)], "") for data in (b"1", b"2")))
     }
     assert len(packed) == 3
 
@@ -149,11 +148,11 @@ def test_node_files_are_reproducible_and_independent_of_other_workers(cluster: C
 def test_only_machines_that_download_their_payload_have_a_program_for_it(
     cluster: Cluster, secrets: store.Secrets
 ) -> None:
-    fetch = distribution.Fetch("http://files.test/worker-amd64.img", PAYLOAD.sha256, PAYLOAD.size, 7)
-    files = {file.path: file for file in nodes.own_files(cluster, cluster.workers[0], secrets, PAYLOAD, fetch=fetch)}
+    fetch = distribution.Fetch("http://files.test", 7)
+    files = {file.path: file for file in nodes.own_files(cluster, cluster.workers[0], secrets, NOT_BUILT, fetch=fetch)}
     assert files[nodes.FETCH].mode == 0o755 and (files[nodes.FETCH].data or b"").startswith(b"#!/usr/bin/env python3\n")
     environment = (files["/etc/nodebake/node.env"].data or b"").decode()
-    assert "\nPAYLOAD_URL='http://files.test/worker-amd64.img'\n" in environment
+    assert "\nPAYLOAD_URL='http://files.test'\n" in environment
     assert nodes.FETCH not in node_files(cluster, "worker-1", secrets)
 
 
@@ -161,14 +160,29 @@ def test_the_signed_tarball_contains_the_payload_only_with_full_media(
     cluster: Cluster, secrets: store.Secrets, tmp_path: Path
 ) -> None:
     parts = artifacts.Parts(tmp_path / "cache")
-    for media in ("full", "thin"):
-        node = cluster.workers[0]._replace(media=media)
-        payload, path = artifacts.bake(tmp_path / media, cluster, node, parts, secrets)
-        contents = tarball.check(path, path, secrets.signing.public_pem)
-        assert contents.about["node"] == "worker-1"
-        assert contents.payload.sha256 == hashlib.sha256(payload.read_bytes()).hexdigest()
+    built, full = artifacts.bake(tmp_path, cluster, cluster.workers[0], parts, secrets)
+    contents = nodes.read(full, secrets)
+    assert contents.manifest.parts[1:] == built.payload.parts
+    thin = tmp_path / "thin.tar"
+    nodes.write(contents.packed, thin, secrets, payload=built, full=False)
+    assert thin.read_bytes() == contents.thin()
+    for path, carried in ((full, built.payload.parts), (thin, ())):
         with tarfile.open(path) as tar:
-            assert ("payload.img" in tar.getnames()) == (media == "full")
+            assert tar.getnames() == ["manifest", "node-files.tar.gz", *(part.name for part in carried)]
+
+
+@pytest.mark.parametrize("text", [b"content", b"unpacked"])
+def test_a_changed_tarball_is_not_read_back(secrets: store.Secrets, tmp_path: Path, text: bytes) -> None:
+    path = tmp_path / "node.tar"
+    nodes.write(nodes.Packed(b"content", 1), path, secrets, payload=NOT_BUILT, full=False)
+    path.write_bytes(path.read_bytes().replace(text, text.upper()))
+    with pytest.raises(BakeError, match="it is damaged"):
+        nodes.read(path, secrets)
+
+
+def test_node_files_that_machines_would_refuse_are_not_signed(secrets: store.Secrets, tmp_path: Path) -> None:
+    with pytest.raises(BakeError, match="which machines refuse"):
+        nodes.write(nodes.Packed(b"x", 17 << 20), tmp_path / "node.tar", secrets, payload=NOT_BUILT, full=False)
 
 
 def test_host_keys_are_baked_only_on_request(cluster: Cluster, secrets: store.Secrets, tmp_path: Path) -> None:

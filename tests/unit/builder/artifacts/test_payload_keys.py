@@ -157,7 +157,7 @@ def ingredients(cluster: Cluster, parts: artifacts.Parts) -> list[object]:
     """Return everything that the payloads are made of."""
     return [
         (
-            payload.files(cluster, role, arch, parts.binaries, parts.images, parts.runtime),
+            payload.files(cluster, role, arch, parts.binaries, debian_id=""),
             overlays.packages(cluster, role),
             addons.unused_components(cluster),
         )
@@ -167,7 +167,8 @@ def ingredients(cluster: Cluster, parts: artifacts.Parts) -> list[object]:
 
 def test_no_setting_changes_a_payload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A new key needs a value in VALUES, or an entry in CHOICES."""
-    monkeypatch.setattr(overlays, "agent_modules", list)  # saves time
+    one_module = overlays.agent_modules()[:1]
+    monkeypatch.setattr(overlays, "agent_modules", lambda: one_module)  # saves time
     monkeypatch.setattr(payload, "runbook", list)
     parts = artifacts.Parts(tmp_path / "cache", addons=True)
     private_ca(tmp_path, "corp.example.internal")[0].rename(tmp_path / "ca.pem")

@@ -17,7 +17,7 @@ from packageurl import PackageURL
 
 from nodebake.builder.artifacts import node as nodes
 from nodebake.builder.artifacts import sbom
-from nodebake.builder.artifacts.payload import BuiltPayload, read_record
+from nodebake.builder.artifacts.payload import NOT_BUILT, read_record
 from nodebake.builder.formats import gobuildinfo
 from nodebake.builder.model.files import Fetched, File, Origin
 from nodebake.builder.sources.components import load_components
@@ -66,15 +66,14 @@ def properties(component: Mapping[str, Any]) -> dict[str, str]:
 def payload(parts: artifacts.Parts, *, mtime: int = artifacts.MTIME) -> tuple[list[File], bytes]:
     cluster = samples.ha()
     contents = parts.payload(cluster, cluster.control_planes[0])
-    document = sbom.payload("ha/x", "0123", "amd64", contents, parts.binaries, parts.images, [DEB], mtime=mtime)
-    assert document.data is not None
-    return contents, document.data
+    document = sbom.payload("amd64", contents, parts.binaries, parts.images, [DEB])
+    return contents, document.as_json("ha/x", "0123", mtime)
 
 
 def test_all_fetched_files_are_listed_with_their_digests(tmp_path: Path) -> None:
     contents, text = payload(artifacts.Parts(tmp_path))
     fetched = {file.path: file.sha256 for file in contents if file.sha256 is not None}
-    assert len(fetched) > 20
+    assert len(fetched) > 15
     document = parsed(text)
     hashes = {
         properties(component)["nodebake:path"]: component["hashes"]
@@ -98,12 +97,12 @@ def test_documents_are_reproducible_and_have_unique_serial_numbers(tmp_path: Pat
 def test_the_document_of_node_files_names_the_payload(tmp_path: Path) -> None:
     cluster = samples.ha()
     secrets = artifacts.secrets(tmp_path, cluster)
-    built = BuiltPayload(tmp_path / "worker-amd64.img", 1, "ab" * 32, "0123456789abcdef")
+    built = NOT_BUILT
     files = nodes.own_files(cluster, cluster.workers[0], secrets, built)
     document = parsed(next(file.data for file in files if file.path == sbom.IDENTITY) or b"")
     assert document["metadata"]["component"]["name"] == "ha/worker-1"
     [part] = document["components"]
-    assert (part["name"], part["hashes"][0]["content"]) == ("worker-amd64", "ab" * 32)
+    assert (part["name"], part["version"]) == ("worker-amd64", built.release)
     assert part["externalReferences"] == [{"type": "bom", "url": "file:///opt/nodebake/current/payload.cdx.json"}]
 
 
@@ -119,7 +118,7 @@ def test_a_file_of_a_release_has_its_download_url(tmp_path: Path) -> None:
     program = artifacts.Parts(tmp_path).binary("etcd", "etcd")
     origin = Origin("etcd", component.version, RELEASED)
     file = File("/opt/nodebake/current/bin/etcd", source=program.path, sha256=program.sha256, origin=origin)
-    document = parsed(sbom.payload("ha/x", "0", "arm64", [file], {}, [], [], mtime=0).data or b"")
+    document = parsed(sbom.payload("arm64", [file], {}, [], []).as_json("ha/x"))
     [entry] = document["components"]
     url = PackageURL.from_string(entry["purl"])
     digest = component.release.sha256["arm64"][""]  # type: ignore[index]
@@ -156,23 +155,13 @@ def test_contents_are_listed_for_built_images_and_unknown_for_others(tmp_path: P
             (parts.image(Path(name).name.partition(":")[0], name), origin) for name, origin in origins.items()
         )
     ]
-    files = [
-        File(
-            f"/opt/nodebake/current/images/{image.archive.name}",
-            source=image.archive.path,
-            sha256=image.archive.sha256,
-            origin=image.archive.origin,
-        )
-        for image in images
-    ]
-    document = parsed(
-        sbom.payload("t", "1", "amd64", files, {"coredns": [coredns]}, images, [DEB], mtime=0).data or b""
-    )
+    document = parsed(sbom.payload("amd64", [], {"coredns": [coredns]}, images, [DEB]).as_json("t"))
     components = by_name(document)
     needs = {entry["ref"]: entry.get("dependsOn") for entry in document["dependencies"]}
     built, pause, app = (components[image.reference] for image in images)
     assert needs[built["bom-ref"]] == [components["coredns"]["bom-ref"]]
     assert components["coredns"]["hashes"][0]["content"] == coredns.sha256
+    assert app["hashes"][0]["content"] == images[2].archive.sha256
     assert needs[pause["bom-ref"]] == [DEB_URL]
     assert pause["licenses"] == components["a"]["licenses"] and "licenses" not in app
     assert document["compositions"] == [{"aggregate": "unknown", "assemblies": [app["bom-ref"]]}]
@@ -238,7 +227,6 @@ def test_the_documents_of_built_payloads_are_complete(baked: Project) -> None:
         assert {"golang", "deb", "oci"} <= kinds
         components = by_name(document)
         assert components["kubelet"]["version"] == load_components()["kubernetes"].version
-        [packed] = read_record(folder / f"{role}-amd64.img", "files")
-        assert [file["size"] for file in packed if file["path"] == "/payload.cdx.json"] == [len(text)]
+        assert [document["metadata"]["component"]["version"]] == read_record(folder / f"{role}-amd64.json", "release")
         needs = {entry["ref"]: entry.get("dependsOn", []) for entry in document["dependencies"]}
         assert any(ref.startswith("pkg:golang/k8s.io/cri-api@") for ref in needs[components["kubelet"]["bom-ref"]])

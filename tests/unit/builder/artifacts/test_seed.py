@@ -19,19 +19,18 @@ import yaml
 
 from nodebake.builder.artifacts import seed
 from nodebake.builder.formats import iso_layout
+from nodebake.builder.formats.archive import Blob
 from nodebake.builder.formats.iso import read as read_volume
 from nodebake.builder.model.cluster import Cluster, Link, Network, Node
 from nodebake.builder.util.errors import BakeError
-from tests.support import artifacts, samples
+from tests.support import artifacts, manifests, samples
 from tests.support.needs import require, unavailable
 
 NAMES = {
     "user-data",
     "meta-data",
     "network-config",
-    "valid-for",
-    "SHA256SUMS",
-    "SHA256SUMS.sig",
+    "manifest",
     "first-boot",
     "node.tar",
 }
@@ -60,8 +59,8 @@ def iso(tmp_path: Path, name: str = "seed.iso", mtime: int = 1_700_000_000) -> P
     tarball = tmp_path / "node.tar"
     tarball.write_bytes(b"tarball" * 1000)
     cluster = samples.ha()
-    documents = seed.documents(cluster, cluster.workers[0], samples.LIFE, sha256="ab" * 32, sign=bytes)
-    return seed.write(documents, tarball, tmp_path / name, mtime=mtime).path
+    documents = seed.documents(cluster, cluster.workers[0], manifests.signer(), sha256="ab" * 32)
+    return seed.write(documents, tarball, tmp_path / name, mtime=mtime)
 
 
 @pytest.mark.parametrize(
@@ -121,13 +120,13 @@ def test_files_of_any_size_are_at_their_places(tmp_path: Path) -> None:
     written = seed.write_iso(contents, tmp_path / "volume.iso", label="cidata", mtime=1)
     for name, content in contents.items():
         expected = content if isinstance(content, bytes) else content.read_bytes()
-        assert subprocess.check_output(["bsdtar", "-xOf", written.path, name]) == expected
-    assert written.size == read_volume(written.path).size == written.path.stat().st_size
+        assert subprocess.check_output(["bsdtar", "-xOf", written, name]) == expected
+    assert read_volume(written).size == written.stat().st_size
 
 
 def test_isos_with_files_of_the_same_sizes_share_no_content(tmp_path: Path) -> None:
-    first = seed.write_iso({"token": b"secret-1"}, tmp_path / "1.iso", label="cidata", mtime=1).path.read_bytes()
-    second = seed.write_iso({"token": b"secret-2"}, tmp_path / "2.iso", label="cidata", mtime=1).path.read_bytes()
+    first = seed.write_iso({"token": b"secret-1"}, tmp_path / "1.iso", label="cidata", mtime=1).read_bytes()
+    second = seed.write_iso({"token": b"secret-2"}, tmp_path / "2.iso", label="cidata", mtime=1).read_bytes()
     assert first != second == first.replace(b"secret-1", b"secret-2")
 
 
@@ -157,11 +156,10 @@ def test_tarballs_over_4_gib_are_complete(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 def test_the_payload_volume_contains_all_payloads(tmp_path: Path) -> None:
-    (tmp_path / "p").write_bytes(b"payload")
-    volume = seed.write_payloads({"worker-amd64": tmp_path / "p"}, tmp_path / "p.iso", sign=bytes, mtime=1)
-    assert volume.path.read_bytes()[16 * 2048 + 40 : 16 * 2048 + 72].rstrip() == b"nodebake"
-    listing = subprocess.run(["bsdtar", "-tf", volume.path], capture_output=True, text=True, check=True).stdout
-    assert listing.splitlines() == [".", "payloads.signed", "worker-amd64.img"]
+    volume = seed.write_payloads([Blob.of("layer", b"payload")], tmp_path / "p.iso", manifests.signer(), mtime=1)
+    assert volume.read_bytes()[16 * 2048 + 40 : 16 * 2048 + 72].rstrip() == b"nodebake"
+    listing = subprocess.run(["bsdtar", "-tf", volume], capture_output=True, text=True, check=True).stdout
+    assert listing.splitlines() == [".", "payloads.tar"]
 
 
 # -- user-data --------------------------------------------------------------------------------------------------------
@@ -371,8 +369,8 @@ def test_each_change_of_an_artifact_changes_the_instance_id(tmp_path: Path) -> N
     tarball.write_bytes(b"tarball")
 
     def instance(cluster: Cluster, node: Node, sha256: str) -> str:
-        documents = seed.documents(cluster, node, samples.LIFE, sha256=sha256, sign=bytes)
-        path = seed.write(documents, tarball, tmp_path / "n.iso", mtime=1).path
+        documents = seed.documents(cluster, node, manifests.signer(), sha256=sha256)
+        path = seed.write(documents, tarball, tmp_path / "n.iso", mtime=1)
         out = subprocess.run(["bsdtar", "-xOf", path, "meta-data"], capture_output=True, check=True).stdout
         return str(yaml.safe_load(out)["instance-id"])
 

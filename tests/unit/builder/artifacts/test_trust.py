@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import io
 import os
 import shutil
@@ -17,19 +16,20 @@ from pathlib import Path
 import pytest
 
 from nodebake.builder.artifacts import seed, trust
-from nodebake.builder.artifacts.operating_system import installer
 from nodebake.builder.credentials import store
 from nodebake.builder.credentials.store import Life
-from nodebake.builder.formats import signed_tarball
+from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.render import overlays
-from tests.support import artifacts, samples
+from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.manifest import parse
+from nodebake.protocol.payload import NODE_FILES, Payload
+from tests.support import artifacts, manifests, samples
 
 PROGRAM = overlays.OVERLAYS / "common" / seed.FIRST_BOOT
 CHECK = "usr/local/lib/nodebake-trust/check-seed"
 READ = "var/lib/cloud/seed/nocloud"
 DOCUMENTS = ("user-data", "meta-data", "network-config")
-SIGNED = (*DOCUMENTS, "valid-for")
 DAMAGED = 65
 FORGED = 67
 USAGE = 64
@@ -37,6 +37,7 @@ OTHER_CARD = 80
 OTHER_SERIAL = 81
 TOO_EARLY = 85
 EXPIRED = 86
+CANNOT_MOUNT = 94
 LIFE = Life(datetime.now(UTC) - timedelta(days=1), datetime.now(UTC) + timedelta(days=1))
 
 
@@ -53,17 +54,19 @@ class Baked:
         return self.secrets.cluster_id
 
 
+def documents_of(cluster: Cluster, node: Node, secrets: store.Secrets, life: Life = LIFE) -> dict[str, bytes]:
+    boot = [Blob.of("vmlinuz", b"on boot.iso").part]
+    return seed.documents(cluster, node, replace(secrets, later={node.name: life}), sha256="5" * 64, boot=boot)
+
+
 def baked(folder: Path) -> Baked:
     cluster = samples.ha()
     secrets = artifacts.secrets(folder, cluster)
     _, tarball = artifacts.bake(folder, cluster, cluster.workers[0], artifacts.Parts(folder / "parts"), secrets)
-    settings = installer.settings(cluster, cluster.workers[0], secrets, "5" * 64, {})
-    documents = seed.documents(
-        cluster, cluster.workers[0], LIFE, sha256="5" * 64, installer=settings, sign=partial(store.sign, secrets)
-    )
+    documents = documents_of(cluster, cluster.workers[0], secrets)
     iso = seed.write(documents, tarball, folder / "seed.iso", mtime=artifacts.MTIME)
     (folder / "media").mkdir()
-    subprocess.run(["bsdtar", "-xf", iso.path, "-C", folder / "media"], check=True)
+    subprocess.run(["bsdtar", "-xf", iso, "-C", folder / "media"], check=True)
     subprocess.run(["chmod", "-R", "u+w", folder / "media"], check=True)
     return Baked(cluster, secrets, folder / "media")
 
@@ -143,7 +146,7 @@ def pipe(path: Path) -> None:
 
 
 @pytest.mark.parametrize("change", [flip, Path.unlink, link, pipe, partial(Path.write_bytes, data=b"")])
-@pytest.mark.parametrize("name", [*SIGNED, "SHA256SUMS", "SHA256SUMS.sig"])
+@pytest.mark.parametrize("name", ["user-data", "network-config", "manifest"])
 def test_a_changed_seed_is_refused(system: Path, media: Path, name: str, change: Callable[[Path], object]) -> None:
     change(media / name)
     done = check(system, media)
@@ -155,19 +158,23 @@ def test_a_changed_seed_is_refused(system: Path, media: Path, name: str, change:
 def test_a_seed_signed_with_another_key_is_refused(ours: Baked, theirs: Baked, system: Path, media: Path) -> None:
     done = check(system, theirs.media)
     assert done.returncode == FORGED and "not signed by a key that this system trusts" in done.stderr
-    (media / "user-data").write_text("#cloud-config\nruncmd: [[reboot]]\n")
-    sums = subprocess.run(["sha256sum", *SIGNED], cwd=media, capture_output=True, check=True).stdout
-    (media / "SHA256SUMS").write_bytes(sums)
-    assert check(system, media).returncode == FORGED
-    (media / "SHA256SUMS.sig").write_bytes(store.sign(theirs.secrets, sums))
-    assert check(system, media).returncode == FORGED
-    (media / "SHA256SUMS.sig").write_bytes(store.sign(ours.secrets, sums))
-    assert check(system, media).returncode == 0, "only the key matters"
+    forged = parse((media / "manifest").read_bytes())._replace(cluster="forged")
+    for signer, code in ((theirs, FORGED), (ours, 0)):
+        signed = forged.signed(ours.secrets.signing.public_pem, partial(store.sign, signer.secrets))
+        (media / "manifest").write_bytes(signed)
+        assert check(system, media).returncode == code, "only the private key matters"
+
+
+def test_a_newer_seed_names_the_version(ours: Baked, system: Path, media: Path) -> None:
+    (media / "manifest").write_bytes(manifests.newer_format(ours.secrets))
+    (media / "node.tar").write_bytes(manifests.archive_of(manifests.newer_format(ours.secrets)))
+    for done in (check(system, media), first_boot(system, "check", "--media", media)):
+        assert done.returncode == ExitCode.UNKNOWN_FORMAT and "needs Nodebake 7.0.0" in done.stderr, done.stderr
 
 
 def valid_for(ours: Baked, media: Path, node: Node, life: Life = LIFE) -> Path:
     """Replace the seed on the media by a genuine one of this cluster, for another machine or another time."""
-    documents = seed.documents(ours.cluster, node, life, sha256="5" * 64, sign=partial(store.sign, ours.secrets))
+    documents = documents_of(ours.cluster, node, ours.secrets, life)
     for name, data in documents.items():
         (media / name).write_bytes(data)
     return media
@@ -219,9 +226,9 @@ def test_a_refused_seed_does_not_replace_an_accepted_one(ours: Baked, theirs: Ba
 def test_seeds_without_signatures_are_refused(system: Path, tmp_path: Path) -> None:
     plain = tmp_path / "plain"
     plain.mkdir()
-    for name in SIGNED:
+    for name in DOCUMENTS:
         (plain / name).write_text("#cloud-config\n")
-    assert "SHA256SUMS is missing" in check(system, plain).stderr
+    assert "manifest: the file is missing" in check(system, plain).stderr
     empty = tmp_path / "empty"
     empty.mkdir()
     assert check(system, empty).returncode == FORGED
@@ -234,7 +241,7 @@ def test_a_system_trusts_exactly_the_installed_keys(ours: Baked, theirs: Baked, 
     for key in (system / "etc/nodebake-trust").iterdir():
         key.unlink()
     assert check(system, ours.media).returncode == FORGED
-    assert first_boot(system, "verify", ours.media).returncode == FORGED
+    assert first_boot(system, "check", "--media", ours.media).returncode == FORGED
 
 
 def test_wrong_usage_is_reported(system: Path) -> None:
@@ -260,7 +267,7 @@ def test_the_trust_tarball_is_reproducible_and_enables_its_unit(ours: Baked, sys
 def first_boot(system: Path, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
     """Run first boot with the trusted keys and the state of a system below a folder.
 
-    If it accepts an artifact by mistake, it ends later, because this host has other network cards than worker-1.
+    If it accepts an artifact by mistake, it ends later, because it cannot mount a layer.
     """
     text = PROGRAM.read_text()
     for old, new in (
@@ -268,6 +275,8 @@ def first_boot(system: Path, *arguments: str | Path) -> subprocess.CompletedProc
         ("STATE=/var", f"STATE={system}/var"),
         ("RUN=/run", f"RUN={system}/run"),
         ("$(id -u)", "0"),
+        ("mount -t tmpfs", "true"),
+        ("mount -t squashfs", "false"),
     ):
         assert old in text
         text = text.replace(old, new)
@@ -277,35 +286,34 @@ def first_boot(system: Path, *arguments: str | Path) -> subprocess.CompletedProc
 
 
 def changed(system: Path, before: list[Path]) -> set[str]:
-    """Return the paths that are new in a system, except for first boot's lock in memory."""
-    expected = {"run", "run/nodebake", "run/nodebake/lock"}
+    """Return the paths that are new in a system, except for first boot's lock and mount points in memory."""
+    expected = {f"run/nodebake{name}" for name in ("", "/lock", "/blobs", "/media", "/media/cidata", "/media/nodebake")}
     return {str(path.relative_to(system)) for path in {*system.rglob("*")} - {*before}} - expected
 
 
 def test_first_boot_refuses_an_artifact_with_an_untrusted_key(ours: Baked, theirs: Baked, system: Path) -> None:
-    assert first_boot(system, "verify", ours.media).returncode == 0
+    assert first_boot(system, "check", "--media", ours.media).returncode == CANNOT_MOUNT
     before = sorted(system.rglob("*"))
-    for command in (("verify", theirs.media), ("install", "--media", theirs.media)):
+    for command in (("check", "--media", theirs.media), ("install", "--media", theirs.media)):
         done = first_boot(system, *command)
         assert done.returncode == FORGED, done.stdout + done.stderr
         assert f"the key {theirs.fingerprint}, which this system does not trust" in done.stderr
     assert changed(system, before) == set()
     shutil.rmtree(system / "etc/nodebake-trust")
-    assert first_boot(system, "verify", theirs.media).returncode == 0, "a system without trusted keys accepts it"
+    assert first_boot(system, "check", "--media", theirs.media).returncode == CANNOT_MOUNT, "the key is accepted"
 
 
 def test_swapped_payload_and_node_tarball_change_nothing(ours: Baked, system: Path, tmp_path: Path) -> None:
     """The seed is genuine, but the payload has the name of the node's tarball, and the other way round."""
     node = ours.cluster.workers[0]._replace(media="thin")
     payload, thin = artifacts.bake(tmp_path, ours.cluster, node, artifacts.Parts(tmp_path / "parts"), ours.secrets)
-    shutil.copy(payload, tmp_path / "node.tar")
+    (tmp_path / "node.tar").write_bytes(artifacts.content_of(payload.blobs[0]))
+    shutil.copy(thin, tmp_path / "payloads.tar")
     before = sorted(system.rglob("*"))
-    for command in (("verify", tmp_path), ("install", "--media", tmp_path)):
+    for command in (("check", "--media", tmp_path), ("install", "--media", tmp_path)):
         done = first_boot(system, *command)
-        assert done.returncode == DAMAGED and "there is no signature block at its end" in done.stderr, done.stderr
+        assert done.returncode == DAMAGED and "manifest" in done.stderr, done.stderr
     assert changed(system, before) == set()
-    done = first_boot(system, "verify", thin, thin)
-    assert done.returncode == DAMAGED and f"{thin} is damaged, or not the payload of" in done.stderr, done.stderr
 
 
 def test_an_untrusted_archive_is_not_unpacked(theirs: Baked, system: Path, tmp_path: Path) -> None:
@@ -318,16 +326,11 @@ def test_an_untrusted_archive_is_not_unpacked(theirs: Baked, system: Path, tmp_p
     with tarfile.open(fileobj=archive, mode="w:gz") as tar:
         tar.addfile(link)
         tar.addfile(key)
-    data = archive.getvalue()
-    digest = hashlib.sha256(archive.getvalue()).hexdigest()
-    payload = signed_tarball.Payload(1, "0" * 64, "0" * 16)
-    files = signed_tarball.NodeFiles(len(data), digest, 10_240)
-    text = signed_tarball.signature_block(
-        payload, files, theirs.secrets.signing.public_pem, partial(store.sign, theirs.secrets)
-    )
+    blob = Blob.of(NODE_FILES, archive.getvalue())
+    signed = store.sign_manifest(theirs.secrets, Payload([], "true").manifest(theirs.fingerprint, blob.part, 10_240))
     before = sorted(system.rglob("*"))
-    for written, code in ((text, FORGED), (bytes(signed_tarball.SIGNATURE_SIZE), DAMAGED)):
-        signed_tarball.write(written, data, tmp_path / "node.tar", mtime=artifacts.MTIME)
+    for written, code in ((signed, FORGED), (bytes(1024), DAMAGED)):
+        (tmp_path / "node.tar").write_bytes(manifests.archive_of(written, [blob]))
         done = first_boot(system, "install", "--media", tmp_path)
         assert done.returncode == code, done.stdout + done.stderr
         assert changed(system, before) == set()

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from nodebake.builder.artifacts import node as nodes
-from nodebake.builder.artifacts.payload import BuiltPayload
+from nodebake.builder.artifacts import served_images
+from nodebake.builder.artifacts.payload import NOT_BUILT
 from nodebake.builder.checks import closure
 from nodebake.builder.model.cluster import Cluster, LocalVolume, Node, Registry
 from nodebake.builder.model.files import File, Image
@@ -21,7 +21,6 @@ from nodebake.builder.util.errors import BakeErrors
 from nodebake.protocol.generation import Generation, Lineage
 from tests.support import artifacts, samples
 
-PAYLOAD = BuiltPayload(Path("payload.img"), 1, "5" * 64, "0123456789abcdef")
 UNIT = "/etc/systemd/system/tried.service"
 Errors = Callable[..., str]
 
@@ -39,7 +38,9 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def node_files(cluster: Cluster, node: Node, parts: artifacts.Parts, folder: Path) -> list[File]:
     secrets = artifacts.secrets(folder, cluster)
-    return nodes.node_files(cluster, node, secrets, PAYLOAD, image=parts.references, lineage=Lineage(Generation(7)))
+    return artifacts.all_node_files(
+        cluster, node, secrets, NOT_BUILT, image=parts.references, lineage=Lineage(Generation(7))
+    )
 
 
 def checked_payload(cluster: Cluster, node: Node, parts: artifacts.Parts) -> closure.CheckedPayload:
@@ -275,17 +276,22 @@ def test_a_file_that_is_not_a_program_is_an_error(plane: list[File], parts: arti
     assert "neither ELF nor a script" in errors_of(changed)
 
 
-def with_archive(plane: list[File], parts: artifacts.Parts, name: str, reference: str | None, arch: str) -> list[File]:
-    archive = parts.image(name, reference, arch).archive
-    ending = f"/images/{name}.tar"
-    return [
-        replace(file, source=archive.path, sha256=archive.sha256) if file.path.endswith(ending) else file
-        for file in plane
-    ]
+def test_the_agent_needs_its_python(plane: list[File], errors_of: Errors) -> None:
+    assert "the agent needs python" in errors_of([file for file in plane if "/bin/python" not in file.path])
+
+
+def with_images(plane: list[File], images: Sequence[Image]) -> list[File]:
+    [catalog], _ = served_images.for_payload(images, {})
+    return [catalog if file.path == catalog.path else file for file in plane]
+
+
+def with_archive(plane: list[File], parts: artifacts.Parts, name: str, reference: str) -> list[File]:
+    archive = parts.image(name, reference).archive
+    return with_images(plane, [replace(item, archive=archive) if item.name == name else item for item in parts.images])
 
 
 def test_the_sandbox_image_must_be_in_an_archive(plane: list[File], parts: artifacts.Parts, errors_of: Errors) -> None:
-    errors = errors_of(with_archive(plane, parts, "pause", "nodebake.local/pause:other", "amd64"), images=parts.images)
+    errors = errors_of(with_archive(plane, parts, "pause", "nodebake.local/pause:other"), images=parts.images)
     assert "refers to the sandbox image nodebake.local/pause:3.10.2," in errors
     assert "no image archive in the artifact contains nodebake.local/pause:3.10.2" in errors
 
@@ -293,7 +299,7 @@ def test_the_sandbox_image_must_be_in_an_archive(plane: list[File], parts: artif
 def test_images_of_cluster_objects_must_be_in_an_archive(
     plane: list[File], parts: artifacts.Parts, errors_of: Errors
 ) -> None:
-    errors = errors_of(with_archive(plane, parts, "coredns", "nodebake.local/coredns:other", "amd64"))
+    errors = errors_of(with_archive(plane, parts, "coredns", "nodebake.local/coredns:other"))
     assert "10-cluster.yaml: this file refers to the image nodebake.local/coredns:v1," in errors
 
 
@@ -302,9 +308,11 @@ def test_an_image_for_another_architecture_or_without_a_name_is_an_error(
 ) -> None:
     reference = "nodebake.local/pause:3.10.2"
     assert "is for arm64, but the machines are amd64" in errors_of(
-        with_archive(plane, parts, "pause", reference, "arm64")
+        plane, images=[parts.image("pause", reference, "arm64")]
     )
-    assert "it has no image with a name" in errors_of(with_archive(plane, parts, "pause", None, "amd64"))
+    assert "it has no image with a name" in errors_of(
+        plane, images=[replace(parts.image("pause", None), reference=reference)]
+    )
 
 
 def objects(item: str) -> File:
@@ -338,13 +346,8 @@ def test_an_image_in_a_registry_may_be_missing(plane: list[File], errors_of: Err
 def test_a_baked_image_may_have_any_pull_policy(
     plane: list[File], parts: artifacts.Parts, errors_of: Errors, spec: str, error: str
 ) -> None:
-    pause = next(file for file in plane if file.path.endswith("/images/pause.tar"))
-    files = [*plane, pod(f"{{{spec}}}")]
-    for number, name in enumerate(("app:1", "app:latest", "data:latest")):
-        archive = parts.image(f"own-{number}", f"docker.io/library/{name}", "amd64").archive
-        path = pause.path.replace("pause", f"own-{number}")
-        files.append(replace(pause, path=path, source=archive.path, sha256=archive.sha256))
-    errors = errors_of(files)
+    added = [parts.image(name, f"docker.io/library/{name}") for name in ("app:1", "app:latest", "data:latest")]
+    errors = errors_of([*with_images(plane, [*parts.images, *added]), pod(f"{{{spec}}}")])
     assert error in errors and (error or not errors), errors
 
 

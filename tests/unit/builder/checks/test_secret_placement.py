@@ -9,7 +9,7 @@ import subprocess
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -17,7 +17,7 @@ import yaml
 
 from nodebake.builder.artifacts import node as nodes
 from nodebake.builder.artifacts import seed
-from nodebake.builder.artifacts.payload import BuiltPayload
+from nodebake.builder.artifacts.payload import NOT_BUILT
 from nodebake.builder.checks import secret_placement
 from nodebake.builder.credentials import certificates, pki, store, tokens
 from nodebake.builder.credentials.profiles import AUTHORITIES, PROFILES, admin_owner
@@ -31,7 +31,6 @@ from tests.support.secret_values import PASSWORD, forms, values
 
 OBJECTS = "/etc/nodebake/objects/10-cluster.yaml"
 PKI = "/etc/kubernetes/pki"
-PAYLOAD = BuiltPayload(Path("payload.img"), 1, "5" * 64, "0123456789abcdef")
 
 
 @dataclass(frozen=True)
@@ -49,19 +48,19 @@ class BuildHost:
 
     def node_files(self, node: Node) -> list[File]:
         image = self.parts.references
-        return nodes.node_files(self.cluster, node, self.secrets, PAYLOAD, image=image, lineage=Lineage(Generation(7)))
+        return artifacts.all_node_files(
+            self.cluster, node, self.secrets, NOT_BUILT, image=image, lineage=Lineage(Generation(7))
+        )
 
     def seed(self, node: Node) -> dict[str, bytes]:
-        return seed.documents(
-            self.cluster, node, self.secrets.life(node.name), sha256="ab" * 32, sign=partial(store.sign, self.secrets)
-        )
+        return seed.documents(self.cluster, node, self.secrets, sha256="ab" * 32)
 
     def bake(self, node: Node) -> tuple[Path, Path]:
         """Write the artifacts of a machine. Return the paths of its node tarball and its seed."""
         _, tarball = artifacts.bake(self.folder, self.cluster, node, self.parts, self.secrets)
         documents = self.seed(node)
         iso = seed.write(documents, tarball, self.folder / f"{node.name}.iso", mtime=artifacts.MTIME)
-        return tarball, iso.path
+        return tarball, iso
 
 
 def build_host(cluster: Cluster, parts: artifacts.Parts, folder: Path) -> BuildHost:

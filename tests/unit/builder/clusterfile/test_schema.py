@@ -214,7 +214,7 @@ NODE_MISTAKES = {
     "above a system path": (
         "volumes: [{name: a, path: /var/lib, size: 1Gi}]",
         77,
-        "would hide or expose /var/lib/apt",
+        "would hide or expose /var/lib/",
         "/srv",
     ),
     "far above a system path": (
@@ -307,7 +307,18 @@ def test_lists_that_concern_every_machine_are_short(text: str, item: str, limit:
         ("kubernetesVersion: v1.36.8", "Did you mean kubernetes.version?"),
         ("users: []", "Did you mean access.machineUsers?"),
         ("networking: {ntp: []}", "Did you mean machineNetwork.ntp?"),
-        ("kubernetes: {kubelet: {}}", "Did you mean kubelet?"),
+        ("kubernetes: {kubelet: {}}", "Did you mean kubelet, at the top level of the file?"),
+        (
+            "nodes: [{name: a, role: etcd, address: 10.0.0.1, operatingSystem: {type: none}}]",
+            "Did you mean operatingSystem.type, at the top level of the file?",
+        ),
+        ("type: thin", "Did you mean media.type?"),
+        (
+            "packages: locked",
+            "Use operatingSystem.extraPackages to add some, or downloads.debianVersions to lock them.",
+        ),
+        ("kubelet: 5", "Write indented lines of the form key: value. Its keys: config, maxPods."),
+        ("addons: {ingress: true}\naddons: {metricsServer: false}", "Merge the two into one."),
         ("kubernetes: {scheduler: {args: {}}}", "Did you mean kubernetes.scheduler.extraArgs?"),
         ("nodes: [{name: a, role: etcd, address: 10.0.0.1, mtu: 9000}]", "Did you mean nodes[0].machineNetwork.mtu?"),
         ("media: thin", "Write {type: thin}."),
@@ -322,6 +333,7 @@ def test_a_misplaced_key_leads_to_its_place(line: str, remedy: str, tmp_path: Pa
     ("keys", "problem", "remedy"),
     [
         ("", "has no apiVersion", "apiVersion: nodebake/v1"),
+        ("apiVersion: ", "has no value", "apiVersion: nodebake/v1"),
         ("apiVersion: k0s.k0sproject.io/v1beta1", "must be nodebake/v1", "apiVersion: nodebake/v1"),
         ("apiVersion: nodebake/v2, newKey: 1", "cannot read a cluster file of nodebake/v2", "Install a newer"),
     ],

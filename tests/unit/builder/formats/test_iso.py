@@ -21,7 +21,7 @@ FILES = (b"small", b"large" * 40_000)
 def volume(tmp_path: Path) -> Path:
     (tmp_path / "large").write_bytes(FILES[1])
     contents: dict[str, bytes | Path] = {"small": FILES[0], "large": tmp_path / "large"}
-    return seed.write_iso(contents, tmp_path / "volume.iso", label="cidata", mtime=0).path
+    return seed.write_iso(contents, tmp_path / "volume.iso", label="cidata", mtime=0)
 
 
 def overwrite(path: Path, offset: int, data: bytes) -> None:

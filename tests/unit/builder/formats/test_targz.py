@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 
 from nodebake.builder.formats import targz
-from nodebake.builder.formats.targz import Entry, PlainStream
 from nodebake.builder.model.files import File
 from nodebake.builder.util import filecopy
 from nodebake.builder.util.errors import BakeError
@@ -38,11 +37,8 @@ def pack(tmp_path: Path) -> bytes:
     return targz.pack(files(tmp_path), mtime=MTIME)[0]
 
 
-def plain(files: list[File], *, with_folders: bool = False) -> tuple[bytes, list[Entry]]:
-    """Return an uncompressed archive and its entries."""
-    out = io.BytesIO()
-    entries = targz.add(files, PlainStream(out), mtime=MTIME, with_folders=with_folders)
-    return out.getvalue(), entries
+def plain(files: list[File], *, with_folders: bool = False) -> bytes:
+    return b"".join(targz.chunks(files, mtime=MTIME, with_folders=with_folders))
 
 
 def members(data: bytes) -> dict[str, tarfile.TarInfo]:
@@ -64,7 +60,7 @@ def test_tar_bsdtar_and_python_read_the_whole_tarball(tmp_path: Path) -> None:
 
 def test_plain_and_compressed_archives_have_the_same_content(tmp_path: Path) -> None:
     packed, size = targz.pack(files(tmp_path), mtime=MTIME)
-    archive, _ = plain(files(tmp_path))
+    archive = plain(files(tmp_path))
     assert gzip.decompress(packed) == archive and len(archive) == size
 
 
@@ -78,18 +74,27 @@ def test_owners_modes_times_and_links_are_fixed(tmp_path: Path) -> None:
 
 def test_folders_are_packed_only_on_request(tmp_path: Path) -> None:
     """Folders in an archive would change the modes of the machine's own folders."""
-    archive, _ = plain(files(tmp_path), with_folders=True)
+    archive = plain(files(tmp_path), with_folders=True)
     folders = {name: (folder.mode, folder.uid) for name, folder in members(archive).items() if folder.isdir()}
     assert {"etc", "opt", "opt/ours", "opt/ours/deep"} <= {*folders} and {*folders.values()} == {(0o755, 0)}
     assert not [member for member in members(pack(tmp_path)).values() if member.isdir()]
 
 
-def test_entries_describe_the_packed_files(tmp_path: Path) -> None:
-    entries = {entry.path: entry for entry in plain(files(tmp_path))[1]}
-    assert list(entries) == sorted(entries)
-    assert entries["/etc/secret"].sha256 == hashlib.sha256(b"secret").hexdigest()
-    assert entries["/opt/ours/big"].size == 256 * 40_000
-    assert entries["/opt/ours/link"].sha256 is None and entries["/opt/ours/link"].link == "big"
+def test_files_are_sorted_and_complete(tmp_path: Path) -> None:
+    archive = plain(files(tmp_path))
+    assert list(members(archive)) == sorted(members(archive))
+    big = members(archive)["opt/ours/big"]
+    assert archive[big.offset_data :][: big.size] == (tmp_path / "big").read_bytes()
+
+
+def test_a_source_that_becomes_shorter_is_an_error(tmp_path: Path) -> None:
+    source = tmp_path / "x"
+    source.write_bytes(b"long")
+    chunks = targz.chunks([File("/x", source=source)], mtime=0)
+    next(chunks)
+    os.truncate(source, 3)
+    with pytest.raises(BakeError, match="its content changed"):
+        list(chunks)
 
 
 def test_the_same_files_give_the_same_bytes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -108,9 +113,8 @@ def test_the_same_files_give_the_same_bytes(tmp_path: Path, monkeypatch: pytest.
 def test_threads_do_not_change_the_bytes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cores: int) -> None:
     monkeypatch.setattr(targz, "CORES", cores)
     out = io.BytesIO()
-    with targz.GzipStream(out) as stream:
-        targz.add(files(tmp_path), stream, mtime=MTIME)
-        stream.close()
+    archive = plain(files(tmp_path))
+    targz.compress_range(io.BytesIO(archive + b"more"), len(archive), out)
     assert out.getvalue() == pack(tmp_path)
 
 
@@ -158,10 +162,8 @@ def test_an_error_keeps_the_old_tarball(tmp_path: Path) -> None:
     ids=lambda wrong: wrong[-1].path,
 )
 def test_invalid_files_are_errors(wrong: list[File]) -> None:
-    out = io.BytesIO()
     with pytest.raises(BakeError):
-        targz.add(wrong, PlainStream(out), mtime=0)
-    assert out.getvalue() == b""
+        next(targz.chunks(wrong, mtime=0))
 
 
 @pytest.mark.parametrize("how", ["kernel", "process"])

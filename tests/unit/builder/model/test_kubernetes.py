@@ -16,6 +16,7 @@ from nodebake.builder.tasks.outline import outline
 from nodebake.builder.util.errors import BakeErrors
 from nodebake.protocol import versions
 from tests.support import samples
+from tests.support.build_host import Host
 from tests.support.cluster_files import cluster, errors, load
 from tests.support.layout import IMAGES
 
@@ -41,7 +42,8 @@ def test_other_versions_are_refused(tmp_path: Path, text: str, problem: str, rem
 
 def test_the_machines_and_the_diff_get_the_versions(tmp_path: Path) -> None:
     older = load(tmp_path, cluster("kubernetes: {version: v1.36.0}"))
-    for listing in (payload.versions(older.payload_view), outline(older, "control-plane")):
+    software = outline(Host(tmp_path).create_build(older.file), "control-plane", "amd64")
+    for listing in (payload.versions(older.payload_view), {name: item.text for name, item in software.items()}):
         assert (listing["kubernetes"], versions.minor(listing["etcd"])) == ("v1.36.0", "3.6")
 
 

@@ -120,7 +120,7 @@ def test_workers_start_their_downloads_evenly_spread() -> None:
     cluster = samples.ha(nodes=(*planes, *nodes), payload_server="http://10.0.0.1")
 
     def after(node: Node) -> int:
-        download = distribution.fetch(cluster, node, sha256="0" * 64, size=181_000_000)
+        download = distribution.fetch(cluster, node, size=181_000_000)
         assert download is not None
         return download.after
 

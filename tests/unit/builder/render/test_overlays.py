@@ -156,15 +156,15 @@ def test_layers() -> None:
     ha = samples.ha()
     apart = samples.external_etcd()
     balanced = samples.balanced()
-    assert overlays.layers(ha, "control-plane") == ("common", "kubelet", "control-plane", "etcd", "backup")
-    assert overlays.layers(ha, "worker") == ("common", "kubelet", "load-balancer")
-    assert overlays.layers(apart, "etcd") == ("common", "etcd", "backup")
-    assert overlays.layers(apart, "control-plane") == ("common", "kubelet", "control-plane", "backup")
-    assert overlays.layers(balanced, "worker") == ("common", "kubelet")
-    assert overlays.layers(balanced, "load-balancer") == ("common", "load-balancer", "virtual-address")
+    assert overlays.trees_of(ha, "control-plane") == ("common", "kubelet", "control-plane", "etcd", "backup")
+    assert overlays.trees_of(ha, "worker") == ("common", "kubelet", "load-balancer")
+    assert overlays.trees_of(apart, "etcd") == ("common", "etcd", "backup")
+    assert overlays.trees_of(apart, "control-plane") == ("common", "kubelet", "control-plane", "backup")
+    assert overlays.trees_of(balanced, "worker") == ("common", "kubelet")
+    assert overlays.trees_of(balanced, "load-balancer") == ("common", "load-balancer", "virtual-address")
     held = replace(ha, vip=IPv4Address("192.168.10.9"))
-    assert overlays.layers(held, "control-plane")[-1] == "virtual-address"
-    assert "virtual-address" not in overlays.layers(held, "worker")
+    assert overlays.trees_of(held, "control-plane")[-1] == "virtual-address"
+    assert "virtual-address" not in overlays.trees_of(held, "worker")
 
 
 def test_packages_follow_the_layers() -> None:

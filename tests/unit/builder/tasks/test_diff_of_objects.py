@@ -23,7 +23,7 @@ CUSTOM_POLICY = resource("example.com/v1", "NetworkPolicy", "web")
 def test_added_changed_and_removed_objects_are_named(tmp_path: Path) -> None:
     host = Host(tmp_path)
     host.build(host.file("ha.yaml"))
-    build = host.create_build(tmp_path / "ha.yaml")
+    build = host.create_build(tmp_path / "ha.yaml", debian="locked")
 
     def manifests(name: str, *objects: Object) -> tuple[ManifestFile]:
         return (ManifestFile(host.file(name, "\n".join(map(json.dumps, objects))), "shop"),)

@@ -57,6 +57,7 @@ def test_a_value_without_json_is_rejected() -> None:
         ("protocol/paths.py", True),
         ("agent/install/fetch.py", True),
         ("agent/update/follower.py", False),
+        ("dodo.py", False),
         ("builder/lab/machine.py", False),
     ],
 )
@@ -65,7 +66,7 @@ def test_the_digest_of_the_source_code_covers_what_the_build_uses(
 ) -> None:
     monkeypatch.setattr(fingerprint, "PACKAGE", tmp_path)
     file = tmp_path / name
-    file.parent.mkdir(parents=True)
+    file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text("old")
     before = source_code()
     file.write_text("new")

@@ -95,6 +95,50 @@ def test_a_bundle_leaves_out_only_what_every_generation_since_the_base_has(host:
         host.build(file, since=9)
 
 
+@pytest.mark.parametrize(
+    ("before", "after", "omitted"),
+    [
+        pytest.param("", POOL, {"etcd"}, id="a new role"),
+        pytest.param(POOL, POOL.replace("count", "arch: arm64, count"), {"etcd"}, id="another architecture"),
+        pytest.param(POOL, POOL.replace("count", "media: {type: thin}, count"), {"etcd"}, id="the first thin media"),
+        pytest.param(POOL, POOL.replace("count: 3", "count: 4"), {"etcd", "agent", "debian"}, id="one more worker"),
+        pytest.param(
+            "  - {name: stolen, role: worker, address: 192.168.10.21}\n", POOL, {"etcd"}, id="after a denied machine"
+        ),
+        pytest.param(POOL, "", {"etcd", "agent"}, id="a removed role"),
+    ],
+)
+def test_a_bundle_carries_the_blobs_that_have_got_a_new_holder(
+    host: Host, before: str, after: str, omitted: set[str]
+) -> None:
+    for workers in (before, after.replace("name: worker", "name: other").replace(".21", ".31")):
+        host.set_payload("agent etcd")
+        host.set_payload("agent debian", "worker")
+        host.set_payload("agent arm-debian", "worker", "arm64")
+        denied = ["stolen"] if "stolen" in workers else []
+        build = host.record(host.file("ha.yaml", merged(FILE + workers, f"access: {{denied: {denied}}}")))
+    assert scope(build).omitted == omitted
+
+
+def test_a_new_operating_system_is_carried_with_its_unchanged_files(host: Host) -> None:
+    file = host.file("ha.yaml")
+    build = host.record(file)
+    for version, omitted in (("old", {"0" * 16}), ("new", set())):
+        image = Fetched("os.img", file, "0" * 64, 1, Origin("operating-system", version, "debian"))
+        records.write(build.paths.record("os", "amd64"), [image], build.record_digests)
+        host.build(file)
+        assert scope(host.record(file, since=2)).omitted == omitted
+
+
+def test_the_history_grows_only_by_the_blobs_that_change(host: Host) -> None:
+    sizes = []
+    for count in (0, 500, 501):
+        host.set_payload(" ".join(f"{number:016}" * 4 for number in range(count)))
+        host.build(host.file("ha.yaml"))
+        sizes.append((host.root / "ha.history").stat().st_size)
+    assert sizes[1] - sizes[0] < 11_000 and sizes[2] - sizes[1] < 500
+
+
 def test_a_bundle_does_not_claim_to_skip_a_minor_version(host: Host) -> None:
     texts = [merged(FILE, f"kubernetes: {{version: {version}}}") for version in ("v1.35.12", "v1.36.8", "v1.37.3")]
     assert [scope(host.record(host.file("ha.yaml", text))).base for text in texts] == [1, 1, 2]

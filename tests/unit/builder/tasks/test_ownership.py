@@ -49,7 +49,7 @@ def test_a_renamed_cluster_file_does_not_become_a_new_cluster(host: Host) -> Non
     host.build(old)
     new = old.rename(host.root / "production.yaml")
     message = error(host, new)
-    assert message.startswith(f"{new}:1:7: cannot use {host.root}/build/ha: it belongs to another cluster named ha")
+    assert message.startswith(f"{new}:2:7: cannot use {host.root}/build/ha: it belongs to another cluster named ha")
     assert "also rename its .id" in message and f"rm -r {host.root}/build/ha" in message
     assert not store.has_secrets(store.default_directory(new)), "no keys were generated"
     for suffix in (".id", ".history", ".yaml.secrets"):

@@ -5,12 +5,15 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+from nodebake.builder.artifacts import payload
 from nodebake.builder.clusterfile import validation
+from nodebake.builder.formats.archive import Blob
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.tasks.commands import report
 from nodebake.builder.tasks.context import Build
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
+from nodebake.protocol.manifest import Part
 from tests.support import artifacts, samples
 
 LONG_NAME = "w" * 63
@@ -66,10 +69,8 @@ def test_the_report_estimates_the_load_of_the_server(tmp_path: Path) -> None:
         replace(cluster, file=tmp_path / "site.yaml"), build_host, tmp_path / "secrets", artifacts.NOW, generates=False
     )
     assert "payloads from" not in report.cluster(build)
-    path = build.paths.payload("worker", "amd64")
-    path.parent.mkdir(parents=True)
-    with path.open("wb") as file:
-        file.truncate(181_000_000)
+    built = payload.BuiltPayload.of([Blob(Part("large", "0" * 64, 181_000_000), Path("large"))], "")
+    payload.write_record(build.paths.payload_record("worker", "amd64"), built, build_host.cache)
     output = " ".join(report.cluster(build).split())
     assert "payloads from https://files.test/a: 90 GB to 500 machines" in output
     assert (

@@ -170,5 +170,5 @@ def _check_size(image: Path, cluster: Cluster) -> None:
         raise BakeError(
             f"cannot use an image of {size // 10**6} MB: some firmware loads only {LARGEST_IMAGE // 10**6} MB",
             where=locations.parse(cluster.file).place("operatingSystem", "extraPackages", key=True),
-            remedy="remove large packages from extraPackages, and run those programs in containers",
+            remedy="remove large packages from operatingSystem.extraPackages, and run those programs in containers",
         )

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from nodebake.builder.artifacts import seed
 from nodebake.builder.artifacts.operating_system import image, installer
 from nodebake.builder.artifacts.operating_system.image import OsImage
+from nodebake.builder.formats.archive import Blob
 from nodebake.builder.formats.iso import EFI_IMAGE
-from nodebake.builder.util.hashing import hash_file
 from nodebake.protocol import os_image
 from nodebake.protocol.installer_settings import ARCHIVE
+from nodebake.protocol.manifest import Part
+from nodebake.protocol.media import check_file
 
 LABEL = "nodebake-boot"
 GRUB_CONFIG = "EFI/debian/grub.cfg"
@@ -30,29 +31,30 @@ class BootFiles:
 
     Attributes:
         contents: Path in the ISO -> content, or the file to copy.
-        digests: Path in the ISO -> SHA-256 (hex). Each seed has a signed copy.
+        parts: The same files, for the manifest of each seed.
     """
 
     contents: Mapping[str, bytes | Path]
-    digests: Mapping[str, str]
+    parts: Sequence[Part]
 
     @classmethod
     def from_image(cls, system: OsImage) -> BootFiles:
         contents: dict[str, bytes | Path] = {name: file.path for name, file in system.files.items()}
-        digests = {name: file.sha256 for name, file in system.files.items()}
+        parts = [Part(name, file.sha256, file.size) for name, file in system.files.items()]
         for name, data in installer_files().items():
             contents[name] = data
-            digests[name] = hashlib.sha256(data).hexdigest()
-        return cls(contents, digests)
+            parts.append(Blob.of(name, data).part)
+        return cls(contents, sorted(parts))
 
     @classmethod
-    def from_extracted(cls, files: Mapping[str, Path], digests: Mapping[str, str]) -> BootFiles | None:
-        """Return the boot files among the files of an untrusted ISO, or None unless they have these digests."""
-        if any(name not in files or hash_file(files[name]) != sha256 for name, sha256 in digests.items()):
-            return None
+    def from_folder(cls, folder: Path, parts: Sequence[Part]) -> BootFiles:
+        """Return the boot files among the files of an untrusted ISO, or raise BadPartError."""
+        for part in parts:
+            check_file(folder, part)
+        files = {part.name: folder / part.name for part in parts}
         # As in from_image(), because copied files have another place in an ISO.
         copied = (*os_image.SLOT_FILES, EFI_IMAGE)
-        return cls({name: files[name] if name in copied else files[name].read_bytes() for name in digests}, digests)
+        return cls({name: file if name in copied else file.read_bytes() for name, file in files.items()}, parts)
 
     def write_iso(self, target: Path) -> None:
         """Write boot.iso. Every user may read it, so that a web server can."""

@@ -8,7 +8,6 @@ import re
 import tarfile
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
-from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -47,13 +46,15 @@ class Package:
     licenses: tuple[str, ...]
 
 
-def read(debs: Iterable[Fetched], cache: Cache, copyrights: Mapping[str, Path] = MappingProxyType({})) -> list[Package]:
+def read(
+    debs: Iterable[Fetched], cache: Cache, copyrights: Mapping[str, bytes] = MappingProxyType({})
+) -> list[Package]:
     """Return the metadata of packages, in the same order.
 
     Args:
         debs: The packages.
         cache: Has the packages, and receives their copyright files.
-        copyrights: Package name -> its copyright file, where the caller has unpacked that file already.
+        copyrights: Package name -> its copyright file, where the caller has read that file already.
 
     Raises:
         BakeError: A package is damaged.
@@ -74,7 +75,7 @@ def _with_unsigned_source(package: Package) -> Package:
     return package
 
 
-def _read(deb: Fetched, cache: Cache, copyright_file: Path | None) -> Package:
+def _read(deb: Fetched, cache: Cache, copyright_file: bytes | None) -> Package:
     if cache.find(deb.sha256) is None:
         problem = f"cannot use {deb.name}: its copy in the cache is damaged"
         raise BakeError(problem, where=deb.path, remedy="run doit again")
@@ -82,7 +83,7 @@ def _read(deb: Fetched, cache: Cache, copyright_file: Path | None) -> Package:
         with deb.path.open("rb") as file:
             archive = DebFile(fileobj=file)
             control = archive.debcontrol()
-            text = copyright_file.read_bytes() if copyright_file else _copyright(archive, deb.origin.component, cache)
+            text = copyright_file or _copyright(archive, deb.origin.component, cache)
     except (ArError, EOFError, lzma.LZMAError, tarfile.TarError) as error:
         remedy = "set `downloads.debianMirror` to another mirror"
         raise BakeError(f"cannot read {deb.name}: {error}", where=deb.path, remedy=remedy) from error

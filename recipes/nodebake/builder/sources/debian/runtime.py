@@ -2,7 +2,7 @@
 
 A payload brings these programs with their own loader and libraries, so they run on any distribution, and nothing is
 installed on the machine. They are extracted once and kept in the cache as a tar archive. relocate() then sets the
-absolute path of the loader, which depends on the payload.
+absolute path of the loader, which is below the mount point of their layer.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ import shutil
 import subprocess
 import sysconfig
 import tarfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from fnmatch import fnmatchcase
 from pathlib import Path, PurePosixPath
-from typing import IO, Any, cast
+from typing import IO, Any, NamedTuple, cast
 
 from nodebake.builder.model.cluster import Arch, Cluster
 from nodebake.builder.model.files import Fetched, Origin
@@ -27,13 +27,16 @@ from nodebake.builder.sources.debian.tools import Tools
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.util.errors import BakeError
-from nodebake.builder.util.hashing import hash_file
+from nodebake.builder.util.hashing import hash_file, sha256_of
 from nodebake.builder.util.workers import CORES
 
 Selection = Mapping[str, Sequence[str]]  # package -> paths in it, with * and ?; a folder stands for all files in it
 PYTHON = "python3.13"
+COMPILE_OPTIONS = ("-I", "-m", "compileall", "-q", "-j1", "--invalidation-mode=unchecked-hash")
 SECTION = "runtime"  # section of the lock file that holds the digests of the archives
 _VERSION = 1  # of the archives' layout: another number makes new archives
+_LICENSES = "licenses/"
+_ELF_HEADER_BYTES = 64
 _FOLDERS = {"usr/bin": "bin", "usr/sbin": "bin", "usr/lib": "lib"}  # in a package -> in the runtime
 # Libraries that programs load without naming them in their headers. glibc needs libgcc_s to end a thread.
 _LOADED_LATER = ("libgcc_s.so.1",)
@@ -56,8 +59,11 @@ def obtain(selection: Selection, arch: Arch, cluster: Cluster, host: BuildHost) 
     entry = LockEntry(host, SECTION, key)
     built: dict[str, Any] | None = entry.verified()
     if built is None or host.cache.find(built["sha256"]) is None:
-        with host.progress.step(f"take programs out of Debian packages ({arch})", None, "packages"):
-            built = _build(selection, debs, arch, cluster, host)
+        compiler = [deb.sha256 for deb in packages.obtain([PYTHON], native_arch() or arch, cluster, host)]
+        path = host.cache.derived([key, compiler], lambda: _build(selection, debs, arch, cluster, host))
+        with tarfile.open(path) as tar:
+            used_packages = [name.removeprefix(_LICENSES) for name in tar.getnames() if name.startswith(_LICENSES)]
+        built = {"sha256": path.name, "size": path.stat().st_size, "packages": used_packages}
         entry.confirm(built, "the contents of Debian's packages")
     origin = Origin("runtime", apt.SUITE, "debian")
     path = host.cache.path(built["sha256"])
@@ -65,11 +71,10 @@ def obtain(selection: Selection, arch: Arch, cluster: Cluster, host: BuildHost) 
     return [archive, *(deb for deb in debs if deb.origin.component in built["packages"])]
 
 
-def _build(
-    selection: Selection, debs: Sequence[Fetched], arch: Arch, cluster: Cluster, host: BuildHost
-) -> dict[str, Any]:
-    """Add the archive to the cache. Return its SHA-256 (hex), its size in bytes, and the packages it came from."""
-    with host.cache.temporary_folder() as folder:
+def _build(selection: Selection, debs: Sequence[Fetched], arch: Arch, cluster: Cluster, host: BuildHost) -> Path:
+    """Add the archive to the cache, and return its path."""
+    title = f"take programs out of Debian packages ({arch})"
+    with host.progress.step(title, None, "packages"), host.cache.temporary_folder() as folder:
         temporary = folder.resolve()  # the links in packages are resolved too
         with ThreadPoolExecutor(CORES) as pool:
             list(pool.map(lambda deb: packages.unpack(deb, temporary / deb.origin.component), debs))
@@ -79,38 +84,66 @@ def _build(
             documentation = temporary / package / "usr/share/doc" / package
             # Packages from the same source may link to the documentation of one of them.
             owner = documentation.readlink().name if documentation.is_symlink() else package
-            files[f"licenses/{package}"] = temporary / owner / "usr/share/doc" / owner / "copyright"
+            files[_LICENSES + package] = temporary / owner / "usr/share/doc" / owner / "copyright"
         with packages.unpacked([PYTHON], "whole", native_arch() or arch, cluster, host) as tools:
-            files |= compile_modules(files, temporary / ".compiled", tools)
+            modules = {name: path.read_bytes() for name, path in files.items() if name.endswith(".py")}
+            files |= compile_modules(modules, temporary / ".compiled", tools)
         archive = temporary / "runtime.tar"
         _pack(files, archive)
-        sha256 = hash_file(archive)
-        size = archive.stat().st_size
-        host.cache.add(archive, sha256)
-    return {"sha256": sha256, "size": size, "packages": used_packages}
+        return host.cache.add(archive, hash_file(archive))
 
 
-def extract(runtime: Path, folder: Path) -> dict[str, Path]:
+class Listing(NamedTuple):
+    """What the checks and the bill of materials need from an archive of obtain().
+
+    Attributes:
+        heads: Path of each file -> the first bytes of a program, which tell its architecture. Otherwise empty.
+        copyrights: Package name -> its copyright file.
+    """
+
+    heads: dict[str, bytes]
+    copyrights: dict[str, bytes]
+
+
+def listing(archive: Fetched) -> Listing:
+    """List an archive from obtain() without unpacking it."""
+    result = Listing({}, {})
+    for member, content in _members(archive):
+        result.heads[member.name] = content.read(_ELF_HEADER_BYTES) if member.name.startswith("bin/") else b""
+        if member.name.startswith(_LICENSES):
+            result.copyrights[member.name.removeprefix(_LICENSES)] = content.read()
+    return result
+
+
+def extract(archive: Fetched, folder: Path) -> dict[str, Path]:
     """Unpack an archive from obtain(). Return its files: path in the payload -> path on the build host."""
     files: dict[str, Path] = {}
-    with tarfile.open(runtime) as tar:
-        for member in tar:  # not extractall(): Debian 12's Python does not have its filters
-            path = folder / member.name
-            files[member.name] = path
-            path.parent.mkdir(parents=True, exist_ok=True)
-            with cast(IO[bytes], tar.extractfile(member)) as source, path.open("wb") as target:
-                shutil.copyfileobj(source, target)
-            path.chmod(member.mode)
+    for member, content in _members(archive):  # not extractall(): Debian 12's Python does not have its filters
+        path = folder / member.name
+        files[member.name] = path
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("wb") as target:
+            shutil.copyfileobj(content, target)
+        path.chmod(member.mode)
     return files
 
 
-def compile_modules(files: Mapping[str, Path], folder: Path, tools: Path) -> dict[str, Path]:
-    """Compile the Python modules among these files, because machines cannot write into the payload.
+def _members(archive: Fetched) -> Iterator[tuple[tarfile.TarInfo, IO[bytes]]]:
+    if sha256_of(archive.path) != archive.sha256:
+        remedy = "remove the file, then run doit again"
+        raise BakeError(f"cannot use {archive.name}: it is damaged", where=archive.path, remedy=remedy)
+    with tarfile.open(archive.path) as tar:
+        for member in tar:
+            yield member, cast(IO[bytes], tar.extractfile(member))
+
+
+def compile_modules(modules: Mapping[str, bytes], folder: Path, tools: Path) -> dict[str, Path]:
+    """Compile Python modules, because machines cannot write into the payload.
 
     The byte code depends only on the modules, and machines do not compare it with them.
 
     Args:
-        files: Path in the payload -> file on the build host.
+        modules: Path in the payload -> source code.
         folder: A new folder for the byte code.
         tools: Folder with the unpacked package PYTHON and its dependencies, for the build host's architecture.
 
@@ -120,13 +153,10 @@ def compile_modules(files: Mapping[str, Path], folder: Path, tools: Path) -> dic
     Raises:
         BakeError: A module cannot be compiled.
     """
-    folder.mkdir()
-    for name, path in files.items():
-        if name.endswith(".py"):
-            (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copyfile(path, folder / name)
-    options = ["-I", "-m", "compileall", "-q", "-j1", "--invalidation-mode=unchecked-hash"]
-    Tools(tools, mtime=0).run(f"usr/bin/{PYTHON}", *options, "-s", folder, folder)
+    for name, source in modules.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(source)
+    Tools(tools, mtime=0).run(f"usr/bin/{PYTHON}", *COMPILE_OPTIONS, "-s", folder, folder)
     return {path.relative_to(folder).as_posix(): path for path in sorted(folder.rglob("*.pyc"))}
 
 
@@ -135,7 +165,7 @@ def relocate(files: Mapping[str, Path], folder: str, arch: Arch) -> None:
 
     Args:
         files: Path in the payload -> file on the build host. Programs are changed in place.
-        folder: Where bin/ and lib/ will be on the machine, such as /opt/nodebake/0123456789abcdef.
+        folder: Where bin/ and lib/ will be on the machine, such as /run/nodebake_layers/0123456789abcdef.
         arch: The architecture of the programs.
     """
     for name, path in files.items():

@@ -3,32 +3,38 @@
 An archive is a tar file with oci-layout, index.json and the blobs. containerd names an imported image by the annotation
 io.containerd.image.name in index.json.
 
-Members are sorted, and have the same time and owner, so that equal images give equal archives. This module compresses
-nothing, because the payload is compressed as a whole.
+Members are sorted, and have the same time and owner, so that equal images give equal archives.
 """
 
 from __future__ import annotations
 
 import io
+import os
 import tarfile
-from collections.abc import Sequence
-from dataclasses import dataclass
-from functools import cache
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import cache, partial
+from importlib.metadata import version
 from pathlib import Path
 from typing import IO, Any
 
+from nodebake.builder.formats import targz
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import Fetched, Image, Origin
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.oci.pull import Blob, ImageParts
 from nodebake.builder.sources.oci.registry import MANIFEST
 from nodebake.builder.util.compact_json import canonical_json
-from nodebake.builder.util.hashing import hash_file
-from nodebake.protocol.image_archive import ArchivedImage, read_archive
+from nodebake.builder.util.hashing import hash_file, sha256_of
+from nodebake.protocol.image_archive import ArchivedImage, Span, read_archive
 from nodebake.protocol.image_names import NAME, REF_NAME, containerd_names
 
 _CONFIG = "application/vnd.oci.image.config.v1+json"
 _LAYER = "application/vnd.oci.image.layer.v1.tar"
+_LEVEL = 4  # the sample cluster's 187 MB become 56 MB. Level 1 gives 60 MB, and is hardly faster
+_SAMPLES = 128  # evenly spread over a layer, to estimate its compression
+_SAMPLE_BYTES = 1 << 15
+_WORTHWHILE_RATIO = 0.98
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +62,16 @@ def build_image(
         members: Files of the layer.
         config: The `config` object of the OCI image configuration, such as User and Entrypoint.
     """
+    contents = [replace(member, source=None) for member in members]
+    digests = [sha256_of(member.source) for member in members if member.source]
+    inputs = [sha256_of(Path(__file__)), containerd_names(reference), arch, config, repr(contents), digests]
+    archive = build_host.cache.derived(inputs, lambda: _build(reference, arch, members, config, build_host))
+    return _image(name, reference, archive, build_host, origin)
+
+
+def _build(
+    reference: str, arch: Arch, members: Sequence[Member], config: dict[str, Any], build_host: BuildHost
+) -> Path:
     with build_host.cache.temporary_folder() as folder:
         with (folder / "layer").open("wb") as out:
             write_tar(members, out)
@@ -77,7 +93,7 @@ def build_image(
         }
         (folder / "manifest").write_bytes(canonical_json(document))
         parts = ImageParts(_blob(MANIFEST, folder / "manifest"), configuration, (layer,))
-        return pack_image(name, reference, parts, build_host, origin)
+        return _pack(reference, parts, build_host)
 
 
 def _blob(media_type: str, path: Path) -> Blob:
@@ -86,6 +102,10 @@ def _blob(media_type: str, path: Path) -> Blob:
 
 def pack_image(name: str, reference: str, parts: ImageParts, build_host: BuildHost, origin: Origin) -> Image:
     """Write an image into an archive in the cache. The manifest is unchanged, so its digest stays valid."""
+    return _image(name, reference, _pack(reference, parts, build_host), build_host, origin)
+
+
+def _pack(reference: str, parts: ImageParts, build_host: BuildHost) -> Path:
     index = [
         {**parts.manifest.descriptor, "annotations": {NAME: full_name, REF_NAME: full_name.rpartition(":")[2]}}
         for full_name in containerd_names(reference)
@@ -100,10 +120,37 @@ def pack_image(name: str, reference: str, parts: ImageParts, build_host: BuildHo
     with build_host.cache.temporary() as archive:
         with archive.open("wb") as out:
             write_tar(members, out)
-        size = archive.stat().st_size
-        sha256 = hash_file(archive)
-        fetched = Fetched(f"{name}.tar", build_host.cache.add(archive, sha256), sha256, size, origin)
-        return Image(name, reference, fetched)
+        return build_host.cache.add(archive, hash_file(archive))
+
+
+def _image(name: str, reference: str, archive: Path, build_host: BuildHost, origin: Origin) -> Image:
+    fetched = Fetched(f"{name}.tar", archive, archive.name, archive.stat().st_size, origin)
+    return Image(name, reference, fetched, compressed=tuple(compress_layers(fetched, build_host)))
+
+
+def compress_layers(archive: Fetched, build_host: BuildHost) -> Iterator[Fetched]:
+    """Write the files of Image.compressed into the cache. Layers that would not shrink are left out."""
+    spans = {digest: span for image in images_in(archive.path, archive.sha256) for digest, span in image.blobs.items()}
+    with archive.path.open("rb") as file:
+        for digest, span in spans.items():
+            if _is_compressible(file, span):
+                inputs = [archive.sha256, span, version("deflate"), _LEVEL, targz.BLOCK]
+                path = build_host.cache.derived(inputs, partial(_compress, file, span, build_host))
+                yield Fetched(digest, path, path.name, path.stat().st_size, archive.origin)
+
+
+def _compress(file: IO[bytes], span: Span, build_host: BuildHost) -> Path:
+    with build_host.cache.temporary() as temporary:
+        with temporary.open("wb") as out:
+            file.seek(span.offset)
+            targz.compress_range(file, span.size, out, level=_LEVEL)
+        return build_host.cache.add(temporary, hash_file(temporary))
+
+
+def _is_compressible(file: IO[bytes], span: Span) -> bool:
+    starts = range(0, span.size - _SAMPLE_BYTES, max(span.size // _SAMPLES, _SAMPLE_BYTES))
+    sample = b"".join(os.pread(file.fileno(), _SAMPLE_BYTES, span.offset + start) for start in starts)
+    return len(targz.compress(sample)) < _WORTHWHILE_RATIO * len(sample)
 
 
 def write_tar(members: Sequence[Member], out: IO[bytes]) -> None:

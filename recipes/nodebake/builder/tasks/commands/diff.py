@@ -17,19 +17,18 @@ from nodebake.builder.tasks.context import Build
 from nodebake.builder.tasks.facts import declared
 from nodebake.builder.tasks.last_build import LastBuild
 from nodebake.builder.tasks.nodefiles import chart_packages
-from nodebake.builder.tasks.outline import OBJECT, RELEASE, Listing, installed_files, listing_of, os_outline, outline
+from nodebake.builder.tasks.outline import ARCHIVE, OBJECT, RELEASE, SYSTEM, UNBUILT, Listing, listing_of, outline
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import abbreviate
-from nodebake.protocol import facts, restarts, versions
-from nodebake.protocol import paths as agent_paths
+from nodebake.protocol import facts, paths, restarts
 from nodebake.protocol.generation import Lineage
+
+_ONLY_LOCKED = "This holds for `doit update os=locked`. Debian's updates are unknown without a download."
 
 
 class Machine(NamedTuple):
-    role: str
-    payload: Listing
+    software: Listing
     node_files: Listing
-    system: Listing
 
 
 @dataclass(frozen=True)
@@ -37,21 +36,24 @@ class _Change:
     """How one machine changes. The names of the attributes are the keys in the JSON output.
 
     Attributes:
-        status: "changed", "unchanged", "new" or "removed". Only "changed" has further values.
+        status: "unknown" if only the parts in `unknown` may differ. Only that and "changed" have further values.
         added: Names in the machine's Listing, sorted. So are `removed` and `modified`.
         versions: Name, old version and new version of each modified ingredient of the payload.
-        restarts: Names of units. So are `reloads` and `stops`.
+        unknown: The parts that only a build reveals, and that may change. The next values assume that they do.
+        new_payload: None in place of False if a part is unknown.
+        restarts: Names of units, like `reloads` and `stops`. None in place of no names if a part is unknown.
         drain: Whether the machine's pods move.
         reboot: Whether the machine restarts with a new operating system, unless the machine has its own Linux.
     """
 
-    status: Literal["changed", "unchanged", "new", "removed"]
+    status: Literal["changed", "unknown", "unchanged", "new", "removed"]
     added: tuple[str, ...] = ()
     removed: tuple[str, ...] = ()
     modified: tuple[str, ...] = ()
     versions: tuple[tuple[str, str, str], ...] = ()
-    new_payload: bool = False
-    restarts: tuple[str, ...] = ()
+    unknown: tuple[str, ...] = ()
+    new_payload: bool | None = False
+    restarts: tuple[str, ...] | None = ()
     reloads: tuple[str, ...] = ()
     stops: tuple[str, ...] = ()
     drain: bool = False
@@ -79,19 +81,23 @@ def describe(build: Build, other: Cluster | None) -> Result:
     preview = _preview(build, build.cluster)
     earlier = _preview(build, other) if other else None
     old = _planned(earlier, last, history.lineage) if earlier else _built(last)
-    new = _planned(preview, last, history.lineage)
+    new = _planned(preview, last, history.lineage, debian_updates=build.debian == "current")
     new_facts = declared(preview)
     old_facts = declared(earlier) if earlier else history.facts
     changes = facts.between({topic: old_facts.get(topic, {}) for topic in new_facts}, new_facts)
     groups: dict[_Change, list[str]] = {}
+    catalogs = {machine.software.get("architectures") for machine in (*old.values(), *new.values())}
+    is_mixed = any(" " in architectures.text for architectures in catalogs if architectures)
     for name in {**new, **old}:
-        groups.setdefault(_change(old.get(name), new.get(name)), []).append(name)
+        groups.setdefault(_change(old.get(name), new.get(name), is_mixed=is_mixed), []).append(name)
+    warnings = [_ONLY_LOCKED] if build.debian is None and build.cluster.packages == "current" else []
     document = {
         "changed": any(change != _UNCHANGED for change in groups),
         "changes": [change._asdict() for change in changes],
         "groups": [_document(change, names) for change, names in groups.items()],
+        "warnings": warnings,
     }
-    return Result("\n".join([*facts.describe(changes), *_text(groups)]), document)
+    return Result("\n".join([*facts.describe(changes), *_text(groups), *warnings]), document)
 
 
 def _preview(build: Build, cluster: Cluster) -> Build:
@@ -116,7 +122,7 @@ def _text(groups: Mapping[_Change, Sequence[str]]) -> Iterator[str]:
 
 
 def _lines(change: _Change) -> Iterator[str]:
-    if change.status != "changed":
+    if change.status in ("new", "removed"):
         is_new = change.status == "new"
         yield "new: install it from its ISO" if is_new else "not in the cluster file: updates leave it alone"
         return
@@ -129,71 +135,83 @@ def _lines(change: _Change) -> Iterator[str]:
         yield "the update deletes your removed objects and those of add-ons, except those that hold data"
     if any(name.startswith(RELEASE) for name in change.removed):
         yield "the update uninstalls the removed Helm releases, and keeps their objects that hold data"
-    yield f"payload: {'new' if change.new_payload else 'the same'}"
-    yield restarts.Impact(change.restarts, change.reloads, change.stops).describe()
+    yield from (f"{UNBUILT}{name}: unknown without a build, assumed to change" for name in change.unknown)
+    yield "payload: " + {True: "new", False: "the same", None: "unknown"}[change.new_payload]
+    impact = restarts.Impact(change.restarts or (), change.reloads, change.stops)
+    yield impact.describe(no_restarts="unknown" if change.unknown else "nothing")
     if change.reboot:
         yield "reboot: yes, unless the machine has its own Linux"
     yield "drain: yes, its pods move" if change.drain else "drain: no"
 
 
-def _change(old: Machine | None, new: Machine | None) -> _Change:
+def _change(old: Machine | None, new: Machine | None, *, is_mixed: bool) -> _Change:
     if old is None or new is None:
         return _Change("new" if new else "removed")
     if old == new:
         return _UNCHANGED
-    before = old.payload | old.node_files | old.system
-    after = new.payload | new.node_files | new.system
-    reboot = bool(new.system) and new.system != old.system
-    names = sorted({name for name, _ in before.items() ^ after.items()} - {agent_paths.SETTINGS})
+    before = old.software | old.node_files
+    after = new.software | new.node_files
+    different = {name for name, _ in before.items() ^ after.items()} - {paths.SETTINGS, paths.PROGRAM_DIGESTS}
+    unknown = sorted(name.removeprefix(UNBUILT) for name in different & after.keys() if name.startswith(UNBUILT))
+    names = sorted(name for name in different if not name.startswith(UNBUILT))
     modified = [name for name in names if name in before and name in after]
-    # Only the payload has versions. The texts of node files may be secret, and must never be shown.
-    ingredients = [name for name in modified if name in new.payload and not name.startswith("/")]
-    old_versions, new_versions = (json.loads(files[agent_paths.VERSIONS]) for files in (before, after))
-    impact = restarts.impact(
-        installed_files(old.payload, old.node_files),
-        installed_files(new.payload, new.node_files),
-        needs_drain=versions.needs_drain(new.role, old_versions, new_versions),
-    )
+    # Only software has versions. The texts of node files may be secret, and must never be shown.
+    ingredients = [name for name in modified if name in new.software and not name.startswith("/")]
+    role = json.loads(after[paths.NODE_JSON].text)["role"]
+    # A worker gets only the images for its own architecture.
+    archives = [name for name in names if is_mixed and role == "worker" and name.startswith(ARCHIVE)]
+    unknown += [f"this architecture's part of the {name}" for name in archives]
+    software = [name for name in names if name in old.software or name in new.software]
+    new_payload = any(not name.startswith(SYSTEM) and name not in archives for name in software)
+    reboot = SYSTEM in after and any(name.startswith(SYSTEM) for name in (*names, *unknown))
+    has_pods = role in ("control-plane", "worker")
+    impact = restarts.impact(_on_disk(before), _on_disk(after))
     return _Change(
-        "changed",
+        "changed" if names != archives else "unknown",
         added=tuple(name for name in names if name not in before),
         removed=tuple(name for name in names if name not in after),
         modified=tuple(modified),
-        versions=tuple((name, before[name], after[name]) for name in ingredients),
-        new_payload=old.payload != new.payload,
-        restarts=tuple(impact.restarted),
+        versions=tuple((name, before[name].text, after[name].text) for name in ingredients),
+        unknown=tuple(unknown),
+        new_payload=new_payload if new_payload or not unknown else None,
+        restarts=tuple(impact.restarted) if impact.restarted or not unknown else None,
         reloads=tuple(impact.reloaded),
         stops=tuple(impact.stopped),
-        drain=impact.needs_drain or (reboot and new.role in ("control-plane", "worker")),
+        drain=impact.needs_drain or (reboot and has_pods),
         reboot=reboot,
     )
 
 
+def _on_disk(listing: Listing) -> restarts.Files:
+    return {name: listing[name] for name in listing if name[0] == "/" and not name.startswith(paths.CURRENT_PAYLOAD)}
+
+
 def _built(last: LastBuild) -> dict[str, Machine]:
-    machines = {}
-    for name, machine in last.machines.items():
-        files = listing_of(last.node_files(name))
-        about = json.loads(files[node_recipe.ABOUT])
-        system = last.systems.get(about["arch"], {})
-        machines[name] = Machine(about["role"], last.outlines[machine["release"]], files, system)
-    return machines
+    outlines = {
+        key: {name: restarts.Content(*content) for name, content in listing.items()}
+        for key, listing in last.outlines.items()
+    }
+    return {
+        name: Machine(outlines[machine["outline"]], listing_of(last.node_files(name)))
+        for name, machine in last.machines.items()
+    }
 
 
-def _planned(build: Build, last: LastBuild, lineage: Lineage) -> dict[str, Machine]:
+def _planned(build: Build, last: LastBuild, lineage: Lineage, *, debian_updates: bool = False) -> dict[str, Machine]:
     """Render all machines, with the last build's payloads and generation, so that only real changes show."""
     cluster = build.cluster
     secrets = build.newest_secrets
     images = node_recipe.any_images(last.images)
-    outlines = {role: outline(cluster, role) for role, _ in cluster.payloads}
-    payloads = {kind: last.built_payload(build, *kind) for kind in cluster.payloads}
+    outlines = {kind: outline(build, *kind, debian_updates=debian_updates) for kind in cluster.payloads}
+    payloads = {kind: last.built_payload(*kind) for kind in cluster.payloads}
     settings = {kind: listing_of(node_recipe.settings(cluster, *kind, images)) for kind in cluster.payloads}
-    systems = {arch: os_outline(cluster, arch) for _, arch in cluster.payloads}
     packages = chart_packages(build, cluster)
     machines = {}
     for node in cluster.nodes:
-        image = payloads[node.role, node.arch]
+        kind = (node.role, node.arch)
+        image = payloads[kind]
         view = cluster.control_plane_view if node.has_generation else cluster.payload_view
-        fetch = distribution.fetch(cluster, node, sha256=image.sha256, size=image.size)
+        fetch = distribution.fetch(cluster, node, size=image.size)
         files = node_recipe.own_files(
             view,
             node,
@@ -205,7 +223,5 @@ def _planned(build: Build, last: LastBuild, lineage: Lineage) -> dict[str, Machi
             lineage=lineage,
             packages=packages,
         )
-        machines[node.name] = Machine(
-            node.role, outlines[node.role], settings[node.role, node.arch] | listing_of(files), systems[node.arch]
-        )
+        machines[node.name] = Machine(outlines[kind], settings[kind] | listing_of(files))
     return machines

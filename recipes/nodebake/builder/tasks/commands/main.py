@@ -179,7 +179,7 @@ def finish(build: Build, selected: Sequence[str], receipts: Sequence[Mapping[str
     kinds = {task.partition(":")[0] for task in selected}
     if "lab" in selected or kinds & {"node", "disk", "report", "update"}:
         last_build.remember(build, _built_machines(build.cluster, selected))
-    current = handover.digests_in(receipts)
+    current = handover.parts_in(receipts)
     listed = handover.write(build, current) if current else {}
     for kind, summarize in (("node", report.summary), ("disk", report.disks)):
         if kind in kinds:

@@ -258,8 +258,8 @@ def _size_of(cluster: Cluster) -> list[tuple[str, str]]:
 
 def _distribution(build: Build) -> list[tuple[str, str]]:
     """Describe how much the payload server has to send, and how long that takes. Only built payloads are counted."""
-    paths = {(role, arch): build.paths.payload(role, arch) for role, arch in build.cluster.payloads}
-    built = {payload: path.stat().st_size for payload, path in paths.items() if path.exists()}
+    paths = {(role, arch): build.paths.payload_record(role, arch) for role, arch in build.cluster.payloads}
+    built = {kind: payload.read(path, build.host.cache).size for kind, path in paths.items() if path.exists()}
     downloads = [built.get((node.role, node.arch), 0) for node in build.cluster.fetching]
     total = sum(downloads)
     if not total:
@@ -346,17 +346,8 @@ def _contents(build: Build, node: Node) -> list[tuple[str, ...]]:
 
     A machine with thin media gets the same payload from a server or a second volume.
     """
-    components: dict[tuple[str, str, str], list[int]] = {}
-    [files] = payload.read_record(build.paths.payload(node.role, node.arch), "files")
-    for entry in files:
-        source = entry.get("source") or "baked"
-        key = (entry.get("component") or "configuration", entry.get("version") or "", source)
-        if source == "debian":
-            key = ("Debian packages", "", source)
-        elif source == "baked":  # rendered from overlays/
-            key = ("configuration", "", "Nodebake")
-        components.setdefault(key, []).append(entry.get("size") or 0)
-    return [(*key, str(len(sizes)), amount(sum(sizes), "bytes")) for key, sizes in sorted(components.items())]
+    [rows] = payload.read_record(build.paths.payload_record(node.role, node.arch), "components")
+    return [(*origin, str(count), amount(size, "bytes")) for *origin, count, size in rows]
 
 
 def _programs(build: Build) -> list[tuple[str, str, str]]:

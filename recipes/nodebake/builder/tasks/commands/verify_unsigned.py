@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import hashlib
-import re
+from collections.abc import Sequence
+from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 
 from nodebake.builder.credentials import certificates, pki
 from nodebake.builder.credentials.profiles import admin_owner
 from nodebake.builder.sources import records
-from nodebake.builder.tasks import handover
 from nodebake.builder.tasks.context import Build
 from nodebake.builder.tasks.ownership import RECORD
 from nodebake.builder.tasks.steps.admin import schema_document
 from nodebake.builder.util.errors import BakeError
-
-_LARGEST = 64 << 20  # bytes that are read of an untrusted file
-_LIST = re.compile(rb"(?:[0-9a-f]{64}  [!-~]+\n)+")  # the same key signs other formats too
+from nodebake.builder.util.hashing import hash_file
+from nodebake.protocol.errors import InstallError
+from nodebake.protocol.manifest import MAX_BYTES, ManifestKind, Part, verify
 
 
 class UnsignedFiles:
@@ -32,17 +32,20 @@ class UnsignedFiles:
 
         Raises:
             BakeError: The file was changed, is unknown, or is a working file without a digest.
+            InstallError: The file is a SHA256SUMS that the verifier refuses.
             OSError: The file cannot be read.
         """
-        sums, signature, _ = self._build.paths.checksums
-        if path.name in (sums.name, signature.name):
-            return self._check_list(path)
-        sha256 = _sha256(_read(path))
+        sums = self._build.paths.checksums[0]
+        if path.name == sums.name:
+            self._listed(path)
+            return f"signed list {self._intact}; to check the listed files: sha256sum --check SHA256SUMS"
+        sha256 = hash_file(path) if path.is_file() else ""  # a device may have no end
         # A copy of an earlier build has its own list, at most one folder above the file.
         for folder in (*path.absolute().parents[:2], sums.parent):
-            for name, listed in self._signed_list(folder).items():
-                if listed == sha256:
-                    return f"{name} {self._intact}"
+            with suppress(OSError, InstallError):
+                for part in self._listed(folder / sums.name):
+                    if part.digest == sha256:
+                        return f"{part.name} {self._intact}"
         if sha256 in self._known:
             return self._known[sha256]
         if self._is_working_file(path):
@@ -54,26 +57,14 @@ class UnsignedFiles:
         raise BakeError(
             "cannot verify this file: it was changed, is out of date, or is not from a build of this cluster",
             where=path,
-            remedy="do not use it. For a file of an earlier build, keep SHA256SUMS and SHA256SUMS.sig with the file",
+            remedy="do not use it. For a file of an earlier build, keep SHA256SUMS with the file",
         )
 
-    def _check_list(self, path: Path) -> str:
-        if not self._signed_list(path.parent):
-            raise BakeError(
-                "cannot verify SHA256SUMS with SHA256SUMS.sig: one is missing, changed or from another cluster",
-                where=path,
-                remedy="copy both files from the build host again, into the same folder",
-            )
-        return f"signed list {self._intact}; to check the listed files: sha256sum --check SHA256SUMS"
-
-    def _signed_list(self, folder: Path) -> dict[str, str]:
-        """Return path -> SHA-256 (hex) from a folder's SHA256SUMS. It is empty unless this cluster has signed one."""
-        try:
-            text, signature = (_read(folder / path.name) for path in self._build.paths.checksums[:2])
-        except OSError:
-            return {}
-        is_signed = pki.is_valid_signature(self._build.secrets.signing.public_pem, signature, text)
-        return handover.parse(text.decode()) if is_signed and _LIST.fullmatch(text) else {}
+    def _listed(self, path: Path) -> Sequence[Part]:
+        with path.open("rb") as file:
+            signed = file.read(MAX_BYTES)
+        key = self._build.secrets.signing.public_pem
+        return verify(signed, ManifestKind.HANDOVER, key, pki.is_valid_signature).parts
 
     @cached_property
     def _known(self) -> dict[str, str]:
@@ -95,11 +86,6 @@ class UnsignedFiles:
         real = path.resolve()
         is_state = real.parent == folder and (real.name == RECORD or real.name.startswith("."))
         return is_state or real.is_relative_to(folder / "lab")
-
-
-def _read(path: Path) -> bytes:
-    with path.open("rb") as file:
-        return file.read(_LARGEST)
 
 
 def _sha256(data: bytes) -> str:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
 
-from nodebake.builder.artifacts import disk, seed, tarball
-from nodebake.builder.credentials import store
-from nodebake.builder.formats import signed_gzip
+from nodebake.builder.artifacts import disk, seed
+from nodebake.builder.artifacts import node as node_recipe
+from nodebake.builder.credentials import pki
 from nodebake.builder.model.cluster import Node
 from nodebake.builder.sources.debian import packages
 from nodebake.builder.sources.debian.tools import Tools
@@ -16,10 +16,10 @@ from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.tasks.steps.operating_system import built_os
 from nodebake.builder.tasks.steps.step import MachineStep
 from nodebake.builder.util.atomic import atomic_write
-from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError, reported_for
 from nodebake.protocol import os_image
-
-DESCRIPTION = ("node", "role", "arch", "cluster", "generated", "installBy")  # keys of node.json, for `doit verify`
+from nodebake.protocol.manifest import ManifestKind
+from nodebake.protocol.media import check_archive
 
 
 class Disks(MachineStep):
@@ -57,15 +57,15 @@ class Disks(MachineStep):
 
     def run(self, key: Node) -> None:
         build = self.build
-        sign = partial(store.sign, build.secrets)
         node_tarball = build.paths.tarball(key)
-        contents = tarball.check(node_tarball, node_tarball, build.secrets.signing.public_pem)  # never sign damage
-        life = build.secrets.life(key.name)
+        with reported_for(node_tarball, "remove it, and run doit again"):  # never sign damage
+            check_archive(node_tarball, ManifestKind.MACHINE, build.secrets.signing.public_pem, pki.is_valid_signature)
+        packed = node_recipe.read(node_tarball, build.secrets).packed
         installation = disk.Installation(
             arch=key.arch,
             marker=os_image.machine_marker(build.secrets.cluster_id, key.name),
             slot={name: file.path for name, file in built_os(build, key.arch).files.items()},
-            documents=seed.documents(build.cluster, key, life, sha256=contents.sha256, sign=sign),
+            documents=seed.documents(build.cluster, key, build.secrets, sha256=packed.sha256),
             tarball=node_tarball,
         )
         with (
@@ -74,4 +74,4 @@ class Disks(MachineStep):
             atomic_write(build.paths.disk(key)) as out,
         ):
             disk.write(installation, out, Tools(tools, build.mtime), advance)
-            signed_gzip.append_signature(out, {name: contents.about[name] for name in DESCRIPTION}, sign)
+            disk.append_manifest(out, {"machine": json.dumps(packed.about())}, build.secrets)

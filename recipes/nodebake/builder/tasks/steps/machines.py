@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from functools import cached_property, partial
+from functools import cached_property
 from pathlib import Path
 
 from nodebake.builder.artifacts import node, seed
-from nodebake.builder.artifacts.operating_system import installer
-from nodebake.builder.credentials import store
 from nodebake.builder.model import sizing
 from nodebake.builder.model.cluster import Node
 from nodebake.builder.tasks import history, inputs
@@ -54,23 +52,16 @@ class Seeds(MachineStep):
         paths = self.build.paths
         packed = self.files.packed(key)
         boot = boot_files(build, key.arch) if build.cluster.has_os_image else None
-        documents = seed.documents(
-            build.cluster,
-            key,
-            build.secrets.life(key.name),
-            sha256=packed.sha256,
-            sign=partial(store.sign, build.secrets),
-            installer=installer.settings(build.cluster, key, build.secrets, packed.sha256, boot.digests)
-            if boot
-            else None,
-        )
+        boot_parts = boot.parts if boot else ()
+        documents = seed.documents(build.cluster, key, build.secrets, sha256=packed.sha256, boot=boot_parts)
         build.audit.seed(documents, key)
         payload = self.files.payload_of(key)
         full = key.media == "full"
-        node.write(packed, paths.tarball(key), build.secrets, mtime=build.mtime, payload=payload, full=full)
+        node.write(packed, paths.tarball(key), build.secrets, payload=payload, full=full)
         contents = {**documents, **boot.contents} if boot and full else documents
         if build.cluster.needs_passphrase(key):
-            encrypted = seed.encrypted_files(key, build.secrets, paths.tarball(key), payload.path if full else None)
+            thin = node.read(paths.tarball(key), build.secrets).thin()
+            encrypted = seed.encrypted_files(key, build.secrets, thin, payload.blobs if full else ())
             seed.write_iso({**contents, **encrypted}, paths.seed(key), label=seed.LABEL, mtime=build.mtime)
         else:
             seed.write(contents, paths.tarball(key), paths.seed(key), mtime=build.mtime)

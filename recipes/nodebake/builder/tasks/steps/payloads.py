@@ -5,17 +5,18 @@ from __future__ import annotations
 import atexit
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from functools import cached_property, partial
+from dataclasses import astuple
+from functools import cached_property
 from itertools import chain
 from pathlib import Path
 
 from nodebake.builder import addons
-from nodebake.builder.artifacts import payload, sbom, seed, served_images
+from nodebake.builder.artifacts import layers, payload, sbom, seed, served_images
 from nodebake.builder.checks import closure
-from nodebake.builder.credentials import store
-from nodebake.builder.formats import squashfs
+from nodebake.builder.formats import targz
+from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import Arch
-from nodebake.builder.model.files import Fetched, Image
+from nodebake.builder.model.files import Fetched, File, Image, Origin
 from nodebake.builder.render import overlays
 from nodebake.builder.sources import records
 from nodebake.builder.sources.debian import metadata, packages, runtime
@@ -24,36 +25,44 @@ from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.tasks import nodefiles
 from nodebake.builder.tasks.fingerprint import digest_of_files
 from nodebake.builder.tasks.nodefiles import built_payload
-from nodebake.builder.tasks.outline import outline
 from nodebake.builder.tasks.steps.step import ClusterStep, PayloadKey, PayloadStep
 from nodebake.builder.util import atomic
-from nodebake.builder.util.installation import PACKAGE
+from nodebake.builder.util.hashing import sha256_of
 from nodebake.protocol.generation import Generation, Lineage
-
-TOOLS = (squashfs.PACKAGE, runtime.PYTHON)
 
 
 class Payloads(PayloadStep):
     def inputs(self, key: PayloadKey) -> Mapping[str, object]:
         build = self.build
         return {
-            "overlays": payload.release_of(overlays.payload(build.cluster, key.role)),  # with the agent
+            "overlays": layers.id_of(overlays.payload(build.cluster, key.role)),  # with the agent
             "runbook": digest_of_files(overlays.RUNBOOK.glob("*.md"), overlays.RUNBOOK),
             "programs": payload.programs(build.cluster, key.role),
-            "tools": Request.of(TOOLS, "whole", native_arch() or key.arch).entry(build.host).claimed(),
+            "tools": Request.of(layers.TOOLS, "whole", native_arch() or key.arch).entry(build.host).claimed(),
             "cluster id": build.secrets.cluster_id,
+            "has a server": build.cluster.payload_server is not None,
             "mtime": build.mtime,
         }
 
     def outputs(self, key: PayloadKey) -> Sequence[Path]:
         paths = self.build.paths
-        return [paths.payload_record(*key), paths.payload(*key), paths.payload_sbom(*key)]
+        return [paths.payload_record(*key), paths.payload_sbom(*key)]
 
     def deliverables(self, key: PayloadKey) -> Sequence[Path]:
-        return [self.build.paths.payload(*key), self.build.paths.payload_sbom(*key)]
+        return [*self._server_files(key), self.build.paths.payload_sbom(*key)]
 
     def is_intact(self, key: PayloadKey) -> bool:
-        return records.is_intact(self.build.paths.payload_record(*key), self.build.record_digests)
+        if not records.is_intact(self.build.paths.payload_record(*key), self.build.record_digests):
+            return False
+        cached = [blob.source for blob in self._blobs(key) if isinstance(blob.source, Path)]
+        return all(path.exists() for path in (*cached, *self._server_files(key)))
+
+    def _blobs(self, key: PayloadKey) -> Sequence[Blob]:
+        return payload.read(self.build.paths.payload_record(*key), self.build.host.cache).blobs
+
+    def _server_files(self, key: PayloadKey) -> dict[Path, Blob]:
+        blobs = self._blobs(key) if self.build.cluster.payload_server else ()
+        return {self.build.paths.served_blob(blob.part.digest): blob for blob in blobs}
 
     @cached_property
     def _tools(self) -> Path:
@@ -61,7 +70,7 @@ class Payloads(PayloadStep):
         stack = ExitStack()
         atexit.register(stack.close)
         arch = native_arch() or self.keys()[0].arch
-        return stack.enter_context(packages.unpacked(TOOLS, "whole", arch, self.build.cluster, self.build.host))
+        return stack.enter_context(packages.unpacked(layers.TOOLS, "whole", arch, self.build.cluster, self.build.host))
 
     def _served_images(self, own_arch: Arch) -> dict[Arch, list[Image]]:
         """Return the images that a control plane serves: all of its own architecture, and the operator's of others."""
@@ -75,11 +84,10 @@ class Payloads(PayloadStep):
         }
 
     def _debian_packages(
-        self, arch: Arch, debs: Sequence[Fetched], runtime_files: Mapping[str, Path], images: Sequence[Image]
+        self, arch: Arch, debs: Sequence[Fetched], copyrights: Mapping[str, bytes], images: Sequence[Image]
     ) -> list[metadata.Package]:
         """Return the metadata of the runtime's packages, and of the packages from which images were built."""
         build = self.build
-        copyrights = {deb.origin.component: runtime_files[f"licenses/{deb.origin.component}"] for deb in debs}
         in_images = []
         for origin in (image.archive.origin for image in images):
             if origin.source == "debian":
@@ -90,53 +98,69 @@ class Payloads(PayloadStep):
     def run(self, key: PayloadKey) -> None:
         build = self.build
         role, arch = key
-        cluster = build.cluster
-        paths = build.paths
         components: dict[str, list[Fetched]] = {}
         for file in records.read_fetched(build.record("binaries", arch)):
             components.setdefault(file.origin.component, []).append(file)
         archive, *debs = records.read_fetched(build.record("packages", self.name(key)))
-        images = records.read_images(build.record("images", arch))
+        images = records.read_images(build.record("images", arch)) if role in ("control-plane", "worker") else []
         images = [image for image in images if addons.needs_image(role, image.name) and not image.pools]
         served = self._served_images(arch) if role == "control-plane" else {}
-        title = payload.title(cluster, role, arch)
-        with build.host.cache.temporary_folder() as folder:
-            programs = runtime.extract(archive.path, folder / "programs")
-            agent = {str(path.relative_to(PACKAGE.parent)): path for path in overlays.agent_modules()}
-            programs |= runtime.compile_modules(agent, folder / "agent", self._tools)
-            files = payload.files(cluster.payload_view, role, arch, components, images, programs)
-            if served:
-                files += served_images.files(served, files)
-            release = payload.release_of(files)
-            carried = list(dict.fromkeys(chain(images, *served.values())))
-            debian = self._debian_packages(arch, debs, programs, carried)
-            sbom_file = sbom.payload(
-                self.name(key), release, arch, files, components, carried, debian, mtime=build.mtime
-            )
-            files.append(sbom_file)
-            checked_payload = closure.check_payload(files, cluster, role, arch, images)
-            build.audit.payload(files, f"payload {role} {arch}")
-            # Each machine is checked when it is built. Checking one now finds common errors before packing.
-            example = next(node for node in cluster.nodes if (node.role, node.arch) == key)
-            not_built = payload.BuiltPayload(paths.payload(*key), 0, "0" * 64, release)
-            node_files = nodefiles.render(build, example, not_built, Lineage(Generation(0)), {})
-            node_files += nodefiles.settings(build, role, arch)
-            closure.check_machine(checked_payload, cluster, example, node_files)
-            build.audit.node_files(node_files, example)
-            runtime.relocate(programs, f"{payload.INSTALL_FOLDER}/{release}", arch)
-            payload.write(
-                files,
-                paths.payload(*key),
-                self._tools,
-                release=release,
-                title=title,
-                mtime=build.mtime,
-                progress=build.host.progress,
-                record_extras={"closure": checked_payload.as_record(), "outline": outline(cluster, role)},
-            )
-        atomic.write(paths.payload_sbom(*key), sbom_file.data or b"")
-        for path in self.outputs(key):
+        carried = list(dict.fromkeys(chain(images, *served.values())))
+        image_files, image_blobs = served_images.for_payload(images, served)
+        debian = runtime.listing(archive)
+        files = payload.files(build.cluster.payload_view, role, arch, components, layers.debian_id(archive))
+        debian_packages = self._debian_packages(arch, debs, debian.copyrights, carried)
+        document = sbom.payload(arch, files, components, carried, debian_packages)
+        files += [*image_files, File(sbom.PATH, data=document.as_json(self.name(key)))]
+        debian_files = [File(f"{overlays.CURRENT}/{name}", data=head) for name, head in debian.heads.items()]
+        checked = self._check(key, [*files, *debian_files], images)
+
+        tools = packages.obtain(layers.TOOLS, native_arch() or self.keys()[0].arch, build.cluster, build.host)
+        packer = layers.Packer(build.host, tools, lambda: self._tools)
+        blobs = [packer.debian(archive, arch)]
+        blobs += [packer.layer(name, members) for name, members in payload.by_layer(files).items()]
+        built = payload.BuiltPayload.of([*blobs, *image_blobs], payload.entry(blobs[0].part, blobs[1].part))
+
+        sizes = [("Debian packages", "", "debian", len(debian_files), archive.size), *_sizes(files, carried)]
+        record, sbom_path = self.outputs(key)
+        atomic.write(sbom_path, document.as_json(self.name(key), built.release, build.mtime))
+        payload.write_record(record, built, build.host.cache, closure=checked.as_record(), components=sizes)
+        for path in (record, sbom_path):
             records.remember(path, build.record_digests)
+        built_payload(build, role, arch)  # checks the blobs
+        self._write_server_files(key)
+
+    def _check(self, key: PayloadKey, files: Sequence[File], images: Sequence[Image]) -> closure.CheckedPayload:
+        """Check all files of a payload. The result depends on the cluster, so cached layers are checked too."""
+        build = self.build
+        checked = closure.check_payload(targz.checked(files), build.cluster, *key, images)
+        build.audit.payload(files, f"payload {key.role} {key.arch}")
+        # Each machine is checked when it is built. Checking one now finds common errors before packing.
+        example = next(node for node in build.cluster.nodes if (node.role, node.arch) == key)
+        node_files = nodefiles.render(build, example, payload.NOT_BUILT, Lineage(Generation(0)), {})
+        node_files += nodefiles.settings(build, *key)
+        closure.check_machine(checked, build.cluster, example, node_files)
+        build.audit.node_files(node_files, example)
+        return checked
+
+    def _write_server_files(self, key: PayloadKey) -> None:
+        """Write a payload's blobs for the operator's server, and remove those that no payload has any more."""
+        for path, blob in self._server_files(key).items():
+            if not path.exists() or sha256_of(path) != blob.part.digest:
+                with atomic.atomic_write(path, mode=0o644) as out:
+                    blob.copy_to(out)
+        needed = {path for other in filter(self.is_intact, self.keys()) for path in self._server_files(other)}
+        for path in set(self.outputs(key)[0].parent.glob("[0-9a-f]" * 64)) - needed:
+            path.unlink()
+
+
+def _sizes(files: Sequence[File], images: Sequence[Image]) -> list[tuple[object, ...]]:
+    """Return component, version, source, number of files and bytes for each origin, for `doit info`."""
+    items: list[File | Fetched] = [*files, *{image.archive for image in images}]
+    sizes: dict[Origin, list[int]] = {}
+    for item in items:
+        sizes.setdefault(item.origin or Origin("configuration", "", "Nodebake"), []).append(item.size)
+    return sorted((*astuple(origin), len(values), sum(values)) for origin, values in sizes.items())
 
 
 class Volume(ClusterStep):
@@ -160,7 +184,6 @@ class Volume(ClusterStep):
         return self.outputs(key)
 
     def run(self, key: None) -> None:
-        payloads = self.build.cluster.payloads
-        images = {f"{role}-{arch}": built_payload(self.build, role, arch).path for role, arch in payloads}
-        sign = partial(store.sign, self.build.secrets)
-        seed.write_payloads(images, self.build.paths.volume, sign=sign, mtime=self.build.mtime)
+        build = self.build
+        blobs = [blob for role, arch in build.cluster.payloads for blob in built_payload(build, role, arch).blobs]
+        seed.write_payloads(blobs, build.paths.volume, build.secrets, mtime=build.mtime)

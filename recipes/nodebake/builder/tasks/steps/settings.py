@@ -25,7 +25,7 @@ class SettingsCheck(ClusterStep):
         return {
             "cluster": cluster.payload_view,
             "kubelets": sorted({node.kubelet_config for node in cluster.nodes}),
-            "overlays": inputs.digest_of_overlays("etcd", *overlays.layers(cluster, "control-plane")),
+            "overlays": inputs.digest_of_overlays("etcd", *overlays.trees_of(cluster, "control-plane")),
         }
 
     def outputs(self, key: None) -> Sequence[Path]:

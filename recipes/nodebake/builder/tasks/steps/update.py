@@ -22,7 +22,7 @@ class UpdateBundle(ClusterStep):
     """Writes the bundle as a tar archive and as an ISO. The bundles of other generations stay.
 
     Args:
-        is_complete: Also include the payloads, operating systems and key rotations that the cluster should have.
+        is_complete: Also include the blobs and key rotations that the cluster should have.
     """
 
     def __init__(self, build: Build, *, is_complete: bool) -> None:
@@ -51,7 +51,8 @@ class UpdateBundle(ClusterStep):
         systems = {arch: built_os(build, arch) for arch in architectures}
         bundle = update.Update(build.cluster, build.secrets, history.lineage(build), systems, scope.base)
         for machine in _machines(build):
-            bundle.add(machine, build.paths.tarball(machine), files.payload_of(machine))
+            packed = node.read(build.paths.tarball(machine), build.secrets).packed
+            bundle.add(machine, packed, files.payload_of(machine))
         rounds = rotation.rounds(build.secrets)[scope.finished_rounds + 1 : -1]
         earlier = [
             _round(build.with_secrets(secrets), systems, scope.base)
@@ -59,7 +60,7 @@ class UpdateBundle(ClusterStep):
             if secrets.authorities_end > build.now
         ]
         iso, tar = self.deliverables(key)
-        bundle.write(tar, mtime=build.mtime, omitted=scope.omitted, earlier=earlier)
+        bundle.write(tar, omitted=scope.omitted, earlier=earlier)
         update.write_iso(tar, iso, mtime=build.mtime)
         build.host.progress.note(
             f"This bundle works from generation {scope.base} on, also if earlier bundles were skipped."
@@ -71,15 +72,10 @@ def _round(build: Build, systems: Mapping[Arch, OsImage], base: int) -> Update:
     bundle = update.Update(build.cluster, build.secrets, history.lineage(build), systems, base)
     files = NodeFiles(build)
     machines = _machines(build)
-    tarball = build.paths.nodes / ".round.tar"  # prepare_build() removes a leftover
     with build.host.progress.step(f"files that {build.secrets.keys.step} keys", len(machines), "machines") as advance:
         for count, machine in enumerate(machines, 1):
-            packed = files.packed(machine)
-            payload = files.payload_of(machine)
-            node.write(packed, tarball, build.secrets, mtime=build.mtime, payload=payload, full=False)
-            bundle.add(machine, tarball, payload)
+            bundle.add(machine, files.packed(machine), files.payload_of(machine))
             advance(count)
-    tarball.unlink()
     return bundle
 
 

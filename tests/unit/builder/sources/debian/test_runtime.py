@@ -13,6 +13,7 @@ import pytest
 
 from nodebake.builder.sources.debian import runtime
 from nodebake.builder.util.errors import BakeError
+from tests.support.artifacts import Parts
 
 TRIPLET = "usr/lib/x86_64-linux-gnu"
 LOADER = "ld-linux-x86-64.so.2"
@@ -114,5 +115,10 @@ def test_the_archive_depends_only_on_names_and_contents(tmp_path: Path) -> None:
             "lib/x.so": 0o644,
             f"lib/{LOADER}": 0o755,
         }
-    extracted = runtime.extract(tmp_path / "one.tar", tmp_path / "out")
+    archive = Parts(tmp_path).fetched("runtime.tar", (tmp_path / "one.tar").read_bytes(), "runtime")
+    extracted = runtime.extract(archive, tmp_path / "out")
     assert list(extracted) == ["bin/x", f"lib/{LOADER}", "lib/x.so"] and extracted["bin/x"].read_text() == "same"
+    assert runtime.listing(archive).heads == {"bin/x": b"same", f"lib/{LOADER}": b"", "lib/x.so": b""}
+    archive.path.write_bytes(archive.path.read_bytes().replace(b"same", b"other"))
+    with pytest.raises(BakeError, match="it is damaged"):
+        runtime.extract(archive, tmp_path / "out")

@@ -1,0 +1,69 @@
+"""Start the agent of a generation, which may be newer than this agent. Every version keeps this interface:
+
+    ENTRY install --result FILE --reason REASON [--check] [FOLDER]
+
+ENTRY is the manifest's field `entry`, and FOLDER is an Artifact. FILE gets a JSON object: `impact` after a check, or
+`code`, `problem` and `remedy` after a failure. Readers ignore unknown keys.
+"""
+
+from __future__ import annotations
+
+import json
+
+from nodebake.protocol import paths
+from nodebake.protocol.archive import BadPartError
+from nodebake.protocol.errors import InstallError
+from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.restarts import Impact
+
+from ..host.system import System, run
+from ..status import health
+from . import blobs, generation_store, layers, transient_unit
+from .artifact import Artifact, Reason
+
+_RESULT = f"{paths.UPDATE_RUNTIME}/result.json"
+
+
+def check(system: System, artifact: Artifact) -> Impact:
+    """Let the agent of a prepared update check this machine and compute the impact, or raise InstallError."""
+    process = run([*_command(system, artifact, Reason.UPDATE), "--check"], seconds=1800, errors=True)
+    if process.code != 0:
+        raise _failure(system, process.error or process.text.strip()[-200:], "nodebake-update")
+    impact = json.loads(system.path(_RESULT).read_text())["impact"]
+    return Impact(**{name: value for name, value in impact.items() if name in Impact._fields})
+
+
+def activate(system: System, reason: Reason, title: str, *, seconds: int) -> None:
+    """Activate the prepared update with its own agent, or go back with the held agent, which is known to work.
+
+    Raises:
+        NotStartedError: The machine is unchanged.
+        InstallError: The activation has failed, or has not finished in time.
+    """
+    held = generation_store.linked(system, paths.HELD_ARTIFACT)
+    artifact = held if reason.goes_back else generation_store.prepared(system)
+    if artifact is None:
+        raise transient_unit.NotStartedError(f"cannot begin the {reason}: its files are no longer on the machine")
+    if code := transient_unit.run_in_unit(system, _command(system, artifact, reason), title, seconds=seconds):
+        raise _failure(system, "; ".join(health.find_problems(system)) or f"exit code {code}", "nodebake-apply")
+
+
+def _command(system: System, artifact: Artifact, reason: Reason) -> list[str]:
+    if reason == Reason.UPDATE and (damaged := blobs.missing(system, artifact.payload.layers[:2])):
+        remedy = "Download it again: sudo nodebake update resume"
+        raise BadPartError(damaged[0].name, "its copy on the machine is missing or damaged", remedy)
+    layers.mount(system, artifact.payload.layers[:2])
+    system.path(_RESULT).unlink(missing_ok=True)
+    options = [f"--result={system.path(_RESULT)}", f"--reason={reason}"]
+    folder = [] if reason == Reason.ROLLBACK else [str(artifact.folder)]
+    return [*artifact.payload.entry.split(), "install", *options, *folder]
+
+
+def _failure(system: System, symptom: str, unit: str) -> InstallError:
+    """Return the error that the agent has reported. An agent that has crashed or was killed has reported none."""
+    result = json.loads(system.text(_RESULT) or "{}")
+    return InstallError(
+        next((code for code in ExitCode if code == result.get("code")), ExitCode.FAILURE),
+        result.get("problem", f"the installation has failed: {symptom}"),
+        result.get("remedy", f"Read the log on that machine: journalctl -u {unit}"),
+    )

@@ -1,0 +1,237 @@
+"""The generation directories of a machine. Each activation creates one, paths.GENERATIONS/NUMBER:
+
+    manifest, files/    the artifact
+    tree/               links into the mounted layers: the target of paths.CURRENT_PAYLOAD
+    reason, media       what first boot needs to continue after an interruption
+    previous            link to the last healthy generation with other software or settings, for a rollback
+    accepted            after a rollback or revert, link to the newest generation: its objects need their images
+
+A directory counts only once paths.PENDING_ARTIFACT links to it. So a power cut leaves the old or the new state.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import io
+import shutil
+import tarfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from nodebake.protocol import paths
+from nodebake.protocol.archive import read_part
+from nodebake.protocol.errors import InstallError
+from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.manifest import FILE_NAME, Manifest
+from nodebake.protocol.payload import NODE_FILES, mount_point
+
+from ..host import files
+from ..host.system import System
+from . import blobs, layers, rollback
+from .artifact import Artifact, Reason, files_below, installed_files
+
+TREE = "tree"
+_COLLECTION_S = 30
+
+
+def linked(system: System, link: str) -> Artifact | None:
+    """Return the generation that a link points to, or None if the link or the manifest is missing or damaged."""
+    with suppress(OSError, ValueError, LookupError):
+        generation = Artifact.read(system, system.path(str(system.path(link).readlink()).removesuffix(TREE)))
+        return generation if generation.payload.layers else None
+    return None
+
+
+def location(generation: Artifact) -> str:
+    """Return the path of a generation directory on the machine."""
+    return f"{paths.GENERATIONS}/{generation.folder.name}"
+
+
+def current(system: System) -> Artifact | None:
+    """Return the generation whose programs the services start."""
+    return linked(system, paths.CURRENT_PAYLOAD)
+
+
+def newest(system: System) -> Artifact | None:
+    """Return the generation of the last activation, finished or not."""
+    return linked(system, paths.PENDING_ARTIFACT) or linked(system, paths.HEALTHY_ARTIFACT)
+
+
+def previous(generation: Artifact | None) -> Artifact | None:
+    """Return the target of a rollback from a generation."""
+    return generation and linked(generation.system, f"{location(generation)}/previous")
+
+
+def reason_of(generation: Artifact) -> Reason:
+    """Return the reason for which a generation was activated."""
+    return Reason((generation.folder / "reason").read_text())
+
+
+def installed_digest(system: System) -> str:
+    """Return the digest of the installed node files, or "" during an activation."""
+    return (system.text(paths.INSTALLED) or "").strip()
+
+
+def is_current(system: System, artifact: Artifact) -> bool:
+    """Return whether the current generation directory is an intact copy of an artifact."""
+    generation = current(system)
+    if generation is None or generation != newest(system) or generation.manifest != artifact.manifest:
+        return False
+    sources = files_below(artifact.node_files.root)
+    has_files = all(files.is_same(source, generation.node_files.path(path)) for path, source in sources.items())
+    return has_files and all(files.links_to(link, target) for link, target in _tree(generation).items())
+
+
+def commit(system: System, artifact: Artifact, reason: Reason, *, may_return: bool) -> Artifact:
+    """Create the pending generation. From now on, the activation continues after any interruption.
+
+    Args:
+        may_return: Whether a rollback may return to the installed generation.
+    """
+    last = newest(system)
+    healthy = linked(system, paths.HEALTHY_ARTIFACT) if system.exists(paths.INSTALLED) else None
+    relatives = {"previous": previous(healthy or last)}
+    if reason == Reason.REVERT:  # a rollback must not return to what has just failed
+        relatives["previous"] = previous(artifact)
+    elif healthy and may_return and rollback.can_return(healthy, artifact):
+        relatives["previous"] = healthy
+    if reason.goes_back:
+        relatives["accepted"] = _accepted(last) or last
+    number = max((int(folder.name) for folder in _folders(system)), default=0) + 1
+    generation = artifact.copy_to(system.path(f"{paths.GENERATIONS}/{number}"))
+    (generation.folder / "reason").write_text(reason)
+    if artifact.media and not reason.goes_back:
+        (generation.folder / "media").write_text(str(artifact.media))
+    links = {generation.folder / name: location(relative) for name, relative in relatives.items() if relative}
+    for link, target in (links | _tree(generation)).items():
+        link.parent.mkdir(parents=True, exist_ok=True)
+        link.symlink_to(target)
+    files.sync(system)
+    set_link(paths.PENDING_ARTIFACT, generation)
+    return generation
+
+
+def set_link(link: str, generation: Artifact) -> None:
+    """Point a link at a generation, and wait until the change is on the disk."""
+    files.set_link(generation.system.path(link), location(generation))
+    files.fsync(generation.system.path(link).parent)
+
+
+def prepare(system: System, manifest: Manifest, packed_node_files: bytes) -> Artifact:
+    """Stage an update with a verified manifest, and keep its blobs. Raise InstallError for other node files."""
+    verified = b"".join(read_part(io.BytesIO(packed_node_files), manifest.part(NODE_FILES)))
+    artifact = Artifact(system, system.path(paths.PREPARED_ARTIFACT), manifest)
+    _remove(artifact.folder)
+    artifact.folder.mkdir(mode=0o700, parents=True)
+    with tarfile.open(fileobj=io.BytesIO(verified), mode="r:gz") as tar:
+        tar.extractall(artifact.node_files.root, numeric_owner=True, filter=_inside_with_mode)  # noqa: S202
+    files.sync(system)
+    files.write_atomic(artifact.folder / FILE_NAME, manifest.encode())
+    return artifact
+
+
+def prepared(system: System) -> Artifact | None:
+    """Return the update that prepare() has staged."""
+    with suppress(OSError, ValueError, LookupError):
+        return Artifact.read(system, system.path(paths.PREPARED_ARTIFACT))
+    return None
+
+
+def discard_prepared(system: System) -> None:
+    """Delete the staged update, and the blobs that nothing else needs."""
+    if system.exists(paths.PREPARED_ARTIFACT):
+        _remove(system.path(paths.PREPARED_ARTIFACT))
+        _collect_unless_busy(system)
+
+
+def hold(system: System) -> None:
+    """Keep the healthy generation with its credentials, as the target of Reason.REVERT, or raise InstallError."""
+    healthy = linked(system, paths.HEALTHY_ARTIFACT)
+    if healthy is None or not system.exists(paths.INSTALLED):
+        problem = "cannot keep this machine's state: it is not installed completely"
+        raise InstallError(ExitCode.FAILURE, problem, "Run on that machine: sudo nodebake status")
+    refresh(healthy)
+    set_link(paths.HELD_ARTIFACT, healthy)
+
+
+def refresh(healthy: Artifact) -> None:
+    """Copy the node files with which the machine works into its generation, where no program would notice damage."""
+    system = healthy.system
+    layers.mount(system, healthy.payload.layers)
+    from_layers = healthy.files().keys() - files_below(healthy.node_files.root).keys()
+    for path in set(installed_files(system)) - from_layers:
+        working = system.path(path)
+        if (working.is_symlink() or working.is_file()) and not files.is_same(working, healthy.node_files.path(path)):
+            files.copy(working, healthy.node_files.path(path))
+    files.sync(system)
+
+
+def confirm(system: System) -> None:
+    """End hold(), and delete the replaced credentials."""
+    system.path(paths.HELD_ARTIFACT).unlink(missing_ok=True)
+    for _ in range(_COLLECTION_S):  # another collection may have seen the hold
+        if _collect_unless_busy(system):
+            return
+        time.sleep(1)
+
+
+def collect(system: System) -> None:
+    """Delete the generations, credentials, mounts and blobs that nothing needs. The caller has the lock."""
+    links = (paths.HELD_ARTIFACT, paths.HEALTHY_ARTIFACT, paths.CURRENT_PAYLOAD, paths.PENDING_ARTIFACT)
+    live = [generation for link in links if (generation := linked(system, link))]
+    if current(system) is None:  # a new or damaged machine needs its blobs for the next attempt
+        return
+    retired = [old for old in (*map(previous, live), *map(_accepted, live)) if old and old not in live]
+    kept = [*retired, *live]
+    for folder in _folders(system) - {generation.folder for generation in kept}:
+        _remove(folder)
+    for generation in retired:
+        rollback.remove_credentials(generation)
+    layers.enable(system, [layer for generation in kept for layer in generation.payload.layers])
+    payloads = [artifact.payload for artifact in (*kept, prepared(system)) if artifact]
+    layers.keep_only(system, [layer for payload in payloads for layer in payload.layers])
+    blobs.keep_only(system, [part for payload in payloads for part in payload.parts])
+
+
+@contextmanager
+def lock(system: System, *, wait: bool) -> Iterator[None]:
+    """Take the lock that first-boot takes too. Without `wait`, raise InstallError if another process has it."""
+    system.path(paths.FIRST_BOOT_RUNTIME).mkdir(mode=0o700, parents=True, exist_ok=True)
+    with system.path(paths.FIRST_BOOT_LOCK).open("w") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            problem = "cannot check the artifact: an installation is running"
+            raise InstallError(ExitCode.DISK_ERROR, problem, "wait until it ends: sudo nodebake status") from None
+        yield
+
+
+def _collect_unless_busy(system: System) -> bool:
+    with suppress(InstallError), lock(system, wait=False):  # a running activation collects when it ends
+        collect(system)
+        return True
+    return False
+
+
+def _accepted(generation: Artifact | None) -> Artifact | None:
+    return generation and linked(generation.system, f"{location(generation)}/accepted")
+
+
+def _folders(system: System) -> set[Path]:
+    return {folder for folder in system.path(paths.GENERATIONS).glob("*") if folder.name.isdecimal()}
+
+
+def _tree(generation: Artifact) -> dict[Path, str]:
+    links = layers.links(generation.system, [mount_point(layer) for layer in generation.payload.layers])
+    return {generation.folder / TREE / name: target for name, target in links.items()}
+
+
+def _remove(folder: Path) -> None:
+    (folder / FILE_NAME).unlink(missing_ok=True)  # first, so that nobody uses what an interruption leaves
+    shutil.rmtree(folder, ignore_errors=True)
+
+
+def _inside_with_mode(member: tarfile.TarInfo, folder: str) -> tarfile.TarInfo:
+    return tarfile.tar_filter(member, folder).replace(mode=member.mode)

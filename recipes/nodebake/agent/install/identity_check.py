@@ -1,0 +1,72 @@
+"""Check that an artifact is for this machine and this time, before anything large is copied."""
+
+from __future__ import annotations
+
+import logging
+import re
+import time
+from datetime import UTC, datetime, timedelta
+
+from nodebake.protocol import paths
+from nodebake.protocol.exit_codes import ExitCode
+
+from ..host import identity
+from ..host.system import System
+from .preflight import unmet
+
+log = logging.getLogger(__name__)
+
+_OWN_ISO = "attach this machine's own ISO, and reboot. Or correct '{}' in the cluster file, and build again: doit"
+
+
+def check(system: System, node_files: System) -> None:
+    """Compare network cards, serial number, clock and addresses with the node files, or raise InstallError."""
+    machine = identity.identity(node_files)
+    expected = identity.environment(node_files)
+    log.info("checking that this machine is %s", machine.node)
+    # `address` of a card in a bond is the bond's MAC address. The card's own address is in perm_hwaddr.
+    cards = system.glob("/sys/class/net/*/address") + system.glob("/sys/class/net/*/bonding_slave/perm_hwaddr")
+    macs = {(system.text(card) or "").strip() for card in cards}
+    for mac in expected.get("MACS", "").lower().split():
+        if mac not in macs:
+            reason = f"no network card has the MAC address {mac} of {machine.node}"
+            raise unmet(ExitCode.WRONG_MAC_ADDRESS, reason, _OWN_ISO.format("mac"))
+    serial = (system.text("/sys/class/dmi/id/product_serial") or "").rstrip("\n")
+    if expected.get("SERIAL", "") not in ("", serial):
+        reason = f"this machine's serial number is '{serial}', but {machine.node} has '{expected['SERIAL']}'"
+        raise unmet(ExitCode.WRONG_SERIAL_NUMBER, f"{reason} in the cluster file", _OWN_ISO.format("serial"))
+    _check_clock(system, machine)
+    for address in expected.get("NODE_ADDRESSES", "").split():
+        _wait_for_address(system, address, machine.node)
+
+
+def _check_clock(system: System, machine: identity.Machine) -> None:
+    now = datetime.now(UTC)
+    if machine.generated and now < machine.generated - timedelta(hours=1):  # certificates are valid from then
+        raise unmet(
+            ExitCode.CLOCK_BEHIND,
+            f"this machine's clock ({now:%c} UTC) is earlier than the build ({machine.generated:%FT%TZ})",
+            "set the clock of this machine, in UTC: date -u -s 'YYYY-MM-DD hh:mm'",
+        )
+    # Control planes and etcd machines can be repaired at any time. After installBy they do not bootstrap a cluster.
+    is_exempt = system.exists(paths.NODE_JSON) or machine.role in ("control-plane", "etcd")
+    if machine.install_by and now >= machine.install_by and not is_exempt:
+        raise unmet(
+            ExitCode.ARTIFACT_EXPIRED,
+            f"the artifact has expired: installBy was {machine.install_by:%FT%TZ}, and the time is {now:%c} UTC",
+            "if this time is wrong, set the clock. Otherwise build a new ISO on the build host:"
+            f" doit rekey {machine.node} && doit",
+        )
+
+
+def _wait_for_address(system: System, address: str, node: str) -> None:
+    for _ in range(20):  # the network may need a few seconds to come up
+        if re.search(rf"-- {re.escape(address)}\n */32 host LOCAL", system.text("/proc/net/fib_trie") or ""):
+            return
+        time.sleep(0.5)
+    raise unmet(
+        ExitCode.MISSING_IP_ADDRESS,
+        f"this machine does not have the address {address} of {node}",
+        "check the cable and the network configuration of this machine: ip address."
+        " For a new address, install the machine again",
+    )

@@ -1,0 +1,19 @@
+"""Describe a payload's binaries in one file, from which protocol/restarts.py learns which of them have changed."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterable
+
+from nodebake.builder.model.files import File
+from nodebake.protocol import paths, restarts
+
+
+def file(files: Iterable[File], *, agent: str, debian: str) -> File:
+    """Return paths.PROGRAM_DIGESTS for the files of components and overlays, and the IDs of two layers."""
+    digests = {restarts.AGENT: agent, restarts.DEBIAN: debian}
+    for item in files:
+        if item.path.startswith(f"{paths.CURRENT_PAYLOAD}/") and not item.path.startswith(f"{restarts.AGENT}/"):
+            digests[item.path] = item.link or item.sha256 or hashlib.sha256(item.data or b"").hexdigest()
+    return File(paths.PROGRAM_DIGESTS, data=json.dumps(digests, indent=1, sort_keys=True).encode() + b"\n")

@@ -1,0 +1,73 @@
+"""Test how a machine gets the blobs of an update."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from nodebake.agent.content.client import ContentError, NotFoundError
+from nodebake.agent.host import files
+from nodebake.agent.host.system import System
+from nodebake.agent.install import blobs
+from nodebake.agent.update import prepare
+from nodebake.builder.artifacts import node
+from nodebake.builder.formats.archive import Blob
+from nodebake.builder.model.files import File
+from nodebake.protocol import paths
+from nodebake.protocol.errors import InstallError, UpdateError
+from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.manifest import Part
+from nodebake.protocol.payload import Payload
+from tests.support.follower import MANIFEST, TARGET
+
+NEW, INTACT, DAMAGED = (Blob.of(f"images/{name}", name.encode()).part for name in ("new", "intact", "damaged"))
+EMPTY_CONTROL_PLANE = Mock(send=Mock(side_effect=NotFoundError("no such blob")))
+
+
+@pytest.fixture
+def download(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    replacement = Mock()
+    monkeypatch.setattr(blobs, "download", replacement)
+    monkeypatch.setattr(files, "sync", Mock())
+    return replacement
+
+
+def stage(root: Path, parts: Sequence[Part], *control_planes: Mock) -> None:
+    """Stage an update whose bundle carries only NEW."""
+    system = System(root)
+    for part in (INTACT, DAMAGED):
+        files.write_atomic(blobs.path(system, part), "intact")
+    packed = node.pack([File(paths.NODE_JSON, data=b"{}")], mtime=0)
+    machines = {"worker-1": TARGET._replace(node_files=packed.sha256, packed=len(packed.data))}
+    update = replace(MANIFEST, machines=machines, payloads={TARGET.payload: Payload(parts, "")}, included=[NEW], base=5)
+    prepare.stage(system, update, "worker-1", packed.data, control_planes)
+
+
+def test_a_machine_downloads_only_missing_and_damaged_blobs(tmp_path: Path, download: Mock) -> None:
+    stage(tmp_path, [NEW, INTACT, DAMAGED], EMPTY_CONTROL_PLANE, Mock())
+    assert download.call_args.args[1] == [NEW, DAMAGED]
+
+
+def test_a_machine_refuses_an_update_with_a_blob_that_nobody_has(tmp_path: Path, download: Mock) -> None:
+    with pytest.raises(UpdateError, match=r"leaves out images/damaged.*from generation 5 on.*include=all"):
+        stage(tmp_path, [NEW, INTACT, DAMAGED], EMPTY_CONTROL_PLANE)
+    download.assert_not_called()
+
+
+def test_a_machine_refuses_an_update_that_does_not_fit(tmp_path: Path, download: Mock) -> None:
+    with pytest.raises(UpdateError, match="not enough disk space"):
+        stage(tmp_path, [NEW._replace(size=1 << 60)], Mock())
+    download.assert_not_called()
+
+
+@pytest.mark.parametrize(("code", "error"), [(ExitCode.NO_MEDIA, ContentError), (ExitCode.DISK_ERROR, InstallError)])
+def test_a_download_is_repeated_unless_the_disk_is_the_cause(
+    tmp_path: Path, download: Mock, code: ExitCode, error: type[Exception]
+) -> None:
+    download.side_effect = InstallError(code, "cannot fetch", "")
+    with pytest.raises(error):
+        stage(tmp_path, [NEW], Mock())
