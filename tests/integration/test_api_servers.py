@@ -136,7 +136,7 @@ def test_a_server_name_without_an_address(
 ) -> None:
     file = tmp_path / "resolv.conf"
     file.write_text(resolvers)
-    monkeypatch.setattr(api_servers, "_RESOLVERS", ("/nonexistent/resolv.conf", str(file)))
+    monkeypatch.setattr(api_servers, "_RESOLVERS", (str(tmp_path / "missing"), str(file)))
     error = socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
     assert api_servers.reason(error, "api.example.internal") == f"cannot resolve api.example.internal: {why}"
 

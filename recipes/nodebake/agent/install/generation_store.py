@@ -14,7 +14,6 @@ from __future__ import annotations
 import fcntl
 import io
 import shutil
-import tarfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -28,7 +27,7 @@ from nodebake.protocol.manifest import FILE_NAME, Manifest
 from nodebake.protocol.payload import NODE_FILES, mount_point
 
 from ..host import files
-from ..host.system import System
+from ..host.system import System, run
 from . import blobs, layers, rollback
 from .artifact import Artifact, Reason, files_below, installed_files
 
@@ -125,8 +124,12 @@ def prepare(system: System, manifest: Manifest, packed_node_files: bytes) -> Art
     artifact = Artifact(system, system.path(paths.PREPARED_ARTIFACT), manifest)
     _remove(artifact.folder)
     artifact.folder.mkdir(mode=0o700, parents=True)
-    with tarfile.open(fileobj=io.BytesIO(verified), mode="r:gz") as tar:
-        tar.extractall(artifact.node_files.root, numeric_owner=True, filter=_inside_with_mode)  # noqa: S202
+    artifact.node_files.root.mkdir()
+    command = ["tar", "-xzf", "-", "-C", str(artifact.node_files.root), "--numeric-owner", "--preserve-permissions"]
+    result = run(command, data=verified, seconds=300, errors=True)
+    if result.code != 0:
+        problem = f"cannot unpack the node files: {result.error or result.text.strip()[-200:]}"
+        raise InstallError(ExitCode.DISK_ERROR, problem, "Check the free space on that machine: df -h /var/lib")
     files.sync(system)
     files.write_atomic(artifact.folder / FILE_NAME, manifest.encode())
     return artifact
@@ -231,7 +234,3 @@ def _tree(generation: Artifact) -> dict[Path, str]:
 def _remove(folder: Path) -> None:
     (folder / FILE_NAME).unlink(missing_ok=True)  # first, so that nobody uses what an interruption leaves
     shutil.rmtree(folder, ignore_errors=True)
-
-
-def _inside_with_mode(member: tarfile.TarInfo, folder: str) -> tarfile.TarInfo:
-    return tarfile.tar_filter(member, folder).replace(mode=member.mode)
