@@ -58,8 +58,8 @@ def check(folder: Path, *archives: Path, more: str = "") -> charts.Examination:
 def test_upstream_charts_pass(chart: str, count: int, image: str, expected: list[str], tmp_path: Path) -> None:
     images, warnings = check(tmp_path, upstream.file(f"charts/{chart}.tgz"))
     assert image in images and len(images) == count, list(images)
-    assert len(warnings) == len(expected) and all(text in "".join(warnings) for text in expected), warnings
-    assert all(line.startswith(f"{tmp_path}/c.yaml:7:14: ") for line in warnings)
+    assert len(warnings) == len(expected) and all(text in "".join(map(str, warnings)) for text in expected), warnings
+    assert all(line.text.startswith(f"{tmp_path}/c.yaml:7:14: ") for line in warnings)
 
 
 def test_objects_and_later_charts_can_use_the_definitions_and_the_namespace_of_a_chart(tmp_path: Path) -> None:

@@ -391,7 +391,7 @@ def test_the_mirror_in_the_build_hosts_apt_configuration_is_used(world: World) -
     )
     debs = packages.obtain(["haproxy"], "amd64", samples.ha(), world.build_host())
     assert [package.name for package in debs] == HAPROXY_PACKAGES
-    assert f"cannot use the mirror {url}/nowhere: " in world.progress.warnings[0]
+    assert f"cannot use the mirror {url}/nowhere: " in world.progress.notes[0]
 
 
 @needs_apt

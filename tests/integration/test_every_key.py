@@ -182,6 +182,7 @@ CONDITIONS: dict[str, dict[str, Any]] = {
 }
 # Keys that are not changed here, with the reason
 EXEMPT = {
+    "acknowledgedWarnings": "only concerns the build host",
     "apiVersion": "has only one value",
     "name": "another name is another cluster: see tests/unit/builder/tasks/test_ownership.py",
     "kubernetes.etcd.topology": "needs other machines too: see tests/unit/builder/checks/test_changes.py",

@@ -45,8 +45,10 @@ class Host:
         store_dir = secrets or store.default_directory(file)
         accepted = frozenset(filter(None, accept.split(",")))
         choices = lock_file.beside(file)
-        build_host = BuildHost(build=self.root / "build", progress=Lines(), choices=choices, accepted=accepted)
-        return Build(validation.load(file, now=NOW), build_host, store_dir, NOW, **fields)
+        cluster = validation.load(file, now=NOW)
+        progress = Lines(cluster.acknowledged_warnings)
+        build_host = BuildHost(build=self.root / "build", progress=progress, choices=choices, accepted=accepted)
+        return Build(cluster, build_host, store_dir, NOW, **fields)
 
     def record(self, file: Path, secrets: Path | None = None, **arguments: Any) -> Build:
         """Run the first step of a build, and record its generation. The arguments are those of create_build()."""

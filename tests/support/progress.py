@@ -7,18 +7,23 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from nodebake.builder.util.progress import Advance, Unit
+from nodebake.builder.util.warnings import BakeWarning, WarningLog
 
 
 @dataclass
 class RecordedProgress:
-    """A Progress that keeps its warnings."""
+    """A Progress that keeps its notes and warnings."""
 
+    notes: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    warning_log: WarningLog = field(default_factory=WarningLog)
 
-    def note(self, text: str) -> None: ...
+    def note(self, text: str) -> None:
+        self.notes.append(text)
 
-    def warn(self, text: str) -> None:
-        self.warnings.append(text)
+    def warn(self, warning: BakeWarning) -> None:
+        if self.warning_log.add(warning):
+            self.warnings.append(warning.text)
 
     @contextmanager
     def step(self, title: str, total: int | None, unit: Unit) -> Iterator[Advance]:

@@ -15,6 +15,7 @@ from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.retries import RetryPolicy
 from nodebake.builder.util.progress import Advance, Unit
 from nodebake.builder.util.statefile import StateFile
+from nodebake.builder.util.warnings import BakeWarning, WarningLog
 
 
 class RecordedProgress:
@@ -22,13 +23,15 @@ class RecordedProgress:
 
     def __init__(self) -> None:
         self.messages: list[str] = []
+        self.warning_log = WarningLog()
         self.counts: dict[str, tuple[int, int | None, Unit]] = {}
 
     def note(self, text: str) -> None:
         self.messages.append(text)
 
-    def warn(self, text: str) -> None:
-        self.messages.append(f"warning: {text}")
+    def warn(self, warning: BakeWarning) -> None:
+        if self.warning_log.add(warning):
+            self.messages.append(f"warning: {warning.text}")
 
     @contextmanager
     def step(self, title: str, total: int | None, unit: Unit) -> Iterator[Advance]:

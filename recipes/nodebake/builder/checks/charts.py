@@ -24,6 +24,7 @@ from nodebake.builder.model.cluster import Cluster, HelmChart, ManifestFile
 from nodebake.builder.render import kinds, operator_objects
 from nodebake.builder.sources.components import components_of
 from nodebake.builder.util.errors import BakeError, BakeErrors
+from nodebake.builder.util.warnings import BakeWarning
 
 _TIMEOUT_S: Final = 300
 
@@ -37,7 +38,7 @@ class Examination(NamedTuple):
     """
 
     images: dict[str, HelmChart]
-    warnings: list[str]
+    warnings: list[BakeWarning]
 
 
 def check(cluster: Cluster, archives: Mapping[HelmChart, Path], helm: Path, scratch: Path) -> Examination:

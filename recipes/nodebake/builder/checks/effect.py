@@ -14,6 +14,7 @@ from nodebake.builder.checks import pod_security, references
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.render import kinds, operator_objects
+from nodebake.builder.util.warnings import BakeWarning
 from nodebake.protocol.image_names import containerd_name
 
 _SHOWN: Final = 5  # warnings for one kind of problem, and fields in one warning
@@ -27,7 +28,7 @@ _STARTS_PODS: Final = {"daemonsets": "apps", "deployments": "apps", "jobs": "bat
 _VOLUME_CLIENTS: Final = {"iscsi": ("iscsiadm", "open-iscsi"), "nfs": ("mount.nfs", "nfs-common")}
 
 
-def warnings(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[str]:
+def warnings(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[BakeWarning]:
     """Return a warning, with place and remedy, for each repeated key and each object without effect in extraObjects.
 
     If many objects have the same problem, the last warning only counts the rest.
@@ -42,18 +43,23 @@ def warnings(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[str]:
     contained, lines = operator_objects.read(cluster.extra_objects, cluster.kubernetes)
     contained += rendered
     manifests = [item for item in contained if kinds.group_kind(item.content)[0] in operator_objects.OWN_GROUPS]
-    warnings_by_remedy: dict[str, list[str]] = defaultdict(list)
-    for manifest, problem, remedy in (*_problems(cluster, manifests), *_outside_needs(cluster, manifests)):
-        warnings_by_remedy[remedy].append(f"{manifest.where}: {_title(manifest.content)} {problem}. {remedy}")
-    for remedy, all_of_kind in warnings_by_remedy.items():
+    by_kind: dict[str, list[BakeWarning]] = defaultdict(list)
+    for manifest, kind, problem, remedy in (*_problems(cluster, manifests), *_outside_needs(cluster, manifests)):
+        title = _title(manifest.content)
+        warning = BakeWarning(f"{kind}:{title.replace(' ', '/')}", f"{manifest.where}: {title} {problem}. {remedy}")
+        if warning.matches(cluster.acknowledged_warnings):  # it must not take the place of an open warning
+            lines.append(warning)
+        else:
+            by_kind[kind].append(warning)
+    for kind, all_of_kind in by_kind.items():
         lines += all_of_kind[:_SHOWN]
         if len(all_of_kind) > _SHOWN:
-            lines.append(f"{len(all_of_kind) - _SHOWN} more objects have the same problem. {remedy}")
+            lines.append(BakeWarning(kind, f"{len(all_of_kind) - _SHOWN} more objects have this kind of problem"))
     return lines
 
 
-def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple[Manifest, str, str]]:
-    """Yield each object that will not work, the reason, and the remedy."""
+def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple[Manifest, str, str, str]]:
+    """Yield each object that will not work, the kind of warning, the reason, and the remedy."""
     contents = [manifest.content for manifest in manifests]
     namespace_labels = {
         item["metadata"]["name"]: item["metadata"].get("labels") or {} for item in _of_kind(contents, "Namespace")
@@ -83,48 +89,56 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
                 more = f" and {len(fields) - _SHOWN} more" if len(fields) > _SHOWN else ""
                 yield (
                     manifest,
+                    "pod-security",
                     f"cannot run in this namespace: Pod Security forbids {', '.join(fields[:_SHOWN])}{more}",
                     f"Correct these fields, or use a namespace with the label {_ENFORCE}: privileged",
                 )
         if cluster.network_policy and item in enforcing:
             yield (
                 manifest,
+                "second-policy-enforcer",
                 "may enforce network policies, which the nodes do themselves",
                 "If it does, write addons.networkPolicy: false in the cluster file",
             )
         if cluster.pod_network == "flannel" and _mounts(item, _CNI_PLUGINS):
             yield (
                 manifest,
+                "cni-plugins",
                 f"mounts {_CNI_PLUGINS}, but with flannel containerd does not look for plug-ins there",
                 "If it installs a plug-in, new pods get no network: see recipes/docs/reference/host-paths.md",
             )
         elif cluster.pod_network == "flannel" and _mounts(item, _CNI_CONFIGURATION):
             yield (
                 manifest,
+                "cni-configuration",
                 f"mounts {_CNI_CONFIGURATION}, so it may replace flannel's configuration",
                 "If it is a pod network, write networking.podNetwork: none before you install the cluster",
             )
         if kind == "NetworkPolicy" and not enforces_policies:
             yield (
                 manifest,
+                "unenforced-policy",
                 "has no effect: flannel does not enforce network policies",
                 "Remove addons.networkPolicy: false from the cluster file",
             )
         if kind == "Ingress" and not has_ingress:
             yield (
                 manifest,
+                "no-ingress-controller",
                 "has no effect: there is no ingress controller",
                 "Add addons.ingress: true to the cluster file",
             )
         if kind == "Service" and spec.get("externalIPs"):
             yield (
                 manifest,
+                "external-ips",
                 "will be rejected: the API servers do not allow externalIPs",
                 "Remove externalIPs, and use a Service of type NodePort",
             )
         if kind == "Service" and spec.get("type") == "LoadBalancer" and not has_load_balancer:
             yield (
                 manifest,
+                "no-service-address",
                 "gets no address: there is no controller for the type LoadBalancer",
                 "Add addons.serviceAddresses to the cluster file, or use the type NodePort",
             )
@@ -137,13 +151,14 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
             )
             yield (
                 manifest,
+                "no-storage-class",
                 f"gets no volume: {reason}",
                 "Name a class of addons.storageClasses in the cluster file, or add a StorageClass to extraObjects",
             )
 
 
-def _outside_needs(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple[Manifest, str, str]]:
-    """Yield each object that may need an image or a program that the build cannot supply, the reason and the remedy."""
+def _outside_needs(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple[Manifest, str, str, str]]:
+    """Yield each object that may need an image or a program that the build cannot supply, as _problems() does."""
     contents = [manifest.content for manifest in manifests]
     pod_creators = {
         account
@@ -158,12 +173,14 @@ def _outside_needs(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[
         if is_controller and may_start_pods and _names_only_own_images(item, cluster):
             yield (
                 manifest,
+                "unknown-images",
                 "may start other pods, but names no image for them, so the build cannot find their images",
                 "Look them up in the application's documentation, and make sure that they are in images",
             )
         if _may_run_storage_programs(pod):
             yield (
                 manifest,
+                "storage-driver",
                 "may be a storage driver that runs programs of the machine, and Nodebake installs no iscsiadm or"
                 " mount.nfs",
                 "Install what the driver needs with the operating system, such as open-iscsi and nfs-common",
@@ -173,6 +190,7 @@ def _outside_needs(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[
             if any(volume.get(volume_type) for volume in volumes):
                 yield (
                     manifest,
+                    "missing-program",
                     f"needs {program} on the machines, which Nodebake does not install",
                     f"Make sure that the operating system has {package}",
                 )

@@ -18,6 +18,7 @@ from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.render import kinds, operator_objects
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError, BakeErrors
+from nodebake.builder.util.warnings import BakeWarning
 
 _SYSTEM_NAMESPACES: Final = ("default", "kube-node-lease", "kube-public", "kube-system")
 _HOOK: Final = "helm.sh/hook"
@@ -25,7 +26,7 @@ _CHART_GROUPS: Final = ("helm.cattle.io", "helm.k0sproject.io")  # their control
 _OBSOLETE_HOOK: Final = "crd-install"  # only Helm 2 knew it, and installed such a definition like any other object
 
 
-def check(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[str]:
+def check(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[BakeWarning]:
     """Check that the cluster can apply the objects of extraObjects and helmCharts.
 
     Args:
@@ -45,11 +46,12 @@ def check(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[str]:
     warnings = []
     for (api_version, kind), users in _undefined_kinds(manifests, supply).items():
         if creator := supply.possible_creator(api_version):
-            warnings.append(
+            text = (
                 f"{users[0].where}: no CustomResourceDefinition defines {kind} in {api_version}. The cluster applies"
                 f" {_describe(users)} only after a controller creates the definition, which the service account"
                 f" {creator} may do. If no controller does, add the definition to extraObjects"
             )
+            warnings.append(BakeWarning(f"undefined-kind:{kind}", text))
         else:
             errors.append(
                 BakeError(

@@ -36,7 +36,8 @@ def _are_nested(first: str, second: str) -> bool:
 
 def _unstable_name(device: str, loc: Loc) -> Finding:
     problem = f"{device} can be another disk at each start, so the machine may format the wrong empty disk"
-    return Finding(problem, "Use the disk's link in /dev/disk/by-id or /dev/disk/by-path.", loc, fatal=False)
+    remedy = "Use the disk's link in /dev/disk/by-id or /dev/disk/by-path."
+    return Finding(problem, remedy, loc, warning=f"unstable-disk-name:{device}")
 
 
 class MachineRules:
@@ -130,7 +131,9 @@ class MachineRules:
                 self.findings.append(Finding(problem, remedy, (*loc, "path")))
         if entry.path.startswith(_CONTAINERD_DROP_INS) and not entry.path.endswith(".toml"):
             problem = f"containerd ignores {entry.path}"
-            self.findings.append(Finding(problem, "Use a name that ends in .toml.", (*loc, "path"), fatal=False))
+            self.findings.append(
+                Finding(problem, "Use a name that ends in .toml.", (*loc, "path"), warning=f"ignored-file:{entry.path}")
+            )
         data = self._read(entry.source, (*loc, "source"))
         if data is not None:
             yield OperatorFile(entry.path, data, entry.permissions or 0o644, tuple(entry.restart))

@@ -163,7 +163,9 @@ def _find_misplaced(spec: ClusterFile, names: Mapping[IPv4Address, str], server:
         return None
     if host in names:
         problem = f"{title} is {names[host]} of this cluster, where Nodebake installs no such server"
-        return Finding(problem, "Use a server outside the cluster, or install one there.", loc, fatal=False)
+        return Finding(
+            problem, "Use a server outside the cluster, or install one there.", loc, warning=f"no-server:{host}"
+        )
     return None
 
 
@@ -181,7 +183,7 @@ def _find_unreachable(server: _Server) -> Finding | None:
         remedy = "Add nameservers: to machineNetwork, or use an address instead of the name."
     problem = f"{name} cannot reach the {server.kind} {host}: {name} has no {missing}"
     fatal = server.fatal == "one" or (server.fatal == "all" and len(cut_off) == len(server.machines))
-    return Finding(problem, remedy, server.loc, fatal)
+    return Finding(problem, remedy, server.loc, warning="" if fatal else f"unreachable-server:{host}")
 
 
 def _reaches(node: Node, host: Host) -> bool:

@@ -504,6 +504,7 @@ class ClusterFile(Section):
     )
     helm_charts: list[ChartEntry] = Field([], description="Helm charts, which the cluster installs with Helm")
     downloads: Downloads = _group(Downloads, "What the build host downloads, and from where")
+    acknowledged_warnings: list[Text] = Field([], description="Names of warnings that builds no longer print")
 
 
 class _ForEditors(GenerateJsonSchema):

@@ -73,7 +73,7 @@ def findings(spec: ClusterFile) -> Iterator[Finding]:
     else:
         problem = "without kube-proxy, no Service works until something replaces it, not even the cluster's DNS"
         remedy = "Install a replacement, such as Cilium or kube-router."
-        yield Finding(problem, remedy, ("kubernetes", "kubeProxy"), fatal=False)
+        yield Finding(problem, remedy, ("kubernetes", "kubeProxy"), warning="no-kube-proxy")
 
 
 def _kubelet_of(spec: ClusterFile, entry: MachineEntry, loc: Loc) -> Iterator[Finding]:
@@ -148,4 +148,5 @@ def _value(component: str, path: Loc, value: object, loc: Loc) -> Iterator[Findi
             yield Finding(f'cannot set {name} to "{text}"', rule.text, loc)
     for rule in tables.WEAKENING:
         if rule.concerns(component, name) and re.fullmatch(rule.values, text):
-            yield Finding(f"this value of {name} {rule.text}", "Remove it unless you need it.", loc, fatal=False)
+            problem = f"this value of {name} {rule.text}"
+            yield Finding(problem, "Remove it unless you need it.", loc, warning=f"weak-setting:{component}/{name}")

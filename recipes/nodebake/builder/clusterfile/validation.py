@@ -61,6 +61,7 @@ from nodebake.builder.model.cluster import (
 from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.model.lifetimes import Lifetimes
 from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.warnings import BakeWarning
 
 CONTROL_PLANE_TAINT: Final = "node-role.kubernetes.io/control-plane=:NoSchedule"
 MAX_ETCD: Final = 7
@@ -103,7 +104,7 @@ class _Rules:
         self.machine_count = len(spec.nodes) + sum(pool.count for pool in spec.pools)
         self.denied = frozenset(spec.access.denied)
         self.errors: dict[Hashable, BakeError] = {}
-        self.warnings: list[str] = []
+        self.warnings: list[BakeWarning] = []
         self.machine_rules = MachineRules(spec.operating_system, self._file)
 
     def error(self, problem: str, remedy: str, *loc: str | int, key: bool = False) -> None:
@@ -111,16 +112,16 @@ class _Rules:
         location = self.document.place(*loc, key=key)
         self.errors.setdefault((location, remedy), BakeError(problem, where=location, remedy=remedy))
 
-    def warn(self, problem: str, remedy: str, *loc: str | int) -> None:
-        """Warn of something at a place in the file."""
-        self.warnings.append(f"{self.document.place(*loc)}: {problem}. {remedy}")
+    def warn(self, name: str, text: str, *loc: str | int) -> None:
+        """Add a warning. Without a place in the file, the warning concerns the whole cluster."""
+        self.warnings.append(BakeWarning(name, f"{self.document.place(*loc)}: {text}" if loc else text))
 
     def _report(self, findings: Iterable[Finding]) -> None:
         for finding in findings:
-            if finding.fatal:
-                self.error(finding.problem, finding.remedy, *finding.loc, key=finding.key)
+            if finding.warning:
+                self.warn(finding.warning, f"{finding.problem}. {finding.remedy}", *finding.loc)
             else:
-                self.warn(finding.problem, finding.remedy, *finding.loc)
+                self.error(finding.problem, finding.remedy, *finding.loc, key=finding.key)
 
     def cluster(self) -> Cluster | None:
         """Return the cluster, or None if there are errors."""
@@ -208,7 +209,8 @@ class _Rules:
         mount_points = sorted({disk.mount_point for entry in entries for disk in entry.operating_system.disks})
         if system.disk_encryption and mount_points:
             problem = f"diskEncryption does not encrypt the disks for {', '.join(mount_points)}"
-            self.warn(problem, "Keep confidential data on the system's disk.", "operatingSystem", "diskEncryption")
+            text = f"{problem}. Keep confidential data on the system's disk."
+            self.warn("unencrypted-disks", text, "operatingSystem", "diskEncryption")
 
     def _check_lifetimes(self) -> None:
         validity = self.spec.certificates.validity
@@ -532,11 +534,13 @@ class _Rules:
             problem = f"{count} etcd members are too many: each write waits for {count // 2 + 1} of them"
             self.error(problem, f"Use 1, 3, 5 or {MAX_ETCD} members.", *members[-1].loc)
         elif count and count % 2 == 0:
-            self.warnings.append(f"{count} etcd members tolerate no more failures than {count - 1}: use an odd number")
+            self.warn(
+                "even-etcd", f"{count} etcd members tolerate no more failures than {count - 1}: use an odd number"
+            )
         if count == 1:
-            self.warnings.append("one etcd member: the cluster fails when that machine fails")
+            self.warn("one-etcd-member", "one etcd member: the cluster fails when that machine fails")
         if len(planes) == 1 and spec.kubernetes.etcd.topology == "external":
-            self.warnings.append("one control plane: the API fails when that machine fails")
+            self.warn("one-control-plane", "one control plane: the API fails when that machine fails")
         tainted = CONTROL_PLANE_TAINT.partition("=")[0]
         schedulable = [
             machine
@@ -559,7 +563,7 @@ class _Rules:
             problem = "loadBalancer: nodes needs virtualIP, an address that the load balancers share"
             self.error(problem, "Add kubernetes.virtualIP: with an unused address of their network.", *loc)
         elif spec.load_balancer == "nodes" and len(balancers) == 1:
-            self.warnings.append("one load balancer: workers lose the API when that machine fails")
+            self.warn("one-load-balancer", "one load balancer: workers lose the API when that machine fails")
         if spec.load_balancer == "external":
             if not spec.control_plane_endpoint:
                 problem = "loadBalancer: external needs controlPlaneEndpoint, the address of your load balancer"
@@ -614,24 +618,29 @@ class _Rules:
         total = nodes * max_pods
         if self.machine_count > 1 and not spec.machine_network.ntp:
             problem = "no time server. The control planes keep each other's clocks together, but not the real time"
-            self.warn(problem, "Add ntp: [ADDRESS] to machineNetwork.", "machineNetwork")
+            self.warn("no-time-server", f"{problem}. Add ntp: [ADDRESS] to machineNetwork.", "machineNetwork")
         if not spec.access.machine_users:
-            self.warnings.append("no access.machineUsers: nobody can log in to the machines, not even on the console")
+            self.warn(
+                "no-machine-users", "no access.machineUsers: nobody can log in to the machines, not even on the console"
+            )
         if spec.networking.pod_network == "none" and not spec.extra_objects and not spec.helm_charts:
-            self.warnings.append("no pod network: nodes stay NotReady until you install one, with extraObjects")
+            self.warn("no-pod-network", "no pod network: nodes stay NotReady until you install one, with extraObjects")
         if max_pods > TESTED_PODS_PER_NODE:
-            self.warnings.append(f"kubelet.maxPods is {max_pods}: Kubernetes is tested with {TESTED_PODS_PER_NODE}")
+            self.warn(
+                "pods-per-node", f"kubelet.maxPods is {max_pods}: Kubernetes is tested with {TESTED_PODS_PER_NODE}"
+            )
         if total > TESTED_PODS:
             tested = f"{TESTED_PODS:,} pods and {TESTED_CONTAINERS:,} containers"
-            self.warnings.append(f"{nodes} nodes have room for {total:,} pods: Kubernetes is tested with {tested}")
+            self.warn("total-pods", f"{nodes} nodes have room for {total:,} pods: Kubernetes is tested with {tested}")
         if spec.networking.pod_network == "flannel" and nodes > FLANNEL_NODES:
             events = sizing.watch_events(nodes)
             megabytes = sizing.watch_bytes(nodes) / 1e6
-            self.warnings.append(
+            self.warn(
+                "flannel-load",
                 f"flannel on {nodes} nodes: each node watches all others, and has a route and a neighbour for each."
                 f" While nothing changes, the API servers send {events:,.0f} events a second for this, or"
                 f" {megabytes:,.0f} MB/s. To avoid it, write networking.podNetwork: none and install another pod"
-                " network with extraObjects (recipes/docs/reference/sizes.md)"
+                " network with extraObjects (recipes/docs/reference/sizes.md)",
             )
 
     # Files and registries

@@ -23,6 +23,7 @@ import yaml
 
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.portable_yaml import LOADER
+from nodebake.builder.util.warnings import BakeWarning
 
 _WORDS: Final[dict[str, bool | None]] = {
     form: value
@@ -64,7 +65,7 @@ class _Malformed(Exception):
         self.column = column
 
 
-def read(file: Path) -> tuple[list[Manifest], list[str]]:
+def read(file: Path) -> tuple[list[Manifest], list[BakeWarning]]:
     """Return the objects in a file, with Lists resolved into their items, and warnings about repeated keys.
 
     Raises:
@@ -80,7 +81,7 @@ def read(file: Path) -> tuple[list[Manifest], list[str]]:
             remedy="correct extraObjects in the cluster file, or save the file as UTF-8",
         ) from error
     manifests: list[Manifest] = []
-    warnings: list[str] = []
+    warnings: list[BakeWarning] = []
     for line, document in _documents(text):
         builder = _Builder()
         try:
@@ -97,7 +98,8 @@ def read(file: Path) -> tuple[list[Manifest], list[str]]:
             ) from error
         for key, offset, column in builder.repeated:
             location = Location(file, line + offset + 1, column + 1)
-            warnings.append(f"{location}: the key {key} is repeated; like kubectl, Nodebake uses the last value")
+            text = f"{location}: the key {key} is repeated; like kubectl, Nodebake uses the last value"
+            warnings.append(BakeWarning("repeated-key", text))
     return manifests, warnings
 
 

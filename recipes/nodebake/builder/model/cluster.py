@@ -19,6 +19,7 @@ from nodebake.builder.model.lifetimes import Lifetimes
 from nodebake.builder.model.machine import MachineSettings
 from nodebake.builder.model.settings import Settings
 from nodebake.builder.util.errors import BakeError, Location
+from nodebake.builder.util.warnings import BakeWarning
 from nodebake.protocol.facts import ranges
 from nodebake.protocol.installer_settings import DiskRule
 
@@ -297,7 +298,8 @@ class Cluster:
     service_addresses: tuple[AddressRange, ...]  # for Services of the type LoadBalancer
     ingress: bool
     extra_objects: tuple[ManifestFile, ...]  # in the order in which they are applied; folders are resolved
-    warnings: tuple[str, ...] = field(compare=False)  # printed by each build, which continues
+    warnings: tuple[BakeWarning, ...] = field(compare=False)  # printed by each build, which continues
+    acknowledged_warnings: tuple[str, ...] = field(default=(), compare=False)  # names
     image_pools: tuple[tuple[str, tuple[str, ...]], ...] = ()  # an entry of `images`, and the pools it is limited to
     helm_charts: tuple[HelmChart, ...] = ()  # in the order in which they are installed
     has_helm: bool = False  # the cluster file has helmCharts. An empty list keeps Helm, to uninstall the last release
@@ -412,6 +414,7 @@ class Cluster:
             helm_charts=(),
             storage_classes=(),
             warnings=(),
+            acknowledged_warnings=(),
         )
 
     @cached_property
@@ -429,7 +432,7 @@ class Cluster:
             )
             for node in self.nodes
         )
-        return replace(self, nodes=nodes, users=(), warnings=())
+        return replace(self, nodes=nodes, users=(), warnings=(), acknowledged_warnings=())
 
     @property
     def api_service_address(self) -> IPv4Address:

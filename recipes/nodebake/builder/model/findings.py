@@ -14,12 +14,12 @@ class Finding(NamedTuple):
         problem: The text of the message.
         remedy: The correction, as an imperative.
         loc: Keys and indices that lead to the value.
-        fatal: True if the cluster cannot work. False if it works in part, or after a change outside the cluster file.
+        warning: The name of the warning. Empty for an error, with which the cluster cannot work.
         key: True if an error is about the key of the value.
     """
 
     problem: str
     remedy: str
     loc: Loc
-    fatal: bool = True
+    warning: str = ""
     key: bool = False

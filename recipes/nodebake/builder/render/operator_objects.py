@@ -23,6 +23,7 @@ from nodebake.builder.model.resources import ADDON_LABEL
 from nodebake.builder.render import kinds
 from nodebake.builder.util.compact_json import Object, canonical_json
 from nodebake.builder.util.errors import BakeError, BakeErrors
+from nodebake.builder.util.warnings import BakeWarning
 
 _API_VERSION = re.compile(r"([a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?/)?v[a-z0-9]{1,30}")
 _KIND = re.compile(r"[A-Za-z][A-Za-z0-9]{0,62}")
@@ -143,14 +144,14 @@ def _without_addon_label(item: Object) -> Object:
     return {**item, "metadata": {**item["metadata"], "labels": labels}}
 
 
-def read(files: Iterable[ManifestFile], kubernetes: MinorVersion) -> tuple[list[Manifest], list[str]]:
+def read(files: Iterable[ManifestFile], kubernetes: MinorVersion) -> tuple[list[Manifest], list[BakeWarning]]:
     """Return the objects in the operator's manifests, with their files' default namespaces, and warnings.
 
     Raises:
         BakeErrors: One error for each mistake, with its location.
     """
     valid_manifests: list[tuple[Manifest, str | None]] = []  # each with its default namespace
-    warnings: list[str] = []
+    warnings: list[BakeWarning] = []
     mistakes: list[BakeError] = []
     for file in files:
         try:

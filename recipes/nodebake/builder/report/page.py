@@ -30,6 +30,7 @@ def render(
     contents: Sequence[components.Component],
     security: str,
     warnings: Sequence[str],
+    acknowledged: Sequence[str],
     history: History,
 ) -> str:
     """Return the report. The same arguments give the same text.
@@ -38,6 +39,7 @@ def render(
         secrets: Provides the dates. The templates do not get this object.
         secret_kinds: The kinds of secrets that the cluster has.
         security: A sentence about Debian's security fixes.
+        acknowledged: The warnings that the cluster file acknowledges. `warnings` has the others.
     """
     environment = Environment(
         loader=FileSystemLoader(TEMPLATES),
@@ -78,6 +80,7 @@ def render(
         components=components.tables(contents),
         security=security,
         warnings=list(map(printable, warnings)),
+        acknowledged=list(map(printable, acknowledged)),
         parent=history.parent.newest,
         record=history.records[-1],
         changes=facts.between(history.parent.facts, history.facts),

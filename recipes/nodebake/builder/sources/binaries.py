@@ -46,6 +46,7 @@ from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.locks import locked
 from nodebake.builder.util.progress import counter
 from nodebake.builder.util.statefile import StateFile
+from nodebake.builder.util.warnings import BakeWarning
 from nodebake.builder.util.workers import CORES
 
 MODULES = Path(__file__).parent / "modules"
@@ -247,7 +248,7 @@ class _Target:
                     where=error.where,
                     remedy="try again later, add mirror=URL-or-DIR, or build the same version: doit source=modules",
                 ) from error
-            self.build_host.progress.warn(f"{error.problem}; building {self.title} from Go modules instead")
+            self.build_host.progress.note(f"{error.problem}; building {self.title} from Go modules instead")
             self.download_error = error.problem
             return None
         if self.remembered_digests("release") not in (None, digests):
@@ -381,7 +382,8 @@ class _ModuleBuild:
             with self._module() as module:
                 digests = _compile(self.component, module, self._toolchain, self._build_host, compiled)
         if self._pins is None:
-            progress.warn(f'{title}: there are no pinned digests for {identity}; manifests say "not pinned"')
+            text = f'there are no pinned digests for binaries built with {identity}; manifests say "not pinned"'
+            progress.warn(BakeWarning("not-pinned", text))
         elif changed := _changed_files(digests, self._pins):
             raise BakeError(
                 f"cannot use {title}: {changed}, built with {identity}, does not have the pinned SHA-256",

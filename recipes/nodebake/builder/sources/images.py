@@ -106,7 +106,7 @@ def _pause(component: Component, arch: Arch, build_host: BuildHost, cluster: Clu
         except (Unreachable, NotServed) as error:
             if chosen:
                 raise
-            build_host.progress.warn(f"{key}: {error.problem}; building the image from Debian's catatonit instead")
+            build_host.progress.note(f"{key}: {error.problem}; building the image from Debian's catatonit instead")
         else:
             build_host.choices.remember(SECTION, key, "release")
             origin = Origin(component.name, component.version, "release")

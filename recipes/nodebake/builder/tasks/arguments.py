@@ -66,7 +66,7 @@ def read_build(*, default: Path) -> Build:
         build=BUILD.absolute(),
         mirror=argument("mirror"),
         source=cast(Source | None, argument("source", one_of=get_args(Source))),
-        progress=for_this_terminal(),
+        progress=for_this_terminal(cluster.acknowledged_warnings),
         choices=lock_file.beside(file),
         accepted=frozenset((argument("accept") or "").split(",")) - {""},
     )

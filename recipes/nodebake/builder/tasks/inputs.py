@@ -68,6 +68,7 @@ def portable_cluster(build: Build) -> Cluster:
         helm_charts=(),
         registries=tuple(replace(registry, ca=None, password_file=None) for registry in cluster.registries),
         warnings=(),
+        acknowledged_warnings=(),
     )
 
 

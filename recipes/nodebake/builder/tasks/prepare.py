@@ -9,6 +9,7 @@ from pathlib import Path
 from nodebake.builder.tasks import cluster_warnings, history, secret_files
 from nodebake.builder.tasks.context import Build
 from nodebake.builder.tasks.steps.admin import admin_files
+from nodebake.builder.util.warnings import BakeWarning
 
 
 def prepare_build(build: Build) -> None:
@@ -23,6 +24,7 @@ def prepare_build(build: Build) -> None:
     build.ownership.claim(build.secrets)
     build.follow_lock()
     _remove_temporary_files(build)
+    history.check_changes(build)
     for warning in _warnings(build):
         build.host.progress.warn(warning)
     _ = build.mtime  # report an invalid SOURCE_DATE_EPOCH here, once
@@ -42,16 +44,15 @@ def _remove_temporary_files(build: Build) -> None:
         shutil.rmtree(folder)
 
 
-def _warnings(build: Build) -> list[str]:
-    warnings: list[str] = []
-    if history.check_changes(build) is not None:
-        warnings += cluster_warnings.about_objects(build)
+def _warnings(build: Build) -> list[BakeWarning]:
+    warnings = cluster_warnings.about_objects(build)
     if build.ownership.history().records and not build.host.choices.path.exists():
-        warnings.append(
+        text = (
             f"the lock file {build.host.choices.path} is missing. This build selects the sources of components and the "
             "versions of Debian packages again, so payloads may differ from those of installed machines "
             "(recipes/docs/reference/pipeline.md)"
         )
+        warnings.append(BakeWarning("no-lock-file", text))
     warnings += build.cluster.warnings
     warnings += secret_files.warnings(build)
     return warnings + cluster_warnings.about_deadlines(build)

@@ -8,19 +8,23 @@ import tempfile
 from pathlib import Path
 
 from nodebake.builder.tasks.context import Build
+from nodebake.builder.util.warnings import BakeWarning
 
 _NOT_IGNORED = 1  # exit code of `git check-ignore`, also for a file that is committed already
 _NO_REPOSITORY = 128
 
 
-def warnings(build: Build) -> list[str]:
+def warnings(build: Build) -> list[BakeWarning]:
     """Return a warning for each secret file that git does not ignore. Return none if git is not installed."""
     files = {registry.password_file: f"the password for {registry.host}" for registry in build.cluster.registries}
     files[build.key.file] = "the key of the secret store"
     site = build.cluster.file.resolve().parent
     return [
-        f"git does not ignore {path}, which contains {content}. Move the file out of the repository, or add it to "
-        ".gitignore. If the file was committed, replace the secret"
+        BakeWarning(
+            f"secret-in-git:{path.name}",
+            f"git does not ignore {path}, which contains {content}. Move the file out of the repository, or add it to "
+            ".gitignore. If the file was committed, replace the secret",
+        )
         for path, content in files.items()
         if path is not None and path.is_file() and shutil.which("git") and _would_be_committed(path.resolve(), site)
     ]

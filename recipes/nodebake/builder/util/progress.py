@@ -18,6 +18,7 @@ from rich.progress import Progress as Live
 
 from nodebake.builder.util.errors import printable
 from nodebake.builder.util.installation import with_installed_paths
+from nodebake.builder.util.warnings import BakeWarning, WarningLog
 
 Unit = Literal["steps", "bytes", "packages", "files", "machines"]
 Advance = Callable[[int], None]
@@ -27,18 +28,21 @@ class Progress(Protocol):
     """The interface through which a build reports its progress.
 
     step() yields a function that takes the total amount done so far, not the increase.
+    warn() records each warning in warning_log, and prints it unless it is repeated or acknowledged.
     """
+
+    warning_log: WarningLog
 
     def note(self, text: str) -> None: ...
 
-    def warn(self, text: str) -> None: ...
+    def warn(self, warning: BakeWarning) -> None: ...
 
     @contextmanager
     def step(self, title: str, total: int | None, unit: Unit) -> Iterator[Advance]: ...
 
 
-def _warning(text: str) -> str:
-    return printable(f"warning: {with_installed_paths(text)}")
+def warning_line(warning: BakeWarning, prefix: str = "warning:") -> str:
+    return printable(f"{prefix} {with_installed_paths(str(warning))}")
 
 
 def counter(advance: Advance, first: int = 0, last: int | None = None) -> Callable[[], None]:
@@ -95,11 +99,15 @@ class Lines:
     EVERY = 15.0
     MIN_REPORTED = 1.0
 
+    def __init__(self, acknowledged: Sequence[str] = ()) -> None:
+        self.warning_log = WarningLog(acknowledged)
+
     def note(self, text: str) -> None:
         print(printable(text), file=sys.stderr, flush=True)
 
-    def warn(self, text: str) -> None:
-        print(_warning(text), file=sys.stderr, flush=True)
+    def warn(self, warning: BakeWarning) -> None:
+        if self.warning_log.add(warning):
+            self.note(warning_line(warning))
 
     @contextmanager
     def step(self, title: str, total: int | None, unit: Unit) -> Iterator[Advance]:
@@ -123,14 +131,16 @@ class Lines:
 class Bars:
     """Shows a live bar for each step on a terminal."""
 
-    def __init__(self) -> None:
+    def __init__(self, acknowledged: Sequence[str] = ()) -> None:
+        self.warning_log = WarningLog(acknowledged)
         self._console = Console(stderr=True)
 
     def note(self, text: str) -> None:
         self._console.print(printable(text), markup=False, highlight=False)
 
-    def warn(self, text: str) -> None:
-        self._console.print(_warning(text), style="yellow", markup=False, highlight=False)
+    def warn(self, warning: BakeWarning) -> None:
+        if self.warning_log.add(warning):
+            self._console.print(warning_line(warning), style="yellow", markup=False, highlight=False)
 
     @contextmanager
     def step(self, title: str, total: int | None, unit: Unit) -> Iterator[Advance]:
@@ -151,5 +161,5 @@ class Bars:
             yield advance
 
 
-def for_this_terminal() -> Progress:
-    return Bars() if sys.stderr.isatty() else Lines()
+def for_this_terminal(acknowledged: Sequence[str] = ()) -> Progress:
+    return Bars(acknowledged) if sys.stderr.isatty() else Lines(acknowledged)

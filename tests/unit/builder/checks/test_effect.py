@@ -89,7 +89,7 @@ def warned(folder: Path, *listed: dict[str, Any], pod_network: str = "flannel") 
     file = folder / "extra.yaml"
     file.write_text("\n---\n".join(map(json.dumps, listed)))
     cluster = samples.ha(pod_network=pod_network, storage_classes=("local",), extra_objects=(ManifestFile(file),))
-    return [line.replace(f"{file}:", "") for line in effect.warnings(cluster)]
+    return [line.text.replace(f"{file}:", "") for line in effect.warnings(cluster)]
 
 
 @pytest.mark.parametrize(
@@ -227,14 +227,17 @@ def test_many_warnings_of_one_kind_are_abbreviated(tmp_path: Path) -> None:
     policies = [{**POLICY, "metadata": {"name": f"x{i}", "namespace": "shop"}} for i in range(40)]
     lines = warned(tmp_path, BALANCED, *policies)
     assert len(lines) == 7
-    assert lines[-1].startswith("35 more objects have the same problem. Remove addons.networkPolicy: false")
+    assert lines[-1].startswith("35 more objects have this kind of problem")
 
 
-def test_a_build_warns_only_after_a_change(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_each_build_warns_but_checks_only_after_a_change(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     host = Host(tmp_path)
     host.file("policy.yaml", json.dumps(POLICY) + json.dumps(labelled()))
     file = host.file("ha.yaml", merged(FILE, "extraObjects: [policy.yaml]\naddons: {networkPolicy: false}"))
     host.build(file)
     assert f"warning: {tmp_path}/policy.yaml:1: NetworkPolicy shop/x has no effect" in capsys.readouterr().err
+    monkeypatch.delattr(effect, "warnings")
     host.build(file)
-    assert "NetworkPolicy" not in capsys.readouterr().err
+    assert "[unenforced-policy:NetworkPolicy/shop/x]" in capsys.readouterr().err

@@ -117,7 +117,7 @@ def test_errors_have_their_file_and_line(objects: list[Object], line: int, messa
 
 
 def test_a_definition_that_a_controller_may_create_is_a_warning(tmp_path: Path) -> None:
-    [warning] = prerequisites.check(cluster_with(tmp_path, [WIDGET, *controller("apiextensions.k8s.io")]))
+    [(_, warning)] = prerequisites.check(cluster_with(tmp_path, [WIDGET, *controller("apiextensions.k8s.io")]))
     assert warning.startswith(f"{tmp_path}/m.json:1: no CustomResourceDefinition defines Widget")
     assert "service account kube-system/operator" in warning
 

@@ -126,7 +126,7 @@ def test_a_weakening_value_gives_a_warning(
 ) -> None:
     usual = load(tmp_path, cluster()).warnings
     assert load(tmp_path, cluster(template % harmless)).warnings == usual
-    [warning] = set(load(tmp_path, cluster(template % weak)).warnings) - set(usual)
+    [(_, warning)] = set(load(tmp_path, cluster(template % weak)).warnings) - set(usual)
     assert "c.yaml:8:" in warning
     assert expected in warning
 
@@ -178,7 +178,7 @@ def test_a_cluster_without_kube_proxy_has_only_its_kubeconfig(tmp_path: Path) ->
     for machine in (loaded.node("p1"), loaded.node("w1")):
         assert [path for path in texts(loaded, machine) if "kube-proxy" in path] == ["/etc/kubernetes/kube-proxy.conf"]
         assert "kube-proxy" not in payload.programs(loaded, machine.role)
-    assert any("no Service works" in warning for warning in loaded.warnings)
+    assert any("no Service works" in warning.text for warning in loaded.warnings)
 
 
 def test_only_the_authentication_has_texts_with_several_lines(tmp_path: Path) -> None:

@@ -578,7 +578,7 @@ def test_unreachable_servers_and_machines_are_errors(name: str, tmp_path: Path) 
 def test_reachable_servers_are_accepted(network: str, lines: str, tmp_path: Path) -> None:
     nodes = "\n".join(sorted(lines.split("\n"), key=lambda line: not line.startswith("- ")))
     warnings = load(tmp_path, cluster(nodes, network=network)).warnings
-    assert not [text for text in warnings if "c.yaml:" in text and "no time server" not in text]
+    assert not [text for _, text in warnings if "c.yaml:" in text and "no time server" not in text]
 
 
 @pytest.mark.parametrize(
@@ -595,7 +595,7 @@ def test_reachable_servers_are_accepted(network: str, lines: str, tmp_path: Path
     ],
 )
 def test_servers_that_may_be_unreachable_are_warnings(network: str, lines: str, warning: str, tmp_path: Path) -> None:
-    assert any(warning in text for text in load(tmp_path, cluster(lines, network=network)).warnings)
+    assert any(warning in text for _, text in load(tmp_path, cluster(lines, network=network)).warnings)
 
 
 @pytest.mark.parametrize("name", RULES)
@@ -610,7 +610,10 @@ def test_rules_between_keys(name: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("planes", [2, 4, 6])
 def test_an_even_number_of_etcd_members_is_a_warning(planes: int, tmp_path: Path) -> None:
     warnings = load(tmp_path, cluster(planes=planes)).warnings
-    assert f"{planes} etcd members tolerate no more failures than {planes - 1}: use an odd number" in warnings
+    assert (
+        f"{planes} etcd members tolerate no more failures than {planes - 1}: use an odd number"
+        in dict(warnings)["even-etcd"]
+    )
 
 
 def test_there_are_at_most_seven_etcd_members(tmp_path: Path) -> None:
@@ -781,7 +784,7 @@ def test_the_machines_of_the_other_sample_files() -> None:
     assert (len(large.control_planes), len(large.workers), large.nodes[-1].name) == (5, 5000, "worker-5000")
     assert large.nodes[-1].address == IPv4Address("172.16.27.136")
     assert {node.media for node in large.nodes} == {"thin"}
-    warnings = "\n".join(large.warnings)
+    warnings = "\n".join(map(str, large.warnings))
     assert all(
         part in warnings for part in ("500,500 pods", "150,000", "300,000", "flannel on 5005 nodes", "83,500 events")
     )
@@ -791,7 +794,8 @@ def test_warnings(tmp_path: Path) -> None:
     user = f"access: {{machineUsers: [{{name: u, sshAuthorizedKeys: [{samples.SSH_KEY}]}}]}}"
 
     def warnings(*lines: str, **sizes: int) -> tuple[str, ...]:
-        return load(tmp_path, cluster(*lines, network=f"{SERVED}, ntp: [192.168.10.2]", **sizes)).warnings
+        loaded = load(tmp_path, cluster(*lines, network=f"{SERVED}, ntp: [192.168.10.2]", **sizes))
+        return tuple(map(str, loaded.warnings))
 
     assert warnings(user) == ()
     assert "one etcd member: the cluster fails" in warnings(user, planes=1)[0]
@@ -801,11 +805,11 @@ def test_warnings(tmp_path: Path) -> None:
 
 
 def test_a_missing_time_server_is_a_warning(tmp_path: Path) -> None:
-    (warning,) = (text for text in load(tmp_path, cluster()).warnings if "time server" in text)
+    (warning,) = (text for _, text in load(tmp_path, cluster()).warnings if "time server" in text)
     assert warning.startswith(f"{tmp_path}/c.yaml:2:17: no time server")
     assert "but not the real time. Add ntp:" in warning
     alone = load(tmp_path, cluster(planes=1, workers=0))
-    assert not any("time server" in text for text in alone.warnings), "a single machine needs none"
+    assert not any("time server" in text for _, text in alone.warnings), "a single machine needs none"
 
 
 def test_network_settings_of_a_node_take_precedence(tmp_path: Path) -> None:

@@ -12,8 +12,10 @@ from cryptography import x509
 
 from nodebake.builder.credentials import certificates, tokens
 from nodebake.builder.report import holders, machines
+from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.tasks.steps.report import Report
 from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.warnings import BakeWarning
 from nodebake.protocol.generation import Generation
 from tests.conftest import ROOT
 from tests.support import samples
@@ -146,19 +148,22 @@ def test_warnings_are_text_without_paths_of_the_build_host(tmp_path: Path) -> No
         " spec: {type: LoadBalancer, ports: [{port: 80}]}}"
     )
     build = write(tmp_path, f"{ZONES}extraObjects: [web.yaml]\n")
-    cluster = replace(build.cluster, warnings=("<script>alert(1)</script>",))
-    Report(replace(build, cluster=cluster, now=build.secrets.install_by)).run(None)
-    deadline, script, service, _ = texts(build.paths.report, "warnings", "p")
-    assert deadline.startswith("installBy has passed") and service.startswith("web.yaml:1: Service")
-    assert script == cluster.warnings[0]
+    build.host.progress.warn(BakeWarning("a", "<script>alert(1)</script>"))
+    build.host.progress.warning_log.acknowledged_names = ["no-service-address"]
+    prepare_build(replace(build, now=build.secrets.install_by))
+    Report(build).run(None)
+    script, deadline, *_, service = texts(build.paths.report, "warnings", "p")
+    assert deadline.startswith("installBy has passed") and service.startswith("Acknowledged: web.yaml:1: Service")
+    assert script == "<script>alert(1)</script> [a]"
     assert not re.search(r'<script|<link|src=|url\(|@import|href="[^#]', build.paths.report.read_text())
 
 
 def test_a_secret_or_a_changed_bill_of_materials_fails_the_build(tmp_path: Path) -> None:
     build = write(tmp_path, ZONES)
     token = build.secrets.tokens["gpu-1"].bearer
+    build.host.progress.warn(BakeWarning("a", token))
     with pytest.raises(BakeError, match="must not contain the bootstrap token of gpu-1"):
-        Report(replace(build, cluster=replace(build.cluster, warnings=(token,)))).run(None)
+        Report(build).run(None)
     assert token not in build.paths.report.read_text()
     build.paths.os_sbom("amd64").write_text('{"components": []}')
     with pytest.raises(BakeError, match="has changed since"):

@@ -34,6 +34,7 @@ from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.progress import Advance, Unit
 from nodebake.builder.util.statefile import StateFile
+from nodebake.builder.util.warnings import BakeWarning, WarningLog
 from nodebake.protocol.image_archive import read_archive
 from tests.support import artifacts, samples
 from tests.support.image_archives import MANIFEST, docker, oci, tar_of
@@ -47,12 +48,14 @@ class RecordedProgress:
     """A Progress that records its messages."""
 
     messages: list[str] = field(default_factory=list)
+    warning_log: WarningLog = field(default_factory=WarningLog)
 
     def note(self, text: str) -> None:
         self.messages.append(text)
 
-    def warn(self, text: str) -> None:
-        self.messages.append(text)
+    def warn(self, warning: BakeWarning) -> None:
+        if self.warning_log.add(warning):
+            self.messages.append(warning.text)
 
     @contextmanager
     def step(self, title: str, total: int | None, unit: Unit) -> Iterator[Advance]:

@@ -16,6 +16,7 @@ from nodebake.builder.tasks.commands.result import Result
 from nodebake.builder.tasks.commands.validate import Check, Programs, run_checks
 from nodebake.builder.tasks.context import Build
 from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.warnings import BakeWarning
 from tests.support.build_host import FILE, Host
 
 SERVICE = "{apiVersion: v1, kind: Service, metadata: {name: a, namespace: default}, spec: {type: LoadBalancer}}\n"
@@ -74,8 +75,8 @@ def lock_etcd(build: Build, content: bytes) -> Path:
 def test_a_check_gets_the_cached_programs_and_is_skipped_for_the_others(host: Host) -> None:
     build = host.create_build(host.file("ha.yaml"))
 
-    def read_programs(_: Build, programs: Programs) -> Sequence[str]:
-        return [path.read_text() for path in programs.values()]
+    def read_programs(_: Build, programs: Programs) -> Sequence[BakeWarning]:
+        return [BakeWarning("read", path.read_text()) for path in programs.values()]
 
     checks = [
         Check("one", read_programs, lambda _: ["etcd"]),
@@ -84,7 +85,7 @@ def test_a_check_gets_the_cached_programs_and_is_skipped_for_the_others(host: Ho
     path = lock_etcd(build, b"the program")
     result = run_checks(build, checks)
     assert result.text.splitlines()[:2] == ["passed   one", "skipped  both (not in the cache: kubelet)"]
-    assert result.document["warnings"] == ["the program", "the program"] and not result.errors
+    assert result.document["warnings"] == ["the program [read]"] and not result.errors
     path.write_text("another program")
     assert run_checks(build, checks[:1]).document["checks"] == [
         {"name": "one", "status": "skipped", "missing_programs": ["etcd"]}

@@ -13,5 +13,5 @@ def findings(cluster: Cluster, declaration: Declaration) -> Iterator[Finding]:
     if cluster.ingress and not cluster.service_addresses:
         remedy = "Add addons.serviceAddresses: [FIRST-LAST], with unused addresses of the nodes' network."
         # The operator's objects may contain another controller for LoadBalancer Services.
-        has_objects = bool(cluster.extra_objects or cluster.helm_charts)
-        yield Finding("the ingress controller gets no address", remedy, ("addons", "ingress"), fatal=not has_objects)
+        warning = "no-ingress-address" if cluster.extra_objects or cluster.helm_charts else ""
+        yield Finding("the ingress controller gets no address", remedy, ("addons", "ingress"), warning)

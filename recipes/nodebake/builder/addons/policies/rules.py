@@ -19,4 +19,4 @@ def findings(cluster: Cluster, declaration: Declaration) -> Iterator[Finding]:
     elif explicit is None and cluster.network_policy and len(cluster.nodes) > _MANY_NODES:
         problem = "every node watches every pod to enforce network policies, which is a high load at this size"
         remedy = "Write addons.networkPolicy: false, or true to accept the load."
-        yield Finding(problem, remedy, ("addons", "networkPolicy"), fatal=False)
+        yield Finding(problem, remedy, ("addons", "networkPolicy"), warning="network-policy-load")

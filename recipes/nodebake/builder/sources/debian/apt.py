@@ -170,7 +170,7 @@ class Archive:
                 failures.append((uri, str(error)))
                 continue
             for failed, output in failures:
-                self._progress.warn(f"cannot use the mirror {failed}: {first_line(output)}")
+                self._progress.note(f"cannot use the mirror {failed}: {first_line(output)}")
             self.main = _with_slash(uri)
             self._add_updates(main, self._source(uri, f"{SUITE}-updates"), security_uris.get(uri, ()))
             return

@@ -21,6 +21,7 @@ from nodebake.builder.tasks.commands.verify import Verifier
 from nodebake.builder.tasks.context import Build
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.builder.util.installation import runs_in_checkout
+from nodebake.builder.util.progress import warning_line
 from nodebake.protocol.rotation import KINDS
 
 
@@ -170,7 +171,7 @@ def reveal(build: Build, words: Sequence[str]) -> None:
 
 
 def finish(build: Build, selected: Sequence[str], receipts: Sequence[Mapping[str, str]]) -> None:
-    """Write SHA256SUMS. Print what was built, and what to do next.
+    """Write SHA256SUMS. Print what was built, what to do next, and the open warnings.
 
     Args:
         selected: Names of doit tasks, such as node, node:worker-3 or disk.
@@ -191,6 +192,10 @@ def finish(build: Build, selected: Sequence[str], receipts: Sequence[Mapping[str
         print(report.generation(build))
     if listed and "lab" not in selected:
         print(report.checksums(build, listed))
+    if warnings := build.host.progress.warning_log.select(acknowledged=False):
+        print("\nWarnings of this build. To accept one, add its [name] to acknowledgedWarnings in the cluster file.")
+        for warning in warnings:
+            print(warning_line(warning, prefix="-"))
 
 
 def _built_machines(cluster: Cluster, selected: Sequence[str]) -> Sequence[Node]:

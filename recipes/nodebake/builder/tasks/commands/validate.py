@@ -21,6 +21,7 @@ from nodebake.builder.tasks import history, secret_files
 from nodebake.builder.tasks.commands.result import Result, single_errors
 from nodebake.builder.tasks.context import Build
 from nodebake.builder.util.errors import BakeError, printable
+from nodebake.builder.util.warnings import BakeWarning, WarningLog
 from nodebake.protocol.tables import table
 
 Programs = Mapping[str, Path]  # name -> file in the cache, for the build host's architecture; it is not executable
@@ -38,28 +39,28 @@ class Check(NamedTuple):
     """
 
     name: str
-    run: Callable[[Build, Programs], Sequence[str]]
+    run: Callable[[Build, Programs], Sequence[BakeWarning]]
     programs: Callable[[Build], Sequence[str]] = lambda _: ()
 
 
-def _cluster_file(build: Build, _: Programs) -> Sequence[str]:
+def _cluster_file(build: Build, _: Programs) -> Sequence[BakeWarning]:
     """Return the warnings about the cluster file. Its errors have ended the command before."""
     return [*build.cluster.warnings, *secret_files.warnings(build)]
 
 
-def _lock_file(build: Build, _: Programs) -> Sequence[str]:
+def _lock_file(build: Build, _: Programs) -> Sequence[BakeWarning]:
     """Read the lock file. A job that only validates need not have the secret store."""
     build.host.choices.section("components")
     return ()
 
 
-def _templates(build: Build, _: Programs) -> Sequence[str]:
+def _templates(build: Build, _: Programs) -> Sequence[BakeWarning]:
     for role, arch in build.cluster.payloads:
         node_recipe.settings(build.cluster, role, arch, node_recipe.any_images())
     return ()
 
 
-def _objects(build: Build, programs: Programs) -> Sequence[str]:
+def _objects(build: Build, programs: Programs) -> Sequence[BakeWarning]:
     cluster = build.cluster
     objects.other_objects(cluster, node_recipe.any_images())
     if not cluster.helm_charts:
@@ -76,14 +77,14 @@ def _helm_and_missing_charts(build: Build) -> Sequence[str]:
     return [HELM, *missing] if build.cluster.helm_charts else []
 
 
-def _settings(build: Build, programs: Programs) -> Sequence[str]:
+def _settings(build: Build, programs: Programs) -> Sequence[BakeWarning]:
     if programs:
         with build.host.cache.temporary_folder() as folder:
             settings.check(build.cluster, programs, folder)
     return ()
 
 
-def _changes(build: Build, _: Programs) -> Sequence[str]:
+def _changes(build: Build, _: Programs) -> Sequence[BakeWarning]:
     history.check_changes_without_secrets(build)
     return ()
 
@@ -105,7 +106,7 @@ def run_checks(build: Build, checks: Sequence[Check] = CHECKS) -> Result:
     """
     outcomes = []
     rows = []
-    warnings: list[str] = []
+    log = WarningLog(build.cluster.acknowledged_warnings)
     errors: dict[str, BakeError] = {}  # several checks read the same files, and find the same mistakes in them
     for check in checks:
         missing: list[str] = []
@@ -113,7 +114,7 @@ def run_checks(build: Build, checks: Sequence[Check] = CHECKS) -> Result:
             names = check.programs(build)
             programs = _cached(build, names)
             missing = [name for name in names if name not in programs]
-            warnings += map(printable, check.run(build, programs))
+            log.entries += check.run(build, programs)
             status = "skipped" if missing else "passed"
         except BakeError as error:
             errors |= {str(single): single for single in single_errors(error)}
@@ -121,6 +122,7 @@ def run_checks(build: Build, checks: Sequence[Check] = CHECKS) -> Result:
         outcomes.append({"name": check.name, "status": status, "missing_programs": missing})
         reason = f" (not in the cache: {', '.join(missing)})" if missing else ""
         rows.append((status, f"{check.name}{reason}"))
+    warnings = [printable(str(warning)) for warning in log.select(acknowledged=False)]
     lines = [table(rows)]
     lines += [f"warning: {warning}" for warning in warnings]
     if any(outcome["missing_programs"] for outcome in outcomes):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 from pathlib import Path
@@ -15,6 +16,7 @@ from nodebake.builder.tasks.fingerprint import digest
 from nodebake.builder.tasks.steps.step import Step
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import sha256_of
+from nodebake.builder.util.warnings import BakeWarning
 
 Task = dict[str, Any]
 Tasks = Iterator[Task]
@@ -58,8 +60,11 @@ def _task(step: Step[Any], key: Any, needs: Sequence[Step[Any]], after: Sequence
 
 
 def _run(step: Step[Key], key: Key) -> dict[str, str]:
+    """Run a step. Return its receipt, and its warnings for the builds that find the step up to date."""
+    warnings = step.build.host.progress.warning_log.entries
+    earlier = len(warnings)
     step.run(key)
-    return handover.receipt(step.build, step.deliverables(key))
+    return {**handover.receipt(step.build, step.deliverables(key)), "warnings": json.dumps(warnings[earlier:])}
 
 
 @cache  # thousands of machines need the same payload
@@ -89,7 +94,10 @@ class _UpToDate:
         task.value_savers.append(lambda: {"inputs": current, **handover.seal(build, task.values, current)})
         if values.get("inputs") != current or handover.is_forged(build, values, current):
             return False
-        return self._step.is_intact(self._key)
+        if not self._step.is_intact(self._key):
+            return False
+        build.host.progress.warning_log.entries += map(BakeWarning._make, json.loads(values.get("warnings", "[]")))
+        return True
 
 
 def action(run: Callable[..., dict[str, str] | None], *arguments: object) -> Callable[[], object]:

@@ -20,11 +20,10 @@ from nodebake.builder.util import atomic
 from nodebake.builder.util.errors import BakeError
 
 _RECORD = ("charts", "images")
-_WARNINGS = ("charts", "warnings")
 
 
 class Charts(ClusterStep):
-    """Writes records of the images that the charts need, and of the warnings about the charts."""
+    """Writes a record of the images that the charts need."""
 
     uses_lock = True
 
@@ -39,12 +38,13 @@ class Charts(ClusterStep):
         return {
             "cluster": cluster.payload_view,
             "storage classes": cluster.storage_classes,
+            "acknowledged": cluster.acknowledged_warnings,
             "charts": inputs.charts(self.build),
             "objects": inputs.extra_objects(self.build),
         }
 
     def outputs(self, key: None) -> Sequence[Path]:
-        return [self.build.paths.record(*_RECORD), self.build.paths.record(*_WARNINGS)]
+        return [self.build.paths.record(*_RECORD)]
 
     def is_intact(self, key: None) -> bool:
         build = self.build
@@ -64,14 +64,9 @@ class Charts(ClusterStep):
         for warning in warnings:
             host.progress.warn(warning)
         titles = {name: chart.title for name, chart in images.items()}
-        for record, content in zip(self.outputs(key), (titles, warnings), strict=True):
-            atomic.write(record, json.dumps(content, sort_keys=True).encode())
-            records.remember(record, self.build.record_digests)
-
-
-def warnings_of_charts(build: Build) -> list[str]:
-    """Return the warnings that the step has printed."""
-    return json.loads(build.record(*_WARNINGS).read_bytes()) if build.cluster.helm_charts else []
+        [record] = self.outputs(key)
+        atomic.write(record, json.dumps(titles, sort_keys=True).encode())
+        records.remember(record, self.build.record_digests)
 
 
 def images_of_charts(build: Build) -> dict[str, HelmChart]:

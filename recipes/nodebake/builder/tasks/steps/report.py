@@ -8,9 +8,8 @@ from pathlib import Path
 from nodebake.builder.model.files import File
 from nodebake.builder.report import page
 from nodebake.builder.sources.debian.versions import security_status
-from nodebake.builder.tasks import cluster_warnings, facts, history
+from nodebake.builder.tasks import facts, history
 from nodebake.builder.tasks.fingerprint import digest_of_files
-from nodebake.builder.tasks.steps.charts import warnings_of_charts
 from nodebake.builder.tasks.steps.step import ClusterStep
 from nodebake.builder.util import atomic
 
@@ -24,7 +23,7 @@ class Report(ClusterStep):
             "generation": history.generation(build),
             "security": security_status(build.host.choices),
             "templates": digest_of_files(page.TEMPLATES.iterdir(), page.TEMPLATES),
-            "warnings": [*build.cluster.warnings, *cluster_warnings.about_deadlines(build)],
+            "warnings": [self._warnings(acknowledged=False), self._warnings(acknowledged=True)],
         }
 
     def outputs(self, key: None) -> Sequence[Path]:
@@ -42,20 +41,16 @@ class Report(ClusterStep):
             secret_kinds=build.audit.kinds,
             contents=facts.contents(build),
             security=security_status(build.host.choices),
-            warnings=self._warnings(),
+            warnings=self._warnings(acknowledged=False),
+            acknowledged=self._warnings(acknowledged=True),
             history=history.recorded(build),
         ).encode()
         build.audit.payload([File(f"/{build.paths.report.name}", data=html)], "the report")
         atomic.write(build.paths.report, html)
 
-    def _warnings(self) -> list[str]:
+    def _warnings(self, *, acknowledged: bool) -> list[str]:
         build = self.build
-        warnings = [
-            *cluster_warnings.about_deadlines(build),
-            *build.cluster.warnings,
-            *cluster_warnings.about_objects(build),
-            *warnings_of_charts(build),
-        ]
+        warnings = map(str, build.host.progress.warning_log.select(acknowledged=acknowledged))
         # The report must not depend on where the site is checked out.
         site = build.cluster.file.parent
         return [warning.removeprefix(f"{site}/").replace(f"{site.resolve()}/", "") for warning in warnings]

@@ -12,6 +12,7 @@ from nodebake.builder.sources.components import components_of
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.tasks import inputs
 from nodebake.builder.tasks.steps.step import ClusterStep
+from nodebake.builder.util.warnings import BakeWarning
 
 
 class SettingsCheck(ClusterStep):
@@ -36,7 +37,8 @@ class SettingsCheck(ClusterStep):
         names = settings.needed_programs(self.build.cluster)
         arch = native_arch()
         if arch is None:
-            host.progress.warn(f"cannot check the settings of {', '.join(names)}: this host cannot run the programs")
+            text = f"cannot check the settings of {', '.join(names)}: this host cannot run the programs"
+            host.progress.warn(BakeWarning("unchecked-settings", text))
             return
         available = components_of(self.build.cluster).values()
         components = [component for component in available if set(names) & set(component.files)]
