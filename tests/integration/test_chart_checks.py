@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import io
 import json
+import os
+import subprocess
+import tarfile
 import tempfile
 from pathlib import Path
 
@@ -10,6 +14,7 @@ import pytest
 
 from nodebake.builder.checks import charts
 from nodebake.builder.clusterfile import validation
+from nodebake.builder.formats import helm
 from nodebake.builder.util.errors import BakeError
 from tests.conftest import copy_project
 from tests.support import upstream
@@ -20,8 +25,8 @@ pytestmark = pytest.mark.built  # they need helm
 ISSUER = "{apiVersion: cert-manager.io/v1, kind: Issuer, metadata: {name: own, namespace: app}, spec: {selfSigned: {}}}"
 
 
-def check(folder: Path, *archives: Path, more: str = "") -> charts.Examination:
-    entries = [f"{{name: r{at}, namespace: app, chart: {archive}}}" for at, archive in enumerate(archives)]
+def check(folder: Path, *archives: Path, more: str = "", keys: str = "") -> charts.Examination:
+    entries = [f"{{name: r{at}, namespace: app, chart: {archive}, {keys}}}" for at, archive in enumerate(archives)]
     file = Host(folder).file("c.yaml", f"{FILE}helmCharts: [{', '.join(entries)}]\n{more}\n")
     cluster = validation.load(file, now=NOW)
     by_chart = dict(zip(cluster.helm_charts, archives, strict=True))
@@ -118,6 +123,50 @@ def test_two_releases_may_share_a_hook_but_no_other_object(tmp_path: Path) -> No
     archive = package(tmp_path / "a.tgz", job("j", "app:1"))
     with pytest.raises(BakeError, match=r"app/j is also in \S+/c\.yaml:7:14"):
         check(tmp_path, archive, archive)
+
+
+def names_in(archive: bytes) -> set[str]:
+    with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
+        return {name.partition("/")[2] for name in tar.getnames()}
+
+
+def test_a_directory_is_packed_with_the_files_that_helm_packs(tmp_path: Path) -> None:
+    subprocess.run(["tar", "xf", upstream.file("charts/podinfo-6.9.2.tgz")], cwd=tmp_path, check=True)
+    chart = tmp_path / "podinfo"
+    for name in (".git/config", "a/.git", "a/b.key", "a/c", "top", "a/top", "x/a/c", "templates/.swp", "n1", "n2"):
+        (chart / name).parent.mkdir(parents=True, exist_ok=True)
+        (chart / name).write_text("text")
+    (chart / "link").symlink_to("x")
+    (chart / ".helmignore").write_text("# n1\n\n.git/\n*.key\n/top\na/c\nn[^1]\n")
+    subprocess.run([upstream.helm(), "package", chart], cwd=tmp_path, check=True)
+    packed = helm.archive(chart)
+    assert names_in(packed) == names_in((tmp_path / "podinfo-6.9.2.tgz").read_bytes())
+    os.utime(chart / "values.yaml", (0, 0))
+    assert helm.archive(chart.rename(tmp_path / "moved")) == packed
+    assert list(check(tmp_path, tmp_path / "moved").images) == ["ghcr.io/stefanprodan/podinfo:6.9.2"]
+
+
+def test_a_chart_directory_must_not_contain_the_site(tmp_path: Path) -> None:
+    (tmp_path / "Chart.yaml").touch()
+    with pytest.raises(BakeError, match="contains the cluster file"):
+        check(tmp_path, tmp_path)
+
+
+def test_several_values_files_are_merged_as_helm_merges_them(tmp_path: Path) -> None:
+    texts = {
+        "a": "m: {a: 1, b: 1, c: 1}\nl: [1, 2]\nt: |+\n  x\n",
+        "b": "",
+        "c": "\ufeff---\nm: {b: 2, c: null}\nl: [3]",
+    }
+    for name, text in texts.items():
+        (tmp_path / name).write_text(text)
+    archive = package(tmp_path / "a.tgz", job("j", "app:{{ toJson .Values | sha1sum }}"))
+    expected = subprocess.check_output([upstream.helm(), "template", archive, "-f=a,b,c"], cwd=tmp_path, text=True)
+    [image] = check(tmp_path, archive, keys="valuesFile: [a, b, c]").images
+    assert image.removeprefix("docker.io/library/") in expected
+    (tmp_path / "b").write_text("a: 1\nb: c: d\n")
+    with pytest.raises(BakeError, match="/b:2:5: cannot read this YAML"):
+        check(tmp_path, archive, keys="valuesFile: [a, b, c]")
 
 
 MISTAKES = {

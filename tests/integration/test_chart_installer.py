@@ -110,7 +110,7 @@ def helm_as(stand: Stand, user: str, namespace: str, *arguments: str) -> list[st
 def chart(stand: Stand, namespace: str, archive: Path, values: str = "") -> HelmChart:
     file = stand.folder / f"values-{time.monotonic_ns()}.yaml"
     file.write_text(values)
-    return HelmChart("app", namespace, archive.name, Location(file), file=archive, values_file=file)
+    return HelmChart("app", namespace, archive.name, Location(file), file=archive, values_files=(file,))
 
 
 def artifact(stand: Stand, *charts: HelmChart) -> Path:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import hmac
 import json
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
+from nodebake.builder.formats import helm
 from nodebake.builder.model.cluster import Cluster, HelmChart
 from nodebake.builder.model.files import File
 from nodebake.protocol.paths import CHARTS
@@ -20,7 +22,7 @@ class Package(NamedTuple):
 
     Attributes:
         sha256: Its SHA-256 in hex.
-        path: Its file on the build host.
+        path: Its file or directory on the build host.
     """
 
     sha256: str
@@ -41,9 +43,10 @@ def node_files(
     archives = {}
     for chart in cluster.helm_charts:
         sha256, path = packages[chart]
-        values = chart.values_file.read_text(encoding="utf-8") if chart.values_file else ""
+        values = helm.values(chart)
         digest = hmac.digest(key, json.dumps(["helm", sha256, values]).encode(), "sha256").hex()
         releases[chart.title] = {"chart": sha256, "values": values, "digest": digest}
-        archives[sha256] = File(f"{CHARTS}/{sha256}.tgz", source=path, sha256=sha256, mode=0o600, owner="nodebake")
+        file = File(f"{CHARTS}/{sha256}.tgz", sha256=sha256, mode=0o600, owner="nodebake")
+        archives[sha256] = replace(file, data=helm.archive(path)) if path.is_dir() else replace(file, source=path)
     listing = File(RELEASES, data=json.dumps(releases).encode() + b"\n", mode=0o600, owner="nodebake")
     return [listing, *archives.values()], [(title, entry["digest"]) for title, entry in releases.items()]

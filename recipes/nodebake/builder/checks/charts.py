@@ -19,6 +19,8 @@ from typing import Final, NamedTuple
 from nodebake.builder import addons
 from nodebake.builder.checks import effect, prerequisites, references
 from nodebake.builder.clusterfile import fields
+from nodebake.builder.formats import helm as helm_inputs
+from nodebake.builder.formats import kubeyaml
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import Cluster, HelmChart, ManifestFile
 from nodebake.builder.render import kinds, operator_objects
@@ -46,7 +48,7 @@ def check(cluster: Cluster, archives: Mapping[HelmChart, Path], helm: Path, scra
 
     Args:
         cluster: The cluster, whose extraObjects may need the charts' definitions and namespaces, and the reverse.
-        archives: The packaged chart for each entry of helmCharts.
+        archives: The packaged chart or the directory for each entry of helmCharts.
         helm: The program for the build host's architecture. It need not be executable.
         scratch: An empty folder that only this user can read.
 
@@ -117,29 +119,36 @@ def _render(
 ) -> Path:
     """Return a file with the chart's objects and hooks. Tests are left out, because they are not run."""
     served = {name for version, kind in served_kinds for name in (version, f"{version}/{kind}")}
+    (scratch / "chart.tgz").write_bytes(helm_inputs.archive(archive))
+    (scratch / "values.yaml").write_text(helm_inputs.values(chart), encoding="utf-8")
     command = [
-        str(helm),
+        str(helm.absolute()),
         "template",
         chart.name,
-        str(shutil.copyfile(archive, scratch / "chart.tgz")),
+        "./chart.tgz",
+        "--values=values.yaml",
         f"--namespace={chart.namespace}",
         f"--kube-version={kubernetes}",
         option,
         "--skip-tests",
         *(f"--api-versions={name}" for name in sorted(served)),
     ]
-    if chart.values_file:
-        copy = shutil.copyfile(chart.values_file, scratch / "values.yaml")  # Helm would split a path at its commas
-        command.append(f"--values={copy}")
     try:
         result = subprocess.run(
-            command, env={"HOME": str(scratch)}, capture_output=True, check=False, timeout=_TIMEOUT_S
+            command,
+            cwd=scratch,
+            env={"HOME": str(scratch.absolute())},
+            capture_output=True,
+            check=False,
+            timeout=_TIMEOUT_S,
         )
     except subprocess.TimeoutExpired:
         problem = f"cannot render the release {chart.title}: Helm has not finished within {_TIMEOUT_S} seconds"
         raise BakeError(problem, where=chart.where, remedy="look for a loop in the chart's templates") from None
     if result.returncode != 0:
         message = re.sub(r"(?ms).*?^Error: |\s*Use --debug flag.*", "", result.stderr.decode(errors="replace")).strip()
+        for file in chart.values_files if "failed to parse values.yaml" in message else ():
+            kubeyaml.read(file)  # raises the error with the operator's file and line
         raise BakeError(
             f"cannot render the release {chart.title}: {message[:1000]}",
             where=chart.where,

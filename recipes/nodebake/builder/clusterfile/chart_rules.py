@@ -37,11 +37,9 @@ def findings(spec: ClusterFile) -> Iterator[Finding]:
 
 def _source(entry: ChartEntry, loc: Loc) -> Iterator[Finding]:
     if is_file(entry):
-        if not entry.chart.endswith((".tgz", ".tar.gz")):
-            remedy = "Name the file that `helm package` writes. For a chart in a repository, add repo: and version:."
-            yield Finding(f"{entry.chart} is not a packaged chart (.tgz)", remedy, (*loc, "chart"))
-        elif entry.version:
-            yield Finding("version has no effect for a chart in a file", "Remove it.", (*loc, "version"), key=True)
+        if entry.version:
+            remedy = "Remove it. For a chart in a repository, add repo:."
+            yield Finding("version has no effect for a local chart", remedy, (*loc, "version"), key=True)
         return
     if not _VERSION.fullmatch(entry.version or ""):
         problem = f"the chart {entry.chart} needs one exact version"

@@ -351,15 +351,21 @@ ManifestEntryOrPath = Annotated[
 ]
 
 
+def _as_list(value: object) -> object:
+    return value if isinstance(value, list) else [value]
+
+
 class ChartEntry(Section):
     name: Name = Field(description="Name of the Helm release")
     namespace: Name = Field("default", description="Namespace of the release. Helm creates it if necessary")
-    chart: Text = Field(description="A packaged chart (.tgz), the name of a chart in repo, or oci://REGISTRY/PATH/NAME")
+    chart: Text = Field(description="A .tgz file, a directory, a chart in repo, or oci://REGISTRY/PATH/NAME")
     repo: Url | None = Field(None, description="URL of a chart repository")
     version: Annotated[Text, _AS_WRITTEN] | None = Field(
         None, description="Exact version of a chart that is downloaded"
     )
-    values_file: Text | None = Field(None, description="YAML file with the values of the release")
+    values_file: Annotated[list[Text], BeforeValidator(_as_list, json_schema_input_type=Text | list[Text])] = Field(
+        [], description="YAML file with the values of the release, or a list in which later files take precedence"
+    )
 
 
 class ValidityEntry(Section):

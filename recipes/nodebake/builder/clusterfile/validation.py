@@ -728,15 +728,30 @@ class _Rules:
         self._report(findings)
         for at, entry in enumerate(() if findings else self.spec.helm_charts):
             loc = ("helmCharts", at)
-            file = self._file(entry.chart, *loc, "chart") if chart_rules.is_file(entry) else None
-            values = self._file(entry.values_file, *loc, "valuesFile") if entry.values_file else None
-            try:
-                if values:
-                    values.read_text(encoding="utf-8")
-            except UnicodeDecodeError:
-                self.error(f"cannot read {entry.values_file} as text", "Save the file as UTF-8.", *loc, "valuesFile")
+            file = self._local_chart(entry.chart, *loc, "chart") if chart_rules.is_file(entry) else None
+            values = tuple(self._values_files(entry.values_file, *loc, "valuesFile"))
             where = self.document.place(*loc)
             yield HelmChart(entry.name, entry.namespace, entry.chart, where, file, entry.repo, entry.version, values)
+
+    def _local_chart(self, text: str, *loc: str | int) -> Path | None:
+        if text.endswith((".tgz", ".tar.gz")):
+            return self._file(text, *loc)
+        folder = self._resolve(text)
+        if not os.path.isfile(folder / "Chart.yaml"):  # noqa: PTH113 - takes any text
+            remedy = "Correct the path. For a chart in a repository, add repo: and version:."
+            self.error(f"{text} is neither a packaged chart (.tgz) nor a directory with Chart.yaml", remedy, *loc)
+        elif self.document.file.resolve().is_relative_to(folder.resolve()):  # the secret store would be packed
+            self.error(f"the chart {text} contains the cluster file", "Move the chart into its own directory.", *loc)
+        return folder
+
+    def _values_files(self, names: Sequence[str], *loc: str | int) -> Iterator[Path]:
+        for at, name in enumerate(names):
+            try:
+                if path := self._file(name, *loc, at):
+                    path.read_text(encoding="utf-8")
+                    yield path
+            except UnicodeDecodeError:
+                self.error(f"cannot read {name} as text", "Save the file as UTF-8.", *loc, at)
 
     def _file(self, text: str, *loc: str | int) -> Path | None:
         """Return the absolute path of a file that the cluster file names, or None after an error."""

@@ -94,7 +94,7 @@ def read(file: Path) -> tuple[list[Manifest], list[BakeWarning]]:
             raise BakeError(
                 f"cannot read this YAML: {error.problem}",
                 where=Location(file, line + error.line + 1, error.column + 1),
-                remedy="correct the manifest",
+                remedy="correct the file",
             ) from error
         for key, offset, column in builder.repeated:
             location = Location(file, line + offset + 1, column + 1)

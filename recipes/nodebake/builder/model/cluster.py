@@ -220,10 +220,10 @@ class HelmChart:
     Attributes:
         chart: As in the cluster file: a path, a name in `repo`, or oci://REGISTRY/PATH/NAME.
         where: The entry in the cluster file.
-        file: The packaged chart on the build host, or None if the chart is downloaded.
+        file: The packaged chart or its directory on the build host, or None if the chart is downloaded.
         repo: URL of a chart repository.
         version: Of a chart that is downloaded.
-        values_file: On the build host. It may be secret, so only the node files of control planes contain it.
+        values_files: On the build host. They may be secret, so only the node files of control planes contain them.
     """
 
     name: str
@@ -233,7 +233,7 @@ class HelmChart:
     file: Path | None = None
     repo: str | None = None
     version: str | None = None
-    values_file: Path | None = None
+    values_files: tuple[Path, ...] = ()
 
     @property
     def title(self) -> str:

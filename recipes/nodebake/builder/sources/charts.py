@@ -15,13 +15,13 @@ from urllib.parse import urljoin
 import yaml
 
 from nodebake.builder.credentials.registry_login import credentials
+from nodebake.builder.formats import helm
 from nodebake.builder.model.cluster import OCI_SCHEME, Cluster, HelmChart
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.download import fetch, fetch_unpinned
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.sources.oci.registry import Registry, Repository
 from nodebake.builder.util.errors import BakeError
-from nodebake.builder.util.hashing import sha256_of
 from nodebake.protocol import untrusted
 from nodebake.protocol.image_names import parse, server_of
 
@@ -35,7 +35,7 @@ _TEXT_LOADER: Final = getattr(yaml, "CBaseLoader", yaml.BaseLoader)  # reads eve
 def pinned_digest(chart: HelmChart, build_host: BuildHost) -> str | None:
     """Return the SHA-256 (hex) of a chart's archive, or None if the chart was never downloaded for this cluster."""
     if chart.file:
-        return sha256_of(chart.file)
+        return hashlib.sha256(helm.archive(chart.file)).hexdigest()
     entry = LockEntry(build_host, _SECTION, chart.source)
     sha256: str | None = entry.claimed()
     if sha256 is not None and not re.fullmatch("[0-9a-f]{64}", str(sha256)):  # it becomes part of a path
@@ -44,7 +44,7 @@ def pinned_digest(chart: HelmChart, build_host: BuildHost) -> str | None:
 
 
 def find(chart: HelmChart, build_host: BuildHost) -> Path | None:
-    """Return a chart's archive if no download is needed, otherwise None."""
+    """Return a chart's archive or directory if no download is needed, otherwise None."""
     if chart.file:
         return chart.file
     sha256 = LockEntry(build_host, _SECTION, chart.source).verified()
@@ -52,7 +52,7 @@ def find(chart: HelmChart, build_host: BuildHost) -> Path | None:
 
 
 def obtain(chart: HelmChart, cluster: Cluster, build_host: BuildHost) -> Path:
-    """Return a chart's archive. Download and pin it if necessary.
+    """Return a chart's archive or directory. Download and pin the archive if necessary.
 
     Raises:
         BakeError: The download fails or does not match the lock file, or the source lacks this chart or version.

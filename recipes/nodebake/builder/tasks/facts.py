@@ -16,6 +16,7 @@ from nodebake.builder.artifacts.payload import NOT_BUILT
 from nodebake.builder.checks.downgrades import PINS
 from nodebake.builder.credentials import fingerprints
 from nodebake.builder.credentials.store import Token
+from nodebake.builder.formats import helm
 from nodebake.builder.model import distribution
 from nodebake.builder.model.cluster import Address, Cluster, Endpoint, Link, Network, Node
 from nodebake.builder.model.history import blob_id
@@ -51,7 +52,7 @@ def declared(build: Build) -> Facts:
         Topic.SETTINGS: _settings(inputs.portable_cluster(build), conceal),
         Topic.CONTENTS: {name: conceal(value) for name, value in inputs.contents(build).items()},
         Topic.CHARTS: {
-            chart.title: (chart.version or "") + conceal((pinned_digest(chart, build.host), inputs.values(chart)))
+            chart.title: (chart.version or "") + conceal((pinned_digest(chart, build.host), helm.values(chart)))
             for chart in cluster.helm_charts
         },
     }

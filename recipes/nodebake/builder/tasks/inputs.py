@@ -16,7 +16,8 @@ from nodebake.builder.artifacts import payload
 from nodebake.builder.artifacts.operating_system import media
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.credentials.profiles import admin_owner
-from nodebake.builder.model.cluster import Cluster, HelmChart, Role
+from nodebake.builder.formats import helm
+from nodebake.builder.model.cluster import Cluster, Role
 from nodebake.builder.render import overlays
 from nodebake.builder.sources import records
 from nodebake.builder.sources.charts import pinned_digest
@@ -42,7 +43,7 @@ def declared_state(build: Build) -> str:
     parts = {
         "cluster": portable_cluster(build),
         "contents": contents(build),
-        "charts": [(chart.title, values(chart)) for chart in build.cluster.helm_charts],
+        "charts": [(chart.title, helm.values(chart)) for chart in build.cluster.helm_charts],
         "shared keys": secrets.keys,
         "keys of machines and administrators": [key.hex() for _, key in sorted(secrets.leaf_keys.items())],
         "bootstrap tokens": {name: token.id for name, token in secrets.tokens.items()},
@@ -135,16 +136,11 @@ def charts(build: Build) -> Sequence[object]:
         (
             chart.title,
             chart.source,
-            chart.file and sha256_of(chart.file),
-            chart.values_file and stamp(chart.values_file),
+            chart.file and pinned_digest(chart, build.host),
+            [stamp(path) for path in chart.values_files],
         )
         for chart in build.cluster.helm_charts
     ]
-
-
-def values(chart: HelmChart) -> str:
-    """Return the text of a chart's values file, which may be secret."""
-    return chart.values_file.read_text(encoding="utf-8") if chart.values_file else ""
 
 
 def registry_passwords(build: Build) -> Sequence[object]:

@@ -15,6 +15,7 @@ from pathlib import Path
 from nodebake.builder import addons
 from nodebake.builder.artifacts import charts, layers, payload, program_digests
 from nodebake.builder.artifacts.operating_system import image as system_image
+from nodebake.builder.formats import helm
 from nodebake.builder.model.cluster import Arch, Cluster, Role
 from nodebake.builder.model.files import File
 from nodebake.builder.render import kinds, overlays
@@ -90,7 +91,7 @@ def chart_inputs(build: Build) -> str:
         return ""
     values = {
         "archives": [pinned_digest(chart, build.host) for chart in cluster.helm_charts],
-        "values": [(chart.title, inputs.values(chart)) for chart in cluster.helm_charts],
+        "values": [(chart.title, helm.values(chart)) for chart in cluster.helm_charts],
         "served kinds": (cluster.kubernetes_version, addons.unused_components(cluster), inputs.extra_objects(build)),
         "registries": [registry.host for registry in cluster.registries],
         "tags": build.host.choices.section(images.TAGS),

@@ -15,7 +15,7 @@ from tests.support.cluster_files import cluster, errors, load
 REPO = "repo: 'https://charts.example.org'"
 MISTAKES = {
     "{name: a, chart: missing.tgz}": "there is no such file",
-    "{name: a, chart: folder}": "is not a packaged chart",
+    "{name: a, chart: folder}": "is neither a packaged chart",
     "{name: a, chart: a.tgz, version: 1.0.0}": "version has no effect",
     "{name: a, chart: a.tgz, valuesFile: missing.yaml}": "there is no such file",
     "{name: a, chart: a.tgz, valuesFile: a.tgz}": "cannot read a.tgz as text",
