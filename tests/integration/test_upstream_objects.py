@@ -82,7 +82,9 @@ def test_the_kinds_of_the_addons_are_those_of_their_definitions(tmp_path: Path) 
     host = Host(tmp_path)
     build_host = host.create_build(host.file("c.yaml")).host
     components = {name: component for name, component in load_components().items() if component.definitions}
-    defined = definitions.read(definitions.obtain(component, build_host) for component in components.values())
+    defined = definitions.read(
+        definitions.obtain(component, build_host, released=False) for component in components.values()
+    )
     with_kinds = {addon: addon.kinds for addon in addons.ALL if addon.kinds}
     assert set(defined) == {addon.component for addon in with_kinds}
     for addon, names in with_kinds.items():

@@ -265,7 +265,7 @@ class Document:
         Return None if the component's release has no URL, or no digest for this file.
         """
         release = component.release
-        if release.image is not None and isinstance(release.sha256, str):
+        if release.image is not None and release.sha256 and isinstance(release.sha256, str):
             reference = f"{component.fill(release.image)}@sha256:{release.sha256}"
             package_url = purl("generic", f"{component.name}/{name}", component.version)
             return package_url, _fetched_from(f"oci:{reference}", release.sha256)
@@ -273,7 +273,7 @@ class Document:
             return None
         digests = release.sha256[self._arch]
         digest = digests.get("") or digests.get(name)
-        if digest is None:
+        if not digest:
             return None
         url = component.fill(release.url, arch=self._arch, file=name)
         member = component.fill(release.member, arch=self._arch, file=name) if release.member else ""

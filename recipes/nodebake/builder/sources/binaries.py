@@ -19,12 +19,10 @@ import yaml
 
 from nodebake.builder.model.cluster import Arch, Source
 from nodebake.builder.model.files import Fetched, Origin
-from nodebake.builder.sources import checksums
+from nodebake.builder.sources import releases
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.sources.cache import Cache
-from nodebake.builder.sources.components import COMPONENTS, Component
+from nodebake.builder.sources.components import Component
 from nodebake.builder.sources.debian.packages import seccomp_headers
-from nodebake.builder.sources.download import fetch
 from nodebake.builder.sources.golang import (
     COMPILER_FLAGS,
     Build,
@@ -39,8 +37,6 @@ from nodebake.builder.sources.golang import (
 )
 from nodebake.builder.sources.http_client import NotServed, Unreachable
 from nodebake.builder.sources.lock_entry import LockEntry
-from nodebake.builder.sources.oci.pull import Blob, pull_image
-from nodebake.builder.sources.unpack import unpack
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.locks import locked
@@ -101,8 +97,12 @@ def obtain_all(
         try:
             check_toolchain([target.component for target in to_build], arch)
         except BakeError as error:
-            reasons = sorted({target.download_error for target in to_build if target.download_error})
-            raise BakeError("; ".join([*reasons, error.problem]), where=error.where, remedy=error.remedy) from error
+            if failure := next(filter(None, (target.download_error for target in to_build)), None):
+                raise BakeError(
+                    f"cannot reach any release host ({failure}), and {error.problem}",
+                    remedy=f"check the network and HTTPS_PROXY, or use a mirror. To compile instead: {error.remedy}",
+                ) from error
+            raise
     files |= _build_all([_ModuleBuild(target, headers) for target in to_build], build_host)
     return {target.component.name: files[target.component.name] for target in targets}
 
@@ -189,8 +189,6 @@ class _Target:
     @property
     def source(self) -> Source | None:
         """The required source, from `doit source=` or from an earlier run. None if both sources are allowed."""
-        if not self.component.release.sha256:
-            return "modules"
         return self.build_host.source or self.remembered.get("source")
 
     def remembered_digests(self, source: Source) -> Mapping[str, str] | None:
@@ -234,21 +232,14 @@ class _Target:
         """Download the files of upstream's release. Return None if the files have to be built from Go modules.
 
         Raises:
-            BakeError: The download fails, and the cluster must use the release.
+            BakeError: The download fails, and releases.fall_back() allows no other source.
         """
         if self.source == "modules":
             return None
         try:
-            digests = _download_release(self.component, self.arch, self.build_host)
+            digests = releases.download(self.component, self.arch, self.build_host)
         except (Unreachable, NotServed) as error:
-            if self.source == "release":
-                user = "source=release requires" if self.build_host.source else "this cluster uses"
-                raise BakeError(
-                    f"cannot obtain the release of {self.title}, which {user}: {error.problem}",
-                    where=error.where,
-                    remedy="try again later, add mirror=URL-or-DIR, or build the same version: doit source=modules",
-                ) from error
-            self.build_host.progress.note(f"{error.problem}; building {self.title} from Go modules instead")
+            releases.fall_back(error, self.title, self.source, self.build_host)
             self.download_error = error.problem
             return None
         if self.remembered_digests("release") not in (None, digests):
@@ -450,70 +441,6 @@ def _inputs(component: Component, arch: Arch) -> str:
             path = MODULES / component.name / name
             digest.update(path.read_bytes() if path.exists() else b"-")
     return digest.hexdigest()[:32]
-
-
-# ---- release --------------------------------------------------------------------------------------------------------
-
-
-def _download_release(component: Component, arch: Arch, build_host: BuildHost) -> dict[str, str]:
-    """Download upstream's files into the cache. Return their digests: file -> SHA-256."""
-    release = component.release
-    member = release.member or "{file}"
-    members = {component.fill(member, arch=arch, file=name): name for name in component.files}
-    if release.image is not None:
-        location = component.fill(release.image)
-        image = pull_image(location, f"sha256:{release.sha256}", arch, build_host)
-        digests = _unpack_layers(image.layers, members, build_host.cache)
-    elif release.url is None or isinstance(release.sha256, str):
-        raise BakeError(
-            f"cannot download {component.name}: its release has neither an image nor a URL with digests",
-            where=COMPONENTS,
-        )
-    else:
-        expected = release.sha256[arch]
-        if "" not in expected:
-            urls = {name: component.fill(release.url, arch=arch, file=name) for name in component.files}
-            return {
-                name: _fetch_file(component, url, expected[name], build_host, f"{name} {component.version} {arch}")
-                for name, url in urls.items()
-            }
-        location = component.fill(release.url, arch=arch, file=component.files[0])
-        title = f"{component.name} {component.version} {arch}"
-        digest = _fetch_file(component, location, expected[""], build_host, title)
-        if release.member is None:
-            return {component.files[0]: digest}
-        digests = unpack(build_host.cache.path(digest), members, build_host.cache)
-    if missing := [name for name in component.files if name not in digests]:
-        raise BakeError(f"cannot find {', '.join(missing)} in the release of {component.name}", where=location)
-    return digests
-
-
-def _fetch_file(component: Component, url: str, pinned: str, build_host: BuildHost, title: str) -> str:
-    """Download one URL of a release into the cache. Return the file's SHA-256 (hex), which is `pinned` if known."""
-    if not component.is_pinned:
-        return checksums.fetch_and_lock(component, url, build_host, title=title)
-    fetch(url, f"sha256:{pinned}", build_host, title=title)
-    return pinned
-
-
-def _unpack_layers(layers: Sequence[Blob], members: Mapping[str, str], cache: Cache) -> dict[str, str]:
-    """Copy files from an image into the cache. If several layers contain a file, the uppermost layer wins.
-
-    Args:
-        layers: The image's layers, lowest first.
-        members: Path in the image -> file name.
-        cache: Receives the files.
-
-    Returns:
-        File name -> SHA-256 in hex.
-    """
-    digests: dict[str, str] = {}
-    for layer in reversed(layers):
-        if not layer.media_type.endswith("gzip"):
-            raise BakeError(f"cannot unpack an image layer of the type {layer.media_type}", where=layer.digest)
-        remaining = {member: name for member, name in members.items() if name not in digests}
-        digests |= unpack(layer.path, remaining, cache)
-    return digests
 
 
 # ---- modules --------------------------------------------------------------------------------------------------------

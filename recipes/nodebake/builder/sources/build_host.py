@@ -24,6 +24,7 @@ class BuildHost:
     source: Source | None = None  # set by `doit source=`
     accepted: frozenset[str] = frozenset()  # set by `doit accept=`: the keys of refusals that the operator overrides
     silent_hosts: set[str] = field(default_factory=set)  # did not answer in this run; they are not contacted again
+    is_cut_off: bool = False  # all release hosts were probed in this run, and none has answered
     retries: RetryPolicy = field(default_factory=RetryPolicy)
 
     @cached_property

@@ -11,7 +11,7 @@ from nodebake.builder.sources.download import fetch, fetch_unpinned
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.util.errors import BakeError
 
-SECTION = "checksums"  # of the lock file: upstream URL -> SHA-256 in hex
+SECTION = "checksums"  # of the lock file: upstream URL or image -> SHA-256 in hex
 _MAX_LIST_BYTES = 1 << 20
 
 

@@ -24,7 +24,7 @@ class Release:
 
     Attributes:
         sha256: For a URL: architecture -> file name -> digest in hex. The file name "" stands for the downloaded file
-            or archive itself. For an image: the digest of its index. Empty if the component has no release.
+            or archive itself. For an image: the digest of its index, or "" if the first download locks it.
         url: Where to download a file or an archive.
         image: Reference of an image that contains the files.
         member: Path in the archive or image, usually with {file}.
@@ -53,6 +53,16 @@ class GoModules:
 
 
 @dataclass(frozen=True, slots=True)
+class Definitions:
+    """Two sources of the same CustomResourceDefinitions. The head of components.yaml explains the fields."""
+
+    url: str
+    sha256: str
+    module: str
+    folder: str
+
+
+@dataclass(frozen=True, slots=True)
 class Component:
     """One entry of components.yaml."""
 
@@ -61,7 +71,7 @@ class Component:
     install: Install
     release: Release
     modules: GoModules | None = None
-    definitions: tuple[str, ...] = ()  # Go module, and its folder with CustomResourceDefinitions
+    definitions: Definitions | None = None
     is_pinned: bool = True  # False: Nodebake has neither digests nor a go.sum for this version
 
     def at(self, version: str | None) -> Component:
@@ -82,12 +92,13 @@ class Component:
         """Replace the placeholders in a template of components.yaml.
 
         Args:
-            template: Text with {version}, {number} (the version without "v"), {major}, {minor}, {arch} or {file}.
+            template: Text with the placeholders that the head of components.yaml lists.
             **values: `arch` and `file`, if the template uses them.
         """
         number = self.version.removeprefix("v")
         major, _, rest = number.partition(".")
         minor = rest.partition(".")[0]
+        values["part"] = values.get("file", "").removeprefix(f"{self.name}-")
         return template.format(version=self.version, number=number, major=major, minor=minor, **values)
 
 
@@ -113,7 +124,7 @@ def components_of(cluster: Cluster) -> dict[str, Component]:
 
 
 def _component(name: str, entry: Mapping[str, Any]) -> Component:
-    release = dict(entry.get("release", {}) if "modules" in entry else entry["release"])
+    release = dict(entry["release"])
     if "url" in release:  # a single digest for an architecture is that of the downloaded file or archive
         release["sha256"] = {
             arch: {"": digests} if isinstance(digests, str) else digests for arch, digests in release["sha256"].items()
@@ -132,5 +143,5 @@ def _component(name: str, entry: Mapping[str, Any]) -> Component:
         install=entry["install"],
         release=Release(**release),
         modules=GoModules(**modules) if modules is not None else None,
-        definitions=tuple(entry.get("definitions", ())),
+        definitions=Definitions(**entry["definitions"]) if "definitions" in entry else None,
     )

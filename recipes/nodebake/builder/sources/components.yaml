@@ -2,24 +2,27 @@
 #
 # version    upstream's version
 # install    bin or cni: directories below /opt/nodebake/current. image: each file becomes a container image.
-# release    Upstream's binaries. Nodebake downloads them unless the cluster uses Go modules. A component without
-#            a release is always built from Go modules.
+# release    Upstream's binaries. Nodebake downloads them unless the cluster uses Go modules.
 #   url        the file itself, or an archive if there is a member
 #   member     path of each file in the archive or image
 #   image      an OCI image, instead of a url
-#   sha256     for each architecture, the SHA-256 of the download or of each file; for an image, that of its index
+#   sha256     for each architecture, the SHA-256 of the download or of each file; for an image, that of its index.
+#              If an image has none, its first download locks the digest.
 #   checksums  URL of upstream's list of SHA-256 digests, relative to url. For `doit bump` and kubernetes.version.
 # modules    Go modules to build the same version from, with modules/<component>/go.mod and go.sum. Nodebake uses them if
-#            the release cannot be downloaded, or if `doit source=modules` requires it.
+#            no release host is reachable, or if `doit source=modules` requires it.
 #   packages   the main package of each file. For a component with one file, modules/<component>/<file>.go can replace it.
 #   tags       build tags of upstream's release; more_tags adds tags for single files
 #   stamp      Go variables that the linker sets, so that programs report their version
 #   cgo        architectures for which a C compiler is needed
 #   headers    C library to compile and link with, such as libseccomp
 #   version_arguments  arguments that make a program print its version; default: --version; []: it cannot
-# definitions  a module of the component's go.mod, and its folder with CustomResourceDefinitions
+# definitions  CustomResourceDefinitions
+#   url, sha256     for the release: upstream's manifest, and its digest
+#   module, folder  for Go modules: a module of the component's go.mod, and its folder with the same definitions
 #
-# Placeholders: {version}; {number}, the version without "v"; {major}; {minor}; {arch}, amd64 or arm64; {file}.
+# Placeholders: {version}; {number}, the version without "v"; {major}; {minor}; {arch}, amd64 or arm64; {file};
+# {part}, the file without "<component>-".
 #
 # To change a version, run `doit bump kubernetes v1.37.3`. It also changes modules/.
 
@@ -201,7 +204,7 @@ cri-tools:
     stamp:
       sigs.k8s.io/cri-tools/pkg/version.Version: "{version}"
 
-pause:  # a whole image. If its registry is unreachable, images.py builds one with Debian's catatonit.
+pause:  # a whole image. If no release host is reachable, images.py builds one with Debian's catatonit.
   version: "3.10.2"
   install: image
   release:
@@ -251,6 +254,9 @@ local-path-provisioner:
 metallb:
   version: v0.16.2
   install: image
+  release:
+    image: quay.io/metallb/{part}:{version}
+    member: "{part}"
   modules:
     packages:
       metallb-controller: go.universe.tf/metallb/controller
@@ -258,7 +264,11 @@ metallb:
     version_arguments:
       metallb-controller: []
       metallb-speaker: []
-  definitions: [go.universe.tf/metallb, config/crd/bases]
+  definitions:
+    url: https://raw.githubusercontent.com/metallb/metallb/{version}/config/manifests/metallb-native.yaml
+    sha256: e5f7c268f114c446dc60aaad71b7cabf861f637743e033e354d7d48592807c6d
+    module: go.universe.tf/metallb
+    folder: config/crd/bases
 
 traefik:
   version: v3.6.12  # v3.7 needs a module that is not published
@@ -274,7 +284,11 @@ traefik:
       github.com/traefik/traefik/v3/pkg/version.Version: "{number}"
     version_arguments:
       traefik: [version]
-  definitions: [sigs.k8s.io/gateway-api, config/crd/standard]
+  definitions:  # of the version in Traefik's go.mod
+    url: https://github.com/kubernetes-sigs/gateway-api/releases/download/v1.4.0/standard-install.yaml
+    sha256: 6a4029e661446d64add866a00ecdc40c14219b68777ab614c5cdaac0adb481f1
+    module: sigs.k8s.io/gateway-api
+    folder: config/crd/standard
 
 # ---- Only clusters with helmCharts obtain Helm. It runs on the build host and on the control planes.
 

@@ -1,18 +1,21 @@
-"""Obtain the CustomResourceDefinitions of a component from its Go modules, so that they match its programs."""
+"""Obtain the CustomResourceDefinitions of a component from the same source as its programs."""
 
 from __future__ import annotations
 
 import hashlib
 import json
 from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
 
 import yaml
 
 from nodebake.builder.model.files import Fetched, Origin
 from nodebake.builder.sources import golang
-from nodebake.builder.sources.binaries import MODULES
+from nodebake.builder.sources.binaries import MODULES, generate_module
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import Component
+from nodebake.builder.sources.download import fetch, fetch_unpinned
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.util.compact_json import Object, json_list
 from nodebake.builder.util.errors import BakeError
@@ -20,36 +23,68 @@ from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.portable_yaml import LOADER
 
 NAME = "definitions.json"
-_SECTION = "definitions"  # of the lock file
+MAX_MANIFEST_BYTES = 16 << 20
+_SECTION = "definitions"  # of the lock file: URL of the manifest -> SHA-256 of the List
 
 
-def obtain(component: Component, build_host: BuildHost) -> Fetched:
-    """Return a cached file with the definitions, as a Kubernetes List in JSON.
+def obtain(component: Component, build_host: BuildHost, *, released: bool) -> Fetched:
+    """Return a cached file with the definitions, as a Kubernetes List in JSON. Both sources give the same bytes.
+
+    If Nodebake has no digest for the component's version, the first download locks the result.
+
+    Args:
+        released: True for upstream's manifest, False for the Go module.
 
     Raises:
-        Unreachable: The module cannot be downloaded.
-        BakeError: Go is missing, or the module does not match go.sum.
+        BakeError: The download fails, or contradicts its digest or the lock file. Also if a Go module needs Go.
     """
-    main = MODULES / component.name
+    sources = component.definitions
+    if sources is None:
+        raise ValueError(f"{component.name} has no definitions")
     cache = build_host.cache
-    key = " ".join([*component.definitions, hash_file(main / "go.sum")])
-    entry = LockEntry(build_host, _SECTION, key)
+    url = component.fill(sources.url)
+    is_pinned = component.is_pinned or url == sources.url
+    entry = LockEntry(build_host, _SECTION, url)
     sha256 = entry.verified()
     if sha256 is None or cache.find(sha256) is None:
-        module, subfolder = component.definitions
         with cache.temporary_folder() as scratch:
-            files = sorted(
-                (golang.module_folder(main, module, scratch, title=component.name) / subfolder).glob("*.yaml")
-            )
-            items = [item for file in files for item in yaml.load_all(file.read_bytes(), Loader=LOADER)]
-            for item in items:
-                item.pop("status", None)  # the API server writes it
-            (scratch / NAME).write_bytes(json_list(items))
+            if not released:
+                main = MODULES / component.name if is_pinned else _generated_module(component, build_host, scratch)
+                folder = golang.module_folder(main, sources.module, scratch, title=component.name) / sources.folder
+                manifests = [file.read_bytes() for file in sorted(folder.glob("*.yaml"))]
+            elif is_pinned:
+                manifests = [fetch(url, f"sha256:{sources.sha256}", build_host).read_bytes()]
+            else:
+                manifests = [fetch_unpinned(url, build_host, limit=MAX_MANIFEST_BYTES)]
+            (scratch / NAME).write_bytes(_extract(manifests, url))
             sha256 = hash_file(scratch / NAME)
             cache.add(scratch / NAME, sha256)
-        entry.confirm(sha256, f"the Go module {module}")
+        entry.confirm(sha256, "upstream's definitions")
     path = cache.path(sha256)
-    return Fetched(NAME, path, sha256, path.stat().st_size, Origin(component.name, component.version, "modules"))
+    origin = Origin(component.name, component.version, "release" if released else "modules")
+    return Fetched(NAME, path, sha256, path.stat().st_size, origin)
+
+
+def _generated_module(component: Component, build_host: BuildHost, scratch: Path) -> Path:
+    folder = scratch / "module"
+    folder.mkdir()
+    for name, text in generate_module(component, build_host, lambda: None).items():
+        (folder / name).write_text(text, encoding="utf-8")
+    return folder
+
+
+def _extract(manifests: Iterable[bytes], url: str) -> bytes:
+    """Return the definitions among the objects of YAML files, as a List in JSON."""
+    with suppress(yaml.YAMLError, LookupError, TypeError, AttributeError):
+        objects = [item for manifest in manifests for item in yaml.load_all(manifest, Loader=LOADER) if item]
+        items = [item for item in objects if item["kind"] == "CustomResourceDefinition"]
+        for item in items:
+            item.pop("status", None)  # the API server writes it
+            item["spec"].pop("conversion", None)  # the add-ons run no webhooks
+        if items:
+            return json_list(items)
+    remedy = "check whether a mirror or proxy changed the file"
+    raise BakeError("cannot find CustomResourceDefinitions in this file", where=url, remedy=remedy)
 
 
 def read(files: Iterable[Fetched]) -> dict[str, list[Object]]:

@@ -12,6 +12,7 @@ from nodebake.builder import addons
 from nodebake.builder.credentials.registry_login import credentials
 from nodebake.builder.model.cluster import Arch, Cluster, HelmChart, Source
 from nodebake.builder.model.files import Fetched, Image, Origin
+from nodebake.builder.sources import releases
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import Component, load_components
 from nodebake.builder.sources.debian import packages
@@ -90,7 +91,7 @@ def debian_requests(cluster: Cluster, arch: Arch) -> list[Request]:
 
 
 def _pause(component: Component, arch: Arch, build_host: BuildHost, cluster: Cluster) -> Image:
-    """Return upstream's pause image. If its registry is unreachable, build an image from Debian's catatonit instead.
+    """Return upstream's pause image. If no release host is reachable, build an image from Debian's catatonit.
 
     The choice is stored with the cluster. Later runs repeat it unless `doit source=` says otherwise.
     """
@@ -102,11 +103,9 @@ def _pause(component: Component, arch: Arch, build_host: BuildHost, cluster: Clu
     if chosen != "modules":
         reference = component.fill(str(component.release.image))
         try:
-            parts = pull_image(reference, f"sha256:{component.release.sha256}", arch, build_host)
+            parts = releases.pull(component, arch, build_host)
         except (Unreachable, NotServed) as error:
-            if chosen:
-                raise
-            build_host.progress.note(f"{key}: {error.problem}; building the image from Debian's catatonit instead")
+            releases.fall_back(error, key, chosen, build_host)
         else:
             build_host.choices.remember(SECTION, key, "release")
             origin = Origin(component.name, component.version, "release")

@@ -101,7 +101,7 @@ def test_components_are_complete() -> None:
     assert len(components["cni-plugins"].files) == 18
     for component in components.values():
         release = component.release
-        if component.name == "metallb":  # only from Go modules
+        if component.name == "metallb":  # the first download locks its images
             continue
         digests = [release.sha256] if isinstance(release.sha256, str) else []
         if not isinstance(release.sha256, str):
@@ -249,7 +249,7 @@ def test_a_cluster_built_from_releases_never_switches_to_modules_by_itself(tmp_p
     obtain(component, "amd64", new_run(tmp_path, mirror=str(tmp_path / "mirror")))
     shutil.rmtree(tmp_path / "build")
     (tmp_path / "mirror/releases.invalid/v1.2.3/tool").unlink()
-    with pytest.raises(BakeError, match="which this cluster uses") as caught:
+    with pytest.raises(BakeError, match="cannot obtain the release of tool") as caught:
         obtain(component, "amd64", new_run(tmp_path, mirror=str(tmp_path / "mirror")))
     assert "doit source=modules" in (caught.value.remedy or "")
 
@@ -267,7 +267,7 @@ def test_the_lock_file_cannot_replace_a_released_program(tmp_path: Path) -> None
 
 def test_source_release_never_builds_from_modules(tmp_path: Path) -> None:
     (tmp_path / "mirror").mkdir()
-    with pytest.raises(BakeError, match="which source=release requires"):
+    with pytest.raises(BakeError, match="cannot obtain the release of tool"):
         obtain(tool("0" * 64), "amd64", new_run(tmp_path, mirror=str(tmp_path / "mirror"), source="release"))
 
 
@@ -278,18 +278,6 @@ def program(folder: Path, name: str, text: str) -> None:
     folder.mkdir(exist_ok=True)
     (folder / name).write_text(f"#!/bin/sh\n{text}\n")
     (folder / name).chmod(0o755)
-
-
-def test_a_missing_go_is_reported_with_the_failed_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PATH", str(tmp_path / "empty"))
-    monkeypatch.setattr(sys, "executable", str(tmp_path / "empty/python"))
-    (tmp_path / "mirror").mkdir()
-    build_host = new_run(tmp_path, mirror=str(tmp_path / "mirror"))
-    with pytest.raises(BakeError, match=r"from the mirror directory.*this build host has no Go") as caught:
-        obtain_all([tool("0" * 64)], "amd64", build_host)
-    assert "pip install 'nodebake[go]'" in (caught.value.remedy or "")
-    assert isinstance(build_host.progress, RecordedProgress)
-    assert build_host.progress.counts == {}
 
 
 def test_an_old_go_on_path_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -366,13 +354,12 @@ def pin(path: Path, toolchain: str, digest: str) -> None:
     path.write_text(yaml.safe_dump(pins))
 
 
-def test_an_unreachable_release_is_built_from_modules(tmp_path: Path, module: Path, go: golang.Go) -> None:
-    component = replace(
-        tool("0" * 64),
-        release=Release(sha256={"amd64": {"": "0" * 64}, "arm64": {"": "0" * 64}}, url="http://127.0.0.1:1/tool"),
-    )
-    file, build_host = build_from_modules(tmp_path, component, source=None)
-    assert "Connection refused; building tool v1.2.3" in messages(build_host)
+def test_without_any_release_host_a_component_is_built_from_modules(
+    tmp_path: Path, module: Path, go: golang.Go, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("https_proxy", "http://127.0.0.1:1")
+    file, build_host = build_from_modules(tmp_path, tool("0" * 64), source=None)
+    assert "no release host is reachable" in messages(build_host)
     assert file.origin.source == f"modules ({go.version}, not pinned)"
     assert "no pinned digests" in messages(build_host)
     copy = tmp_path / "tool"

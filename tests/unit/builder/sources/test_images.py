@@ -24,7 +24,7 @@ from nodebake.builder.credentials import registry_login
 from nodebake.builder.model.cluster import Registry, Source
 from nodebake.builder.model.files import Fetched, File, Image, Origin
 from nodebake.builder.render import registries
-from nodebake.builder.sources import images
+from nodebake.builder.sources import images, releases
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import load_components
 from nodebake.builder.sources.debian import packages
@@ -118,6 +118,8 @@ class Sources:
 def sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Sources:
     sources = Sources(tmp_path)
     monkeypatch.setattr(images, "pull_image", sources.pull)
+    monkeypatch.setattr(releases, "pull_image", sources.pull)
+    monkeypatch.setattr(releases, "_answers", lambda *_: sources.reachable)
     monkeypatch.setattr(packages, "static_program", lambda *_: sources.program("catatonit", "0.2.1-2"))
     return sources
 
@@ -220,7 +222,7 @@ def test_the_source_of_the_pause_image_is_stored(sources: Sources) -> None:
     assert chosen.reference.startswith("registry.k8s.io/")
     assert "the source changed from modules to release" in sources.progress.messages[-1]
     sources.reachable = False
-    with pytest.raises(Unreachable):  # the stored choice is now the release
+    with pytest.raises(BakeError, match="cannot obtain the release of pause"):  # the stored choice is now the release
         sources.obtain()
 
 

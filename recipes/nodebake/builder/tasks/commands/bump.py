@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
@@ -15,6 +16,8 @@ from nodebake.builder.model.cluster import Arch
 from nodebake.builder.sources import binaries, checksums
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import COMPONENTS, Component, load_components
+from nodebake.builder.sources.definitions import MAX_MANIFEST_BYTES
+from nodebake.builder.sources.download import fetch_unpinned
 from nodebake.builder.sources.http_client import NotServed, Unreachable
 from nodebake.builder.sources.oci.pull import find_index
 from nodebake.builder.util import atomic
@@ -62,12 +65,15 @@ def _new_digests(component: Component, host: BuildHost) -> dict[str, str]:
     """Return current digest in components.yaml -> upstream's digest of the new version."""
     title = f"{component.name} {component.version}"
     release = component.release
-    if not release.sha256:
-        return {}
+    digests = {}
     try:
-        if release.image is not None:
-            return {str(release.sha256): find_index(component.fill(release.image), host)}
-        return dict(_published_digests(component, host))
+        if component.definitions:
+            manifest = fetch_unpinned(component.fill(component.definitions.url), host, limit=MAX_MANIFEST_BYTES)
+            digests[component.definitions.sha256] = hashlib.sha256(manifest).hexdigest()
+        if release.image is None:
+            digests.update(_published_digests(component, host))
+        elif release.sha256:
+            digests[str(release.sha256)] = find_index(component.fill(release.image), host)
     except NotServed as error:
         raise BakeError(
             f"cannot find {title}: {error.problem}", where=error.where, remedy="check the version. No file was changed"
@@ -78,6 +84,7 @@ def _new_digests(component: Component, host: BuildHost) -> dict[str, str]:
             where=error.where,
             remedy="check the network, or add mirror=URL-or-DIR. No file was changed",
         ) from error
+    return digests
 
 
 def _published_digests(component: Component, host: BuildHost) -> Iterator[tuple[str, str]]:

@@ -51,7 +51,10 @@ class Binaries(ArchitectureStep):
                 headers=lambda: stack.enter_context(packages.seccomp_headers(key, host, self.build.cluster)),
             )
         files = [file for component_files in binaries_by_component.values() for file in component_files]
-        files += [definitions.obtain(component, host) for component in components if component.definitions]
+        for component in components:
+            if component.definitions:
+                released = binaries_by_component[component.name][0].origin.source == "release"
+                files.append(definitions.obtain(component, host, released=released))
         records.write(self.build.paths.record("binaries", key), files, self.build.record_digests)
 
 
