@@ -118,7 +118,7 @@ def test_an_update_without_a_mirror_says_how_to_do_without(tmp_path: Path) -> No
     edit(file, "downloads: {debianMirror: http://localhost:9/debian}")
     done = subprocess.run([*project.command(), "os", "update"], cwd=project.root, capture_output=True, text=True)
     output = done.stdout + done.stderr
-    assert done.returncode and "cannot get Debian's updates" in output and "doit update os=locked" in output, output
+    assert done.returncode and "cannot get Debian's updates" in output and "use os=locked" in output, output
 
 
 def test_an_update_has_the_rounds_that_its_base_lacks(rebaking: Project) -> None:

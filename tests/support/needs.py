@@ -24,6 +24,7 @@ PACKAGES = {  # program -> Debian package
     "apt-get": "apt",
     "bsdtar": "libarchive-tools",
     "chromium": "chromium",
+    "faketime": "faketime",
     "fsck.vfat": "dosfstools",
     "ip": "iproute2",
     "iptables": "iptables",

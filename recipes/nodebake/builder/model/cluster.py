@@ -25,6 +25,7 @@ from nodebake.protocol.installer_settings import DiskRule
 
 Arch = Literal["amd64", "arm64"]
 Role = Literal["control-plane", "worker", "etcd", "load-balancer"]
+LoadBalancer = Literal["local", "nodes", "external"]
 Media = Literal["full", "thin"]
 Approval = Literal["inventory", "group"]
 KeyType = Literal["ecdsa-p256", "ecdsa-p384", "rsa-2048", "rsa-3072", "rsa-4096"]
@@ -274,7 +275,7 @@ class Cluster:
     max_pods: int
     scale: int  # one of SCALES: scale_of() the number of workers
     etcd: Literal["stacked", "external"]
-    load_balancer: Literal["local", "nodes", "external"]
+    load_balancer: LoadBalancer
     vip: IPv4Address | None  # virtual address; keepalived assigns it to a load balancer (nodes) or control plane
     control_plane_endpoint: Endpoint | None
     cert_sans: tuple[str, ...]

@@ -234,6 +234,7 @@ class _Target:
         Raises:
             BakeError: The download fails, and releases.fall_back() allows no other source.
         """
+        self.build_host.require_network(self.title)
         if self.source == "modules":
             return None
         try:

@@ -9,8 +9,11 @@ from pathlib import Path
 from nodebake.builder.model.cluster import Source
 from nodebake.builder.sources.cache import Cache
 from nodebake.builder.sources.retries import RetryPolicy
+from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import Progress
 from nodebake.builder.util.statefile import StateFile
+
+IMPORTED = "import"  # section of the lock file: "created" and "sha256" of the last imported export
 
 
 @dataclass(kw_only=True)
@@ -30,3 +33,18 @@ class BuildHost:
     @cached_property
     def cache(self) -> Cache:
         return Cache(self.build / "downloads")
+
+    @property
+    def imported(self) -> str:
+        """The date of the export that this site builds from, such as "2026-01-31 08:00:00 UTC". Empty without one."""
+        return str(self.choices.get(IMPORTED, "created") or "")
+
+    def require_network(self, wanted: str) -> None:
+        """Raise BakeError if this site builds from an import. `wanted` names what would be downloaded or compiled."""
+        if self.imported:
+            raise BakeError(
+                f"cannot get {wanted}: this site downloads nothing, and has only the export of {self.imported}",
+                where=self.choices.path,
+                remedy="on the connected host, make the same change in the cluster file and run doit export. Then run "
+                "doit import here. If only the download cache is new, import the last export again",
+            )

@@ -47,6 +47,7 @@ def obtain(component: Component, build_host: BuildHost, *, released: bool) -> Fe
     entry = LockEntry(build_host, _SECTION, url)
     sha256 = entry.verified()
     if sha256 is None or cache.find(sha256) is None:
+        build_host.require_network(f"the definitions of {component.name}")
         with cache.temporary_folder() as scratch:
             if not released:
                 main = MODULES / component.name if is_pinned else _generated_module(component, build_host, scratch)

@@ -64,6 +64,7 @@ class HttpClient:
     """
 
     def __init__(self, action: str, url: str, build_host: BuildHost, remedies: Mapping[int, str] | None = None) -> None:
+        build_host.require_network(url)
         self._action = action
         self._url = url
         self._host = urlsplit(url).netloc

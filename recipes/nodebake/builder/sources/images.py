@@ -155,6 +155,7 @@ def _images_of_charts(
     """Pull images. Try all of them before failing, so that the operator learns at once what is missing."""
     images = []
     errors = []
+    remedy = "make its registry reachable, add an archive of the image to images, or change the values"
     for name, chart in charts.items():
         try:
             images.append(_operators_reference(name, arch, cluster, build_host))
@@ -163,7 +164,7 @@ def _images_of_charts(
                 BakeError(
                     f"cannot pull {name} for the release {chart.title}: {error.problem}",
                     where=chart.where,
-                    remedy="make its registry reachable, add an archive of the image to images, or change the values",
+                    remedy=error.remedy if build_host.imported else remedy,
                 )
             )
     if errors:

@@ -35,7 +35,7 @@ ARGUMENTS = {
     "images=DIR": "for `doit lab`: a folder with image archives to load on all nodes",
     "include=all": "for `doit update`: also include the software and key rotations that machines should have",
     "os=current|locked": "with or without Debian's updates. "
-    "Default: `downloads.debianVersions` for `doit update`, otherwise `locked`",
+    "Default: `downloads.debianVersions` for `doit update` and `doit export` on a connected host, otherwise `locked`",
     "accept=KEY[,KEY]": "permit what a check has refused. The check's error names the key",
     "round=0|1|2": "build artifacts for a cluster that has not finished replacing its keys",
     "since=N": "the cluster has finished generation N, so bundles can leave out its software. The history keeps N",
@@ -97,8 +97,7 @@ def _second_parent() -> Generation | None:
 
 def wants_debian_updates(build: Build) -> bool:
     """Return whether this run replaces the locked versions of Debian's packages with the mirror's current ones."""
-    default = build.cluster.packages if "update" in (Loader.requested or ()) else "locked"
-    return (build.debian or default) == "current"
+    return build.updates_debian if "update" in (Loader.requested or ()) else build.debian == "current"
 
 
 def requested_machines(build: Build, *kinds: str, needed_by: Collection[str] = ()) -> list[Node] | None:

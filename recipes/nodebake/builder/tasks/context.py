@@ -55,6 +55,12 @@ class Build:
     def paths(self) -> Paths:
         return Paths(self.host.build, self.cluster)
 
+    @property
+    def updates_debian(self) -> bool:
+        """Whether `doit update` and `doit export` take Debian's updates. An import brings its own versions."""
+        default = "locked" if self.host.imported else self.cluster.packages
+        return (self.debian or default) == "current"
+
     @cached_property
     def code(self) -> str:
         return source_code()

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from ipaddress import IPv4Address
+from itertools import product
+from typing import get_args
+
 from nodebake.builder.artifacts import disk, layers
 from nodebake.builder.artifacts.operating_system import image
 from nodebake.builder.checks import downgrades
 from nodebake.builder.clusterfile import locations
-from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.model.cluster import Cluster, LoadBalancer, Role
+from nodebake.builder.model.files import Fetched
 from nodebake.builder.render import overlays
 from nodebake.builder.sources import images
 from nodebake.builder.sources.debian import apt, packages, runtime, versions
@@ -23,6 +29,28 @@ def lock_debian_versions(build: Build, refresh: bool) -> None:
     Raises:
         BakeError: Versions have to be chosen, but the mirror or its security index is unusable.
     """
+    _lock(build, refresh, _tools(build.cluster))
+    build.remember_lock()
+
+
+def packages_of_all_roles(build: Build) -> list[Fetched]:
+    """Lock and download the packages for an export, which lets a site add roles and change its load balancers."""
+    cluster = build.cluster
+    others = _tools(cluster)
+    for load_balancer, vip in product(get_args(LoadBalancer), (None, IPv4Address("192.0.2.1"))):
+        variant = replace(cluster, load_balancer=load_balancer, vip=vip)
+        for role, (_, arch) in product(get_args(Role), cluster.payloads):
+            others.append(Request.of(overlays.packages(variant, role), "whole", arch))
+    _lock(build, build.updates_debian, others)
+    debs = []
+    for request in dict.fromkeys([*_shipped(cluster), *others]):
+        debs += packages.obtain_request(request, cluster, build.host)
+        if not request.entry(build.host).verified():  # after accept=unlistedPackages
+            raise BakeError("cannot export packages that Debian's index does not list", remedy="add os=current")
+    return debs
+
+
+def _lock(build: Build, refresh: bool, others: list[Request]) -> None:
     cluster = build.cluster
 
     def check(chosen: dict[str, str]) -> None:  # otherwise a lagging mirror leaves a lock file that no build accepts
@@ -30,7 +58,7 @@ def lock_debian_versions(build: Build, refresh: bool) -> None:
         downgrades.check(history, {Topic.PACKAGES: chosen}, build.host.accepted, build.host.choices.path)
 
     try:
-        changes = versions.choose(_shipped(cluster), _tools(cluster), cluster, build.host, refresh=refresh, check=check)
+        changes = versions.choose(_shipped(cluster), others, cluster, build.host, refresh=refresh, check=check)
     except BakeError as error:
         if isinstance(error, apt.Unresolvable) and set(error.names) & set(cluster.extra_packages):
             raise BakeError(
@@ -43,9 +71,8 @@ def lock_debian_versions(build: Build, refresh: bool) -> None:
         raise BakeError(
             f"cannot get Debian's updates: {error.problem}",
             where=error.where,
-            remedy=f"{error.remedy}. For a bundle without Debian's updates, run: doit update os=locked",
+            remedy=f"{error.remedy}. To continue without Debian's updates, use os=locked",
         ) from error
-    build.remember_lock()
     for change in changes:
         build.host.progress.note(f"Debian package {change}")
     if refresh and not changes:

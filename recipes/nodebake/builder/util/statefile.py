@@ -37,7 +37,7 @@ class StateFile:
 
     def section(self, name: str) -> dict[str, Any]:
         """Return all values of a section by key. The errors are those of get()."""
-        return self._read().get(name, {})
+        return self.read().get(name, {})
 
     def remember(self, section: str, key: str, value: Any) -> None:
         if self.get(section, key) != value:
@@ -60,12 +60,13 @@ class StateFile:
     def _editing(self) -> Iterator[dict[str, dict[str, Any]]]:
         self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with locked(self.path.parent):  # a file for this lock would appear in the operator's repository
-            sections = self._read()
+            sections = self.read()
             yield sections
             text = json.dumps(sections, indent=1, sort_keys=True)
             atomic.write(self.path, text.encode() + b"\n", mode=self._mode)
 
-    def _read(self) -> dict[str, dict[str, Any]]:
+    def read(self) -> dict[str, dict[str, Any]]:
+        """Return all sections by name. The errors are those of get()."""
         try:
             sections = json.loads(self.path.read_bytes())
             if isinstance(sections, dict) and all(isinstance(section, dict) for section in sections.values()):

@@ -38,10 +38,10 @@ def errors(directory: Path, text: str) -> list[tuple[int | None, int | None, str
 
 # text, line, column, part of the message, part of the remedy
 MISTAKES = {
-    "empty": ("", 1, 1, "empty", "examples"),
-    "only a comment": ("# nothing\n", 1, 1, "empty", "examples"),
-    "list at the top": ("- name: a\n", 1, 1, "must begin with a key", "examples"),
-    "text at the top": ("hello\n", 1, 1, "must begin with a key", "examples"),
+    "empty": ("", 1, 1, "empty", "the example"),
+    "only a comment": ("# nothing\n", 1, 1, "empty", "the example"),
+    "list at the top": ("- name: a\n", 1, 1, "must begin with a key", "the example"),
+    "text at the top": ("hello\n", 1, 1, "must begin with a key", "the example"),
     "not YAML": ("name: a\nnodes: [}\n", 2, 9, "invalid YAML", "brackets"),
     "a tab": ("name: a\nnetworking:\n\tpodSubnet: 10.0.0.0/16\n", 3, 1, "invalid YAML", "no tabs"),
     "a control character": ("name: a\x07b\n", 1, 8, "U+0007", "Remove"),

@@ -409,6 +409,7 @@ def connect(arch: Arch, cluster: Cluster | None, build_host: BuildHost) -> Itera
     Raises:
         BakeError: apt, Debian's archive keys or a usable mirror are missing.
     """
+    build_host.require_network(f"other Debian packages for {arch}")
     require_program("apt-get", "apt")
     keyring = next((path for path in KEYRINGS if path.is_file()), None)
     if keyring is None:

@@ -60,12 +60,12 @@ def obtain(names: Sequence[str], arch: Arch, cluster: Cluster, build_host: Build
     Raises:
         BakeError: The mirror is needed and unusable, lacks a locked version, or does not confirm the lock file.
     """
-    return _locked(Request.of(names, "whole", arch), cluster, build_host)
+    return obtain_request(Request.of(names, "whole", arch), cluster, build_host)
 
 
 def obtain_alone(names: Sequence[str], arch: Arch, cluster: Cluster, build_host: BuildHost) -> list[Fetched]:
     """Return the named packages without their dependencies. Otherwise the same as obtain()."""
-    return _locked(Request.of(names, "only", arch), cluster, build_host)
+    return obtain_request(Request.of(names, "only", arch), cluster, build_host)
 
 
 def choose(request: Request, archive: apt.Archive, build_host: BuildHost) -> list[dict[str, Any]]:
@@ -95,7 +95,7 @@ def seccomp_headers(arch: Arch, build_host: BuildHost, cluster: Cluster | None =
     The directory contains usr/include, usr/lib/<triplet>/libseccomp.a and the library's .pc file. The static library
     needs no symbol newer than glibc 2.34, so it also links on Debian 12 (gcc 12).
     """
-    return _unpacked(_locked(Request.of([SECCOMP], "only", arch), cluster, build_host), build_host)
+    return _unpacked(obtain_request(Request.of([SECCOMP], "only", arch), cluster, build_host), build_host)
 
 
 def unpacked(
@@ -105,7 +105,7 @@ def unpacked(
 
     The packages are not installed: none of their scripts run.
     """
-    return _unpacked(_locked(Request.of(names, scope, arch), cluster, build_host), build_host)
+    return _unpacked(obtain_request(Request.of(names, scope, arch), cluster, build_host), build_host)
 
 
 def static_program(package_name: str, name: str, arch: Arch, build_host: BuildHost, cluster: Cluster) -> Fetched:
@@ -118,7 +118,7 @@ def static_program(package_name: str, name: str, arch: Arch, build_host: BuildHo
         return Fetched(name, build_host.cache.add(program, sha256), sha256, size, package.origin)
 
 
-def _locked(request: Request, cluster: Cluster | None, build_host: BuildHost) -> list[Fetched]:
+def obtain_request(request: Request, cluster: Cluster | None, build_host: BuildHost) -> list[Fetched]:
     """Return the locked packages, from the cache or the mirror. Lock them first if the lock file lacks the request."""
     cache = build_host.cache
     entry = request.entry(build_host)

@@ -90,7 +90,7 @@ def describe(build: Build, other: Cluster | None) -> Result:
     is_mixed = any(" " in architectures.text for architectures in catalogs if architectures)
     for name in {**new, **old}:
         groups.setdefault(_change(old.get(name), new.get(name), is_mixed=is_mixed), []).append(name)
-    warnings = [_ONLY_LOCKED] if build.debian is None and build.cluster.packages == "current" else []
+    warnings = [_ONLY_LOCKED] if build.debian is None and build.updates_debian else []
     document = {
         "changed": any(change != _UNCHANGED for change in groups),
         "changes": [change._asdict() for change in changes],

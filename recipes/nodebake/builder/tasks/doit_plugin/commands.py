@@ -15,7 +15,7 @@ from doit.cmd_base import DoitCmdBase
 from doit.cmd_clean import Clean as DoitClean
 from doit.exceptions import InvalidCommand
 
-from nodebake.builder.tasks.commands import main
+from nodebake.builder.tasks.commands import export, main
 from nodebake.builder.tasks.commands.result import Result, error_document, single_errors
 from nodebake.builder.tasks.context import Build
 from nodebake.builder.tasks.doit_plugin.errors import without_traceback
@@ -156,6 +156,22 @@ class _ExclusiveCommand(Command):
     def _execute(self, pos_args: list[str]) -> int:
         with without_traceback(), build_lock():
             return super()._execute(pos_args)
+
+
+class Export(_ExclusiveCommand):
+    """`doit export`: write the file from which a host without a network builds."""
+
+    doc_purpose = "write the lock file, all downloads and Nodebake into one file, for a build host in the air gap"
+    doc_usage = ""
+    implementation = staticmethod(export.write_export)
+
+
+class Import(_ExclusiveCommand):
+    """`doit import FILE SHA256`: fill the cache and the lock file from an export."""
+
+    doc_purpose = "verify the file of doit export, and build only from its contents from now on"
+    doc_usage = "FILE SHA256"
+    implementation = staticmethod(export.import_export)
 
 
 class Rekey(_ExclusiveCommand):

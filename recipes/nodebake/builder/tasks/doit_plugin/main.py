@@ -39,6 +39,8 @@ class Main(DoitMain):  # type: ignore[misc]
         commands.Info,
         commands.Diff,
         commands.Verify,
+        commands.Export,
+        commands.Import,
         commands.Rekey,
         commands.Encrypt,
         commands.Decrypt,

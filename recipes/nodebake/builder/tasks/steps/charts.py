@@ -10,8 +10,9 @@ from typing import Any
 from nodebake.builder.addons import HELM
 from nodebake.builder.checks import charts as chart_checks
 from nodebake.builder.model.cluster import HelmChart
+from nodebake.builder.model.files import Fetched
 from nodebake.builder.sources import binaries, charts, records
-from nodebake.builder.sources.components import load_components
+from nodebake.builder.sources.components import components_of
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.tasks import inputs
 from nodebake.builder.tasks.context import Build
@@ -51,18 +52,24 @@ class Charts(ClusterStep):
         has_archives = all(charts.find(chart, build.host) for chart in build.cluster.helm_charts)
         return has_archives and all(records.is_intact(path, build.record_digests) for path in self.outputs(key))
 
-    def run(self, key: None) -> None:
-        cluster = self.build.cluster
-        host = self.build.host
+    def helm(self) -> Fetched:
         arch = native_arch()
         if arch is None:
             raise BakeError("cannot render helmCharts: this host cannot run Helm", remedy="build on amd64 or arm64")
+        return binaries.obtain(components_of(self.build.cluster)[HELM], arch, self.build.host)[0]
+
+    def examine(self) -> chart_checks.Examination:
+        cluster = self.build.cluster
+        host = self.build.host
         archives = {chart: charts.obtain(chart, cluster, host) for chart in cluster.helm_charts}
-        [helm] = binaries.obtain(load_components()[HELM], arch, host)
         with host.cache.temporary_folder() as folder:
-            images, warnings = chart_checks.check(cluster, archives, helm.path, folder)
-        for warning in warnings:
+            examination = chart_checks.check(cluster, archives, self.helm().path, folder)
+        for warning in examination.warnings:
             host.progress.warn(warning)
+        return examination
+
+    def run(self, key: None) -> None:
+        images = self.examine().images
         titles = {name: chart.title for name, chart in images.items()}
         [record] = self.outputs(key)
         atomic.write(record, json.dumps(titles, sort_keys=True).encode())

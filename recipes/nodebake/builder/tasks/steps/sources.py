@@ -9,6 +9,7 @@ from typing import Any
 
 from nodebake.builder import addons
 from nodebake.builder.model.cluster import Arch
+from nodebake.builder.model.files import Fetched
 from nodebake.builder.render import overlays
 from nodebake.builder.sources import binaries, definitions, images, records
 from nodebake.builder.sources.components import components_of, load_components
@@ -40,6 +41,9 @@ class Binaries(ArchitectureStep):
         return records.is_complete(self.build.paths.record("binaries", key), self.build.record_digests)
 
     def run(self, key: Arch) -> None:
+        records.write(self.build.paths.record("binaries", key), self.obtain(key), self.build.record_digests)
+
+    def obtain(self, key: Arch) -> list[Fetched]:
         host = self.build.host
         unused = addons.unused_components(self.build.cluster)
         components = [component for name, component in components_of(self.build.cluster).items() if name not in unused]
@@ -55,7 +59,7 @@ class Binaries(ArchitectureStep):
             if component.definitions:
                 released = binaries_by_component[component.name][0].origin.source == "release"
                 files.append(definitions.obtain(component, host, released=released))
-        records.write(self.build.paths.record("binaries", key), files, self.build.record_digests)
+        return files
 
 
 class Packages(PayloadStep):

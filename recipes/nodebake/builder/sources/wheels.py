@@ -1,0 +1,85 @@
+"""Collect the wheels from which pip installs this Nodebake without a package index."""
+
+from __future__ import annotations
+
+import base64
+import csv
+import hashlib
+import io
+import platform
+import stat
+import subprocess
+import sys
+import zipfile
+from importlib.metadata import distribution, version
+from pathlib import Path
+
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.installation import PACKAGE, PROJECT, RECIPES
+from nodebake.builder.util.progress import Progress
+
+PYTHONS = ("3.11", "3.12", "3.13", "3.14")
+REQUIREMENTS = RECIPES / "requirements.txt"
+_PLATFORMS = ("manylinux2014", *(f"manylinux_2_{glibc}" for glibc in range(5, 37)))  # Debian 12 has glibc 2.36
+_WHEEL = b"Wheel-Version: 1.0\nGenerator: nodebake\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
+
+
+def collect(folder: Path, progress: Progress) -> None:
+    """Fill a folder with wheels for all PYTHONS on this architecture, and a requirements.txt with their digests.
+
+    Raises:
+        BakeError: pip cannot download a locked wheel from the package index of its own configuration.
+    """
+    command = [sys.executable, "-m", "pip", "download", "--quiet", "--no-input", "--no-deps", "--only-binary=:all:"]
+    command += ["--require-hashes", f"--requirement={REQUIREMENTS}", f"--dest={folder}"]
+    command += [f"--platform={name}_{platform.machine()}" for name in _PLATFORMS]
+    with progress.step("download Python's wheels", len(PYTHONS), "steps") as advance:
+        for number, python in enumerate(PYTHONS, 1):
+            result = subprocess.run([*command, f"--python-version={python}"], capture_output=True, text=True)
+            if result.returncode:
+                raise BakeError(
+                    f"cannot download the wheels for Python {python}: {result.stderr.strip()}",
+                    remedy="give pip access to your package index. `pip config list` shows its settings",
+                )
+            advance(number)
+    wheel = own_wheel()
+    (folder / f"nodebake-{version('nodebake')}-py3-none-any.whl").write_bytes(wheel)
+    requirement = f"nodebake=={version('nodebake')} --hash=sha256:{hashlib.sha256(wheel).hexdigest()}\n"
+    (folder / REQUIREMENTS.name).write_bytes(REQUIREMENTS.read_bytes() + requirement.encode())
+
+
+def own_wheel() -> bytes:
+    """Pack the running Nodebake as a wheel (PEP 427), because pip keeps no copy of the wheels that it installs.
+
+    An installation of the result packs the same bytes again, so their digest identifies this Nodebake.
+    """
+    files = _own_files()
+    info = f"nodebake-{version('nodebake')}.dist-info"
+    contents = {name: files[name].read_bytes() for name in sorted(files)}
+    for name in ("METADATA", "entry_points.txt"):
+        contents[f"{info}/{name}"] = str(distribution("nodebake").read_text(name)).encode()
+    contents[f"{info}/WHEEL"] = _WHEEL
+    record = io.StringIO()
+    for name, data in contents.items():
+        digest = base64.urlsafe_b64encode(hashlib.sha256(data).digest()).decode().rstrip("=")
+        csv.writer(record).writerow([name, f"sha256={digest}", len(data)])
+    contents[f"{info}/RECORD"] = f"{record.getvalue()}{info}/RECORD,,\r\n".encode()
+    wheel = io.BytesIO()
+    with zipfile.ZipFile(wheel, "w") as archive:  # not compressed: the bytes would depend on the host's zlib
+        for name, data in contents.items():
+            member = zipfile.ZipInfo(name)
+            is_program = name in files and files[name].stat().st_mode & stat.S_IXUSR
+            member.external_attr = (stat.S_IFREG | (0o755 if is_program else 0o644)) << 16
+            archive.writestr(member, data)
+    return wheel.getvalue()
+
+
+def _own_files() -> dict[str, Path]:
+    """Return name in the wheel -> file. clusters/ is left out, because a checkout has the operator's files there."""
+    files = {"nodebake/dodo.py": PROJECT / "dodo.py", "nodebake/requirements.txt": REQUIREMENTS}
+    folders = {"nodebake": PACKAGE, "nodebake/overlays": PROJECT / "overlays", "nodebake/docs": RECIPES / "docs"}
+    for prefix, folder in folders.items():
+        for path in folder.rglob("*"):
+            if path.is_file() and path.parent.name != "__pycache__" and RECIPES / "clusters" not in path.parents:
+                files[f"{prefix}/{path.relative_to(folder)}"] = path
+    return files
