@@ -73,7 +73,11 @@ media: {installBy: 30d, type: thin}
 access: {sshHostKeys: baked, machineUsers: [{name: admin, sshAuthorizedKeys: ["%(key)s"]}]}
 images: [app.tar]
 registries:
-  - {host: "registry.example.internal:5000", ca: ca.pem, username: puller, passwordFile: puller.password}
+  - host: registry.example.internal:5000
+    ca: ca.pem
+    username: puller
+    passwordFile: puller.password
+    machinesPull: all
   - {host: docker.io, mirrors: ["https://mirror.example.internal"], ca: ca.pem}
 machineNetwork: {subnet: 192.168.10.0/24, interface: e*}
 nodes: [{name: only, role: control-plane, address: 192.168.10.11}]

@@ -16,6 +16,7 @@ from nodebake.builder.sources.golang import find_go
 from nodebake.builder.tasks.commands.bump import pins_as_text, replace_files
 from nodebake.builder.util.errors import BakeError
 from tests.conftest import Project, copy_project
+from tests.support.certificates import private_ca
 from tests.support.needs import unavailable
 from tests.support.servers import Server, body, serving
 
@@ -92,9 +93,11 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Project:
 
 
 @pytest.fixture
-def upstream() -> Iterator[Server]:
+def upstream(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     """Upstream's SHA256SUMS of the tool's versions 1.1.0 and 1.2.0. The Go proxy does not have 1.2.0."""
-    with serving() as server:
+    certificate, key = private_ca(tmp_path, "127.0.0.1")
+    monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
+    with serving((certificate, key)) as server:
         for version in ("v1.1.0", "v1.2.0"):
             lines = [f"{sha256(version + arch)} *./tool-{arch}\n" for arch in ("amd64", "arm64")]
             server.answers[f"/releases.invalid/{version}/SHA256SUMS"] = [body("".join(lines).encode())]

@@ -86,7 +86,7 @@ def test_objects_and_later_charts_can_use_the_definitions_and_the_namespace_of_a
 
 def test_images_of_the_clusters_registries_are_left_to_the_machines(tmp_path: Path) -> None:
     archive = package(tmp_path / "a.tgz", job("j", "r.example/app:1"))
-    assert not check(tmp_path, archive, more="registries: [{host: r.example}]").images
+    assert not check(tmp_path, archive, more="registries: [{host: r.example, machinesPull: all}]").images
 
 
 def test_a_chart_sees_the_stable_kinds_of_kubernetes(tmp_path: Path) -> None:

@@ -50,7 +50,7 @@ BASE = {
     "nodes": [entry("w", "address", 21), {"name": "p", "role": "control-plane", "address": "192.168.10.11"}],
     "pools": [{**entry("pool", "firstAddress", 31), "count": 1, "media": {"type": "thin"}}],
     "access": {"machineUsers": [{"name": "ops", "sshAuthorizedKeys": [samples.SSH_KEY]}]},
-    "registries": [{"host": "192.168.10.5", "username": "u", "passwordFile": "a"}],
+    "registries": [{"host": "192.168.10.5", "username": "u", "passwordFile": "a", "machinesPull": "missing"}],
     "addons": {"storageClasses": ["a", "b"]},
     "extraObjects": [{"path": "a.yaml"}],
     "helmCharts": [{"name": "a", "chart": "1.0.0.tgz"}],
@@ -193,6 +193,11 @@ EXEMPT = {
     "downloads.debianVersions": "only concerns the build host",
     "downloads.debianSecurityMirror": "only concerns the build host",
     "downloads.debianMirror": "only concerns the build host",
+    **{
+        f"downloads.hosts.{key}": "only concerns the build host: see test_company_network.py"
+        for key in ("host", "mirror", "ca", "username", "passwordFile")
+    },
+    "registries.machinesPull": "only decides which images are included: see test_chart_checks.py",
     "media.installBy": "only concerns new keys",
     "media.isoPassphrase": "only concerns ISOs: see tests/integration/test_iso_passphrase.py",
     "certificates.keyType": "only concerns new keys",

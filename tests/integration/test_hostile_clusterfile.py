@@ -74,6 +74,7 @@ SHARED: dict[str, Any] = {
             "ca": "ca.pem",
             "username": "q-puller",
             "passwordFile": "password",
+            "machinesPull": "missing",
         },
         {"host": "q-mirrored.test", "mirrors": ["https://q-mirror.test/q"]},
     ],

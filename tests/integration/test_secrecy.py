@@ -36,7 +36,7 @@ kubernetes: {{etcd: {{topology: external}}, loadBalancer: nodes, virtualIP: 192.
 media: {{type: thin}}
 access: {{sshHostKeys: baked, machineUsers: [{{name: admin, sshAuthorizedKeys: ["{SSH_KEY}"]}}]}}
 extraObjects: [objects.yaml]
-registries: [{{host: registry.example, username: robot, passwordFile: password}}]
+registries: [{{host: registry.example, username: robot, passwordFile: password, machinesPull: missing}}]
 machineNetwork: {{subnet: 192.168.10.0/24, interface: eth0}}
 nodes:
   - {{name: balancer-1, role: load-balancer, address: 192.168.10.5}}

@@ -112,7 +112,7 @@ def requirements_of(file: File, cluster: Cluster) -> Iterator[Requirement]:
     """Yield a requirement for everything that a file refers to. The operator's own files are not searched."""
     if file.origin == FROM_CLUSTER_FILE:
         return
-    yield from _cached_requirements(file, tuple(f"{registry.host}/" for registry in cluster.registries))
+    yield from _cached_requirements(file, tuple(f"{host}/" for host in cluster.pulled_registries))
 
 
 def requirements_of_object(item: Mapping[str, Any], cluster: Cluster) -> Iterator[Requirement]:
@@ -142,7 +142,7 @@ def _requirements(file: File, pullable: tuple[str, ...]) -> Iterator[Requirement
         if name.startswith(pullable):
             continue
         problem = f"this file refers to {kind} {reference}, which is not in the artifact"
-        remedy = "add the image or its registry to the cluster file (images, registries), or correct or remove the name"
+        remedy = "add the image to images, or its registry to registries with machinesPull: all, or correct the name"
         yield Requirement(problem, file.path, (name,), remedy=remedy)
 
 

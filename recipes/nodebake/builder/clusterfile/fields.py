@@ -485,7 +485,9 @@ def host_of_url(text: str) -> str:
     if not valid or not re.fullmatch(r"[!-~]+", text) or re.search(r"[\"'<>\\^`{|}#?$]", text):
         raise Malformed(f"{_quote(text)} is not a URL", remedy)
     if "@" in parts.netloc:
-        raise Malformed("the URL contains credentials", "Remove them. For a registry, use username and passwordFile.")
+        raise Malformed(
+            "the URL contains credentials", "Remove them, and give this host a username and a passwordFile."
+        )
     return parts.hostname or ""
 
 

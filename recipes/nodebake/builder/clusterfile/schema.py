@@ -326,7 +326,10 @@ class RegistryEntry(Section):
     mirrors: list[Url] = Field([], max_length=MAX_ITEMS, description="URLs tried in order before the registry itself")
     ca: Text | None = Field(None, description="PEM file with the certificate of the registry's CA")
     username: RegistryUser | None = Field(None, description="User name at the registry")
-    password_file: Text | None = Field(None, description="File whose first line is the password")
+    password_file: Text | None = Field(None, description="File whose first line is the password. All nodes get it")
+    machines_pull: Literal["missing", "all"] | None = Field(
+        None, description="missing: the artifacts include this registry's images; all: the artifacts leave them out"
+    )
 
 
 class ImageEntry(Section):
@@ -470,7 +473,16 @@ class Monitoring(Section):
     )
 
 
+class DownloadHostEntry(Section):
+    host: RegistryHost = Field(description="Name of a server or registry, with its port unless that is 443")
+    mirror: Url | None = Field(None, description="URL that the build host contacts instead of this host")
+    ca: Text | None = Field(None, description="PEM file with the certificate of this host's CA")
+    username: RegistryUser | None = Field(None, description="User name at this host")
+    password_file: Text | None = Field(None, description="File whose first line is the password. No machine gets it")
+
+
 class Downloads(Section):
+    hosts: list[DownloadHostEntry] = Field([], description="Mirrors, CAs and logins that only the build host uses")
     debian_versions: Literal["current", "locked"] = Field(
         "current",
         description="Debian versions for doit update. current: take Debian's updates; locked: keep the locked ones",

@@ -45,6 +45,7 @@ from nodebake.builder.model.cluster import (
     ROLE_LABEL,
     Address,
     Cluster,
+    DownloadHost,
     HelmChart,
     Link,
     LocalVolume,
@@ -62,6 +63,7 @@ from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.model.lifetimes import Lifetimes
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.warnings import BakeWarning
+from nodebake.protocol.image_names import server_of
 
 CONTROL_PLANE_TAINT: Final = "node-role.kubernetes.io/control-plane=:NoSchedule"
 MAX_ETCD: Final = 7
@@ -142,6 +144,7 @@ class _Rules:
             self._check_sizes(nodes)
             self._add_warnings(nodes)
         registries = tuple(self._registry(entry, ("registries", at)) for at, entry in enumerate(spec.registries))
+        download_hosts = tuple(self._download_hosts())
         images = tuple(self._image(entry.image, at) for at, entry in enumerate(spec.images))
         image_pools = tuple(self._image_pools(images))
         manifests = tuple(self._manifests())
@@ -179,6 +182,7 @@ class _Rules:
             "images": images,
             "image_pools": image_pools,
             "registries": registries,
+            "download_hosts": download_hosts,
             "extra_objects": manifests,
             "helm_charts": charts,
             "has_helm": self.document.contains("helmCharts"),
@@ -233,6 +237,7 @@ class _Rules:
             "access.machineUsers": [user.name for user in spec.access.machine_users],
             "access.clusterAdmins": spec.access.cluster_admins,
             "registries": [registry.host for registry in spec.registries],
+            "downloads.hosts": [server_of(entry.host.removesuffix(":443")) for entry in spec.downloads.hosts],
             "images": [entry.image for entry in spec.images],
             "extraObjects": [
                 f"{entry.path} for the namespace {entry.namespace}" if entry.namespace else entry.path
@@ -655,12 +660,35 @@ class _Rules:
         if password and not _head(password).partition(b"\n")[0].strip():
             problem = f"the first line of {entry.password_file} is empty"
             self.error(problem, "Write the password in the first line.", *loc, "passwordFile")
+        self._check_login(entry, loc)
+        if password:
+            self._check_mirrors(entry, loc)
+        if password and entry.machines_pull is None:
+            remedy = (
+                "If only the build host needs this login, move the entry to downloads.hosts. Otherwise add "
+                "machinesPull: missing, or machinesPull: all to leave this registry's images out of the artifacts."
+            )
+            self.error(f"every node would get the password for {entry.host}", remedy, *loc, "passwordFile")
+        return Registry(entry.host, tuple(entry.mirrors), ca, entry.username, password, entry.machines_pull == "all")
+
+    def _download_hosts(self) -> Iterator[DownloadHost]:
+        """Yield the entries of downloads.hosts. Their files may be missing, as on a build host inside the air gap."""
+        for at, entry in enumerate(self.spec.downloads.hosts):
+            loc = ("downloads", "hosts", at)
+            self._check_login(entry, loc)
+            if entry.mirror and (entry.ca or entry.username):
+                problem = f"cannot use a CA or login for {entry.host}: the build host contacts only its mirror"
+                remedy = f"Move the mirror's CA and login to an entry with host: {urlsplit(entry.mirror).netloc}."
+                self.error(problem, remedy, *loc, "mirror")
+            ca = self._resolve(entry.ca) if entry.ca else None
+            password = self._resolve(entry.password_file) if entry.password_file else None
+            host = server_of(entry.host.removesuffix(":443"))
+            yield DownloadHost(host, self.document.place(*loc), entry.mirror, ca, entry.username, password)
+
+    def _check_login(self, entry: RegistryEntry | schema.DownloadHostEntry, loc: Loc) -> None:
         if bool(entry.username) != bool(entry.password_file):
             present, missing = ("username", "passwordFile") if entry.username else ("passwordFile", "username")
             self.error(f"{present} needs {missing}", f"Add {missing}:, or remove {present}.", *loc, present)
-        if password:
-            self._check_mirrors(entry, loc)
-        return Registry(entry.host, tuple(entry.mirrors), ca, entry.username, password)
 
     def _check_mirrors(self, entry: RegistryEntry, loc: Loc) -> None:
         """Refuse mirrors that may not have the registry's password.

@@ -1,15 +1,15 @@
-"""Users and passwords of the operator's container registries."""
+"""Read the logins that the cluster file names, for registries and for the build host's downloads."""
 
 from __future__ import annotations
 
-from nodebake.builder.model.cluster import Registry
-from nodebake.builder.util.errors import BakeError
+from nodebake.builder.model.cluster import DownloadHost, Registry
+from nodebake.builder.util.errors import BakeError, Location
 
 
-def credentials(registry: Registry) -> tuple[str, str] | None:
-    """Return the user and password for a registry, or None if the cluster file has none.
+def credentials(registry: Registry | DownloadHost, where: Location | None = None) -> tuple[str, str] | None:
+    """Return the user and password for a host, or None if the cluster file has none.
 
-    The password is the first line of its file.
+    The password is the first line of its file. Errors name `where`, or else that file.
 
     Raises:
         BakeError: The file cannot be read, or its first line is empty.
@@ -22,13 +22,13 @@ def credentials(registry: Registry) -> tuple[str, str] | None:
         reason = error.strerror if isinstance(error, OSError) else "it is not text"
         raise BakeError(
             f"cannot read the password for {registry.host}: {reason}",
-            where=registry.password_file,
-            remedy="correct passwordFile in the cluster file, or the permissions of this file",
+            where=where or registry.password_file,
+            remedy=f"correct passwordFile in the cluster file, or the permissions of {registry.password_file}",
         ) from None
     if not password:
         raise BakeError(
             f"the password for {registry.host} is empty",
-            where=registry.password_file,
-            remedy="write the password in the first line of this file",
+            where=where or registry.password_file,
+            remedy=f"write the password in the first line of {registry.password_file}",
         )
     return registry.username, password

@@ -204,6 +204,19 @@ class Registry:
     ca: Path | None = None  # PEM file on the build host
     username: str | None = None
     password_file: Path | None = None  # on the build host; secret, so only node files contain the password
+    pull_all: bool = False  # the artifacts leave out the images that charts and objects need from this registry
+
+
+@dataclass(frozen=True, slots=True)
+class DownloadHost:
+    """How the build host reaches one server. Machines get none of this, and the files are read only for a download."""
+
+    host: str  # as in URLs, without the port 443
+    where: Location  # the entry in the cluster file
+    mirror: str | None = None  # URL that is contacted instead
+    ca: Path | None = None  # PEM file
+    username: str | None = None
+    password_file: Path | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -308,6 +321,7 @@ class Cluster:
     settings: Settings = field(default_factory=Settings)
     kubernetes_version: str | None = None  # such as "v1.36.8"; None: the version in components.yaml
     monitoring_namespace: str | None = None  # where Prometheus runs; None: the machines serve no metrics
+    download_hosts: tuple[DownloadHost, ...] = ()
     disk_encryption: bool = False
     iso_passphrase: bool = False
     operating_system: Literal["debian", "none"] = "debian"
@@ -316,6 +330,15 @@ class Cluster:
     @property
     def has_os_image(self) -> bool:
         return self.operating_system != "none"
+
+    @property
+    def pulled_registries(self) -> tuple[str, ...]:
+        """The registries whose images the artifacts leave out, because the machines pull them."""
+        return tuple(registry.host for registry in self.registries if registry.pull_all)
+
+    def without_download_settings(self) -> Cluster:
+        """Return the cluster with the defaults of `downloads`, which must change no artifact and no generation."""
+        return replace(self, packages="current", debian_mirror=None, debian_security_mirror=None, download_hosts=())
 
     def needs_passphrase(self, node: Node) -> bool:
         """Return whether the node files in a machine's ISO are encrypted."""
@@ -404,7 +427,7 @@ class Cluster:
             if node.role != "worker"
         )
         return replace(
-            self,
+            self.without_download_settings(),
             nodes=nodes,
             file=Path(self.file.name),
             users=(),
@@ -433,7 +456,7 @@ class Cluster:
             )
             for node in self.nodes
         )
-        return replace(self, nodes=nodes, users=(), warnings=(), acknowledged_warnings=())
+        return replace(self.without_download_settings(), nodes=nodes, users=(), warnings=(), acknowledged_warnings=())
 
     @property
     def api_service_address(self) -> IPv4Address:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
+from urllib.parse import urlsplit
 
-from nodebake.builder.model.cluster import Source
+from nodebake.builder.model.cluster import DownloadHost, Source
 from nodebake.builder.sources.cache import Cache
 from nodebake.builder.sources.retries import RetryPolicy
 from nodebake.builder.util.errors import BakeError
@@ -24,9 +25,10 @@ class BuildHost:
     progress: Progress
     choices: StateFile  # the cluster's lock file
     mirror: str | None = None  # URL or directory that replaces upstream: https://HOST/PATH -> MIRROR/HOST/PATH
+    hosts: tuple[DownloadHost, ...] = ()  # `downloads.hosts`
     source: Source | None = None  # set by `doit source=`
     accepted: frozenset[str] = frozenset()  # set by `doit accept=`: the keys of refusals that the operator overrides
-    silent_hosts: set[str] = field(default_factory=set)  # did not answer in this run; they are not contacted again
+    silent_hosts: dict[str, BakeError] = field(default_factory=dict)  # failed in this run; not contacted again
     is_cut_off: bool = False  # all release hosts were probed in this run, and none has answered
     retries: RetryPolicy = field(default_factory=RetryPolicy)
 
@@ -48,3 +50,8 @@ class BuildHost:
                 remedy="on the connected host, make the same change in the cluster file and run doit export. Then run "
                 "doit import here. If only the download cache is new, import the last export again",
             )
+
+    def settings_for(self, url: str) -> DownloadHost | None:
+        """Return the entry of `downloads.hosts` for the host and port of a URL."""
+        host = urlsplit(url).netloc.lower().removesuffix(":443")
+        return next((entry for entry in self.hosts if entry.host == host), None)

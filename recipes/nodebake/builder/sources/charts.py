@@ -14,9 +14,8 @@ from urllib.parse import urljoin
 
 import yaml
 
-from nodebake.builder.credentials.registry_login import credentials
 from nodebake.builder.formats import helm
-from nodebake.builder.model.cluster import OCI_SCHEME, Cluster, HelmChart
+from nodebake.builder.model.cluster import OCI_SCHEME, HelmChart
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.download import fetch, fetch_unpinned
 from nodebake.builder.sources.lock_entry import LockEntry
@@ -51,7 +50,7 @@ def find(chart: HelmChart, build_host: BuildHost) -> Path | None:
     return build_host.cache.find(sha256) if sha256 else None
 
 
-def obtain(chart: HelmChart, cluster: Cluster, build_host: BuildHost) -> Path:
+def obtain(chart: HelmChart, build_host: BuildHost) -> Path:
     """Return a chart's archive or directory. Download and pin the archive if necessary.
 
     Raises:
@@ -64,8 +63,7 @@ def obtain(chart: HelmChart, cluster: Cluster, build_host: BuildHost) -> Path:
         archive = fetch(url, f"sha256:{sha256}", build_host, limit=_LARGEST_CHART)
     else:
         name = parse(chart.chart.removeprefix(OCI_SCHEME))
-        logins = [credentials(entry) for entry in cluster.registries if entry.host == name.registry]
-        registry = Registry(Repository(f"https://{server_of(name.registry)}", name.repository), build_host, *logins)
+        registry = Registry(Repository(f"https://{server_of(name.registry)}", name.repository), build_host)
         sha256 = _look_up_in_registry(chart, registry)
         archive = registry.fetch("blobs", f"sha256:{sha256}", _LARGEST_CHART)
     LockEntry(build_host, _SECTION, chart.source).confirm(sha256, "the chart's repository")

@@ -64,7 +64,7 @@ def fetch(
     if cached := _find_cached(algorithm, expected, cache):
         return cached
     title = title or PurePosixPath(urlsplit(url).path).name
-    location = mirror_url(url, build_host.mirror)
+    location = locate(url, build_host)
     partial = cache.root / "partial" / f"{algorithm}-{expected}"
     waiting = f"{title}: waiting for another build that downloads the same file"
     with (
@@ -97,9 +97,10 @@ def fetch_unpinned(
     """Return the content of a small file whose digest is not known yet, such as a list of digests.
 
     The file is not added to the cache. Headers, limit and exceptions are the same as for fetch().
+    Only TLS protects the file, so a server, mirror or redirect with plain HTTP is a BakeError.
     """
     title = title or PurePosixPath(urlsplit(url).path).name
-    location = mirror_url(url, build_host.mirror)
+    location = locate(url, build_host)
     with build_host.cache.temporary() as file:
         if isinstance(location, Path):
             _copy(location, file, "sha256", title, build_host, limit)
@@ -108,18 +109,36 @@ def fetch_unpinned(
         return file.read_bytes()
 
 
-def mirror_url(url: str, mirror: str | None) -> str | Path:
+def at_mirror_of_host(url: str, build_host: BuildHost) -> str:
+    """Return a URL at the mirror that `downloads.hosts` sets for its host, or else the URL itself.
+
+    A registry's API always begins with /v2, so the mirror's path becomes a prefix of the repository's name there.
+    """
+    settings = build_host.settings_for(url)
+    if settings is None or settings.mirror is None:
+        return url
+    parts = urlsplit(url)
+    mirror = urlsplit(settings.mirror.rstrip("/"))
+    path = mirror.path + parts.path
+    if re.fullmatch("/v2/.+/(blobs|manifests|tags)/[^/]+", parts.path):
+        api = mirror.path if "v2" in mirror.path.split("/") else f"/v2{mirror.path}"
+        path = api + parts.path.removeprefix("/v2")
+    return mirror._replace(path=path, query=parts.query).geturl()
+
+
+def locate(url: str, build_host: BuildHost) -> str | Path:
     """Return the URL or the file to read instead of an upstream URL.
 
-    Without a mirror, the result is the upstream URL. For the mirror URL M, https://HOST/PATH becomes M/HOST/PATH.
+    `mirror=` wins over the mirrors of single hosts. For the mirror URL M, https://HOST/PATH becomes M/HOST/PATH.
     For a mirror directory, the result is the Path of the file below that directory.
 
     Raises:
         BakeError: The mirror URL is malformed or contains a password, the mirror directory does not exist, or the path
             contains "..".
     """
+    mirror = build_host.mirror
     if mirror is None:
-        return url
+        return at_mirror_of_host(url, build_host)
     parts = urlsplit(url)
     remedy = "write mirror=https://HOST/PATH or mirror=DIRECTORY"
     if re.match(r"https?://", mirror):
@@ -130,7 +149,7 @@ def mirror_url(url: str, mirror: str | None) -> str | Path:
         if "@" in host:
             raise BakeError(
                 "cannot use mirror=: the URL contains a password, which other users can read in the list of processes",
-                remedy="use a mirror without a password, or a directory",
+                remedy="move the login to downloads.hosts or ~/.netrc",
             )
         query = f"?{parts.query}" if parts.query else ""
         return f"{mirror.rstrip('/')}/{parts.netloc}{parts.path}{query}"
@@ -179,10 +198,7 @@ class _Download:
             NotServed: The host does not have the file.
             WrongBytes: The file is too large.
         """
-        remedies = {401: "use a mirror that needs no password: Nodebake never sends one to a mirror"}
-        http = HttpClient(
-            f"download {self.title}", self.url, self.build_host, remedies if self.build_host.mirror else None
-        )
+        http = HttpClient(f"download {self.title}", self.url, self.build_host, https_only=not self.expected)
         best_size = 0
         attempts = 0
         with closing(http):

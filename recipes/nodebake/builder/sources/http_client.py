@@ -1,21 +1,30 @@
-"""Send HTTP requests: use the environment's proxy and CA settings, retry after temporary errors, explain the others."""
+"""Send all HTTP requests of the build host, with its proxy, CAs and logins. Retry or explain failures."""
 
 from __future__ import annotations
 
 import os
+import re
+import ssl
 import time
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import urljoin, urlsplit
 
 import requests
+import requests.adapters
+import truststore
 import urllib3.exceptions
 
 from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.logins import find_login, login_remedy
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import untrusted
 
 LARGEST_ANSWER = 1 << 20  # bytes of an answer that is kept in memory
+DENIED = (401, 403)  # status codes that a login may change
+_MAX_REDIRECTS = 20
+_PROXY_LOGIN = "set https_proxy and http_proxy to http://USER:PASSWORD@HOST:PORT, with your login for the proxy"
 
 
 class Unreachable(BakeError):
@@ -56,24 +65,19 @@ class HttpClient:
     Args:
         action: What the requests are for, as in "cannot ACTION".
         url: Address of the server.
-        build_host: Provides the retry policy, and the hosts that did not answer.
-        remedies: HTTP status code -> remedy for the operator.
-
-    Raises:
-        Unreachable: The server has already failed in this run.
+        build_host: Provides the download settings, the retry policy, and the hosts that did not answer.
+        https_only: Refuse a URL without TLS, also as the target of a redirect.
     """
 
-    def __init__(self, action: str, url: str, build_host: BuildHost, remedies: Mapping[int, str] | None = None) -> None:
+    def __init__(self, action: str, url: str, build_host: BuildHost, *, https_only: bool = False) -> None:
         build_host.require_network(url)
         self._action = action
         self._url = url
-        self._host = urlsplit(url).netloc
         self._build_host = build_host
-        self._remedies = remedies or {}
-        self._answered = False  # the server has answered at least once
-        if self._host in build_host.silent_hosts:
-            raise Unreachable(f"cannot connect to {self._host}: it failed earlier in this run", where=url)
-        self._session = _open_session()
+        self._https_only = https_only
+        self._current = url  # of the latest request, which may follow a redirect
+        self._answered: set[str] = set()  # hosts that have answered at least once
+        self._session = _Session(build_host)
 
     def close(self) -> None:
         self._session.close()
@@ -85,7 +89,7 @@ class HttpClient:
             method: The HTTP method.
             url: The full URL.
             *accepted: The status codes that count as success.
-            **options: Passed to requests.Session.request().
+            **options: Passed to open().
 
         Returns:
             The response and the first MiB of its body.
@@ -101,33 +105,83 @@ class HttpClient:
                     try:
                         body = response.raw.read(LARGEST_ANSWER, decode_content=True)
                     except (urllib3.exceptions.HTTPError, OSError) as error:
-                        raise TemporaryError(_describe(error)) from error
+                        raise TemporaryError(self._describe(error)) from error
                     self.check(response, *accepted, details=_details(body))
                     return response, body
             except TemporaryError as error:
                 attempts += 1
                 self.wait(attempts, error)
 
-    def open(self, method: str, url: str, **options: Any) -> requests.Response:
-        """Send a request once. Return the response before its body has been read.
+    def open(
+        self, method: str, url: str, headers: Mapping[str, str] | None = None, **options: Any
+    ) -> requests.Response:
+        """Send a request once, and follow the redirects of a GET. Return the response before its body has been read.
+
+        Args:
+            headers: Without "Authorization", the build host's login is sent. An empty value sends no login.
+                A redirect to another origin drops this header.
+            **options: Passed to requests.Session.request().
 
         Raises:
             TemporaryError: A retry may succeed.
-            BakeError: A retry cannot help, see _permanent_error().
+            BakeError: A retry cannot help.
         """
+        try:
+            url = _as_sent(url)
+        except ValueError:
+            raise BakeError(f"cannot {self._action}: invalid URL", where=url) from None
+        headers = dict(headers or {})
+        if "Authorization" not in headers and (login := find_login(url, self._build_host)):
+            headers["Authorization"] = login.header
+        self._current = url
+        for _ in range(_MAX_REDIRECTS):
+            if not (headers.get("Authorization") and same_origin(self._current, url)):
+                headers.pop("Authorization", None)
+            response = self._send(method, headers=headers, **options)
+            if not response.is_redirect or method != "GET":
+                return response
+            response.close()
+            options = {}
+            try:
+                self._current = _as_sent(urljoin(self._current, response.headers["Location"]))
+            except ValueError:
+                raise NotServed(f"cannot read from {self._peer}: it redirects to an invalid URL", where=url) from None
+        raise NotServed(f"cannot read from {self._peer}: too many redirects", where=url)
+
+    @property
+    def _host(self) -> str:
+        return urlsplit(self._current).netloc.rpartition("@")[2]
+
+    @property
+    def _is_redirected(self) -> bool:
+        return not same_origin(self._current, self._url)
+
+    @property
+    def _peer(self) -> str:
+        """The host of the latest request, for messages. Its URL is never shown, because it may contain a token."""
+        return f"{self._host} (redirected from {urlsplit(self._url).netloc})" if self._is_redirected else self._host
+
+    def _send(self, method: str, **options: Any) -> requests.Response:
+        if self._https_only and urlsplit(self._current).scheme != "https":
+            problem = f"cannot {self._action}: {self._peer} uses plain HTTP, and no known digest protects this file"
+            raise BakeError(
+                problem, where=self._url, remedy="use a server or mirror with https://, or a mirror directory"
+            )
+        if earlier := self._build_host.silent_hosts.get(self._host):
+            raise Unreachable(f"{earlier.problem} (earlier in this run)", where=self._url, remedy=earlier.remedy)
         retries = self._build_host.retries
         try:
             response = self._session.request(
-                method, url, stream=True, timeout=(retries.connect, retries.read), **options
+                method, self._current, stream=True, timeout=(retries.connect, retries.read), **options
             )
-        except (OSError, ValueError) as error:  # ValueError: a redirect to an invalid URL
-            permanent = _permanent_error(error, url)
-            if permanent is None or (self._answered and isinstance(permanent, Unreachable)):
-                raise TemporaryError(_describe(error)) from error
+        except (OSError, ValueError) as error:
+            permanent = self._permanent_error(error)
+            if permanent is None or (self._host in self._answered and isinstance(permanent, Unreachable)):
+                raise TemporaryError(self._describe(error)) from None
             if isinstance(permanent, Unreachable):
-                self._build_host.silent_hosts.add(self._host)
-            raise permanent from error
-        self._answered = True
+                self._build_host.silent_hosts[self._host] = permanent
+            raise permanent from None
+        self._answered.add(self._host)
         return response
 
     def stream(self, response: requests.Response, chunk_size: int) -> Iterator[bytes]:
@@ -139,24 +193,28 @@ class HttpClient:
         try:
             yield from response.raw.stream(chunk_size, decode_content=False)
         except (urllib3.exceptions.HTTPError, requests.exceptions.RequestException, ConnectionError) as error:
-            raise TemporaryError(_describe(error)) from error
+            raise TemporaryError(self._describe(error)) from error
 
     def check(self, response: requests.Response, *accepted: int, details: str = "") -> None:
         """Raise TemporaryError or NotServed unless the response has one of the accepted status codes."""
         status = response.status_code
         if status in accepted:
             return
-        message = f"{self._host} answered {status} {response.reason}{details}"
+        message = f"{self._peer} answered {status} {response.reason}{details}"
         if status in (408, 416, 425, 429) or status >= 500:
             retry_after = response.headers.get("Retry-After", "")
             raise TemporaryError(message, float(retry_after) if retry_after.isdecimal() else 0.0)
-        redirected = not same_origin(response.url, self._url)  # another host must not get this host's password
+        if status in DENIED and self._is_redirected:  # no status or challenge: that host must not cause a login
+            raise NotServed(f"cannot {self._action}: {message}", where=self._url, remedy=self._access_remedy)
+        remedy = _PROXY_LOGIN if status == 407 else None
+        if status in DENIED:
+            remedy = login_remedy(self._url, find_login(self._url, self._build_host))
         raise NotServed(
             f"cannot {self._action}: {message}",
             status=status,
-            challenge="" if redirected else response.headers.get("WWW-Authenticate", ""),
+            challenge=response.headers.get("WWW-Authenticate", ""),
             where=self._url,
-            remedy=self._remedies.get(status),
+            remedy=remedy,
         )
 
     def wait(self, attempts: int, error: TemporaryError) -> None:
@@ -171,15 +229,64 @@ class HttpClient:
         """
         retries = self._build_host.retries
         if attempts >= retries.attempts:
-            self._build_host.silent_hosts.add(self._host)
-            raise Unreachable(
+            failure = Unreachable(
                 f"cannot {self._action}: gave up after {attempts} attempts: {error}",
                 where=self._url,
                 remedy="run doit again: it resumes downloads, and does not repeat what is complete",
-            ) from error
+            )
+            self._build_host.silent_hosts[self._host] = failure
+            raise failure from error
         delay = retries.delay(attempts, error.wait)
         self._build_host.progress.note(f"{self._action}: {error}; trying again in {delay:.1f} s")
         time.sleep(delay)
+
+    @property
+    def _access_remedy(self) -> str:
+        return (
+            f"allow {self._host} in your firewall or proxy (https_proxy, no_proxy), "
+            f"or set a mirror for {urlsplit(self._url).netloc} in downloads.hosts"
+        )
+
+    def _permanent_error(self, error: Exception) -> BakeError | None:
+        """Return the error to report if a retry cannot help. Return None if the failure may be temporary."""
+        reason = getattr(error.args[0], "reason", None) if error.args else None
+        kind: type[BakeError] = Unreachable
+        remedy = self._access_remedy
+        if tunnel := re.search(r"Tunnel connection failed: (\d+)", str(reason)):
+            cause = f"the proxy refused the connection with status {tunnel[1]}"
+            if tunnel[1] in ("401", "407"):
+                kind = BakeError
+                remedy = _PROXY_LOGIN
+        elif isinstance(error, requests.exceptions.ProxyError):
+            kind = Unreachable if self._host in self._answered else BakeError
+            cause = "the connection to the proxy failed"
+            remedy = "check https_proxy, http_proxy and no_proxy"
+        elif reason and isinstance(reason.args[0], ssl.SSLCertVerificationError):
+            kind = BakeError
+            cause = f"its certificate is not trusted: {reason.args[0].verify_message}"
+            remedy = (
+                "if your company's CA signed the certificate, add that CA to the system's CA store, "
+                f"or set ca for {self._host} in downloads.hosts"
+            )
+        elif isinstance(error, requests.exceptions.SSLError):
+            cause = f"the TLS handshake failed: {reason}"
+        elif isinstance(error, requests.exceptions.ConnectTimeout):
+            cause = "no answer in time"
+        elif isinstance(reason, urllib3.exceptions.NameResolutionError):
+            cause = "DNS has no address for this name"
+        elif isinstance(reason, urllib3.exceptions.NewConnectionError):
+            cause = str(getattr(reason.__cause__, "strerror", None) or reason)  # such as "Connection refused"
+        elif isinstance(error, ValueError):  # its text may quote the proxy's password
+            kind = BakeError
+            cause = "invalid URL"
+            remedy = "correct mirror=, https_proxy or http_proxy. Percent-encode special characters in a password"
+        else:
+            return None
+        return kind(f"cannot connect to {self._peer}: {cause}", where=self._url, remedy=remedy)
+
+    def _describe(self, error: Exception) -> str:
+        is_timeout = isinstance(error, (urllib3.exceptions.ReadTimeoutError, requests.exceptions.ReadTimeout))
+        return f"{self._peer}: the connection {'timed out' if is_timeout else 'broke'}"
 
 
 def same_origin(url: str, other_url: str) -> bool:
@@ -195,67 +302,62 @@ def _origin(url: str) -> tuple[str, str | None, int | None]:
     return parts.scheme, parts.hostname, parts.port or {"http": 80, "https": 443}.get(parts.scheme)
 
 
-def _open_session() -> requests.Session:
-    """Return an HTTP session that uses the proxy and CA settings of the environment.
+def _as_sent(url: str) -> str:
+    """Return a URL as requests sends it. Raises ValueError if it is invalid.
 
-    The variables are HTTPS_PROXY, NO_PROXY, REQUESTS_CA_BUNDLE, SSL_CERT_FILE and the like.
-    The session sends only the credentials that a request itself sets. A redirect to another origin drops them.
-    The default session of requests also sends passwords from .netrc and from URLs, even without TLS.
+    Without this step, urlsplit() and requests read different hosts from a URL with a backslash before an "@".
     """
-
-    class Session(requests.Session):
-        def rebuild_auth(self, prepared_request: requests.PreparedRequest, response: requests.Response) -> None:
-            if not same_origin(str(prepared_request.url), str(response.request.url)):
-                prepared_request.headers.pop("Authorization", None)
-
-    session = Session()
-    session.auth = lambda request: request  # without auth, requests uses the passwords in .netrc and in URLs
-    for variable in ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE", "SSL_CERT_FILE", "SSL_CERT_DIR"):
-        if bundle := os.environ.get(variable):
-            session.verify = bundle
-            break
-    session.headers["User-Agent"] = "nodebake"
-    session.headers["Accept-Encoding"] = "identity"  # the published digests are those of the uncompressed files
-    return session
+    return str(requests.Request("GET", url).prepare().url)
 
 
-def _permanent_error(error: Exception, url: str) -> BakeError | None:
-    """Return the error to report if a retry cannot help. Return None if the failure may be temporary."""
-    host = urlsplit(url).netloc
-    reason = getattr(error.args[0], "reason", None) if error.args else None
-    if isinstance(error, requests.exceptions.ProxyError):
-        return Unreachable(
-            f"cannot connect to {host}: the proxy refused the connection",
-            where=url,
-            remedy="check HTTPS_PROXY and NO_PROXY",
-        )
-    if isinstance(error, requests.exceptions.SSLError):
-        return Unreachable(
-            f"cannot open a TLS connection to {host}: {reason or error}",
-            where=url,
-            remedy="if a private CA signed the certificate, set REQUESTS_CA_BUNDLE to the path of the CA's certificate",
-        )
-    if isinstance(error, requests.exceptions.ConnectTimeout):
-        return Unreachable(f"cannot connect to {host}: no answer in time", where=url)
-    if isinstance(reason, urllib3.exceptions.NameResolutionError):
-        return Unreachable(f"cannot connect to {host}: DNS has no address for this name", where=url)
-    if isinstance(reason, urllib3.exceptions.NewConnectionError):
-        cause = getattr(reason.__cause__, "strerror", None) or reason  # such as "Connection refused"
-        return Unreachable(f"cannot connect to {host}: {cause}", where=url)
-    if isinstance(error, requests.exceptions.TooManyRedirects):
-        return NotServed(f"cannot read from {host}: too many redirects", where=url)
-    if isinstance(error, ValueError):  # requests raises subclasses of ValueError for invalid URLs
-        return BakeError(f"invalid URL: {error}", where=url, remedy="correct mirror=, HTTP_PROXY or HTTPS_PROXY")
-    if isinstance(error, OSError) and not isinstance(error, requests.exceptions.RequestException):
-        remedy = "set REQUESTS_CA_BUNDLE or SSL_CERT_FILE to an existing file, or unset it"
-        return BakeError(f"cannot load the CA certificates: {error}", where=url, remedy=remedy)
-    return None
+def tls_context(url: str, build_host: BuildHost) -> ssl.SSLContext:
+    """Return a context that trusts the system's CAs, those of the environment, and the `ca` of the URL's host.
+
+    Raises:
+        BakeError: One of the files is unusable.
+    """
+    context = truststore.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # it reads SSL_CERT_FILE and SSL_CERT_DIR
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA is enough, as for curl and apt
+    paths = {Path(path): name for name in ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE") if (path := os.environ.get(name))}
+    if (settings := build_host.settings_for(url)) and settings.ca:
+        paths[settings.ca] = str(settings.where)
+    for path, where in paths.items():
+        try:
+            context.load_verify_locations(**{"capath" if path.is_dir() else "cafile": str(path)})
+        except OSError as error:
+            reason = "the file is not in PEM format" if isinstance(error, ssl.SSLError) else error.strerror
+            problem = f"cannot load the CA certificates in {path}: {reason}"
+            raise BakeError(problem, where=where, remedy="name a PEM file with the CA's certificate") from None
+    return context
 
 
-def _describe(error: Exception) -> str:
-    if isinstance(error, (urllib3.exceptions.ReadTimeoutError, requests.exceptions.ReadTimeout)):
-        return "the connection timed out"
-    return "the connection broke"
+class _Adapter(requests.adapters.HTTPAdapter):
+    """Verifies each server with tls_context()."""
+
+    def __init__(self, build_host: BuildHost) -> None:
+        super().__init__()
+        self._build_host = build_host
+
+    def build_connection_pool_key_attributes(self, request: Any, verify: Any, cert: Any = None) -> Any:
+        host, options = super().build_connection_pool_key_attributes(request, verify=True)
+        return host, {**options, "ssl_context": tls_context(request.url, self._build_host)}
+
+    def cert_verify(self, conn: Any, url: Any, verify: Any, cert: Any) -> None:
+        """Do not add the CAs of certifi: the system may distrust some of them."""
+
+
+class _Session(requests.Session):
+    """A session that uses the environment's proxy, but adds no login and follows no redirect by itself."""
+
+    def __init__(self, build_host: BuildHost) -> None:
+        super().__init__()
+        self.mount("https://", _Adapter(build_host))
+        self.auth = lambda request: request  # otherwise requests sends passwords from .netrc, even without TLS
+        self.headers["User-Agent"] = "nodebake"
+        self.headers["Accept-Encoding"] = "identity"  # the published digests are those of the uncompressed files
+
+    def get_redirect_target(self, resp: requests.Response) -> None:
+        return None
 
 
 def _details(body: bytes) -> str:

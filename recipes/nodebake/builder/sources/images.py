@@ -9,7 +9,6 @@ from pathlib import Path
 from types import MappingProxyType
 
 from nodebake.builder import addons
-from nodebake.builder.credentials.registry_login import credentials
 from nodebake.builder.model.cluster import Arch, Cluster, HelmChart, Source
 from nodebake.builder.model.files import Fetched, Image, Origin
 from nodebake.builder.sources import releases
@@ -63,7 +62,7 @@ def obtain(
         if Path(source).is_absolute():
             listed = _operators_archive(Path(source), arch, cluster, build_host)
         else:
-            listed = [_operators_reference(source, arch, cluster, build_host)]
+            listed = [_operators_reference(source, arch, build_host)]
         images += [replace(image, pools=dict(cluster.image_pools).get(source, ())) for image in listed]
     by_name: dict[str, Image] = {}
     for image in images:
@@ -76,7 +75,7 @@ def obtain(
                     remedy="remove one of them from `images:`, or rename it",
                 )
     missing = {name: chart for name, chart in of_charts.items() if name not in by_name}
-    images += _images_of_charts(missing, arch, cluster, build_host)
+    images += _images_of_charts(missing, arch, build_host)
     return list({image.reference: image for image in images}.values())
 
 
@@ -149,22 +148,20 @@ def _with_shell(name: str, arch: Arch, build_host: BuildHost, cluster: Cluster) 
 # -- images from the cluster file --------------------------------------------------------------------------------------
 
 
-def _images_of_charts(
-    charts: Mapping[str, HelmChart], arch: Arch, cluster: Cluster, build_host: BuildHost
-) -> list[Image]:
+def _images_of_charts(charts: Mapping[str, HelmChart], arch: Arch, build_host: BuildHost) -> list[Image]:
     """Pull images. Try all of them before failing, so that the operator learns at once what is missing."""
     images = []
     errors = []
-    remedy = "make its registry reachable, add an archive of the image to images, or change the values"
     for name, chart in charts.items():
         try:
-            images.append(_operators_reference(name, arch, cluster, build_host))
+            images.append(_operators_reference(name, arch, build_host))
         except BakeError as error:
             errors.append(
                 BakeError(
                     f"cannot pull {name} for the release {chart.title}: {error.problem}",
                     where=chart.where,
-                    remedy=error.remedy if build_host.imported else remedy,
+                    remedy=f"{error.remedy or 'check the name'}. "
+                    "Or add an archive of the image to images, or change the values",
                 )
             )
     if errors:
@@ -172,19 +169,17 @@ def _images_of_charts(
     return images
 
 
-def _operators_reference(reference: str, arch: Arch, cluster: Cluster, build_host: BuildHost) -> Image:
+def _operators_reference(reference: str, arch: Arch, build_host: BuildHost) -> Image:
     """Pull an image by its digest. The lock file pins the digest that a tag has at its first use."""
     name = parse(reference)
-    registry = next((registry for registry in cluster.registries if registry.host == name.registry), None)
-    login = credentials(registry) if registry else None
     entry = LockEntry(build_host, TAGS, str(name))
     digest = name.digest or entry.claimed()
     # The tag may have moved since it was locked, so only the repository can be checked.
     is_unverified = digest and not name.digest and not entry.verified()
-    if is_unverified and not has_manifest(reference, str(digest), build_host, credentials=login):
+    if is_unverified and not has_manifest(reference, str(digest), build_host):
         raise entry.refusal("names an image that this repository does not serve")
-    digest = digest or resolve_tag(reference, build_host, credentials=login)
-    parts = pull_image(reference, digest, arch, build_host, credentials=login)
+    digest = digest or resolve_tag(reference, build_host)
+    parts = pull_image(reference, digest, arch, build_host)
     if not name.digest:
         entry.replace(digest)
     origin = Origin(str(name._replace(digest="")), digest, "operator")

@@ -13,7 +13,7 @@ from nodebake.builder.sources import checksums
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.cache import Cache
 from nodebake.builder.sources.components import COMPONENTS, Component, load_components
-from nodebake.builder.sources.download import fetch, mirror_url
+from nodebake.builder.sources.download import fetch, locate
 from nodebake.builder.sources.http_client import HttpClient, TemporaryError, Unreachable
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.sources.oci.pull import Blob, ImageParts, find_index, pull_image
@@ -129,7 +129,7 @@ def _is_cut_off(build_host: BuildHost) -> bool:
     if entries and all(isinstance(entry, dict) and entry.get("source") == "release" for entry in entries):
         return False
     urls = {_host_url(component) for component in load_components().values()}
-    if not build_host.is_cut_off and all(mirror_url(url, build_host.mirror) == url for url in urls):
+    if not build_host.is_cut_off and all(locate(url, build_host) == url for url in urls):
         with ThreadPoolExecutor(len(urls)) as pool:  # behind a firewall, each request waits for its timeout
             build_host.is_cut_off = not any(pool.map(lambda url: _answers(url, build_host), urls))
     return build_host.is_cut_off
@@ -144,9 +144,9 @@ def _host_url(component: Component) -> str:
 
 def _answers(url: str, build_host: BuildHost) -> bool:
     """Return True if a host accepts a connection now, whatever happens then."""
-    with closing(HttpClient("probe", url, replace(build_host, silent_hosts=set()))) as http:
+    with closing(HttpClient("probe", url, replace(build_host, silent_hosts={}))) as http:
         try:
-            http.open("HEAD", url, allow_redirects=False).close()
+            http.open("HEAD", url).close()
         except (BakeError, TemporaryError) as error:
             return not isinstance(error, Unreachable)
     return True

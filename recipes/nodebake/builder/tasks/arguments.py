@@ -31,7 +31,7 @@ ARGUMENTS = {
     "secrets=DIR": "the secret store, if it is not beside the cluster file",
     "key=FILE": "the passphrase or the key of an encrypted secret store",
     "source=release|modules": "download the components, or build them from Go modules",
-    "mirror=URL-or-DIR": "a mirror, which gets no password: `https://HOST/PATH` becomes `MIRROR/HOST/PATH`",
+    "mirror=URL-or-DIR": "one file tree in place of all hosts: `https://HOST/PATH` becomes `MIRROR/HOST/PATH`",
     "images=DIR": "for `doit lab`: a folder with image archives to load on all nodes",
     "include=all": "for `doit update`: also include the software and key rotations that machines should have",
     "os=current|locked": "with or without Debian's updates. "
@@ -65,6 +65,7 @@ def read_build(*, default: Path) -> Build:
     host = BuildHost(
         build=BUILD.absolute(),
         mirror=argument("mirror"),
+        hosts=cluster.download_hosts,
         source=cast(Source | None, argument("source", one_of=get_args(Source))),
         progress=for_this_terminal(cluster.acknowledged_warnings),
         choices=lock_file.beside(file),

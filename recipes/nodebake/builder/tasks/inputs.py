@@ -61,7 +61,7 @@ def portable_cluster(build: Build) -> Cluster:
     """Return the cluster without the build host's paths, so that a moved project builds the same artifacts."""
     cluster = build.cluster
     return replace(
-        cluster,
+        cluster.without_download_settings(),
         file=Path(),
         images=(),
         image_pools=(),

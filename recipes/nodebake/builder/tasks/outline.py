@@ -93,7 +93,7 @@ def chart_inputs(build: Build) -> str:
         "archives": [pinned_digest(chart, build.host) for chart in cluster.helm_charts],
         "values": [(chart.title, helm.values(chart)) for chart in cluster.helm_charts],
         "served kinds": (cluster.kubernetes_version, addons.unused_components(cluster), inputs.extra_objects(build)),
-        "registries": [registry.host for registry in cluster.registries],
+        "registries": cluster.pulled_registries,
         "tags": build.host.choices.section(images.TAGS),
     }
     return inputs.keyed_digest(build, values)

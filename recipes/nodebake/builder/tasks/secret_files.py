@@ -17,6 +17,7 @@ _NO_REPOSITORY = 128
 def warnings(build: Build) -> list[BakeWarning]:
     """Return a warning for each secret file that git does not ignore. Return none if git is not installed."""
     files = {registry.password_file: f"the password for {registry.host}" for registry in build.cluster.registries}
+    files |= {entry.password_file: f"the password for {entry.host}" for entry in build.cluster.download_hosts}
     files[build.key.file] = "the key of the secret store"
     site = build.cluster.file.resolve().parent
     return [

@@ -20,7 +20,7 @@ from tests.support.certificates import private_ca
 
 # Keys that choose programs or images, or say where they come from
 CHOICES = (
-    "apiVersion arch debianMirror debianSecurityMirror debianVersions helmCharts images ingress loadBalancer"
+    "apiVersion arch debianMirror debianSecurityMirror debianVersions helmCharts hosts images ingress loadBalancer"
     " metricsServer networkPolicy podNetwork role topology version"
 )
 BASE: dict[str, Any] = {

@@ -329,7 +329,7 @@ def pod(spec: str) -> File:
 def test_an_image_in_a_registry_may_be_missing(plane: list[File], errors_of: Errors) -> None:
     files = [*plane, pod("{containers: [{image: 'registry.example/app:1'}]}")]
     assert "refers to the image registry.example/app:1," in errors_of(files)
-    assert errors_of(files, samples.ha(registries=(Registry("registry.example"),))) == ""
+    assert errors_of(files, samples.ha(registries=(Registry("registry.example", pull_all=True),))) == ""
 
 
 @pytest.mark.parametrize(
@@ -376,7 +376,7 @@ def test_images_that_a_controller_starts_are_required(
 ) -> None:
     errors = errors_of([*plane, objects(item)])
     assert f"refers to the image {images}," in errors
-    assert "add the image or its registry to the cluster file" in errors
+    assert "add the image to images, or its registry" in errors
 
 
 @pytest.mark.parametrize(

@@ -206,7 +206,8 @@ def test_cni_plugins_are_found_only_without_flannel(tmp_path: Path) -> None:
 def test_an_operator_from_a_registry_of_the_cluster_can_pull_its_other_images(tmp_path: Path) -> None:
     host = Host(tmp_path)
     host.file("operator.yaml", "\n---\n".join(map(json.dumps, operator())))
-    file = host.file("ha.yaml", f"{FILE}extraObjects: [operator.yaml]\nregistries: [{{host: example.internal}}]\n")
+    registries = "registries: [{host: example.internal, machinesPull: all}]"
+    file = host.file("ha.yaml", f"{FILE}extraObjects: [operator.yaml]\n{registries}\n")
     assert effect.warnings(host.create_build(file).cluster) == []
 
 

@@ -855,7 +855,8 @@ def test_files_beside_the_cluster_file(tmp_path: Path) -> None:
     loaded = load(tmp_path, cluster(
         f'images: [app.tar, "{reference}"]',
         "extraObjects: [./pods.yaml]",
-        "registries: [{host: r.x, mirrors: ['https://R.x/v2/p'], ca: ca.pem, username: u, passwordFile: password}]",
+        "registries: [{host: r.x, mirrors: ['https://R.x/v2/p'], ca: ca.pem, "
+        "username: u, passwordFile: password, machinesPull: all}]",
     ))  # fmt: skip
     assert loaded.images == (str(tmp_path / "app.tar"), reference)
     assert loaded.extra_objects == (ManifestFile(tmp_path / "pods.yaml"),)
@@ -863,7 +864,9 @@ def test_files_beside_the_cluster_file(tmp_path: Path) -> None:
     (tmp_path / "password").write_text("\nsecret\n")
     assert (
         "first line"
-        in errors(tmp_path, cluster("registries: [{host: r.x, username: u, passwordFile: password}]"))[0][2]
+        in errors(
+            tmp_path, cluster("registries: [{host: r.x, username: u, passwordFile: password, machinesPull: all}]")
+        )[0][2]
     )
 
 
@@ -872,16 +875,28 @@ def test_files_beside_the_cluster_file(tmp_path: Path) -> None:
     [
         ("https://m.x", "", "the password for r.x to the mirror m.x too"),
         ("https://m.x", ", {host: m.x}", "the password for r.x to the mirror m.x too"),
-        ("https://m.x", ", {host: m.x, username: other, passwordFile: password}", "the password for r.x to the mirror"),
-        ("https://m.x:5000", ", {host: m.x, username: u, passwordFile: password}", "the mirror m.x:5000 too"),
-        ("https://m.x", ", {host: m.x, username: u, passwordFile: password}", ""),
-        ("HTTP://m.x", ", {host: m.x, username: u, passwordFile: password}", "r.x unencrypted to HTTP://m.x"),
+        (
+            "https://m.x",
+            ", {host: m.x, username: other, passwordFile: password, machinesPull: all}",
+            "the password for r.x to the mirror",
+        ),
+        (
+            "https://m.x:5000",
+            ", {host: m.x, username: u, passwordFile: password, machinesPull: all}",
+            "the mirror m.x:5000 too",
+        ),
+        ("https://m.x", ", {host: m.x, username: u, passwordFile: password, machinesPull: all}", ""),
+        (
+            "HTTP://m.x",
+            ", {host: m.x, username: u, passwordFile: password, machinesPull: all}",
+            "r.x unencrypted to HTTP://m.x",
+        ),
     ],
 )
 def test_a_registrys_password_goes_to_no_other_host(mirror: str, others: str, problem: str, tmp_path: Path) -> None:
     """Unless the cluster file gives that host the same password."""
     (tmp_path / "password").write_text("secret\n")
-    registry = f"{{host: r.x, mirrors: ['{mirror}'], username: u, passwordFile: password}}"
+    registry = f"{{host: r.x, mirrors: ['{mirror}'], username: u, passwordFile: password, machinesPull: all}}"
     text = cluster(f"registries: [{registry}{others}]")
     if not problem:
         load(tmp_path, text)

@@ -30,7 +30,7 @@ def create_build(folder: Path, entry: str) -> Build:
 
 def obtain(folder: Path, entry: str) -> bytes:
     build = create_build(folder, entry)
-    return charts.obtain(build.cluster.helm_charts[0], build.cluster, build.host).read_bytes()
+    return charts.obtain(build.cluster.helm_charts[0], build.host).read_bytes()
 
 
 def publish_chart(folder: Path, content: bytes) -> None:
@@ -73,7 +73,7 @@ def test_a_path_in_the_lock_file_moves_no_file(tmp_path: Path) -> None:
     [chart] = build.cluster.helm_charts
     build.host.choices.remember("charts", chart.source, str(victim))
     with pytest.raises(BakeError):
-        charts.obtain(chart, build.cluster, build.host)
+        charts.obtain(chart, build.host)
     assert victim.exists()
 
 
@@ -89,7 +89,7 @@ def test_a_tag_that_moves_does_not_replace_the_locked_image(tmp_path: Path) -> N
 
     def pulled_digest() -> str:
         shutil.rmtree(tmp_path / "build", ignore_errors=True)
-        image = images._operators_reference(name, "amd64", build.cluster, build.host)
+        image = images._operators_reference(name, "amd64", build.host)
         assert image.reference == name
         return image.archive.origin.version
 
@@ -117,7 +117,7 @@ def test_the_lock_file_cannot_name_an_image_of_another_repository(tmp_path: Path
     build = create_build(tmp_path, "")
     publish_image(tmp_path / "mirror", "r.example/team/app:1", b"first")
     foreign = publish_image(tmp_path / "mirror", "r.example/other/app:1", b"foreign")
-    images._operators_reference("r.example/other/app:1", "amd64", build.cluster, build.host)
+    images._operators_reference("r.example/other/app:1", "amd64", build.host)
     build.host.choices.remember("tags", "r.example/team/app:1", foreign)
     with pytest.raises(BakeError, match="this repository does not serve"):
-        images._operators_reference("r.example/team/app:1", "amd64", build.cluster, build.host)
+        images._operators_reference("r.example/team/app:1", "amd64", build.host)

@@ -15,6 +15,7 @@ from nodebake.builder.sources.components import components_of, load_components
 from nodebake.builder.sources.download import WrongBytes
 from nodebake.builder.util.errors import BakeError
 from tests.support import samples
+from tests.support.certificates import private_ca
 from tests.support.servers import Server, body, serving
 from tests.support.sources import messages, new_run, sha256, tar_gz
 
@@ -29,8 +30,10 @@ def publish(server: Server, name: str, content: bytes) -> None:
 
 
 @pytest.fixture
-def server() -> Iterator[Server]:
-    with serving() as server:
+def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
+    certificate, key = private_ca(tmp_path, "127.0.0.1")
+    monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
+    with serving((certificate, key)) as server:
         for name in KUBERNETES.files:
             publish(server, name, name.encode())
         yield server

@@ -1,4 +1,4 @@
-"""Test that a registry's password is sent only to that registry and its token service, and only over TLS."""
+"""Test where the build host finds a login, and that only the login's own host gets it, over TLS."""
 
 from __future__ import annotations
 
@@ -7,20 +7,22 @@ import hashlib
 import json
 from collections.abc import Iterator
 from pathlib import Path
+from urllib.parse import parse_qs
 
 import pytest
 
+from nodebake.builder.model.cluster import DownloadHost
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.sources.download import fetch
+from nodebake.builder.sources.download import fetch, fetch_unpinned, locate
 from nodebake.builder.sources.http_client import NotServed
+from nodebake.builder.sources.logins import find_login
 from nodebake.builder.sources.oci.pull import pull_image
-from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
 from tests.support.certificates import private_ca
 from tests.support.servers import Answer, Request, Server, body, serving, status
 
-CREDENTIALS = ("robot", "hunter2")
 BASIC = f"Basic {base64.b64encode(b'robot:hunter2').decode()}"
 INDEX = json.dumps({"manifests": []}).encode()
 DIGEST = f"sha256:{hashlib.sha256(INDEX).hexdigest()}"
@@ -29,9 +31,10 @@ PATH = f"/v2/team/app/manifests/{DIGEST}"
 
 @pytest.fixture
 def build_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> BuildHost:
-    """Return a build host whose user has a .netrc with a password for every host."""
-    (tmp_path / "netrc").write_text("default login robot password hunter2\n")
+    """Return a build host whose user has a .netrc with a password for all servers on 127.0.0.1."""
+    (tmp_path / "netrc").write_text("machine 127.0.0.1 login robot password hunter2\n")
     monkeypatch.setenv("NETRC", str(tmp_path / "netrc"))
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
     return BuildHost(build=tmp_path / "build", progress=Lines(), choices=StateFile(tmp_path / "choices.json"))
 
 
@@ -74,7 +77,7 @@ def protected(answer: Answer, challenge: str, authorization: str) -> Answer:
 def pull(build_host: BuildHost, registry: str) -> None:
     """Pull an image whose index is empty: every download succeeds, and then the architecture is missing."""
     with pytest.raises(BakeError, match="not for linux/amd64"):
-        pull_image(f"{registry}/team/app:1", DIGEST, "amd64", build_host, credentials=CREDENTIALS)
+        pull_image(f"{registry}/team/app:1", DIGEST, "amd64", build_host)
 
 
 def test_the_registry_gets_its_password(build_host: BuildHost, registry: Server) -> None:
@@ -92,9 +95,10 @@ def test_the_token_service_gets_the_registrys_password(build_host: BuildHost, re
 
 @pytest.mark.parametrize("scheme", ["Basic", "Bearer"])
 @pytest.mark.parametrize("tls", [True, False])
-def test_a_mirror_gets_no_password(
-    build_host: BuildHost, registry: Server, other: Server, scheme: str, tls: bool
+def test_a_mirror_does_not_get_upstreams_password(
+    tmp_path: Path, build_host: BuildHost, registry: Server, other: Server, scheme: str, tls: bool
 ) -> None:
+    (tmp_path / "netrc").write_text("machine registry.invalid login a password b\ndefault login a password b\n")
     mirror = registry if tls else other
     build_host.mirror = f"{mirror.url}/m"
     mirror.answers[f"/m/registry.invalid{PATH}"] = [
@@ -102,7 +106,7 @@ def test_a_mirror_gets_no_password(
     ]
     mirror.answers[f"/m/{host(mirror)}/token?service=&scope=repository%3Ateam%2Fapp%3Apull"] = [status(401)]
     with pytest.raises(NotServed):
-        pull_image("registry.invalid/team/app:1", DIGEST, "amd64", build_host, credentials=CREDENTIALS)
+        pull_image("registry.invalid/team/app:1", DIGEST, "amd64", build_host)
     assert passwords(mirror) == {None}
 
 
@@ -119,15 +123,105 @@ def test_another_host_cannot_request_the_password_after_a_redirect(
     registry.answers[PATH] = [status(307, Location=f"{other.url}/blob")]
     other.answers["/blob"] = [status(401, WWW_Authenticate=f'Bearer realm="{registry.url}/token"')]
     with pytest.raises(NotServed, match="401"):
-        pull_image(f"{host(registry)}/team/app:1", DIGEST, "amd64", build_host, credentials=CREDENTIALS)
+        pull_image(f"{host(registry)}/team/app:1", DIGEST, "amd64", build_host)
     assert registry.paths() == [PATH]
 
 
-def test_passwords_from_netrc_are_not_sent(build_host: BuildHost, registry: Server, other: Server) -> None:
-    registry.answers["/file"] = [status(307, Location=f"{other.url}/file")]
-    other.answers["/file"] = [body(INDEX)]
-    assert fetch(f"{registry.url}/file", DIGEST, build_host).read_bytes() == INDEX
-    assert passwords(registry) == passwords(other) == {None}
+@pytest.mark.parametrize("target", ["{other}/file", "{other}\\@{first}/file"])
+def test_a_login_does_not_follow_a_redirect(
+    build_host: BuildHost, registry: Server, tmp_path: Path, target: str
+) -> None:
+    with serving((tmp_path / "ca.pem", tmp_path / "key.pem")) as other:
+        registry.answers["/file"] = [status(302, Location="/moved")]
+        registry.answers["/moved"] = [status(307, Location=target.format(other=other.url, first=host(registry)))]
+        with pytest.raises(NotServed, match=rf"{host(other)} \(redirected from {host(registry)}\) answered 404"):
+            fetch(f"{registry.url}/file", DIGEST, build_host)
+    assert passwords(registry) == {BASIC}
+    assert passwords(other) == {None}
+
+
+def test_no_login_is_sent_without_tls(build_host: BuildHost, other: Server) -> None:
+    other.answers["/file"] = [status(401)]
+    with pytest.raises(NotServed, match="no password without TLS"):
+        fetch(f"{other.url}/file", DIGEST, build_host)
+    assert passwords(other) == {None}
+
+
+def test_a_file_without_a_digest_follows_no_redirect_to_plain_http(
+    build_host: BuildHost, registry: Server, other: Server
+) -> None:
+    registry.answers["/sums"] = [status(302, Location=f"{other.url}/sums")]
+    with pytest.raises(BakeError, match="plain HTTP"):
+        fetch_unpinned(f"{registry.url}/sums", build_host, limit=100)
+    assert other.requests == []
+
+
+def test_dockers_identity_token_is_exchanged(
+    build_host: BuildHost, registry: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def exchange(request: Request) -> None:
+        form = parse_qs(request.rfile.read(int(request.headers["Content-Length"])).decode())
+        is_valid = form["refresh_token"] == ["r"] and form["grant_type"] == ["refresh_token"]
+        (body(b'{"access_token": "t"}') if is_valid else status(401))(request)
+
+    monkeypatch.setattr(Request, "do_POST", Request.do_GET, raising=False)
+    (tmp_path / "config.json").write_text(json.dumps({"auths": {host(registry): {"identitytoken": "r"}}}))
+    registry.answers[PATH] = [protected(body(INDEX), f'Bearer realm="{registry.url}/token"', "Bearer t")]
+    registry.answers["/token"] = [exchange]
+    pull(build_host, host(registry))
+
+
+def test_the_cluster_file_wins_over_docker_and_docker_over_netrc(build_host: BuildHost, tmp_path: Path) -> None:
+    def user() -> str | None:
+        login = find_login("https://registry-1.docker.io/v2/", build_host, is_registry=True)
+        return login.user if login else None
+
+    assert user() is None
+    (tmp_path / "netrc").write_text("machine registry-1.docker.io login netrc password p\n")
+    assert user() == "netrc"
+    auths = {"https://index.docker.io/v1/": {"auth": base64.b64encode(b"docker:p").decode()}}
+    (tmp_path / "config.json").write_text(json.dumps({"auths": auths}))
+    assert user() == "docker"
+    where = Location(Path("c.yaml"), 9, 7)
+    build_host.hosts = (DownloadHost("registry-1.docker.io", where, username="site", password_file=tmp_path / "p"),)
+    with pytest.raises(BakeError, match=r"c\.yaml:9:7: cannot read the password"):
+        user()
+    (tmp_path / "p").write_text("p\n")
+    assert user() == "site"
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "problem"),
+    [
+        ("netrc", "machine a login b password c hunter2", "netrc:1: cannot read the logins"),
+        ("config.json", '{\n"auths": hunter2', "config.json:2: cannot read the logins"),
+        ("config.json", '{"auths": {"r.invalid": "hunter2"}}', "config.json: cannot read the logins"),
+        ("config.json", '{"credsStore": "none"}', "docker-credential-none is not installed"),
+    ],
+)
+def test_an_unusable_file_with_logins_is_named_but_not_quoted(
+    build_host: BuildHost, tmp_path: Path, name: str, text: str, problem: str
+) -> None:
+    (tmp_path / name).write_text(text)
+    with pytest.raises(BakeError, match=problem) as caught:
+        find_login("https://r.invalid/v2/", build_host, is_registry=True)
+    assert "hunter2" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("prefix", "path", "expected"),
+    [
+        ("", "/v2/a/b/manifests/1", "/v2/a/b/manifests/1"),
+        ("/proxy/", "/v2/a/tags/list?n=9", "/v2/proxy/a/tags/list?n=9"),
+        ("/v2/proxy", "/v2/a/blobs/1", "/v2/proxy/a/blobs/1"),
+        ("/api/docker/proxy/v2", "/v2/a/blobs/1", "/api/docker/proxy/v2/a/blobs/1"),
+        ("/files", "/v2/index.yaml", "/files/v2/index.yaml"),
+    ],
+)
+def test_the_mirror_of_a_host(build_host: BuildHost, prefix: str, path: str, expected: str) -> None:
+    build_host.hosts = (DownloadHost("a.invalid", Location(Path()), f"https://m.invalid{prefix}"),)
+    assert locate(f"https://a.invalid{path}", build_host) == f"https://m.invalid{expected}"
+    assert locate(f"https://b.invalid{path}", build_host) == f"https://b.invalid{path}"
 
 
 def test_a_mirror_with_a_password_is_refused_and_no_password_is_printed(build_host: BuildHost, other: Server) -> None:

@@ -195,7 +195,7 @@ def test_a_host_that_refuses_connections_is_contacted_once(build_host: BuildHost
         port = closed.getsockname()[1]
         with pytest.raises(Unreachable, match="Connection refused"):
             fetch(f"http://127.0.0.1:{port}/file", DIGEST, build_host)
-    assert build_host.silent_hosts == {f"127.0.0.1:{port}"}
+    assert set(build_host.silent_hosts) == {f"127.0.0.1:{port}"}
     with pytest.raises(Unreachable, match="earlier in this run"):
         fetch(f"http://127.0.0.1:{port}/other", DIGEST, build_host)
 
@@ -218,9 +218,9 @@ def test_private_ca(build_host: BuildHost, tmp_path: Path, monkeypatch: pytest.M
     certificate, key = private_ca(tmp_path, "127.0.0.1")
     with serving((certificate, key)) as server:
         server.answers["/file"] = [body(DATA)]
-        with pytest.raises(Unreachable, match="REQUESTS_CA_BUNDLE"):
+        with pytest.raises(BakeError, match="the system's CA store") as caught:
             fetch(f"{server.url}/file", DIGEST, build_host)
-        build_host.silent_hosts.clear()
+        assert not isinstance(caught.value, Unreachable)  # which would lead to a build from Go modules
         monkeypatch.setenv(variable, str(certificate))
         assert fetch(f"{server.url}/file", DIGEST, build_host).read_bytes() == DATA
 

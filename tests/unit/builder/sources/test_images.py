@@ -67,13 +67,13 @@ class Sources:
     """Fake sources of images: a registry and a Debian mirror.
 
     reachable: whether the registry answers
-    pulls: reference, digest and credentials of each pull so far
+    pulls: reference and digest of each pull so far
     """
 
     tmp: Path
     progress: RecordedProgress = field(default_factory=RecordedProgress)
     reachable: bool = False
-    pulls: list[tuple[str, str, tuple[str, str] | None]] = field(default_factory=list)
+    pulls: list[tuple[str, str]] = field(default_factory=list)
 
     def build_host(self, name: str = "admin", source: Source | None = None) -> BuildHost:
         choices = StateFile(self.tmp / "choices.json")
@@ -95,10 +95,8 @@ class Sources:
         digest: str,
         arch: str,
         build_host: BuildHost,
-        *,
-        credentials: tuple[str, str] | None = None,
     ) -> ImageParts:
-        self.pulls.append((reference, digest, credentials))
+        self.pulls.append((reference, digest))
         if not self.reachable:
             raise Unreachable("the registry did not answer", where=reference)
 
@@ -198,7 +196,7 @@ def test_the_pause_image_is_pulled_by_its_digest(sources: Sources) -> None:
     pause = load_components()["pause"]
     assert image.reference == f"registry.k8s.io/pause:{pause.version}"
     assert image.archive.origin == Origin("pause", pause.version, "release")
-    [(_, digest, _)] = sources.pulls
+    [(_, digest)] = sources.pulls
     assert digest == f"sha256:{pause.release.sha256}"
     contents = read(image.archive.path)
     [top] = json.loads(contents["index.json"])["manifests"]
@@ -226,14 +224,11 @@ def test_the_source_of_the_pause_image_is_stored(sources: Sources) -> None:
         sources.obtain()
 
 
-def test_images_are_pulled_with_the_registrys_password(sources: Sources) -> None:
+def test_an_image_with_a_tag_and_a_digest_gets_both_names(sources: Sources) -> None:
     sources.reachable = True
-    secret = sources.tmp / "password"
-    secret.write_text("hunter2\nnot this\n")
-    registry = Registry("harbor.test.invalid:5000", username="robot", password_file=secret)
     reference = f"harbor.test.invalid:5000/team/app:1.0@{DIGEST}"
-    image = sources.obtain(images=(reference,), registries=(registry,))[reference]
-    assert (reference, DIGEST, ("robot", "hunter2")) in sources.pulls
+    image = sources.obtain(images=(reference,))[reference]
+    assert (reference, DIGEST) in sources.pulls
     assert (image.reference, image.archive.origin.source) == (reference, "operator")
     entries = json.loads(read(image.archive.path)["index.json"])["manifests"]
     assert [entry["annotations"][NAME] for entry in entries] == [

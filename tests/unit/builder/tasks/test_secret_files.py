@@ -15,7 +15,7 @@ from nodebake.builder.tasks.commands import main
 from nodebake.builder.util.errors import BakeError
 from tests.support.build_host import FILE, Host
 
-REGISTRY = "registries: [{host: registry.example.internal, username: a, passwordFile: password}]\n"
+REGISTRY = "registries: [{host: registry.example.internal, username: a, passwordFile: password, machinesPull: all}]\n"
 
 
 @pytest.fixture

@@ -47,15 +47,12 @@ class ImageParts:
     indices: tuple[Blob, ...] = ()
 
 
-def pull_image(
-    reference: str, digest: str, arch: Arch, build_host: BuildHost, *, credentials: tuple[str, str] | None = None
-) -> ImageParts:
+def pull_image(reference: str, digest: str, arch: Arch, build_host: BuildHost) -> ImageParts:
     """Download the image for linux/arch into the cache.
 
     Args:
         reference: Names the registry and the repository; its tag is ignored, because a tag can move to another image.
         digest: "sha256:<hex>" of the image's index or manifest.
-        credentials: User and password.
 
     Raises:
         Unreachable: If the registry does not answer.
@@ -63,7 +60,7 @@ def pull_image(
         WrongBytes: If a download does not match its digest.
         BakeError: If the image does not exist for this architecture, or violates the specification.
     """
-    registry = Registry(_repository(reference), build_host, credentials)
+    registry = Registry(_repository(reference), build_host)
     try:
         top, document = _document(registry, digest)
         indices = (top,) if "manifests" in document else ()
@@ -85,24 +82,26 @@ def pull_image(
     return ImageParts(top, config, layers, indices)
 
 
-def resolve_tag(reference: str, build_host: BuildHost, *, credentials: tuple[str, str] | None = None) -> str:
+def resolve_tag(reference: str, build_host: BuildHost) -> str:
     """Return "sha256:<hex>" of the index or manifest that a tag names now.
 
     Raises:
         Unreachable: If the registry does not answer.
         NotServed: If the registry refuses a request.
     """
-    content = Registry(_repository(reference), build_host, credentials).fetch_tag(parse(reference).tag)
+    content = Registry(_repository(reference), build_host).fetch_tag(parse(reference).tag)
     return f"sha256:{hashlib.sha256(content).hexdigest()}"
 
 
-def has_manifest(reference: str, digest: str, build_host: BuildHost, *, credentials: tuple[str, str] | None) -> bool:
+def has_manifest(reference: str, digest: str, build_host: BuildHost) -> bool:
     """Return whether the repository itself serves an index or manifest. The cache has those of all repositories."""
     if not re.fullmatch("sha256:[0-9a-f]{64}", digest):
         return False
     try:
-        content = Registry(_repository(reference), build_host, credentials).fetch_tag(digest)
-    except NotServed:
+        content = Registry(_repository(reference), build_host).fetch_tag(digest)
+    except NotServed as refusal:
+        if refusal.remedy and refusal.status != 404:  # access is denied, which says nothing about the digest
+            raise
         return False
     return digest == f"sha256:{hashlib.sha256(content).hexdigest()}"
 

@@ -5,7 +5,6 @@ No Python library is suitable: neither oras (0.2.43) nor python-dxf (12.1.1) can
 
 from __future__ import annotations
 
-import base64
 import re
 from collections.abc import Callable, Mapping
 from contextlib import closing
@@ -15,8 +14,9 @@ from typing import Literal, TypeVar
 from urllib.parse import urlsplit
 
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.sources.download import fetch, fetch_unpinned, mirror_url
-from nodebake.builder.sources.http_client import HttpClient, NotServed
+from nodebake.builder.sources.download import fetch, fetch_unpinned, locate
+from nodebake.builder.sources.http_client import DENIED, HttpClient, NotServed
+from nodebake.builder.sources.logins import TOKEN_USER, Login, find_login, login_remedy
 from nodebake.protocol import untrusted
 
 MANIFEST = "application/vnd.oci.image.manifest.v1+json"
@@ -50,21 +50,15 @@ class Repository:
 class Registry:
     """One repository of a registry, with the login that it requires.
 
-    Args:
-        credentials: User and password. They are sent only over TLS, and only to the registry and to the token service
-            that it names. Mirrors and the targets of redirects do not get them.
+    The login is that of the server which is contacted: a mirror gets its own, never upstream's. It is sent only over
+    TLS, and only to that server and to the token service that the server names.
     """
 
-    def __init__(
-        self,
-        repository: Repository,
-        build_host: BuildHost,
-        credentials: tuple[str, str] | None = None,
-    ) -> None:
+    def __init__(self, repository: Repository, build_host: BuildHost) -> None:
         self.repository = repository
         self._build_host = build_host
-        self._credentials = credentials if build_host.mirror is None else None
-        self._login: dict[str, str] = {}  # the Authorization header, once the registry has required it
+        self._login: Login | None = None
+        self._authorization = ""  # the header's value, once the registry has required it
 
     def fetch(self, kind: Literal["blobs", "manifests"], digest: str, limit: int) -> Path:
         """Return the path of a blob, manifest or index in the cache. If the cache lacks it, download it.
@@ -99,20 +93,30 @@ class Registry:
         )
 
     def _authorize(self, send: Callable[[dict[str, str]], Result]) -> Result:
-        """Call send() with the Authorization header of the last login, or without headers before the first login.
-
-        If the registry requires a login, log in and call send() again.
-        """
+        """Call send() with the Authorization header. If the registry requires a login, log in and call it again."""
+        server = ""
         try:
-            return send(self._login)
+            try:
+                return send({"Authorization": self._authorization})
+            except NotServed as refusal:
+                server = str(refusal.where)
+                if refusal.status != 401:
+                    raise
+                self._login = find_login(server, self._build_host, is_registry=True)
+                self._authorization = self._log_in(refusal)
+            return send({"Authorization": self._authorization})
         except NotServed as refusal:
-            if refusal.status != 401:
-                raise
-            self._login = self._log_in(refusal)
-        return send(self._login)
+            if refusal.status in DENIED:
+                refusal.remedy = login_remedy(server, self._login)
+            elif refusal.status == 404 and not server.startswith(self.repository.url):
+                refusal.remedy = (
+                    f"check that the mirror has {self.repository.name}. If the mirror is a registry, set "
+                    f"`mirror: https://REGISTRY/PREFIX` for {self.repository.host} in downloads.hosts, not mirror="
+                )
+            raise
 
-    def _log_in(self, refusal: NotServed) -> dict[str, str]:
-        """Return the Authorization header that a refused request needs.
+    def _log_in(self, refusal: NotServed) -> str:
+        """Return the value of the Authorization header that a refused request needs.
 
         The registry's challenge asks either for the password ("Basic"), or for a token from the service that the
         challenge names ("Bearer").
@@ -123,32 +127,32 @@ class Registry:
         """
         scheme, _, parameters = refusal.challenge.partition(" ")
         challenge = {key.lower(): value for key, value in re.findall(r'(\w+)="([^"]*)"', parameters)}
-        url = str(refusal.where)
-        service = url
-        if scheme.lower() == "bearer" and "realm" in challenge:
-            service = str(mirror_url(challenge["realm"], self._build_host.mirror))
-        elif scheme.lower() != "basic" or self._credentials is None:
+        if scheme.lower() == "basic" and self._login:
+            return self._login.header
+        if scheme.lower() != "bearer" or not re.match(r"https?://\w[\w.:-]*([/?]|$)", challenge.get("realm", "")):
             raise refusal
-        password = {}
-        if self._credentials:
-            if not (url.startswith("https://") and service.startswith("https://")):
-                raise NotServed(
-                    f"cannot log in to {self.repository.host}: the password would be sent without encryption",
-                    where=service,
-                    remedy="serve the registry, and the token service that it names, over https://",
-                )
-            encoded = base64.b64encode(":".join(self._credentials).encode()).decode()
-            password = {"Authorization": f"Basic {encoded}"}
-        return password if scheme.lower() == "basic" else self._get_token(service, challenge, password)
+        service = str(locate(challenge["realm"], self._build_host))
+        if self._login and not service.startswith("https://"):
+            raise NotServed(
+                f"cannot log in to {self.repository.host}: the password would be sent without encryption",
+                where=service,
+                remedy="serve the token service that the registry names over https://",
+            )
+        name = str(refusal.where).partition("/v2/")[2].rsplit("/", 2)[0]  # with the mirror's prefix
+        query = {"service": challenge.get("service", ""), "scope": challenge.get("scope", f"repository:{name}:pull")}
+        return self._get_token(service, query)
 
-    def _get_token(self, service: str, challenge: Mapping[str, str], password: dict[str, str]) -> dict[str, str]:
-        """Return the Authorization header with a new token from a token service."""
-        scope = challenge.get("scope", f"repository:{self.repository.name}:pull")
-        query = {"service": challenge.get("service", ""), "scope": scope}
+    def _get_token(self, service: str, query: Mapping[str, str]) -> str:
+        """Return the Authorization header's value with a new token from a token service."""
         action = f"get a token for {self.repository.name}"
-        remedies = {401: "check the user and the password for the registry"}
-        with closing(HttpClient(action, service, self._build_host, remedies)) as http:
-            _, body = http.request("GET", service, 200, params=query, headers=password)
+        login = self._login
+        with closing(HttpClient(action, service, self._build_host)) as http:
+            if login and login.user == TOKEN_USER:
+                form = {"grant_type": "refresh_token", "refresh_token": login.password, "client_id": "nodebake"}
+                _, body = http.request("POST", service, 200, data={**query, **form}, headers={"Authorization": ""})
+            else:
+                headers = {"Authorization": login.header if login else ""}
+                _, body = http.request("GET", service, 200, params=query, headers=headers)
         try:
             document = untrusted.document(body)
             token = document.get("token") or document["access_token"]
@@ -157,4 +161,4 @@ class Registry:
         except (ValueError, KeyError, AttributeError, TypeError):
             host = urlsplit(service).netloc
             raise NotServed(f"cannot {action}: the answer of {host} contains none", where=service) from None
-        return {"Authorization": f"Bearer {token}"}
+        return f"Bearer {token}"

@@ -68,7 +68,7 @@ def _downloads(build: Build) -> Iterator[Path]:
     if cluster.helm_charts:
         files.append(Charts(build).helm())
         chart_images = Charts(build).examine().images
-        yield from (charts.obtain(chart, cluster, host) for chart in cluster.helm_charts if not chart.file)
+        yield from (charts.obtain(chart, host) for chart in cluster.helm_charts if not chart.file)
     for arch in sorted({arch for _, arch in cluster.payloads}):
         files += Binaries(build).obtain(arch)
         for image in images.obtain(cluster, arch, host, (), chart_images):

@@ -25,7 +25,7 @@ class AdminFiles(ClusterStep):
         host_keys = {name: pair.public for name, pair in build.secrets.ssh_host_keys.items()}
         return {
             "overlays": digest_of_overlays(overlays.TRUST),
-            "cluster": build.cluster,
+            "cluster": build.cluster.without_download_settings(),
             "cluster id": build.secrets.cluster_id,
             "shared keys": build.secrets.keys,
             "admins": inputs.admins(build),

@@ -61,7 +61,7 @@ class Charts(ClusterStep):
     def examine(self) -> chart_checks.Examination:
         cluster = self.build.cluster
         host = self.build.host
-        archives = {chart: charts.obtain(chart, cluster, host) for chart in cluster.helm_charts}
+        archives = {chart: charts.obtain(chart, host) for chart in cluster.helm_charts}
         with host.cache.temporary_folder() as folder:
             examination = chart_checks.check(cluster, archives, self.helm().path, folder)
         for warning in examination.warnings:
