@@ -7,6 +7,7 @@ cluster file as the default.
 
 from functools import partial
 
+from nodebake.builder.sources import host_requirements
 from nodebake.builder.tasks.arguments import read_build, requested_machines, wants_debian_updates
 from nodebake.builder.tasks.commands.lab import LabCommands
 from nodebake.builder.tasks.commands.main import finish
@@ -63,8 +64,9 @@ runner.Reporter.at_end = partial(finish, build)
 
 
 def task__store() -> Task:
-    """generate the keys and tokens that the secret store lacks"""
-    return {"actions": [action(prepare_build, build)], "uptodate": [False]}
+    """check the build host, and generate the keys and tokens that the secret store lacks"""
+    check = action(host_requirements.check, build.cluster, build.host)
+    return {"actions": [check, action(prepare_build, build)], "uptodate": [False]}
 
 
 def task__debian() -> Task:

@@ -53,9 +53,13 @@ class Key:
         key.gpg("--output", str(key.public), "--export")
         return key
 
-    def gpg(self, *arguments: str) -> None:
+    @property
+    def fingerprint(self) -> str:
+        return str(re.findall(r"fpr:+(\w+)", self.gpg("--with-colons", "--list-keys"))[0])
+
+    def gpg(self, *arguments: str) -> str:
         command = ["gpg", "--homedir", str(self.home), "--batch", "--quiet", "--pinentry-mode", "loopback", *arguments]
-        subprocess.run(command, check=True, capture_output=True)
+        return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
 
 @pytest.fixture(scope="session")
@@ -182,7 +186,9 @@ def world(tmp_path: Path, keys: tuple[Key, Key], template: Archive, monkeypatch:
     shutil.copytree(template.root, archive.root)
     archive.index = dict(template.index)
     Archive(tmp_path / "srv/debian-security", keys[0]).publish(apt.SECURITY)
-    monkeypatch.setattr(apt, "KEYRINGS", (keys[0].public,))
+    monkeypatch.setattr(apt, "KEYS", keys[0].public)
+    monkeypatch.setattr(apt, "FINGERPRINTS", (keys[0].fingerprint,))
+    monkeypatch.setattr(mirrors, "TEMPLATE", tmp_path / "Debian.info")
     monkeypatch.setattr(mirrors, "SETTINGS", tmp_path / "etc")
     monkeypatch.setattr(mirrors, "connection_settings", lambda: "")
     for variable in ("http_proxy", "https_proxy", "all_proxy"):
@@ -353,7 +359,7 @@ def test_an_index_signed_with_an_unknown_key_is_refused(world: World, keys: tupl
     world.archive.publish(key=keys[1])
     with pytest.raises(BakeError, match="signature is not Debian's") as error:
         world.obtain("haproxy")
-    assert error.value.remedy and "debian-archive-keyring" in error.value.remedy
+    assert error.value.remedy and "downloads.debianMirror" in error.value.remedy
 
 
 @needs_apt
@@ -431,13 +437,12 @@ def test_unpacked_files_are_removed_after_use(world: World) -> None:
 
 
 @needs_apt
-def test_the_index_and_settings_of_an_earlier_run_are_not_used(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_index_and_settings_of_an_earlier_run_are_not_used(world: World) -> None:
     """apt checks an index only when it downloads the index."""
     assert list(world.obtain("haproxy")) == HAPROXY_PACKAGES
     for path in (world.build_host().build / "apt").rglob("*_Packages"):
         path.write_text(re.sub("SHA256: ..", "SHA256: 00", path.read_text()))
     (world.build_host().build / "apt/amd64/etc/apt.conf.d/old").write_text('APT::Install-Recommends "true";\n')
-    monkeypatch.setattr(apt, "_emptied_roots", set())
     (world.tmp / "choices.json").unlink()
     assert list(world.obtain("haproxy")) == HAPROXY_PACKAGES
 
@@ -450,25 +455,35 @@ def test_the_build_hosts_other_apt_settings_are_ignored(world: World, monkeypatc
     assert list(world.obtain("haproxy")) == HAPROXY_PACKAGES
 
 
-def test_an_error_says_that_apt_is_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PATH", "/nonexistent")
-    build_host = BuildHost(build=tmp_path, progress=RecordedProgress(), choices=StateFile(tmp_path / "choices.json"))
-    with pytest.raises(BakeError, match="apt-get is not installed") as error:
-        packages.obtain(["haproxy"], "amd64", samples.ha(), build_host)
-    assert error.value.remedy
+@needs_apt
+def test_a_host_without_a_debian_mirror_uses_python_apts_template(world: World) -> None:
+    with pytest.raises(BakeError, match=r"(?s)cannot find a Debian mirror.*`downloads.debianMirror`"):
+        packages.obtain(["haproxy"], "amd64", samples.ha(), world.build_host())
+    mirrors.TEMPLATE.write_text(f"Suite: {{series}}\nBaseURI: {world.url}/\n")
+    debs = packages.obtain(["haproxy"], "amd64", samples.ha(), world.build_host("with a space"))
+    assert [package.name for package in debs] == HAPROXY_PACKAGES
 
 
 @needs_apt
-def test_errors_say_that_the_mirror_or_the_archive_keys_are_missing(
-    world: World, monkeypatch: pytest.MonkeyPatch
+def test_a_key_without_a_pinned_fingerprint_is_refused(
+    world: World, keys: tuple[Key, Key], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with pytest.raises(BakeError, match="cannot find a Debian mirror") as error:
-        packages.obtain(["haproxy"], "amd64", samples.ha(), world.build_host())
-    assert error.value.remedy and "`downloads.debianMirror`" in error.value.remedy
-    monkeypatch.setattr(apt, "KEYRINGS", (world.tmp / "none.gpg",))
-    with pytest.raises(BakeError, match="archive keys") as error:
+    monkeypatch.setattr(apt, "FINGERPRINTS", (keys[1].fingerprint,))
+    with pytest.raises(BakeError, match="signature is not Debian's"):
         world.obtain("haproxy")
-    assert error.value.remedy and "debian-archive-keyring" in error.value.remedy
+
+
+@needs_apt
+def test_a_run_loads_each_index_once(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    paths: list[str] = []
+    monkeypatch.setattr(QuietHandler, "log_request", lambda handler, *_: paths.append(handler.path))
+    host = world.build_host()
+    for name in ("haproxy", "apt"):
+        packages.obtain([name], "amd64", world.cluster(), host)
+    assert sum(path.endswith("InRelease") for path in paths) == 3
+    world.obtain("liblua")
+    packages.obtain(["libssl"], "amd64", world.cluster(), host)
+    assert sum(path.endswith("InRelease") for path in paths) == 9, "no run trusts the index of another run"
 
 
 @needs_apt

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, get_args
 
@@ -37,7 +37,7 @@ from nodebake.builder.sources.golang import (
 )
 from nodebake.builder.sources.http_client import NotServed, Unreachable
 from nodebake.builder.sources.lock_entry import LockEntry
-from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError, combined
 from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.locks import locked
 from nodebake.builder.util.progress import counter
@@ -64,7 +64,12 @@ def obtain(
 
 
 def obtain_all(
-    components: Iterable[Component], arch: Arch, build_host: BuildHost, *, headers: HeadersDirectory = None
+    components: Iterable[Component],
+    arch: Arch,
+    build_host: BuildHost,
+    *,
+    headers: HeadersDirectory = None,
+    pending: Collection[Arch] = (),
 ) -> dict[str, list[Fetched]]:
     """Obtain the files of components, by downloading or by compiling them.
 
@@ -77,6 +82,7 @@ def obtain_all(
         arch: The architecture of the machines.
         build_host: Provides the cache and the download settings.
         headers: Directory with libseccomp's headers, or a function that returns it and is called only if needed.
+        pending: Architectures that the build obtains later. If anything is compiled, their compilers are checked too.
 
     Returns:
         Component name -> its files in the cache.
@@ -95,7 +101,7 @@ def obtain_all(
             to_build.append(target)
     if to_build:
         try:
-            check_toolchain([target.component for target in to_build], arch)
+            check_toolchain([target.component for target in to_build], arch, *pending)
         except BakeError as error:
             if failure := next(filter(None, (target.download_error for target in to_build)), None):
                 raise BakeError(
@@ -155,17 +161,24 @@ def _build_all(builds: Sequence[_ModuleBuild], build_host: BuildHost) -> Iterato
             advance(len(compiled))
 
 
-def check_toolchain(components: Iterable[Component], arch: Arch) -> None:
+def check_toolchain(components: Iterable[Component], *arches: Arch) -> None:
     """Check that the build host can build these components. This takes less than a second.
 
     Raises:
-        BakeError: Go or a required C compiler is missing.
+        BakeError: Go or required C compilers are missing. The one error names all of them.
     """
     recipes = [component.modules for component in components if component.modules is not None]
-    if recipes:
-        find_go()
-    if any(arch in recipe.cgo for recipe in recipes):
-        find_c_compiler(arch)
+    finders: list[Callable[[], object]] = [find_go] if recipes else []
+    arches_with_c = {arch for recipe in recipes for arch in recipe.cgo if arch in arches}
+    finders += [partial(find_c_compiler, arch) for arch in sorted(arches_with_c)]
+    errors = []
+    for find in finders:
+        try:
+            find()
+        except BakeError as error:
+            errors.append(error)
+    if errors:
+        raise combined(errors)
 
 
 class _Target:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from urllib.parse import urlsplit
+from uuid import UUID, uuid4
 
 from nodebake.builder.model.cluster import DownloadHost, Source
 from nodebake.builder.sources.cache import Cache
@@ -31,6 +32,7 @@ class BuildHost:
     silent_hosts: dict[str, BakeError] = field(default_factory=dict)  # failed in this run; not contacted again
     is_cut_off: bool = False  # all release hosts were probed in this run, and none has answered
     retries: RetryPolicy = field(default_factory=RetryPolicy)
+    run_id: UUID = field(default_factory=uuid4, init=False)  # marks the Debian indexes that this run has verified
 
     @cached_property
     def cache(self) -> Cache:

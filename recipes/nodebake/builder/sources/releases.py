@@ -112,7 +112,7 @@ def fall_back(error: BakeError, title: str, source: Source | None, build_host: B
     Raises:
         BakeError: The release is required, or a release host is reachable.
     """
-    if source is None and isinstance(error, Unreachable) and _is_cut_off(build_host):
+    if source is None and isinstance(error, Unreachable) and is_cut_off(build_host):
         build_host.progress.warn(_NO_RELEASE_HOST)
         return
     remedy = error.remedy or "try again later, or use a mirror that has the release"
@@ -123,7 +123,7 @@ def fall_back(error: BakeError, title: str, source: Source | None, build_host: B
     ) from error
 
 
-def _is_cut_off(build_host: BuildHost) -> bool:
+def is_cut_off(build_host: BuildHost) -> bool:
     """Return True if no release host answers, unless a mirror or the lock file shows that this is only an outage."""
     entries = build_host.choices.section("components").values()
     if entries and all(isinstance(entry, dict) and entry.get("source") == "release" for entry in entries):

@@ -62,6 +62,12 @@ class BakeErrors(BakeError):
         return "\n".join(str(error) for error in self.errors)
 
 
+def combined(errors: list[BakeError]) -> BakeError:
+    """Return one error with the problems and remedies of several, each in a line of its own."""
+    remedy = "\n  -> ".join(error.remedy for error in errors if error.remedy)
+    return BakeError("\n  and ".join(error.problem for error in errors), remedy=remedy)
+
+
 @contextmanager
 def reported_for(path: Path, remedy: str) -> Iterator[None]:
     """Turn the verifier's refusal of a file into a BakeError, with a remedy for the build host."""

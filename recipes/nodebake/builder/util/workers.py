@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 _work: Callable[[str], object]
 
-CORES = len(os.sched_getaffinity(0))
+CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else 1  # macOS lacks it, and builds nothing
 _PR_SET_PDEATHSIG = 1  # prctl(2)
 _AHEAD = 2  # names submitted for each process, so that none is idle
 

@@ -7,6 +7,7 @@ so that these settings apply.
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import shutil
@@ -33,14 +34,17 @@ from nodebake.builder.sources.http_client import Unreachable
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.locks import locked
+from nodebake.builder.util.progress import abbreviate
 
 SUITE = "trixie"  # Debian 13, the release that the machines run
 SECURITY = f"{SUITE}-security"
 ACCEPT_INDEX = "securityIndex"  # for `doit accept=`
-KEYRINGS = tuple(
-    Path(folder, f"debian-archive-keyring.{ending}")
-    for folder in ("/usr/share/keyrings", "/etc/apt/keyrings")
-    for ending in ("gpg", "pgp")
+# Debian 13's public keys, from debian-archive-keyring 2023.3+deb12u2. apt accepts only those with these fingerprints.
+KEYS = Path(__file__).with_name("archive-keys.asc")
+FINGERPRINTS = (
+    "04B54C3CDCA79751B16BC6B5225629DF75B188BD",  # archive, expires 2035-03-28
+    "5E04A1E3223A19A20706E20F9904613D4CCE68C6",  # security archive, expires 2035-03-28
+    "41587F7DB8C774BCCF131416762F67A0B2C39DE4",  # stable release, expires 2033-03-22
 )
 # The dependencies to add to the named packages:
 #   whole   all of them
@@ -51,7 +55,7 @@ _BAD_SIGNATURE = re.compile(r"GPG error|NO_PUBKEY|BADSIG|not signed|signature|NO
 _NOT_FOUND = re.compile(r"\b404\b|File not found")
 _URI = re.compile(r"^'([^']+)' (\S+) (\d+) SHA256:([0-9a-f]{64})$", re.MULTILINE)
 _OPTIONS = ("--yes", "--no-install-recommends", "--no-upgrade", "-o", "Acquire::ForceHash=SHA256")
-_emptied_roots: set[Path] = set()  # private root directories that this process has already emptied
+_archives: dict[Path, Archive] = {}  # by their private root directories
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +122,7 @@ class Archive:
     Only connect() creates instances. It holds the lock of the root directory while an instance is in use.
     """
 
-    def __init__(self, root: Path, arch: Arch, keyring: Path, build_host: BuildHost, components: str) -> None:
+    def __init__(self, root: Path, arch: Arch, build_host: BuildHost, components: str) -> None:
         self.root = root
         self.main = ""  # URI of the archive in use, with a final "/"; set by use_first()
         self.security_index = SecurityIndex()
@@ -126,11 +130,14 @@ class Archive:
         self._accepts_any_index = ACCEPT_INDEX in build_host.accepted
         self._progress = build_host.progress
         self._arch = arch
-        self._keyring = keyring
+        self._sources: list[str] = []  # the lines of sources.list whose indexes are loaded
         self._components = components
         self._security = ""
         for folder in ("etc/apt.conf.d", "etc/preferences.d", "state/lists/partial", "cache/archives/partial"):
             (root / folder).mkdir(parents=True, exist_ok=True)
+        (root / "status").write_text("")  # nothing is installed
+        (root / "etc/trusted.gpg.d").mkdir()
+        shutil.copy(KEYS, root / "etc/trusted.gpg.d")
         (root / "apt.conf").write_text(
             f'Dir "{root}";\n'
             f'Dir::Etc "{root}/etc";\n'
@@ -163,23 +170,24 @@ class Archive:
         """
         failures = []
         for uri in uris:
-            main = self._source(uri, SUITE)
             try:
-                self._update([main])
+                self._load(uri, SUITE)
             except _UpdateFailed as error:
                 failures.append((uri, str(error)))
                 continue
             for failed, output in failures:
                 self._progress.note(f"cannot use the mirror {failed}: {first_line(output)}")
             self.main = _with_slash(uri)
-            self._add_updates(main, self._source(uri, f"{SUITE}-updates"), security_uris.get(uri, ()))
+            self._add_updates(security_uris.get(uri, ()))
+            (self.root / "etc/sources.list").write_text("".join(self._sources))
+            self._call("apt-cache", "gencaches")
             return
         uri, output = failures[0]
         if _BAD_SIGNATURE.search(output):
             raise BakeError(
                 f"cannot use this mirror: its signature is not Debian's: {first_line(output)}",
                 where=uri,
-                remedy="update the build host's package debian-archive-keyring, or correct `downloads.debianMirror`",
+                remedy="set `downloads.debianMirror` to a mirror that keeps Debian's own signatures",
             )
         raise BakeError(
             f"cannot read Debian 13 from this mirror: {first_line(output)}",
@@ -187,49 +195,31 @@ class Archive:
             remedy="check the network and apt's proxy, or set `downloads.debianMirror` to a mirror of Debian 13",
         )
 
-    def _add_updates(self, main: str, updates: str, security_uris: Sequence[str]) -> None:
-        """Add trixie-updates and trixie-security if they exist. Try both at once first, then one by one.
-
-        Args:
-            main: The line of sources.list for trixie.
-            updates: The line of sources.list for trixie-updates.
-            security_uris: The possible URIs of the security archive.
+    def _add_updates(self, security_uris: Sequence[str]) -> None:
+        """Add trixie-updates if it exists, and trixie-security from the first URI that has it.
 
         Raises:
             BakeError: A signature is not Debian's.
         """
         reason = f"not found at {' or '.join(security_uris) or self.main}"
-        for uri in security_uris[:1]:
+        for uri, suite in [(self.main, f"{SUITE}-updates"), *((uri, SECURITY) for uri in security_uris)]:
             try:
-                self._update([main, updates, self._source(uri, SECURITY)])
-            except _UpdateFailed:
-                break
-            self._security = _with_slash(uri)
-            self._read_security_index()
-            return
-        lines = [main]
-        for line, uri in [(updates, ""), *((self._source(uri, SECURITY), uri) for uri in security_uris)]:
-            if self._security:
-                break
-            try:
-                self._update([*lines, line])
+                self._load(uri, suite)
             except _UpdateFailed as error:
                 if _BAD_SIGNATURE.search(str(error)):
                     raise BakeError(
                         f"cannot use this mirror: its signature is not Debian's: {first_line(str(error))}",
-                        where=uri or self.main,
+                        where=uri,
                         remedy="set `downloads.debianMirror` and `downloads.debianSecurityMirror` to other mirrors",
                     ) from None
-                if uri and not _NOT_FOUND.search(str(error)):
+                if suite == SECURITY and not _NOT_FOUND.search(str(error)):
                     reason = f"{uri}: {first_line(str(error))}"
                 continue
-            lines.append(line)
-            self._security = _with_slash(uri) if uri else ""
-        self._update(lines)
-        if self._security:
-            self._read_security_index()
-        else:
-            self.security_problem = f"the security index is missing: {reason}"
+            if suite == SECURITY:
+                self._security = _with_slash(uri)
+                self._read_security_index()
+                return
+        self.security_problem = f"the security index is missing: {reason}"
 
     def _read_security_index(self) -> None:
         """Read the dates of the index, whose signature apt has verified."""
@@ -276,13 +266,8 @@ class Archive:
 
     def _resolve(self, names: Sequence[str], scope: Scope, preferences: str) -> list[Deb]:
         (self.root / "etc/preferences").write_text(preferences)  # apt_preferences(5)
-        with self._progress.step(f"resolve Debian packages ({self._arch})", None, "packages") as advance:
-            (self.root / "status").write_text("")  # nothing is installed
-            verb = "download" if scope == "only" else "install"
-            output = self._print_uris(verb, names)
-            debs = sorted((self._deb(*match.groups()) for match in _URI.finditer(output)), key=lambda deb: deb.name)
-            advance(len(debs))
-        return debs
+        output = self._print_uris("download" if scope == "only" else "install", names)
+        return sorted((self._deb(*match.groups()) for match in _URI.finditer(output)), key=lambda deb: deb.name)
 
     def download(self, debs: Sequence[Deb], cache: Cache) -> list[Deb]:
         """Download packages into the cache. Return the packages that the mirror does not have.
@@ -298,7 +283,8 @@ class Archive:
         shutil.rmtree(folder, ignore_errors=True)  # remove the files of an interrupted run
         folder.mkdir()
         total = sum(deb.size for deb in debs)
-        with self._progress.step(f"Debian packages ({self._arch})", total, "bytes") as advance:
+        title = f"download {abbreviate([deb.name for deb in debs])} ({self._arch})"
+        with self._progress.step(title, total, "bytes") as advance:
             errors = ""
             remote = [deb for deb in debs if not _is_local(uris[deb])]
             for deb in debs:
@@ -366,15 +352,14 @@ class Archive:
     def _uri(self, deb: Deb) -> str:
         return ((self._security if deb.security else "") or self.main) + deb.path
 
-    def _source(self, uri: str, suite: str) -> str:
-        return f"deb [signed-by={self._keyring}] {uri} {suite} {self._components}\n"
-
-    def _update(self, lines: Sequence[str]) -> None:
-        (self.root / "etc/sources.list").write_text("".join(lines))
-        with self._progress.step(f"Debian's index ({self._arch})", None, "files"):
-            result = self._call("apt-get", "update", "-q")
+    def _load(self, uri: str, suite: str) -> None:
+        """Download and verify the index of one suite. Keep the indexes of the other suites."""
+        line = f"deb [signed-by={','.join(FINGERPRINTS)}] {uri} {suite} {self._components}\n"
+        (self.root / "etc/sources.list").write_text(line)
+        result = self._call("apt-get", "update", "-q", "--no-list-cleanup", "-o", "pkgCacheFile::Generate=false")
         if result.returncode:
             raise _UpdateFailed(result.stderr)
+        self._sources.append(line)
 
     @property
     def _environment(self) -> dict[str, str]:
@@ -399,7 +384,7 @@ class Archive:
 
 @contextmanager
 def connect(arch: Arch, cluster: Cluster | None, build_host: BuildHost) -> Iterator[Archive]:
-    """Connect to the first usable Debian archive.
+    """Connect to the first usable Debian archive. Only the first call of a run loads the indexes.
 
     Each architecture has its own private root directory. A lock lets only one process at a time use the directory.
 
@@ -407,17 +392,9 @@ def connect(arch: Arch, cluster: Cluster | None, build_host: BuildHost) -> Itera
         cluster: Names the mirrors. None stands for the build host's mirrors.
 
     Raises:
-        BakeError: apt, Debian's archive keys or a usable mirror are missing.
+        BakeError: There is no usable mirror.
     """
     build_host.require_network(f"other Debian packages for {arch}")
-    require_program("apt-get", "apt")
-    keyring = next((path for path in KEYRINGS if path.is_file()), None)
-    if keyring is None:
-        raise BakeError(
-            "cannot check the signatures of Debian packages: this build host lacks Debian's archive keys",
-            where=KEYRINGS[0],
-            remedy="install the package debian-archive-keyring",
-        )
     settings = (cluster.debian_mirror, cluster.debian_security_mirror) if cluster else (None, None)
     uris, security_uris = mirrors.candidates(*settings)
     if not uris:
@@ -427,24 +404,19 @@ def connect(arch: Arch, cluster: Cluster | None, build_host: BuildHost) -> Itera
             remedy="set `downloads.debianMirror` in the cluster file to the URL of a mirror of Debian 13 (trixie)",
         )
     root = (build_host.build / "apt" / arch).resolve()
+    firmware = cluster and cluster.has_os_image  # a site with its own Linux need not mirror it
+    components = "main non-free-firmware" if firmware else "main"
+    stamp = root / "state/loaded-by"  # another run may have used the directory since the last call
+    identity = hashlib.sha256(f"{build_host.run_id} {settings} {components}".encode()).hexdigest()
     with locked(root / "lock"):
-        if root not in _emptied_roots:  # apt would use the index and settings of an earlier run without checking them
-            for name in ("cache", "etc", "state"):
+        if not stamp.exists() or stamp.read_text() != identity:
+            for name in ("cache", "etc", "state"):  # apt would use an earlier index and settings without checking them
                 shutil.rmtree(root / name, ignore_errors=True)
-            _emptied_roots.add(root)
-        firmware = cluster and cluster.has_os_image  # a site with its own Linux need not mirror it
-        archive = Archive(root, arch, keyring, build_host, "main non-free-firmware" if firmware else "main")
-        archive.use_first(uris, security_uris)
-        yield archive
-
-
-def require_program(name: str, package: str) -> None:
-    """Raise BakeError if the build host lacks a program of Debian."""
-    if shutil.which(name) is None:
-        raise BakeError(
-            f"cannot prepare Debian packages: {name} is not installed on this build host",
-            remedy=f"install the package {package}. The build host must run Debian or a distribution based on it",
-        )
+            _archives[root] = Archive(root, arch, build_host, components)
+            with build_host.progress.step(f"Debian's index ({arch})", None, "files"):
+                _archives[root].use_first(uris, security_uris)
+            stamp.write_text(identity)
+        yield _archives[root]
 
 
 def first_line(output: str) -> str:

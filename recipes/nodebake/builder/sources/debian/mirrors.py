@@ -1,8 +1,9 @@
-"""Find the Debian mirrors that the build host's apt uses, and the settings to reach them."""
+"""Find the build host's Debian mirrors or Debian's default mirror, and the settings to reach them."""
 
 from __future__ import annotations
 
 import os
+import platform
 import re
 import subprocess
 from collections.abc import Iterator
@@ -12,13 +13,11 @@ from typing import NamedTuple
 from debian.deb822 import Deb822
 
 SETTINGS = Path("/etc/apt")  # apt configuration of the build host
+TEMPLATE = Path("/usr/share/python-apt/templates/Debian.info")  # Debian's default sources; Ubuntu has this file too
 
-# Suite names of Debian itself. Archives that are configured with one of them are tried before other archives.
-_DEBIAN = re.compile(
-    r"(stable|oldstable|oldoldstable|testing|unstable|sid|bullseye|bookworm|trixie|forky|duke)"
-    r"(-updates|-proposed-updates|-backports(-sloppy)?)?/?"
-)
-_SECURITY = re.compile(r"\w+(-security|/updates)")
+_CODENAMES = "bullseye|bookworm|trixie|forky|duke"
+_ALIASES = "stable|oldstable|oldoldstable|testing|unstable|sid"
+_SUFFIX = "(-updates|-proposed-updates|-backports(-sloppy)?)?/?"
 
 
 class Source(NamedTuple):
@@ -33,7 +32,7 @@ def candidates(mirror: str | None, security_mirror: str | None = None) -> tuple[
     """Find the URIs that may be Debian's archive.
 
     Args:
-        mirror: URL or directory of the only archive to use, or None to use the build host's apt configuration.
+        mirror: URL or directory of the only archive to use, or None to use the build host's mirror or default.
         security_mirror: URL of the only security archive to use, or None to search for that archive.
 
     Returns:
@@ -45,17 +44,14 @@ def candidates(mirror: str | None, security_mirror: str | None = None) -> tuple[
     if mirror is not None:
         uri = f"file:{mirror}" if mirror.startswith("/") else mirror
         return [uri], {uri: _usual_security_uris(uri)}
-    ranks: dict[str, int] = {}
-    security_uris: list[str] = []
-    for source in _sources():
-        if "main" not in source.components:
-            continue
-        if all(_SECURITY.fullmatch(suite) for suite in source.suites):
-            security_uris.append(source.uri)
-        else:
-            rank = 0 if any(_DEBIAN.fullmatch(suite) for suite in source.suites) else 1
-            ranks[source.uri] = min(ranks.get(source.uri, 1), rank)
-    uris = sorted(ranks, key=lambda uri: ranks[uri])
+    is_debian = platform.freedesktop_os_release()["ID"] == "debian"
+    # On other distributions, a suite such as "stable" belongs to a vendor's archive.
+    releases = f"({_CODENAMES}|{_ALIASES})" if is_debian else f"({_CODENAMES})"
+    uris = _configured(releases + _SUFFIX)
+    security_uris = _configured(f"{releases}-security")
+    if not (is_debian and uris):
+        uris += _default("[^-/]+")
+        security_uris += _default(".*-security")
     return uris, {uri: list(dict.fromkeys([*security_uris, *_usual_security_uris(uri)])) for uri in uris}
 
 
@@ -65,6 +61,18 @@ def connection_settings() -> str:
     command = ["apt-config", "dump", "--no-empty", *sections]
     result = subprocess.run(command, capture_output=True, text=True, env={**os.environ, "LC_ALL": "C"}, check=False)
     return result.stdout if result.returncode == 0 else ""
+
+
+def _configured(suite: str) -> list[str]:
+    """Return the URIs in the build host's apt configuration that have a suite which matches a regular expression."""
+    sources = [source for source in _sources() if any(re.fullmatch(suite, name) for name in source.suites)]
+    return list(dict.fromkeys(source.uri for source in sources if "main" in source.components))
+
+
+def _default(suite: str) -> list[str]:
+    """Return the first URI for such a suite in python-apt's template, if any. Its README.templates has the format."""
+    entries = Deb822.iter_paragraphs(TEMPLATE.read_bytes(), use_apt_pkg=False) if TEMPLATE.is_file() else ()
+    return [entry["BaseURI"] for entry in entries if "BaseURI" in entry and re.fullmatch(suite, entry["Suite"])][:1]
 
 
 def _usual_security_uris(uri: str) -> list[str]:

@@ -199,9 +199,8 @@ def unpack(package: Fetched, folder: Path) -> None:
     """Unpack a package into a folder, without installing it.
 
     Raises:
-        BakeError: dpkg-deb is missing or fails.
+        BakeError: dpkg-deb fails.
     """
-    apt.require_program("dpkg-deb", "dpkg")
     result = subprocess.run(["dpkg-deb", "--extract", package.path, folder], capture_output=True, text=True)
     if result.returncode:
         raise BakeError(

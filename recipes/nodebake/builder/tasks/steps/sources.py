@@ -53,6 +53,7 @@ class Binaries(ArchitectureStep):
                 key,
                 host,
                 headers=lambda: stack.enter_context(packages.seccomp_headers(key, host, self.build.cluster)),
+                pending=[arch for arch in self.keys() if not host.choices.get("components", f"kubernetes/{arch}")],
             )
         files = [file for component_files in binaries_by_component.values() for file in component_files]
         for component in components:

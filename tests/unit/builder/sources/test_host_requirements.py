@@ -1,0 +1,49 @@
+"""One message names everything that the build host lacks."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from nodebake.builder.sources import golang, host_requirements
+from nodebake.builder.sources.debian import mirrors
+from nodebake.builder.util.errors import BakeError
+from tests.conftest import ROOT
+from tests.support import samples
+from tests.support.build_host import Host
+from tests.support.sources import new_run
+
+MACOS = """
+import os, pathlib
+del os.sched_getaffinity, os.copy_file_range, os.O_TMPFILE
+from nodebake.builder.sources import host_requirements
+from nodebake.builder.tasks.doit_plugin import site
+host_requirements.DEBIAN_VERSION = pathlib.Path("missing")
+site.main()
+"""
+
+
+@pytest.mark.parametrize("source", ["modules", "release"])
+def test_all_that_is_missing_is_one_error(source: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
+    monkeypatch.setattr(mirrors, "SETTINGS", tmp_path)
+    monkeypatch.setattr(mirrors, "TEMPLATE", tmp_path / "missing")
+    golang.find_go.cache_clear()
+    golang.find_c_compiler.cache_clear()
+    with pytest.raises(BakeError, match="apt install apt dpkg util-linux tar python-apt-common") as error:
+        host_requirements.check(samples.ha(), new_run(tmp_path, source=source))
+    for compiler in ("has no Go", "gcc is not installed"):
+        assert (compiler in error.value.problem) == (source == "modules")
+
+
+def test_another_system_is_sent_to_the_container_before_any_key_exists(tmp_path: Path) -> None:
+    host = Host(tmp_path)
+    host.file("dodo.py", (ROOT / "dodo.py").read_text())
+    command = [sys.executable, "-c", MACOS, f"cluster={host.file('ha.yaml')}"]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert result.returncode and "build-in-a-container.md" in result.stderr and "Traceback" not in result.stderr
+    assert not list(tmp_path.glob("*.secrets"))

@@ -1,0 +1,65 @@
+"""Warnings are printed once, repeated in the summary, and acknowledged by name."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+from doit.task import Stream, dict_to_task
+
+from nodebake.builder.tasks.commands.main import finish
+from nodebake.builder.tasks.commands.validate import run_checks
+from nodebake.builder.tasks.doit_plugin.tasks import task
+from nodebake.builder.tasks.steps.step import ClusterStep
+from nodebake.builder.util.installation import PACKAGE, RECIPES
+from nodebake.builder.util.warnings import BakeWarning
+from tests.support.build_host import FILE, Host
+
+
+class Noisy(ClusterStep):
+    def outputs(self, key: None) -> Sequence[Path]:
+        return []
+
+    def run(self, key: None) -> None:
+        for subject in "aab":
+            self.build.host.progress.warn(BakeWarning(f"noise:{subject}", "loud"))
+
+
+@pytest.mark.parametrize(("name", "expected"), [("nois", ["a", "b"]), ("noise:a", ["b"]), ("noise", [])])
+def test_the_summary_has_the_open_warnings_of_a_step_that_is_up_to_date(
+    name: str, expected: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    host = Host(tmp_path)
+    file = host.file("ha.yaml", f'{FILE}acknowledgedWarnings: ["{name}"]\n')
+    definition = task(Noisy(host.create_build(file)))
+    first = dict_to_task({"name": "noisy", **definition, "verbosity": 2})
+    assert not definition["uptodate"][0](first, {})
+    assert first.execute(Stream(2)) is None
+    first.save_extra_values()
+    assert re.findall(r"warning: loud \[noise:(.)]", capsys.readouterr().err) == expected
+
+    later = host.create_build(file)
+    assert task(Noisy(later))["uptodate"][0](first, first.values)
+    finish(later, [], [])
+    assert re.findall(r"- loud \[noise:(.)]", capsys.readouterr().out) == expected
+
+
+def test_an_acknowledgement_silences_validate_and_creates_no_generation(tmp_path: Path) -> None:
+    host = Host(tmp_path)
+    file = host.file("ha.yaml")
+    generation = host.build(file)
+    host.file("ha.yaml", f"{FILE}acknowledgedWarnings: [one-etcd-member]\n")
+    assert host.build(file) == generation
+    [warning] = run_checks(host.create_build(file)).document["warnings"]
+    assert warning.endswith("[no-machine-users]")
+
+
+def test_the_reference_has_each_kind_of_warning() -> None:
+    code = "".join(path.read_text() for path in PACKAGE.glob("builder/**/*.py"))
+    kinds = set(re.findall(r'(?:BakeWarning\(|\.warn\(|warning ?=|yield \(\s+manifest,)\s*f?"([a-z-]+)[":]', code))
+    page = (RECIPES / "docs/reference/warnings.md").read_text()
+    documented = set(re.findall("`(.*?)`", "".join(re.findall(r"(?m)^\|[^|]*", page))))
+    assert kinds and not kinds - documented
+    assert not [kind for kind in documented if f'"{kind}' not in code]
