@@ -89,6 +89,19 @@ def test_images_of_the_clusters_registries_are_left_to_the_machines(tmp_path: Pa
     assert not check(tmp_path, archive, more="registries: [{host: r.example, machinesPull: all}]").images
 
 
+@pytest.mark.parametrize(
+    "more",
+    [
+        "registries: [{host: r.example}]",
+        "registries: [{host: r.example, username: u, passwordFile: c.yaml, machinesPull: missing}]",
+        "downloads: {hosts: [{host: r.example, username: u, passwordFile: c.yaml}]}",
+    ],
+)
+def test_a_login_removes_no_image(tmp_path: Path, more: str) -> None:
+    archive = package(tmp_path / "a.tgz", job("j", "r.example/app:1"))
+    assert list(check(tmp_path, archive, more=more).images) == ["r.example/app:1"]
+
+
 def test_a_chart_sees_the_stable_kinds_of_kubernetes(tmp_path: Path) -> None:
     has = ".Capabilities.APIVersions.Has"
     version = f'{{{{ {has} "policy/v1/PodDisruptionBudget" | ternary "v1" "v1beta1" }}}}'

@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
@@ -17,18 +18,20 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.model.cluster import Cluster, DownloadHost
 from nodebake.builder.model.files import Origin
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.debian import apt, mirrors, packages, versions
 from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.download import WrongBytes
 from nodebake.builder.sources.http_client import NotServed
-from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.statefile import StateFile
 from tests.support import samples
+from tests.support.company import PASSWORD, Company, with_login
 from tests.support.progress import RecordedProgress
+from tests.support.servers import body, serving, status
 
 pytestmark = pytest.mark.built  # apt verifies a package index in nearly every test
 needs_apt = pytest.mark.needs("apt-get", "dpkg-deb", "gpg")
@@ -247,6 +250,36 @@ def test_versions_are_chosen_only_from_a_current_security_index(
     assert world.choose("haproxy") == [], "a build from the lock file needs no current index"
     assert list(world.obtain("haproxy", build_host="other")) == HAPROXY_PACKAGES
     assert "may lack security fixes" in versions.security_status(lock)
+
+
+@needs_apt
+def test_apt_uses_the_proxy_mirror_ca_and_login_of_the_build_host(
+    world: World, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with ExitStack() as stack:
+        company = Company(tmp_path_factory.mktemp("company"), stack)
+        storage = stack.enter_context(serving(company.tls))
+        for file in filter(Path.is_file, (world.tmp / "srv").rglob("*")):
+            path = f"/{file.relative_to(world.tmp)}"
+            storage.answers[path] = [body(file.read_bytes())]
+            redirect = status(302, Location=f"https://localhost:{storage.address[1]}{path}")
+            company.files.answers[path] = [with_login(redirect)]
+        password = company.folder / "password"
+        password.write_text(PASSWORD)
+        monkeypatch.setenv("HTTPS_PROXY", company.proxy)
+        monkeypatch.setenv("no_proxy", "other.invalid")
+        mirror = DownloadHost("debian.invalid", Location(password), f"https://{company.file_host}/srv")
+        login = DownloadHost(company.file_host, mirror.where, None, company.ca, "robot", password)
+        cluster = samples.ha(debian_mirror="http://debian.invalid/debian")
+        for reason, entry in {"Certificate": replace(login, ca=None), "401": replace(login, username=None)}.items():
+            with pytest.raises(BakeError, match=f"(?si){reason}.*CA and login"):
+                packages.obtain(["base-files"], "amd64", cluster, replace(world.build_host(), hosts=(mirror, entry)))
+        host = replace(world.build_host(), hosts=(mirror, login))
+        assert packages.obtain(["base-files"], "amd64", cluster, host)
+    assert f"CONNECT {company.file_host}" in (company.folder / "proxy.log").read_text()
+    assert {headers.get("Authorization") for _, headers in storage.requests} == {None}
+    assert "localhost" not in host.choices.path.read_text()
+    assert not any(PASSWORD.encode() in file.read_bytes() for file in world.tmp.rglob("*") if file.is_file())
 
 
 def failing_for_security(real: Callable[[Any], None]) -> Callable[[Any], None]:

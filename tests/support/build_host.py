@@ -48,6 +48,7 @@ class Host:
         cluster = validation.load(file, now=NOW)
         progress = Lines(cluster.acknowledged_warnings)
         build_host = BuildHost(build=self.root / "build", progress=progress, choices=choices, accepted=accepted)
+        build_host.hosts = cluster.download_hosts
         return Build(cluster, build_host, store_dir, NOW, **fields)
 
     def record(self, file: Path, secrets: Path | None = None, **arguments: Any) -> Build:

@@ -27,7 +27,7 @@ class Request(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         state = self.server.state
         state.requests.append((self.path, dict(self.headers)))
-        queue = state.answers.get(self.path) or [status(404)]
+        queue = state.answers.get(self.path) or state.answers.get(self.path.partition("?")[0]) or [status(404)]
         answer = queue.pop(0) if len(queue) > 1 else queue[0]
         self.close_connection = True
         answer(self)

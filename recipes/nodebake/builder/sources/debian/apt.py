@@ -8,16 +8,16 @@ so that these settings apply.
 from __future__ import annotations
 
 import hashlib
-import os
 import re
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Literal
@@ -28,8 +28,8 @@ from debian.deb822 import Deb822
 from nodebake.builder.model.cluster import Arch, Cluster
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.cache import Cache
-from nodebake.builder.sources.debian import mirrors
-from nodebake.builder.sources.download import WrongBytes
+from nodebake.builder.sources.debian import access, mirrors
+from nodebake.builder.sources.download import WrongBytes, at_mirror_of_host
 from nodebake.builder.sources.http_client import Unreachable
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
@@ -122,7 +122,7 @@ class Archive:
     Only connect() creates instances. It holds the lock of the root directory while an instance is in use.
     """
 
-    def __init__(self, root: Path, arch: Arch, build_host: BuildHost, components: str) -> None:
+    def __init__(self, root: Path, arch: Arch, build_host: BuildHost, components: str, uris: Iterable[str]) -> None:
         self.root = root
         self.main = ""  # URI of the archive in use, with a final "/"; set by use_first()
         self.security_index = SecurityIndex()
@@ -144,7 +144,6 @@ class Archive:
             f'Dir::State "{root}/state";\n'
             f'Dir::State::status "{root}/status";\n'
             f'Dir::Cache "{root}/cache";\n'
-            f'Dir::Etc::netrc "{mirrors.SETTINGS}/auth.conf";\n'
             f'Dir::Etc::netrcparts "{mirrors.SETTINGS}/auth.conf.d";\n'
             f'APT::Architecture "{arch}";\n'
             f'APT::Architectures {{ "{arch}"; }};\n'
@@ -155,7 +154,7 @@ class Archive:
             'Acquire::Retries "2";\n'
             'Acquire::Retries::Delay "false";\n'  # with delays, apt 2.6 has hung after a 503
             'Acquire::http::Timeout "20";\n'
-            'Acquire::https::Timeout "20";\n' + mirrors.connection_settings()
+            'Acquire::https::Timeout "20";\n' + mirrors.connection_settings() + access.settings(uris, build_host)
         )
 
     def use_first(self, uris: Sequence[str], security_uris: Mapping[str, Sequence[str]]) -> None:
@@ -192,7 +191,8 @@ class Archive:
         raise BakeError(
             f"cannot read Debian 13 from this mirror: {first_line(output)}",
             where=uri,
-            remedy="check the network and apt's proxy, or set `downloads.debianMirror` to a mirror of Debian 13",
+            remedy="check the proxy, and this host's CA and login in `downloads.hosts`. "
+            "Or set `downloads.debianMirror` to a mirror of Debian 13",
         )
 
     def _add_updates(self, security_uris: Sequence[str]) -> None:
@@ -358,12 +358,14 @@ class Archive:
         (self.root / "etc/sources.list").write_text(line)
         result = self._call("apt-get", "update", "-q", "--no-list-cleanup", "-o", "pkgCacheFile::Generate=false")
         if result.returncode:
-            raise _UpdateFailed(result.stderr)
+            # If access is denied, apt goes on to say that the archive is not signed.
+            denial = re.search(r"Failed to fetch \S+ +40[137] .*", result.stderr)
+            raise _UpdateFailed(denial[0] if denial else result.stderr)
         self._sources.append(line)
 
     @property
     def _environment(self) -> dict[str, str]:
-        return {**os.environ, "APT_CONFIG": str(self.root / "apt.conf"), "LC_ALL": "C"}
+        return {**access.environment(), "APT_CONFIG": str(self.root / "apt.conf"), "LC_ALL": "C"}
 
     def _call(self, *command: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(command, env=self._environment, capture_output=True, text=True, check=False)
@@ -403,6 +405,9 @@ def connect(arch: Arch, cluster: Cluster | None, build_host: BuildHost) -> Itera
             where=mirrors.SETTINGS,
             remedy="set `downloads.debianMirror` in the cluster file to the URL of a mirror of Debian 13 (trixie)",
         )
+    mirrored = partial(at_mirror_of_host, build_host=build_host)
+    security_uris = {mirrored(uri): list(map(mirrored, security_uris[uri])) for uri in uris}
+    uris = list(security_uris)
     root = (build_host.build / "apt" / arch).resolve()
     firmware = cluster and cluster.has_os_image  # a site with its own Linux need not mirror it
     components = "main non-free-firmware" if firmware else "main"
@@ -412,7 +417,7 @@ def connect(arch: Arch, cluster: Cluster | None, build_host: BuildHost) -> Itera
         if not stamp.exists() or stamp.read_text() != identity:
             for name in ("cache", "etc", "state"):  # apt would use an earlier index and settings without checking them
                 shutil.rmtree(root / name, ignore_errors=True)
-            _archives[root] = Archive(root, arch, build_host, components)
+            _archives[root] = Archive(root, arch, build_host, components, chain(uris, *security_uris.values()))
             with build_host.progress.step(f"Debian's index ({arch})", None, "files"):
                 _archives[root].use_first(uris, security_uris)
             stamp.write_text(identity)
