@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import functools
 import hmac
 import json
@@ -62,14 +63,17 @@ class Cache:
         """
         path = self.path(sha256)
         path.parent.mkdir(parents=True, exist_ok=True)
-        if temp.stat().st_dev != path.parent.stat().st_dev:
+        temp.chmod(0o644)
+        fsync(temp)
+        try:
+            temp.replace(path)
+        except OSError as error:
+            if error.errno != errno.EXDEV:  # also between two mounts of one file system, as in a container
+                raise
             with self.temporary() as copy:
                 shutil.copyfile(temp, copy)
                 temp.unlink()
                 return self.add(copy, hash_file(copy))
-        temp.chmod(0o644)
-        fsync(temp)
-        temp.replace(path)
         fsync(path.parent)
         remember(path.stat(), sha256)
         return path

@@ -1,4 +1,4 @@
-"""One message names everything that the build host lacks."""
+"""Build hosts that lack something, or that are containers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from nodebake.builder.util.errors import BakeError
 from tests.conftest import ROOT
 from tests.support import samples
 from tests.support.build_host import Host
-from tests.support.sources import new_run
+from tests.support.sources import new_run, sha256
 
 MACOS = """
 import os, pathlib
@@ -47,3 +47,13 @@ def test_another_system_is_sent_to_the_container_before_any_key_exists(tmp_path:
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert result.returncode and "build-in-a-container.md" in result.stderr and "Traceback" not in result.stderr
     assert not list(tmp_path.glob("*.secrets"))
+
+
+@pytest.mark.needs("root", "unshare")
+def test_the_cache_can_be_a_volume_on_the_same_file_system(tmp_path: Path) -> None:
+    (tmp_path / "cache").mkdir()
+    (tmp_path / "file").touch()
+    add = f"from nodebake.builder.sources.cache import *; Cache(Path('cache')).add(Path('file'), '{sha256(b'')}')"
+    mounted = ["unshare", "--mount", "sh", "-c", 'mount --bind cache cache && "$@"', "sh"]
+    subprocess.run([*mounted, sys.executable, "-c", add], cwd=tmp_path, check=True)
+    assert (tmp_path / "cache/sha256" / sha256(b"")).exists()
