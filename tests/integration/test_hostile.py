@@ -483,8 +483,6 @@ def test_an_invalid_token_response_is_an_error(
         raise NotServed("no", status=401, challenge=f'Bearer realm="{server.url}/token"', where="https://q.invalid/v2/")
 
     monkeypatch.setattr("nodebake.builder.sources.oci.registry.fetch", refuse)
-    (tmp_path / "netrc").write_text("machine q.invalid login robot password hunter2\n")
-    monkeypatch.setenv("NETRC", str(tmp_path / "netrc"))
     with fail_if_endless(), pytest.raises(NotServed, match="cannot get a token"):
         pull_image("q.invalid/a", ZEROS, "amd64", new_build_host(tmp_path))
 
