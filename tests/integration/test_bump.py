@@ -31,7 +31,7 @@ tool:
     checksums: SHA256SUMS
     sha256:
       amd64: aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa
-      arm64: bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb
+      arm64: ""
   modules:
     packages:
       tool: example.invalid/tool
@@ -114,7 +114,7 @@ def test_every_file_gets_the_new_version(project: Project, upstream: Server) -> 
     output = project.doit("bump", "tool", "v1.1.0", f"mirror={upstream.url}").stdout
     sources = project.root / "recipes/nodebake/builder/sources"
     expected = COMPONENTS.replace("version: v1.0.0", "version: v1.1.0")
-    expected = expected.replace("a" * 64, sha256("v1.1.0amd64")).replace("b" * 64, sha256("v1.1.0arm64"))
+    expected = expected.replace("a" * 64, sha256("v1.1.0amd64")).replace('""', sha256("v1.1.0arm64"))
     assert (sources / "components.yaml").read_text() == expected
     assert (sources / "modules/tool/go.mod").read_text() == GO_MOD.replace("v1.0.0", "v1.1.0")
     assert "example.invalid/tool v1.1.0 h1:" in (sources / "modules/tool/go.sum").read_text()

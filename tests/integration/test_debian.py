@@ -25,10 +25,14 @@ from nodebake.builder.sources.debian import apt, mirrors, packages, versions
 from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.download import WrongBytes
 from nodebake.builder.sources.http_client import NotServed
+from nodebake.builder.tasks.commands import outdated
+from nodebake.builder.tasks.commands.result import Result
+from nodebake.builder.tasks.context import Build
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.statefile import StateFile
 from tests.support import samples
+from tests.support.build_host import NOW
 from tests.support.company import PASSWORD, Company, with_login
 from tests.support.progress import RecordedProgress
 from tests.support.servers import body, serving, status
@@ -538,3 +542,28 @@ def test_all_requests_share_one_set_of_versions(world: World) -> None:
     assert versions.debian_versions(lock)["amd64/libc"] == "1.3"
     assert "security fixes up to 2026-01-01 00:00 UTC" in versions.security_status(lock)
     assert "fixes" not in lock.path.read_text(), "the lock file does not depend on the mirror"
+
+
+@needs_apt
+def test_outdated_lists_pending_updates(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    def run() -> Result:
+        return outdated.outdated(Build(world.cluster(), world.build_host(), world.tmp / "secrets", NOW), [])
+
+    monkeypatch.setattr(outdated, "used_components", lambda _: {})
+    world.choose("haproxy")
+    lock = world.build_host().choices.path.read_bytes()
+    security = world.security
+    for archive in (world.archive, security):  # after a point release, both archives have a fix
+        archive.add("libssl", "3.5.10-1")
+    security.add("liblua", "5.4.6-1")
+    security.publish(apt.SECURITY)
+    world.archive.add("liblua", "5.4.8-1")
+    world.archive.publish()
+    assert run().document["packages"] == [
+        {"name": "liblua", "arch": "amd64", "version": "5.4.7-1+b2", "newest": "5.4.8-1", "security": False},
+        {"name": "libssl", "arch": "amd64", "version": "3.5.4-1~deb13u1", "newest": "3.5.10-1", "security": True},
+    ]
+    assert world.build_host().choices.path.read_bytes() == lock
+    security.publish(apt.SECURITY, until="Fri, 02 Jan 2026")
+    result = run()
+    assert result.document["packages"] is None and "expired on 2026-01-02" in str(result.errors[0])

@@ -152,6 +152,7 @@ VALUES: dict[str, Any] = {
     "validity.leaf": "1000d",
     "valuesFile": "a.yaml",
     "version": "2.0.0",
+    "versions": {"runc": "v1.5.99"},
     "via": "192.168.10.253",
     "virtualIP": "192.168.10.9",
     "vlan": 30,

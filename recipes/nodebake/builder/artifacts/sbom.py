@@ -174,8 +174,8 @@ class Document:
         url = purl("generic", f"{origin.component}/{name}", origin.version)
         fields = Entry()
         pinned = self._catalog.get(origin.component)
-        if origin.source == "release" and pinned is not None and pinned.version == origin.version:
-            url, fields = self._from_release(pinned, name) or (url, fields)
+        if origin.source == "release" and pinned is not None:
+            url, fields = self._from_release(pinned.at(origin.version), name) or (url, fields)
         if build_info := gobuildinfo.read(program):
             # A release that was built from a list of files calls its main package "command-line-arguments".
             main_packages = pinned.modules.packages if pinned and pinned.modules else {}
@@ -262,7 +262,7 @@ class Document:
     def _from_release(self, component: Component, name: str) -> tuple[str, Entry] | None:
         """Return the package URL of a file from an upstream release, and the fields that say where it was downloaded.
 
-        Return None if the component's release has no URL, or no digest for this file.
+        Return None if the component's release is an image without a pinned digest.
         """
         release = component.release
         if release.image is not None and release.sha256 and isinstance(release.sha256, str):
@@ -272,12 +272,10 @@ class Document:
         if release.url is None or isinstance(release.sha256, str):
             return None
         digests = release.sha256[self._arch]
-        digest = digests.get("") or digests.get(name)
-        if not digest:
-            return None
+        digest = digests.get("") or digests.get(name, "")
         url = component.fill(release.url, arch=self._arch, file=name)
         member = component.fill(release.member, arch=self._arch, file=name) if release.member else ""
-        qualifiers = {"checksum": f"sha256:{digest}", "download_url": url}
+        qualifiers = {"checksum": digest and f"sha256:{digest}", "download_url": url}
         return purl("generic", component.name, component.version, member, qualifiers), _fetched_from(url, digest)
 
 
@@ -343,4 +341,4 @@ def _hashes(sha256: str) -> list[Entry]:
 
 
 def _fetched_from(url: str, sha256: str) -> Entry:
-    return {"externalReferences": [{"type": "distribution", "url": url, "hashes": _hashes(sha256)}]}
+    return {"externalReferences": [{"type": "distribution", "url": url, "hashes": _hashes(sha256) if sha256 else []}]}

@@ -13,6 +13,7 @@ import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from enum import StrEnum
 from functools import cached_property
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
@@ -21,13 +22,15 @@ from nodebake.builder.clusterfile.locations import Document
 from nodebake.builder.clusterfile.schema import ClusterFile
 from nodebake.builder.model.cluster import Cluster, Node, bond_device, join_ranges
 from nodebake.builder.model.history import History
+from nodebake.builder.model.versions import numbers, setting
 from nodebake.builder.render import objects, operator_objects
-from nodebake.builder.sources.components import COMPONENTS, components_of
+from nodebake.builder.sources.components import versions_of
 from nodebake.builder.util.errors import BakeError, BakeErrors, Location
 from nodebake.protocol.facts import FIXED, Facts
 from nodebake.protocol.versions import distance, minor
 
 PROCEDURES: Final = '"Changing a running cluster" in recipes/docs/reference/cluster-file.md'
+_WITH_DATA: Final = ("kubernetes", "etcd")  # the components that store and interpret the cluster's data
 
 # Fields that the API server does not change in an existing object, with their default values.
 # tests/integration/test_running_cluster.py tries each one.
@@ -96,7 +99,7 @@ _NOT_A_SOURCE: Final = frozenset(
 class Restricted(StrEnum):
     """The topics of the facts that cannot change, or only in some ways, once a cluster is installed."""
 
-    VERSIONS = "data versions"  # component -> version, for those that store and interpret the cluster's data
+    VERSIONS = "data versions"  # component -> version
     SETTINGS = FIXED
     MACHINES = "roles"  # machine -> result of _role()
     OBJECTS = "immutable fields"  # title of an object -> JSON: field -> keyed digest, because objects may be secret
@@ -116,11 +119,10 @@ def restricted_values(cluster: Cluster, key: bytes | None) -> Facts:
     """
     images = dict.fromkeys(("coredns", "pause"), "any")  # no immutable field contains one of these images
     digests = {title(item): dict(_digests(item, key)) for item in objects.other_objects(cluster, images)} if key else {}
-    components = components_of(cluster)
     has_login = any(user.ssh_authorized_keys or user.password_hash for user in cluster.users)
     uses = {"helmCharts": cluster.has_helm, "access.machineUsers": has_login}
     return {
-        Restricted.VERSIONS: {name: components[name].version for name in ("kubernetes", "etcd")},
+        Restricted.VERSIONS: versions_of(cluster),
         Restricted.SETTINGS: {
             **cluster.fixed_networking,
             "kubernetes.etcd.topology": cluster.etcd,
@@ -204,25 +206,34 @@ class _Comparison:
                 yield name, last[name], value
 
     def versions(self) -> Iterator[Refusal]:
-        """Refuse a new minor version that is neither the same nor the next one.
+        """Refuse an earlier release of any component, and check the minor versions of those that store data.
 
-        The version of etcd follows from that of Kubernetes, so only the first error is reported.
+        A return to the base's release counts too, because a reverted cluster file looks the same.
         """
+        # The minor version of etcd follows from that of Kubernetes, so one error is enough.
+        yield from islice(self._minor_versions(), 1)
+        _, last = self._history.first_and_last(Restricted.VERSIONS)
+        for name, version in self._now[Restricted.VERSIONS].items():
+            old = last.get(name, version)
+            is_checked = name in _WITH_DATA and distance(old, version) != 0
+            if numbers(version) < numbers(old) and not is_checked:
+                problem = f"cannot downgrade {name} from {old} to {version}: the machines may lose security fixes"
+                yield self._version_refusal(name, problem, f"set {setting(name)} to {old} or later")
+
+    def _minor_versions(self) -> Iterator[Refusal]:
+        """Refuse a new minor version that is neither the same nor the next one."""
         runbook = "recipes/docs/runbook/update-the-cluster.md"
         for name, old, version in self._changed(Restricted.VERSIONS):
             steps = distance(old, version)
-            if steps in (0, 1):
-                continue
-            problem = f"cannot change {name} of a running cluster from {old} to {version}"
-            problem += ": that is a downgrade" if steps < 0 else ": that skips a minor version"
-            if name == "kubernetes":
-                remedy = f"write kubernetes.version: {old}, or a release of the minor version after {minor(old)}"
-                where = self._file[1].place("kubernetes", "version")
-                yield "kubernetes.version", BakeError(problem, where=where, remedy=f"{remedy}: {runbook}")
-            else:
-                remedy = f"build and apply each minor version in turn, never an earlier one: {runbook}"
-                yield "etcdVersion", BakeError(problem, where=COMPONENTS, remedy=remedy)
-            return
+            if name in _WITH_DATA and steps not in (0, 1):
+                problem = f"cannot change {name} of a running cluster from {old} to {version}"
+                problem += ": that is a downgrade" if steps < 0 else ": that skips a minor version"
+                remedy = f"write {setting(name)}: {old}, or a release of the minor version after {minor(old)}"
+                yield self._version_refusal(name, problem, f"{remedy}: {runbook}")
+
+    def _version_refusal(self, component: str, problem: str, remedy: str) -> Refusal:
+        key = setting(component)
+        return key, BakeError(problem, where=self._file[1].place(*key.split(".")), remedy=remedy)
 
     def settings(self) -> Iterator[Refusal]:
         for name, old, value in self._changed(Restricted.SETTINGS):

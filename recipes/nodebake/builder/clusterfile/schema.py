@@ -25,6 +25,7 @@ from nodebake.builder.clusterfile.locations import Document, YamlValue
 from nodebake.builder.model.cluster import AddressRange, Approval, Arch, Endpoint, KeyType, Media, Role
 from nodebake.builder.model.findings import Loc
 from nodebake.builder.model.lifetimes import Lifetimes
+from nodebake.builder.model.versions import SERIES
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.builder.util.portable_yaml import AmbiguousScalar
 
@@ -507,6 +508,11 @@ class ClusterFile(Section):
     access: Access = _group(Access, "Who can log in, administer the cluster, and join it")
     certificates: Certificates = _group(Certificates, "Keys and certificates")
     kubernetes: Kubernetes = _group(Kubernetes, "The version of Kubernetes, its control plane, and kube-proxy")
+    versions: dict[str, Text] = Field(
+        {},
+        description="Versions of the components besides Kubernetes, in place of those that Nodebake pins",
+        json_schema_extra={"propertyNames": {"enum": list(SERIES)}},
+    )
     kubelet: ClusterKubelet = _group(ClusterKubelet, "Settings of all kubelets")
     networking: Networking = _group(Networking, "Networks inside the cluster")
     addons: Addons = _group(Addons, "Optional components of the cluster")
@@ -582,6 +588,7 @@ _TRANSLATIONS: Final = {
     ("apiVersion",): f"Begin the file with the line apiVersion: {API_VERSION}",
     ("packages",): "Use operatingSystem.extraPackages to add some, or downloads.debianVersions to lock them.",
     ("downloads", "packages"): "Did you mean downloads.debianVersions?",
+    ("etcd", "version"): "Did you mean versions.etcd, at the top level of the file?",
     ("os",): "Did you mean operatingSystem?",
     ("kubelet", "extraArgs"): "Write each flag as a field of config: read-only-port is readOnlyPort, for example.",
     ("kubeProxy", "disabled"): "Remove it. For a cluster without kube-proxy, write kubeProxy: false.",

@@ -27,6 +27,7 @@ from nodebake.builder.clusterfile import (
     reachability,
     schema,
     settings_rules,
+    version_rules,
 )
 from nodebake.builder.clusterfile.locations import Document
 from nodebake.builder.clusterfile.machine_rules import MachineRules
@@ -136,6 +137,7 @@ class _Rules:
         self._check_unique_values(machines)
         self._check_unique_items()
         self._report(settings_rules.findings(spec))
+        self._report(version_rules.findings(spec))
         self._report(self.machine_rules.findings)
         if len(machines) == self.machine_count:  # otherwise the missing machines would cause more errors
             self._check_roles(machines)
@@ -160,6 +162,7 @@ class _Rules:
             "file": self._resolve(self.document.file.name),
             "nodes": tuple([machine.node for machine in machines]),
             "kubernetes_version": spec.kubernetes.version,
+            "versions": tuple(sorted(spec.versions.items())),
             "operating_system": spec.operating_system.type,
             "admins": spec.access.cluster_admins,
             "metrics": spec.addons.metrics_server,

@@ -320,6 +320,7 @@ class Cluster:
     kube_proxy: bool = True  # False: the nodes have no kube-proxy
     settings: Settings = field(default_factory=Settings)
     kubernetes_version: str | None = None  # such as "v1.36.8"; None: the version in components.yaml
+    versions: tuple[tuple[str, str], ...] = ()  # another component, and the version that replaces its default
     monitoring_namespace: str | None = None  # where Prometheus runs; None: the machines serve no metrics
     download_hosts: tuple[DownloadHost, ...] = ()
     disk_encryption: bool = False

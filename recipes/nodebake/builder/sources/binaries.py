@@ -129,6 +129,13 @@ def cached_programs(
     return programs
 
 
+def source_of(component: Component, arch: Arch, build_host: BuildHost) -> Source | None:
+    """Return the source that `doit source=` or the lock file requires, or None if both sources are allowed."""
+    if component.modules is None:  # a whole image
+        return build_host.source or build_host.choices.get("images", f"{component.name} {arch}")
+    return _Target(component, arch, build_host).source
+
+
 def _build_all(builds: Sequence[_ModuleBuild], build_host: BuildHost) -> Iterator[tuple[str, list[Fetched]]]:
     """Yield each component's name and files. Report the expected duration, and show one progress bar for all builds."""
     missing = []
@@ -253,7 +260,7 @@ class _Target:
         try:
             digests = releases.download(self.component, self.arch, self.build_host)
         except (Unreachable, NotServed) as error:
-            releases.fall_back(error, self.title, self.source, self.build_host)
+            releases.fall_back(error, self.component, self.source, self.build_host)
             self.download_error = error.problem
             return None
         if self.remembered_digests("release") not in (None, digests):
@@ -447,7 +454,8 @@ def _inputs(component: Component, arch: Arch) -> str:
     """
     definition = asdict(component)
     del definition["release"]["checksums"]  # it only says where the digests are
-    del definition["is_pinned"]  # the digests show it
+    del definition["is_pinned"]  # the version shows it
+    del definition["cluster_file"]  # only for messages
     del definition["definitions"]  # not part of any program
     digest = hashlib.sha256(json.dumps([definition, arch, COMPILER_FLAGS], sort_keys=True).encode())
     if component.is_pinned:  # other versions generate their go.mod and go.sum
@@ -497,7 +505,7 @@ def generate_module(component: Component, build_host: BuildHost, downloaded: Cal
     except BakeError as error:  # drop its `where`, a temporary folder that no longer exists
         raise BakeError(
             f"cannot find the Go modules of {title}: {error.problem}",
-            remedy="check the version and GOPROXY, or wait until the proxy serves this version",
+            remedy="check the version and GOPROXY, or download upstream's release: doit source=release",
         ) from error
 
 

@@ -9,7 +9,9 @@ from typing import Any, Literal, get_args
 
 import yaml
 
+from nodebake.builder import addons
 from nodebake.builder.model.cluster import Arch, Cluster
+from nodebake.builder.model.versions import numbers
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.portable_yaml import LOADER
 
@@ -24,7 +26,7 @@ class Release:
 
     Attributes:
         sha256: For a URL: architecture -> file name -> digest in hex. The file name "" stands for the downloaded file
-            or archive itself. For an image: the digest of its index, or "" if the first download locks it.
+            or archive itself. For an image: the digest of its index. The first download locks a digest that is "".
         url: Where to download a file or an archive.
         image: Reference of an image that contains the files.
         member: Path in the archive or image, usually with {file}.
@@ -60,6 +62,13 @@ class Definitions:
     sha256: str
     module: str
     folder: str
+    later: Mapping[str, str] = field(default_factory=dict)
+
+    def at(self, version: str) -> Definitions:
+        """Return the definitions for another version of the component. Those at another URL have the digest ""."""
+        urls = [self.url, *(url for first, url in self.later.items() if numbers(first) <= numbers(version))]
+        is_same = urls == [self.url] and "{version}" not in self.url
+        return self if is_same else replace(self, url=urls[-1], sha256="")
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,16 +81,23 @@ class Component:
     release: Release
     modules: GoModules | None = None
     definitions: Definitions | None = None
-    is_pinned: bool = True  # False: Nodebake has neither digests nor a go.sum for this version
+    is_pinned: bool = True  # False: the version is not that of components.yaml, and has no go.sum
+    cluster_file: Path | None = None  # the file that has chosen a version which is not pinned
 
-    def at(self, version: str | None) -> Component:
+    def at(self, version: str | None, cluster_file: Path | None = None) -> Component:
         """Return the component in another version, whose digests are all "". None stands for the same version."""
         if version is None or version == self.version:
             return self
-        if isinstance(self.release.sha256, str):
-            raise ValueError(f"{self.name} has no release with a URL")
-        unknown = {arch: dict.fromkeys(digests, "") for arch, digests in self.release.sha256.items()}
-        return replace(self, version=version, release=replace(self.release, sha256=unknown), is_pinned=False)
+        pinned = self.release.sha256
+        unknown = "" if isinstance(pinned, str) else {arch: dict.fromkeys(pinned[arch], "") for arch in pinned}
+        return replace(
+            self,
+            version=version,
+            release=replace(self.release, sha256=unknown),
+            definitions=self.definitions and self.definitions.at(version),
+            is_pinned=False,
+            cluster_file=cluster_file,
+        )
 
     @property
     def files(self) -> tuple[str, ...]:
@@ -116,11 +132,20 @@ def load_components(path: Path = COMPONENTS) -> dict[str, Component]:
 
 
 def components_of(cluster: Cluster) -> dict[str, Component]:
-    """Return all components as load_components() does, with the cluster's versions of Kubernetes and etcd."""
-    components = load_components()
-    components["kubernetes"] = components["kubernetes"].at(cluster.kubernetes_version)
-    components["etcd"] = components["etcd"].at(cluster.kubernetes.etcd)
-    return components
+    """Return all components as load_components() does, in the cluster's versions."""
+    versions = {"kubernetes": cluster.kubernetes_version, "etcd": cluster.kubernetes.etcd, **dict(cluster.versions)}
+    return {name: component.at(versions.get(name), cluster.file) for name, component in load_components().items()}
+
+
+def used_components(cluster: Cluster) -> dict[str, Component]:
+    """Return components_of() without the components of features that the cluster does not use."""
+    unused = addons.unused_components(cluster)
+    return {name: component for name, component in components_of(cluster).items() if name not in unused}
+
+
+def versions_of(cluster: Cluster) -> dict[str, str]:
+    """Return the version of each used component."""
+    return {name: component.version for name, component in used_components(cluster).items()}
 
 
 def _component(name: str, entry: Mapping[str, Any]) -> Component:

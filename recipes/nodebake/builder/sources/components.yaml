@@ -7,8 +7,8 @@
 #   member     path of each file in the archive or image
 #   image      an OCI image, instead of a url
 #   sha256     for each architecture, the SHA-256 of the download or of each file; for an image, that of its index.
-#              If an image has none, its first download locks the digest.
-#   checksums  URL of upstream's list of SHA-256 digests, relative to url. For `doit bump` and kubernetes.version.
+#              If a digest is "" or missing, the first download locks upstream's checksum or the digest of the tag.
+#   checksums  URL of upstream's list of SHA-256 digests, relative to url. For versions without digests.
 # modules    Go modules to build the same version from, with modules/<component>/go.mod and go.sum. Nodebake uses them if
 #            no release host is reachable, or if `doit source=modules` requires it.
 #   packages   the main package of each file. For a component with one file, modules/<component>/<file>.go can replace it.
@@ -20,6 +20,7 @@
 # definitions  CustomResourceDefinitions
 #   url, sha256     for the release: upstream's manifest, and its digest
 #   module, folder  for Go modules: a module of the component's go.mod, and its folder with the same definitions
+#   later           the url from each later minor version on, in ascending order
 #
 # Placeholders: {version}; {number}, the version without "v"; {major}; {minor}; {arch}, amd64 or arm64; {file};
 # {part}, the file without "<component>-".
@@ -289,6 +290,9 @@ traefik:
     sha256: 6a4029e661446d64add866a00ecdc40c14219b68777ab614c5cdaac0adb481f1
     module: sigs.k8s.io/gateway-api
     folder: config/crd/standard
+    later:
+      v3.7: https://github.com/kubernetes-sigs/gateway-api/releases/download/v1.6.1/standard-install.yaml
+      v3.8: https://github.com/kubernetes-sigs/gateway-api/releases/download/v1.7.0/standard-install.yaml
 
 # ---- Only clusters with helmCharts obtain Helm. It runs on the build host and on the control planes.
 

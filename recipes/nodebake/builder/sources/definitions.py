@@ -43,7 +43,7 @@ def obtain(component: Component, build_host: BuildHost, *, released: bool) -> Fe
         raise ValueError(f"{component.name} has no definitions")
     cache = build_host.cache
     url = component.fill(sources.url)
-    is_pinned = component.is_pinned or url == sources.url
+    is_pinned = bool(sources.sha256)
     entry = LockEntry(build_host, _SECTION, url)
     sha256 = entry.verified()
     if sha256 is None or cache.find(sha256) is None:

@@ -313,7 +313,8 @@ def _copy(source: Path, target: Path, algorithm: str, title: str, build_host: Bu
     try:
         size = source.stat().st_size
     except OSError as error:
-        raise NotServed(f"{message}: {error.strerror}", where=str(source)) from error
+        status = 404 if isinstance(error, FileNotFoundError) else 0
+        raise NotServed(f"{message}: {error.strerror}", status=status, where=str(source)) from error
     if not source.is_file() or size > limit:  # reading a pipe or a device might never end
         raise NotServed(f"{message}: not a regular file of at most {limit} bytes", where=str(source))
     try:

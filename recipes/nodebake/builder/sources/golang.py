@@ -283,10 +283,7 @@ def module_at(
     folder = scratch / "module"
     environment = _environment(Toolchain(go, "amd64"), scratch)
     folder.mkdir()
-    required = re.findall(r"^(?:require)?\s+(\S+) v\S+(?: // indirect)?$", current, re.MULTILINE)
-    modules = {
-        max((name for name in required if f"{package}/".startswith(f"{name}/")), key=len) for package in packages
-    }
+    modules = {module_of(package, current) for package in packages}
     upstream = [f"{module}@{version}" for module in sorted(modules)]
 
     def run(*arguments: str) -> str:
@@ -310,6 +307,21 @@ def module_at(
     run("mod", "tidy", "-e")  # -e: go on if a proxy lacks modules that only upstream's tests need
     run("list", "-mod=mod", "-deps", *packages)  # fails with an explanation if any other module is missing
     return {name: (folder / name).read_text(encoding="utf-8") for name in ("go.mod", "go.sum")}
+
+
+def module_of(package: str, go_mod: str) -> str:
+    """Return the module that contains a package, among those that the text of a go.mod requires."""
+    required: list[str] = re.findall(r"^(?:require)?\s+(\S+) v\S+(?: // indirect)?$", go_mod, re.MULTILINE)
+    return max((name for name in required if f"{package}/".startswith(f"{name}/")), key=len)
+
+
+def module_versions(module: str, scratch: Path) -> list[str]:
+    """Return the versions that the module proxy lists. `scratch` is an empty directory. Raises BakeError."""
+    go = find_go()
+    environment = _environment(Toolchain(go, "amd64"), scratch)
+    (scratch / "go.mod").write_text("module versions\n", encoding="ascii")  # go would look for one in the parents
+    command = [str(go.program), "list", "-m", "-versions", module]
+    return _run(command, scratch, environment, module, _DOWNLOADING, lambda: None).split()[1:]
 
 
 def module_folder(main: Path, module: str, scratch: Path, *, title: str) -> Path:

@@ -35,7 +35,7 @@ class NotServed(BakeError):
     """The host or the mirror does not serve the file, or requires authentication.
 
     Attributes:
-        status: The HTTP status code, or 0 if there is none, as for a mirror directory.
+        status: The HTTP status code, or 0 if there is none. A file that a mirror directory lacks has 404.
         challenge: Value of the WWW-Authenticate header, or empty.
     """
 

@@ -13,7 +13,7 @@ from nodebake.builder.model.cluster import Arch, Cluster, HelmChart, Source
 from nodebake.builder.model.files import Fetched, Image, Origin
 from nodebake.builder.sources import releases
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.sources.components import Component, load_components
+from nodebake.builder.sources.components import Component, components_of
 from nodebake.builder.sources.debian import packages
 from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.http_client import NotServed, Unreachable
@@ -53,7 +53,7 @@ def obtain(
             has no name, or is for an architecture that the cluster lacks.
     """
     images = [
-        _pause(load_components()["pause"], arch, build_host, cluster),
+        _pause(components_of(cluster)["pause"], arch, build_host, cluster),
         *(_with_program(arch, build_host, program) for program in programs),
     ]
     for addon in addons.enabled(cluster):
@@ -104,7 +104,7 @@ def _pause(component: Component, arch: Arch, build_host: BuildHost, cluster: Clu
         try:
             parts = releases.pull(component, arch, build_host)
         except (Unreachable, NotServed) as error:
-            releases.fall_back(error, key, chosen, build_host)
+            releases.fall_back(error, component, chosen, build_host)
         else:
             build_host.choices.remember(SECTION, key, "release")
             origin = Origin(component.name, component.version, "release")

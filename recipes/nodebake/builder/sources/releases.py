@@ -8,13 +8,15 @@ from contextlib import closing
 from dataclasses import replace
 from urllib.parse import urljoin
 
+from nodebake.builder.clusterfile import locations
 from nodebake.builder.model.cluster import Arch, Source
+from nodebake.builder.model.versions import setting
 from nodebake.builder.sources import checksums
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.cache import Cache
 from nodebake.builder.sources.components import COMPONENTS, Component, load_components
 from nodebake.builder.sources.download import fetch, locate
-from nodebake.builder.sources.http_client import HttpClient, TemporaryError, Unreachable
+from nodebake.builder.sources.http_client import HttpClient, NotServed, TemporaryError, Unreachable
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.sources.oci.pull import Blob, ImageParts, find_index, pull_image
 from nodebake.builder.sources.unpack import unpack
@@ -99,14 +101,13 @@ def _unpack_layers(layers: Sequence[Blob], path: str, name: str, cache: Cache) -
     return {}
 
 
-def fall_back(error: BakeError, title: str, source: Source | None, build_host: BuildHost) -> None:
+def fall_back(error: BakeError, component: Component, source: Source | None, build_host: BuildHost) -> None:
     """Warn that a component is built on the build host, if no release host is reachable at all.
 
     The lock file keeps the choice, so an outage must not cause it.
 
     Args:
         error: Why the download has failed.
-        title: The component, for messages.
         source: The source that `doit source=` or the lock file requires for the component.
 
     Raises:
@@ -115,6 +116,14 @@ def fall_back(error: BakeError, title: str, source: Source | None, build_host: B
     if source is None and isinstance(error, Unreachable) and is_cut_off(build_host):
         build_host.progress.warn(_NO_RELEASE_HOST)
         return
+    title = f"{component.name} {component.version}"
+    if isinstance(error, NotServed) and error.status == 404 and component.cluster_file:
+        key = setting(component.name)
+        raise BakeError(
+            f"cannot find {title} at {error.where}: {error.problem}",
+            where=locations.parse(component.cluster_file).place(*key.split(".")),
+            remedy=f"set {key} to a version that upstream has released. If you use a mirror, add the release there",
+        ) from error
     remedy = error.remedy or "try again later, or use a mirror that has the release"
     raise BakeError(
         f"cannot obtain the release of {title}: {error.problem}",

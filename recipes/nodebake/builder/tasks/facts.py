@@ -13,7 +13,7 @@ from nodebake.builder.artifacts import node as node_recipe
 from nodebake.builder.artifacts import payload as payload_recipe
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.artifacts.payload import NOT_BUILT
-from nodebake.builder.checks.downgrades import PINS
+from nodebake.builder.checks.downgrades import NODEBAKE
 from nodebake.builder.credentials import fingerprints
 from nodebake.builder.credentials.store import Token
 from nodebake.builder.formats import helm
@@ -24,7 +24,6 @@ from nodebake.builder.report import components
 from nodebake.builder.report.machines import grouped
 from nodebake.builder.sources import records
 from nodebake.builder.sources.charts import pinned_digest
-from nodebake.builder.sources.components import load_components
 from nodebake.builder.sources.debian.versions import debian_versions
 from nodebake.builder.tasks import inputs
 from nodebake.builder.tasks.context import Build
@@ -67,7 +66,7 @@ def built(build: Build) -> Facts:
         _SHARED_FILES: _shared_files(build),
         Topic.PACKAGES: debian_versions(build.host.choices),
         Topic.PROGRAMS: dict(nodebake),
-        PINS: nodebake | {name: component.version for name, component in load_components().items()},
+        NODEBAKE: nodebake,
     }
     for (category, name), variants in grouped(contents(build), lambda item: (item.category, item.name)).items():
         if topic := _COMPONENT_TOPICS.get(category):

@@ -21,6 +21,7 @@ from nodebake.builder.model.cluster import Cluster, Role
 from nodebake.builder.render import overlays
 from nodebake.builder.sources import records
 from nodebake.builder.sources.charts import pinned_digest
+from nodebake.builder.sources.components import versions_of
 from nodebake.builder.tasks.context import Build
 from nodebake.builder.tasks.fingerprint import digest, digest_of_files, stamp
 from nodebake.builder.util.hashing import sha256_of
@@ -42,6 +43,7 @@ def declared_state(build: Build) -> str:
     secrets = build.newest_secrets
     parts = {
         "cluster": portable_cluster(build),
+        "versions": versions_of(build.cluster),  # another Nodebake may have other defaults
         "contents": contents(build),
         "charts": [(chart.title, helm.values(chart)) for chart in build.cluster.helm_charts],
         "shared keys": secrets.keys,

@@ -21,7 +21,7 @@ from nodebake.builder.model.files import File
 from nodebake.builder.render import kinds, overlays
 from nodebake.builder.sources import binaries, images
 from nodebake.builder.sources.charts import pinned_digest
-from nodebake.builder.sources.components import Component, components_of
+from nodebake.builder.sources.components import Component, used_components
 from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.tasks import inputs
@@ -61,8 +61,8 @@ def outline(build: Build, role: Role, arch: Arch, *, debian_updates: bool = Fals
         "Debian's packages": (runtime, debian([tools, *images.debian_requests(cluster, arch)])),
     }
     programs = []
-    for name, component in components_of(cluster).items():
-        if name not in addons.unused_components(cluster) and _is_in_payload(component, cluster, role):
+    for name, component in used_components(cluster).items():
+        if _is_in_payload(component, cluster, role):
             identity = _identity(build, component, arch)
             known[name] = component.version
             unbuilt[f"binaries of {name}"] = identity
@@ -92,6 +92,7 @@ def chart_inputs(build: Build) -> str:
     values = {
         "archives": [pinned_digest(chart, build.host) for chart in cluster.helm_charts],
         "values": [(chart.title, helm.values(chart)) for chart in cluster.helm_charts],
+        "helm": dict(cluster.versions).get(addons.HELM),
         "served kinds": (cluster.kubernetes_version, addons.unused_components(cluster), inputs.extra_objects(build)),
         "registries": cluster.pulled_registries,
         "tags": build.host.choices.section(images.TAGS),
@@ -125,8 +126,8 @@ def _identity(build: Build, component: Component, arch: Arch) -> str:
     """Return a digest that changes with the binaries of a component."""
     lock = build.host.choices
     locked = lock.get("components", f"{component.name}/{arch}") or lock.get(images.SECTION, f"{component.name} {arch}")
-    source = locked.get("source") if isinstance(locked, dict) else locked
-    return digest({"version": component.version, "locked": locked, "source": build.host.source or source})
+    source = binaries.source_of(component, arch, build.host)
+    return digest({"version": component.version, "locked": locked, "source": source})
 
 
 def _images(build: Build, role: Role) -> Iterator[tuple[str, str]]:

@@ -6,6 +6,7 @@ import os
 import shutil
 from pathlib import Path
 
+from nodebake.builder.checks import advisories
 from nodebake.builder.tasks import cluster_warnings, history, secret_files
 from nodebake.builder.tasks.context import Build
 from nodebake.builder.tasks.steps.admin import admin_files
@@ -54,5 +55,6 @@ def _warnings(build: Build) -> list[BakeWarning]:
         )
         warnings.append(BakeWarning("no-lock-file", text))
     warnings += build.cluster.warnings
+    warnings += advisories.warnings(build.cluster)
     warnings += secret_files.warnings(build)
     return warnings + cluster_warnings.about_deadlines(build)

@@ -113,21 +113,23 @@ def test_a_machine_and_its_payload_may_have_the_same_title() -> None:
     assert document["metadata"]["component"]["bom-ref"] != part["bom-ref"]
 
 
-def test_a_file_of_a_release_has_its_download_url(tmp_path: Path) -> None:
-    component = load_components()["etcd"]
+@pytest.mark.parametrize("version", [None, "v1.9.99"])
+def test_a_file_of_a_release_has_its_download_url(tmp_path: Path, version: str | None) -> None:
+    component = load_components()["cni-plugins"].at(version)
     program = artifacts.Parts(tmp_path).binary("etcd", "etcd")
-    origin = Origin("etcd", component.version, RELEASED)
-    file = File("/opt/nodebake/current/bin/etcd", source=program.path, sha256=program.sha256, origin=origin)
+    origin = Origin(component.name, component.version, RELEASED)
+    file = File("/opt/nodebake/current/cni/bridge", source=program.path, sha256=program.sha256, origin=origin)
     document = parsed(sbom.payload("arm64", [file], {}, [], []).as_json("ha/x"))
     [entry] = document["components"]
     url = PackageURL.from_string(entry["purl"])
-    digest = component.release.sha256["arm64"][""]  # type: ignore[index]
-    download_url = f"https://github.com/etcd-io/etcd/releases/download/{component.version}/etcd-{component.version}-linux-arm64.tar.gz"
-    assert (url.type, url.name, url.version) == ("generic", "etcd", component.version)
-    assert url.qualifiers == {"checksum": f"sha256:{digest}", "download_url": download_url}
-    assert url.subpath == f"etcd-{component.version}-linux-arm64/etcd"
+    digests = [] if version else [component.release.sha256["arm64"][""]]  # type: ignore[index]
+    folder = f"https://github.com/containernetworking/plugins/releases/download/{component.version}"
+    download_url = f"{folder}/cni-plugins-linux-arm64-{component.version}.tgz"
+    assert (url.type, url.name, url.version, url.subpath) == ("generic", component.name, component.version, "bridge")
+    checksum = {"checksum": f"sha256:{digests[0]}"} if digests else {}
+    assert url.qualifiers == {"download_url": download_url, **checksum}
     [reference] = entry["externalReferences"]
-    assert (reference["url"], reference["hashes"][0]["content"]) == (download_url, digest)
+    assert (reference["url"], [item["content"] for item in reference["hashes"]]) == (download_url, digests)
 
 
 def test_a_debian_package_has_its_distribution_source_and_licences() -> None:

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from nodebake.builder.checks import changes
+from nodebake.builder.sources import components
 from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.util.errors import BakeErrors, Location
 from tests.support import samples
@@ -226,6 +227,31 @@ def test_kubernetes_version_advances_by_one_minor_version(host: Host) -> None:
     bake(host, at("v1.37.3"))
     [(place, message, _)] = refused(host, at("v1.36.8"))  # no second error for etcd
     assert place == "c.yaml:1:23" and message.endswith("from v1.37.3 to v1.36.8: that is a downgrade")
+
+
+@pytest.mark.parametrize(
+    ("key", "line"),
+    [
+        ("versions.runc", "versions: {runc: v1.5.99}"),
+        ("versions.runc", "versions: {runc: v1.99.0}"),
+        ("versions.etcd", "versions: {etcd: v3.7.99}"),
+        ("kubernetes.version", "kubernetes: {version: v1.37.99}"),
+    ],
+)
+def test_removing_a_patch_is_a_downgrade(host: Host, key: str, line: str) -> None:
+    bake(host)
+    bake(host, f"{line}\n{CLUSTER}")
+    [(_, message, remedy)] = refused(host, CLUSTER)
+    assert message.startswith("cannot downgrade") and remedy.endswith(f"accept={key}")
+    assert host.build(host.root / "c.yaml", accept=key) == 3
+
+
+def test_other_defaults_are_checked_with_an_unchanged_cluster_file(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    bake(host)
+    pinned = components.load_components()
+    older = pinned | {"runc": pinned["runc"].at("v1.1.0"), "etcd": pinned["etcd"].at("v3.5.0")}
+    monkeypatch.setattr(components, "load_components", lambda: older)
+    assert refused(host, CLUSTER)[-1][2].endswith("accept=versions.etcd,versions.runc")
 
 
 def test_digests_of_objects_need_the_secret_key() -> None:

@@ -109,6 +109,9 @@ def test_components_are_complete() -> None:
             for files in release.sha256.values():
                 assert set(files) in ({""}, set(component.files)), component.name
                 digests += files.values()
+        if not any(digests):  # the first download locks them
+            assert release.image or release.checksums, component.name
+            continue
         assert all(re.fullmatch("[0-9a-f]{64}", digest) for digest in digests)
         assert len(set(digests)) == len(digests), f"{component.name}: two files have the same digest"
 

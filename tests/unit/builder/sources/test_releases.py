@@ -6,7 +6,6 @@ import re
 import shutil
 import sys
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -85,7 +84,7 @@ def test_definitions_are_pinned_or_locked(hosts: ReleaseHosts, tmp_path: Path) -
     hosts.publish_definitions("metallb", METALLB.version, [DEFINITION])
     with pytest.raises(WrongBytes):
         definitions.obtain(METALLB, host, released=True)
-    newer = replace(METALLB, version="v0.99.0", is_pinned=False)
+    newer = METALLB.at("v0.99.0")
     hosts.publish_definitions("metallb", newer.version, [DEFINITION])
     first = definitions.obtain(newer, host, released=True)
     hosts.publish_definitions("metallb", newer.version, [DEFINITION, DEFINITION])

@@ -11,7 +11,6 @@ import pytest
 
 from nodebake.builder.model.files import Fetched, Origin
 from nodebake.builder.sources import records
-from nodebake.builder.sources.components import load_components
 from nodebake.builder.tasks import history, history_file
 from nodebake.builder.tasks.commands import main, report
 from nodebake.builder.tasks.context import Build
@@ -213,9 +212,7 @@ def test_a_downgrade_needs_the_name_of_its_package(host: Host) -> None:
 def test_an_older_nodebake_is_a_downgrade(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     host.build(host.file("ha.yaml"))
     monkeypatch.setattr("nodebake.builder.tasks.facts.version", lambda _: "0.0.9")
-    older = {"runc": replace(load_components()["runc"], version="v1.1.0")}
-    monkeypatch.setattr("nodebake.builder.tasks.facts.load_components", lambda: older)
-    with pytest.raises(BakeError, match="accept=nodebake,runc"):
+    with pytest.raises(BakeError, match="accept=nodebake"):
         host.build(host.file("ha.yaml", merged(FILE, "kubelet: {maxPods: 90}")))
 
 

@@ -12,7 +12,8 @@ from nodebake.builder.util.compact_json import Object
 NAME = "traefik"
 HOME = "nodebake-ingress"
 _GATEWAY = "gateway.networking.k8s.io"
-_WITH_STATUS = ("backendtlspolicies", "gatewayclasses", "gateways", "grpcroutes", "httproutes")
+_WITH_STATUS: tuple[str, ...] = ("backendtlspolicies", "gatewayclasses", "gateways", "grpcroutes", "httproutes")
+_WITH_STATUS += ("listenersets", "tcproutes", "tlsroutes", "udproutes")  # for later minor versions of Traefik
 PORTS = {"web": 80, "websecure": 443}  # the same in the pod, because Traefik compares them with a Gateway's ports
 
 

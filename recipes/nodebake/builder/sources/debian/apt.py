@@ -241,6 +241,21 @@ class Archive:
         Raises:
             BakeError: The security index is missing or has expired, and the operator has not accepted that.
         """
+        self._require_security_index()
+        return self._resolve(names, scope, "")
+
+    def offers(self, names: Sequence[str]) -> dict[str, list[tuple[str, str]]]:
+        """Return package -> each listed version with its suite, such as SECURITY. Raises BakeError as choose() does."""
+        self._require_security_index()
+        result = self._call("apt-cache", "madison", *names)  # prints NAME | VERSION | URI SUITE/COMPONENT ARCH Packages
+        if result.returncode:
+            raise BakeError(f"cannot read Debian's index: {first_line(result.stderr)}", where=self.main)
+        offers: dict[str, list[tuple[str, str]]] = {}
+        for name, version, suite in re.findall(r"(\S+) \| +(\S+) \| .* (\S+)/\S+ \S+ Packages", result.stdout):
+            offers.setdefault(name, []).append((version, suite))
+        return offers
+
+    def _require_security_index(self) -> None:
         if not (self.security_index.current or self._accepts_any_index):
             raise BakeError(
                 f"cannot choose versions of Debian packages: {self.security_problem}",
@@ -248,7 +263,6 @@ class Archive:
                 remedy="check this host's clock, and set `downloads.debianSecurityMirror` to a current mirror of "
                 f"{SECURITY}. To build without the latest security fixes, add accept={ACCEPT_INDEX}",
             )
-        return self._resolve(names, scope, "")
 
     def look_up(self, names: Sequence[str], scope: Scope, locked: Sequence[Deb]) -> list[Deb]:
         """Resolve the named packages to the index's own entries, but allow only the locked versions.

@@ -61,19 +61,19 @@ def change_version(name: str, version: str, host: BuildHost) -> Sequence[str]:
     return [*_mentions(old, version), *_how_to_pin(new)]
 
 
-def _new_digests(component: Component, host: BuildHost) -> dict[str, str]:
-    """Return current digest in components.yaml -> upstream's digest of the new version."""
+def _new_digests(component: Component, host: BuildHost) -> list[str]:
+    """Return upstream's digests of the new version, in the order of components.yaml."""
     title = f"{component.name} {component.version}"
     release = component.release
-    digests = {}
+    digests: list[str] = []
     try:
+        if release.image is None:
+            digests += _published_digests(component, host)
+        elif len(component.files) <= 1:  # components.yaml has no place for the digests of several images
+            digests.append(find_index(component.fill(release.image), host))
         if component.definitions:
             manifest = fetch_unpinned(component.fill(component.definitions.url), host, limit=MAX_MANIFEST_BYTES)
-            digests[component.definitions.sha256] = hashlib.sha256(manifest).hexdigest()
-        if release.image is None:
-            digests.update(_published_digests(component, host))
-        elif release.sha256:
-            digests[str(release.sha256)] = find_index(component.fill(release.image), host)
+            digests.append(hashlib.sha256(manifest).hexdigest())
     except NotServed as error:
         raise BakeError(
             f"cannot find {title}: {error.problem}", where=error.where, remedy="check the version. No file was changed"
@@ -87,27 +87,27 @@ def _new_digests(component: Component, host: BuildHost) -> dict[str, str]:
     return digests
 
 
-def _published_digests(component: Component, host: BuildHost) -> Iterator[tuple[str, str]]:
+def _published_digests(component: Component, host: BuildHost) -> Iterator[str]:
     release = component.release
     if release.url is None or release.checksums is None or isinstance(release.sha256, str):
         raise BakeError(
             f"cannot change the version of {component.name}: its release has no url or no checksums", where=COMPONENTS
         )
     for arch, digests in release.sha256.items():
-        for file, old in digests.items():
+        for file in digests:
             url = component.fill(release.url, arch=arch, file=file)
-            yield old, checksums.published(component, url, host)
+            yield checksums.published(component, url, host)
 
 
-def _with_digests(text: str, old: Component, version: str, digests: Mapping[str, str]) -> str:
+def _with_digests(text: str, old: Component, version: str, digests: Sequence[str]) -> str:
     """Return components.yaml with another version of one component. Comments and layout stay."""
     start = re.search(rf"^{re.escape(old.name)}:", text, re.MULTILINE)
     assert start  # noqa: S101 - it was loaded from there
     end = re.compile(r"^\S", re.MULTILINE).search(text, start.end())
     entry = text[start.start() : end.start() if end else None]
     new_entry = re.sub(rf'^(  version: "?){re.escape(old.version)}\b', rf"\g<1>{version}", entry, flags=re.MULTILINE)
-    for old_digest, new_digest in digests.items():
-        new_entry = new_entry.replace(old_digest, new_digest)
+    remaining = iter(digests)
+    new_entry = re.sub(r'(?<=: )([0-9a-f]{64}|"")', lambda _: next(remaining), new_entry)
     return text.replace(entry, new_entry)
 
 

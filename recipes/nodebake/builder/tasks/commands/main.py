@@ -106,8 +106,8 @@ def bump(build: Build, words: Sequence[str]) -> None:
     """Move a component to another version, and print what remains to be done."""
     if not runs_in_checkout():
         raise BakeError(
-            "cannot change a version in a site: the versions of components are part of Nodebake's source",
-            remedy="install a newer Nodebake. Or run doit bump in Nodebake's checkout, and install Nodebake from there",
+            "cannot change a version in a site: doit bump changes Nodebake's source",
+            remedy="write versions: {COMPONENT: VERSION} or kubernetes: {version: VERSION} in the cluster file",
         )
     if len(words) != 2:
         raise BakeError(

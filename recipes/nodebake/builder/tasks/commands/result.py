@@ -10,7 +10,7 @@ from nodebake.builder.util.errors import BakeError, BakeErrors, Location, printa
 
 @dataclass(frozen=True)
 class Result:
-    """The output of `doit info`, `doit diff` or `doit validate`. recipes/docs/reference/pipeline.md has the formats.
+    """The output of a command with the option --json. recipes/docs/reference/pipeline.md has the formats.
 
     Attributes:
         text: For people. It does not contain the errors.

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from nodebake.builder.addons import HELM
 from nodebake.builder.artifacts import node as node_recipe
-from nodebake.builder.checks import charts, effect, prerequisites, settings
+from nodebake.builder.checks import advisories, charts, effect, prerequisites, settings
 from nodebake.builder.render import objects
 from nodebake.builder.sources import binaries
 from nodebake.builder.sources.charts import find
@@ -45,7 +45,7 @@ class Check(NamedTuple):
 
 def _cluster_file(build: Build, _: Programs) -> Sequence[BakeWarning]:
     """Return the warnings about the cluster file. Its errors have ended the command before."""
-    return [*build.cluster.warnings, *secret_files.warnings(build)]
+    return [*build.cluster.warnings, *advisories.warnings(build.cluster), *secret_files.warnings(build)]
 
 
 def _lock_file(build: Build, _: Programs) -> Sequence[BakeWarning]:

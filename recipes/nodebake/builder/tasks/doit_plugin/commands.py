@@ -15,7 +15,7 @@ from doit.cmd_base import DoitCmdBase
 from doit.cmd_clean import Clean as DoitClean
 from doit.exceptions import InvalidCommand
 
-from nodebake.builder.tasks.commands import export, main
+from nodebake.builder.tasks.commands import export, main, outdated
 from nodebake.builder.tasks.commands.result import Result, error_document, single_errors
 from nodebake.builder.tasks.context import Build
 from nodebake.builder.tasks.doit_plugin.errors import without_traceback
@@ -148,6 +148,14 @@ class Info(_JsonCommand):
     doc_purpose = "show the cluster or one machine: contents, sources and expiry dates"
     doc_usage = "[--json] [NODE]"
     implementation = staticmethod(main.info)
+
+
+class Outdated(_JsonCommand):
+    """`doit outdated`: ask the sources of the cluster's software for newer versions."""
+
+    doc_purpose = "list newer patch releases of the components, and Debian's pending security fixes"
+    doc_usage = "[--json]"
+    implementation = staticmethod(outdated.outdated)
 
 
 class _ExclusiveCommand(Command):

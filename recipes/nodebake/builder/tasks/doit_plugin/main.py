@@ -38,6 +38,7 @@ class Main(DoitMain):  # type: ignore[misc]
         commands.Validate,
         commands.Info,
         commands.Diff,
+        commands.Outdated,
         commands.Verify,
         commands.Export,
         commands.Import,

@@ -7,12 +7,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from nodebake.builder import addons
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import Fetched
 from nodebake.builder.render import overlays
 from nodebake.builder.sources import binaries, definitions, images, records
-from nodebake.builder.sources.components import components_of, load_components
+from nodebake.builder.sources.components import load_components, used_components, versions_of
 from nodebake.builder.sources.debian import packages, runtime
 from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.tasks.fingerprint import digest_of_files, stamp
@@ -26,11 +25,9 @@ class Binaries(ArchitectureStep):
 
     def inputs(self, key: Arch) -> Mapping[str, object]:
         modules = [path for path in (PACKAGE / "builder/sources/modules").rglob("*") if path.is_file()]
-        unused = addons.unused_components(self.build.cluster)
         return {
             "modules": digest_of_files(modules, PACKAGE),
-            "kubernetes": self.build.cluster.kubernetes_version,
-            "unused": unused,
+            "versions": versions_of(self.build.cluster),
             "source": self.build.host.source,
         }
 
@@ -45,8 +42,7 @@ class Binaries(ArchitectureStep):
 
     def obtain(self, key: Arch) -> list[Fetched]:
         host = self.build.host
-        unused = addons.unused_components(self.build.cluster)
-        components = [component for name, component in components_of(self.build.cluster).items() if name not in unused]
+        components = used_components(self.build.cluster).values()
         with ExitStack() as stack:
             binaries_by_component = binaries.obtain_all(
                 components,
@@ -93,6 +89,7 @@ class Images(ArchitectureStep):
         archives = [stamp(Path(image)) for image in listed if image.startswith("/")]
         return {
             "images": listed,
+            "pause": versions_of(self.build.cluster)["pause"],
             "versions": [request.entry(self.build.host).claimed() for request in requests],
             "pools": self.build.cluster.image_pools,
             "architectures": self.build.cluster.node_architectures,

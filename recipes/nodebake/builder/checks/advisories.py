@@ -1,0 +1,42 @@
+"""Warn about components that lack security fixes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import yaml
+
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.model.versions import numbers, setting
+from nodebake.builder.sources.components import Component, used_components, versions_of
+from nodebake.builder.util.portable_yaml import LOADER
+from nodebake.builder.util.warnings import BakeWarning
+
+ADVISORIES = Path(__file__).with_suffix(".yaml")
+
+
+def affecting(component: Component) -> dict[str, str]:
+    """Return the known advisories of a component's version: ID -> the release with the fix."""
+    fixes = yaml.load(ADVISORIES.read_bytes(), Loader=LOADER).get(component.name, {})  # noqa: S506 - safe
+    return {name: fix for fix, names in fixes.items() if numbers(component.version) < numbers(fix) for name in names}
+
+
+def warnings(cluster: Cluster) -> Iterator[BakeWarning]:
+    """Warn about each used component that has known advisories, or that `versions` holds back."""
+    defaults = versions_of(replace(cluster, versions=()))
+    for name, component in used_components(cluster).items():
+        if advisories := affecting(component):
+            fix = max(advisories.values(), key=numbers)
+            yield BakeWarning(
+                f"advisories:{name}-{fix}",  # with the fix, so that an acknowledgement hides no later advisory
+                f"{name} {component.version} has known security advisories: {', '.join(advisories)}. "
+                f"Set {setting(name)} to {fix} or later in the cluster file (recipes/docs/how-to/patch-a-component.md)",
+            )
+        elif numbers(component.version) < numbers(defaults[name]):
+            yield BakeWarning(
+                f"older-version:{name}",
+                f"{setting(name)} is {component.version}, but Nodebake's default is {defaults[name]}. "
+                "Remove the key to get the newer release",
+            )
