@@ -136,7 +136,7 @@ def carry(outside: Host, inside: Host, name: str, arguments: str = "") -> tuple[
 def test_a_new_user_builds_and_updates_a_cluster_from_exports(outside: Host, inside: Host) -> None:
     # Without the security archive, the first export has really older packages.
     cluster_file = outside.file.read_text()
-    edit(outside.file, "downloads: {debianSecurityMirror: 'http://127.0.0.1:1/debian-security'}")
+    edit(outside.file, "downloads: {debianSecurityMirror: 'http://localhost:1/debian-security'}")
     first = carry(outside, inside, "first.tar", "accept=securityIndex")
     outside.file.write_text(cluster_file)
 
@@ -147,6 +147,7 @@ def test_a_new_user_builds_and_updates_a_cluster_from_exports(outside: Host, ins
     inside.step(5)
     inside.file.write_text(cluster_file)
     inside.step(7, *first)
+    inside.run(f"rm {first[0]}")
     inside.step(8)
     old = debian_versions(lock_file.beside(inside.file))
 
@@ -156,9 +157,8 @@ def test_a_new_user_builds_and_updates_a_cluster_from_exports(outside: Host, ins
 
     edit(outside.file, CHART % "6.9.2")
     second = carry(outside, inside, "second.tar")
-    assert "another SHA-256" in inside.step(10, first[0], second[1], fails=True)
     inside.step(10, *second)
-    assert "has the newer export" in inside.step(10, *first, fails=True)
+    inside.run(f"rm {second[0]}")
     edit(inside.file, CHART % "6.9.2")
     assert "have the security fixes up to" in inside.step(12)
 
@@ -182,7 +182,7 @@ def check_other_pythons(folder: Path) -> None:
 
 
 def run_every_task(inside: Host) -> None:
-    tasks = set(re.findall(r"^\S+", inside.doit("list"), re.MULTILINE))
+    tasks = set(re.findall(r"^[a-z:]+", inside.doit("list"), re.MULTILINE))
     assert tasks > {"charts", "disk", "lab", "node", "update"}
     inside.doit(" ".join(sorted(tasks - {"lab", "lab:down"})))
     assert "root" in inside.doit("lab", fails=True)

@@ -14,26 +14,39 @@ import zipfile
 from importlib.metadata import distribution, version
 from pathlib import Path
 
+from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.installation import PACKAGE, PROJECT, RECIPES
-from nodebake.builder.util.progress import Progress
 
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")
 REQUIREMENTS = RECIPES / "requirements.txt"
-_PLATFORMS = ("manylinux2014", *(f"manylinux_2_{glibc}" for glibc in range(5, 37)))  # Debian 12 has glibc 2.36
+# pip adds older tags only for manylinux2014. Debian 12 has glibc 2.36.
+_PLATFORMS = [f"manylinux{glibc}_{platform.machine()}" for glibc in ("2014", "_2_17", "_2_28", "_2_34")]
 _WHEEL = b"Wheel-Version: 1.0\nGenerator: nodebake\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
 
 
-def collect(folder: Path, progress: Progress) -> None:
-    """Fill a folder with wheels for all PYTHONS on this architecture, and a requirements.txt with their digests.
+def collect(folder: Path, host: BuildHost) -> None:
+    """Fill an empty folder with wheels for all PYTHONS on this architecture, and requirements.txt with their digests.
 
     Raises:
         BakeError: pip cannot download a locked wheel from the package index of its own configuration.
     """
+    inputs = [hash_file(REQUIREMENTS), PYTHONS, _PLATFORMS]
+    with zipfile.ZipFile(host.cache.derived(inputs, lambda: _download(folder, host))) as archive:
+        archive.extractall(folder)
+    wheel = own_wheel()
+    (folder / f"nodebake-{version('nodebake')}-py3-none-any.whl").write_bytes(wheel)
+    requirement = f"nodebake=={version('nodebake')} --hash=sha256:{hashlib.sha256(wheel).hexdigest()}\n"
+    (folder / REQUIREMENTS.name).write_bytes(REQUIREMENTS.read_bytes() + requirement.encode())
+
+
+def _download(folder: Path, host: BuildHost) -> Path:
+    """Download the dependencies into an empty folder. Return a ZIP archive of that folder in the cache."""
     command = [sys.executable, "-m", "pip", "download", "--quiet", "--no-input", "--no-deps", "--only-binary=:all:"]
     command += ["--require-hashes", f"--requirement={REQUIREMENTS}", f"--dest={folder}"]
-    command += [f"--platform={name}_{platform.machine()}" for name in _PLATFORMS]
-    with progress.step("download Python's wheels", len(PYTHONS), "steps") as advance:
+    command += [f"--platform={name}" for name in _PLATFORMS]
+    with host.progress.step("download Python's wheels", len(PYTHONS), "steps") as advance:
         for number, python in enumerate(PYTHONS, 1):
             result = subprocess.run([*command, f"--python-version={python}"], capture_output=True, text=True)
             if result.returncode:
@@ -42,10 +55,11 @@ def collect(folder: Path, progress: Progress) -> None:
                     remedy="give pip access to your package index. `pip config list` shows its settings",
                 )
             advance(number)
-    wheel = own_wheel()
-    (folder / f"nodebake-{version('nodebake')}-py3-none-any.whl").write_bytes(wheel)
-    requirement = f"nodebake=={version('nodebake')} --hash=sha256:{hashlib.sha256(wheel).hexdigest()}\n"
-    (folder / REQUIREMENTS.name).write_bytes(REQUIREMENTS.read_bytes() + requirement.encode())
+    with host.cache.temporary() as temporary:
+        with zipfile.ZipFile(temporary, "w") as archive:
+            for wheel in sorted(folder.iterdir()):
+                archive.writestr(zipfile.ZipInfo(wheel.name), wheel.read_bytes())
+        return host.cache.add(temporary, hash_file(temporary))
 
 
 def own_wheel() -> bytes:

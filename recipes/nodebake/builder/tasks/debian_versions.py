@@ -57,6 +57,7 @@ def _lock(build: Build, refresh: bool, others: list[Request]) -> None:
         history = build.ownership.history()
         downgrades.check(history, {Topic.PACKAGES: chosen}, build.host.accepted, build.host.choices.path)
 
+    had_versions = bool(build.host.choices.section(versions.SECTION))
     try:
         changes = versions.choose(_shipped(cluster), others, cluster, build.host, refresh=refresh, check=check)
     except BakeError as error:
@@ -75,7 +76,7 @@ def _lock(build: Build, refresh: bool, others: list[Request]) -> None:
         ) from error
     for change in changes:
         build.host.progress.note(f"Debian package {change}")
-    if refresh and not changes:
+    if refresh and had_versions and not changes:
         build.host.progress.note("Debian has no updates.")
 
 

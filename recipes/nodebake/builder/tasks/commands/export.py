@@ -41,7 +41,7 @@ def write_export(build: Build, words: Sequence[str]) -> None:
     path = host.build / f"{build.cluster.name}-export.tar"
     with host.cache.temporary_folder() as folder:
         files = {export_file.DOWNLOADS + file.name: file for file in _downloads(build)}
-        wheels.collect(folder, host.progress)
+        wheels.collect(folder, host)
         files |= {f"wheels/{file.name}": file for file in folder.iterdir()}
         blobs = [Blob(Part(name, sha256_of(file), file.stat().st_size), file) for name, file in sorted(files.items())]
         lock = host.choices.read()
