@@ -112,14 +112,14 @@ containerd:
       github.com/containerd/containerd/v2/version.Version: "{version}"
 
 runc:
-  version: v1.5.2
+  version: v1.5.4
   install: bin
   release:
     url: https://github.com/opencontainers/runc/releases/download/{version}/runc.{arch}
     checksums: runc.sha256sum
     sha256:
-      amd64: 599f6f94ff8c5057241eff0d54c3c74f95c34935b6457b33fe545defc61e9488
-      arm64: d10ecae898361832a059be2089bab92d158aec54661b18ed7346ed79628b46b0
+      amd64: ""
+      arm64: ""
   modules:
     packages:
       runc: github.com/opencontainers/runc

@@ -121,15 +121,10 @@ go1.26.8 gcc 12.2.0 (9dea8d35b853):
     flannel v0.28.7:
       flanneld: d1d01c0f72ed4df65ab5918c9c8d6b07ee7349d9e04dd25008da78166e40a8f1
 
-go1.26.8 gcc 12.2.0 (9dea8d35b853) libseccomp 2.6.0 (024c01f4d9ce):
-  amd64:
-    runc v1.5.2:
-      runc: e497b8de9116f97d5c1280e82da6407051673813549a7c0169412d1e8835c740
-
 go1.26.8 gcc 12.2.0 (446c61908e38) libseccomp 2.6.0 (460072d4da83):
   arm64:
-    runc v1.5.2:
-      runc: eff700f1c137c896ccce9dee608fbbd4b1a518066180526147e5b924235d1a15
+    runc v1.5.4:
+      runc: 0fbf1ce2fb68b022ce43b9eb75eaa32fbdb87264a15c2d60127e8e4b5bcd0f7d
 
 go1.27.3:
   amd64:
@@ -177,7 +172,7 @@ go1.27.3 gcc 12.2.0 (9dea8d35b853):
     flannel v0.28.7:
       flanneld: ba7a2285d5d7be97adf07fe6d86cd4cbf93385f9656a2d35705270f057aa0c65
 
-go1.27.3 gcc 12.2.0 (9dea8d35b853) libseccomp 2.6.0 (024c01f4d9ce):
+go1.26.8 gcc 12.2.0 (929fdbf5370c) libseccomp 2.6.0 (024c01f4d9ce):
   amd64:
-    runc v1.5.2:
-      runc: c510759ee3671d21436d3d0e7366273fcab0c6d295e569ff8cd646dd406f1628
+    runc v1.5.4:
+      runc: 9151e45c84deb7e824aad760adc4cd112850331b05fb19231adf43830e4821d6
