@@ -318,7 +318,7 @@ def tls_context(url: str, build_host: BuildHost) -> ssl.SSLContext:
     """
     context = truststore.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # it reads SSL_CERT_FILE and SSL_CERT_DIR
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA is enough, as for curl and apt
-    paths = {Path(path): name for name in ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE") if (path := os.environ.get(name))}
+    paths = {Path(text): name for name in ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE") if (text := os.environ.get(name))}
     if (settings := build_host.settings_for(url)) and settings.ca:
         paths[settings.ca] = str(settings.where)
     for path, where in paths.items():
