@@ -20,6 +20,7 @@ from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.tasks.steps.admin import AdminFiles, Schema
 from nodebake.builder.tasks.steps.boot_media import BootMedia
 from nodebake.builder.tasks.steps.charts import Charts
+from nodebake.builder.tasks.steps.completeness import ObjectsCheck, SystemCheck
 from nodebake.builder.tasks.steps.disks import Disks
 from nodebake.builder.tasks.steps.machines import Seeds
 from nodebake.builder.tasks.steps.operating_system import OperatingSystems
@@ -86,6 +87,16 @@ def task__settings() -> Tasks:
     return tasks(SettingsCheck(build), after=["_store"])
 
 
+def task__objects() -> Tasks:
+    """check the images of extraObjects, and custom resources with the real API server"""
+    return tasks(ObjectsCheck(build), needs=[charts, binaries, images])
+
+
+def task__system() -> Tasks:
+    """check that the operating system has the kernel modules and the shared libraries"""
+    return tasks(SystemCheck(build), needs=[binaries, systems])
+
+
 def task_binaries() -> Tasks:
     """download or build the components"""
     return tasks(binaries, after=["_store"])
@@ -113,12 +124,13 @@ def task_os() -> Tasks:
 
 def task_payload() -> Tasks:
     """pack the payloads, which all machines of one role share"""
-    return tasks(payloads, needs=[binaries, images, packages], after=["_settings"])
+    return tasks(payloads, needs=[binaries, images, packages], after=["_settings", "_objects"])
 
 
 def task_node() -> Tasks:
     """build one machine's tarball and seed ISO"""
-    return tasks(seeds, needs=[payloads, systems], keys=machines("node", "disk", needed_by=["lab", "report", "update"]))
+    keys = machines("node", "disk", needed_by=["lab", "report", "update"])
+    return tasks(seeds, needs=[payloads, systems], after=["_system"], keys=keys)
 
 
 def task_update() -> Task:

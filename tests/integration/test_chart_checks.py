@@ -9,6 +9,7 @@ import subprocess
 import tarfile
 import tempfile
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -16,6 +17,7 @@ from nodebake.builder.checks import charts
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.formats import helm
 from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.warnings import BakeWarning
 from tests.conftest import copy_project
 from tests.support import upstream
 from tests.support.build_host import FILE, NOW, Host
@@ -25,12 +27,20 @@ pytestmark = pytest.mark.built  # they need helm
 ISSUER = "{apiVersion: cert-manager.io/v1, kind: Issuer, metadata: {name: own, namespace: app}, spec: {selfSigned: {}}}"
 
 
-def check(folder: Path, *archives: Path, more: str = "", keys: str = "") -> charts.Examination:
+class Outcome(NamedTuple):
+    images: list[str]  # those that belong in the artifacts
+    warnings: list[BakeWarning]
+    listing: str
+
+
+def check(folder: Path, *archives: Path, more: str = "", keys: str = "") -> Outcome:
     entries = [f"{{name: r{at}, namespace: app, chart: {archive}, {keys}}}" for at, archive in enumerate(archives)]
     file = Host(folder).file("c.yaml", f"{FILE}helmCharts: [{', '.join(entries)}]\n{more}\n")
     cluster = validation.load(file, now=NOW)
     by_chart = dict(zip(cluster.helm_charts, archives, strict=True))
-    return charts.check(cluster, by_chart, upstream.helm(), Path(tempfile.mkdtemp(dir=folder)))
+    result = charts.check(cluster, by_chart, upstream.helm(), Path(tempfile.mkdtemp(dir=folder)))
+    names = [image.name for images in result.images.values() for image in images if not image.exemption]
+    return Outcome(names, result.warnings, result.describe_images())
 
 
 @pytest.mark.parametrize(
@@ -42,8 +52,10 @@ def check(folder: Path, *archives: Path, more: str = "", keys: str = "") -> char
             "longhorn-1.6.0",
             13,
             "docker.io/longhornio/csi-attacher:v4.4.2",
-            ["longhorn-manager cannot run", "longhorn-manager may be a storage driver"],
+            ["longhorn-manager cannot run"],
         ),
+        pytest.param("rook-ceph-1.20.6", 9, "quay.io/cephcsi/cephcsi:v3.17.0", [], marks=pytest.mark.long),
+        pytest.param("metallb-0.16.1", 4, "quay.io/frrouting/frr:10.4.3", ["cannot run"] * 3, marks=pytest.mark.long),
         pytest.param(
             "tigera-operator-v3.31.7",
             1,
@@ -61,10 +73,21 @@ def check(folder: Path, *archives: Path, more: str = "", keys: str = "") -> char
     ],
 )
 def test_upstream_charts_pass(chart: str, count: int, image: str, expected: list[str], tmp_path: Path) -> None:
-    images, warnings = check(tmp_path, upstream.file(f"charts/{chart}.tgz"))
+    images, warnings, _ = check(tmp_path, upstream.file(f"charts/{chart}.tgz"))
     assert image in images and len(images) == count, list(images)
     assert len(warnings) == len(expected) and all(text in "".join(map(str, warnings)) for text in expected), warnings
     assert all(line.text.startswith(f"{tmp_path}/c.yaml:7:14: ") for line in warnings)
+
+
+def test_the_images_in_the_custom_resource_of_gpu_operator_are_found_and_can_be_ignored(tmp_path: Path) -> None:
+    keys = "ignoreImages: ['*/vgpu-*', '*/k8s-cc-manager:*', '*/kubevirt-*', '*-sandbox-*']"  # for virtual machines
+    images, _, listing = check(tmp_path, upstream.file("charts/gpu-operator-26.7.0.tgz"), keys=keys)
+    expected = """container-toolkit dcgm-exporter driver gpu-operator k8s-device-plugin k8s-driver-manager
+        k8s-mig-manager node-feature-discovery"""
+    assert sorted(name.rpartition("/")[2].partition(":")[0] for name in images) == expected.split()
+    assert "container-toolkit:v1.20.0 (guess) in ClusterPolicy.nvidia.com cluster-policy: spec.toolkit" in listing
+    assert "gpu-operator:v26.7.0 (required) in Deployment.apps app/gpu-operator: containers.image" in listing
+    assert listing.count("(left out by ignoreImages)") == 4
 
 
 def test_objects_and_later_charts_can_use_the_definitions_and_the_namespace_of_a_chart(tmp_path: Path) -> None:
@@ -220,6 +243,7 @@ def test_doit_builds_a_cluster_with_a_chart(warm_cache: None, tmp_path: Path) ->
     digest = publish_image(mirror, image)
     project.doit(cluster, "images", f"mirror={mirror}")
     project.doit(cluster)
+    assert "default/web-podinfo: containers.image" in (project.root / "build/charts/report.html").read_text()
     assert json.loads(file.with_suffix(".lock").read_text())["tags"] == {image: digest}
     record = json.loads((project.root / "build/charts/payloads/control-plane-amd64.json").read_text())
     assert image in record["closure"]["names"] and "/opt/nodebake/current/bin/helm" in record["closure"]["names"]

@@ -199,6 +199,8 @@ EXEMPT = {
         for key in ("host", "mirror", "ca", "username", "passwordFile")
     },
     "registries.machinesPull": "only decides which images are included: see test_chart_checks.py",
+    "extraObjects.ignoreImages": "only concerns a check: see tests/unit/builder/checks/test_named_images.py",
+    "helmCharts.ignoreImages": "needs Helm: see tests/integration/test_chart_checks.py",
     "media.installBy": "only concerns new keys",
     "media.isoPassphrase": "only concerns ISOs: see tests/integration/test_iso_passphrase.py",
     "certificates.keyType": "only concerns new keys",

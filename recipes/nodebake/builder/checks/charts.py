@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import shutil
 import subprocess
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -17,15 +17,16 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from nodebake.builder import addons
-from nodebake.builder.checks import effect, prerequisites, references
+from nodebake.builder.checks import effect, named_images, prerequisites
 from nodebake.builder.clusterfile import fields
 from nodebake.builder.formats import helm as helm_inputs
 from nodebake.builder.formats import kubeyaml
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import Cluster, HelmChart, ManifestFile
+from nodebake.builder.model.files import NamedImage
 from nodebake.builder.render import kinds, operator_objects
 from nodebake.builder.sources.components import components_of
-from nodebake.builder.util.errors import BakeError, BakeErrors
+from nodebake.builder.util.errors import BakeError, BakeErrors, printable
 from nodebake.builder.util.warnings import BakeWarning
 
 _TIMEOUT_S: Final = 300
@@ -35,12 +36,21 @@ class Examination(NamedTuple):
     """The result of check().
 
     Attributes:
-        images: Full name of each image that machines cannot pull -> the first chart that needs the image.
+        images: NAMESPACE/NAME of each release -> its images.
         warnings: About the charts and about extraObjects, each with place and remedy.
+        manifests: The objects of all charts.
     """
 
-    images: dict[str, HelmChart]
+    images: dict[str, list[NamedImage]]
     warnings: list[BakeWarning]
+    manifests: list[Manifest]
+
+    def describe_images(self) -> str:
+        lines = []
+        for release, images in self.images.items():
+            lines.append(f"Images of the release {release}: {len(images)}")
+            lines += [f"  {image.name} ({image.note}) in {image.place}" for image in images]
+        return printable("\n".join(lines))
 
 
 def check(cluster: Cluster, archives: Mapping[HelmChart, Path], helm: Path, scratch: Path) -> Examination:
@@ -61,7 +71,7 @@ def check(cluster: Cluster, archives: Mapping[HelmChart, Path], helm: Path, scra
     version = components_of(cluster)["kubernetes"].version
     stable_kinds = operator_objects.stable_kinds(cluster.kubernetes)  # without a cluster, Helm knows no kinds
     rendered: list[Manifest] = []
-    images: dict[str, HelmChart] = {}
+    images = {}
     for chart in cluster.helm_charts:
         custom_kinds = prerequisites.custom_kinds(cluster, [*own_objects, *(item.content for item in rendered)])
         render = partial(_render, chart, archives[chart], version, stable_kinds | custom_kinds, program, scratch)
@@ -73,13 +83,13 @@ def check(cluster: Cluster, archives: Mapping[HelmChart, Path], helm: Path, scra
                     where=chart.where,
                     remedy=f"switch addons.{addon.key} off in the cluster file, or remove the chart",
                 )
-        images = dict.fromkeys(_images(chart, manifests, cluster), chart) | images
+        upgraded = []
         with suppress(BakeError):  # for an upgrade, many charts must look up their passwords in the cluster
             upgraded = _read(chart, render(option="--is-upgrade"), cluster)
-            images = dict.fromkeys(_images(chart, upgraded, cluster), chart) | images
+        images[chart.title] = _images(chart, [*manifests, *upgraded], cluster)
         rendered += manifests
     _check_owners(operator_objects.read(cluster.extra_objects, cluster.kubernetes)[0], rendered)
-    return Examination(images, [*prerequisites.check(cluster, rendered), *effect.warnings(cluster, rendered)])
+    return Examination(images, [*prerequisites.check(cluster, rendered), *effect.warnings(cluster, rendered)], rendered)
 
 
 def _check_owners(applied: Sequence[Manifest], rendered: Sequence[Manifest]) -> None:
@@ -170,15 +180,14 @@ def _read(chart: HelmChart, file: Path, cluster: Cluster) -> list[Manifest]:
     return [replace(manifest, where=chart.where) for manifest in manifests]
 
 
-def _images(chart: HelmChart, manifests: Sequence[Manifest], cluster: Cluster) -> Iterator[str]:
-    for manifest in manifests:
-        beginning = f"cannot install {kinds.title(manifest.content)} of the release {chart.title}"
-        for requirement in references.requirements_of_object(manifest.content, cluster):
-            if not requirement.any_of:
-                remedy = f"in the chart's values, {requirement.remedy}"
-                raise BakeError(f"{beginning}: {requirement.problem}", where=chart.where, remedy=remedy)
-            try:
-                yield fields.image_name(requirement.any_of[0])
-            except fields.Malformed as error:
-                remedy = "correct the image in the chart's values"
-                raise BakeError(f"{beginning}: {error.problem}", where=chart.where, remedy=remedy) from None
+def _images(chart: HelmChart, manifests: Sequence[Manifest], cluster: Cluster) -> list[NamedImage]:
+    images = named_images.find([manifest.content for manifest in manifests], cluster, chart.ignored_images)
+    for image in images:
+        try:
+            if not image.is_guess and not image.exemption:
+                fields.image_name(image.name)
+        except fields.Malformed as error:
+            problem = f"cannot install the release {chart.title}: {error.problem} ({image.place})"
+            remedy = "correct the image in the chart's values, or add it to ignoreImages"
+            raise BakeError(problem, where=chart.where, remedy=remedy) from None
+    return images

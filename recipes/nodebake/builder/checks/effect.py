@@ -10,20 +10,19 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from nodebake.builder.addons.storage.objects import STORAGE_CLASS
-from nodebake.builder.checks import pod_security, references
+from nodebake.builder.checks import named_images, pod_security
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.render import kinds, operator_objects
 from nodebake.builder.util.warnings import BakeWarning
-from nodebake.protocol.image_names import containerd_name
 
 _SHOWN: Final = 5  # warnings for one kind of problem, and fields in one warning
 _ENFORCE: Final = "pod-security.kubernetes.io/enforce"
 _CNI_PLUGINS: Final = "/opt/cni/bin"
 _CNI_CONFIGURATION: Final = "/etc/cni/net.d"
 _WORKLOADS: Final = ("DaemonSet", "Deployment", "Job", "ReplicaSet", "ReplicationController", "StatefulSet")
-# resource -> API group
-_STARTS_PODS: Final = {"daemonsets": "apps", "deployments": "apps", "jobs": "batch", "pods": "", "statefulsets": "apps"}
+# resource -> API group. Jobs are left out: their creators, such as Argo Rollouts, run the images of their users.
+_STARTS_PODS: Final = {"daemonsets": "apps", "deployments": "apps", "pods": "", "statefulsets": "apps"}
 # type of volume -> the program that the kubelet runs to mount it, and its Debian package
 _VOLUME_CLIENTS: Final = {"iscsi": ("iscsiadm", "open-iscsi"), "nfs": ("mount.nfs", "nfs-common")}
 
@@ -44,7 +43,10 @@ def warnings(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[BakeWa
     contained += rendered
     manifests = [item for item in contained if kinds.group_kind(item.content)[0] in operator_objects.OWN_GROUPS]
     by_kind: dict[str, list[BakeWarning]] = defaultdict(list)
-    for manifest, kind, problem, remedy in (*_problems(cluster, manifests), *_outside_needs(cluster, manifests)):
+    problems = [*_problems(cluster, manifests), *_unknown_images(cluster, manifests, contained)]
+    if not cluster.has_os_image:  # Nodebake's operating system has open-iscsi and nfs-common
+        problems += _storage_clients(manifests)
+    for manifest, kind, problem, remedy in problems:
         title = _title(manifest.content)
         warning = BakeWarning(f"{kind}:{title.replace(' ', '/')}", f"{manifest.where}: {title} {problem}. {remedy}")
         if warning.matches(cluster.acknowledged_warnings):  # it must not take the place of an open warning
@@ -157,26 +159,37 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
             )
 
 
-def _outside_needs(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple[Manifest, str, str, str]]:
-    """Yield each object that may need an image or a program that the build cannot supply, as _problems() does."""
+def _unknown_images(
+    cluster: Cluster, manifests: Sequence[Manifest], with_custom: Sequence[Manifest]
+) -> Iterator[tuple[Manifest, str, str, str]]:
+    """Yield each controller that may start pods whose images are compiled into it, as _problems() does."""
     contents = [manifest.content for manifest in manifests]
     pod_creators = {
         account
         for resource, group in _STARTS_PODS.items()
         for account in accounts_that_may(contents, resource, "create", group=group)
     }
+    # Programs that may create everything, such as Argo CD and Velero, start the pods of their users.
+    pod_creators -= accounts_that_may(contents, "*", "create", group="*")
     for manifest in manifests:
         item = manifest.content
         _, pod = _pod(item)
         is_controller = item["kind"] in ("DaemonSet", "Deployment", "StatefulSet")
         may_start_pods = (_namespace(item), pod.get("serviceAccountName") or "default") in pod_creators
-        if is_controller and may_start_pods and _names_only_own_images(item, cluster):
+        if is_controller and may_start_pods and _names_only_own_images(manifest, with_custom, cluster):
             yield (
                 manifest,
                 "unknown-images",
                 "may start other pods, but names no image for them, so the build cannot find their images",
-                "Look them up in the application's documentation, and make sure that they are in images",
+                "Look them up in the application's documentation, add them to images, and acknowledge this warning",
             )
+
+
+def _storage_clients(manifests: Sequence[Manifest]) -> Iterator[tuple[Manifest, str, str, str]]:
+    """Yield each object that may need a program of the machines' own Linux, as _problems() does."""
+    for manifest in manifests:
+        item = manifest.content
+        _, pod = _pod(item)
         if _may_run_storage_programs(pod):
             yield (
                 manifest,
@@ -200,14 +213,17 @@ def _containers(pod: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     return [*(pod.get("initContainers") or ()), *(pod.get("containers") or ())]
 
 
-def _names_only_own_images(item: Mapping[str, Any], cluster: Cluster) -> bool:
-    """Return whether a workload names no image but those of its containers.
+def _names_only_own_images(workload: Manifest, manifests: Sequence[Manifest], cluster: Cluster) -> bool:
+    """Return whether neither a workload nor the configuration in its chart or file names a further image.
 
     Return False if its images are in one of the cluster's registries, because that registry can have the others too.
     """
-    named = {name for needed in references.requirements_of_object(item, cluster) for name in needed.any_of}
-    of_containers = {containerd_name(str(container.get("image"))) for container in _containers(_pod(item)[1])}
-    return bool(named) and named <= of_containers
+    if any(chart.where == workload.where for chart in cluster.helm_charts):
+        siblings = [item.content for item in manifests if item.where == workload.where]
+    else:
+        siblings = [item.content for item in manifests if item.where.file == workload.where.file]
+    images = named_images.find([workload.content, *(item for item in siblings if not _pod(item)[1])], cluster)
+    return not any(image.is_guess or image.exemption for image in images)
 
 
 def _may_run_storage_programs(pod: Mapping[str, Any]) -> bool:

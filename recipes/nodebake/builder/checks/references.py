@@ -8,20 +8,20 @@ from __future__ import annotations
 import json
 import posixpath
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache, lru_cache
 from pathlib import Path
-from typing import Any
 
 import yaml
 
-from nodebake.builder.checks import shell
+from nodebake.builder.checks import named_images, shell
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.files import FROM_CLUSTER_FILE, USERS, File
+from nodebake.builder.render import kinds
 from nodebake.builder.render.overlays import CURRENT
 from nodebake.builder.util.portable_yaml import LOADER
-from nodebake.protocol.image_names import containerd_name, parse
+from nodebake.protocol.image_names import containerd_name
 
 SYSTEM = Path(__file__).with_name("system.yaml")
 
@@ -45,19 +45,6 @@ _TOP_FOLDERS = "bin|dev|etc|home|lib|mnt|opt|proc|root|run|sbin|srv|sys|tmp|usr|
 _PATH = re.compile(rf"(?<![\w.+/:}}\])@%-])(-?)(/(?:{_TOP_FOLDERS})(?![\w.-])(?:/[A-Za-z0-9._+@:*?-]*)*)([$%{{<@\\]?)")
 _TESTED_PATH = re.compile(r"""(?:\[|\btest) (?:! )?-[a-z] "?(/[^\s"]+)""")
 _SANDBOX = re.compile(r"""^\s*sandbox(?:_image)?\s*=\s*['"]([^'"]+)['"]""", re.MULTILINE)
-_PART = r"[a-z0-9][a-z0-9._-]*"
-_DIGEST = r"@sha256:[0-9a-f]{64}"
-_REFERENCE = re.compile(
-    rf"""
-    (?: ^ | (?<![\w.-]) ([\w.-]+) ["']?\s*[=:]\s*["']? )  # the start of the text, or a name and = or :
-    ( (?:[a-z0-9.-]+(?::\d+)?/)? {_PART}(?:/{_PART})*     # registry and repository
-      (?: :\w[\w.-]*(?:{_DIGEST})? | {_DIGEST} ) )        # tag, digest or both
-    (?(1) (?=["',\s]|$) | $ )                             # the end of the text, or of what follows the name
-    """,
-    re.VERBOSE,
-)
-_VERSION = re.compile(r"v?\d+\.\d|latest$")
-_COMMENT = re.compile(r"^\s*#.*", re.MULTILINE)
 _LINE_COMMENT = re.compile(r"#(?<!\S#).*")  # "#" at the start of a word; a leading lookbehind would be far slower
 _CONDITION = re.compile(r"\s*(Condition|Assert)\w+=")
 _NOT_SEARCHED = (
@@ -113,11 +100,6 @@ def requirements_of(file: File, cluster: Cluster) -> Iterator[Requirement]:
     if file.origin == FROM_CLUSTER_FILE:
         return
     yield from _cached_requirements(file, tuple(f"{host}/" for host in cluster.pulled_registries))
-
-
-def requirements_of_object(item: Mapping[str, Any], cluster: Cluster) -> Iterator[Requirement]:
-    """Yield a requirement for each image of a Kubernetes object that is in no file of the artifact."""
-    return requirements_of(File(f"{_OBJECTS}/object.yaml", data=json.dumps(item).encode()), cluster)
 
 
 @lru_cache(maxsize=128)  # most node files are the same on thousands of machines
@@ -248,7 +230,7 @@ def _unit_paths(name: str) -> tuple[str, ...]:
 
 
 def _images(file: File) -> Iterator[tuple[str, str]]:
-    """Find the images in containerd's configuration or in cluster objects.
+    """Find the images in containerd's configuration or in Nodebake's own cluster objects.
 
     Yields:
         A noun for error messages (such as "the sandbox image"), and the image's reference.
@@ -259,49 +241,9 @@ def _images(file: File) -> Iterator[tuple[str, str]]:
         for reference in _SANDBOX.findall(file.data.decode()):
             yield "the sandbox image", reference
     elif file.path.startswith(f"{_OBJECTS}/") and not file.path.endswith("-tokens.yaml"):
-        for reference in sorted(set(_references(json.loads(file.data)))):
+        document = json.loads(file.data)
+        items = document["items"]
+        if of_operator := document.get("digests"):  # named_images.check() reports these with their file and line
+            items = [item for item in items if kinds.title(item) not in of_operator]
+        for reference in sorted({reference for reference, _, _ in named_images.references(items)}):
             yield "the image", reference
-
-
-def _references(value: Any, field: str = "") -> Iterator[str]:
-    """Yield the images that a cluster object refers to.
-
-    Containers and volumes have their images in known fields. A controller may start more images, whose references can
-    be in any other field, argument or variable. Such a reference is either one text (see _in_text) or split into
-    repository and tag. A CustomResourceDefinition refers to no image.
-
-    Args:
-        value: A cluster object, or any part of one, as parsed JSON.
-        field: Name of the field, argument or variable that has this value.
-    """
-    if isinstance(value, str):
-        yield from _in_text(value, field)
-    elif isinstance(value, list):
-        for previous, item in zip(["", *value], value, strict=False):
-            option = isinstance(previous, str) and previous.startswith("-")  # ["--image", "app:1"]
-            yield from _references(item, previous if option else field)
-    elif isinstance(value, Mapping) and value.get("kind") != "CustomResourceDefinition":
-        rest = dict(value)
-        if field in ("containers", "initContainers", "ephemeralContainers") and "image" in value:
-            yield str(rest.pop("image"))
-        elif field == "volumes" and isinstance(image := value.get("image"), Mapping) and "reference" in image:
-            yield str(rest.pop("image")["reference"])
-        elif isinstance(tag := value.get("tag"), str):
-            for key in {"baseImage", "image", "repository"} & value.keys():
-                name = f"{value['registry']}/{value[key]}" if value.get("registry") else value[key]
-                yield from _references(f"{name}:{tag}", "image")
-        for key, item in rest.items():
-            yield from _references(item, str(value["name"]) if key == "value" and "name" in value else key)
-
-
-def _in_text(text: str, field: str) -> Iterator[str]:
-    """Yield the image references that are the whole text, or follow a name and "=" or ":" in it.
-
-    Each has a tag or a digest. If the name does not end in "image", the reference must also have a registry, and must
-    not look like a label, taint or resource (example.com/gpu:1): these have neither a port, a second "/" nor a version.
-    """
-    for name, reference in _REFERENCE.findall(_COMMENT.sub("", text)):
-        image = parse(reference)
-        is_specific = "/" in image.repository or ":" in image.registry or image.digest or _VERSION.match(image.tag)
-        if (name or field).lower().endswith("image") or (is_specific and reference.startswith(f"{image.registry}/")):
-            yield reference

@@ -345,6 +345,7 @@ def _expand_image(value: object) -> object:
 class ManifestEntry(Section):
     path: Text = Field(description="A manifest, or a folder with manifests")
     namespace: Name | None = Field(None, description="Namespace of the objects that need one and name none")
+    ignore_images: list[Text] = Field([], description="Images that the machines do not need. * matches any text")
 
 
 ManifestEntryOrPath = Annotated[
@@ -370,6 +371,7 @@ class ChartEntry(Section):
     values_file: Annotated[list[Text], BeforeValidator(_as_list, json_schema_input_type=Text | list[Text])] = Field(
         [], description="YAML file with the values of the release, or a list in which later files take precedence"
     )
+    ignore_images: list[Text] = Field([], description="Images that the machines do not need. * matches any text")
 
 
 class ValidityEntry(Section):

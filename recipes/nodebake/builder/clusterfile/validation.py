@@ -752,7 +752,7 @@ class _Rules:
                 names = [str(entry.path / file.relative_to(folder)) for file in files]
             for name in names:
                 if path := self._file(name, *loc):
-                    yield ManifestFile(path, entry.namespace)
+                    yield ManifestFile(path, entry.namespace, tuple(entry.ignore_images))
 
     def _charts(self) -> Iterator[HelmChart]:
         findings = list(chart_rules.findings(self.spec))
@@ -762,7 +762,10 @@ class _Rules:
             file = self._local_chart(entry.chart, *loc, "chart") if chart_rules.is_file(entry) else None
             values = tuple(self._values_files(entry.values_file, *loc, "valuesFile"))
             where = self.document.place(*loc)
-            yield HelmChart(entry.name, entry.namespace, entry.chart, where, file, entry.repo, entry.version, values)
+            source = (file, entry.repo, entry.version)
+            yield HelmChart(
+                entry.name, entry.namespace, entry.chart, where, *source, values, tuple(entry.ignore_images)
+            )
 
     def _local_chart(self, text: str, *loc: str | int) -> Path | None:
         if text.endswith((".tgz", ".tar.gz")):

@@ -20,7 +20,11 @@ def values(chart: HelmChart) -> str:
 
 
 def archive(chart: Path) -> bytes:
-    """Return the content of a packaged chart, or pack a chart directory. Raises BakeError if a file is unreadable."""
+    """Return the content of a packaged chart, or pack a chart directory.
+
+    Raises:
+        BakeError: A file is unreadable.
+    """
     try:
         if not chart.is_dir():
             return chart.read_bytes()

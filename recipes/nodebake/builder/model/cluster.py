@@ -225,6 +225,7 @@ class ManifestFile:
 
     path: Path  # absolute, on the build host
     namespace: str | None = None  # for the objects that need a namespace and name none
+    ignored_images: tuple[str, ...] = ()  # patterns with * and ?
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,6 +249,7 @@ class HelmChart:
     repo: str | None = None
     version: str | None = None
     values_files: tuple[Path, ...] = ()
+    ignored_images: tuple[str, ...] = ()  # patterns with * and ?
 
     @property
     def title(self) -> str:

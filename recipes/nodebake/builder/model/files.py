@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 # Users on the machine: name -> uid, which is also the gid. The ids are fixed because tarballs contain them.
 # systemd-sysusers creates the users, and first boot stops if an id is already taken. Debian's adduser assigns ids from
@@ -93,6 +94,28 @@ class Image:
     archive: Fetched
     pools: tuple[str, ...] = ()
     compressed: tuple[Fetched, ...] = ()
+
+
+class NamedImage(NamedTuple):
+    """An image that a Kubernetes object names.
+
+    Attributes:
+        name: The full name, as containerd looks for it.
+        place: The object and its field, such as "Job.batch shop/setup: containers.image".
+        is_guess: False for a container or volume of Kubernetes' own kinds. Other texts only look like an image.
+        exemption: The key of the cluster file that leaves the image out of the artifacts, or "".
+    """
+
+    name: str
+    place: str
+    is_guess: bool
+    exemption: str = ""
+
+    @property
+    def note(self) -> str:
+        if self.exemption:
+            return f"left out by {self.exemption}"
+        return "guess" if self.is_guess else "required"
 
 
 def folders_of(path: str) -> list[str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
@@ -10,6 +10,7 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from nodebake.builder.checks.secret_placement import Kind
 from nodebake.builder.credentials import store
 from nodebake.builder.model.cluster import Cluster, join_ranges
+from nodebake.builder.model.files import NamedImage
 from nodebake.builder.model.history import History
 from nodebake.builder.report import components, expiry, firewall, holders, machines
 from nodebake.builder.sources.components import components_of
@@ -28,6 +29,7 @@ def render(
     generation: Generation,
     secret_kinds: Sequence[Kind],
     contents: Sequence[components.Component],
+    chart_images: Mapping[str, Sequence[NamedImage]],
     security: str,
     warnings: Sequence[str],
     acknowledged: Sequence[str],
@@ -78,6 +80,7 @@ def render(
         address_groups=firewall.address_groups(cluster),
         holders=holders.matrix(cluster, secret_kinds),
         components=components.tables(contents),
+        chart_images=chart_images,
         security=security,
         warnings=list(map(printable, warnings)),
         acknowledged=list(map(printable, acknowledged)),

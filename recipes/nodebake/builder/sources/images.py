@@ -10,7 +10,7 @@ from types import MappingProxyType
 
 from nodebake.builder import addons
 from nodebake.builder.model.cluster import Arch, Cluster, HelmChart, Source
-from nodebake.builder.model.files import Fetched, Image, Origin
+from nodebake.builder.model.files import Fetched, Image, NamedImage, Origin
 from nodebake.builder.sources import releases
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import Component, components_of
@@ -19,9 +19,10 @@ from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.http_client import NotServed, Unreachable
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.sources.oci.archive import Member, build_image, compress_layers, pack_image
-from nodebake.builder.sources.oci.pull import has_manifest, pull_image, resolve_tag
+from nodebake.builder.sources.oci.pull import OtherPlatform, has_manifest, pull_image, resolve_tag
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.builder.util.hashing import hash_file
+from nodebake.builder.util.warnings import BakeWarning
 from nodebake.protocol import untrusted
 from nodebake.protocol.image_archive import SAVE_AGAIN, check_architectures, read_archive
 from nodebake.protocol.image_names import containerd_names, parse
@@ -37,7 +38,7 @@ def obtain(
     arch: Arch,
     build_host: BuildHost,
     programs: Sequence[Fetched],
-    of_charts: Mapping[str, HelmChart] = MappingProxyType({}),
+    of_charts: Mapping[str, Sequence[NamedImage]] = MappingProxyType({}),
 ) -> list[Image]:
     """Return all images for one architecture: Nodebake's own, then the images of the cluster file in their order.
 
@@ -46,7 +47,7 @@ def obtain(
         arch: The architecture of the machines.
         build_host: Provides the cache and the download settings.
         programs: Files of components, each of which becomes an image.
-        of_charts: Full name of an image -> a chart that needs it. These images are pulled unless `images` has them.
+        of_charts: NAMESPACE/NAME of a release -> its images. They are pulled unless `images` has them.
 
     Raises:
         BakeError: A download fails, or two different images have the same name. Also if an image archive is damaged,
@@ -74,7 +75,8 @@ def obtain(
                     where=cluster.file,
                     remedy="remove one of them from `images:`, or rename it",
                 )
-    missing = {name: chart for name, chart in of_charts.items() if name not in by_name}
+    named = {image: chart for chart in cluster.helm_charts for image in of_charts.get(chart.title, ())}
+    missing = {image: chart for image, chart in named.items() if not image.exemption and image.name not in by_name}
     images += _images_of_charts(missing, arch, build_host)
     return list({image.reference: image for image in images}.values())
 
@@ -148,22 +150,24 @@ def _with_shell(name: str, arch: Arch, build_host: BuildHost, cluster: Cluster) 
 # -- images from the cluster file --------------------------------------------------------------------------------------
 
 
-def _images_of_charts(charts: Mapping[str, HelmChart], arch: Arch, build_host: BuildHost) -> list[Image]:
+def _images_of_charts(charts: Mapping[NamedImage, HelmChart], arch: Arch, build_host: BuildHost) -> list[Image]:
     """Pull images. Try all of them before failing, so that the operator learns at once what is missing."""
     images = []
     errors = []
-    for name, chart in charts.items():
+    for (name, place, is_guess, _), chart in charts.items():
         try:
             images.append(_operators_reference(name, arch, build_host))
         except BakeError as error:
-            errors.append(
-                BakeError(
-                    f"cannot pull {name} for the release {chart.title}: {error.problem}",
-                    where=chart.where,
-                    remedy=f"{error.remedy or 'check the name'}. "
-                    "Or add an archive of the image to images, or change the values",
-                )
-            )
+            problem = f"cannot pull {name} for the release {chart.title} ({place}): {error.problem}"
+            remedy = "Or add an archive of the image to images, or add its name to ignoreImages of the chart"
+            remedy = f"{error.remedy or 'check the name'}. {remedy}"
+            # A guess that was pulled once is an image, and an outage must not take it out of an update.
+            is_proven = LockEntry(build_host, TAGS, name).claimed() and not isinstance(error, OtherPlatform)
+            if is_guess and not is_proven:
+                text = f"{chart.where}: {problem}. The machines will lack it. If they need it, {remedy}"
+                build_host.progress.warn(BakeWarning(f"possible-image:{name}", text))
+            else:
+                errors.append(BakeError(problem, where=chart.where, remedy=remedy))
     if errors:
         raise BakeErrors(errors)
     return images

@@ -91,7 +91,7 @@ def chart_inputs(build: Build) -> str:
         return ""
     values = {
         "archives": [pinned_digest(chart, build.host) for chart in cluster.helm_charts],
-        "values": [(chart.title, helm.values(chart)) for chart in cluster.helm_charts],
+        "values": [(chart.title, helm.values(chart), chart.ignored_images) for chart in cluster.helm_charts],
         "helm": dict(cluster.versions).get(addons.HELM),
         "served kinds": (cluster.kubernetes_version, addons.unused_components(cluster), inputs.extra_objects(build)),
         "registries": cluster.pulled_registries,

@@ -84,11 +84,16 @@ def operator(*arguments: str) -> list[dict[str, Any]]:
     return [workload("Deployment", account="agent", containers=containers), *controller("daemonsets", "create")]
 
 
-def warned(folder: Path, *listed: dict[str, Any], pod_network: str = "flannel") -> list[str]:
+def warned(folder: Path, *listed: dict[str, Any], pod_network: str = "flannel", system: str = "debian") -> list[str]:
     """Return the warnings about objects, each in a line of its own, without the file's path."""
     file = folder / "extra.yaml"
     file.write_text("\n---\n".join(map(json.dumps, listed)))
-    cluster = samples.ha(pod_network=pod_network, storage_classes=("local",), extra_objects=(ManifestFile(file),))
+    cluster = samples.ha(
+        operating_system=system,
+        pod_network=pod_network,
+        storage_classes=("local",),
+        extra_objects=(ManifestFile(file),),
+    )
     return [line.text.replace(f"{file}:", "") for line in effect.warnings(cluster)]
 
 
@@ -154,7 +159,7 @@ def warned(folder: Path, *listed: dict[str, Any], pod_network: str = "flannel") 
 def test_an_object_without_effect_gives_one_warning(
     listed: list[dict[str, Any]], expected: str, tmp_path: Path
 ) -> None:
-    (line,) = warned(tmp_path, *listed)
+    (line,) = warned(tmp_path, *listed, system="none")
     assert expected in line
 
 
@@ -182,6 +187,8 @@ def test_an_object_without_effect_gives_one_warning(
             make_object("RoleBinding", "example.internal/v1"),
         ],
         "operator that names an image": operator("--agent-image=example.internal/agent:1"),
+        "operator with images in a ConfigMap": [*operator(), make_object("ConfigMap", data={"image": "agent:1"})],
+        "GitOps controller": [workload("Deployment", account="agent"), *controller("*", "*")],
         "pod network": [driver("/proc")],
         "device plug-in": [driver("/dev")],
         "monitoring": [driver("/dev", "/proc", privileged=False)],
@@ -193,7 +200,12 @@ def test_an_object_without_effect_gives_one_warning(
     }.values(),
 )
 def test_objects_with_effect_give_no_warning(listed: list[dict[str, Any]], tmp_path: Path) -> None:
-    assert warned(tmp_path, *listed) == []
+    assert warned(tmp_path, *listed, system="none") == []
+
+
+def test_the_operating_system_image_has_the_storage_clients(tmp_path: Path) -> None:
+    user = workload("Deployment", "kube-system", volumes=[{"name": "a", **ISCSI}, {"name": "b", **NFS}])
+    assert warned(tmp_path, user, driver("/dev", "/")) == []
 
 
 def test_cni_plugins_are_found_only_without_flannel(tmp_path: Path) -> None:

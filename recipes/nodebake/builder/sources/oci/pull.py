@@ -47,6 +47,10 @@ class ImageParts:
     indices: tuple[Blob, ...] = ()
 
 
+class OtherPlatform(BakeError):
+    """The image exists, but not for this architecture."""
+
+
 def pull_image(reference: str, digest: str, arch: Arch, build_host: BuildHost) -> ImageParts:
     """Download the image for linux/arch into the cache.
 
@@ -76,7 +80,7 @@ def pull_image(reference: str, digest: str, arch: Arch, build_host: BuildHost) -
             remedy="build and push the image again, or use another one",
         ) from error
     if architecture != arch:
-        raise BakeError(
+        raise OtherPlatform(
             f"cannot use this image: it is for {architecture}, not for {arch}", where=f"{reference}@{digest}"
         )
     return ImageParts(top, config, layers, indices)
@@ -159,4 +163,6 @@ def _for_arch(index: dict[str, Any], arch: Arch, reference: str) -> str:
         if (platform.get("os"), platform.get("architecture")) == ("linux", arch):
             return str(digest)
     available = sorted({f"{platform.get('os')}/{platform.get('architecture')}" for platform, _ in platforms})
-    raise BakeError(f"cannot use this image: it is for {', '.join(available)}, not for linux/{arch}", where=reference)
+    raise OtherPlatform(
+        f"cannot use this image: it is for {', '.join(available)}, not for linux/{arch}", where=reference
+    )

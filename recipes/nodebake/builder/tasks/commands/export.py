@@ -9,6 +9,8 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC
 from pathlib import Path
 
+from nodebake.builder.addons import HELM
+from nodebake.builder.checks import named_images
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.sources import binaries, charts, export_file, host_requirements, images, wheels
 from nodebake.builder.sources.build_host import IMPORTED, BuildHost
@@ -18,7 +20,8 @@ from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.tasks import debian_versions
 from nodebake.builder.tasks.context import Build
-from nodebake.builder.tasks.steps.charts import Charts
+from nodebake.builder.tasks.steps.charts import examine
+from nodebake.builder.tasks.steps.settings import native_programs
 from nodebake.builder.tasks.steps.sources import Binaries
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import sha256_of
@@ -67,15 +70,20 @@ def _downloads(build: Build) -> Iterator[Path]:
             files += binaries.obtain(components_of(cluster)[name], native, host)
     chart_images = {}
     if cluster.helm_charts:
-        files.append(Charts(build).helm())
-        chart_images = Charts(build).examine().images
+        yield native_programs(build, [HELM])[HELM]
+        chart_images = examine(build).images
         yield from (charts.obtain(chart, host) for chart in cluster.helm_charts if not chart.file)
+    obtained = []
     for arch in sorted({arch for _, arch in cluster.payloads}):
         files += Binaries(build).obtain(arch)
         for image in images.obtain(cluster, arch, host, (), chart_images):
+            obtained.append(image)
             if image.archive.origin.version and not image.reference.startswith(images.OURS):  # from a registry
                 with tarfile.open(image.archive.path) as tar:
                     yield from (host.cache.path(Path(name).name) for name in tar.getnames() if "blobs/" in name)
+    # Inside the air gap, a missing image would cost another trip.
+    for warning in named_images.check(cluster, obtained, ignored=(f"{images.OURS}/*",)):
+        host.progress.warn(warning)
     yield from (file.path for file in files)
 
 

@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from nodebake.builder.addons import HELM
 from nodebake.builder.artifacts import node as node_recipe
-from nodebake.builder.checks import advisories, charts, effect, prerequisites, settings
-from nodebake.builder.render import objects
+from nodebake.builder.checks import advisories, api_server, charts, custom_resources, effect, prerequisites, settings
+from nodebake.builder.render import kinds, objects, operator_objects
 from nodebake.builder.sources import binaries
 from nodebake.builder.sources.charts import find
 from nodebake.builder.sources.components import components_of
@@ -20,6 +20,7 @@ from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.tasks import history, secret_files
 from nodebake.builder.tasks.commands.result import Result, single_errors
 from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.steps.completeness import all_manifests
 from nodebake.builder.util.errors import BakeError, printable
 from nodebake.builder.util.warnings import BakeWarning, WarningLog
 from nodebake.protocol.tables import table
@@ -63,18 +64,28 @@ def _templates(build: Build, _: Programs) -> Sequence[BakeWarning]:
 def _objects(build: Build, programs: Programs) -> Sequence[BakeWarning]:
     cluster = build.cluster
     objects.other_objects(cluster, node_recipe.any_images())
-    if not cluster.helm_charts:
-        return [*prerequisites.check(cluster), *effect.warnings(cluster)]
     archives = {chart: archive for chart in cluster.helm_charts if (archive := find(chart, build.host))}
-    if HELM not in programs or len(archives) < len(cluster.helm_charts):
+    if not cluster.helm_charts:
+        examination = charts.Examination({}, [*prerequisites.check(cluster), *effect.warnings(cluster)], [])
+    elif HELM in programs and len(archives) == len(cluster.helm_charts):
+        with build.host.cache.temporary_folder() as folder:
+            examination = charts.check(cluster, archives, programs[HELM], folder)
+        build.host.progress.note(examination.describe_images())
+    else:
         return ()
-    with build.host.cache.temporary_folder() as folder:
-        return charts.check(cluster, archives, programs[HELM], folder).warnings
+    if not programs.keys() >= set(api_server.PROGRAMS):
+        return examination.warnings
+    manifests = all_manifests(build, examination.manifests)
+    return [*examination.warnings, *custom_resources.check(manifests, lambda: programs, build.host)]
 
 
-def _helm_and_missing_charts(build: Build) -> Sequence[str]:
-    missing = [f"chart {chart.source}" for chart in build.cluster.helm_charts if not find(chart, build.host)]
-    return [HELM, *missing] if build.cluster.helm_charts else []
+def _programs_and_missing_charts(build: Build) -> Sequence[str]:
+    cluster = build.cluster
+    if cluster.helm_charts:
+        missing = [f"chart {chart.source}" for chart in cluster.helm_charts if not find(chart, build.host)]
+        return [HELM, *api_server.PROGRAMS, *missing]
+    groups = {kinds.group_kind(item)[0] for item in operator_objects.load(cluster.extra_objects, cluster.kubernetes)}
+    return api_server.PROGRAMS if groups - operator_objects.OWN_GROUPS else ()
 
 
 def _settings(build: Build, programs: Programs) -> Sequence[BakeWarning]:
@@ -93,7 +104,7 @@ CHECKS = (
     Check("cluster file", _cluster_file),
     Check("lock file", _lock_file),
     Check("templates", _templates),
-    Check("objects", _objects, _helm_and_missing_charts),
+    Check("objects", _objects, _programs_and_missing_charts),
     Check("settings", _settings, lambda build: settings.needed_programs(build.cluster)),
     Check("changes of a running cluster", _changes),
 )

@@ -10,6 +10,7 @@ from nodebake.builder.report import page
 from nodebake.builder.sources.debian.versions import security_status
 from nodebake.builder.tasks import facts, history
 from nodebake.builder.tasks.fingerprint import digest_of_files
+from nodebake.builder.tasks.steps.charts import images_of_charts
 from nodebake.builder.tasks.steps.step import ClusterStep
 from nodebake.builder.util import atomic
 
@@ -22,6 +23,7 @@ class Report(ClusterStep):
         return {
             "generation": history.generation(build),
             "security": security_status(build.host.choices),
+            "images": images_of_charts(build),
             "templates": digest_of_files(page.TEMPLATES.iterdir(), page.TEMPLATES),
             "warnings": [self._warnings(acknowledged=False), self._warnings(acknowledged=True)],
         }
@@ -40,6 +42,7 @@ class Report(ClusterStep):
             generation=history.generation(build),
             secret_kinds=build.audit.kinds,
             contents=facts.contents(build),
+            chart_images=images_of_charts(build),
             security=security_status(build.host.choices),
             warnings=self._warnings(acknowledged=False),
             acknowledged=self._warnings(acknowledged=True),

@@ -11,7 +11,9 @@ from nodebake.builder.sources import binaries
 from nodebake.builder.sources.components import components_of
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.tasks import inputs
+from nodebake.builder.tasks.context import Build
 from nodebake.builder.tasks.steps.step import ClusterStep
+from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.warnings import BakeWarning
 
 
@@ -35,14 +37,19 @@ class SettingsCheck(ClusterStep):
     def run(self, key: None) -> None:
         host = self.build.host
         names = settings.needed_programs(self.build.cluster)
-        arch = native_arch()
-        if arch is None:
+        if native_arch() is None:
             text = f"cannot check the settings of {', '.join(names)}: this host cannot run the programs"
             host.progress.warn(BakeWarning("unchecked-settings", text))
             return
-        available = components_of(self.build.cluster).values()
-        components = [component for component in available if set(names) & set(component.files)]
-        obtained = binaries.obtain_all(components, arch, host)
-        programs = {file.name: file.path for files in obtained.values() for file in files}
+        programs = native_programs(self.build, names)
         with host.cache.temporary_folder() as folder:
             settings.check(self.build.cluster, programs, folder)
+
+
+def native_programs(build: Build, names: Sequence[str]) -> dict[str, Path]:
+    """Obtain programs of components for the build host's architecture. Return name -> file in the cache."""
+    if (arch := native_arch()) is None:
+        raise BakeError(f"cannot run {', '.join(names)} on this host", remedy="build on amd64 or arm64")
+    components = [component for component in components_of(build.cluster).values() if set(names) & set(component.files)]
+    obtained = binaries.obtain_all(components, arch, build.host)
+    return {file.name: file.path for files in obtained.values() for file in files}

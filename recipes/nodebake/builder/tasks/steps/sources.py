@@ -18,6 +18,7 @@ from nodebake.builder.tasks.fingerprint import digest_of_files, stamp
 from nodebake.builder.tasks.steps.charts import images_of_charts
 from nodebake.builder.tasks.steps.step import ArchitectureStep, PayloadKey, PayloadStep
 from nodebake.builder.util.installation import PACKAGE
+from nodebake.protocol.image_names import containerd_names
 
 
 class Binaries(ArchitectureStep):
@@ -107,7 +108,14 @@ class Images(ArchitectureStep):
         return [self.build.paths.record("images", key)]
 
     def is_intact(self, key: Arch) -> bool:
-        return records.is_complete(self.build.paths.record("images", key), self.build.record_digests)
+        record = self.build.paths.record("images", key)
+        if not records.is_complete(record, self.build.record_digests):
+            return False
+        names = {name for image in records.read_images(record) for name in containerd_names(image.reference)}
+        wanted = {
+            image.name for named in images_of_charts(self.build).values() for image in named if not image.exemption
+        }
+        return wanted <= names  # a guess that could not be pulled is tried again
 
     def run(self, key: Arch) -> None:
         host = self.build.host

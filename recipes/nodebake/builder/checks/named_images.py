@@ -1,0 +1,125 @@
+"""Find the images that Kubernetes objects name, and check that the build has those of extraObjects."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
+from typing import Any
+
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.model.files import Image, NamedImage
+from nodebake.builder.render import kinds, operator_objects
+from nodebake.builder.util.compact_json import Object
+from nodebake.builder.util.errors import BakeError, BakeErrors
+from nodebake.builder.util.warnings import BakeWarning
+from nodebake.protocol.image_names import containerd_name, containerd_names, is_valid, parse
+
+_PART = r"[a-z0-9][a-z0-9._-]*"
+_DIGEST = r"@sha256:[0-9a-f]{64}"
+_REFERENCE = re.compile(
+    rf"""
+    (?: ^ | (?<![\w.-]) ([\w.-]+) ["']?\s*[=:]\s*["']? )  # the start of the text, or a name and = or :
+    ( (?:[a-z0-9.-]+(?::\d+)?/)? {_PART}(?:/{_PART})*     # registry and repository
+      (?: :\w[\w.-]*(?:{_DIGEST})? | {_DIGEST} ) )        # tag, digest or both
+    (?(1) (?=["',\s]|$) | $ )                             # the end of the text, or of what follows the name
+    """,
+    re.VERBOSE,
+)
+_VERSION = re.compile(r"v?\d+\.\d|latest$")
+_COMMENT = re.compile(r"^\s*#.*", re.MULTILINE)
+
+
+def check(cluster: Cluster, images: Iterable[Image], ignored: tuple[str, ...] = ()) -> list[BakeWarning]:
+    """Return a warning for each guess in extraObjects that the images lack. Raise BakeErrors for required images."""
+    provided = {name for image in images for name in containerd_names(image.reference)}
+    remedy = "Add it to images, or to ignoreImages of this entry of extraObjects"
+    errors: dict[str, BakeError] = {}
+    warnings: dict[str, BakeWarning] = {}
+    for file in cluster.extra_objects:
+        for manifest in operator_objects.read([file], cluster.kubernetes)[0]:
+            for name, place, is_guess, exemption in find([manifest.content], cluster, file.ignored_images + ignored):
+                if exemption or name in provided:
+                    continue
+                if is_guess:
+                    text = f"{manifest.where}: {name} may be an image that the machines lack ({place}). {remedy}"
+                    warnings.setdefault(name, BakeWarning(f"possible-image:{name}", text))
+                else:
+                    problem = f"the machines would lack the image {name} ({place})"
+                    errors.setdefault(name, BakeError(problem, where=manifest.where, remedy=remedy))
+    if errors:
+        raise BakeErrors(list(errors.values()))
+    return list(warnings.values())
+
+
+def find(objects: Iterable[Object], cluster: Cluster, ignored: Sequence[str] = ()) -> list[NamedImage]:
+    """Return each image of valid objects once, sorted by name. `ignored` has the patterns of ignoreImages."""
+    images: dict[str, NamedImage] = {}
+    for item in objects:
+        is_custom = kinds.group_kind(item)[0] not in operator_objects.OWN_GROUPS  # such as a policy about containers
+        for reference, path, is_in_pod in references(item):
+            name = containerd_name(reference)
+            is_guess = is_custom or not is_in_pod
+            if is_guess and (name in images or not is_valid(name)):
+                continue
+            exemption = "machinesPull" if parse(reference).registry in cluster.pulled_registries else ""
+            if any(fnmatchcase(text, pattern) for text in (name, reference) for pattern in ignored):
+                exemption = "ignoreImages"
+            field = ".".join(path).rpartition("template.spec.")[2]
+            if name not in images or images[name].is_guess:
+                images[name] = NamedImage(name, f"{kinds.title(item)}: {field}", is_guess, exemption)
+    return sorted(images.values())
+
+
+def references(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[str, tuple[str, ...], bool]]:
+    """Yield each image reference in an object, its path, and whether it is that of a container or volume.
+
+    A controller may start more images, whose references can be in any other field, argument or variable. Such a
+    reference is either one text or split into several fields. A CustomResourceDefinition refers to no image.
+
+    Args:
+        value: An object, or any part of one, as parsed JSON.
+        path: Names of the fields, and of the argument or variable, that lead to this value.
+    """
+    field = path[-1] if path else ""
+    if isinstance(value, str):
+        yield from ((reference, path, False) for reference in _in_text(value, field))
+    elif isinstance(value, list):
+        for previous, item in zip(["", *value], value, strict=False):
+            is_option = isinstance(previous, str) and re.fullmatch(r"-[\w.-]*image", previous, re.IGNORECASE)
+            yield from references(item, (*path, previous) if is_option else path)  # ["--image", "app:1"]
+    elif isinstance(value, Mapping) and value.get("kind") != "CustomResourceDefinition":
+        rest = dict(value)
+        if field in ("containers", "initContainers", "ephemeralContainers") and isinstance(value.get("image"), str):
+            yield rest.pop("image"), (*path, "image"), True
+        elif field == "volumes" and isinstance(image := value.get("image"), Mapping) and "reference" in image:
+            yield str(rest.pop("image")["reference"]), (*path, "image"), True
+        elif value.get("enabled") is not False:
+            yield from ((reference, path, False) for reference in _in_text(_joined(value, field), "image"))
+        for key, item in rest.items():
+            yield from references(item, (*path, str(value["name"]) if key == "value" and "name" in value else key))
+
+
+def _joined(fields: Mapping[str, Any], parent: str) -> str:
+    """Return the reference in fields such as {repository: nvcr.io/nvidia, image: driver, version: "1"}, or ""."""
+    texts = {key: value for key, value in fields.items() if value and isinstance(value, str)}
+    image = texts.get("image") or texts.get("baseImage", "")
+    version = texts.get("version") if image or parent.lower().endswith("image") else None  # charts have versions too
+    tag = texts.get("digest") or texts.get("tag") or version
+    name = "/".join(filter(None, (texts.get("registry"), texts.get("repository"), image)))
+    if not tag or not name or ":" in name.rpartition("/")[2]:
+        return ""
+    return f"{name}@{tag}" if tag.startswith("sha256:") else f"{name}:{tag}"
+
+
+def _in_text(text: str, field: str) -> Iterator[str]:
+    """Yield the image references that are the whole text, or follow a name and "=" or ":" in it.
+
+    Each has a tag or a digest. If the name does not end in "image", the reference must also have a registry, and must
+    not look like a label, taint or resource (example.com/gpu:1): these have neither a port, a second "/" nor a version.
+    """
+    for name, reference in _REFERENCE.findall(_COMMENT.sub("", text)):
+        image = parse(reference)
+        is_specific = "/" in image.repository or ":" in image.registry or image.digest or _VERSION.match(image.tag)
+        if (name or field).lower().endswith("image") or (is_specific and reference.startswith(f"{image.registry}/")):
+            yield reference

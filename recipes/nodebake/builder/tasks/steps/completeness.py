@@ -1,0 +1,103 @@
+"""Steps that compare what the cluster needs with what the build has obtained. They write nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from nodebake.builder import addons
+from nodebake.builder.artifacts import layers
+from nodebake.builder.checks import api_server, custom_resources, named_images, system_image
+from nodebake.builder.formats.kubeyaml import Manifest
+from nodebake.builder.model.cluster import Arch
+from nodebake.builder.model.files import Fetched
+from nodebake.builder.render import operator_objects
+from nodebake.builder.sources import definitions, records
+from nodebake.builder.sources.components import load_components
+from nodebake.builder.sources.debian import packages
+from nodebake.builder.sources.debian.tools import Tools
+from nodebake.builder.sources.golang import native_arch
+from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.steps.charts import Charts, examine
+from nodebake.builder.tasks.steps.operating_system import built_os
+from nodebake.builder.tasks.steps.settings import native_programs
+from nodebake.builder.tasks.steps.step import ArchitectureStep, ClusterStep
+from nodebake.builder.util.errors import Location
+from nodebake.builder.util.warnings import BakeWarning
+from nodebake.protocol import os_image
+
+
+class ObjectsCheck(ClusterStep):
+    """Checks the images of extraObjects, and all custom resources."""
+
+    uses_lock = True
+
+    def keys(self) -> Sequence[None]:
+        return [None] if self.build.cluster.extra_objects or self.build.cluster.helm_charts else []
+
+    def inputs(self, key: None) -> Mapping[str, object]:
+        return Charts(self.build).inputs(key)
+
+    def outputs(self, key: None) -> Sequence[Path]:
+        return []
+
+    def run(self, key: None) -> None:
+        build = self.build
+        cluster = build.cluster
+        paths = [build.record("images", arch) for arch in cluster.node_architectures]
+        warnings = named_images.check(cluster, [image for path in paths for image in records.read_images(path)])
+        manifests = all_manifests(build, examine(build).manifests if cluster.helm_charts else ())
+        warnings += custom_resources.check(manifests, lambda: native_programs(build, api_server.PROGRAMS), build.host)
+        for warning in warnings:
+            build.host.progress.warn(warning)
+
+
+def all_manifests(build: Build, rendered: Sequence[Manifest]) -> list[Manifest]:
+    """Return the charts' objects, the add-ons' definitions if they were obtained, and extraObjects, in this order."""
+    cluster = build.cluster
+    applied, _ = operator_objects.read(cluster.extra_objects, cluster.kubernetes)
+    record = build.paths.record("binaries", cluster.control_planes[0].arch)
+    obtained = definitions.read(
+        records.read_fetched(record) if records.is_complete(record, build.record_digests) else ()
+    )
+    installed = addons.installed(cluster, [manifest.content for manifest in applied])
+    of_addons = [item for addon in installed for item in obtained.get(addon.component, ())]
+    return [*rendered, *(Manifest(item, Location(cluster.file)) for item in of_addons), *applied]
+
+
+class SystemCheck(ArchitectureStep):
+    """Checks kernelModules, and the shared libraries of the components' binaries."""
+
+    def inputs(self, key: Arch) -> Mapping[str, object]:
+        settings = dict.fromkeys(node.system for node in self.build.cluster.nodes if node.arch == key)
+        return {"modules": [system for system in settings if system and system.kernel_modules]}
+
+    def outputs(self, key: Arch) -> Sequence[Path]:
+        return []
+
+    def run(self, key: Arch) -> None:
+        build = self.build
+        programs = []
+        for file in records.read_fetched(build.record("binaries", key)):
+            if not (needed := system_image.needed_libraries(file.path)):
+                continue
+            if load_components()[file.origin.component].install == "image":
+                raise system_image.unusable(file, needed, "its container image", build.cluster)
+            if build.cluster.has_os_image:
+                programs.append(file)
+            elif unusual := [name for name in needed if not system_image.GLIBC.fullmatch(name)]:
+                text = f"{file.name} needs {', '.join(unusual)}. Install the libraries in the machines' Linux"
+                build.host.progress.warn(BakeWarning(f"shared-libraries:{file.name}", text))
+        if build.cluster.has_os_image and (programs or self.inputs(key)["modules"]):
+            self._check_image(key, programs)
+
+    def _check_image(self, arch: Arch, programs: Sequence[Fetched]) -> None:
+        build = self.build
+        image = built_os(build, arch).files[os_image.IMAGE].path
+        with (
+            build.host.progress.step(f"check kernel modules and libraries ({arch})", None, "files"),
+            packages.unpacked(layers.TOOLS, "whole", native_arch() or arch, build.cluster, build.host) as tools,
+            build.host.cache.temporary_folder() as root,
+        ):
+            Tools(tools, mtime=0).run("usr/bin/unsquashfs", "-force", "-dest", root, image, *system_image.PATHS)
+            system_image.check(build.cluster, arch, programs, root)

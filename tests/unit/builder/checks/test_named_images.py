@@ -1,0 +1,89 @@
+"""Images of containers are required. Other texts are guesses, which never fail a build."""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import yaml
+
+from nodebake.builder.checks import named_images, references
+from nodebake.builder.model.cluster import Cluster, HelmChart
+from nodebake.builder.model.files import File, NamedImage
+from nodebake.builder.render import operator_objects
+from nodebake.builder.sources import images
+from nodebake.builder.util.compact_json import json_list
+from nodebake.builder.util.errors import BakeError, Location
+from tests.support import samples
+from tests.support.build_host import FILE, Host
+from tests.support.charts import job, publish_image
+
+POLICY = """\
+apiVersion: kyverno.io/v1
+kind: ClusterPolicy
+metadata: {name: only-our-registries}
+spec: {rules: [{validate: {pattern: {spec: {containers: [{image: "IMAGE"}]}}}}]}
+"""
+
+
+def cluster_with(folder: Path, manifest: str, keys: str = "") -> Cluster:
+    host = Host(folder)
+    host.file("m.yaml", manifest)
+    return host.create_build(host.file("c.yaml", f"{FILE}extraObjects: [{{path: m.yaml, {keys}}}]\n")).cluster
+
+
+@pytest.mark.parametrize("pattern", ["one.example.internal/* | two.example.internal/*", "!*:latest", "{{ image }}"])
+def test_a_pattern_in_a_policy_is_not_an_image(pattern: str, tmp_path: Path) -> None:
+    cluster = cluster_with(tmp_path, POLICY.replace("IMAGE", pattern))
+    assert named_images.check(cluster, []) == []
+    source = (cluster.extra_objects, cluster.kubernetes)
+    data = json_list(operator_objects.load(*source), digests=operator_objects.digests(*source, bytes(32)))
+    assert not list(references.requirements_of(File("/etc/nodebake/objects/10-cluster.yaml", data=data), cluster))
+
+
+def test_a_missing_guess_is_a_warning(tmp_path: Path) -> None:
+    [warning] = named_images.check(cluster_with(tmp_path, POLICY.replace("IMAGE", "a.example/b:1")), [])
+    assert warning.name == "possible-image:a.example/b:1" and warning.text.startswith(f"{tmp_path}/m.yaml:1: ")
+
+
+def test_a_missing_image_of_a_container_is_an_error_unless_it_is_ignored(tmp_path: Path) -> None:
+    with pytest.raises(BakeError, match=r"m\.yaml:2: the machines would lack the image docker\.io/library/auto:latest"):
+        named_images.check(cluster_with(tmp_path, "---\n" + job("j", "auto")), [])
+    for pattern in ("auto", "docker.io/*"):
+        assert named_images.check(cluster_with(tmp_path, job("j", "auto"), f"ignoreImages: ['{pattern}']"), []) == []
+
+
+@pytest.mark.parametrize(
+    ("spec", "names"),
+    [
+        ("{repository: a.example/b, image: c, version: v1}", ["a.example/b/c:v1"]),
+        (f"{{repository: a.example, image: c, version: 'sha256:{'0' * 64}'}}", [f"a.example/c@sha256:{'0' * 64}"]),
+        ("{repository: a.example/b, image: c, version: v1, enabled: false}", []),
+        ("{image: 'a.example/b:v2', version: v1}", ["a.example/b:v2"]),
+        ("{repository: stable, chart: shop, version: v1}", []),
+    ],
+)
+def test_a_reference_may_be_split_into_fields(spec: str, names: list[str]) -> None:
+    item = yaml.safe_load(f"{{apiVersion: a.example/v1, kind: A, metadata: {{name: a}}, spec: {spec}}}")
+    assert [image.name for image in named_images.find([item], samples.ha())] == names
+
+
+def test_a_guess_that_cannot_be_pulled_is_a_warning_until_it_was_pulled_once(tmp_path: Path) -> None:
+    mirror = tmp_path / "mirror"
+    mirror.mkdir()
+    host = replace(Host(tmp_path).create_build(Host(tmp_path).file("c.yaml")).host, mirror=str(mirror))
+    chart = HelmChart("app", "app", "app.tgz", Location(tmp_path))
+    guess = NamedImage("a.example/b:1", "A a: spec", is_guess=True)
+    with pytest.raises(BakeError, match="ignoreImages"):
+        images._images_of_charts({guess._replace(is_guess=False): chart}, "amd64", host)
+    assert images._images_of_charts({guess: chart}, "amd64", host) == []
+    assert [warning.name for warning in host.progress.warning_log.entries] == ["possible-image:a.example/b:1"]
+    publish_image(mirror, guess.name)
+    assert images._images_of_charts({guess: chart}, "amd64", host)
+    assert images._images_of_charts({guess: chart}, "arm64", host) == []
+    shutil.rmtree(mirror / "a.example")
+    shutil.rmtree(host.cache.root / "sha256")
+    with pytest.raises(BakeError, match="cannot pull"):
+        images._images_of_charts({guess: chart}, "amd64", host)
