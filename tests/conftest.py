@@ -52,6 +52,7 @@ SLOWEST_FILES = (
     "test_etcd_healing.py",
     "test_artifacts.py",
     "test_dodo_interruptions.py",
+    "test_release_path.py",
     "test_site.py",
     "test_secrecy.py",
     "test_repeatable.py",

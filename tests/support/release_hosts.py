@@ -14,7 +14,7 @@ import shutil
 import ssl
 import tarfile
 import uuid
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from http.server import ThreadingHTTPServer
@@ -26,7 +26,7 @@ import trustme
 import yaml
 
 from nodebake.builder.sources.components import load_components
-from nodebake.builder.util.hashing import hash_file
+from nodebake.builder.util.hashing import sha256_of
 from nodebake.protocol.image_names import parse, server_of
 from tests.support.servers import Answer, Request, answering, body, status
 
@@ -121,13 +121,13 @@ class ReleaseHosts:
         self._digests: dict[str, str] = {}  # URL or image -> SHA-256
 
     def publish(
-        self, component: str, version: str, files: Mapping[str, Content], architectures: Iterable[str] = ARCHITECTURES
+        self, component: str, version: str, files: Mapping[str, Content], architectures: Collection[str] = ARCHITECTURES
     ) -> None:
-        """Publish a component's programs as upstream does. Images always have both architectures."""
+        """Publish a component's programs as upstream does."""
         if component not in FILES:
             for file, content in files.items():
                 repository, path = IMAGES[file]
-                self.add_image(f"{repository}:{version}", {path: content})
+                self.add_image(f"{repository}:{version}", {path: content}, architectures)
             return
         template, member, list_name = FILES[component]
         downloads: dict[str, Content] = {}
@@ -157,7 +157,7 @@ class ReleaseHosts:
     def add_file(self, url: str, content: Content) -> str:
         """Serve a file, behind a redirect if its host uses one. Return its SHA-256."""
         path = self._stored(content)
-        digest = self._digests[url] = hash_file(path)
+        digest = self._digests[url] = sha256_of(path)
         host = urlsplit(url).netloc
         if host in CDNS and not (host in TOKEN_SERVICES and "/manifests/" in url):
             target = f"https://{CDNS[host]}/{digest}"
@@ -166,21 +166,26 @@ class ReleaseHosts:
         self._answers[url] = partial(_send_file, path)
         return digest
 
-    def add_image(self, reference: str, files: Mapping[str, Content]) -> str:
-        """Serve an image with a base layer and these files, for both architectures. Return its index's SHA-256."""
+    def add_image(
+        self, reference: str, files: Mapping[str, Content], architectures: Collection[str] = ARCHITECTURES
+    ) -> str:
+        """Serve an image that has these files for `architectures` only. Return its index's SHA-256."""
         name = parse(reference)
         repository = f"https://{server_of(name.registry)}/v2/{name.repository}"
 
         def upload(kind: str, media_type: str, content: Content) -> dict[str, Any]:
             path = self._stored(content)
-            digest = f"sha256:{hash_file(path)}"
+            digest = f"sha256:{sha256_of(path)}"
             self.add_file(f"{repository}/{kind}/{digest}", path)
             return {"mediaType": f"{_OCI}.{media_type}", "digest": digest, "size": path.stat().st_size}
 
         manifests = []
         for arch in reversed(ARCHITECTURES):
             platform = {"os": "linux", "architecture": arch}
-            archives = [self._archive({"etc/passwd": b""}, arch), self._archive(files, arch)]
+            archives = [
+                self._archive({"etc/passwd": b""}, arch),
+                self._archive(files if arch in architectures else {}, arch),
+            ]
             layers = [upload("blobs", "layer.v1.tar+gzip", archive) for archive in archives]
             config = upload("blobs", "config.v1+json", json.dumps(platform).encode())
             manifest = _document("manifest.v1+json", config=config, layers=layers)
@@ -282,7 +287,7 @@ def release_hosts(folder: Path) -> Iterator[ReleaseHosts]:
     server = ThreadingHTTPServer(("127.0.0.1", 0), Proxy)
     for name, value in {"https_proxy": f"http://127.0.0.1:{server.server_port}", "no_proxy": "127.0.0.1"}.items():
         hosts.environment |= {name: value, name.upper(): value}
-    hosts.environment |= dict.fromkeys(("SSL_CERT_FILE", "REQUESTS_CA_BUNDLE"), str(hosts.ca))
+    hosts.environment |= dict.fromkeys(("SSL_CERT_FILE", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"), str(hosts.ca))
     with answering(server):
         yield hosts
 

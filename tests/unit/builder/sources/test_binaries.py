@@ -33,6 +33,7 @@ from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.statefile import StateFile
 from nodebake.builder.util.workers import CORES
 from tests.support.needs import unavailable
+from tests.support.servers import serving
 from tests.support.sources import RecordedProgress, messages, new_run, plant, sha256, tar_gz
 
 RELEASES = "https://releases.invalid/v1.2.3"
@@ -360,8 +361,9 @@ def pin(path: Path, toolchain: str, digest: str) -> None:
 def test_without_any_release_host_a_component_is_built_from_modules(
     tmp_path: Path, module: Path, go: golang.Go, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("https_proxy", "http://127.0.0.1:1")
-    file, build_host = build_from_modules(tmp_path, tool("0" * 64), source=None)
+    with serving() as proxy:  # it refuses every tunnel
+        monkeypatch.setenv("https_proxy", proxy.url)
+        file, build_host = build_from_modules(tmp_path, tool("0" * 64), source=None)
     assert "no release host is reachable" in messages(build_host)
     assert file.origin.source == f"modules ({go.version}, not pinned)"
     assert "no pinned digests" in messages(build_host)

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import trustme
 
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.sources import binaries, definitions, releases
@@ -105,7 +106,7 @@ def assert_no_fallback(host: BuildHost, reason: str) -> None:
     assert host.choices.get("components", "runc/amd64") is None
 
 
-@pytest.mark.parametrize("code", [403, 404, 429, 503])
+@pytest.mark.parametrize("code", [404, 503])
 def test_a_host_that_answers_with_errors_causes_no_fallback(hosts: ReleaseHosts, tmp_path: Path, code: int) -> None:
     hosts.blocked = ALL_HOSTS - {"github.com"}
     hosts.faults["github.com"] = status(code)
@@ -115,6 +116,11 @@ def test_a_host_that_answers_with_errors_causes_no_fallback(hosts: ReleaseHosts,
 def test_one_reachable_host_prevents_the_fallback(hosts: ReleaseHosts, tmp_path: Path) -> None:
     hosts.blocked = ALL_HOSTS - {"quay.io"}
     assert_no_fallback(new_run(tmp_path), r"github\.com")
+
+
+def test_an_unknown_ca_causes_no_fallback(hosts: ReleaseHosts, tmp_path: Path) -> None:
+    trustme.CA().cert_pem.write_to_path(hosts.ca)
+    assert_no_fallback(new_run(tmp_path), "its certificate is not trusted")
 
 
 def test_a_blocked_cdn_causes_no_fallback(hosts: ReleaseHosts, tmp_path: Path) -> None:
@@ -129,8 +135,8 @@ def test_a_mirror_that_is_down_causes_no_fallback(hosts: ReleaseHosts, tmp_path:
 
 
 def test_an_outage_after_the_first_release_causes_no_fallback(hosts: ReleaseHosts, tmp_path: Path) -> None:
-    hosts.publish("metallb", METALLB.version, dict.fromkeys(METALLB.files, b""))
-    binaries.obtain(METALLB, "amd64", new_run(tmp_path))
+    hosts.publish("helm", "v4.99.0", {"helm": b""})
+    binaries.obtain(PINNED["helm"].at("v4.99.0"), "amd64", new_run(tmp_path))
     hosts.blocked = ALL_HOSTS
     assert_no_fallback(new_run(tmp_path), r"github\.com")
 

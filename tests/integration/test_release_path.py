@@ -1,0 +1,96 @@
+"""Build a cluster as most operators do: from upstream's releases, on a build host without Go."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from nodebake.builder.sources import definitions
+from nodebake.builder.sources.components import COMPONENTS, load_components
+from nodebake.builder.sources.records import read_fetched
+from nodebake.builder.util.hashing import sha256_of
+from tests.conftest import ROOT, Project, copy_project
+from tests.support import upstream
+from tests.support.charts import job, package
+from tests.support.doit_runs import BuildHost
+from tests.support.release_hosts import CDNS, ReleaseHosts, release_hosts
+from tests.support.servers import status
+from tests.support.sources import new_run
+
+IMAGE = "ghcr.io/example/app:1"
+ALL_COMPONENTS = """\
+addons: {serviceAddresses: [192.168.10.200-192.168.10.220], ingress: true}
+helmCharts: [{name: app, chart: app.tgz}]
+"""
+
+
+def publish_all(hosts: ReleaseHosts, binaries: Path, folder: Path) -> dict[str, str]:
+    """Publish every component. Return program name -> SHA-256.
+
+    Compiling MetalLB and Traefik takes minutes, and the build runs neither, so another Go program stands in for them.
+    """
+    programs = dict.fromkeys(("metallb-controller", "metallb-speaker", "traefik"), binaries / "static")
+    programs |= {path.name: path for path in binaries.iterdir()} | {"helm": upstream.helm()}
+    for name, component in load_components().items():
+        files = {file: programs[file] for file in component.files} or {name: binaries / "static"}
+        hosts.publish(name, component.version, files, ["amd64"])
+        if component.definitions:
+            objects = definitions.read([definitions.obtain(component, new_run(folder), released=False)])
+            hosts.publish_definitions(name, component.version, objects[name])
+    hosts.add_image(IMAGE, {"app": b"app"})
+    return {name: sha256_of(path) for name, path in programs.items()}
+
+
+def forget_components(project: Project, digests: set[str]) -> None:
+    """Give the project a lock file and a cache without the programs. Debian's packages and packed layers stay."""
+    project.remember("ha")
+    lock = project.lock("ha")
+    debian = {section: lock.section(section) for section in ("debian", "os", "packages", "runtime")}
+    project.forget("ha")
+    project.lock("ha").update(debian)
+    cache = project.root / "build/downloads"
+    shared = cache.resolve()
+    cache.unlink()
+    shutil.copytree(shared, cache, ignore=shutil.ignore_patterns("sha256", "temp", "builds", "partial", "locks", ".*"))
+    (cache / "sha256").mkdir()
+    for file in (shared / "sha256").iterdir():
+        if file.name not in digests:
+            (cache / "sha256" / file.name).symlink_to(file)
+
+
+def without_go(folder: Path) -> dict[str, str]:
+    """Return a PATH with the system's programs except Go, and a GOROOT that breaks a Go beside Python."""
+    folder.mkdir()
+    programs = {path.name: path for name in ("sbin", "bin") for path in Path("/usr", name).iterdir()}
+    for name in programs.keys() - {"go"}:
+        (folder / name).symlink_to(programs[name])
+    return {"PATH": str(folder), "GOROOT": "/nonexistent"}
+
+
+def test_releases_become_a_verified_iso_without_go(binaries: Path, module_path: Path) -> None:
+    project = copy_project(module_path / "project")
+    host = BuildHost(project, "ha")
+    host.file.write_text(host.file.read_text() + ALL_COMPONENTS)
+    package(host.file.with_name("app.tgz"), job("app", IMAGE))
+    with release_hosts(module_path / "hosts") as hosts:
+        published = publish_all(hosts, binaries, module_path)
+        hosts.pin(project.root / COMPONENTS.relative_to(ROOT))
+        forget_components(project, set(published.values()))
+        environment = hosts.environment | without_go(module_path / "bin")
+
+        hosts.faults["dl.k8s.io"] = status(503)
+        assert "dl.k8s.io answered 503" in host.doit("binaries", fails=True, **environment)
+        assert not project.lock("ha").section("components")
+
+        hosts.faults.clear()
+        host.doit("node:control-1", fails=False, **environment)
+    assert "intact" in host.doit("verify", str(host.build / "seeds/control-1.iso"), fails=False, **environment)
+
+    files = read_fetched(host.build / "binaries/amd64.json")
+    assert {file.name: file.sha256 for file in files if file.name != definitions.NAME} == published
+    assert {file.origin.source for file in files} == {"release"}
+    assert project.lock("ha").section("images") == {"pause amd64": "release"}
+    from_modules = new_run(module_path).choices.section("definitions")
+    assert project.lock("ha").section("definitions") == from_modules, "both sources must give the same bytes"
+    assert {urlsplit(url).netloc for url, _ in hosts.requests} >= {*CDNS.values(), "auth.docker.io"}
