@@ -22,7 +22,7 @@ pytestmark = pytest.mark.built  # they take seconds, and need helm or Go
 
 def check(folder: Path, entries: str) -> list[str]:
     file = Host(folder).file("c.yaml", f"{FILE}extraObjects: {entries}\n")
-    return prerequisites.check(validation.load(file, now=NOW))
+    return [warning.text for warning in prerequisites.check(validation.load(file, now=NOW))]
 
 
 def errors(folder: Path, entries: str) -> str:

@@ -394,7 +394,7 @@ class _ModuleBuild:
             with self._module() as module:
                 digests = _compile(self.component, module, self._toolchain, self._build_host, compiled)
         if self._pins is None:
-            text = f'there are no pinned digests for binaries built with {identity}; manifests say "not pinned"'
+            text = 'some compiled binaries have no pinned digests for this toolchain; manifests say "not pinned"'
             progress.warn(BakeWarning("not-pinned", text))
         elif changed := _changed_files(digests, self._pins):
             raise BakeError(

@@ -93,7 +93,7 @@ def test_a_check_gets_the_cached_programs_and_is_skipped_for_the_others(host: Ho
 
 
 def test_a_mistake_fails_a_check_that_lacks_a_program(host: Host) -> None:
-    def refuse(_: Build, programs: Programs) -> Sequence[str]:
+    def refuse(_: Build, programs: Programs) -> Sequence[BakeWarning]:
         raise BakeError("wrong")
 
     result = run_checks(host.create_build(host.file("ha.yaml")), [Check("flags", refuse, lambda _: ["etcd"])])

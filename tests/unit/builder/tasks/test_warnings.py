@@ -52,8 +52,8 @@ def test_an_acknowledgement_silences_validate_and_creates_no_generation(tmp_path
     generation = host.build(file)
     host.file("ha.yaml", f"{FILE}acknowledgedWarnings: [one-etcd-member]\n")
     assert host.build(file) == generation
-    [warning] = run_checks(host.create_build(file)).document["warnings"]
-    assert warning.endswith("[no-machine-users]")
+    output = run_checks(host.create_build(file)).text
+    assert "[no-machine-users]" in output and "[one-etcd-member]" not in output
 
 
 def test_the_reference_has_each_kind_of_warning() -> None:
