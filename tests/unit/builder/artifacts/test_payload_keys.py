@@ -18,10 +18,10 @@ from nodebake.builder.render import overlays
 from tests.support import artifacts, samples
 from tests.support.certificates import private_ca
 
-# Keys that choose programs or images, or say where they come from
+# Keys that choose programs or images, or only concern the build host
 CHOICES = (
     "apiVersion arch debianMirror debianSecurityMirror debianVersions helmCharts hosts images ingress loadBalancer"
-    " metricsServer networkPolicy podNetwork role topology version"
+    " metricsServer networkPolicy podNetwork role topology version versions acknowledgedWarnings"
 )
 BASE: dict[str, Any] = {
     "apiVersion": schema.API_VERSION,
