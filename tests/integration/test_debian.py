@@ -511,6 +511,13 @@ def test_a_key_without_a_pinned_fingerprint_is_refused(
 
 
 @needs_apt
+def test_a_blocked_mirror_is_not_blamed_for_its_signature(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(QuietHandler, "do_GET", lambda handler: handler.send_error(403))
+    with pytest.raises(BakeError, match=r"cannot read Debian 13 from this mirror: .* 403"):
+        world.obtain("haproxy")
+
+
+@needs_apt
 def test_a_run_loads_each_index_once(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     paths: list[str] = []
     monkeypatch.setattr(QuietHandler, "log_request", lambda handler, *_: paths.append(handler.path))

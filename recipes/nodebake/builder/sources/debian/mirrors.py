@@ -50,8 +50,7 @@ def candidates(mirror: str | None, security_mirror: str | None = None) -> tuple[
     uris = _configured(releases + _SUFFIX)
     security_uris = _configured(f"{releases}-security")
     if not (is_debian and uris):
-        uris += _default("[^-/]+")
-        security_uris += _default(".*-security")
+        uris += _default()
     return uris, {uri: list(dict.fromkeys([*security_uris, *_usual_security_uris(uri)])) for uri in uris}
 
 
@@ -69,10 +68,10 @@ def _configured(suite: str) -> list[str]:
     return list(dict.fromkeys(source.uri for source in sources if "main" in source.components))
 
 
-def _default(suite: str) -> list[str]:
-    """Return the first URI for such a suite in python-apt's template, if any. Its README.templates has the format."""
+def _default() -> list[str]:
+    """Return the first URI in python-apt's template, if any. Its README.templates has the format."""
     entries = Deb822.iter_paragraphs(TEMPLATE.read_bytes(), use_apt_pkg=False) if TEMPLATE.is_file() else ()
-    return [entry["BaseURI"] for entry in entries if "BaseURI" in entry and re.fullmatch(suite, entry["Suite"])][:1]
+    return [entry["BaseURI"] for entry in entries if "BaseURI" in entry][:1]
 
 
 def _usual_security_uris(uri: str) -> list[str]:
