@@ -161,7 +161,7 @@ cni-plugins:
       github.com/containernetworking/plugins/pkg/utils/buildversion.BuildVersion: "{version}"
 
 flannel:
-  version: v0.28.7
+  version: v0.28.7  # the newest release whose Go modules could all be verified
   install: bin
   release:
     image: ghcr.io/flannel-io/flannel:{version}

@@ -316,7 +316,11 @@ def module_of(package: str, go_mod: str) -> str:
 
 
 def module_versions(module: str, scratch: Path) -> list[str]:
-    """Return the versions that the module proxy lists. `scratch` is an empty directory. Raises BakeError."""
+    """Return the versions that the module proxy lists. `scratch` is an empty directory.
+
+    Raises:
+        BakeError: Go is missing, or the proxy does not answer.
+    """
     go = find_go()
     environment = _environment(Toolchain(go, "amd64"), scratch)
     (scratch / "go.mod").write_text("module versions\n", encoding="ascii")  # go would look for one in the parents

@@ -246,7 +246,11 @@ class Archive:
         return self._resolve(names, scope, "")
 
     def offers(self, names: Sequence[str]) -> dict[str, list[tuple[str, str]]]:
-        """Return package -> each listed version with its suite, such as SECURITY. Raises BakeError as choose() does."""
+        """Return package -> each listed version with its suite, such as SECURITY.
+
+        Raises:
+            BakeError: As in choose(), or apt cannot read the index.
+        """
         self._require_security_index()
         result = self._call("apt-cache", "madison", *names)  # prints NAME | VERSION | URI SUITE/COMPONENT ARCH Packages
         if result.returncode:
