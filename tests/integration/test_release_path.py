@@ -23,6 +23,7 @@ ALL_COMPONENTS = """\
 addons: {serviceAddresses: [192.168.10.200-192.168.10.220], ingress: true}
 helmCharts: [{name: app, chart: app.tgz}]
 """
+PATCHED = {"runc": "v1.5.99", "traefik": "v3.6.99"}  # a file and an image
 
 
 def publish_all(hosts: ReleaseHosts, binaries: Path, folder: Path) -> dict[str, str]:
@@ -34,7 +35,7 @@ def publish_all(hosts: ReleaseHosts, binaries: Path, folder: Path) -> dict[str, 
     programs |= {path.name: path for path in binaries.iterdir()} | {"helm": upstream.helm()}
     for name, component in load_components().items():
         files = {file: programs[file] for file in component.files} or {name: binaries / "static"}
-        hosts.publish(name, component.version, files, ["amd64"])
+        hosts.publish(name, PATCHED.get(name, component.version), files, ["amd64"])
         if component.definitions:
             objects = definitions.read([definitions.obtain(component, new_run(folder), released=False)])
             hosts.publish_definitions(name, component.version, objects[name])
@@ -71,7 +72,7 @@ def without_go(folder: Path) -> dict[str, str]:
 def test_releases_become_a_verified_iso_without_go(binaries: Path, module_path: Path) -> None:
     project = copy_project(module_path / "project")
     host = BuildHost(project, "ha")
-    host.file.write_text(host.file.read_text() + ALL_COMPONENTS)
+    host.file.write_text(host.file.read_text() + ALL_COMPONENTS + f"versions: {PATCHED}\n")
     package(host.file.with_name("app.tgz"), job("app", IMAGE))
     with release_hosts(module_path / "hosts") as hosts:
         published = publish_all(hosts, binaries, module_path)
@@ -89,6 +90,7 @@ def test_releases_become_a_verified_iso_without_go(binaries: Path, module_path: 
 
     files = read_fetched(host.build / "binaries/amd64.json")
     assert {file.name: file.sha256 for file in files if file.name != definitions.NAME} == published
+    assert {(file.origin.component, file.origin.version) for file in files} >= PATCHED.items()
     assert {file.origin.source for file in files} == {"release"}
     assert project.lock("ha").section("images") == {"pause amd64": "release"}
     from_modules = new_run(module_path).choices.section("definitions")
