@@ -30,7 +30,7 @@ from nodebake.protocol.untrusted import InvalidArchive
 
 OURS = "nodebake.local"  # registry name of the images that are built on the build host; no such registry exists
 SECTION = "images"  # section of the lock file that holds the source of the pause image
-TAGS = "tags"  # section of the lock file: image with its tag -> digest
+TAGS = "tags"  # section of the lock file: image with its tag, or a chart's guess with its digest -> digest
 
 
 def obtain(
@@ -157,6 +157,8 @@ def _images_of_charts(charts: Mapping[NamedImage, HelmChart], arch: Arch, build_
     for (name, place, is_guess, _), chart in charts.items():
         try:
             images.append(_operators_reference(name, arch, build_host))
+            if is_guess and (digest := parse(name).digest):
+                LockEntry(build_host, TAGS, name).replace(digest)
         except BakeError as error:
             problem = f"cannot pull {name} for the release {chart.title} ({place}): {error.problem}"
             remedy = "Or add an archive of the image to images, or add its name to ignoreImages of the chart"
@@ -165,7 +167,10 @@ def _images_of_charts(charts: Mapping[NamedImage, HelmChart], arch: Arch, build_
             is_proven = LockEntry(build_host, TAGS, name).claimed() and not isinstance(error, OtherPlatform)
             if is_guess and not is_proven:
                 text = f"{chart.where}: {problem}. The machines will lack it. If they need it, {remedy}"
-                build_host.progress.warn(BakeWarning(f"possible-image:{name}", text))
+                warning = BakeWarning(f"possible-image:{name}", text)
+                # Another chart or architecture may have failed with other words.
+                earlier = {entry.name: entry for entry in build_host.progress.warning_log.entries}
+                build_host.progress.warn(earlier.get(warning.name, warning))
             else:
                 errors.append(BakeError(problem, where=chart.where, remedy=remedy))
     if errors:

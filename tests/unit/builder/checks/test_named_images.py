@@ -13,7 +13,8 @@ from nodebake.builder.checks import named_images, references
 from nodebake.builder.model.cluster import Cluster, HelmChart
 from nodebake.builder.model.files import File, NamedImage
 from nodebake.builder.render import operator_objects
-from nodebake.builder.sources import images
+from nodebake.builder.sources import images, records
+from nodebake.builder.tasks.steps import sources
 from nodebake.builder.util.compact_json import json_list
 from nodebake.builder.util.errors import BakeError, Location
 from tests.support import samples
@@ -70,7 +71,8 @@ def test_a_reference_may_be_split_into_fields(spec: str, names: list[str]) -> No
     assert [image.name for image in named_images.find([item], samples.ha())] == names
 
 
-def test_a_guess_that_cannot_be_pulled_is_a_warning_until_it_was_pulled_once(tmp_path: Path) -> None:
+@pytest.mark.parametrize("by_digest", [False, True])
+def test_a_guess_that_cannot_be_pulled_is_a_warning_until_it_was_pulled_once(by_digest: bool, tmp_path: Path) -> None:
     mirror = tmp_path / "mirror"
     mirror.mkdir()
     host = replace(Host(tmp_path).create_build(Host(tmp_path).file("c.yaml")).host, mirror=str(mirror))
@@ -78,12 +80,26 @@ def test_a_guess_that_cannot_be_pulled_is_a_warning_until_it_was_pulled_once(tmp
     guess = NamedImage("a.example/b:1", "A a: spec", is_guess=True)
     with pytest.raises(BakeError, match="ignoreImages"):
         images._images_of_charts({guess._replace(is_guess=False): chart}, "amd64", host)
-    assert images._images_of_charts({guess: chart}, "amd64", host) == []
-    assert [warning.name for warning in host.progress.warning_log.entries] == ["possible-image:a.example/b:1"]
-    publish_image(mirror, guess.name)
+    assert images._images_of_charts({guess: chart, guess._replace(place="B b: spec"): chart}, "amd64", host) == []
+    [warning] = host.progress.warning_log.select(acknowledged=False)
+    assert warning.name == "possible-image:a.example/b:1"
+    digest = publish_image(mirror, guess.name)
+    if by_digest:
+        guess = guess._replace(name=f"a.example/b@{digest}")
     assert images._images_of_charts({guess: chart}, "amd64", host)
     assert images._images_of_charts({guess: chart}, "arm64", host) == []
     shutil.rmtree(mirror / "a.example")
     shutil.rmtree(host.cache.root / "sha256")
     with pytest.raises(BakeError, match="cannot pull"):
         images._images_of_charts({guess: chart}, "amd64", host)
+
+
+@pytest.mark.parametrize(("name", "is_intact"), [("possible-image", False), ("possible-image:a.example/b:1", True)])
+def test_a_failed_guess_is_tried_again_until_its_own_warning_is_acknowledged(
+    name: str, is_intact: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = Host(tmp_path)
+    build = host.create_build(host.file("c.yaml", f"{FILE}acknowledgedWarnings: ['{name}']\n"))
+    records.write(build.paths.record("images", "amd64"), [], build.record_digests)
+    monkeypatch.setattr(sources, "images_of_charts", lambda _: {"a/a": [NamedImage("a.example/b:1", "", True)]})
+    assert sources.Images(build).is_intact("amd64") == is_intact

@@ -115,7 +115,8 @@ class Images(ArchitectureStep):
         wanted = {
             image.name for named in images_of_charts(self.build).values() for image in named if not image.exemption
         }
-        return wanted <= names  # a guess that could not be pulled is tried again
+        # A guess that could not be pulled is tried again, until the operator accepts that it is missing.
+        return all(f"possible-image:{name}" in self.build.cluster.acknowledged_warnings for name in wanted - names)
 
     def run(self, key: Arch) -> None:
         host = self.build.host
