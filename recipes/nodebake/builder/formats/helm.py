@@ -31,7 +31,8 @@ def archive(chart: Path) -> bytes:
         ignore_file = chart / ".helmignore"
         lines = ignore_file.read_text("utf-8-sig", "replace").splitlines() if ignore_file.exists() else []
         rules = [rule for rule in map(str.strip, lines) if PurePosixPath(rule).name and not rule.startswith("#")]
-        return targz.pack(_files(chart, PurePosixPath("/"), [*rules, "templates/.?*"]), mtime=0)[0]
+        rules += ["templates/.?*", "/.git"]  # .git differs between clones, and may contain a login
+        return targz.pack(_files(chart, PurePosixPath("/"), rules), mtime=0)[0]
     except OSError as error:
         remedy = "make the file readable, or add it to .helmignore"
         raise BakeError(f"cannot read the chart: {error.strerror}", where=error.filename, remedy=remedy) from error
