@@ -146,3 +146,8 @@ def test_the_wheel_has_executable_programs_and_no_cluster_files() -> None:
     with zipfile.ZipFile(io.BytesIO(wheels.own_wheel())) as wheel:
         assert wheel.getinfo("nodebake/overlays/common/opt/nodebake/first-boot").external_attr >> 16 == 0o100755
         assert [name for name in wheel.namelist() if "/clusters/" in name or name.endswith(".pyc")] == []
+
+
+def test_an_export_warns_about_advisories(outside: Build, capsys: pytest.CaptureFixture[str]) -> None:
+    exported(replace(outside, cluster=replace(outside.cluster, versions=(("runc", "v1.5.0"),))))
+    assert "[advisories:runc-" in capsys.readouterr().err

@@ -10,7 +10,7 @@ from datetime import UTC
 from pathlib import Path
 
 from nodebake.builder.addons import HELM
-from nodebake.builder.checks import named_images
+from nodebake.builder.checks import advisories, named_images
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.sources import binaries, charts, export_file, host_requirements, images, wheels
 from nodebake.builder.sources.build_host import IMPORTED, BuildHost
@@ -56,6 +56,8 @@ def write_export(build: Build, words: Sequence[str]) -> None:
             parts=[blob.part for blob in blobs],
         )
         digest = export_file.write(path, manifest, blobs, host)
+    for warning in advisories.warnings(build.cluster):  # inside the air gap, the fix would cost another trip
+        host.progress.warn(warning)
     print(f"Wrote {path} ({amount(path.stat().st_size, 'bytes')}). {security_status(host.choices)}")
     print(f"Carry its SHA-256 by another route than the file: {digest}")
 
