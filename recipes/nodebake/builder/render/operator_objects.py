@@ -212,6 +212,8 @@ def _shape_error(candidate: Any) -> str | None:
         return "metadata.name is missing"
     if not isinstance(metadata.get("namespace"), str | None):
         return "metadata.namespace must be text"
+    if "/" in metadata["name"]:  # the API server would only answer 404
+        return 'metadata.name must not contain "/"'
     return None
 
 

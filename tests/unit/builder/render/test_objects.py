@@ -274,6 +274,7 @@ spec:
         ("just text", 1, "it must be a mapping"),
         ("kind: ConfigMap\nmetadata: {name: x}", 1, "apiVersion is missing"),
         ("apiVersion: v1\nkind: ConfigMap\nmetadata: {}", 1, "metadata.name is missing"),
+        ("apiVersion: a.example/v1\nkind: A\nmetadata: {name: shop/web}", 1, "metadata.name must not contain"),
         ("\n\napiVersion: v1\nkind: ConfigMap\nmetadata: {name: x}\ndaat: {}", 3, "daat"),
         ("apiVersion: v1\nkind: ConfigMap\nmetadata: {name: x}\ndata: {a: 1}", 1, "data.a"),
         ("apiVersion: extensions/v1beta1\nkind: Ingress\nmetadata: {name: x}", 1, "no kind Ingress"),
