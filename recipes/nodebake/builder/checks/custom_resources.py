@@ -47,7 +47,7 @@ def check(
         return []
     webhooks = [item.content for item in manifests if item.content["kind"] == "MutatingWebhookConfiguration"]
     mutated = set(values_at(webhooks, ("webhooks", "rules", "apiGroups")))
-    errors = []
+    errors: list[BakeError] = []
     warnings = []
     installed = set()
     with host.cache.temporary_folder() as folder, ExitStack() as stack:
