@@ -512,8 +512,8 @@ def test_a_key_without_a_pinned_fingerprint_is_refused(
 
 @needs_apt
 def test_a_blocked_mirror_is_not_blamed_for_its_signature(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(QuietHandler, "do_GET", lambda handler: handler.send_error(403))
-    with pytest.raises(BakeError, match=r"cannot read Debian 13 from this mirror: .* 403"):
+    monkeypatch.setattr(QuietHandler, "do_GET", lambda handler: handler.send_error(400))
+    with pytest.raises(BakeError, match=r"cannot read Debian 13 from this mirror: .* 400"):
         world.obtain("haproxy")
 
 

@@ -51,7 +51,7 @@ FINGERPRINTS = (
 #   only    none
 Scope = Literal["whole", "only"]
 
-# "is not signed" proves nothing: apt also says so after a proxy's 403.
+# "is not signed" proves nothing: apt also says so after an HTTP error.
 _BAD_SIGNATURE = re.compile(r"GPG error|NO_PUBKEY|BADSIG|signature|NODATA", re.IGNORECASE)
 _NOT_FOUND = re.compile(r"\b404\b|File not found")
 _URI = re.compile(r"^'([^']+)' (\S+) (\d+) SHA256:([0-9a-f]{64})$", re.MULTILINE)
