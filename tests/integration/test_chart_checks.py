@@ -230,7 +230,8 @@ def test_doit_builds_a_cluster_with_a_chart(warm_cache: None, tmp_path: Path) ->
     file = project.clusters / "charts.yaml"
     values = project.clusters / "values,web.yaml"
     values.write_text("ui: {message: first-secret}")
-    entry = f"{{name: web, chart: {upstream.file('charts/podinfo-6.9.2.tgz')}, valuesFile: '{values.name}'}}"
+    subprocess.run(["tar", "xf", upstream.file("charts/podinfo-6.9.2.tgz")], cwd=project.clusters, check=True)
+    entry = f"{{name: web, chart: podinfo, valuesFile: '{values.name}'}}"
     file.write_text(f"{FILE.replace('name: ha', 'name: charts')}helmCharts: [{entry}]\n")
     project.remember("charts")
     mirror = project.root / "mirror"

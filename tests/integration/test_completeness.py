@@ -7,8 +7,10 @@ from pathlib import Path
 import pytest
 
 from nodebake.builder.model.files import Fetched, Origin
-from nodebake.builder.sources import records
-from nodebake.builder.tasks.steps.completeness import SystemCheck
+from nodebake.builder.sources import definitions, records
+from nodebake.builder.sources.components import load_components
+from nodebake.builder.tasks.commands.validate import run_checks
+from nodebake.builder.tasks.steps.completeness import ObjectsCheck, SystemCheck
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from tests.conftest import Project, copy_project
 from tests.support.build_host import FILE, Host
@@ -76,9 +78,16 @@ def test_objects_are_checked_against_the_images_and_an_addon(warm_cache: None, t
     )
     manifest = project.clusters / "m.yaml"
     manifest.write_text(job("j", "app:1"))
-    assert "m.yaml:1: the machines would lack the image" in project.doit("source=modules", "payload", fails=True).stdout
+    build = Host(tmp_path).record(project.clusters / "ha.yaml")
+    # The real steps would compile MetalLB.
+    metallb = definitions.obtain(load_components()["metallb"], build.host, released=False)
+    records.write(build.paths.record("binaries", "amd64"), [metallb], build.record_digests)
+    records.write(build.paths.record("images", "amd64"), [], build.record_digests)
+    with pytest.raises(BakeError, match=r"m\.yaml:1: the machines would lack the image"):
+        ObjectsCheck(build).run(None)
     manifest.write_text(
         "{apiVersion: metallb.io/v1beta1, kind: IPAddressPool, metadata: {name: p}, spec: {adresses: []}}"
     )
-    for command in ("payload", "validate"):
-        assert "m.yaml:1: kube-apiserver rejects IPAddressPool" in project.doit(command, fails=True).stdout
+    with pytest.raises(BakeError, match=r"m\.yaml:1: kube-apiserver rejects IPAddressPool") as caught:
+        ObjectsCheck(build).run(None)
+    assert [str(error) for error in run_checks(build).errors] == [str(caught.value)]

@@ -29,7 +29,7 @@ CASES = [  # kind, spec, and a part of the error
     (POOL, "adresses: [192.0.2.0/28]", ".spec.adresses: field not declared in schema\n  -> Did you mean addresses?"),
     (POOL, "autoAssign: true", "spec.addresses: Required value"),
     (POOL, "addresses: hunter2", ".spec.addresses: expected list"),
-    (PEER, "myASN: 1, password: 🔑", ""),
+    (PEER, r'myASN: 1, password: "🔑\x7f"', ""),
     (PEER, "myASN: 1, password: [hunter2]", ".spec.password: expected string"),
     (PEER, "myASN: 1, dynamicASN: hunter2", 'supported values: "internal", "external"'),
     (PEER, "myASN: -1", "greater than or equal to 0"),

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 from urllib.parse import urlencode, urlsplit
 
+from nodebake.protocol import api_json
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
@@ -207,7 +208,7 @@ class Api:
             accept: Media type of the response.
         """
         target = f"{path}?{urlencode(query)}" if query else path
-        data = None if body is None else json.dumps(body).encode()
+        data = None if body is None else api_json.encode(body)
         return json.loads(self._request(method, target, data, {"Accept": accept, "Content-Type": kind}))
 
     def items(self, path: str, *, accept: str = "application/json", **query: str) -> Iterator[Json]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import secrets
 import shutil
 import socket
@@ -19,6 +18,7 @@ import requests
 from nodebake.builder.credentials import pki
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError
+from nodebake.protocol import api_json
 
 PROGRAMS: Final = ("etcd", "kube-apiserver")
 _TIMEOUT_S: Final = 300  # the start takes a few seconds
@@ -85,11 +85,10 @@ class ApiServer:
         """
         url = f"https://127.0.0.1:{self._port}{collection}/{quote(item['metadata']['name'], safe='')}"
         query = {"fieldManager": "nodebake", "fieldValidation": "Strict", **options}
-        body = json.dumps(item, ensure_ascii=False).encode()  # the server parses YAML, which has no surrogate pairs
         deadline = time.monotonic() + _TIMEOUT_S
         while time.monotonic() < deadline and all(process.poll() is None for process in self._processes):
             with suppress(OSError):
-                response = self._session.patch(url, body, params=query, timeout=_TIMEOUT_S)
+                response = self._session.patch(url, api_json.encode(item), params=query, timeout=_TIMEOUT_S)
                 if response.status_code not in _NOT_READY:
                     return None if response.ok else dict(response.json())
             time.sleep(0.1)

@@ -52,7 +52,7 @@ def check(
     installed = set()
     with host.cache.temporary_folder() as folder, ExitStack() as stack:
         server = ApiServer(programs(), folder, stack)
-        advance = stack.enter_context(host.progress.step("check custom resources", len(resources), "objects"))
+        advance = stack.enter_context(host.progress.step("check custom resources", None, "objects"))
         for count, resource in enumerate(resources, 1):
             kind = (resource.content["apiVersion"], resource.content["kind"])
             definition = definitions[kind]

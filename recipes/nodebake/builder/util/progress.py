@@ -20,7 +20,7 @@ from nodebake.builder.util.errors import printable
 from nodebake.builder.util.installation import with_installed_paths
 from nodebake.builder.util.warnings import BakeWarning, WarningLog
 
-Unit = Literal["steps", "bytes", "packages", "files", "machines", "charts", "objects"]
+Unit = Literal["steps", "bytes", "packages", "files", "machines", "objects"]
 Advance = Callable[[int], None]
 
 

@@ -62,7 +62,8 @@ def examine(build: Build) -> chart_checks.Examination:
     """Obtain, render and check the charts, and print their images. The errors are those of checks.charts.check()."""
     archives = {chart: charts.obtain(chart, build.host) for chart in build.cluster.helm_charts}
     helm = native_programs(build, [HELM])[HELM]
-    with build.host.cache.temporary_folder() as folder, build.host.progress.step("render charts", None, "charts"):
+    build.host.progress.note("Rendering the charts with Helm")
+    with build.host.cache.temporary_folder() as folder:
         examination = chart_checks.check(build.cluster, archives, helm, folder)
     build.host.progress.note(examination.describe_images())
     for warning in examination.warnings:

@@ -95,9 +95,11 @@ class SystemCheck(ArchitectureStep):
         build = self.build
         image = built_os(build, arch).files[os_image.IMAGE].path
         with (
-            build.host.progress.step(f"check kernel modules and libraries ({arch})", None, "files"),
+            build.host.progress.step(f"check kernel modules and libraries ({arch})", 2, "steps") as advance,
             packages.unpacked(layers.TOOLS, "whole", native_arch() or arch, build.cluster, build.host) as tools,
             build.host.cache.temporary_folder() as root,
         ):
             Tools(tools, mtime=0).run("usr/bin/unsquashfs", "-force", "-dest", root, image, *system_image.PATHS)
+            advance(1)
             system_image.check(build.cluster, arch, programs, root)
+            advance(2)
