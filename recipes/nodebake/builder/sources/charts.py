@@ -18,6 +18,7 @@ from nodebake.builder.formats import helm
 from nodebake.builder.model.cluster import OCI_SCHEME, HelmChart
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.download import fetch, fetch_unpinned
+from nodebake.builder.sources.http_client import NotServed
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.sources.oci.registry import Registry, Repository
 from nodebake.builder.util.errors import BakeError
@@ -58,6 +59,14 @@ def obtain(chart: HelmChart, build_host: BuildHost) -> Path:
     """
     if archive := find(chart, build_host):
         return archive
+    try:
+        return _download(chart, build_host)
+    except NotServed as error:
+        remedy = error.remedy or "check this entry's chart, repo and version. If you use a mirror, add the chart there"
+        raise BakeError(f"{error.problem} ({error.where})", where=chart.where, remedy=remedy) from error
+
+
+def _download(chart: HelmChart, build_host: BuildHost) -> Path:
     if chart.repo:
         url, sha256 = _look_up_in_index(chart, chart.repo, build_host)
         archive = fetch(url, f"sha256:{sha256}", build_host, limit=_LARGEST_CHART)

@@ -24,7 +24,7 @@ from nodebake.protocol import untrusted
 LARGEST_ANSWER = 1 << 20  # bytes of an answer that is kept in memory
 DENIED = (401, 403)  # status codes that a login may change
 _MAX_REDIRECTS = 20
-_PROXY_LOGIN = "set https_proxy and http_proxy to http://USER:PASSWORD@HOST:PORT, with your login for the proxy"
+_PROXY_LOGIN = "add your login for the proxy to https_proxy and http_proxy, as USER:PASSWORD@ before the host"
 
 
 class Unreachable(BakeError):

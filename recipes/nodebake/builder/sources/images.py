@@ -9,6 +9,7 @@ from pathlib import Path
 from types import MappingProxyType
 
 from nodebake.builder import addons
+from nodebake.builder.clusterfile import locations
 from nodebake.builder.model.cluster import Arch, Cluster, HelmChart, Source
 from nodebake.builder.model.files import Fetched, Image, NamedImage, Origin
 from nodebake.builder.sources import releases
@@ -63,7 +64,7 @@ def obtain(
         if Path(source).is_absolute():
             listed = _operators_archive(Path(source), arch, cluster, build_host)
         else:
-            listed = [_operators_reference(source, arch, build_host)]
+            listed = [_listed_reference(source, arch, cluster, build_host)]
         images += [replace(image, pools=dict(cluster.image_pools).get(source, ())) for image in listed]
     by_name: dict[str, Image] = {}
     for image in images:
@@ -176,6 +177,18 @@ def _images_of_charts(charts: Mapping[NamedImage, HelmChart], arch: Arch, build_
     if errors:
         raise BakeErrors(errors)
     return images
+
+
+def _listed_reference(reference: str, arch: Arch, cluster: Cluster, build_host: BuildHost) -> Image:
+    """Pull an entry of `images`. If the registry lacks the image, the error has the entry's line."""
+    try:
+        return _operators_reference(reference, arch, build_host)
+    except NotServed as error:
+        if error.status != 404:
+            raise
+        where = locations.parse(cluster.file).place("images", cluster.images.index(reference))
+        remedy = error.remedy or "correct the image's name, tag or digest"
+        raise BakeError(f"{error.problem} ({error.where})", where=where, remedy=remedy) from error
 
 
 def _operators_reference(reference: str, arch: Arch, build_host: BuildHost) -> Image:

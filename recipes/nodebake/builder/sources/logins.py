@@ -101,7 +101,8 @@ def _from_docker(host: str) -> Login | None:
         entry = auths.get(name, {})
         if token := entry.get("identitytoken"):
             return Login(TOKEN_USER, token, str(file))
-        user, _, password = base64.b64decode(entry.get("auth", "")).decode().partition(":")
+        plain = f"{entry.get('username', '')}:{entry.get('password', '')}"
+        user, _, password = (base64.b64decode(entry.get("auth", "")).decode() or plain).partition(":")
     except (OSError, ValueError, TypeError, AttributeError) as error:
         raise BakeError(
             "cannot read the logins in this file: it is malformed",

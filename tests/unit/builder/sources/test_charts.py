@@ -66,6 +66,19 @@ def test_an_unknown_version_is_reported_at_its_entry_and_locks_nothing(tmp_path:
     assert not (tmp_path / "ha.lock").exists()
 
 
+@pytest.mark.parametrize("entry", [IN_REPO, IN_REGISTRY])
+def test_a_wrong_address_is_reported_at_its_entry(entry: str, tmp_path: Path) -> None:
+    with pytest.raises(BakeError, match=r"(?s)ha.yaml:7:14: .*\.example.* -> check"):
+        obtain(tmp_path, entry)
+
+
+def test_an_unknown_image_is_reported_at_its_entry(tmp_path: Path) -> None:
+    host = Host(tmp_path)
+    build = host.create_build(host.file("ha.yaml", f"{FILE}images:\n- r.example/a:1\n- r.example/b:1\n"))
+    with pytest.raises(BakeError, match=r"ha.yaml:9:3: .*r.example/b:1"):
+        images._listed_reference("r.example/b:1", "amd64", build.cluster, replace(build.host, mirror=str(tmp_path)))
+
+
 def test_a_path_in_the_lock_file_moves_no_file(tmp_path: Path) -> None:
     victim = tmp_path / "victim"
     victim.write_text("the operator's file")

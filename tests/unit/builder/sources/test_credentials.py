@@ -110,6 +110,27 @@ def test_a_mirror_does_not_get_upstreams_password(
     assert passwords(mirror) == {None}
 
 
+def test_a_mirror_of_the_token_service_gets_no_password(
+    build_host: BuildHost, registry: Server, tmp_path: Path
+) -> None:
+    """The tokens for registry.gitlab.com come from gitlab.com, which a site may mirror for its files."""
+    tls = (tmp_path / "ca.pem", tmp_path / "key.pem")
+    with serving(tls) as service, serving(tls) as mirror:
+        build_host.hosts = (DownloadHost(host(service), Location(Path()), mirror.url),)
+        registry.answers[PATH] = [protected(body(INDEX), f'Bearer realm="{service.url}/token"', "Bearer t")]
+        for server in (service, mirror):
+            server.answers["/token?service=&scope=repository%3Ateam%2Fapp%3Apull"] = [body(b'{"token": "t"}')]
+        pull(build_host, host(registry))
+    assert mirror.requests == []
+    assert passwords(service) == {BASIC}
+
+
+def test_the_remedy_shows_the_form_of_a_proxys_login(build_host: BuildHost, other: Server) -> None:
+    other.answers["/file"] = [status(407)]
+    with pytest.raises(NotServed, match="USER:PASSWORD@"):  # errors leave out the login of a whole URL
+        fetch(f"{other.url}/file", DIGEST, build_host)
+
+
 def test_a_redirect_to_another_host_sends_no_password(build_host: BuildHost, registry: Server, other: Server) -> None:
     registry.answers[PATH] = [protected(status(307, Location=f"{other.url}/blob"), 'Basic realm="x"', BASIC)]
     other.answers["/blob"] = [body(INDEX)]
@@ -182,6 +203,8 @@ def test_the_cluster_file_wins_over_docker_and_docker_over_netrc(build_host: Bui
     auths = {"https://index.docker.io/v1/": {"auth": base64.b64encode(b"docker:p").decode()}}
     (tmp_path / "config.json").write_text(json.dumps({"auths": auths}))
     assert user() == "docker"
+    (tmp_path / "config.json").write_text(json.dumps({"auths": {"docker.io": {"username": "plain", "password": "p"}}}))
+    assert user() == "plain"
     where = Location(Path("c.yaml"), 9, 7)
     build_host.hosts = (DownloadHost("registry-1.docker.io", where, username="site", password_file=tmp_path / "p"),)
     with pytest.raises(BakeError, match=r"c\.yaml:9:7: cannot read the password"):
@@ -212,7 +235,7 @@ def test_an_unusable_file_with_logins_is_named_but_not_quoted(
     ("prefix", "path", "expected"),
     [
         ("", "/v2/a/b/manifests/1", "/v2/a/b/manifests/1"),
-        ("/proxy/", "/v2/a/tags/list?n=9", "/v2/proxy/a/tags/list?n=9"),
+        ("/proxy/", "/v2/a/blobs/1?n=9", "/v2/proxy/a/blobs/1?n=9"),
         ("/v2/proxy", "/v2/a/blobs/1", "/v2/proxy/a/blobs/1"),
         ("/api/docker/proxy/v2", "/v2/a/blobs/1", "/api/docker/proxy/v2/a/blobs/1"),
         ("/files", "/v2/index.yaml", "/files/v2/index.yaml"),

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.download import fetch, fetch_unpinned, locate
-from nodebake.builder.sources.http_client import DENIED, HttpClient, NotServed
+from nodebake.builder.sources.http_client import DENIED, HttpClient, NotServed, same_origin
 from nodebake.builder.sources.logins import TOKEN_USER, Login, find_login, login_remedy
 from nodebake.protocol import untrusted
 
@@ -132,6 +132,8 @@ class Registry:
         if scheme.lower() != "bearer" or not re.match(r"https?://\w[\w.:-]*([/?]|$)", challenge.get("realm", "")):
             raise refusal
         service = str(locate(challenge["realm"], self._build_host))
+        if self._login and not same_origin(service, str(refusal.where)):
+            service = challenge["realm"]  # a mirror of the service's host must not get this server's login
         if self._login and not service.startswith("https://"):
             raise NotServed(
                 f"cannot log in to {self.repository.host}: the password would be sent without encryption",
