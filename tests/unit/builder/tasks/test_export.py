@@ -18,11 +18,11 @@ from nodebake.builder.sources.components import load_components
 from nodebake.builder.sources.debian import packages
 from nodebake.builder.sources.download import fetch_unpinned
 from nodebake.builder.sources.lock_entry import LockEntry
-from nodebake.builder.tasks.commands import export
+from nodebake.builder.tasks.commands import export, outdated
 from nodebake.builder.tasks.context import Build
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
-from tests.support.build_host import NOW, Host
+from tests.support.build_host import FILE, NOW, Host
 from tests.support.sources import plant, sha256
 
 
@@ -65,6 +65,23 @@ def test_an_import_trusts_only_what_the_exporting_host_has_verified(outside: Bui
     assert inside.host.cache.find(LockEntry(inside.host, "charts", "app").verified())
     assert LockEntry(inside.host, "charts", "forged").verified() is None
     assert not outside.store_dir.exists() and not inside.store_dir.exists()
+
+
+def test_an_export_warns_of_advisories_and_of_a_password_in_git(outside: Build) -> None:
+    host = Host(outside.cluster.file.parent)
+    host.file(".gitignore", "/build/\n")
+    host.file("password", "hunter2\n")
+    settings = "versions: {runc: v1.5.0}\ndownloads: {hosts: [{host: a.test, username: u, passwordFile: password}]}\n"
+    build = host.create_build(host.file("ha.yaml", FILE + settings))
+    exported(build)
+    kinds = {warning.name.partition(":")[0] for warning in build.host.progress.warning_log.entries}
+    assert kinds == {"advisories", "secret-in-git"}
+
+
+def test_after_an_import_outdated_asks_no_server(outside: Build, inside: Build) -> None:
+    export.import_export(inside, exported(outside))
+    with pytest.raises(BakeError, match="run doit outdated on the connected host"):
+        outdated.outdated(inside, [])
 
 
 def test_tar_reads_an_export(outside: Build) -> None:
@@ -146,8 +163,3 @@ def test_the_wheel_has_executable_programs_and_no_cluster_files() -> None:
     with zipfile.ZipFile(io.BytesIO(wheels.own_wheel())) as wheel:
         assert wheel.getinfo("nodebake/overlays/common/opt/nodebake/first-boot").external_attr >> 16 == 0o100755
         assert [name for name in wheel.namelist() if "/clusters/" in name or name.endswith(".pyc")] == []
-
-
-def test_an_export_warns_about_advisories(outside: Build, capsys: pytest.CaptureFixture[str]) -> None:
-    exported(replace(outside, cluster=replace(outside.cluster, versions=(("runc", "v1.5.0"),))))
-    assert "[advisories:runc-" in capsys.readouterr().err

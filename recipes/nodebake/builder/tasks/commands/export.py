@@ -18,7 +18,7 @@ from nodebake.builder.sources.components import components_of
 from nodebake.builder.sources.debian.versions import security_status
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.sources.lock_entry import LockEntry
-from nodebake.builder.tasks import debian_versions
+from nodebake.builder.tasks import debian_versions, secret_files
 from nodebake.builder.tasks.context import Build
 from nodebake.builder.tasks.steps.charts import examine
 from nodebake.builder.tasks.steps.settings import native_programs
@@ -56,7 +56,8 @@ def write_export(build: Build, words: Sequence[str]) -> None:
             parts=[blob.part for blob in blobs],
         )
         digest = export_file.write(path, manifest, blobs, host)
-    for warning in advisories.warnings(build.cluster):  # inside the air gap, the fix would cost another trip
+    # The connected host runs no build, and inside the air gap another version would cost another trip.
+    for warning in (*advisories.warnings(build.cluster), *secret_files.warnings(build)):
         host.progress.warn(warning)
     print(f"Wrote {path} ({amount(path.stat().st_size, 'bytes')}). {security_status(host.choices)}")
     print(f"Carry its SHA-256 by another route than the file: {digest}")

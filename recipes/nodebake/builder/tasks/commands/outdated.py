@@ -45,6 +45,9 @@ def outdated(build: Build, words: Sequence[str]) -> Result:
     """Ask all sources, also after one has failed. Neither the lock file nor the secret store is changed."""
     if words:
         raise BakeError(f"cannot look for {words[0]}: this command takes no name", remedy="run doit outdated")
+    if build.host.imported:
+        problem = "cannot look for newer versions: this site builds from an import, and contacts no server"
+        raise BakeError(problem, where=build.host.choices.path, remedy="run doit outdated on the connected host")
     statuses, errors = _components(build)
     lines = [table([("COMPONENT", "VERSION", "NEWEST PATCH", "SETTING"), *map(_row, statuses)])]
     lines += [f"warning: {warning}" for warning in advisories.warnings(build.cluster)]
