@@ -12,6 +12,7 @@ import io
 import json
 import shutil
 import ssl
+import sys
 import tarfile
 import uuid
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -22,10 +23,12 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
+import pytest
 import trustme
 import yaml
 
 from nodebake.builder.sources.components import load_components
+from nodebake.builder.sources.golang import find_go
 from nodebake.builder.util.hashing import sha256_of
 from nodebake.protocol.image_names import parse, server_of
 from tests.support.servers import Answer, Request, answering, body, status
@@ -78,6 +81,7 @@ MANIFESTS = {
     "traefik": "https://github.com/kubernetes-sigs/gateway-api/releases/download/v1.4.0/standard-install.yaml",
 }
 # Host -> the host to which it redirects downloads.
+DEFINITION = {"kind": "CustomResourceDefinition", "spec": {"group": "example.test"}}
 CDNS = {
     "dl.k8s.io": "cdn.dl.k8s.io",
     "github.com": "release-assets.githubusercontent.com",
@@ -312,3 +316,14 @@ def _send_file(path: Path, request: Request) -> None:
     request.end_headers()
     with path.open("rb") as file:
         shutil.copyfileobj(file, request.wfile, 1 << 20)
+
+
+@pytest.fixture
+def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ReleaseHosts]:
+    """The release hosts, for a build host without Go."""
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
+    find_go.cache_clear()
+    with release_hosts(tmp_path / "hosts") as hosts:
+        for name, value in {**hosts.environment, "PATH": str(tmp_path)}.items():
+            monkeypatch.setenv(name, value)
+        yield hosts

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import re
 import shutil
-import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -16,28 +14,17 @@ from nodebake.builder.sources import binaries, definitions, releases
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import COMPONENTS, load_components
 from nodebake.builder.sources.download import WrongBytes
-from nodebake.builder.sources.golang import find_go
 from nodebake.builder.util.errors import BakeError
-from tests.support.release_hosts import CDNS, ReleaseHosts, release_hosts
+from tests.support.release_hosts import CDNS, DEFINITION, ReleaseHosts, hosts
 from tests.support.servers import body, status
 from tests.support.sources import messages, new_run
+
+__all__ = ["hosts"]
 
 PINNED = load_components()
 RUNC = PINNED["runc"]
 METALLB = PINNED["metallb"]
 ALL_HOSTS = {*CDNS, "get.helm.sh"}
-DEFINITION = {"kind": "CustomResourceDefinition", "spec": {"group": "example.test"}}
-
-
-@pytest.fixture
-def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ReleaseHosts]:
-    """The release hosts, for a build host without Go."""
-    monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
-    find_go.cache_clear()
-    with release_hosts(tmp_path / "hosts") as hosts:
-        for name, value in {**hosts.environment, "PATH": str(tmp_path)}.items():
-            monkeypatch.setenv(name, value)
-        yield hosts
 
 
 @pytest.mark.parametrize("arch", ["amd64", "arm64"])

@@ -17,10 +17,9 @@ from nodebake.builder.tasks.context import Build
 from nodebake.builder.tasks.steps.sources import Binaries, Images
 from nodebake.builder.util.errors import BakeError
 from tests.support.build_host import FILE, Host
-from tests.support.release_hosts import ReleaseHosts
+from tests.support.release_hosts import DEFINITION, ReleaseHosts, hosts
 from tests.support.servers import body, status
 from tests.support.sources import new_run
-from tests.unit.builder.sources.test_releases import DEFINITION, hosts
 
 __all__ = ["hosts"]
 
