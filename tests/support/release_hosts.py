@@ -80,8 +80,8 @@ MANIFESTS = {
     "metallb": "https://raw.githubusercontent.com/metallb/metallb/{version}/config/manifests/metallb-native.yaml",
     "traefik": "https://github.com/kubernetes-sigs/gateway-api/releases/download/v1.4.0/standard-install.yaml",
 }
-# Host -> the host to which it redirects downloads.
 DEFINITION = {"kind": "CustomResourceDefinition", "spec": {"group": "example.test"}}
+# Host -> the host to which it redirects downloads.
 CDNS = {
     "dl.k8s.io": "cdn.dl.k8s.io",
     "github.com": "release-assets.githubusercontent.com",
