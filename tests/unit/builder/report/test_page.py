@@ -26,6 +26,12 @@ from tests.support.reports import ZONES, texts, write
 SEPARATE = (ROOT / "recipes/clusters/external-etcd.yaml").read_text()
 
 
+@pytest.fixture(autouse=True)
+def no_advisories(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the report's warnings independent of the pinned versions."""
+    monkeypatch.setattr("nodebake.builder.checks.advisories.affecting", lambda _: {})
+
+
 def test_the_readme_shows_the_top_of_a_real_report(tmp_path: Path, request: pytest.FixtureRequest) -> None:
     html = write(tmp_path, ZONES).paths.report.read_text()
     top = html[html.index("<html") : html.index('<p class="note">')]
