@@ -76,6 +76,7 @@ def references(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[str, tu
 
     A controller may start more images, whose references can be in any other field, argument or variable. Such a
     reference is either one text or split into several fields. A CustomResourceDefinition refers to no image.
+    Secrets are not searched, because a guess is printed and sent to a registry.
 
     Args:
         value: An object, or any part of one, as parsed JSON.
@@ -88,7 +89,7 @@ def references(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[str, tu
         for previous, item in zip(["", *value], value, strict=False):
             is_option = isinstance(previous, str) and re.fullmatch(r"-[\w.-]*image", previous, re.IGNORECASE)
             yield from references(item, (*path, previous) if is_option else path)  # ["--image", "app:1"]
-    elif isinstance(value, Mapping) and value.get("kind") != "CustomResourceDefinition":
+    elif isinstance(value, Mapping) and value.get("kind") not in ("CustomResourceDefinition", "Secret"):
         rest = dict(value)
         if field in ("containers", "initContainers", "ephemeralContainers") and isinstance(value.get("image"), str):
             yield rest.pop("image"), (*path, "image"), True
@@ -103,8 +104,9 @@ def references(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[str, tu
 def _joined(fields: Mapping[str, Any], parent: str) -> str:
     """Return the reference in fields such as {repository: nvcr.io/nvidia, image: driver, version: "1"}, or ""."""
     texts = {key: value for key, value in fields.items() if value and isinstance(value, str)}
-    image = texts.get("image") or texts.get("baseImage", "")
-    version = texts.get("version") if image or parent.lower().endswith("image") else None  # charts have versions too
+    is_image = parent.lower().endswith("image")
+    image = texts.get("image") or texts.get("baseImage") or (texts.get("name") if is_image else None)
+    version = texts.get("version") if image or is_image else None  # charts have versions too
     tag = texts.get("digest") or texts.get("tag") or version
     name = "/".join(filter(None, (texts.get("registry"), texts.get("repository"), image)))
     if not tag or not name or ":" in name.rpartition("/")[2]:

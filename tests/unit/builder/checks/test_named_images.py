@@ -63,12 +63,20 @@ def test_a_missing_image_of_a_container_is_an_error_unless_it_is_ignored(tmp_pat
         (f"{{repository: a.example, image: c, version: 'sha256:{'0' * 64}'}}", [f"a.example/c@sha256:{'0' * 64}"]),
         ("{repository: a.example/b, image: c, version: v1, enabled: false}", []),
         ("{image: 'a.example/b:v2', version: v1}", ["a.example/b:v2"]),
+        ("{image: {name: a.example/b, tag: v1}}", ["a.example/b:v1"]),
+        ("{release: {name: shop, tag: v1}}", []),
         ("{repository: stable, chart: shop, version: v1}", []),
     ],
 )
 def test_a_reference_may_be_split_into_fields(spec: str, names: list[str]) -> None:
     item = yaml.safe_load(f"{{apiVersion: a.example/v1, kind: A, metadata: {{name: a}}, spec: {spec}}}")
     assert [image.name for image in named_images.find([item], samples.ha())] == names
+
+
+@pytest.mark.parametrize(("kind", "field", "count"), [("ConfigMap", "data", 1), ("Secret", "stringData", 0)])
+def test_the_values_of_a_secret_are_never_shown_or_pulled_as_images(kind: str, field: str, count: int) -> None:
+    item = {"apiVersion": "v1", "kind": kind, "metadata": {"name": "a"}, field: {"login": "a.example/b/user:password"}}
+    assert len(named_images.find([item], samples.ha())) == count
 
 
 @pytest.mark.parametrize("by_digest", [False, True])
