@@ -16,7 +16,7 @@ import sys
 import tarfile
 import uuid
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from http.server import ThreadingHTTPServer
 from pathlib import Path
@@ -280,7 +280,7 @@ def release_hosts(folder: Path) -> Iterator[ReleaseHosts]:
             host = self.path.partition(":")[0]
             status(403 if host in hosts.blocked else 200)(self)
             if host not in hosts.blocked:
-                with hosts.tls(host).wrap_socket(self.connection, server_side=True) as tunnel:
+                with suppress(OSError), hosts.tls(host).wrap_socket(self.connection, server_side=True) as tunnel:
                     Proxy(tunnel, self.client_address, self.server)
 
         def do_GET(self) -> None:
