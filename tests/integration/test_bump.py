@@ -159,7 +159,8 @@ def test_an_image_gets_the_digest_of_its_index(project: Project, upstream: Serve
         (("tool", "1.1.0"), "write it like the current one, v1.0.0"),
         (("tool", "v9.9.9"), "cannot find tool v9.9.9"),
         (("tool", "v1.2.0"), "cannot find the Go modules"),
-        (("tool", "v1.1.0", "mirror=http://127.0.0.1:1"), "cannot look for tool v1.1.0"),
+        (("tool", "v1.1.0", "mirror=https://127.0.0.1:1"), "cannot look for tool v1.1.0"),
+        (("tool", "v1.1.0", "mirror=http://127.0.0.1:1"), "uses plain HTTP"),
         (("tool",), "name the component and its new version"),
     ],
 )
