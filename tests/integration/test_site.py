@@ -130,6 +130,7 @@ def test_the_wheel_has_the_projects_files_and_no_secret_store(installation: Inst
     listed = subprocess.check_output(["git", "ls-files", "-co", "--exclude-standard"], cwd=ROOT, text=True).split()
     expected = {re.sub("^recipes(/nodebake)?", "nodebake", name) for name in listed if name.startswith("recipes/")}
     expected |= {f"nodebake/{name}" for name in listed if name.startswith(("overlays/", "dodo.py"))}
+    expected.remove("nodebake/Containerfile")  # it builds from a checkout
     with zipfile.ZipFile(installation.wheel) as wheel:
         assert {name for name in wheel.namelist() if ".dist-info/" not in name} == expected
     links = [name for name in listed if (ROOT / name).is_symlink()]
