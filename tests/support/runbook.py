@@ -33,7 +33,6 @@ def steps(page: str) -> list[Step]:
     ):
         prose, _, block = body.partition("```sh\n")
         text = " ".join(prose.split())
-        parsed.append(
-            Step(int(number), text, block.partition("```")[0], re.findall(r"(?:prints|ends with) `(.*?)`", text))
-        )
+        promised = re.findall(r"(?<!If it )(?:prints|ends with) `(.*?)`", text)
+        parsed.append(Step(int(number), text, block.partition("```")[0], promised))
     return parsed
