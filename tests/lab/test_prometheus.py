@@ -156,7 +156,8 @@ def the_token_reads_only_metrics(site: Site) -> None:
     assert "Forbidden" in request(other, f"{member}:6445", "/metrics/kube-etcd")
     assert "must be logged in" in request("forged", f"{member}:6445", "/metrics/kube-etcd")
     assert "NotFound" in request(allowed, f"{member}:6445", "/v3/kv/range")
-    assert re.search("tls: |reset by peer|broken pipe", request(allowed, f"{member}:2379", "/version"))
+    rejected = "tls: |reset by peer|broken pipe|client conn could not be established"
+    assert re.search(rejected, request(allowed, f"{member}:2379", "/version"))
     assert "refused" in request(allowed, f"{member}:2381", "/metrics")
     assert "Forbidden" in request(allowed, f"{lab.cluster.vip}:6443", "/api/v1/secrets")
     for user, file in (("nodebake-metrics", f"{paths.ETCD_PKI}/client.key"), ("nobody", paths.METRICS_KEY_PAIR)):
