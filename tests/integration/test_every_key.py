@@ -98,7 +98,7 @@ VALUES: dict[str, Any] = {
     "kernelModules": ["nvme_tcp"],
     "kubelet.config": {"eventBurst": 9},
     "kubeProxy.config": {"nftables": {"syncPeriod": "29s"}},
-    "kubernetes.version": "v1.37.0",
+    "kubernetes.version": "v1.37.99",
     "labels": {"rack": "a"},
     "loadBalancer": "external",
     "localStorage": False,
