@@ -8,7 +8,8 @@ import io
 import json
 import tarfile
 from pathlib import Path
-from typing import Any, cast
+
+import yaml
 
 from nodebake.builder.sources.components import load_components
 from nodebake.builder.util.hashing import sha256_of
@@ -66,5 +67,6 @@ def publish_helm(project: Project, mirror: Path) -> None:
     tar_of(mirror / "helm.tar", {"linux-amd64/helm": upstream.helm().read_bytes()})
     release.write_bytes(gzip.compress((mirror / "helm.tar").read_bytes(), 0, mtime=0))
     components = project.root / "recipes/nodebake/builder/sources/components.yaml"
-    pinned = cast(Any, helm.release.sha256)["amd64"][""]
-    components.write_text(components.read_text().replace(pinned, sha256_of(release)))
+    document = yaml.safe_load(components.read_text())
+    document["helm"]["release"]["sha256"]["amd64"] = sha256_of(release)
+    components.write_text(yaml.safe_dump(document, sort_keys=False))
