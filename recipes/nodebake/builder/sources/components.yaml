@@ -272,12 +272,12 @@ metallb:
     folder: config/crd/bases
 
 traefik:
-  version: v3.6.12  # v3.7 needs a module that is not published
+  version: v3.6.25  # v3.7 needs a module that is not published
   install: image
   release:
     image: traefik:{version}
     member: usr/local/bin/{file}
-    sha256: 171c9c3565b29f6c133f1c1b43c5d4e5853415198e9e1078c001f8702ff66aec
+    sha256: 31267173a15b4944e797a76ffd9c419707c8d8b32fe5b610f80cd0cfa05f372d
   modules:
     packages:
       traefik: github.com/traefik/traefik/v3/cmd/traefik

@@ -59,8 +59,8 @@ go1.26.8:
       metallb-speaker: 16a32b529f55b8e93743bf0be42fd26c7df19b1201c727f08e222707b4418bfe
     metrics-server v0.8.1:
       metrics-server: 53bb02d61ddcd7d758176faa45e6c17e61e469de15424706472cc223e84b5fdc
-    traefik v3.6.12:
-      traefik: e6a36e9c5b9ab17f9b04d64336a128166a240e011f79f81309d169ab84572a55
+    traefik v3.6.25:
+      traefik: 5b9d5e76be58f855c612d1491fa326dee5385148ca5a00547259eaf665da9dc7
   arm64:
     cni-plugins v1.9.1:
       bandwidth: 3e9ab6e2cba9fadf0132f51bdc8f1429068b72e9a669c1a20babd3a2237ac4ee
@@ -113,8 +113,8 @@ go1.26.8:
       metallb-speaker: 913db15ab1f1a4bc81b73e0c082f176101bf4c4febb114648ac1387b85f0d411
     metrics-server v0.8.1:
       metrics-server: 386ee278097b8c1e12304869857b54f934e222fc4110723004695656ac40c166
-    traefik v3.6.12:
-      traefik: 76f81186ea6bb7172823427a9dd9bf9b332aa95008492289540ec1b490dc4e1d
+    traefik v3.6.25:
+      traefik: ecd42d5629d2d1afe900ba73e9bbefbcb7e5ba78ff0cc664be2937ffe26d6d9e
 
 go1.26.8 gcc 12.2.0 (9dea8d35b853):
   amd64:
