@@ -72,15 +72,15 @@ kubernetes:
       kubectl: [version, --client]
 
 etcd:
-  version: v3.7.2
+  version: v3.7.5
   install: bin
   release:
     url: https://github.com/etcd-io/etcd/releases/download/{version}/etcd-{version}-linux-{arch}.tar.gz
     checksums: SHA256SUMS
     member: etcd-{version}-linux-{arch}/{file}
     sha256:
-      amd64: 3a3679bc51a4ee9d30bccea1da7cd4fe62c6fc1d2ca1255068d2c53bf3026135
-      arm64: 5e3ff99d428fabfcefdc95348f6560d1efe835f7b2d1ab3334fe0831076966b7
+      amd64: ""
+      arm64: ""
   modules:
     packages:
       etcd: go.etcd.io/etcd/server/v3

@@ -37,10 +37,10 @@ go1.26.8:
       coredns: 69d6528dab0fc84528aacaf19ae457085277c1d6e75333d063f5d5508c144f68
     cri-tools v1.36.0:
       crictl: d3338fa3a3c03d38e0969d4186e0285f3e57ec7b94edf6360365c4eef9a7f821
-    etcd v3.7.2:
-      etcd: 0ae5fab12109ae4216014826dcda890b59d170d57946ec65439e4faf4cc96590
-      etcdctl: 66f8e22fb7ff552a3fc962f4a3431855e94db629da2efad7a90044ff7a2d2f78
-      etcdutl: 50835dd0f37e4ffa0099e32aad20e65b2eadfd0d3d8a117dd1019374c902199a
+    etcd v3.7.5:
+      etcd: 740939f333fb99c7a3107bb45b94de628ac3aac2a46d444a795195fcf4ecd747
+      etcdctl: 52ac27a7d9898a4d20011ec23daa7f896d97924e950acc641a26be39b99bd7ea
+      etcdutl: 4735f7871e88f2e24af1f4b4127c1b1e67b0fcac08d0f367875ae529f6568921
     helm v4.3.0:
       helm: d8227cfb58eb1c01440fec1d8819f45489e9af5f483b4416275bdebeca08b62c
     kube-network-policies v0.8.0:
@@ -89,10 +89,10 @@ go1.26.8:
       coredns: 855584992d111b69603deed71bf5bd3d633ae8930c7fed90596c02f86f41e5d1
     cri-tools v1.36.0:
       crictl: c033ea267b7a17eb0500fff8598d496005eccf016033eea4d6f15fbbc71dcb75
-    etcd v3.7.2:
-      etcd: d7948ec340d4f569f58b237bffae21bda6f431ecfd4b4f3ea82df6218c5deafd
-      etcdctl: a06a7ea89589acc6fce2b4e085abc83d599d5e108c2ac55b1e23dd63f83b2871
-      etcdutl: 6d8882462fc3bc13650a8b6e0b1e02bd9153a8cce4f7e46533e857cdfec0b2eb
+    etcd v3.7.5:
+      etcd: ba0185abc3c73dd1c44d15fa1bbcfed91e4541ea33b2e28ab8ebb5b198683ab6
+      etcdctl: b02f48eac51982160ebe00dd36486f587bdd7c7f336226cf2c027f3a4fba590c
+      etcdutl: 92642d13f851a739c418af6a44ec16a0c7639391fcb52f67b003354df0ca6065
     flannel v0.28.7:
       flanneld: 04b5f96ec33e5035a91cc07a84d6da69795e3b28f5834c913cf0f93be9114327
     helm v4.3.0:
@@ -155,10 +155,6 @@ go1.27.3:
       coredns: 65c16985733845bf40bac8f444fc205491e38aa04faaf15201f03306cf530eeb
     cri-tools v1.36.0:
       crictl: e45b892abb4ada86f9ee2cb3900cc47aa25dcb19c929228fb748e34e9629110f
-    etcd v3.7.2:
-      etcd: 85ca8c313b363de9b422d5c3c0dbf570343c1de3148bcf84b2ed3b39d127bc14
-      etcdctl: 27c7b7a55b4ddc9265ecaf89a6060376f7639c61b2ab388079d88fe08630c2a3
-      etcdutl: b96e14112707d42135b874bc8732863e914ae0f6f5c6b8b65a317628c11282dd
     kubernetes v1.37.1:
       kube-apiserver: 6bcb9abb9f267e55bf36c74c6ffc2ac0328be98967fd64039477e6be502198b8
       kube-controller-manager: 9a7ec7ac4b0ae8293b92e3387a86de3f63f765444667a7db2b54b00796807d2b
