@@ -91,15 +91,15 @@ etcd:
       etcdutl: [version]
 
 containerd:
-  version: v2.3.6  # 2.3 has long-term support
+  version: v2.3.8  # 2.3 has long-term support
   install: bin
   release:
     url: https://github.com/containerd/containerd/releases/download/{version}/containerd-{number}-linux-{arch}.tar.gz
     checksums: "{url}.sha256sum"
     member: bin/{file}
     sha256:
-      amd64: df806bb9b86653ebc94822a7076642ff3c3614324dbc1b511bdf75ac1669b762
-      arm64: 6b3d383cc051f0bd7b2303f9034fdc9029f04c237cadb23b5e890a5b68534e05
+      amd64: ""
+      arm64: ""
   modules:
     packages:
       containerd: github.com/containerd/containerd/v2/cmd/containerd

@@ -29,10 +29,10 @@ go1.26.8:
       tuning: 0c5cb52a846227bc3b29fdc336aef566b155ac6a9461286cd20aff93e45c6b1c
       vlan: 9e1e0c0c7a47adbee88a24b4a2e49fd7342ddd2094e6eb089b3035f3e8e73f5f
       vrf: d6a12bbfea5fcc0facef00ab0dfea913c21d184e012d895217d32a382f0ead35
-    containerd v2.3.6:
-      containerd: 85915b62365e0bd2cf4a480f2c4e7579e9d500a84d968ea6c2fc3e133fd06fcd
-      containerd-shim-runc-v2: 78ad583f59b6894e85163c37d735fa52fe937464eb1dcb886e0c5cac2d322035
-      ctr: 794c74be0eca6ffb07fc9b51deb8cf1cafc405a2ab9db2b0f47e82fdab4e554a
+    containerd v2.3.8:
+      containerd: 224de92faa431a19dfadd1f2db0633426a7fd7222e63cf80150e35be56a8e47a
+      containerd-shim-runc-v2: 3b28752c8e929b6625041f510b48015ad03f6a984bf6b15f2a59cfce69ff8ae6
+      ctr: bd386867be99fc78e4948aebc5dafab420e2b86abc19c64093fc33abc71feaf8
     coredns v1.14.6:
       coredns: 69d6528dab0fc84528aacaf19ae457085277c1d6e75333d063f5d5508c144f68
     cri-tools v1.36.0:
@@ -81,10 +81,10 @@ go1.26.8:
       tuning: d61a5e7c35392e34442ef41ee25f5924ed3dc3d65fdf2f93faee3dac625d86d5
       vlan: 93311e7ab58003341be739ce37baf01d07692c1110a42c8514b16cb23adec524
       vrf: 287d74b9d5f9c76000613d09f7363ac61299698e0c6d3ef2f81e902cc7371cbe
-    containerd v2.3.6:
-      containerd: d9702691554c64cc0b4389539c969df5a24df930cbacb2603c8cfd0c0b1b3844
-      containerd-shim-runc-v2: ab9b9e6314725fbd219f25606cfe9d0fd91ebbe3579096a7ad925c71a12cda26
-      ctr: 978b4f584814c13c713b57999999617ddc6bed0a36543cc3c9ce5eaa97d8ddd5
+    containerd v2.3.8:
+      containerd: bee632c95d76cf04564dfa65b63be7ddcd619d613c79f50b0f0ee98f79d61b2e
+      containerd-shim-runc-v2: 8fe6f9d49b220088b3b7c244ae371a4f61d9354eef84d000e423101d4905b456
+      ctr: d4bd086a68ff57f543e1a5e98d8a9065c73781590e8fe2f77adfd1e66cd8e2f0
     coredns v1.14.6:
       coredns: 855584992d111b69603deed71bf5bd3d633ae8930c7fed90596c02f86f41e5d1
     cri-tools v1.36.0:
@@ -147,10 +147,6 @@ go1.27.3:
       tuning: 67e76dd73f1ca2f375febb8f48a84ea7d748cb3bfecb309f7692595e4476e9ab
       vlan: 6c8bdaab05185d3381abf7b0c0bec54bf38a978620eaec3b9d917573e3e904ab
       vrf: 5f5247873416b9af256eb18f631876fbaafd74571efe1d8875671525385b44cc
-    containerd v2.3.6:
-      containerd: 6642b737c96926c6efcaf17793e3d3d22442d2d44be1ab41557b917352e6b773
-      containerd-shim-runc-v2: eec8cb21eb5d768e996794b35d32d2df54006ef1f36c8f86cf8558e6b5228e11
-      ctr: f7c7db9ae5267caa87c777d78faad4280ec94411ec4ffdc9e63797c6b96facc0
     coredns v1.14.6:
       coredns: 65c16985733845bf40bac8f444fc205491e38aa04faaf15201f03306cf530eeb
     cri-tools v1.36.0:
