@@ -176,15 +176,15 @@ flannel:
       github.com/flannel-io/flannel/pkg/version.Version: "{version}"
 
 coredns:
-  version: v1.14.6
+  version: v1.14.7
   install: image
   release:
     url: https://github.com/coredns/coredns/releases/download/{version}/coredns_{number}_linux_{arch}.tgz
     checksums: "{url}.sha256"
     member: coredns
     sha256:
-      amd64: 4402578c8f7b95dac1d8258bfd13e7a9d30f70d7a53f396b02a6d6ca78d56152
-      arm64: a99987b82977a791e232fcb828133cb645130481cc36af6e06fbf938326d2c3e
+      amd64: 9a09356438c6d9591cb80011a2a7a52f87fc3a113f6690e41f243f98b98faac9
+      arm64: bf26782d19b5340e3e6cb50f1ed6df72f58e4a30932c79d167f0f0a8b1e92e16
   modules:
     packages:
       coredns: github.com/coredns/coredns

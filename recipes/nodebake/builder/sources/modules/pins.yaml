@@ -33,8 +33,8 @@ go1.26.8:
       containerd: 224de92faa431a19dfadd1f2db0633426a7fd7222e63cf80150e35be56a8e47a
       containerd-shim-runc-v2: 3b28752c8e929b6625041f510b48015ad03f6a984bf6b15f2a59cfce69ff8ae6
       ctr: bd386867be99fc78e4948aebc5dafab420e2b86abc19c64093fc33abc71feaf8
-    coredns v1.14.6:
-      coredns: 69d6528dab0fc84528aacaf19ae457085277c1d6e75333d063f5d5508c144f68
+    coredns v1.14.7:
+      coredns: 0e39c5b61ab8ff26863c82e0a3206e2b73fb92b0cbfd2cd5459634cc6336b841
     cri-tools v1.36.0:
       crictl: d3338fa3a3c03d38e0969d4186e0285f3e57ec7b94edf6360365c4eef9a7f821
     etcd v3.7.5:
@@ -85,8 +85,8 @@ go1.26.8:
       containerd: bee632c95d76cf04564dfa65b63be7ddcd619d613c79f50b0f0ee98f79d61b2e
       containerd-shim-runc-v2: 8fe6f9d49b220088b3b7c244ae371a4f61d9354eef84d000e423101d4905b456
       ctr: d4bd086a68ff57f543e1a5e98d8a9065c73781590e8fe2f77adfd1e66cd8e2f0
-    coredns v1.14.6:
-      coredns: 855584992d111b69603deed71bf5bd3d633ae8930c7fed90596c02f86f41e5d1
+    coredns v1.14.7:
+      coredns: 70b78d5f3b8f708a39ec8b320d0201764c2546235d5b65e86c41148b364c9fca
     cri-tools v1.36.0:
       crictl: c033ea267b7a17eb0500fff8598d496005eccf016033eea4d6f15fbbc71dcb75
     etcd v3.7.5:
@@ -147,8 +147,6 @@ go1.27.3:
       tuning: 67e76dd73f1ca2f375febb8f48a84ea7d748cb3bfecb309f7692595e4476e9ab
       vlan: 6c8bdaab05185d3381abf7b0c0bec54bf38a978620eaec3b9d917573e3e904ab
       vrf: 5f5247873416b9af256eb18f631876fbaafd74571efe1d8875671525385b44cc
-    coredns v1.14.6:
-      coredns: 65c16985733845bf40bac8f444fc205491e38aa04faaf15201f03306cf530eeb
     cri-tools v1.36.0:
       crictl: e45b892abb4ada86f9ee2cb3900cc47aa25dcb19c929228fb748e34e9629110f
     kubernetes v1.37.1:
