@@ -297,15 +297,15 @@ traefik:
 # ---- Only clusters with helmCharts obtain Helm. It runs on the build host and on the control planes.
 
 helm:
-  version: v4.3.0
+  version: v4.3.3
   install: bin
   release:
     url: https://get.helm.sh/helm-{version}-linux-{arch}.tar.gz
     checksums: "{url}.sha256sum"
     member: linux-{arch}/{file}
     sha256:
-      amd64: 86584a54def73570558f66f5111cc53dfed56689637ae32c1201205d494f54fb
-      arm64: 31c5794dd55c66a51e6b7d2e2ac7a114ae8b1de41ff1d9ba51748ac973b06a08
+      amd64: ""
+      arm64: ""
   modules:
     packages:
       helm: helm.sh/helm/v4/cmd/helm

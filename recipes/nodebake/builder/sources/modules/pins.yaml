@@ -41,8 +41,8 @@ go1.26.8:
       etcd: 740939f333fb99c7a3107bb45b94de628ac3aac2a46d444a795195fcf4ecd747
       etcdctl: 52ac27a7d9898a4d20011ec23daa7f896d97924e950acc641a26be39b99bd7ea
       etcdutl: 4735f7871e88f2e24af1f4b4127c1b1e67b0fcac08d0f367875ae529f6568921
-    helm v4.3.0:
-      helm: d8227cfb58eb1c01440fec1d8819f45489e9af5f483b4416275bdebeca08b62c
+    helm v4.3.3:
+      helm: d520e656bcfb6c359afe63b6871b3517dd9b6dcf32a23e814158abf24fbb0af9
     kube-network-policies v0.8.0:
       netpol: 2dc5921be4ac87c5b88cc1ef1f9e98df00592756ef4045f7cb9511c94de4c4ec
     kubernetes v1.37.1:
@@ -95,8 +95,8 @@ go1.26.8:
       etcdutl: 92642d13f851a739c418af6a44ec16a0c7639391fcb52f67b003354df0ca6065
     flannel v0.28.7:
       flanneld: 04b5f96ec33e5035a91cc07a84d6da69795e3b28f5834c913cf0f93be9114327
-    helm v4.3.0:
-      helm: 478ba3df39b2d4d63777d97db0a28591dd52149ce3dbab1abfdf66b984c2dcfb
+    helm v4.3.3:
+      helm: e7208ebfc28d34f47e9f54806805d8c24e21b1683b71dabb249b5a5afa8a5c79
     kube-network-policies v0.8.0:
       netpol: 046abbf9376d064ece5f8405f8ad143fa16f9cad2b6e007a34a21f55b7a16942
     kubernetes v1.37.1:
