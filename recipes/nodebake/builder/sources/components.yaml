@@ -28,26 +28,26 @@
 # To change a version, run `doit bump kubernetes v1.37.3`. It also changes modules/.
 
 kubernetes:
-  version: v1.37.1
+  version: v1.37.3
   install: bin
   release:
     url: https://dl.k8s.io/release/{version}/bin/linux/{arch}/{file}
     checksums: "{url}.sha256"
     sha256:
       amd64:
-        kube-apiserver: de9b1b43c10143f448408b3aaf15f44fd5248b97a56301417a1fe2f1fc47a691
-        kube-controller-manager: acd67c8f8871d4594f307d2816bf11aa972f47617ee6e1f84b0ce92a091f7290
-        kube-scheduler: 8d10dfc64de70b1670cc1ce52701eb6a219c0905a95bdde608edc5432f9eca43
-        kube-proxy: 3f1dc2394bfe627927c17e8226b1a94c842529217c06436ddfeb73de8407b6e0
-        kubelet: cee008c1640c3b41820ef31d35b3cffc132b0c4b78c288be2b8022ebc7aa8293
-        kubectl: 65691ff77eb6fa44c908b77a1082c9f092c3b9733b5cefabec0d1104890e21a8
+        kube-apiserver: ""
+        kube-controller-manager: ""
+        kube-scheduler: ""
+        kube-proxy: ""
+        kubelet: ""
+        kubectl: ""
       arm64:
-        kube-apiserver: c3c240bc4a0fbe3ad311ac3d74ca1d19ac411628130ea825049550fd856020d9
-        kube-controller-manager: b470c3730cd8e49622c656c47ac16ef994e2edf14ba905be2dad05bc34a4e353
-        kube-scheduler: 1bfe0c213f015abb08131ee8a02353eb0492dfe19a965b54c5ca1145b6d05e10
-        kube-proxy: c1797c5dd319123c7bbb60dc94f2e91f3aa7b0be9bfe0c9cf3b143d5ee9ab944
-        kubelet: 03e64bb3e1611d1b9ea40095b382af014bd2aa0b5f1b6670af6bbfaa0b735443
-        kubectl: ff749f4b78d9c4f1ec87307df9b50119ed819e2094aa9810cb9acffc3286c8c7
+        kube-apiserver: ""
+        kube-controller-manager: ""
+        kube-scheduler: ""
+        kube-proxy: ""
+        kubelet: ""
+        kubectl: ""
   modules:
     packages:
       kube-apiserver: k8s.io/kubernetes/cmd/kube-apiserver

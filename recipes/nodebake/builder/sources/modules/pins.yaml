@@ -45,13 +45,13 @@ go1.26.8:
       helm: d520e656bcfb6c359afe63b6871b3517dd9b6dcf32a23e814158abf24fbb0af9
     kube-network-policies v0.8.0:
       netpol: 2dc5921be4ac87c5b88cc1ef1f9e98df00592756ef4045f7cb9511c94de4c4ec
-    kubernetes v1.37.1:
-      kube-apiserver: e4ab3e0e3f6487462ac7ba0f5e61f470a628cbfa55c40b2f857f1fb3fbf16a39
-      kube-controller-manager: a1ac2c325f2f19e134a886055c7e48257d83f3a84c98b15159710ab837e18697
-      kube-proxy: 0f8e1035fcc45906d2f7e80374f912850ed73623662dd910c26e9a8733e8cca2
-      kube-scheduler: 4227fe7bb92d1872d8ded9d673d3c33c1643d7eebf710f9d00b06315d674e9c3
-      kubectl: 676faf09750d0601a2a5f10064d3a89d25bd0c640b9df0809ce0d5c0ecd231b7
-      kubelet: 6eed5ee3a5679fc4807f48368134f8a912f0f26346c6bfdb393c4650cad6b49d
+    kubernetes v1.37.3:
+      kube-apiserver: 36a70cf783245f2095cfbf136b0b4ae86659772e34d5bcc4a270599bc61bd0ce
+      kube-controller-manager: d72fce14da1d8dc15aabb91a42ad3e7e5132e529d7aa628ce3df46c2a51463bc
+      kube-proxy: 9090b224ea82cc60f733d1e42a1147a81a419b31bf7c0e1d2192ed20d2247741
+      kube-scheduler: 51fcad3fa141704e734771faaa271b563a1f739c5bf60f07506e9640b73b3aef
+      kubectl: 20a0a871d5a01a50ccc082d5d72ef42c210cb7ef3e8c3e303ab89cb26dffc06c
+      kubelet: b996ddb768f21cfbc334c936d09f1e16e409ea76aa2370c0edec98aebf6ee835
     local-path-provisioner v0.0.37:
       local-path-provisioner: 9d09fda9bb33f763a946054ba39abd2925a28a268e63d7df4ef209b6eea89e7d
     metallb v0.16.2:
@@ -99,13 +99,13 @@ go1.26.8:
       helm: e7208ebfc28d34f47e9f54806805d8c24e21b1683b71dabb249b5a5afa8a5c79
     kube-network-policies v0.8.0:
       netpol: 046abbf9376d064ece5f8405f8ad143fa16f9cad2b6e007a34a21f55b7a16942
-    kubernetes v1.37.1:
-      kube-apiserver: c80613763ef15c9638c546f8cf80fc200ca289bb9d92125b65be785ce1298ae8
-      kube-controller-manager: 3f5474f8b181141ffbcab945f2bc04480b6216508a7084f5e67a5b1a15f9395a
-      kube-proxy: 8c068113d8dc34f5fba3efa7fb1ae3f7a2b32184bed16c2ee1d81b94b6583be3
-      kube-scheduler: 813e8b42ecdc34587f3b81201d46cc2042f65aa3bef3c4e415c848c6a138ae96
-      kubectl: 150d2f839805fd728b6d662ec4ff65292e7725c5e170977018c47ad1373e8ab9
-      kubelet: 294c05730db18603c6c51e8f1ed3011208c61f33e59b409e699a2b7c7af66fd4
+    kubernetes v1.37.3:
+      kube-apiserver: 741b108813ee0725f576e9c588ba13fdb4a78882701fb6e21a27ec3dd896dbe0
+      kube-controller-manager: e6a8d7f96a4678480adb02e3532d9456846e45487a7bc6454612fd50b4009543
+      kube-proxy: a1815b2b794a95a144c1fa030b32ba790b2a5515adc20f2400eb4159a9a4d0a7
+      kube-scheduler: c975835a48f9caa59dcf72eca5680c7e9b64cd0ff86317a80e7c39ebc6e78b39
+      kubectl: e1aa1d0e1d6f0ec3afe364e747141226779cb03662f7b7d2b121a191abb81091
+      kubelet: 52f6bada31b4f0a75565e535684be1bb1dfcfdc45db5335ce874c580be28fae4
     local-path-provisioner v0.0.37:
       local-path-provisioner: a3609bb8db3a6989c73cd234192731a25bc16b550d3698f04d9bb5fd36ae4c35
     metallb v0.16.2:
@@ -149,13 +149,6 @@ go1.27.3:
       vrf: 5f5247873416b9af256eb18f631876fbaafd74571efe1d8875671525385b44cc
     cri-tools v1.36.0:
       crictl: e45b892abb4ada86f9ee2cb3900cc47aa25dcb19c929228fb748e34e9629110f
-    kubernetes v1.37.1:
-      kube-apiserver: 6bcb9abb9f267e55bf36c74c6ffc2ac0328be98967fd64039477e6be502198b8
-      kube-controller-manager: 9a7ec7ac4b0ae8293b92e3387a86de3f63f765444667a7db2b54b00796807d2b
-      kube-proxy: 995da76ba57a1169c762931fcc7e373bf296a69c8b731e56ce5e4e52a503aa64
-      kube-scheduler: 6e6d546333cd26d163aa21be567ab796b67975c101112a7b0ae1cdc44242d64f
-      kubectl: c177e38624dcaa5499759cd794016ec0562439808d9720c8674f2292abb91da5
-      kubelet: a33d486f20d4e6751915cdd1ab08d173ee2f6d8936e45cbdee5db8389aaf94fd
 
 go1.27.3 gcc 12.2.0 (9dea8d35b853):
   amd64:
