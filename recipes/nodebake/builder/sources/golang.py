@@ -23,7 +23,7 @@ from nodebake.builder.sources.http_client import Unreachable
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.workers import CORES
 
-OLDEST_GO = (1, 26, 8)  # required by containerd 2.3.6
+OLDEST_GO = (1, 26, 8)  # required by containerd 2.3
 TRIPLETS: dict[Arch, str] = {"amd64": "x86_64-linux-gnu", "arm64": "aarch64-linux-gnu"}
 # The linker drops all debug information (-w), so the compiler need not write any. Other flags need new pins.
 COMPILER_FLAGS = ("-trimpath", "-gcflags=all=-dwarf=false")

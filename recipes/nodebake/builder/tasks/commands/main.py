@@ -112,7 +112,7 @@ def bump(build: Build, words: Sequence[str]) -> None:
     if len(words) != 2:
         raise BakeError(
             "cannot change a version: name the component and its new version",
-            remedy="run doit bump COMPONENT VERSION, for example doit bump kubernetes v1.37.3",
+            remedy="run doit bump COMPONENT VERSION, for example doit bump kubernetes v1.37.4",
         )
     component, version = words
     for remaining_task in change_version(component, version, build.host):
