@@ -69,11 +69,20 @@ def findings(spec: ClusterFile) -> Iterator[Finding]:
         for at, entry in enumerate(entries):
             yield from _kubelet_of(spec, entry, (key, at, "kubelet"))
     if kubernetes.kube_proxy:
-        yield from _section("kubeProxy", kubernetes.kube_proxy.config, ("kubernetes", "kubeProxy", "config"))
+        yield from _kube_proxy(kubernetes.kube_proxy.config, ("kubernetes", "kubeProxy", "config"))
     else:
         problem = "without kube-proxy, no Service works until something replaces it, not even the cluster's DNS"
         remedy = "Install a replacement, such as Cilium or kube-router."
         yield Finding(problem, remedy, ("kubernetes", "kubeProxy"), warning="no-kube-proxy")
+
+
+def _kube_proxy(config: Mapping[str, Any], loc: Loc) -> Iterator[Finding]:
+    yield from _section("kubeProxy", config, loc)
+    mode = config.get("mode", "nftables")
+    other_mode = "nftables" if mode == "iptables" else "iptables"
+    if other_mode in config:
+        problem = f"kube-proxy ignores these fields unless its mode is {other_mode}"
+        yield Finding(problem, f"Set mode: {other_mode}, or remove them.", (*loc, other_mode), key=True)
 
 
 def _kubelet_of(spec: ClusterFile, entry: MachineEntry, loc: Loc) -> Iterator[Finding]:

@@ -98,8 +98,7 @@ OWNED: Final[Mapping[str, Mapping[str, str]]] = {
         _HEADER: "apiVersion kind",
         "Use networking.podSubnet.": "clusterCIDR",
         "Use the name of the node.": "hostnameOverride",
-        "Remove it: kube-proxy runs in the mode nftables. For another proxy, write kubeProxy: false.": "iptables ipvs"
-        " winkernel",
+        "Use the mode nftables or iptables. For another proxy, write kubeProxy: false.": "ipvs winkernel",
     },
 }
 
@@ -219,7 +218,12 @@ REQUIRED: Final = (
         r"(kernel[./](shm|msg|sem|domainname)|fs[./]mqueue[./]|net[./]|user[./])[a-z0-9_./-]*\*?",
         "Write a parameter that each pod has for itself, like net.core.somaxconn or kernel.msg*.",
     ),
-    Rule("kubeProxy", "mode", "nftables", "Remove it. For another proxy, write kubeProxy: false."),
+    Rule(
+        "kubeProxy",
+        "mode",
+        "nftables|iptables",
+        "Write nftables or iptables. For another proxy, write kubeProxy: false.",
+    ),
     Rule("kubeProxy", "clientConnection.kubeconfig", r"/etc/kubernetes/kube-proxy\.conf", _CREDENTIALS),
     Rule(
         "kubeProxy",

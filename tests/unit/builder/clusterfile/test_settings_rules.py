@@ -74,6 +74,8 @@ MISTAKES = [
     (field("kubelet", "allowedUnsafeSysctls: [net.core.*, vm.swappiness]"), "vm.", "cannot set", "each pod"),
     (node(field("kubelet", "registerWithTaints: []")), "register", "Nodebake manages", "taints"),
     (field("kubeProxy", "mode: ipvs"), "ipvs", "cannot set mode", "kubeProxy: false"),
+    (field("kubeProxy", "iptables: {syncPeriod: 9s}"), "iptables", "ignores these fields", "mode: iptables"),
+    (field("kubeProxy", "mode: iptables, nftables: {syncPeriod: 9s}"), "nftables", "ignores", "mode: nftables"),
     ("kubernetes: {kubeProxy: none}", "none", "neither a mapping nor false", "config"),
     ("kubernetes: {kubeProxy: {konfig: {}}}", "konfig", "unknown key", "Did you mean kubernetes.kubeProxy.config?"),
 ]
