@@ -70,6 +70,7 @@ VALUES: dict[str, Any] = {
     "certSANs": ["api.example.internal"],
     "chart": "2.0.0.tgz",
     "controlPlaneEndpoint": "192.168.10.9",
+    "coreDNS": False,
     "count": 2,
     "denied": ["w"],
     "device": "/dev/c",

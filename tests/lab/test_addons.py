@@ -169,6 +169,10 @@ def remove_the_addons_and_keep_the_operators_objects(operator: Operator) -> None
     plan = plane.run(f"nodebake update {carry(plane, last_bundle(lab.build))} --yes", timeout=WHOLE).stdout
     assert "kubectl delete namespace nodebake-policies" in plan
     kinds = "apiservices,clusterroles,clusterrolebindings,roles,rolebindings,gatewayclasses,storageclasses,deployments"
-    lab.wait(lambda: not items(lab, kinds, "-A", "-l", "nodebake.local/addon"), 240, "the add-ons are deleted")
+    lab.wait(
+        lambda: not items(lab, kinds, "-A", "-l", "nodebake.local/addon,nodebake.local/addon!=coreDNS"),
+        240,
+        "the add-ons are deleted",
+    )
     assert [item["metadata"]["uid"] for item in items(lab, *kept)] == before
     assert states(lab, "control-1") == {} and status(plane)["cluster_objects"].endswith("is applied")

@@ -25,6 +25,8 @@ def enabled(cluster: Cluster) -> list[Addon]:
 def unused_components(cluster: Cluster) -> list[str]:
     """Return the names of the components that this cluster does not need."""
     unused = [addon.component for addon in ALL if addon not in enabled(cluster)]
+    if not cluster.core_dns:
+        unused.append("coredns")
     return unused if cluster.has_helm else [*unused, HELM]
 
 

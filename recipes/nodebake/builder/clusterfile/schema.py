@@ -458,6 +458,7 @@ class ClusterKubelet(Kubelet):
 
 
 class Addons(Section):
+    core_dns: bool = Field(True, alias="coreDNS", description="Whether Nodebake installs CoreDNS as the cluster's DNS")
     network_policy: bool = Field(True, description="Whether nodes enforce NetworkPolicies. Needs flannel")
     metrics_server: bool = Field(True, description="Whether the cluster has metrics for kubectl top and autoscaling")
     local_storage: MountPathOrFalse = Field(

@@ -15,6 +15,7 @@ from typing import Any, Final
 from nodebake.builder.clusterfile import settings_tables as tables
 from nodebake.builder.clusterfile.fields import Malformed, host_of_url
 from nodebake.builder.clusterfile.schema import ClusterFile, Kubernetes, MachineEntry
+from nodebake.builder.model.cluster import DNS_SERVICE_INDEX
 from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.model.settings import Settings, merge
 from nodebake.builder.util.portable_yaml import AmbiguousScalar
@@ -65,6 +66,7 @@ def findings(spec: ClusterFile) -> Iterator[Finding]:
         "authentication", kubernetes.api_server.authentication, ("kubernetes", "apiServer", "authentication")
     )
     yield from _section("kubelet", spec.kubelet.config, ("kubelet", "config"))
+    yield from _cluster_dns(spec, spec.kubelet.config, ("kubelet", "config"))
     for key, entries in (("nodes", spec.nodes), ("pools", spec.pools)):
         for at, entry in enumerate(entries):
             yield from _kubelet_of(spec, entry, (key, at, "kubelet"))
@@ -74,6 +76,10 @@ def findings(spec: ClusterFile) -> Iterator[Finding]:
         problem = "without kube-proxy, no Service works until something replaces it, not even the cluster's DNS"
         remedy = "Install a replacement, such as Cilium or kube-router."
         yield Finding(problem, remedy, ("kubernetes", "kubeProxy"), warning="no-kube-proxy")
+    if not spec.addons.core_dns:
+        problem = "without CoreDNS, pods cannot resolve names until something replaces it"
+        remedy = "Install a DNS server: see recipes/docs/reference/add-ons.md."
+        yield Finding(problem, remedy, ("addons", "coreDNS"), warning="no-cluster-dns")
 
 
 def _kube_proxy(config: Mapping[str, Any], loc: Loc) -> Iterator[Finding]:
@@ -85,6 +91,17 @@ def _kube_proxy(config: Mapping[str, Any], loc: Loc) -> Iterator[Finding]:
         yield Finding(problem, f"Set mode: {other_mode}, or remove them.", (*loc, other_mode), key=True)
 
 
+def _cluster_dns(spec: ClusterFile, config: Mapping[str, Any], loc: Loc) -> Iterator[Finding]:
+    """Warn of servers other than CoreDNS, because some installers move CoreDNS to the address in clusterDNS."""
+    address = str(spec.networking.service_subnet.network_address + DNS_SERVICE_INDEX)
+    if config.get("clusterDNS") == []:
+        yield Finding("clusterDNS is an empty list", "Add an address, or remove the key.", (*loc, "clusterDNS"))
+    elif spec.addons.core_dns and config.get("clusterDNS", [address]) != [address]:
+        problem = f"clusterDNS does not move CoreDNS, which stays at {address}"
+        remedy = "Install a DNS server at each other address, such as NodeLocal DNSCache."
+        yield Finding(problem, remedy, (*loc, "clusterDNS"), warning="other-cluster-dns")
+
+
 def _kubelet_of(spec: ClusterFile, entry: MachineEntry, loc: Loc) -> Iterator[Finding]:
     if entry.role not in ("control-plane", "worker"):
         if entry.kubelet.config:
@@ -92,6 +109,7 @@ def _kubelet_of(spec: ClusterFile, entry: MachineEntry, loc: Loc) -> Iterator[Fi
             yield Finding(problem, "Remove it.", loc, key=True)
         return
     yield from _section("kubelet", entry.kubelet.config, (*loc, "config"))
+    yield from _cluster_dns(spec, entry.kubelet.config, (*loc, "config"))
     merged = dict(_leaves(merge(spec.kubelet.config, entry.kubelet.config)))
     for path in merged:
         if path[0] == "evictionSoft" and len(path) == 2 and ("evictionSoftGracePeriod", path[1]) not in merged:

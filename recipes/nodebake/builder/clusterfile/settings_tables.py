@@ -83,7 +83,6 @@ OWNED: Final[Mapping[str, Mapping[str, str]]] = {
         _HEADER: "apiVersion kind",
         "Use kubelet.maxPods of the cluster.": "maxPods",
         "Use networking.dnsDomain.": "clusterDomain",
-        "Use networking.serviceSubnet, whose tenth address is the DNS server.": "clusterDNS",
         "Use networking.podSubnet.": "podCIDR",
         "Use networking.dnsUpstream.": "resolvConf",
         "Use taints of the node or pool.": "registerWithTaints",
@@ -126,6 +125,7 @@ _TRUE: Final = "(?i:1|t|true)"  # Go's strconv.ParseBool
 _FALSE: Final = "(?i:0|f|false)"
 _QUANTITY: Final = r"[0-9]+(\.[0-9]+)?([KMGTPE]i|[mkMGTPE]|[eE][0-9]+)?"
 _DURATION: Final = r"([0-9]+(\.[0-9]+)?(ms|s|m|h))+"
+_OCTET: Final = "(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
 _LOCAL_OR_ALL: Final = r"(127\.0\.0\.1|0\.0\.0\.0)"
 _GATES: Final = "ManifestBasedAdmissionControlConfig|MutatingAdmissionPolicy|RotateKubeletServerCertificate"
 _STABLE_APIS: Final = r"api/(all|ga|legacy)|([^,=/]*/)?v[0-9]+(/[^,=]*)?"  # keys of --runtime-config
@@ -196,6 +196,13 @@ REQUIRED: Final = (
     Rule("etcd", "auto-compaction-retention", f"[0-9]+|{_DURATION}", "Write a number, or a duration like 30m."),
     Rule("etcd", "log-level", "debug|info|warn|error|panic|fatal", "Write debug, info, warn, error, panic or fatal."),
     Rule("kubelet", "featureGates.RotateKubeletServerCertificate", "true", _NEEDED),
+    # The kubelet skips an invalid address, and starts pods without the cluster's DNS.
+    Rule(
+        "kubelet",
+        "clusterDNS",
+        rf"(?!0\.|127\.)({_OCTET}\.){{3}}{_OCTET}",
+        "Write IPv4 addresses that pods can reach, like [169.254.20.10].",
+    ),
     Rule("kubelet", "cpuManagerPolicy", "none|static", "Write none or static."),
     Rule("kubelet", "memoryManagerPolicy", "None|Static", "Write None or Static."),
     Rule("kubelet", "tlsMinVersion", "VersionTLS1[23]", "Write VersionTLS12 or VersionTLS13."),

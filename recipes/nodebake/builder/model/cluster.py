@@ -48,6 +48,7 @@ def join_ranges(names: Sequence[str]) -> str:
     return ", ".join(texts) if len(texts) <= 20 else f"{', '.join(texts[:20])} and more"
 
 
+DNS_SERVICE_INDEX = 10  # of the cluster DNS's address in the Service subnet, as with kubeadm
 ROLE_LABEL = "node-role.kubernetes.io/"  # prefix of labels that no kubelet may set. nodebake-controller sets them
 OCI_SCHEME = "oci://"  # marks a chart in an OCI registry
 
@@ -320,6 +321,7 @@ class Cluster:
     helm_charts: tuple[HelmChart, ...] = ()  # in the order in which they are installed
     has_helm: bool = False  # the cluster file has helmCharts. An empty list keeps Helm, to uninstall the last release
     kube_proxy: bool = True  # False: the nodes have no kube-proxy
+    core_dns: bool = True  # False: the operator installs the cluster's DNS
     settings: Settings = field(default_factory=Settings)
     kubernetes_version: str | None = None  # such as "v1.36.8"; None: the version in components.yaml
     versions: tuple[tuple[str, str], ...] = ()  # another component, and the version that replaces its default
@@ -467,7 +469,7 @@ class Cluster:
 
     @property
     def dns_service_address(self) -> IPv4Address:
-        return self.service_subnet[10]
+        return self.service_subnet[DNS_SERVICE_INDEX]
 
     @property
     def balancer_endpoint(self) -> Endpoint:

@@ -14,7 +14,7 @@ from typing import Any
 from nodebake.builder.credentials.profiles import CONTENT_API_USER
 from nodebake.builder.model import sizing
 from nodebake.builder.model.cluster import Cluster, Node
-from nodebake.builder.model.resources import LOW_PORTS, RBAC, resource, rule
+from nodebake.builder.model.resources import ADDON_LABEL, LOW_PORTS, RBAC, resource, rule
 from nodebake.builder.render import admission, operator_objects
 from nodebake.builder.util import portable_yaml
 from nodebake.builder.util.compact_json import Object
@@ -55,7 +55,7 @@ def other_objects(cluster: Cluster, image: Mapping[str, str]) -> list[Object]:
         *admission.event_quota(cluster.kubernetes),
         *admission.probe_binding(cluster.kubernetes),
         *admission.placement(cluster),
-        *_coredns(cluster, image["coredns"]),
+        *(_coredns(cluster, image["coredns"]) if cluster.core_dns else ()),
         _probe(image["pause"]),
         *_storage(cluster),
         *operator_objects.load(cluster.extra_objects, cluster.kubernetes),
@@ -495,6 +495,8 @@ def _coredns(cluster: Cluster, image: str) -> list[Object]:
                 spec={"maxUnavailable": 1, "selector": {"matchLabels": selector}},
             )
         )
+    for item in objects:
+        item["metadata"]["labels"][ADDON_LABEL] = "coreDNS"
     return objects
 
 

@@ -73,6 +73,9 @@ MISTAKES = [
     (field("kubelet", "evictionSoft: {memory.available: 1Gi}"), "1Gi", "no grace period", "evictionSoftGracePeriod"),
     (field("kubelet", "allowedUnsafeSysctls: [net.core.*, vm.swappiness]"), "vm.", "cannot set", "each pod"),
     (node(field("kubelet", "registerWithTaints: []")), "register", "Nodebake manages", "taints"),
+    (field("kubelet", "clusterDNS: []"), "[", "empty list", "Add an address"),
+    (field("kubelet", "clusterDNS: [10.0.0.256]"), "10.0", "cannot set", "IPv4 addresses"),
+    (field("kubelet", "clusterDNS: [10.0.0.255, 127.0.0.53]"), "127.", "cannot set", "pods can reach"),
     (field("kubeProxy", "mode: ipvs"), "ipvs", "cannot set mode", "kubeProxy: false"),
     (field("kubeProxy", "iptables: {syncPeriod: 9s}"), "iptables", "ignores these fields", "mode: iptables"),
     (field("kubeProxy", "mode: iptables, nftables: {syncPeriod: 9s}"), "nftables", "ignores", "mode: nftables"),
@@ -208,3 +211,18 @@ def test_alpha_and_beta_apis_can_be_switched_off(tmp_path: Path) -> None:
     value = "api/alpha=false,resource.k8s.io/v1beta1=false,apps/v1=true"
     loaded = load(tmp_path, cluster(flag("apiServer", f"runtime-config: '{value}'")))
     assert value in texts(loaded, loaded.node("p1"))[API_SERVER]
+
+
+@pytest.mark.parametrize(
+    ("lines", "expected"),
+    [
+        ([field("kubelet", "clusterDNS: [10.96.0.10]")], set()),
+        ([field("kubelet", "clusterDNS: [10.96.0.3]")], {"other-cluster-dns"}),
+        ([node(field("kubelet", "clusterDNS: [169.254.20.10]"))], {"other-cluster-dns"}),
+        ([field("kubelet", "clusterDNS: [10.96.0.3]"), "addons: {coreDNS: false}"], {"no-cluster-dns"}),
+    ],
+)
+def test_a_dns_server_that_the_operator_must_install_gives_one_warning(
+    tmp_path: Path, lines: list[str], expected: set[str]
+) -> None:
+    assert {name for name, _ in load(tmp_path, cluster(*lines)).warnings if "dns" in name} == expected
