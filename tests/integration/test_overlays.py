@@ -497,6 +497,16 @@ def test_the_conflist_names_the_network(subnet: str, network: str, tmp_path: Pat
     assert sorted(path.name for path in conflist.parent.iterdir()) == ["10.conflist"]
 
 
+@pytest.mark.parametrize(("subnet", "is_kept"), [("10.244.1.1/24", True), ("10.244.2.1/24", False)])
+def test_multus_cannot_use_the_nodes_former_subnet(subnet: str, is_kept: bool, tmp_path: Path) -> None:
+    program = tmp_path / "program"
+    program.write_text(texts(samples.ha(), samples.ha().workers[0])["/usr/local/lib/nodebake/write-cni-config"])
+    for name, address in (("00-multus.conflist", "10.244.1.1/24"), ("10.conflist", subnet)):
+        (tmp_path / "env").write_text(f"FLANNEL_SUBNET={address}\nFLANNEL_MTU=1450\n")
+        subprocess.run(["sh", program, tmp_path / "env", tmp_path / name], check=True)
+    assert (tmp_path / "00-multus.conflist").exists() == is_kept
+
+
 def test_an_empty_subnet_file_writes_no_conflist(tmp_path: Path) -> None:
     program = tmp_path / "program"
     program.write_text(texts(samples.ha(), samples.ha().workers[0])["/usr/local/lib/nodebake/write-cni-config"])
@@ -769,7 +779,7 @@ def test_containerd_takes_its_configuration(machine: Layout) -> None:
     assert dumped["io.containerd.cri.v1.images"]["pinned_images"]["sandbox"] == IMAGES["pause"]
     assert dumped["io.containerd.cri.v1.images"]["registry"]["config_path"].endswith("/etc/containerd/certs.d")
     runtime = dumped["io.containerd.cri.v1.runtime"]
-    assert runtime["cni"]["bin_dirs"] == ["/opt/nodebake/current/cni"]
+    assert runtime["cni"]["bin_dirs"] == ["/opt/nodebake/current/cni", "/opt/cni/bin"]
     assert not runtime["cni"].get("bin_dir")
     runc = runtime["containerd"]["runtimes"]["runc"]["options"]
     assert (runc["SystemdCgroup"], runc["BinaryName"]) == (True, "/opt/nodebake/current/bin/runc")

@@ -18,7 +18,7 @@ from nodebake.builder.util.warnings import BakeWarning
 
 _SHOWN: Final = 5  # warnings for one kind of problem, and fields in one warning
 _ENFORCE: Final = "pod-security.kubernetes.io/enforce"
-_CNI_PLUGINS: Final = "/opt/cni/bin"
+_MULTUS: Final = "/thin_entrypoint"
 _CNI_CONFIGURATION: Final = "/etc/cni/net.d"
 _WORKLOADS: Final = ("DaemonSet", "Deployment", "Job", "ReplicaSet", "ReplicationController", "StatefulSet")
 # resource -> API group. Jobs are left out: their creators, such as Argo Rollouts, run the images of their users.
@@ -102,20 +102,7 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
                 "may enforce network policies, which the nodes do themselves",
                 "If it does, write addons.networkPolicy: false in the cluster file",
             )
-        if cluster.pod_network == "flannel" and _mounts(item, _CNI_PLUGINS):
-            yield (
-                manifest,
-                "cni-plugins",
-                f"mounts {_CNI_PLUGINS}, but with flannel containerd does not look for plug-ins there",
-                "If it installs a plug-in, new pods get no network: see recipes/docs/reference/host-paths.md",
-            )
-        elif cluster.pod_network == "flannel" and _mounts(item, _CNI_CONFIGURATION):
-            yield (
-                manifest,
-                "cni-configuration",
-                f"mounts {_CNI_CONFIGURATION}, so it may replace flannel's configuration",
-                "If it is a pod network, write networking.podNetwork: none before you install the cluster",
-            )
+        yield from _cni_problems(cluster, manifest)
         if kind == "NetworkPolicy" and not enforces_policies:
             yield (
                 manifest,
@@ -157,6 +144,37 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
                 f"gets no volume: {reason}",
                 "Name a class of addons.storageClasses in the cluster file, or add a StorageClass to extraObjects",
             )
+
+
+def _cni_problems(cluster: Cluster, manifest: Manifest) -> Iterator[tuple[Manifest, str, str, str]]:
+    """Yield an object whose pods can break the network of new pods, as _problems() does."""
+    _, pod = _pod(manifest.content)
+    words = [word for key in ("command", "args") for word in pod_security.values_at(pod, ("containers", key))]
+    if _MULTUS in words:
+        if not _multus_renews_token(words):
+            yield (
+                manifest,
+                "multus-token",
+                "never renews its token, which expires after an hour. Then no new pod gets a network",
+                "Use --multus-conf-file=auto and --cleanup-config-on-exit=true, without --skip-config-watch",
+            )
+    elif cluster.pod_network == "flannel" and _mounts(manifest.content, _CNI_CONFIGURATION):
+        yield (
+            manifest,
+            "cni-configuration",
+            f"mounts {_CNI_CONFIGURATION}, so it may replace flannel's configuration",
+            "If it is a pod network, write networking.podNetwork: none before you install the cluster",
+        )
+
+
+def _multus_renews_token(arguments: Iterable[object]) -> bool:
+    """Return whether Multus enters its watch loop: see cmd/thin_entrypoint/main.go of v4.3.0."""
+    flags = {name: value or "true" for name, _, value in (str(argument).partition("=") for argument in arguments)}
+    return (
+        flags.get("--cleanup-config-on-exit") == "true"
+        and flags.get("--multus-conf-file", "auto") == "auto"
+        and flags.get("--skip-config-watch") != "true"
+    )
 
 
 def _unknown_images(

@@ -208,11 +208,22 @@ def test_the_operating_system_image_has_the_storage_clients(tmp_path: Path) -> N
     assert warned(tmp_path, user, driver("/dev", "/")) == []
 
 
-def test_cni_plugins_are_found_only_without_flannel(tmp_path: Path) -> None:
-    installer = workload("DaemonSet", "kube-system", volumes=[{"name": "cni", "hostPath": {"path": "/opt/cni/bin/"}}])
-    [warning] = warned(tmp_path, installer)
-    assert warning.startswith("1: DaemonSet kube-system/x mounts /opt/cni/bin")
-    assert warned(tmp_path, installer, pod_network="none") == []
+@pytest.mark.parametrize(
+    ("value", "renews"),
+    [
+        ("", True),
+        ("=true", True),
+        ("=false", False),
+        (" --multus-conf-file=/a", False),
+        (" --skip-config-watch", False),
+    ],
+)
+def test_multus_is_accepted_beside_flannel_if_it_renews_its_token(tmp_path: Path, value: str, renews: bool) -> None:
+    multus = workload("DaemonSet", "kube-system", volumes=[{"name": "cni", "hostPath": {"path": "/etc/cni/net.d"}}])
+    pod = multus["spec"]["template"]["spec"]
+    arguments = f"--cleanup-config-on-exit{value}".split()
+    pod["containers"] = [{**pod["containers"][0], "command": ["/thin_entrypoint"], "args": arguments}]
+    assert ["never renews its token" in warning for warning in warned(tmp_path, multus)] == ([] if renews else [True])
 
 
 def test_an_operator_from_a_registry_of_the_cluster_can_pull_its_other_images(tmp_path: Path) -> None:
