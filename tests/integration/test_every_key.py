@@ -148,6 +148,7 @@ VALUES: dict[str, Any] = {
     "taints": ["a:NoSchedule"],
     "to": "10.52.0.0/16",
     "trustedCAs": ["ca.pem"],
+    "units": ["iscsid.service"],
     "username": "other",
     "validity.kubelet": "100d",
     "validity.leaf": "1000d",

@@ -28,6 +28,7 @@ EXTRA_KERNEL_MODULES = "/etc/modules-load.d/nodebake-extra.conf"
 TRUSTED_CAS = "/usr/local/share/ca-certificates/nodebake"
 NETWORK = "/etc/nodebake/network.json"  # in netplan's format
 DISKS = "/etc/nodebake/disks.json"
+OPERATOR_UNITS = "/etc/nodebake/units"  # one line for each unit of operatingSystem.units
 ACCOUNTS = "/etc/nodebake/accounts.json"  # name -> "keys" and "passwordHash"
 INSTALLED_FILES = "/etc/nodebake/files"  # lists all files that the artifact has put on the machine's disk
 
@@ -91,6 +92,7 @@ RESTART_MARKER = "/var/lib/nodebake/restart"
 ORIGINAL_FILES = "/var/lib/nodebake/original-files"  # the operating system's files that the operator's have replaced
 ORIGINAL_SYSCTLS = "/var/lib/nodebake/original-sysctls.json"  # name -> value before the cluster file has set it
 APPLIED_NETWORK = "/var/lib/nodebake/network.json"  # the copy of NETWORK that is in effect
+MANAGED_UNITS = "/var/lib/nodebake/units"  # those of OPERATOR_UNITS that the agent has enabled
 MANAGED_ACCOUNTS = "/var/lib/nodebake/accounts.json"
 CONSOLE_TEXT = "/run/issue.d/nodebake.issue"  # agetty prints it above the login prompt
 TYPED_ID = (

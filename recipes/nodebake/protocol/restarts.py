@@ -186,18 +186,18 @@ class Impact(NamedTuple):
 
 def impact(before: Files, after: Files) -> Impact:
     """Return what happens to the units that run with the files `before`, when the machine gets the files `after`."""
-    old_units = enabled_units("\n".join(before))
     units = enabled_units("\n".join(after))
     old_inputs = inputs(before)
     new_inputs = inputs(after)
     changed_files = _differences(before, after)
-    restarted = set(units) - set(old_units)
+    restarted = _enabled(after) - _enabled(before)
+    stopped = _enabled(before) - _enabled(after)
     if changed_files & (unaccounted(before, old_inputs) | unaccounted(after, new_inputs)):
         restarted.update(units)
     for files in (before, after):
         for path, named_units in _listed(files).items():
             restarted.update(named_units if path in changed_files else ())
-    restarted -= set(old_units) - set(units)
+    restarted -= stopped
     reloaded = set()
     if paths.NETWORK in changed_files and paths.NETWORK in before and paths.NETWORK in after:
         reloaded.add("systemd-networkd.service")  # by `netplan apply`
@@ -211,7 +211,6 @@ def impact(before: Files, after: Files) -> Impact:
     for unit, needed_unit in _RESTARTS_WITH.items():
         if unit in units and needed_unit in restarted:
             restarted.add(unit)
-    stopped = set(old_units) - set(units)
     listed = _listed(before) | _listed(after)
     contents = [(path, after.get(path)) for path in sorted(changed_files & listed.keys())]
     return Impact(
@@ -250,6 +249,11 @@ def unaccounted(files: Files, by_unit: Mapping[str, Files]) -> set[str]:
 def listed_files(listing: str) -> dict[str, list[str]]:
     """Return path -> units to restart, for the text of paths.SETTINGS or paths.MACHINE_SETTINGS."""
     return {words[1]: words[2:] for words in map(str.split, listing.splitlines()) if len(words) > 1}
+
+
+def _enabled(files: Files) -> set[str]:
+    """Return Nodebake's enabled units together with the operator's."""
+    return {*enabled_units("\n".join(files)), *files.get(paths.OPERATOR_UNITS, Content("")).text.split()}
 
 
 def _listed(files: Files) -> dict[str, list[str]]:

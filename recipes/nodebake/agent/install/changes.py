@@ -12,6 +12,7 @@ from nodebake.protocol.restarts import Content, Impact
 
 from ..host import files
 from ..host.system import System
+from . import operator_units
 from .artifact import Artifact, installed_files
 
 
@@ -35,7 +36,7 @@ def _pending(system: System, artifact: Artifact) -> Impact:
     text = system.text(paths.RESTART_MARKER)
     if text is None:
         return Impact()
-    units = {*artifact.units(), *restarts.HOST_UNITS}
+    units = {*artifact.units(), *restarts.HOST_UNITS, *operator_units.listed(artifact.node_files)}
     for machine in (system, artifact.node_files):
         units.update(*restarts.listed_files(machine.text(paths.MACHINE_SETTINGS) or "").values())
     try:

@@ -35,6 +35,7 @@ from . import (
     machine_settings,
     media,
     network,
+    operator_units,
     preflight,
     rollback,
     services,
@@ -262,6 +263,7 @@ def _write_files(system: System, artifact: Artifact, impact: Impact) -> None:
     # The controller would apply the new objects at once. A CustomResourceDefinition that an API server accepts just
     # before that server stops stays unusable for minutes.
     controller = [CONTROLLER] if CONTROLLER in impact.restarted else []
+    operator_units.disable_removed(system, artifact.node_files)
     write_files.write_all(system, artifact, lambda removed: services.stop([*removed, *controller]))
     machine_settings.restore_originals(system)
 
@@ -273,7 +275,9 @@ def _prepare_system(system: System, units: list[str], impact: Impact) -> None:
     machine_settings.update_trusted_cas(system)
     services.prepare_system(impact, turn_swap_off=environment(system)["SWAP"] == "off")
     machine_settings.warn_about_unknown_sysctls(system)
-    services.restart_if_running([unit for unit in impact.restarted if unit not in units and unit not in HOST_UNITS])
+    handled_elsewhere = {*units, *HOST_UNITS, *operator_units.listed(system)}
+    services.restart_if_running([unit for unit in impact.restarted if unit not in handled_elsewhere])
+    operator_units.enable(system, impact.restarted)
     if "etcd.service" in units and not system.exists(paths.ETCD_MEMBER_DATA):
         etcd_disk.measure_latency(system)
         for warning in etcd_disk.warnings(etcd_disk.read_latency(system)):

@@ -1,4 +1,4 @@
-"""Check that the machines have the kernel modules of the cluster file, and the shared libraries of the components."""
+"""Check that the machines have the cluster file's kernel modules and units, and the components' shared libraries."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from fnmatch import fnmatchcase
+from itertools import filterfalse
 from pathlib import Path
 from typing import Any
 
@@ -17,15 +18,17 @@ from nodebake.builder.clusterfile import locations
 from nodebake.builder.model.cluster import Arch, Cluster
 from nodebake.builder.model.files import Fetched
 from nodebake.builder.model.findings import Loc
+from nodebake.builder.model.machine import UNIT_FOLDER, can_be_enabled, unit_file_names
 from nodebake.builder.util.errors import BakeError, BakeErrors
 
-PATHS = ("usr/lib/modules/*/modules.*", "usr/lib/*-linux-gnu/*.so*")  # the files of the image that the checks read
+# The files of the image that the checks read
+PATHS = ("usr/lib/modules/*/modules.*", "usr/lib/*-linux-gnu/*.so*", "usr/lib/systemd/system/*")
 GLIBC = re.compile(r"(ld-linux-[\w-]+|lib(c|dl|m|pthread|resolv|rt))\.so\.\d")
 
 
 def check(cluster: Cluster, arch: Arch, programs: Iterable[Fetched], root: Path) -> None:
-    """Raise BakeErrors for each module and each program's libraries that the image lacks. root has its PATHS."""
-    errors = list(_missing_modules(cluster, arch, root))
+    """Raise BakeErrors for the modules, units and libraries that the image lacks. root has its PATHS."""
+    errors = [*_missing_modules(cluster, arch, root), *_missing_units(cluster, arch, root)]
     for program in programs:
         if missing := list(_missing_libraries(program.path, root)):
             errors.append(unusable(program, missing, "the operating system", cluster))
@@ -54,7 +57,7 @@ def _missing_modules(cluster: Cluster, arch: Arch, root: Path) -> Iterator[BakeE
     aliases = re.findall(r"(?m)^(?:alias|install)\s+([^\s:]+)\s", "\n".join([index["modules.alias"], *rules]))
     aliases += re.findall(r"\.alias=([^\0:]+)\0", index["modules.builtin.modinfo"])
     document = locations.parse(cluster.file)
-    for loc, written in _listed_modules(document, arch):
+    for loc, written in _listed(document, arch, "kernelModules"):
         name = written.replace("-", "_")
         if name in modules or any(fnmatchcase(name, alias) for alias in aliases):
             continue
@@ -67,13 +70,34 @@ def _missing_modules(cluster: Cluster, arch: Arch, root: Path) -> Iterator[BakeE
         yield BakeError(f"cannot load the kernel module {written}: {reason}", where=document.place(*loc), remedy=remedy)
 
 
-def _listed_modules(document: locations.Document, arch: Arch) -> Iterator[tuple[Loc, str]]:
+def _missing_units(cluster: Cluster, arch: Arch, root: Path) -> Iterator[BakeError]:
+    """Yield an error for each entry of units that a machine can enable neither from its files nor from the image."""
+    # systemctl refuses to enable a unit by an alias.
+    in_image = {
+        path.name: path.read_bytes() for path in root.glob(PATHS[2]) if path.is_file() and not path.is_symlink()
+    }
+    reasons = {}
+    for system, name in {node.system: node.name for node in cluster.nodes if node.system and node.arch == arch}.items():
+        for unit in filterfalse(system.defines, system.units):
+            texts = [in_image[file] for file in unit_file_names(unit) if file in in_image]
+            if not texts:
+                reasons[unit] = f"{name} has no such unit"
+            elif not any(map(can_be_enabled, [*texts, *(file.data for file in system.files_of(unit))])):
+                reasons[unit] = "it has no [Install] section with WantedBy"
+    document = locations.parse(cluster.file)
+    for loc, unit in _listed(document, arch, "units"):
+        if unit in reasons:
+            remedy = f"Correct the name, or add {UNIT_FOLDER}/{unit} to operatingSystem.files."
+            yield BakeError(f"cannot enable {unit}: {reasons[unit]}", where=document.place(*loc), remedy=remedy)
+
+
+def _listed(document: locations.Document, arch: Arch, setting: str) -> Iterator[tuple[Loc, str]]:
     top = document.root.value
     machines = [((key, at), entry) for key in ("nodes", "pools") for at, entry in enumerate(top.get(key, ()))]
     for loc, entry in [((), top), *machines]:
         if entry is top or entry.get("arch", top.get("arch", "amd64")) == arch:
-            for at, name in enumerate(entry.get("operatingSystem", {}).get("kernelModules", ())):
-                yield (*loc, "operatingSystem", "kernelModules", at), name
+            for at, name in enumerate(entry.get("operatingSystem", {}).get(setting, ())):
+                yield (*loc, "operatingSystem", setting, at), name
 
 
 def needed_libraries(program: Path) -> dict[str, set[str]]:

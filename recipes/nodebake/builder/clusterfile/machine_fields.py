@@ -8,6 +8,7 @@ from pathlib import PurePosixPath
 from typing import Final
 
 from nodebake.builder.clusterfile.fields import Malformed, quantity
+from nodebake.builder.model.machine import UNIT_FOLDER
 from nodebake.protocol.installer_settings import SMALLEST_DISK
 
 # The rest of the file system belongs to the operating system, which may be read-only.
@@ -72,6 +73,20 @@ def service(text: str) -> str:
     if re.search(r"\.(target|mount|socket|timer|path|slice)$", text) or text.startswith("nodebake-"):
         raise Malformed(f"an update cannot restart {text}", "Name the service that reads the file.")
     return f"{text.removesuffix('.service')}.service"
+
+
+def unit(text: str) -> str:
+    """Parse the name of a systemd unit that the operator enables."""
+    word = "[A-Za-z0-9][A-Za-z0-9._:-]{0,89}"
+    if not re.fullmatch(rf"{word}(@{word})?\.(service|timer|socket|path|mount|automount)", text):
+        raise Malformed(
+            "this is not the name of a unit", "Write it with its suffix, like inventory.timer, and without escapes."
+        )
+    try:
+        file_path(f"{UNIT_FOLDER}/{text}")
+    except Malformed:
+        raise Malformed(f"cannot enable {text}: this name is reserved for Nodebake", "Remove or rename it.") from None
+    return text
 
 
 def sysctl_name(text: str) -> str:

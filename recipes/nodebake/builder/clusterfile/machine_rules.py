@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from nodebake.builder.clusterfile.schema import FileEntry, OperatingSystem, SystemSettings
 from nodebake.builder.model.findings import Finding, Loc
-from nodebake.builder.model.machine import DataDisk, MachineSettings, OperatorFile
+from nodebake.builder.model.machine import DataDisk, MachineSettings, OperatorFile, can_be_enabled
 from nodebake.protocol.installer_settings import SMALLEST_DISK, DiskRule, is_persistent
 
 MAX_BYTES: Final = 1 << 20  # of all files of a machine. Each machine has its own copy in an update bundle.
@@ -67,6 +67,8 @@ class MachineRules:
             problem = f"the files and trustedCAs of all machines together are larger than {MAX_TOTAL_BYTES >> 20} MiB"
             self.findings.append(Finding(problem, "Put large files into a container image.", loc))
         self._total_bytes += size
+        self._check_units(settings, self._spec, ("operatingSystem",))
+        self._check_units(settings, entry, loc)
         return None if settings == MachineSettings() else settings
 
     def install_disk(self, entry: SystemSettings, loc: Loc) -> DiskRule | None:
@@ -91,8 +93,16 @@ class MachineRules:
             self.findings.append(finding)
         return rule
 
+    def _check_units(self, settings: MachineSettings, entry: SystemSettings, loc: Loc) -> None:
+        """Check the operator's own units. checks/system_image.py checks those of the operating system."""
+        for at, unit in enumerate(entry.units):
+            if settings.defines(unit) and not any(can_be_enabled(file.data) for file in settings.files_of(unit)):
+                problem = f"cannot enable {unit}: it has no [Install] section with WantedBy"
+                remedy = "Add that section. If a timer or socket starts the unit, list only the timer or socket."
+                self.findings.append(Finding(problem, remedy, (*loc, "units", at)))
+
     def _merged(self, base: MachineSettings, entry: SystemSettings, loc: Loc) -> MachineSettings:
-        if not (entry.files or entry.sysctls or entry.kernel_modules or entry.trusted_cas or entry.disks):
+        if not entry.model_fields_set:
             return base
         for name, value in entry.sysctls.items():
             if REQUIRED_SYSCTLS.get(name, value) != value:
@@ -121,6 +131,7 @@ class MachineRules:
             kernel_modules=tuple(dict.fromkeys([*base.kernel_modules, *entry.kernel_modules])),
             trusted_cas=tuple(dict.fromkeys(authorities)),
             disks=tuple(disks),
+            units=tuple(sorted({*base.units, *entry.units})),
         )
 
     def _file(self, entry: FileEntry, earlier: list[OperatorFile], loc: Loc) -> Iterator[OperatorFile]:

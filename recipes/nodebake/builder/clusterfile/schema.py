@@ -106,6 +106,7 @@ Permissions = Annotated[
     int, PlainValidator(machine_fields.permissions), WithJsonSchema({"type": "string", "examples": ["0644"]})
 ]
 Service = Annotated[str, *_text(machine_fields.service, examples=["containerd"])]
+Unit = Annotated[str, *_text(machine_fields.unit, examples=["inventory.timer"])]
 SysctlName = Annotated[str, *_text(machine_fields.sysctl_name)]
 SysctlValue = Annotated[
     str, PlainValidator(machine_fields.sysctl_value), WithJsonSchema({"type": ["string", "integer"]})
@@ -266,6 +267,7 @@ class SystemSettings(Section):
     """The operating system of machines. The keys of a node or pool are added to those of the cluster."""
 
     files: list[FileEntry] = Field([], max_length=MAX_ITEMS, description="Your own files on the machines")
+    units: list[Unit] = Field([], max_length=MAX_ITEMS, description="systemd units to enable and start")
     sysctls: dict[SysctlName, SysctlValue] = Field({}, description="Kernel parameters")
     kernel_modules: list[KernelModule] = Field([], max_length=MAX_ITEMS, description="Kernel modules to load")
     trusted_cas: list[Text] = Field(

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
+
+UNIT_FOLDER = "/etc/systemd/system"
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +50,7 @@ class MachineSettings:
         kernel_modules: Names of the modules to load, in order.
         trusted_cas: One PEM certificate each.
         disks: The disks to format and mount.
+        units: The systemd units to enable, with their suffix.
     """
 
     files: tuple[OperatorFile, ...] = ()
@@ -54,3 +58,24 @@ class MachineSettings:
     kernel_modules: tuple[str, ...] = ()
     trusted_cas: tuple[bytes, ...] = ()
     disks: tuple[DataDisk, ...] = ()
+    units: tuple[str, ...] = ()
+
+    def files_of(self, unit: str) -> list[OperatorFile]:
+        """Return the operator's unit files and drop-ins for a unit."""
+        names = {f"{UNIT_FOLDER}/{name}" for name in unit_file_names(unit)}
+        return [file for file in self.files if re.sub(r"\.d/[^/]+\.conf$", "", file.path) in names]
+
+    def defines(self, unit: str) -> bool:
+        """Return whether the operator's files have the unit itself, and not only drop-ins."""
+        return any(not file.path.endswith(".conf") for file in self.files_of(unit))
+
+
+def unit_file_names(unit: str) -> tuple[str, str]:
+    """Return the unit's name and that of its template: a@b.service and a@.service. Other units have one name twice."""
+    return unit, re.sub(r"@.*\.", "@.", unit)
+
+
+def can_be_enabled(unit_file: bytes) -> bool:
+    """Return whether enabling a unit makes systemd start something: see [Install] in systemd.unit(5)."""
+    section = unit_file.partition(b"[Install]")[2].partition(b"\n[")[0]
+    return bool(re.search(rb"(?m)^\s*(Wanted|Required|Upheld)By *= *\S", section))

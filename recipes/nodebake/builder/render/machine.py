@@ -6,7 +6,7 @@ import hashlib
 import json
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import lru_cache
 
 from nodebake.builder.model.cluster import User
@@ -20,7 +20,7 @@ def settings_files(settings: MachineSettings, *, runs_kubelet: bool, runs_api_se
     """Return the files of the settings, and the list paths.MACHINE_SETTINGS, which names these files."""
     # Go programs read the system's CAs only once.
     readers = {"containerd.service": runs_kubelet, "kube-apiserver.service": runs_api_server}
-    items = [*settings.files, *_generated(settings, tuple(unit for unit, runs in readers.items() if runs))]
+    items = [*_with_restarts(settings), *_generated(settings, tuple(unit for unit, runs in readers.items() if runs))]
     if settings.disks and runs_kubelet:
         items += _disk_files(settings.disks)
     lines = []
@@ -31,7 +31,16 @@ def settings_files(settings: MachineSettings, *, runs_kubelet: bool, runs_api_se
     return tuple(File(item.path, data=item.data, mode=item.mode, origin=FROM_CLUSTER_FILE) for item in items)
 
 
+def _with_restarts(settings: MachineSettings) -> Iterator[OperatorFile]:
+    """Yield the operator's files. An enabled unit restarts when its unit file or a drop-in changes."""
+    for file in settings.files:
+        units = [unit for unit in settings.units if file in settings.files_of(unit)]
+        yield replace(file, restart=tuple(dict.fromkeys([*file.restart, *units])))
+
+
 def _generated(settings: MachineSettings, readers_of_cas: tuple[str, ...]) -> Iterator[OperatorFile]:
+    if settings.units:
+        yield OperatorFile(paths.OPERATOR_UNITS, "".join(f"{unit}\n" for unit in settings.units).encode())
     if settings.sysctls:
         yield OperatorFile(paths.SYSCTLS, "".join(f"{name} = {value}\n" for name, value in settings.sysctls).encode())
     if settings.kernel_modules:

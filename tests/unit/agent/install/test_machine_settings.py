@@ -13,6 +13,7 @@ from nodebake.agent.cli import main as cli
 from nodebake.agent.install.artifact import Artifact
 from nodebake.builder.model.machine import MachineSettings, OperatorFile
 from nodebake.builder.render.machine import settings_files
+from nodebake.protocol import restarts
 from tests.support.machine import Machine
 
 MINE = "/etc/mine"  # the operating system has this file
@@ -84,3 +85,23 @@ def test_the_system_trusts_a_ca_until_it_is_removed(machine: Machine, tmp_path: 
     assert is_trusted()
     assert machine.install(artifact(machine)) == 0
     assert not is_trusted()
+
+
+def test_the_plan_names_the_units_that_start_restart_and_stop() -> None:
+    def plan(*states: MachineSettings) -> str:
+        before, after = (
+            {
+                file.path: restarts.Content((file.data or b"").decode())
+                for file in settings_files(settings, runs_kubelet=True, runs_api_server=False)
+            }
+            for settings in states
+        )
+        return restarts.impact(before, after).describe()
+
+    def with_drop_in(text: bytes) -> MachineSettings:
+        drop_in = OperatorFile("/etc/systemd/system/a@.service.d/site.conf", text)
+        return MachineSettings(files=(drop_in,), units=("a@1.service", "b.timer"))
+
+    assert plan(MachineSettings(), with_drop_in(b"1")) == "restarts a@1, b.timer"
+    assert plan(with_drop_in(b"1"), with_drop_in(b"2")) == "restarts a@1"
+    assert plan(with_drop_in(b"2"), MachineSettings()) == "restarts nothing; stops a@1, b.timer"

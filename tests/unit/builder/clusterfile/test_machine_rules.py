@@ -51,6 +51,13 @@ def test_a_file_that_containerd_ignores_gives_a_warning(tmp_path: Path) -> None:
         ),
         ('operatingSystem: {files: [{path: /etc/a, source: a, permissions: "4755"}]}', "only root can write"),
         ("operatingSystem: {files: [{path: /etc/a, source: a, restart: [reboot.target]}]}", "cannot restart"),
+        ("operatingSystem: {units: [cron]}", "with its suffix"),
+        ("operatingSystem: {units: [a@.service]}", "not the name of a unit"),
+        ("operatingSystem: {units: [etcd.service]}", "reserved for Nodebake"),
+        (
+            "operatingSystem: {units: [a@b.timer], files: [{path: /etc/systemd/system/a@.timer, source: a}]}",
+            "no [Install] section",
+        ),
         ("operatingSystem: {sysctls: {net.ipv4.ip_forward: 0}}", "Kubernetes needs 1"),
         ('operatingSystem: {sysctls: {vm.a: ""}}', "one line"),
         ("operatingSystem: {kernelModules: [a b]}", "modprobe.d"),

@@ -66,11 +66,11 @@ def all_manifests(build: Build, rendered: Sequence[Manifest]) -> list[Manifest]:
 
 
 class SystemCheck(ArchitectureStep):
-    """Checks kernelModules, and the shared libraries of the components' binaries."""
+    """Checks kernelModules, units, and the shared libraries of the components' binaries."""
 
     def inputs(self, key: Arch) -> Mapping[str, object]:
         settings = dict.fromkeys(node.system for node in self.build.cluster.nodes if node.arch == key)
-        return {"modules": [system for system in settings if system and system.kernel_modules]}
+        return {"settings": [system for system in settings if system and (system.kernel_modules or system.units)]}
 
     def outputs(self, key: Arch) -> Sequence[Path]:
         return []
@@ -88,14 +88,14 @@ class SystemCheck(ArchitectureStep):
             elif unusual := [name for name in needed if not system_image.GLIBC.fullmatch(name)]:
                 text = f"{file.name} needs {', '.join(unusual)}. Install the libraries in the machines' Linux"
                 build.host.progress.warn(BakeWarning(f"shared-libraries:{file.name}", text))
-        if build.cluster.has_os_image and (programs or self.inputs(key)["modules"]):
+        if build.cluster.has_os_image and (programs or self.inputs(key)["settings"]):
             self._check_image(key, programs)
 
     def _check_image(self, arch: Arch, programs: Sequence[Fetched]) -> None:
         build = self.build
         image = built_os(build, arch).files[os_image.IMAGE].path
         with (
-            build.host.progress.step(f"check kernel modules and libraries ({arch})", 2, "steps") as advance,
+            build.host.progress.step(f"check kernel modules, units and libraries ({arch})", 2, "steps") as advance,
             packages.unpacked(layers.TOOLS, "whole", native_arch() or arch, build.cluster, build.host) as tools,
             build.host.cache.temporary_folder() as root,
         ):
