@@ -13,6 +13,7 @@ import tarfile
 from pathlib import Path
 
 from nodebake.builder.model.resources import resource
+from nodebake.builder.util.installation import PROJECT
 from nodebake.protocol.image_names import containerd_name
 from tests.lab import rootfs
 from tests.lab.workload import write_image
@@ -78,6 +79,23 @@ def kube_router(folder: Path) -> None:
     (folder / "kube-router.yaml").write_text(manifest)
     program = upstream.program("kube-router", "kube-router")
     _network_image(folder / "kube-router.tar", "docker.io/cloudnativelabs/kube-router:latest", program)
+
+
+def multus(folder: Path) -> None:
+    """Write the thin plug-in of Multus, with the arguments from the page on host paths."""
+    page = (PROJECT / "recipes/docs/reference/host-paths.md").read_text()
+    arguments = "".join(f"        - {argument}\n" for argument in re.findall(r"(?m)^\| `(--\S+)`", page))
+    first_argument = '        - "--multus-conf-file=auto"\n'
+    manifest = upstream.file("manifests/multus-v4.3.0.yaml").read_text()
+    (folder / "multus.yaml").write_text(manifest.replace(first_argument, first_argument + arguments))
+    commands = {
+        "install_multus": "install_multus",
+        "thin_entrypoint": "thin_entrypoint",
+        "usr/src/multus-cni/bin/multus": "multus",
+        "usr/src/multus-cni/bin/passthru": "passthru-cni",
+    }
+    files = {path: upstream.program("multus", command) for path, command in commands.items()}
+    write_image(folder / "multus.tar", "ghcr.io/k8snetworkplumbingwg/multus-cni:snapshot", files)
 
 
 def service_proxy(folder: Path, kube_proxy: Path) -> None:

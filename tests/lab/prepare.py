@@ -45,6 +45,7 @@ _CACHES: dict[str, Callable[[Path], object]] = {
     "kube-bench": lambda _: benchmark.obtain(),
     "applications": _applications,
     "cert-manager": applications.cert_manager_images,
+    "multus": applications.multus,
     "kube-router": applications.kube_router,
     "addons": lambda folder: Baker(folder)("addons"),
     "helm": _helm,

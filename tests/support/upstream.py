@@ -22,10 +22,11 @@ _ROOT = Path(__file__).parents[2]
 _PROGRAMS = _ROOT / "build" / "tests" / "programs"
 # name -> module, and its digest in the format of go.sum. The module's own go.sum pins its dependencies.
 _MODULES = {
-    "cert-manager": ("cert-manager/cert-manager@v1.11.5", "K2LurvwIE4hIhODQZnkOW6ljYe3lVMAliS/to+gI05o="),
-    "kube-router": ("cloudnativelabs/kube-router/v2@v2.1.0", "xWsptKtmZ44L+NjwFKoFAFlVdxCz8fka9A/eYJe95Ok="),
+    "cert-manager": ("github.com/cert-manager/cert-manager@v1.11.5", "K2LurvwIE4hIhODQZnkOW6ljYe3lVMAliS/to+gI05o="),
+    "kube-router": ("github.com/cloudnativelabs/kube-router/v2@v2.1.0", "xWsptKtmZ44L+NjwFKoFAFlVdxCz8fka9A/eYJe95Ok="),
+    "multus": ("gopkg.in/k8snetworkplumbingwg/multus-cni.v4@v4.3.0", "kPiUUo48VIwd2oIHydo2kkvHkrnJ+E6Pz+KWziqkpFg="),
     "podinfo": (
-        "stefanprodan/podinfo@v1.8.1-0.20250910200901-e86405a8674e",  # release 6.9.2
+        "github.com/stefanprodan/podinfo@v1.8.1-0.20250910200901-e86405a8674e",  # release 6.9.2
         "ikpMMm5HbQT/1DehrPM+Lpwk3WAw/1Hg540eR+jsXus=",
     ),
 }
@@ -77,7 +78,7 @@ def rendered(release: str, chart: str, *options: str) -> str:
 def _sources(name: str) -> Path:
     """Return the read-only folder with a project's sources. The first call downloads them."""
     path, digest = _MODULES[name]
-    module = json.loads(_go(_ROOT, "mod", "download", "-json", f"github.com/{path}"))
+    module = json.loads(_go(_ROOT, "mod", "download", "-json", path))
     assert module["Sum"] == f"h1:{digest}", f"{path} is not as pinned: {module['Sum']}"
     return Path(module["Dir"])
 
