@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from functools import cache
 from pathlib import Path
 from typing import Any, Literal, get_args
 
@@ -125,8 +126,7 @@ def load_components(path: Path = COMPONENTS) -> dict[str, Component]:
         BakeError: The file is malformed.
     """
     try:
-        entries = yaml.load(path.read_text(encoding="utf-8"), Loader=LOADER)  # noqa: S506 - safe
-        return {name: _component(name, entry) for name, entry in entries.items()}
+        return dict(_parse(path.read_text(encoding="utf-8")))
     except (yaml.YAMLError, KeyError, TypeError, AttributeError) as error:
         raise BakeError(f"cannot read the list of components: {type(error).__name__}: {error}", where=path) from error
 
@@ -146,6 +146,12 @@ def used_components(cluster: Cluster) -> dict[str, Component]:
 def versions_of(cluster: Cluster) -> dict[str, str]:
     """Return the version of each used component."""
     return {name: component.version for name, component in used_components(cluster).items()}
+
+
+@cache  # one build asks for the components many times
+def _parse(text: str) -> Mapping[str, Component]:
+    entries = yaml.load(text, Loader=LOADER)  # noqa: S506 - safe
+    return {name: _component(name, entry) for name, entry in entries.items()}
 
 
 def _component(name: str, entry: Mapping[str, Any]) -> Component:
