@@ -158,16 +158,11 @@ def run_sandbox(cluster: Cluster, binaries: Path, folder: Path) -> str:
 
 
 @pytest.mark.needs("systemd-tmpfiles")
-def test_containerd_calls_the_plugin_of_another_pod_network(binaries: Path, tmp_path: Path) -> None:
-    error = run_sandbox(BARE, binaries, tmp_path)
+@pytest.mark.parametrize("cluster", [BARE, samples.ha()], ids=["none", "flannel"])
+def test_containerd_calls_a_plugin_that_a_pod_has_installed(cluster: Cluster, binaries: Path, tmp_path: Path) -> None:
+    error = run_sandbox(cluster, binaries, tmp_path)
     assert "failed to setup network" not in error
     result = json.loads((tmp_path / "root/run/result-ADD").read_text())
     assert [entry["address"] for entry in result["ips"]] == ["10.244.7.2/24"]
     config = json.loads((tmp_path / "info.json").read_text())["config"]
     assert set(config["cdiSpecDirs"]) <= documented("Paths that Nodebake configures")
-
-
-@pytest.mark.needs("systemd-tmpfiles")
-def test_with_flannel_containerd_does_not_find_that_plugin(binaries: Path, tmp_path: Path) -> None:
-    error = run_sandbox(samples.ha(), binaries, tmp_path)
-    assert re.search(r"failed to find plugin \W+my-network\W+ in path \[/opt/nodebake/current/cni\]", error), error
