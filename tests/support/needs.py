@@ -40,6 +40,8 @@ PACKAGES = {  # program -> Debian package
     "keepalived": "keepalived",
     "mcopy": "mtools",
     "mkfs.ext4": "e2fsprogs",
+    "mkfs.vfat": "dosfstools",
+    "unshare": "util-linux",
     "nft": "nftables",
     "openssl": "openssl",
     "sfdisk": "fdisk",
