@@ -21,7 +21,7 @@ from tests.support.certificates import private_ca
 # Keys that choose programs or images, or only concern the build host
 CHOICES = (
     "apiVersion arch debianMirror debianSecurityMirror debianVersions helmCharts hosts images ingress loadBalancer"
-    " metricsServer networkPolicy podNetwork role topology version versions acknowledgedWarnings"
+    " metricsServer networkPolicy podNetwork role topology version versions acknowledgedWarnings coreDNS"
 )
 BASE: dict[str, Any] = {
     "apiVersion": schema.API_VERSION,
@@ -109,6 +109,7 @@ VALUES: dict[str, Any] = {
     "sysctls": {"vm.swappiness": 1},
     "taints": ["dedicated=storage:NoSchedule"],
     "trustedCAs": ["ca.pem"],
+    "units": ["iscsid.service"],
     "machineUsers": [{"name": "alice", "sshAuthorizedKeys": [samples.SSH_KEY]}],
     "certificates.validity.kubelet": "100d",
     "virtualIP": "192.168.10.8",
