@@ -28,6 +28,7 @@ packages: # with their dependencies
   - efibootmgr
   - libtss2-esys-3.0.2-0t64
   - libtss2-rc0t64
+  - mdadm
   - systemd-cryptsetup
   - systemd-repart
   # volumes
@@ -35,11 +36,18 @@ packages: # with their dependencies
   - open-iscsi
   - xfsprogs
   # for administrators
+  - bind9-dnsutils
+  - curl
+  - dmidecode
   - iproute2
   - iputils-ping
   - less
   - nano
+  - pciutils
   - procps
+  - smartmontools
+  - tcpdump
+  - vim-tiny
   # the kernel, and the firmware of network cards and storage adapters
   - linux-image-{arch}
   - firmware-bnx2
@@ -51,6 +59,7 @@ packages: # with their dependencies
 # Dependencies that are left out, unless extraPackages needs them. Only xfs_scrub needs libicu.
 omitted: [apt, "libapt-*", sqv, "initramfs-tools*", "dracut*", "*klibc*", "libicu*", "systemd-boot*", locales, libc-l10n]
 boot: [busybox-static, shim-signed, "grub-efi-{arch}-signed"] # one file of each is used
+microcode: {amd64: [amd64-microcode, intel-microcode], arm64: []} # only in the initrd
 # Paths that are removed before extraPackages are unpacked.
 removed:
   - boot/*
@@ -103,6 +112,7 @@ links:
   usr/bin/editor: nano
   usr/bin/nc: nc.openbsd
   usr/bin/pager: less
+  usr/bin/vi: vim.tiny
   usr/bin/which: which.debianutils
   usr/libexec/kubernetes: ../../var/lib/kubernetes-libexec # the kubelet and Calico create folders there
   var/lock: ../run/lock

@@ -41,7 +41,9 @@ class Definition:
     @classmethod
     def read(cls, arch: Arch) -> Definition:
         text = (overlays.OVERLAYS / "os.yaml").read_text(encoding="utf-8")
-        return cls(**yaml.safe_load(text.replace("{arch}", arch)))
+        fields = yaml.safe_load(text.replace("{arch}", arch))
+        fields["boot"] += fields.pop("microcode")[arch]
+        return cls(**fields)
 
 
 def unpack(debs: Sequence[Fetched], definition: Definition, root: Path, kernel: Path) -> None:
