@@ -210,7 +210,7 @@ EXEMPT = {
     **{
         f"{owner}operatingSystem.installDisk.{key}": "only concerns new installations: see tests/unit/installer"
         for owner in ("", "nodes.", "pools.")
-        for key in ("path", "serial", "smallest", "minSize", "wipe")
+        for key in ("path", "serial", "smallest", "minSize", "maxSize", "model", "mirror", "wipe")
     },
 }
 

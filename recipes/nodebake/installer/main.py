@@ -35,12 +35,12 @@ class Plan(NamedTuple):
 
     Attributes:
         drive: Has the seed.
-        target: The disk to overwrite.
+        targets: The disk to overwrite, or the two disks of a mirror with the smaller disk first.
     """
 
     seed: Seed
     drive: Disk
-    target: Disk
+    targets: tuple[Disk, ...]
 
 
 def main() -> None:
@@ -123,7 +123,9 @@ def _pass_on(console: Console, esps: Sequence[Esp]) -> None:
 
 def _verify(console: Console, plan: Plan) -> Plan:
     """Verify the ISO, and return the plan with a seed that needs no passphrase."""
-    console.say(f"  Machine: {plan.seed.settings.name}\n  Disk:    {plan.target}: {plan.target.summary}")
+    console.say(f"  Machine: {plan.seed.settings.name}")
+    for target in plan.targets:
+        console.say(f"  Disk:    {target}: {target.summary}")
     console.step(2, "verifying the ISO")
     with reported_as("cannot read the ISO", seed.COPY_AGAIN):
         plan.seed.verify_boot_files(_BOOT_FILES)
@@ -136,7 +138,7 @@ def _verify(console: Console, plan: Plan) -> Plan:
 
 def _confirm_target(plan: Plan, *, reinstall: bool) -> None:
     """Choose again: a slow controller may have reported further disks during the verification."""
-    if _policy(_scan(), plan.seed.settings, reinstall=reinstall).choose() != plan.target:
+    if _policy(_scan(), plan.seed.settings, reinstall=reinstall).choose() != plan.targets:
         raise AgentError(
             "cannot install this machine: its disks have changed since step 1",
             "restart. If this happens again, set operatingSystem.installDisk.serial in the cluster file, "
@@ -145,7 +147,7 @@ def _confirm_target(plan: Plan, *, reinstall: bool) -> None:
 
 
 def _install(console: Console, plan: Plan) -> None:
-    target = plan.target
+    target = plan.targets[0]
     marker = plan.seed.settings.marker
     slot = {name: _BOOT_FILES / name for name in os_image.SLOT_FILES}
     esp = disk_layout.esp_files(marker, Path(os_image.ESP_TEMPLATE), slot)

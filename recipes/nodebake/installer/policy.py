@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from nodebake.installer.disks import Content, Disk
@@ -12,8 +13,10 @@ from nodebake.protocol.installer_settings import DiskRule
 
 _EXTERNAL = ("usb", "fc", "fcoe", "iscsi")  # such a disk may belong to somebody else, even if it is empty
 _DATA_DISK_LABEL = re.compile(r"nb-[0-9a-f]{9}")  # see render/machine.py. The device's name may have changed since
+_MIRROR_SIZE_RATIO = 1.1  # allows 480 GB beside 512 GB
 _REBUILD = "in the cluster file, and build again: doit"
 _NAME_DISK = f"set operatingSystem.installDisk.serial, or a link in /dev/disk/by-id as its path, {_REBUILD}"
+_NARROW_RULE = f"set model, minSize or maxSize in operatingSystem.installDisk {_REBUILD}"
 _WIPE_DISK = f"set operatingSystem.installDisk.serial and wipe: true {_REBUILD}"
 
 
@@ -35,47 +38,56 @@ class Policy(NamedTuple):
     reinstall: bool = False
     link_target: str | None = None
 
-    def choose(self) -> Disk:
-        """Return the disk to overwrite.
+    def choose(self) -> tuple[Disk, ...]:
+        """Return the disk to overwrite, or the two disks of a mirror with the smaller disk first.
 
         Raises:
             AgentError: No disk may be written. The error lists all disks.
         """
-        if own_disks := [disk for disk in self.disks if disk.owner == self.owner]:
-            installed = [disk for disk in own_disks if disk.content is Content.SYSTEM]
-            if installed:
-                return self._installed_disk(installed)
-            if interrupted := [disk for disk in own_disks if not self._exclusion(disk)]:
-                return interrupted[0]
+        targets = self._own_disks()
+        if len(targets) < self.rule.disk_count:
+            targets += self._further_disks(targets)
+            sizes = [disk.size for disk in targets]
+            # If one boot disk is dead or late, a disk that was meant for data must not take its place.
+            if max(sizes) > min(sizes) * _MIRROR_SIZE_RATIO:
+                raise self._refusal("the two disks for the mirror differ in size", "attach two disks of the same size")
+        return tuple(sorted(targets, key=lambda disk: disk.size))
+
+    def _further_disks(self, taken: Sequence[Disk]) -> list[Disk]:
         if self.rule.wipe and not self.rule.identifies_disk:
             raise self._refusal("installDisk has wipe, but does not name one physical disk", _NAME_DISK)
-        if not self.rule.wipe and any(disk.content is Content.SYSTEM for disk in self.disks):
+        if not self.rule.wipe and not taken and any(disk.content is Content.SYSTEM for disk in self.disks):
             remedy = "to keep that system, put its disk first in the boot order. "
             remedy += f"To DESTROY that system, {_WIPE_DISK}"
             raise self._refusal("a disk has another operating system", remedy)
-        suitable = self._suitable_disks()
+        suitable = [disk for disk in self._suitable_disks() if disk not in taken]
         # The volumes of one controller can share a serial number. The intended volume may be one that is ruled out.
         namesakes = [disk for disk in self.disks if disk.serial == self.rule.serial]
         if len(namesakes) > 1 and not self.rule._replace(serial=None).identifies_disk:
             remedy = f"set operatingSystem.installDisk.path to a link in /dev/disk/by-id {_REBUILD}"
             raise self._refusal(f"{len(namesakes)} disks have this serial number", remedy)
-        return suitable[0] if self.rule.wipe else self._empty_disk(suitable)
+        return suitable[:1] if self.rule.wipe else self._empty_disks(suitable, self.rule.disk_count - len(taken))
 
     def systems_to_start(self) -> list[Disk]:
         """Return the disks whose operating system should run if the installation is refused."""
         systems = [disk for disk in self.disks if disk.content is Content.SYSTEM and not self.reinstall]
         return [disk for disk in systems if disk.owner == self.owner] or ([] if self.rule.wipe else systems)
 
-    def _installed_disk(self, installed: Sequence[Disk]) -> Disk:
-        if not self.reinstall:
+    def _own_disks(self) -> list[Disk]:
+        """Return the disks that have this machine's complete or interrupted installation."""
+        own_disks = [disk for disk in self.disks if disk.owner == self.owner]
+        installed = [disk for disk in own_disks if disk.content is Content.SYSTEM]
+        if installed and not self.reinstall:
             raise self._refusal("it is already installed", "put its disk first in the firmware's boot order")
-        # An installation that stays on a second disk could start in place of the new installation.
-        if len(installed) > 1:
+        # An installation that stays on a further disk could start in place of the new installation.
+        if len(installed) > self.rule.disk_count:
             raise self._refusal("several disks have its installation", "remove all of these disks but one")
-        if self._exclusion(installed[0]):
-            remedy = f"remove that disk. Or correct operatingSystem.installDisk {_REBUILD}"
-            raise self._refusal(f"its installation is on {installed[0].path}, which is ruled out", remedy)
-        return installed[0]
+        for disk in installed:
+            if self._exclusion(disk):
+                remedy = f"remove that disk. Or correct operatingSystem.installDisk {_REBUILD}"
+                raise self._refusal(f"its installation is on {disk.path}, which is ruled out", remedy)
+        interrupted = [disk for disk in own_disks if disk not in installed and not self._exclusion(disk)]
+        return (installed + interrupted)[: self.rule.disk_count]
 
     def _suitable_disks(self) -> list[Disk]:
         if all(disk.content is Content.MEDIA for disk in self.disks):
@@ -93,16 +105,17 @@ class Policy(NamedTuple):
             raise self._refusal(f"it lacks the data disk {missing[0]}", f"attach it. Or correct disks {_REBUILD}")
         return matching
 
-    def _empty_disk(self, suitable: Sequence[Disk]) -> Disk:
+    def _empty_disks(self, suitable: Sequence[Disk], count: int) -> list[Disk]:
         empty = [disk for disk in suitable if disk.content is Content.EMPTY]
         wipe_remedy = f"To DESTROY a disk's data, {_WIPE_DISK}"
-        if not empty:
-            raise self._refusal("no suitable disk is empty", f"attach an empty disk. {wipe_remedy}")
-        if len(empty) > 1 and not self.rule.smallest:
-            raise self._refusal(f"{len(empty)} disks are empty", _NAME_DISK)
-        chosen = min(empty, key=lambda disk: disk.size)
+        if len(empty) < count:
+            reason = "a mirror needs two suitable empty disks" if self.rule.mirror else "no suitable disk is empty"
+            raise self._refusal(reason, f"attach an empty disk. {wipe_remedy}")
+        if len(empty) > count and not self.rule.smallest:
+            raise self._refusal(f"{len(empty)} disks are empty", _NARROW_RULE if self.rule.mirror else _NAME_DISK)
+        chosen = sorted(empty, key=lambda disk: disk.size)[:count]
         # Leftovers on the boot disk must not move the system to a disk that was meant for data.
-        if any(disk.size < chosen.size for disk in suitable):
+        if any(disk.size < chosen[-1].size for disk in suitable if disk not in chosen):
             remedy = f"to use a larger disk, set operatingSystem.installDisk.serial. {wipe_remedy}"
             raise self._refusal("the smallest suitable disk is not empty", remedy)
         return chosen
@@ -118,6 +131,9 @@ class Policy(NamedTuple):
             f"not {rule.path}": (self.link_target or rule.path) not in (None, disk.path),
             f"not the serial number {rule.serial}": rule.serial not in (None, disk.serial),
             f"too small, {rule.min_size / (1 << 30):.1f} GiB are needed": disk.size < rule.min_size,
+            f"larger than maxSize, {(rule.max_size or 0) / (1 << 30):.1f} GiB": rule.max_size
+            and disk.size > rule.max_size,
+            f"not the model {rule.model}": rule.model and not fnmatchcase(disk.model, rule.model),
             "multipath is not supported": len(paths) > 1,
             "USB, removable or SAN, and not named in installDisk": is_external and not rule.names_disk,
         }

@@ -27,6 +27,9 @@ class DiskRule(NamedTuple):
         smallest: Take the smallest of several suitable disks.
         min_size: In bytes.
         wipe: The disk may have data. The rule has to identify the disk.
+        model: The disk's model, or a shell pattern.
+        max_size: In bytes.
+        mirror: Take two disks, as RAID 1.
     """
 
     path: str | None = None
@@ -34,6 +37,13 @@ class DiskRule(NamedTuple):
     smallest: bool = False
     min_size: int = SMALLEST_DISK
     wipe: bool = False
+    model: str | None = None
+    max_size: int | None = None
+    mirror: bool = False
+
+    @property
+    def disk_count(self) -> int:
+        return 2 if self.mirror else 1
 
     @property
     def names_disk(self) -> bool:

@@ -16,7 +16,7 @@ DISKS = {
     disk.path: disk
     for disk in (
         Disk("empty", 100 * GIB, Content.EMPTY, "empty", serial="S1"),
-        Disk("twin", 100 * GIB, Content.EMPTY),
+        Disk("twin", 100 * GIB, Content.EMPTY, model="DELLBOSS VD"),
         Disk("large", 900 * GIB, Content.EMPTY),
         Disk("tiny", GIB, Content.EMPTY),
         Disk("data", 100 * GIB, Content.DATA, "xfs archive", model="PM893", serial="S2"),
@@ -63,10 +63,17 @@ def policy(names: str, *, reinstall: bool = False, **rule: Any) -> Policy:
         (policy("interrupted empty", serial="S1"), "empty"),
         (policy("empty linux own", reinstall=True), "own"),
         (policy("empty", reinstall=True), "empty"),
+        (policy("empty large", max_size=100 * GIB), "empty"),
+        (policy("empty twin", model="DELLBOSS*"), "twin"),
+        (policy("empty large twin", mirror=True, max_size=500 * GIB), "empty twin"),
+        (policy("large empty twin", mirror=True, smallest=True), "empty twin"),
+        (policy("empty interrupted", mirror=True), "interrupted empty"),
+        (policy("empty own clone", mirror=True, reinstall=True), "own clone"),
+        (policy("empty own", mirror=True, reinstall=True), "own empty"),
     ],
 )
 def test_the_rule_chooses_a_disk(case: Policy, chosen: str) -> None:
-    assert case.choose().path == chosen
+    assert [disk.path for disk in case.choose()] == chosen.split()
 
 
 @pytest.mark.parametrize(
@@ -96,6 +103,10 @@ def test_the_rule_chooses_a_disk(case: Policy, chosen: str) -> None:
         (policy("own data", serial="S2", wipe=True), "already installed", "own"),
         (policy("own empty", serial="S1", reinstall=True), "ruled out", ""),
         (policy("own clone", reinstall=True), "several disks", ""),
+        (policy("empty data", mirror=True), "needs two suitable empty disks", ""),
+        (policy("empty twin large", mirror=True), "3 disks are empty", ""),
+        (policy("empty large", mirror=True, smallest=True), "differ in size", ""),
+        (policy("own empty", mirror=True), "already installed", "own"),
     ],
 )
 def test_a_doubtful_choice_is_refused(case: Policy, reason: str, started: str) -> None:
@@ -108,7 +119,7 @@ def test_no_pair_of_disks_loses_data_without_permission() -> None:
     for names, (wipe, smallest, reinstall) in product(combinations(DISKS, 2), product((False, True), repeat=3)):
         for path in (None, *names, *(LINK + name for name in names)):
             try:
-                disk = policy(" ".join(names), reinstall=reinstall, wipe=wipe, smallest=smallest, path=path).choose()
+                [disk] = policy(" ".join(names), reinstall=reinstall, wipe=wipe, smallest=smallest, path=path).choose()
             except AgentError:
                 continue
             assert path in (None, disk.path, LINK + disk.path)

@@ -43,6 +43,8 @@ def test_the_rule_of_a_node_replaces_that_of_the_cluster(tmp_path: Path) -> None
     [
         ("operatingSystem: {installDisk: {minSize: 1Gi}}", "needs a larger disk"),
         ("operatingSystem: {installDisk: {minSize: big}}", "a size"),
+        ("operatingSystem: {installDisk: {minSize: 2T, maxSize: 1T}}", "maxSize is below minSize"),
+        ("operatingSystem: {installDisk: {mirror: true, serial: S1}}", "a mirror needs two disks"),
         ("operatingSystem: {installDisk: {wipe: true}}", "cannot wipe"),
         (
             "operatingSystem: {installDisk: {path: /dev/disk/by-path/pci-0000:3b:00.0-nvme-1, wipe: true}}",

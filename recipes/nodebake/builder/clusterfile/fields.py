@@ -174,6 +174,7 @@ label_value = _pattern(f"({_LABEL_VALUE})?", "a label value", _WORD.format("lett
 quantity = _pattern(r"[1-9][0-9]{0,14}(\.[0-9]{1,9})?([KMGTPE]i|[kMGTPE])?", "a size", "Write it like 100Gi or 500G.")
 _SERIAL: Final = "[A-Za-z0-9]([A-Za-z0-9 ._:/+#()-]{0,126}[A-Za-z0-9._:/+#()-])?"
 serial = _pattern(_SERIAL, "a serial number", "Write what `dmidecode -s system-serial-number` prints.")
+disk_model = _pattern("[!-~]([ -~]{0,126}[!-~])?", "a disk model", "Write what `lsblk -o NAME,MODEL` prints.")
 disk_serial = _pattern(_SERIAL, "a serial number", "Write what the installer or `lsblk -o NAME,SERIAL` prints.")
 # The names that the kernel and the pod network use are not network cards.
 _CARD: Final = r"(?!(all|default|lo|cni0|flannel\.1)$)[A-Za-z0-9]"

@@ -76,7 +76,7 @@ class MachineRules:
         keys = entry.install_disk or self._spec.install_disk
         if keys is None:
             return None
-        rule = DiskRule(keys.path, keys.serial, keys.smallest, keys.min_size or SMALLEST_DISK, keys.wipe)
+        rule = DiskRule(**dict(keys) | {"min_size": keys.min_size or SMALLEST_DISK})
         place = (*loc, "installDisk") if entry.install_disk else ("operatingSystem", "installDisk")
         finding = None
         if self._spec.type == "none":
@@ -84,6 +84,12 @@ class MachineRules:
         elif rule.path in [disk.device for disk in (*self._spec.disks, *entry.disks)]:
             problem = f"cannot install on {rule.path}: the key disks has this disk too"
             finding = Finding(problem, "Give the operating system its own disk.", (*place, "path"))
+        elif rule.max_size and rule.max_size < rule.min_size:
+            finding = Finding("no disk can match: maxSize is below minSize", "Raise maxSize.", (*place, "maxSize"))
+        elif rule.mirror and (rule.path or rule.serial or rule.wipe):
+            problem = "a mirror needs two disks, but path, serial and wipe apply to one disk"
+            remedy = "Use model, minSize, maxSize or smallest. The installer's console offers to wipe used disks."
+            finding = Finding(problem, remedy, (*place, "mirror"))
         elif rule.wipe and not rule.identifies_disk:
             problem = "cannot wipe a disk by this rule: if the boot disk is dead or late, it can match another disk"
             finding = Finding(problem, "Set serial, or a path in /dev/disk/by-id, for each node.", (*place, "wipe"))

@@ -71,6 +71,7 @@ Mac = Annotated[str, *_text(fields.mac, pattern="^([0-9A-Fa-f]{2}[:-]){5}[0-9A-F
 InterfaceName = Annotated[str, *_text(fields.interface_name, maxLength=15, examples=["eno1", "e*"])]
 LinkName = Annotated[str, *_text(fields.link_name, maxLength=15, examples=["eno1"])]
 Serial = Annotated[str, *_text(fields.serial, maxLength=128)]
+DiskModel = Annotated[str, *_text(fields.disk_model, maxLength=128)]
 DiskSerial = Annotated[str, *_text(fields.disk_serial, maxLength=128)]
 DiskSize = Annotated[int, *_text(machine_fields.disk_size, examples=["100Gi", "400G"])]
 DebianPackage = Annotated[str, *_text(machine_fields.debian_package)]
@@ -258,8 +259,11 @@ class DiskEntry(Section):
 class InstallDisk(Section):
     path: Device | None = Field(None, description="The whole disk, such as a link in /dev/disk/by-path")
     serial: DiskSerial | None = Field(None, description="Serial number of the disk")
+    model: DiskModel | None = Field(None, description="Model of the disk, or a pattern like DELLBOSS*")
     smallest: bool = Field(False, description="Whether the smallest of several suitable disks is taken")
     min_size: DiskSize | None = Field(None, description="Smaller disks are not suitable. At least 8Gi")
+    max_size: DiskSize | None = Field(None, description="Larger disks are not suitable")
+    mirror: bool = Field(False, description="Whether two suitable disks are taken, as RAID 1")
     wipe: bool = Field(False, description="Whether the disk that serial or path names is overwritten if it has data")
 
 
