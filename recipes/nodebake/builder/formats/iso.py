@@ -19,7 +19,23 @@ EFI_IMAGE = "efi.img"  # the FAT file system with the boot loaders of a bootable
 BLOCK = 2048  # bytes
 EFI_TYPE = 0xEF  # both El Torito's platform and the MBR's partition type (UEFI 2.10, 13.3.2.1 and 5.2.2)
 _LARGEST_INDEX = 1 << 17  # bytes
-_NEXT_BOOT_DEVICE = b"\xcd\x18"  # int 18h: a legacy BIOS would hang in empty boot code
+# A legacy BIOS loads this x86 program at 0x7C00, from a CD or from the first sector of a USB stick.
+_BIOS_CODE = bytes.fromhex(
+    "31c0 8ed8 fb fc"  # xor ax, ax; mov ds, ax; sti; cld
+    "be947c"  # mov si, 0x7C00 + 148: the message
+    "ac 84c0 7409"  # next: lodsb; test al, al; jz done
+    "b40e bb0700 cd10 ebf2"  # mov ah, 0x0E; mov bx, 7; int 0x10: print the character; jmp next
+    "b486 b9e500 31d2 cd15"  # done: mov ah, 0x86; mov cx, 229; xor dx, dx; int 0x15: wait 15 seconds
+    "cd18"  # int 0x18: try the next boot device, because the machine may have its own Linux
+)
+_BIOS_MESSAGE = (
+    b"\r\nNodebake: cannot start the installer: this machine uses a legacy BIOS\r\n"
+    b"  -> switch to UEFI in the firmware's settings, and restart\r\n"
+    b"Trying the next boot device in 15 seconds.\r\n"
+)
+# A tar header has its checksum at byte 148. Zeros there are correct for some sizes, and bsdtar then reads no ISO.
+BIOS_PROGRAM = struct.pack("148s298s", _BIOS_CODE, _BIOS_MESSAGE)
+_ACTIVE = 0x80  # some BIOSes start only a stick with an active partition
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,8 +120,7 @@ def master_boot_record(volume_size: int, efi_start: int, efi_size: int) -> bytes
     """
     no_chs = b"\xfe\xff\xff"
     entries = b"".join(
-        struct.pack("<x3sB3sII", no_chs, kind, no_chs, start // 512, size // 512)
-        for kind, start, size in ((0, 0, volume_size), (EFI_TYPE, efi_start, efi_size))
+        struct.pack("<B3sB3sII", flag, no_chs, kind, no_chs, start // 512, size // 512)
+        for flag, kind, start, size in ((_ACTIVE, 0, 0, volume_size), (0, EFI_TYPE, efi_start, efi_size))
     )
-    # A tar header has its checksum at byte 148. Zeros there are correct for some sizes, and bsdtar then reads no ISO.
-    return struct.pack("148s298s64s2s", _NEXT_BOOT_DEVICE, b"NODEBAKE", entries, b"\x55\xaa")
+    return struct.pack("446s64s2s", BIOS_PROGRAM, entries, b"\x55\xaa")

@@ -24,7 +24,7 @@ import pycdlib.headervd
 import pycdlib.pycdlib
 import pycdlib.utils
 
-from nodebake.builder.formats.iso import BLOCK, EFI_IMAGE, EFI_TYPE, master_boot_record
+from nodebake.builder.formats.iso import BIOS_PROGRAM, BLOCK, EFI_IMAGE, EFI_TYPE, master_boot_record
 from nodebake.builder.util.atomic import disk_errors
 
 _SYSTEM_AREA = 16 * BLOCK  # bytes before the volume descriptors (ECMA-119, 6.2.1)
@@ -74,6 +74,7 @@ def lay_out(members: tuple[Member, ...], *, label: str, mtime: int) -> Layout:
         for member in members:
             _add(iso, member, iso_paths[member.name])
         if EFI_IMAGE in iso_paths:
+            _add_bios_program(iso)
             iso.add_eltorito(iso_paths[EFI_IMAGE], platform_id=EFI_TYPE, efi=True)
         iso.write_fp(sparse)
         size = iso.pvd.space_size * BLOCK
@@ -97,6 +98,13 @@ def _add(iso: pycdlib.PyCdlib, member: Member, iso_path: str) -> None:
         # pycdlib places the files of folders last, unless they have a name in the root folder too. An ISO that is cut
         # off needs its grub.cfg to report the damage.
         iso.add_hard_link(iso_old_path=iso_path, iso_new_path=f"/{Path(iso_path).name}", rr_name=base_name)
+
+
+def _add_bios_program(iso: pycdlib.PyCdlib) -> None:
+    """Add the first boot entry, the only one that a BIOS reads. The program has no name, and precedes all files."""
+    iso.add_fp(BytesIO(BIOS_PROGRAM), len(BIOS_PROGRAM), "/BIOS.;1", rr_name="bios")
+    iso.add_eltorito("/BIOS.;1")
+    iso.rm_hard_link(iso_path="/BIOS.;1")
 
 
 def _iso_path(name: str, number: int) -> str:

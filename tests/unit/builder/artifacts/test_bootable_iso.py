@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from nodebake.builder.artifacts import seed
+from nodebake.builder.formats.iso import BIOS_PROGRAM
 
 # pycdlib places efi.img before the other files, whatever the order in which it writes them.
 COPIED = {"a.img": b"first" * 999, "efi.img": b"boot" * 2048, "node.tar": b"last" * 999}
@@ -52,8 +53,12 @@ def test_the_same_files_give_the_same_bytes(iso: Path, tmp_path: Path) -> None:
 
 def test_el_torito_names_the_efi_image(iso: Path) -> None:
     report = output_of("xorriso", "-indev", iso, "-report_el_torito", "plain")
-    assert re.search(r"boot img : +1 +UEFI +y +none +0x0000 +0x00 +16 ", report), report
-    assert re.search(r"img path : +1 +/efi\.img", report), report
+    assert re.search(r"boot img : +2 +UEFI +y +none +0x0000 +0x00 +16 ", report), report
+    assert re.search(r"img path : +2 +/efi\.img", report), report
+    bios = re.search(r"boot img : +1 +BIOS +y +none +0x0000 +0x00 +4 +(\d+)", report)
+    assert bios, report
+    for offset in (0, int(bios[1]) * 2048):
+        assert iso.read_bytes().startswith(BIOS_PROGRAM, offset)
 
 
 def test_the_partitions_are_the_volume_and_the_efi_image(iso: Path) -> None:
