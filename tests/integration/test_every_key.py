@@ -96,6 +96,7 @@ VALUES: dict[str, Any] = {
     "images.pools": ["pool"],
     "ingress": True,
     "interface": "eno2",
+    "kernelArgs": ["iommu=pt"],
     "kernelModules": ["nvme_tcp"],
     "kubelet.config": {"eventBurst": 9},
     "kubeProxy.config": {"nftables": {"syncPeriod": "29s"}},

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import signal
 import socket
@@ -111,6 +112,8 @@ class EmulatedMachine(Machine):
             cards += ["-netdev", f"{self._connect(number, port)},id=net{number}"]
             cards += ["-device", f"virtio-net-pci,netdev=net{number},mac={mac},romfile="]
         serial = ["-smbios", f"type=1,serial={self.node.serial}"] if self.node.serial is not None else []
+        console = re.search(r"console=ttyS(\d)", self.node.kernel_args)
+        unused_ports = ["-serial", "null"] * (int(console[1]) if console else 0)
         program, *machine_type = _EMULATED[self.node.arch]
         return [
             *self._qemu_command(program),
@@ -129,6 +132,7 @@ class EmulatedMachine(Machine):
             "tcg,thread=multi,tb-size=1024",  # MiB of translated code; two starts of the kernel and systemd need 400
             "-display",
             "none",
+            *unused_ports,
             "-serial",
             "stdio",
             "-qmp",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import select
 import termios
 import textwrap
@@ -18,17 +19,32 @@ _WIDTH = 79  # characters
 _BAR_WIDTH = 20
 _STEPS = 5
 _LOCAL_MODES = 3  # index in the result of tcgetattr()
+_SPEEDS = slice(4, 6)
 
 
 class Console:
     """The screen and the serial port."""
 
     def __init__(self, devices: Sequence[Path]) -> None:
+        self._devices = set(devices)
         self._descriptors = []
         self._reported: list[str] = []
         for device in devices:
             with suppress(OSError):  # a missing or blocked serial port must not stop the installation
                 self._descriptors.append(os.open(device, os.O_RDWR | os.O_NOCTTY | os.O_NONBLOCK))
+
+    def add_serial_port(self, kernel_args: str, folder: Path = Path("/dev")) -> None:
+        """Also use the seed's serial console. The kernel lacks that console if GRUB has not seen the seed."""
+        port = re.search(r"(?:^| )console=(tty[A-Z]+\d+)(?:,(\d+))?", kernel_args)
+        if port is None or folder / port[1] in self._devices:
+            return
+        self._devices.add(folder / port[1])
+        with suppress(OSError, termios.error):
+            descriptor = os.open(folder / port[1], os.O_RDWR | os.O_NOCTTY | os.O_NONBLOCK)
+            attributes = termios.tcgetattr(descriptor)
+            attributes[_SPEEDS] = [getattr(termios, f"B{port[2]}", termios.B9600)] * 2  # the kernel's default
+            termios.tcsetattr(descriptor, termios.TCSANOW, attributes)
+            self._descriptors.append(descriptor)
 
     def say(self, text: str) -> None:
         """Show lines of text. Labels of disks are untrusted, so control characters are replaced."""

@@ -79,6 +79,7 @@ def _wait_for_plan(console: Console, mounts: ExitStack, *, reinstall: bool) -> P
             drive = seed.find(drives)
             with reported_as("cannot read the ISO", seed.COPY_AGAIN):
                 verified = seed.read(mounts.enter_context(mounted(drive.path, "iso9660", _MEDIA)))
+            console.add_serial_port(verified.settings.kernel_args)
             policy = _policy(drives, verified.settings, reinstall=reinstall)
             systems = policy.systems_to_start()
             machine = Machine.observe()
@@ -150,7 +151,7 @@ def _install(console: Console, plan: Plan) -> None:
     target = plan.targets[0]
     marker = plan.seed.settings.marker
     slot = {name: _BOOT_FILES / name for name in os_image.SLOT_FILES}
-    esp = disk_layout.esp_files(marker, Path(os_image.ESP_TEMPLATE), slot)
+    esp = disk_layout.esp_files(marker, Path(os_image.ESP_TEMPLATE), slot, plan.seed.settings.kernel_args)
     root = disk_layout.root_files(plan.seed.documents, plan.seed.tarball)
     if plan.seed.payload:
         root[disk_layout.PAYLOAD] = plan.seed.payload

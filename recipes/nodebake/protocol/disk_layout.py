@@ -23,16 +23,18 @@ def esp_name(marker: str) -> str:
     return f"nodebake-{marker.rpartition('-')[2]}"
 
 
-def esp_files(marker: str, template: Path, slot: Mapping[str, Path]) -> Files:
+def esp_files(marker: str, template: Path, slot: Mapping[str, Path], kernel_args: str) -> Files:
     """Return the files of the ESP.
 
     Args:
         template: The image's folder os_image.ESP_TEMPLATE.
         slot: The file for each name in os_image.SLOT_FILES.
+        kernel_args: The operator's kernel arguments, separated by spaces.
     """
     return {
         **{str(path.relative_to(template)): path for path in sorted(template.rglob("*")) if path.is_file()},
         **{f"os/a/{name}": slot[name] for name in os_image.SLOT_FILES},
+        f"os/a/{os_image.ARGUMENTS}": os_image.arguments_file(kernel_args),
         os_image.ENVIRONMENT: os_image.environment_block({"good": "a"}),
         marker: b"",
     }

@@ -65,6 +65,7 @@ class Settings(NamedTuple):
         expires: First boot refuses this machine after installBy.
         data_disks: The devices in the key `disks`.
         recovery_recipient: The age recipient of the recovery key, or None if the disk is not to be encrypted.
+        kernel_args: The operator's kernel arguments, separated by spaces.
     """
 
     name: str
@@ -74,6 +75,7 @@ class Settings(NamedTuple):
     rule: DiskRule
     data_disks: Sequence[str]
     recovery_recipient: str | None = None
+    kernel_args: str = ""
 
     def to_json(self) -> str:
         return json.dumps(self._asdict() | {"rule": self.rule._asdict()})

@@ -29,6 +29,7 @@ TRUSTED_CAS = "/usr/local/share/ca-certificates/nodebake"
 NETWORK = "/etc/nodebake/network.json"  # in netplan's format
 DISKS = "/etc/nodebake/disks.json"
 OPERATOR_UNITS = "/etc/nodebake/units"  # one line for each unit of operatingSystem.units
+KERNEL_ARGS = "/etc/nodebake/kernel-args"  # only for comparisons: GRUB reads the arguments of a slot
 ACCOUNTS = "/etc/nodebake/accounts.json"  # name -> "keys" and "passwordHash"
 INSTALLED_FILES = "/etc/nodebake/files"  # lists all files that the artifact has put on the machine's disk
 

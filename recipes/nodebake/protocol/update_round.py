@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from itertools import starmap
 from typing import NamedTuple
 
-from . import manifest
+from . import manifest, os_image
 from .generation import Generation, Lineage
 from .manifest import Manifest, ManifestKind, Part
 from .payload import NODE_FILES, Payload
@@ -31,6 +31,7 @@ class Target(NamedTuple):
         offset: Start of the encrypted node files in UpdateRound.node_files.
         size: Size of the encrypted node files.
         token_digest: Digest of the token with which the machine reports. Empty for workers.
+        kernel_args: The operator's kernel arguments, separated by spaces.
     """
 
     role: str
@@ -42,6 +43,7 @@ class Target(NamedTuple):
     offset: int = 0
     size: int = 0
     token_digest: str = ""
+    kernel_args: str = ""
 
     @property
     def payload(self) -> str:
@@ -60,10 +62,22 @@ class OsTarget(NamedTuple):
     version: str
     parts: Sequence[Part]
 
+
+class SlotTarget(NamedTuple):
+    """The contents of the slot that one machine must run."""
+
+    image: OsTarget
+    kernel_args: str
+
+    @property
+    def version(self) -> str:
+        return os_image.slot_version(self.image.version, self.kernel_args)
+
     @property
     def files(self) -> dict[str, str]:
-        """Name in a slot -> SHA-256 in hex."""
-        return {part.name.rpartition("/")[2]: part.digest for part in self.parts}
+        """Name in a slot -> SHA-256 in hex. The arguments come first, so that no image is written without them."""
+        arguments = {os_image.ARGUMENTS: hashlib.sha256(os_image.arguments_file(self.kernel_args)).hexdigest()}
+        return arguments | {part.name.rpartition("/")[2]: part.digest for part in self.image.parts}
 
 
 @dataclass(frozen=True)
@@ -158,9 +172,10 @@ class UpdateRound:
             " On the build host, build a full bundle: doit update include=all"
         )
 
-    def new_os(self, name: str, running_version: str) -> OsTarget | None:
+    def new_os(self, name: str, running_version: str) -> SlotTarget | None:
         """Return the operating system that a machine lacks, if any. A machine with its own Linux has the version ""."""
-        target = self.operating_systems.get(self.machines[name].arch)
+        image = self.operating_systems.get(self.machines[name].arch)
+        target = SlotTarget(image, self.machines[name].kernel_args) if image else None
         return target if target and running_version not in ("", target.version) else None
 
 

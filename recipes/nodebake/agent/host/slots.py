@@ -36,11 +36,17 @@ class RunningOs:
         version: The version of the image.
         slot: "a" or "b".
         unloadable_slot: The slot that GRUB has failed to load before this one, or "".
+        kernel_args: The operator's kernel arguments, separated by spaces.
     """
 
     version: str
     slot: str
     unloadable_slot: str = ""
+    kernel_args: str = ""
+
+    @property
+    def slot_version(self) -> str:
+        return os_image.slot_version(self.version, self.kernel_args)
 
     @property
     def other_slot(self) -> str:
@@ -52,7 +58,9 @@ def running(system: System) -> RunningOs | None:
     options = _kernel_options(system)
     if "slot" not in options:
         return None
-    return RunningOs((system.text(os_image.VERSION_FILE) or "").strip(), options["slot"], options.get("unloadable", ""))
+    version = (system.text(os_image.VERSION_FILE) or "").strip()
+    arguments = re.search(r" nodebake\.args (.*) nodebake\.slot=", system.text("/proc/cmdline") or "")
+    return RunningOs(version, options["slot"], options.get("unloadable", ""), arguments[1] if arguments else "")
 
 
 def is_on_trial(system: System) -> bool:

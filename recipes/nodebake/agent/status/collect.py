@@ -155,6 +155,16 @@ def _check_operating_system(system: System, status: Status) -> None:
         status.warnings.append(warning)
     if slots.is_on_trial(system):
         status.warnings.append("the operating system is on trial: a restart returns to the previous one")
+    elif not _has_kernel_args(system, current):
+        remedy = "Only `nodebake update` changes them" if current else "Set them in this Linux's own boot loader"
+        status.warnings.append(f"the kernel was not started with the cluster file's kernelArgs. {remedy}")
+
+
+def _has_kernel_args(system: System, current: RunningOs | None) -> bool:
+    wanted = (system.text(paths.KERNEL_ARGS) or "").split()
+    if current:
+        return wanted == current.kernel_args.split() or not system.exists(paths.INSTALLED)
+    return set(wanted) <= set((system.text("/proc/cmdline") or "").split())
 
 
 def _check_etcd(system: System, status: Status, unit_names: list[str]) -> None:

@@ -51,7 +51,7 @@ def lines(status: Status, *, colour: bool, now: datetime | None = None) -> list[
     if details := _artifact_details(status.machine):
         page.add_line(f"  {details}")
     if current := status.operating_system:
-        page.add_line(f"  operating system {current.version}, slot {current.slot}")
+        page.add_line(f"  operating system {current.slot_version}, slot {current.slot}")
     if status.healthy:
         page.add_line("healthy", _Colour.GREEN)
     else:

@@ -265,7 +265,7 @@ def _reboot_once(system: System, activation: Activation) -> None:
     """
     has_rebooted = activation.has_requested_reboot and not system.exists(paths.REBOOT_PENDING)
     current = slots.running(system)
-    if current and activation.os_version not in ("", current.version):
+    if current and activation.os_version not in ("", current.slot_version):
         if has_rebooted:
             reason = os_trial.explain_fallback(system, current, activation.os_files)
             raise UpdateError(f"cannot start the operating system {activation.os_version}: {reason}")

@@ -31,7 +31,7 @@ class LocalState:
         last: The last activation.
         highest_generation: Number of the highest generation that the machine has had, or 0 for a fork. None for a
             worker or a load balancer after a rollback: its number does not show whether it has had this update.
-        os_version: The version of the running image, or "" if the machine has its own Linux.
+        os_version: The running slot's os_image.slot_version(), or "" if the machine has its own Linux.
     """
 
     name: str

@@ -6,13 +6,16 @@ All functions raise UpdateError or OSError.
 from __future__ import annotations
 
 import logging
+import shutil
 import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NoReturn
 
-from nodebake.protocol import paths
+from nodebake.protocol import os_image, paths
 from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.manifest import Part
+from nodebake.protocol.update_round import SlotTarget
 
 from ..host import files, slots
 from ..host.slots import RunningOs
@@ -24,14 +27,32 @@ _SHUTDOWN_S = 300  # the kubelet delays a shutdown while it ends its pods
 
 
 def running_version(system: System) -> str:
-    """Return the version of the running image, or "" if the machine has its own Linux."""
+    """Return os_image.slot_version() of the running slot, or "" if the machine has its own Linux."""
     current = slots.running(system)
-    return current.version if current else ""
+    return current.slot_version if current else ""
 
 
 def download_path(system: System, digest: str) -> Path:
     """Return where the preparation puts the file of a slot that has this SHA-256."""
     return system.path(f"{paths.UPDATE_FOLDER}/{digest}.os")
+
+
+def collect_local_files(system: System, target: SlotTarget) -> list[Part]:
+    """Put the files that need no download at their download_path(), and return the other parts.
+
+    If only the kernel arguments change, the bundle has no image, and the running slot is the source.
+    """
+    digests = target.files
+    arguments = download_path(system, digests.pop(os_image.ARGUMENTS))
+    files.write_atomic(arguments, os_image.arguments_file(target.kernel_args))
+    current = slots.running(system)
+    if not current or current.version != target.image.version or slots.damaged_files(system, current.slot, digests):
+        return list(target.image.parts)
+    files.check_space_for_update(system, paths.UPDATE_FOLDER, sum(part.size for part in target.image.parts))
+    with slots.mounted(system) as esp:
+        for name, digest in digests.items():
+            files.fsync(shutil.copyfile(esp / "os" / current.slot / name, download_path(system, digest)))
+    return []
 
 
 def request(system: System, current: RunningOs, digests: Mapping[str, str], seconds: int) -> None:
@@ -64,7 +85,7 @@ def restart(system: System) -> NoReturn:
 def explain_fallback(system: System, current: RunningOs, digests: Mapping[str, str]) -> str:
     """Return why the machine does not run the operating system that request() has asked for."""
     if slots.is_on_trial(system):
-        return f"slot {current.slot} has the version {current.version}"
+        return f"slot {current.slot} has the version {current.slot_version}"
     slot = current.other_slot
     reasons = [f"the boot loader cannot load slot {slot}"] if current.unloadable_slot else []
     reasons += [f"{name} in slot {slot} is damaged" for name in slots.damaged_files(system, slot, digests)]

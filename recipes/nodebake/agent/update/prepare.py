@@ -70,9 +70,10 @@ def prepare(system: System, manifest: UpdateRound, control_planes: Sequence[Clie
     machine = identity.identity(system)
     target = manifest.machines[machine.node]
     _check_target(system, machine, target, manifest)
-    if new_os := manifest.new_os(machine.node, os_trial.running_version(system)):
-        with _downloading(system, manifest, new_os.parts, control_planes, paths.UPDATE_FOLDER) as urls:
-            for part in new_os.parts:
+    new_os = manifest.new_os(machine.node, os_trial.running_version(system))
+    if new_os and (missing := os_trial.collect_local_files(system, new_os)):
+        with _downloading(system, manifest, missing, control_planes, paths.UPDATE_FOLDER) as urls:
+            for part in missing:
                 blobs.fetch_to(os_trial.download_path(system, part.digest), part, urls)
     if generation_store.installed_digest(system) == target.node_files:
         return Impact()

@@ -53,6 +53,7 @@ class Installation:
         slot: The file for each name in os_image.SLOT_FILES.
         documents: The seed's documents, by name.
         tarball: The node tarball.
+        kernel_args: The operator's kernel arguments, separated by spaces.
     """
 
     arch: Arch
@@ -60,6 +61,7 @@ class Installation:
     slot: Mapping[str, Path]
     documents: Mapping[str, bytes]
     tarball: Path
+    kernel_args: str = ""
 
     def uuid(self, purpose: str) -> UUID:
         return uuid5(_NAMESPACE, f"{self.marker}/{purpose}")
@@ -134,7 +136,9 @@ def _write_esp(installation: Installation, raw: Path, tools: Tools) -> None:
         unpacked = Path(folder, "image")
         template = os_image.ESP_TEMPLATE.lstrip("/")
         tools.run("usr/bin/unsquashfs", "-d", unpacked, installation.slot[os_image.IMAGE], template)
-        files = disk_layout.esp_files(installation.marker, unpacked / template, installation.slot)
+        files = disk_layout.esp_files(
+            installation.marker, unpacked / template, installation.slot, installation.kernel_args
+        )
         tools.run("usr/bin/mmd", *partition, *(f"::{name}" for name in _folders(files)))
         for name, content in files.items():
             source = content if isinstance(content, Path) else Path(folder, "content")

@@ -95,9 +95,10 @@ def _user_data(users: tuple[User, ...], ntp: tuple[str, ...], bake_ssh_host_keys
                 "name": user.name,
                 "gecos": "administrator",
                 "shell": "/bin/bash",
-                "lock_passwd": True,
+                "lock_passwd": True,  # first boot sets the password, from the node files
                 "sudo": "ALL=(ALL) NOPASSWD:ALL",
-                "ssh_authorized_keys": list(user.ssh_authorized_keys),
+                # cloud-init's schema refuses an empty list.
+                **({"ssh_authorized_keys": list(user.ssh_authorized_keys)} if user.ssh_authorized_keys else {}),
             }
             for user in users
         ],
@@ -158,7 +159,7 @@ def documents(
     if boot:
         settings = installer_settings(cluster, node, secrets)
         fields["installer"] = settings.to_json()
-        files[GRUB_VARIABLES] = os_image.environment_block({"marker": settings.marker})
+        files[GRUB_VARIABLES] = os_image.environment_block({"marker": settings.marker, "args": node.kernel_args})
     parts = [_part(name, data) for name, data in files.items()]
     manifest = Manifest(ManifestKind.SEED, secrets.cluster_id, fields, [*parts, *boot])
     return {**files, FILE_NAME: sign_manifest(secrets, manifest)}
@@ -174,6 +175,7 @@ def installer_settings(cluster: Cluster, node: Node, secrets: Secrets) -> Settin
         rule=node.install_disk or DiskRule(),
         data_disks=[disk.device for disk in node.system.disks] if node.system and node.runs_kubelet else [],
         recovery_recipient=recovery.recipient(secrets.recovery_identity) if cluster.disk_encryption else None,
+        kernel_args=node.kernel_args,
     )
 
 

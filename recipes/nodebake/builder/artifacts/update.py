@@ -57,6 +57,7 @@ class Update:
             offset=self._files.tell(),
             size=self._files.write(encrypted),
             token_digest="" if node.role == "worker" else report_token_digest(key),
+            kernel_args=node.kernel_args,
         )
         self._machines[node.name] = target
         self._payloads[target.payload] = built

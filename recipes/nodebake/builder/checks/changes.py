@@ -119,8 +119,7 @@ def restricted_values(cluster: Cluster, key: bytes | None) -> Facts:
     """
     images = dict.fromkeys(("coredns", "pause"), "any")  # no immutable field contains one of these images
     digests = {title(item): dict(_digests(item, key)) for item in objects.other_objects(cluster, images)} if key else {}
-    has_login = any(user.ssh_authorized_keys or user.password_hash for user in cluster.users)
-    uses = {"helmCharts": cluster.has_helm, "access.machineUsers": has_login}
+    uses = {"helmCharts": cluster.has_helm, "access.machineUsers": bool(cluster.users)}
     return {
         Restricted.VERSIONS: versions_of(cluster),
         Restricted.SETTINGS: {

@@ -9,6 +9,7 @@ from typing import Final
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from nodebake.builder.clusterfile import kernel_args
 from nodebake.builder.clusterfile.schema import FileEntry, OperatingSystem, SystemSettings
 from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.model.machine import DataDisk, MachineSettings, OperatorFile, can_be_enabled
@@ -138,7 +139,20 @@ class MachineRules:
             trusted_cas=tuple(dict.fromkeys(authorities)),
             disks=tuple(disks),
             units=tuple(sorted({*base.units, *entry.units})),
+            kernel_args=self._kernel_args(base, entry.kernel_args, (*loc, "kernelArgs")),
         )
+
+    def _kernel_args(self, base: MachineSettings, added: list[str], loc: Loc) -> tuple[str, ...]:
+        arguments = kernel_args.merged(base.kernel_args, added)
+        if added and self._spec.type == "none":
+            problem = "kernelArgs has no effect with operatingSystem.type: none"
+            self.findings.append(Finding(problem, "Set the arguments in the boot loader of your own Linux.", loc))
+        elif sum(map(kernel_args.is_serial_console, added)) > 1:
+            self.findings.append(Finding("a machine can have only one serial console", "Remove the others.", loc))
+        elif added and len(" ".join(arguments)) > kernel_args.MAX_LENGTH:
+            problem = f"the kernel arguments of one machine may have {kernel_args.MAX_LENGTH} characters together"
+            self.findings.append(Finding(problem, "Put module options into a file in /etc/modprobe.d.", loc))
+        return arguments
 
     def _file(self, entry: FileEntry, earlier: list[OperatorFile], loc: Loc) -> Iterator[OperatorFile]:
         for other in earlier:

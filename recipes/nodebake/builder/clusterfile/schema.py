@@ -20,7 +20,7 @@ from pydantic.config import JsonDict
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue, NoDefault
 from pydantic_core import ErrorDetails, PydanticCustomError
 
-from nodebake.builder.clusterfile import fields, locations, machine_fields
+from nodebake.builder.clusterfile import fields, kernel_args, locations, machine_fields
 from nodebake.builder.clusterfile.locations import Document, YamlValue
 from nodebake.builder.model.cluster import AddressRange, Approval, Arch, Endpoint, KeyType, Media, Role
 from nodebake.builder.model.findings import Loc
@@ -112,6 +112,7 @@ SysctlName = Annotated[str, *_text(machine_fields.sysctl_name)]
 SysctlValue = Annotated[
     str, PlainValidator(machine_fields.sysctl_value), WithJsonSchema({"type": ["string", "integer"]})
 ]
+KernelArgument = Annotated[str, PlainValidator(kernel_args.parse), WithJsonSchema({"type": "string"})]
 KernelModule = Annotated[str, *_text(machine_fields.kernel_module, examples=["nvme_tcp"])]
 Device = Annotated[str, *_text(machine_fields.device, examples=["/dev/nvme1n1"])]
 PasswordHash = Annotated[str, *_text(machine_fields.password_hash)]
@@ -273,6 +274,7 @@ class SystemSettings(Section):
     files: list[FileEntry] = Field([], max_length=MAX_ITEMS, description="Your own files on the machines")
     units: list[Unit] = Field([], max_length=MAX_ITEMS, description="systemd units to enable and start")
     sysctls: dict[SysctlName, SysctlValue] = Field({}, description="Kernel parameters")
+    kernel_args: list[KernelArgument] = Field([], max_length=MAX_ITEMS, description="Kernel command line arguments")
     kernel_modules: list[KernelModule] = Field([], max_length=MAX_ITEMS, description="Kernel modules to load")
     trusted_cas: list[Text] = Field(
         [], alias="trustedCAs", max_length=MAX_ITEMS, description="PEM files with CAs that the machines trust"
@@ -324,7 +326,7 @@ class Pool(MachineEntry):
 
 class UserEntry(Section):
     name: UserName = Field(description="Login name, the same on every machine")
-    ssh_authorized_keys: list[SshKey] = Field(min_length=1, description="Public keys, one line each")
+    ssh_authorized_keys: list[SshKey] = Field([], description="Public keys, one line each")
     password_hash: PasswordHash | None = Field(None, description="Hash of the password for the console")
 
 

@@ -178,10 +178,7 @@ class _Rules:
             "cert_sans": tuple(dict.fromkeys(spec.kubernetes.api_server.cert_sans)),
             "validity": Lifetimes(**dict(spec.certificates.validity)),
             "bake_ssh_host_keys": spec.access.ssh_host_keys == "baked",
-            "users": tuple(
-                User(user.name, tuple(user.ssh_authorized_keys), user.password_hash)
-                for user in spec.access.machine_users
-            ),
+            "users": tuple(self._users()),
             "images": images,
             "image_pools": image_pools,
             "registries": registries,
@@ -233,6 +230,13 @@ class _Rules:
         if ahead > validity.leaf:
             problem = f"installBy is {ahead.days} days ahead, but certificates expire after {validity.leaf.days} days"
             self.error(problem, "Choose an earlier date, or a longer certificates.validity.leaf.", "media", "installBy")
+
+    def _users(self) -> Iterator[User]:
+        for at, user in enumerate(self.spec.access.machine_users):
+            if not user.ssh_authorized_keys and not user.password_hash:
+                remedy = "Add sshAuthorizedKeys, or passwordHash for the console."
+                self.error(f"nobody can log in as {user.name}", remedy, "access", "machineUsers", at)
+            yield User(user.name, tuple(user.ssh_authorized_keys), user.password_hash)
 
     def _check_unique_items(self) -> None:
         spec = self.spec

@@ -173,6 +173,10 @@ class Node(NamedTuple):
         return tuple([address.ip for address in self.network.addresses])
 
     @property
+    def kernel_args(self) -> str:
+        return " ".join(self.system.kernel_args) if self.system else ""
+
+    @property
     def kubelet_labels(self) -> tuple[tuple[str, str], ...]:
         """The labels that the kubelet sets. It does not start if it is given a role's label."""
         return tuple(label for label in self.labels if not label[0].startswith(ROLE_LABEL))

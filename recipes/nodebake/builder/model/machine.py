@@ -51,6 +51,7 @@ class MachineSettings:
         trusted_cas: One PEM certificate each.
         disks: The disks to format and mount.
         units: The systemd units to enable, with their suffix.
+        kernel_args: Arguments for the kernel's command line, in order.
     """
 
     files: tuple[OperatorFile, ...] = ()
@@ -59,6 +60,7 @@ class MachineSettings:
     trusted_cas: tuple[bytes, ...] = ()
     disks: tuple[DataDisk, ...] = ()
     units: tuple[str, ...] = ()
+    kernel_args: tuple[str, ...] = ()
 
     def files_of(self, unit: str) -> list[OperatorFile]:
         """Return the operator's unit files and drop-ins for a unit."""

@@ -43,6 +43,8 @@ def _generated(settings: MachineSettings, readers_of_cas: tuple[str, ...]) -> It
         yield OperatorFile(paths.OPERATOR_UNITS, "".join(f"{unit}\n" for unit in settings.units).encode())
     if settings.sysctls:
         yield OperatorFile(paths.SYSCTLS, "".join(f"{name} = {value}\n" for name, value in settings.sysctls).encode())
+    if settings.kernel_args:
+        yield OperatorFile(paths.KERNEL_ARGS, f"{' '.join(settings.kernel_args)}\n".encode())
     if settings.kernel_modules:
         yield OperatorFile(
             paths.EXTRA_KERNEL_MODULES, "".join(f"{name}\n" for name in settings.kernel_modules).encode()
@@ -67,7 +69,7 @@ def _disk_files(disks: Sequence[DataDisk]) -> Iterator[OperatorFile]:
 
 
 def accounts_file(users: Sequence[User]) -> File:
-    """Return the file from which the agent creates, changes and locks accounts."""
+    """Return the file from which the agent creates, changes and locks accounts. first-boot relies on its layout."""
     accounts = {user.name: {"keys": user.ssh_authorized_keys, "passwordHash": user.password_hash} for user in users}
     return File(
         paths.ACCOUNTS, data=json.dumps(accounts, indent=1).encode() + b"\n", mode=0o600, origin=FROM_CLUSTER_FILE

@@ -90,7 +90,7 @@ def inbound(cluster: Cluster) -> Iterator[Rule]:
     if cluster.load_balancer == "external":
         yield Rule(ports.API, ["your load balancer"], planes)
     yield Rule(ports.CONTENT._replace(purpose="pushing images (optional)"), [_ADMINISTRATORS], planes)
-    if cluster.users:
+    if any(user.ssh_authorized_keys for user in cluster.users):
         yield Rule(_SSH, [_ADMINISTRATORS], _groups_of(cluster.nodes))
     if addresses := list(map(str, cluster.service_addresses)):
         for addon in addons.enabled(cluster):

@@ -23,7 +23,7 @@ from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.manifest import Part
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
-from nodebake.protocol.update_round import OsTarget, UpdateRound
+from nodebake.protocol.update_round import OsTarget, SlotTarget, UpdateRound
 from tests.support.follower import ASSIGNED, MANIFEST, TARGET, WAITING, Worker
 
 DIGESTS = {name: hashlib.sha256(f"new {name}".encode()).hexdigest() for name in os_image.SLOT_FILES}
@@ -73,6 +73,9 @@ class Server:
             write(self.esp / "os/a" / name, f"old {name}")
             write(self.esp / "os/b" / name, f"older {name}")
             write(os_trial.download_path(self.system, digest), f"new {name}")
+        for slot in "ab":
+            (self.esp / "os" / slot / os_image.ARGUMENTS).write_bytes(os_image.arguments_file(""))
+        os_trial.collect_local_files(self.system, SlotTarget(OsTarget("other", ()), ""))
         write(self.esp / SHIM, "old")
         write(self.esp / os_image.ENVIRONMENT, "good=a\n")
         self.boot()
@@ -100,7 +103,9 @@ class Server:
             self.boot()
             return
         [version] = versions
-        write(self.system.path("/proc/cmdline"), f"quiet nodebake.esp=1234 nodebake.slot={slot} {options}\n")
+        arguments = re.findall("(?m)^args=(.+)", (self.esp / "os" / slot / os_image.ARGUMENTS).read_text())
+        words = ["quiet nodebake.esp=1234 nodebake.args", *arguments, f"nodebake.slot={slot}", options]
+        write(self.system.path("/proc/cmdline"), " ".join(words) + "\n")
         write(self.system.path(os_image.VERSION_FILE), f"{version}\n")
         write(self.system.path(f"{os_image.ESP_TEMPLATE}/{SHIM}"), version)
         write(self.system.path("/dev/watchdog1"), "1" if "trial" in options else "V")
@@ -157,6 +162,57 @@ def test_an_update_and_its_rollback_change_the_slot(server: Server, manifest: Up
     assert server.boots == ["b", "b", "a"], "the second start proves the new shim"
     assert server.node.installations == ([Reason.UPDATE, Reason.ROLLBACK] if release == "new" else [])
     assert (server.esp / SHIM).read_text() == "new", "the new shim may have revoked the old one"
+
+
+def with_arguments(server: Server) -> tuple[UpdateRound, list[Part]]:
+    """Prepare an update that keeps the image, and return it with the parts that need a download."""
+    parts = [Part(f"os-amd64/{name}", hashlib.sha256(f"old {name}".encode()).hexdigest(), 1) for name in DIGESTS]
+    machines = {"worker-1": TARGET._replace(kernel_args="iommu=pt nosmt")}
+    manifest = replace(MANIFEST, machines=machines, operating_systems={"amd64": OsTarget("old", parts)})
+    target = manifest.new_os("worker-1", "old")
+    assert target
+    return manifest, os_trial.collect_local_files(server.system, target)
+
+
+def test_kernel_arguments_are_tried_in_a_copy_of_the_slot_and_roll_back(server: Server) -> None:
+    manifest, downloads = with_arguments(server)
+    report = server.node.act(WAITING, manifest)
+    assert report.needs_reboot and report.impact == "reboots; operating system old -> old with iommu=pt nosmt"
+    assert not downloads and server.follow(ASSIGNED, manifest).phase == Phase.DONE
+    assert slots.running(server.system) == slots.RunningOs("old", "b", kernel_args="iommu=pt nosmt")
+    assert server.variables == {"good": "b"}
+    assert server.follow(replace(ASSIGNED, state=RolloutState.ROLLING_BACK, attempt=1), manifest).phase == Phase.DONE
+    server.assert_runs("old", "old")
+    assert server.boots == ["b", "a"]
+
+
+def test_kernel_arguments_that_hang_end_in_the_old_slot(server: Server) -> None:
+    server.node.probe.check.side_effect = Restart
+    report = server.follow(ASSIGNED, with_arguments(server)[0])
+    assert "cannot start the operating system old with iommu=pt nosmt" in report.reason
+    server.assert_runs("old", "old")
+
+
+def test_a_damaged_slot_is_not_copied(server: Server) -> None:
+    write(server.esp / "os/a/os.img", "old, with a flipped bit")
+    assert len(with_arguments(server)[1]) == len(DIGESTS)
+
+
+@pytest.mark.parametrize(
+    ("command_line", "remedy"),
+    [
+        ("quiet nodebake.args nosmt nodebake.slot=a", ""),
+        ("quiet nodebake.args nodebake.slot=a", "nodebake update"),
+        ("quiet nosmt", ""),
+        ("quiet", "own boot loader"),
+    ],
+)
+def test_status_reports_kernel_arguments_without_effect(server: Server, command_line: str, remedy: str) -> None:
+    write(server.system.path(paths.KERNEL_ARGS), "nosmt\n")
+    write(server.system.path("/proc/cmdline"), command_line)
+    status = Mock(warnings=[])
+    collect._check_operating_system(server.system, status)
+    assert [remedy in warning for warning in status.warnings] == ([True] if remedy else [])
 
 
 def test_all_loaders_stay_if_secure_boot_may_refuse_the_shim(server: Server) -> None:

@@ -70,6 +70,7 @@ VALUES: dict[str, Any] = {
     "installBy": "30d",
     "interface": "eno1",
     "isoPassphrase": True,
+    "kernelArgs": ["iommu=pt"],
     "kernelModules": ["nvme_tcp"],
     "keyType": "ecdsa-p384",
     "kubeProxy": {"config": {"oomScoreAdj": 0}},  # false leaves the program out

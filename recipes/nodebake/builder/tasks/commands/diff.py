@@ -43,7 +43,7 @@ class _Change:
         new_payload: None in place of False if a part is unknown.
         restarts: Names of units, like `reloads` and `stops`. None in place of no names if a part is unknown.
         drain: Whether the machine's pods move.
-        reboot: Whether the machine restarts with a new operating system, unless the machine has its own Linux.
+        reboot: Whether the machine restarts with a new image or kernel arguments, unless the machine has its own Linux.
     """
 
     status: Literal["changed", "unknown", "unchanged", "new", "removed"]
@@ -163,7 +163,7 @@ def _change(old: Machine | None, new: Machine | None, *, is_mixed: bool) -> _Cha
     unknown += [f"this architecture's part of the {name}" for name in archives]
     software = [name for name in names if name in old.software or name in new.software]
     new_payload = any(not name.startswith(SYSTEM) and name not in archives for name in software)
-    reboot = SYSTEM in after and any(name.startswith(SYSTEM) for name in (*names, *unknown))
+    reboot = SYSTEM in after and any(name.startswith((SYSTEM, paths.KERNEL_ARGS)) for name in (*names, *unknown))
     has_pods = role in ("control-plane", "worker")
     impact = restarts.impact(_on_disk(before), _on_disk(after))
     return _Change(

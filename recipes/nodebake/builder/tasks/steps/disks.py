@@ -67,6 +67,7 @@ class Disks(MachineStep):
             slot={name: file.path for name, file in built_os(build, key.arch).files.items()},
             documents=seed.documents(build.cluster, key, build.secrets, sha256=packed.sha256),
             tarball=node_tarball,
+            kernel_args=key.kernel_args,
         )
         with (
             packages.unpacked(disk.TOOLS, "whole", native_arch() or key.arch, build.cluster, build.host) as tools,
