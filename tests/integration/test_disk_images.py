@@ -32,7 +32,7 @@ def run(*command: str | Path) -> bytes:
 
 @pytest.fixture(scope="module")
 def small(warm_cache: None, module_path: Path) -> BuildHost:
-    small = add_cluster(copy_project(module_path), "small", SMALL)
+    small = add_cluster(copy_project(module_path), "small", merged(SMALL, "operatingSystem: {kernelArgs: [nosmt]}"))
     assert f"{IMAGE} | sudo dd of=/dev/sdX" in small.doit("disk:worker-1")
     small.project.share_choices("small")
     return small
@@ -57,6 +57,7 @@ def test_the_esp_is_that_of_an_installed_machine(small: BuildHost, raw: Path, tm
     [marker] = re.findall("marker=(.+)", run("bsdtar", "-xOf", seed_of(small), "nodebake.grubenv").decode())
     assert (tmp_path / marker).exists()
     assert esp["name"] == disk_layout.esp_name(marker)
+    assert b"\nargs=nosmt\n" in (tmp_path / "os/a/args").read_bytes()
     assert b"\ngood=a\n" in (tmp_path / os_image.ENVIRONMENT).read_bytes()
     assert {path.name for path in tmp_path.glob("EFI/*/*")} == {"BOOTX64.EFI", "grubx64.efi", "grub.cfg"}
     digests = {file.name: file.sha256 for file in read_fetched(small.build / "os/amd64.json")}

@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import tarfile
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -18,6 +19,7 @@ from nodebake.builder.artifacts.payload import BuiltPayload
 from nodebake.builder.artifacts.seed import FIRST_BOOT
 from nodebake.builder.credentials import store
 from nodebake.builder.formats import archive
+from nodebake.builder.model.cluster import User
 from nodebake.builder.render import overlays
 from nodebake.protocol import manifest, paths
 from nodebake.protocol.exit_codes import ExitCode
@@ -37,6 +39,7 @@ tar() { command tar "$@" --no-same-owner; }
 mountpoint() { false; }
 mount() { echo "mount $*"; }
 umount() { true; }
+chpasswd() { echo "chpasswd $* $(cat)"; }
 """
 
 
@@ -52,7 +55,8 @@ class Tarballs(NamedTuple):
 @pytest.fixture(scope="module")
 def tarballs(tmp_path_factory: pytest.TempPathFactory) -> Tarballs:
     folder = tmp_path_factory.mktemp("baked")
-    cluster = samples.ha()
+    users = (User("a", (samples.SSH_KEY,), "$6$a$b/."), User("b", (samples.SSH_KEY,)), User("c", (), "$y$c"))
+    cluster = replace(samples.ha(), users=users)
     secrets = artifacts.secrets(folder, cluster)
     parts = artifacts.Parts(folder / "cache")
     payload, full = artifacts.bake(folder, cluster, cluster.workers[0], parts, secrets)
@@ -103,6 +107,16 @@ def test_an_intact_tarball_is_accepted(tarballs: Tarballs, tmp_path: Path, shell
         assert f"{tmp_path}{paths.MEMORY_BLOBS}/{layer.digest} {tmp_path}{mount_point(layer)}\n" in done.stdout
     assert done.stdout.endswith(f"{payload.entry} install --check --reason apply {tmp_path}/run/nodebake/stage\n")
     assert not (tmp_path / "run/nodebake/stage").exists() and not (tmp_path / "var").exists()
+
+
+def test_an_installation_sets_the_passwords_before_it_needs_the_payload(tarballs: Tarballs, tmp_path: Path) -> None:
+    assert "chpasswd" not in check(tmp_path, tarballs.thin.read_bytes()).stdout
+    folder = tmp_path / paths.INSTALLER_SEED.lstrip("/")
+    folder.mkdir(parents=True)
+    shutil.copy(tarballs.thin, folder / "node.tar")
+    done = run(tmp_path, "install")
+    assert done.returncode == MISSING
+    assert re.findall("chpasswd --encrypted (.*)", done.stdout) == ["a:$6$a$b/.", "c:$y$c"]
 
 
 def test_only_the_payload_of_the_same_build_belongs_to_a_thin_tarball(tarballs: Tarballs, tmp_path: Path) -> None:

@@ -222,6 +222,10 @@ class Server(EmulatedMachine):
             self._run_qmp("send-key", keys=[{"type": "qcode", "data": name} for name in key.split("-")])
             time.sleep(0.2)  # QEMU holds the key for 0.1 s
 
+    def pull_cable(self) -> None:
+        """Take the link of the first network interface away, until the next power_on()."""
+        self._run_qmp("set_link", name="net0", up=False)
+
     def screenshot(self, target: Path) -> None:
         """Write the screen to a PNG file."""
         self._run_qmp("screendump", filename=os.fspath(target.resolve()), format="png")

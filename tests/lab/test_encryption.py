@@ -52,7 +52,7 @@ def install(machine: Server, passphrase: str) -> None:
 
 
 def test_only_the_tpm_and_the_recovery_key_open_the_disk(bake: Baker, tmp_path: Path) -> None:
-    bake.write("encrypted")
+    bake.write("encrypted", 'operatingSystem: {kernelArgs: ["console=ttyS1,115200"]}')
     with alone(bake.project, "encrypted", "etcd-1") as machine:
         bake.project.share_choices("encrypted")
         seed = bake.project.root / "build/encrypted/seeds/etcd-1.iso"

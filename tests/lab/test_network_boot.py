@@ -30,7 +30,7 @@ def serve(lab: Lab, folder: Path) -> None:
 
 
 def test_ipxe_installs_a_server_and_then_starts_its_disk(bake: Baker, tmp_path: Path) -> None:
-    bake.write("worker", "media: {type: thin}")
+    bake.write("worker", "media: {type: thin}", 'operatingSystem: {kernelArgs: ["console=ttyS1,115200"]}')
     bake.run("worker", "boot")
     failures = (*FAILURES, "Nodebake: cannot", "ipxe.org/")  # each error of iPXE has a link
     with alone(bake.project) as server:
@@ -42,6 +42,7 @@ def test_ipxe_installs_a_server_and_then_starts_its_disk(bake: Baker, tmp_path: 
         for text in (
             "Booting from SAN device",
             "loading the installer",
+            "step 1 of 5",
             "step 5 of 5",
             "Booting from SAN device",  # the network stays first in the boot order
             "Start this machine from its disk",

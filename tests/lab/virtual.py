@@ -60,6 +60,18 @@ def access() -> str:
     return f'access:\n  machineUsers:\n    - {{name: {USER}, sshAuthorizedKeys: ["{public}"]}}\n'
 
 
+def qemu_command(root: Path, program: str, slowdown: int = 1) -> list[Argument]:
+    """Return the command for a program of QEMU's root file system, with the libraries from there."""
+    libraries = root / "usr/lib/x86_64-linux-gnu"
+    loader: list[Argument] = [libraries / "ld-linux-x86-64.so.2", "--library-path", libraries]
+    environment = [f"QEMU_MODULE_DIR={libraries / 'qemu'}"]
+    environment.append("GLIBC_TUNABLES=glibc.malloc.hugetlb=1")  # for the large hash table of translated code
+    if slowdown > 1:
+        loader += ["--preload", libraries / "faketime/libfaketimeMT.so.1"]
+        environment.append(f"FAKETIME=+0 x{1 / slowdown}")
+    return ["env", *environment, *loader, root / "usr/bin" / program]
+
+
 class EmulatedMachine(Machine):
     """A machine in QEMU. Subclasses add the disks and drives, and decide how the machine boots.
 
@@ -84,16 +96,7 @@ class EmulatedMachine(Machine):
         self._qemu = rootfs.obtain(rootfs.EMULATOR[node.arch])
 
     def _qemu_command(self, program: str) -> list[Argument]:
-        """Return the command for a program of QEMU's root file system, with the libraries from there."""
-        root = self._qemu
-        libraries = root / "usr/lib/x86_64-linux-gnu"
-        loader: list[Argument] = [libraries / "ld-linux-x86-64.so.2", "--library-path", libraries]
-        environment = [f"QEMU_MODULE_DIR={libraries / 'qemu'}"]
-        environment.append("GLIBC_TUNABLES=glibc.malloc.hugetlb=1")  # for the large hash table of translated code
-        if self.slowdown > 1:
-            loader += ["--preload", libraries / "faketime/libfaketimeMT.so.1"]
-            environment.append(f"FAKETIME=+0 x{1 / self.slowdown}")
-        return ["env", *environment, *loader, root / "usr/bin" / program]
+        return qemu_command(self._qemu, program, self.slowdown)
 
     @abstractmethod
     def _hardware(self) -> list[Argument]:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.builder.clusterfile import machine_fields
+from nodebake.builder.clusterfile import kernel_args, machine_fields
 from nodebake.builder.clusterfile.fields import Malformed
 from nodebake.builder.clusterfile.machine_rules import REQUIRED_SYSCTLS
 from nodebake.builder.model.machine import MachineSettings, OperatorFile
@@ -24,6 +24,24 @@ def test_mappings_merge_and_lists_add_up(tmp_path: Path) -> None:
     second = OperatorFile("/etc/b", b"text", 0o755)
     assert loaded.node("w1").system == MachineSettings((first,), (("vm.a", "1"), ("vm.b", "2")), ("m",))
     assert loaded.node("x").system == MachineSettings((first, second), (("vm.a", "1"), ("vm.b", "3")), ("m", "nbd"))
+
+
+def test_kernel_arguments_keep_their_order_and_a_node_replaces_the_serial_console(tmp_path: Path) -> None:
+    entry = node("operatingSystem: {kernelArgs: [hugepagesz=1G, hugepages=8, console=ttyS2]}")
+    loaded = load(tmp_path, cluster(entry, "operatingSystem: {kernelArgs: [console=ttyS1, hugepages=8]}"))
+    assert loaded.node("w1").kernel_args == "console=ttyS1 hugepages=8"
+    assert loaded.node("x").kernel_args == "hugepages=8 hugepagesz=1G hugepages=8 console=ttyS2"
+
+
+def test_only_kernel_arguments_that_break_the_start_are_refused() -> None:
+    usual = """intel_iommu=on isolcpus=managed_irq,2-7 8250.nr_uarts=8 vfio-pci.ids=10de:1eb8 init_on_alloc=1 rootwait
+        ipv6.disable=1 modprobe.blacklist=nouveau memmap=4G$12G console=ttyS1,115200n8 console=tty0 panic_on_warn"""
+    assert list(map(kernel_args.parse, usual.split())) == usual.split()
+    harmful = """root=/dev/sda ro init=/bin/sh rd.luks=0 nodebake.slot=b panic=0 rd.systemd.unit=a cloud-init=disabled
+        modprobe.blacklist=a,dm-crypt softdog.soft_noboot=1 console=null console=ttyS1,11520 single 1 -- a="b" a=*"""
+    for argument in (*harmful.split(), "a b", "a\n"):
+        with pytest.raises(Malformed):
+            kernel_args.parse(argument)
 
 
 def test_a_file_that_containerd_ignores_gives_a_warning(tmp_path: Path) -> None:
@@ -60,6 +78,11 @@ def test_a_file_that_containerd_ignores_gives_a_warning(tmp_path: Path) -> None:
         ),
         ("operatingSystem: {sysctls: {net.ipv4.ip_forward: 0}}", "Kubernetes needs 1"),
         ('operatingSystem: {sysctls: {vm.a: ""}}', "one line"),
+        ("operatingSystem: {kernelArgs: [console=ttyS1,115200]}", "Quote an item with a comma"),
+        ("operatingSystem: {kernelArgs: [console=ttyS0, console=ttyS1]}", "only one serial console"),
+        (f"operatingSystem: {{kernelArgs: [{'a' * 500}, {'b' * 500}]}}", "900 characters"),
+        ("operatingSystem: {type: none, kernelArgs: [nosmt]}", "boot loader of your own Linux"),
+        ("access: {machineUsers: [{name: a}]}", "nobody can log in as a"),
         ("operatingSystem: {kernelModules: [a b]}", "modprobe.d"),
         ("operatingSystem: {trustedCAs: [a]}", "not a PEM certificate"),
         (

@@ -165,10 +165,6 @@ MISTAKES = {
         "name: a\naccess: {machineUsers: [{name: sudo, sshAuthorizedKeys: []}]}\n",
         2, 32, "a group of the system", "another"
     ),
-    "no keys": (
-        "name: a\naccess: {machineUsers: [{name: x, sshAuthorizedKeys: []}]}\n",
-        2, 54, "is an empty list", "at least one"
-    ),
     "bad key": (
         "name: a\naccess: {machineUsers: [{name: x, sshAuthorizedKeys: [a b]}]}\n", 2, 55, "SSH public key", ".pub"
     ),
