@@ -103,7 +103,7 @@ def test_an_update_has_the_operating_system_once_after_each_change(rebaking: Pro
     assert bundled_blobs(rebaking) == OS_FILES
     rebaking.share_choices("ha")
     first = manifest()
-    digests = first.operating_systems["amd64"].files
+    digests = {Path(part.name).name: part.digest for part in first.operating_systems["amd64"].parts}
     assert digests["os.img"].encode() in (rebaking.root / "build/ha/seeds/worker-1.iso").read_bytes()
     assert rebaking.doit("diff", "os=locked").stdout == "No machine changes.\n"
     rebaking.doit("rekey", "control-1")

@@ -11,7 +11,7 @@ paths: >-
 
 # Programs, wherever on the PATH.
 programs: >-
-  awk base32 base64 basename bash blkdiscard blkid blockdev cat chattr chgrp chmod chown chroot chrt cksum cmp
+  awk base32 base64 basename bash blkdiscard blkid blockdev cat chattr chgrp chmod chown chpasswd chroot chrt cksum cmp
   comm cp cut date dd df diff dirname dmesg du echo env expand expr fallocate false fgrep find findmnt
   flock fmt fold getent getopt grep groupadd groups gzip head hostname hostnamectl id install ionice ip journalctl
   kill killall5 link ln logger login losetup ls lsblk md5sum mkdir mkfifo mknod mktemp modprobe more mount mountpoint mv
