@@ -160,10 +160,3 @@ def test_encryption_needs_the_installer(tmp_path: Path, group: str, key: str) ->
     text = merged(FILE, f"{group}: {{{key}: true}}", "operatingSystem: {type: none}")
     [(line, _, problem, _)] = cluster_files.errors(tmp_path, text)
     assert line == 7 and f"cannot use {key}" in problem
-
-
-def test_data_disks_are_reported_as_not_encrypted(tmp_path: Path) -> None:
-    text = (
-        FILE + "operatingSystem: {diskEncryption: true, disks: [{device: /dev/disk/by-id/b, mountPoint: /srv/data}]}\n"
-    )
-    assert "does not encrypt the disks for /srv/data" in str(cluster_files.load(tmp_path, text).warnings)

@@ -157,6 +157,8 @@ def _install(console: Console, plan: Plan) -> None:
         root[disk_layout.PAYLOAD] = plan.seed.payload
     if recipient := plan.seed.settings.recovery_recipient:
         root[disk_layout.NEW_RECOVERY_KEY], esp[os_image.RECOVERY_KEY] = encryption.new_recovery_key(recipient)
+        root[disk_layout.RECOVERY_KEY] = root[disk_layout.NEW_RECOVERY_KEY]
+        root[f"{disk_layout.RECOVERY_KEY}.age"] = esp[os_image.RECOVERY_KEY]
     disk_layout.write_definitions(_DEFINITIONS, marker, esp, root)
     size = sum(file.stat().st_size for file in (esp | root).values() if isinstance(file, Path))
 

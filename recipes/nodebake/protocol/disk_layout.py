@@ -15,6 +15,7 @@ ESP_SIZE = 2 << 30  # bytes
 ROOT_NAME = "nodebake-root"  # of the partition and its file system
 TARBALL = f"{paths.INSTALLER_SEED.lstrip('/')}/node.tar"  # in the root partition
 PAYLOAD = f"{paths.INSTALLER_SEED.lstrip('/')}/{VOLUME_ARCHIVE}"  # only if the seed has this file
+RECOVERY_KEY = paths.RECOVERY_KEY.lstrip("/")
 NEW_RECOVERY_KEY = ".recovery-key"  # only in an encrypted root partition, for overlays/initrd/assemble-root
 
 
@@ -54,6 +55,7 @@ def write_definitions(folder: Path, marker: str, esp: Files, root: Files) -> Non
     systemd-repart silently skips sources below /run, so neither the folder nor a file may be there.
     """
     (folder / "root" / TARBALL).parent.mkdir(0o700, parents=True)  # the tarball keeps the mode that it has on an ISO
+    (folder / "root" / RECOVERY_KEY).parent.mkdir(0o700)
     encryption = ["Encrypt=tpm2"] if NEW_RECOVERY_KEY in root else []
     esp_size = [f"SizeMinBytes={ESP_SIZE}", f"SizeMaxBytes={ESP_SIZE}"]
     partitions = {

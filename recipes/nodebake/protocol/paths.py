@@ -44,6 +44,7 @@ KUBE_PROXY_KUBECONFIG = "/etc/kubernetes/kube-proxy.conf"  # uses the kubelet's 
 POLICY_CREDENTIALS = "/run/secrets/kubernetes.io/serviceaccount"  # kube-network-policies reads its token there
 KUBELET_CERTIFICATE = "/var/lib/kubelet/pki/kubelet-client-current.pem"
 KUBELET_SERVING_CERTIFICATE = "/var/lib/kubelet/pki/kubelet-server-current.pem"
+KUBELET_DATA = "/var/lib/kubelet"
 KUBELET_PKI = "/var/lib/kubelet/pki"
 CONTAINERD_DATA = "/var/lib/containerd"
 IMPORTED_IMAGES = f"{CONTAINERD_DATA}/nodebake-images"  # name -> digest of the images that the agent has pinned
@@ -55,6 +56,7 @@ JOINED_CLUSTER = "/var/lib/nodebake/cluster"  # on workers: UID of kube-system i
 
 ETCD_DATA = "/var/lib/etcd"
 ETCD_MEMBER_DATA = f"{ETCD_DATA}/member"
+ETCD_MOUNT_UNIT = "/etc/systemd/system/var-lib-etcd.mount"  # exists if etcd has its own file system
 ETCD_ROSTER = "/etc/etcd/roster.json"
 ETCD_PKI = "/etc/etcd/pki"
 ETCD_KUBELET_CA = f"{ETCD_PKI}/kubelet-serving-ca.crt"
@@ -75,6 +77,7 @@ FIRST_BOOT_JOURNAL = "/var/lib/nodebake/journal"
 # Counts how often the installer has passed on to an installed system.
 START_ATTEMPTS = "/sys/firmware/efi/efivars/NodebakePassedOn-5d0c7b0e-6a54-4b8e-9d3f-2f6c1e8a47b1"
 INSTALLER_SEED = "/var/lib/nodebake/seed"  # has the node tarball from the installer, until first boot has finished
+RECOVERY_KEY = "/var/lib/nodebake/recovery/key"  # on an encrypted boot disk, for data disks; key.age is beside it
 INSTALLED = "/var/lib/nodebake/installed"  # exists after a complete installation, and has the digest of the node files
 HIGHEST_GENERATION = "/var/lib/nodebake/highest-generation.json"  # no rollback lowers it
 CLUSTER_GENERATION = "/var/lib/nodebake/cluster-generation.json"  # with its ancestors and revocations

@@ -25,6 +25,9 @@ def backup() -> None:
 def recover(candidate: str | None, ended: Sequence[str], *, yes: bool) -> None:
     """Let etcd continue with a candidate. `ended` are the IDs of clusters whose writes may be lost."""
     require_etcd_key(etcd.PEER.key)
+    if Path(paths.ETCD_MOUNT_UNIT).exists() and not Path(paths.ETCD_DATA).is_mount():
+        problem = f"cannot recover etcd: {paths.ETCD_DATA} is not mounted, and its disk may have the newest data"
+        raise etcd.EtcdError(problem, f"Follow {paths.RUNBOOK}/replace-a-data-disk.md")
     recover_cluster(identity.environment(System())["NODE_NAME"], candidate, yes=yes, ended=ended)
 
 

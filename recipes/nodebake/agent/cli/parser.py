@@ -83,6 +83,7 @@ def build() -> argparse.ArgumentParser:
     _add_reboot_command(commands)
     _add_images_commands(commands)
     _add_etcd_commands(commands)
+    _add_disk_commands(commands)
     _add_install_program(commands)
     _add_controller_program(commands)
     _add_daemon_programs(commands)
@@ -104,6 +105,10 @@ class _Commands:
         """Add a program that a systemd unit runs. `nodebake --help` does not list it."""
         description = f"A systemd unit runs this program to {action}."
         return self._add(name, Command(function, action, log_prefix), {"description": description})
+
+    def add_group(self, name: str, help_text: str) -> _Commands:
+        """Add a command that needs one of its actions."""
+        return _Commands(self._subparsers.add_parser(name, help=help_text), "ACTION", required=True)
 
     def _add(self, name: str, command: Command, help_texts: dict[str, Any]) -> argparse.ArgumentParser:
         parser = self._subparsers.add_parser(name, **help_texts)
@@ -268,6 +273,15 @@ def _add_etcd_commands(commands: _Commands) -> None:
         help="compact and defragment etcd's database, so that etcd accepts writes again",
     )
     commands.add_program("maintain-etcd", "cli.etcd:maintain", "maintain etcd's database")
+
+
+def _add_disk_commands(commands: _Commands) -> None:
+    actions = commands.add_group("disk", "take a new disk in place of a failed disk")
+    add = actions.add(
+        "format", "cli.disk:format_disk", "format the disk", help="format and mount an empty replacement of a data disk"
+    ).add_argument
+    add("mount_point", metavar="MOUNT_POINT", type=Path, help="the mountPoint in operatingSystem.disks")
+    add("device", metavar="DEVICE", type=Path, help="the empty disk")
 
 
 def _add_install_program(commands: _Commands) -> None:

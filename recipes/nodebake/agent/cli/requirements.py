@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from nodebake.protocol.errors import UsageError
@@ -35,6 +36,12 @@ def require_etcd_key(key: Path) -> None:
         raise _not_root() from None
     except FileNotFoundError:
         raise UsageError("this machine has no etcd member", "Run this command on a machine that runs etcd") from None
+
+
+def require_root() -> None:
+    """Raise UsageError unless the user is root."""
+    if os.geteuid() != 0:
+        raise _not_root()
 
 
 def _not_root() -> UsageError:

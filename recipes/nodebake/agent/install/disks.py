@@ -1,21 +1,24 @@
-"""Format and mount the disks of the cluster file. Only an empty disk is formatted.
+"""Format and mount the disks of the cluster file.
 
-Each file system is found by its label, because the names of devices can change at each boot.
+Only an empty disk is formatted, and an activation does so only for an entry that is new to the machine. Each disk is
+found by its label, because the names of devices can change at each boot. A machine with a recovery key encrypts its
+disks: see overlays/os/usr/lib/nodebake/unlock-disk.
 """
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import shutil
-from typing import NamedTuple
+from pathlib import Path
 
 from nodebake.protocol import paths
+from nodebake.protocol.data_disks import SERVICE_FOLDERS, escape, mount_unit
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
 
 from ..host import files
+from ..host.data_disks import Disk, listed
 from ..host.system import System, run
 from .layers import UNIT_FOLDER
 
@@ -24,104 +27,158 @@ log = logging.getLogger(__name__)
 _HEADER = "# Written by Nodebake, for an entry of disks in the cluster file.\n"
 _NOTHING_FOUND = 2  # exit code of blkid
 _EMPTY_BYTES = 1 << 20  # at each end of a disk. Some data has no signature, such as that of plain dm-crypt.
-
-
-class Disk(NamedTuple):
-    """An entry of paths.DISKS.
-
-    Attributes:
-        device: Path of the block device.
-        filesystem: "ext4" or "xfs".
-        label: Label of the file system.
-        mount_point: Absolute path.
-        unit: Name of the mount unit.
-    """
-
-    device: str
-    filesystem: str
-    label: str
-    mount_point: str
-    unit: str
+_UNFINISHED = "nb-unfinished"  # the label of an encrypted disk until it has its file system
+_WITH_KEY = ("--disable-external-tokens", f"--key-file={paths.RECOVERY_KEY}")
+_WITH_TPM = ("--token-only",)
 
 
 def check(system: System, node_files: System) -> None:
-    """Raise InstallError unless each disk of the node files is either empty or already formatted for its purpose."""
+    """Raise InstallError unless each disk of the node files is either new and empty, or formatted for its purpose."""
+    new = _added(system, node_files)
+    moved = [disk for disk in new if not _is_own_unit(system, mount_unit(disk.mount_point))]
+    for disk in moved + _added(node_files, system):
+        if disk.mount_point in SERVICE_FOLDERS and system.exists(paths.NODE_JSON):
+            reason = "a running machine cannot move this directory to or from a disk"
+            raise _refusal(disk, reason, "undo the change of disks, or install this machine again from its new ISO")
     devices = set()
-    for disk in _listed(node_files):
-        folder = system.path(disk.mount_point)
-        if _needs_format(system, disk):
-            if system.path(disk.device).resolve() in devices:
-                raise _refusal(disk, "another entry of disks names the same disk", "remove one from the cluster file")
-            devices.add(system.path(disk.device).resolve())
-            would_hide = folder.is_mount() or (folder.is_dir() and any(folder.iterdir()))
-        else:  # systemd-tmpfiles creates the empty folders of volumes even if the disk is missing at boot
-            would_hide = not folder.is_mount() and any(not path.is_dir() for path in folder.rglob("*"))
-        if would_hide:
-            raise _refusal(disk, f"the disk would hide {disk.mount_point}", "move the data there out of the way")
+    for disk in listed(node_files):
+        device = _device(system, disk)
+        if disk not in new and (not device.exists() or _needs_format(system, disk)):
+            remedy = f"attach that disk, and reboot. To continue WITHOUT its data: {disk.format_command}"
+            raise _refusal(disk, "the disk with the data is missing", remedy)
+        if device.resolve() in devices:
+            raise _refusal(disk, "another entry of disks names the same disk", "remove one from the cluster file")
+        devices.add(device.resolve())
+        _check_mount_point(system, disk, is_empty=disk in new and _needs_format(system, disk))
 
 
-def format_empty(system: System) -> None:
-    """Create the missing file systems, or raise InstallError."""
-    for disk in _listed(system):
-        if _needs_format(system, disk):
-            log.info("formatting the empty disk %s for %s", disk.device, disk.mount_point)
-            command = [f"mkfs.{disk.filesystem}", "-q", "-L", disk.label, str(system.path(disk.device))]
-            result = run(command, seconds=3600, errors=True)
-            if result.code != 0:
-                reason = f"{command[0]} has failed: {result.error or result.text.strip()}"
-                raise _refusal(disk, reason, "check the disk on this machine: dmesg | tail")
-
-
-def write_mount_units(system: System) -> list[str]:
-    """Write a mount unit for each disk, remove those of earlier disks, and return the names of the units.
+def add(system: System, node_files: System) -> list[str]:
+    """Format the disks that are new and empty, and write all mount units. Return the units of the new disks.
 
     The units are not node files, because their names may contain backslashes.
     """
-    units = {}
-    for disk in _listed(system):
-        settings = f"What=/dev/disk/by-label/{disk.label}\nWhere={disk.mount_point}\nType={disk.filesystem}\n"
-        units[disk.unit] = f"{_HEADER}[Mount]\n{settings}"
+    new = _added(system, node_files)
+    for disk in listed(node_files):
+        if disk in new and _needs_format(system, disk):
+            _format(system, disk)
+        text = _HEADER
+        source = disk.link
+        if system.exists(paths.RECOVERY_KEY):
+            unlock = f"nodebake-unlock@{escape(disk.label)}.service"
+            text += f"[Unit]\nRequires={unlock}\nAfter={unlock}\n"
+            source = f"/dev/mapper/{disk.label}"
+        text += f"[Mount]\nWhat={source}\nWhere={disk.mount_point}\nType={disk.filesystem}\n"
+        files.write_atomic(system.path(f"{UNIT_FOLDER}/{mount_unit(disk.mount_point)}"), text)
+    return [mount_unit(disk.mount_point) for disk in new]
+
+
+def prune_mount_units(system: System) -> list[str]:
+    """Remove the mount units of earlier disks, and return the names of the remaining units."""
+    units = [mount_unit(disk.mount_point) for disk in listed(system)]
     for file in system.path(UNIT_FOLDER).glob("*.mount"):
-        if file.name not in units and (system.text(f"{UNIT_FOLDER}/{file.name}") or "").startswith(_HEADER):
+        if file.name not in units and _is_own_unit(system, file.name):
             file.unlink()
-    for name, text in units.items():
-        files.write_atomic(system.path(f"{UNIT_FOLDER}/{name}"), text)
-    return list(units)
+    return units
 
 
-def _listed(system: System) -> list[Disk]:
-    return [Disk(**entry) for entry in json.loads(system.text(paths.DISKS) or "[]")]
+def format_replacement(system: System, disk: Disk) -> None:
+    """Format `disk.device` in place of a lost disk, or raise InstallError. A repeated call formats nothing."""
+    is_empty = _needs_format(system, disk)
+    is_other_disk = _device(system, disk).resolve() != system.path(disk.device).resolve()
+    is_open = system.path(disk.mount_point).is_mount() or system.exists(f"/dev/mapper/{disk.label}")
+    if is_other_disk or (is_empty and is_open):
+        raise _refusal(disk, "the old disk is still attached or in use", "remove the old disk, and reboot")
+    _check_mount_point(system, disk, is_empty=is_empty)
+    if is_empty:
+        _format(system, disk)
+
+
+def _is_own_unit(system: System, name: str) -> bool:
+    return (system.text(f"{UNIT_FOLDER}/{name}") or "").startswith(_HEADER)
+
+
+def _added(old: System, new: System) -> list[Disk]:
+    known = {(disk.mount_point, disk.filesystem) for disk in listed(old)}
+    return [disk for disk in listed(new) if (disk.mount_point, disk.filesystem) not in known]
+
+
+def _device(system: System, disk: Disk) -> Path:
+    return system.path(disk.link if system.exists(disk.link) else disk.device)
+
+
+def _check_mount_point(system: System, disk: Disk, *, is_empty: bool) -> None:
+    """Refuse to hide files. systemd-tmpfiles creates the empty folders of volumes even if the disk is missing."""
+    folder = system.path(disk.mount_point)
+    would_hide = is_empty if folder.is_mount() else any(not path.is_dir() for path in folder.rglob("*"))
+    if would_hide:
+        raise _refusal(disk, f"the disk would hide {disk.mount_point}", "move the data there out of the way")
 
 
 def _needs_format(system: System, disk: Disk) -> bool:
     """Return True for an empty disk, and False if the file system exists. Raise InstallError for anything else."""
-    labelled = f"/dev/disk/by-label/{disk.label}"
-    device = system.path(labelled if system.exists(labelled) else disk.device)
+    device = _device(system, disk)
+    tags = _probe(disk, device)
+    if not tags:
+        if shutil.which(f"mkfs.{disk.filesystem}") is None:
+            raise _refusal(disk, f"mkfs.{disk.filesystem} is missing", "install e2fsprogs or xfsprogs on this machine")
+        return True
+    is_encrypted = system.exists(paths.RECOVERY_KEY)
+    if tags.get("LABEL") == _UNFINISHED and _opens(device):
+        return True
+    if (tags.get("LABEL"), tags.get("SUBSYSTEM" if is_encrypted else "TYPE")) == (disk.label, disk.filesystem):
+        if is_encrypted and not _opens(device):
+            reason = "neither the TPM nor this machine's recovery key opens the disk"
+            raise _refusal(disk, reason, f"use the disk's recovery key: {paths.RUNBOOK}/unlock-an-encrypted-disk.md")
+        return False
+    content = tags.get("TYPE") or tags.get("PTTYPE")
+    expected = f"{'encrypted ' if is_encrypted else ''}{disk.filesystem} with the label {disk.label}"
+    reason = f"it is not empty, but has {content} with the label '{tags.get('LABEL', '')}'. Expected: {expected}"
+    raise _refusal(disk, reason, f"name another device. To DESTROY the data: blkdiscard --force --zeroout {device}")
+
+
+def _probe(disk: Disk, device: Path) -> dict[str, str]:
+    """Return blkid's tags of a device. Only an empty device has none."""
     try:
         with device.open("rb") as file:  # blkid reports an unreadable disk like an empty one
             ends = file.read(_EMPTY_BYTES)
             file.seek(-_EMPTY_BYTES, os.SEEK_END)
             ends += file.read()
     except OSError as error:
-        raise _refusal(
-            disk, str(error.strerror), "correct device in the cluster file. To list the disks: lsblk"
-        ) from error
+        raise _refusal(disk, str(error.strerror), "correct the disk's device. To list the disks: lsblk") from error
     result = run(["blkid", "--probe", "--output", "export", str(device)])
     if result.error:
         raise _refusal(disk, result.error, "install the package util-linux on this machine")
-    tags = dict(line.partition("=")[::2] for line in result.text.splitlines())
-    if (tags.get("LABEL"), tags.get("TYPE")) == (disk.label, disk.filesystem):
-        return False
-    if result.code != _NOTHING_FOUND or any(ends):
-        content = tags.get("TYPE") or tags.get("PTTYPE") or "unknown data"
-        remedy = (
-            f"correct device in the cluster file. To keep a file system of the type {disk.filesystem}, give it the"
-            f" label {disk.label}. To DESTROY the data: blkdiscard --force --zeroout {device}"
-        )
-        raise _refusal(disk, f"it is not empty, but has {content}", remedy)
-    if shutil.which(f"mkfs.{disk.filesystem}") is None:
-        raise _refusal(disk, f"mkfs.{disk.filesystem} is missing", "install e2fsprogs or xfsprogs on this machine")
-    return True
+    if result.code == _NOTHING_FOUND and not any(ends):
+        return {}
+    return dict(line.partition("=")[::2] for line in result.text.splitlines()) or {"TYPE": "unknown data"}
+
+
+def _opens(device: Path) -> bool:
+    command = ["cryptsetup", "open", "--test-passphrase", str(device)]
+    return any(run([*command, *key], seconds=120).code == 0 for key in (_WITH_KEY, _WITH_TPM))
+
+
+def _format(system: System, disk: Disk) -> None:
+    log.info("formatting the empty disk %s for %s", disk.device, disk.mount_point)
+    device = str(_device(system, disk))
+    if not system.exists(paths.RECOVERY_KEY):
+        _run(disk, f"mkfs.{disk.filesystem}", "-q", "-L", disk.label, device)
+        return
+    run(["cryptsetup", "close", _UNFINISHED])  # of an interrupted run
+    derivation = ("--pbkdf=pbkdf2", "--pbkdf-force-iterations=1000")  # a random key needs no slow derivation
+    _run(disk, "cryptsetup", "luksFormat", "-q", f"--label={_UNFINISHED}", *derivation, device, paths.RECOVERY_KEY)
+    _run(disk, "/usr/lib/nodebake/unlock-disk", device, _UNFINISHED)
+    _run(disk, f"mkfs.{disk.filesystem}", "-q", f"/dev/mapper/{_UNFINISHED}")
+    _run(disk, "cryptsetup", "close", _UNFINISHED)
+    _run(disk, "cryptsetup", "open", "--test-passphrase", *_WITH_TPM, device)
+    _run(disk, "cryptsetup", "config", f"--label={disk.label}", f"--subsystem={disk.filesystem}", device)
+
+
+def _run(disk: Disk, *command: str) -> None:
+    result = run(command, seconds=3600, errors=True)
+    if result.code != 0:
+        reason = f"{' '.join(command)} has failed: {result.error or result.text.strip()}"
+        raise _refusal(disk, reason, "check the hardware of this machine: dmesg | tail")
 
 
 def _refusal(disk: Disk, reason: str, remedy: str) -> InstallError:

@@ -29,6 +29,7 @@ from . import (
     cleanup,
     descent_check,
     disks,
+    etcd_space,
     generation_store,
     identity_check,
     layers,
@@ -93,6 +94,8 @@ def activate(system: System, artifact: Artifact, reason: Reason) -> None:
     """
     _load(system, artifact, reason)
     if _is_installed_and_intact(system, artifact):
+        if reason == Reason.APPLY:
+            disks.check(system, artifact.node_files)
         _change_network(system, artifact, reason)  # an interrupted activation may have changed only the network
         log.info("this machine is already installed, and was not changed")
         cleanup.remove_tarball_copies(system, None if reason.goes_back else artifact.media)
@@ -257,7 +260,11 @@ def _write_files(system: System, artifact: Artifact, impact: Impact) -> None:
     machine_settings.save_originals(system, artifact)
     system.path(paths.INSTALLED).unlink(missing_ok=True)
     files.sync(system)  # / and /var may be separate file systems
+    if not system.exists(paths.ETCD_DATA_OWNER):
+        etcd_space.reserve(system, artifact)
     files.write_atomic(system.path(paths.ETCD_DATA_OWNER), preflight.etcd_data_owner(identity(artifact.node_files)))
+    # Before the files, because some may belong on a disk, and enabled units start after a power failure.
+    services.mount(disks.add(system, artifact.node_files))
     # Create the users before the units are enabled, because units start as these users after a power failure.
     services.create_users(artifact.files()[paths.SYSTEM_USERS])
     # The controller would apply the new objects at once. A CustomResourceDefinition that an API server accepts just
@@ -270,8 +277,7 @@ def _write_files(system: System, artifact: Artifact, impact: Impact) -> None:
 
 def _prepare_system(system: System, units: list[str], impact: Impact) -> None:
     accounts.apply(system)
-    disks.format_empty(system)
-    services.mount(disks.write_mount_units(system))  # before systemd-tmpfiles creates the folders of volumes
+    services.mount(disks.prune_mount_units(system))  # before systemd-tmpfiles creates the folders of volumes
     machine_settings.update_trusted_cas(system)
     services.prepare_system(impact, turn_swap_off=environment(system)["SWAP"] == "off")
     machine_settings.warn_about_unknown_sysctls(system)
@@ -279,6 +285,8 @@ def _prepare_system(system: System, units: list[str], impact: Impact) -> None:
     services.restart_if_running([unit for unit in impact.restarted if unit not in handled_elsewhere])
     operator_units.enable(system, impact.restarted)
     if "etcd.service" in units and not system.exists(paths.ETCD_MEMBER_DATA):
+        if system.exists(paths.ETCD_MOUNT_UNIT):
+            services.mount([Path(paths.ETCD_MOUNT_UNIT).name])
         etcd_disk.measure_latency(system)
         for warning in etcd_disk.warnings(etcd_disk.read_latency(system)):
             log.warning("WARNING: %s", warning)  # the console does not show the level

@@ -15,7 +15,7 @@ from nodebake.protocol.daemons import DAEMONS
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
 
-from ..host import identity
+from ..host import data_disks, identity
 from ..host.system import System, run
 from ..status import apparmor
 from .artifact import Artifact
@@ -66,7 +66,7 @@ def check(system: System, artifact: Artifact, *, is_new: bool, is_update: bool =
     if identity.environment(artifact.node_files)["SWAP"] == "refuse":
         _check_swap(system)
     if "DISK_ENCRYPTION" in identity.environment(artifact.node_files):
-        _check_encryption(system, is_new=is_new)
+        _check_encryption(system, artifact.node_files, is_new=is_new)
     _check_users(sources[paths.SYSTEM_USERS])
     if not system.exists("/run/systemd/container"):  # a container uses the kernel of its host
         for modules in sorted(sources.keys() & {paths.KERNEL_MODULES, paths.EXTRA_KERNEL_MODULES}):
@@ -164,11 +164,16 @@ def _check_swap(system: System) -> None:
         )
 
 
-def _check_encryption(system: System, *, is_new: bool) -> None:
+def _check_encryption(system: System, node_files: System, *, is_new: bool) -> None:
     """Refuse a new machine without dm-crypt. A running machine must take updates until it is installed again."""
+    devices = {}
     for folder in ("/", "/var/lib"):
-        device = run(["findmnt", "--noheadings", "--nofsroot", "-o", "SOURCE", "--target", str(system.path(folder))])
-        layers = run(["lsblk", "--noheadings", "--inverse", "--raw", "-o", "TYPE", device.text.strip()])
+        source = run(["findmnt", "--noheadings", "--nofsroot", "-o", "SOURCE", "--target", str(system.path(folder))])
+        devices[folder] = source.text.strip()
+    if not system.exists(paths.RECOVERY_KEY):  # with that key, disks.py encrypts the disks
+        devices |= {disk.mount_point: disk.device for disk in data_disks.listed(node_files)}
+    for folder, device in devices.items():
+        layers = run(["lsblk", "--noheadings", "--inverse", "--raw", "-o", "TYPE", device])
         if "crypt" in layers.text.split():
             continue
         reason = f"the cluster has diskEncryption, but {folder} is not encrypted"

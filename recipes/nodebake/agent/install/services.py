@@ -46,9 +46,14 @@ def mount(units: Sequence[str]) -> None:
         _systemctl("start", *units)
 
 
+def create_folders() -> None:
+    """Create the folders of services and volumes."""
+    run(["systemd-tmpfiles", "--create"], seconds=120)  # unchecked, because it also fails for files of other packages
+
+
 def prepare_system(impact: Impact, *, turn_swap_off: bool) -> None:
     """Create folders, and restart the operating system's units that the impact names, or raise InstallError."""
-    run(["systemd-tmpfiles", "--create"], seconds=120)  # unchecked, because it also fails for files of other packages
+    create_folders()
     if turn_swap_off:
         _disable_swap()
     _systemctl("daemon-reload")

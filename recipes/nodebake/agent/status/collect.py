@@ -170,6 +170,7 @@ def _has_kernel_args(system: System, current: RunningOs | None) -> bool:
 def _check_etcd(system: System, status: Status, unit_names: list[str]) -> None:
     status.etcd_disk_latency_ms = etcd_disk.read_latency(system)
     status.warnings += etcd_disk.warnings(status.etcd_disk_latency_ms)
+    status.warnings += etcd_disk.space_warnings(system)
     database = etcd.database() if "etcd.service" in unit_names else None
     if database is not None and database.is_nearly_full:
         status.warnings.append(etcd.warning(database))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import shutil
 import time
 from pathlib import Path
 
@@ -46,6 +47,14 @@ def warnings(latency_ms: float | None) -> list[str]:
             f"etcd's disk is slow: a synchronous write took {latency_ms} ms on average at the installation, and etcd"
             f" needs less than {MAX_LATENCY_MS} ms. Use a local SSD with few other writes"
         ]
+    return []
+
+
+def space_warnings(system: System) -> list[str]:
+    """Return a warning if etcd's own file system may lack the space for a defragmented copy of the database."""
+    folder = system.path(paths.ETCD_DATA)
+    if folder.is_mount() and (usage := shutil.disk_usage(folder)).free < usage.used:
+        return [f"{paths.ETCD_DATA} is more than half full. Read {paths.RUNBOOK}/free-a-full-disk.md"]
     return []
 
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from nodebake.protocol import paths
 
-from ..host import systemd
+from ..host import data_disks, systemd
 from ..host.system import System
 from ..host.systemd import Unit
 from ..kube import api_servers
@@ -60,7 +60,8 @@ def check(system: System, unit_names: list[str]) -> Health:
     probed = endpoints.probe_all(system, running)
     has_kubelet = any(unit.name == "kubelet.service" for unit in units)
     is_joining = has_kubelet and system.exists(paths.KUBELET_CERTIFICATE) is False
-    problems = _unit_problems(units, _endpoint_problems(system, probed), is_joining=is_joining)
+    problems = data_disks.problems(system)
+    problems += _unit_problems(units, _endpoint_problems(system, probed), is_joining=is_joining)
     if behind := system.text(paths.BEHIND):
         problems.insert(0, behind)
     problems += filter(None, map(system.text, (paths.ETCD_PROBLEM, paths.OTHER_CLUSTER_PROBLEM)))

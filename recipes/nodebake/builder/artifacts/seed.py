@@ -173,7 +173,7 @@ def installer_settings(cluster: Cluster, node: Node, secrets: Secrets) -> Settin
         marker=os_image.machine_marker(secrets.cluster_id, node.name),
         expires=node.role not in ("control-plane", "etcd"),
         rule=node.install_disk or DiskRule(),
-        data_disks=[disk.device for disk in node.system.disks] if node.system and node.runs_kubelet else [],
+        data_disks=[disk.device for disk in node.system.disks] if node.system else [],
         recovery_recipient=recovery.recipient(secrets.recovery_identity) if cluster.disk_encryption else None,
         kernel_args=node.kernel_args,
     )

@@ -26,6 +26,7 @@ from nodebake.builder.model.versions import numbers, setting
 from nodebake.builder.render import objects, operator_objects
 from nodebake.builder.sources.components import versions_of
 from nodebake.builder.util.errors import BakeError, BakeErrors, Location
+from nodebake.protocol.data_disks import SERVICE_FOLDERS
 from nodebake.protocol.facts import FIXED, Facts
 from nodebake.protocol.versions import distance, minor
 
@@ -102,6 +103,7 @@ class Restricted(StrEnum):
     VERSIONS = "data versions"  # component -> version
     SETTINGS = FIXED
     MACHINES = "roles"  # machine -> result of _role()
+    DISKS = "service disks"  # machine -> result of _service_disks()
     OBJECTS = "immutable fields"  # title of an object -> JSON: field -> keyed digest, because objects may be secret
     NETWORKS = "interfaces"  # machine -> JSON: key of the cluster file -> value
     RELEASES = "releases"  # has NAMESPACE/NAME for each entry of helmCharts
@@ -128,12 +130,19 @@ def restricted_values(cluster: Cluster, key: bytes | None) -> Facts:
             "kubernetes.kubeProxy": "true" if cluster.kube_proxy else "false",
             "operatingSystem.diskEncryption": "true" if cluster.disk_encryption else "false",
         },
+        Restricted.DISKS: {node.name: _service_disks(node) for node in cluster.nodes},
         Restricted.MACHINES: {node.name: _role(node) for node in cluster.nodes},
         Restricted.OBJECTS: {name: json.dumps(fields, sort_keys=True) for name, fields in digests.items() if fields},
         Restricted.NETWORKS: {node.name: json.dumps(_cards(node)) for node in cluster.nodes},
         Restricted.RELEASES: {chart.title: "" for chart in cluster.helm_charts},
         Restricted.KEYS: {name: "" for name, is_used in uses.items() if is_used},
     }
+
+
+def _service_disks(node: Node) -> str:
+    """Describe the disks of etcd, containerd and the kubelet. No update moves their data."""
+    disks = [disk for disk in node.system.disks if disk.mount_point in SERVICE_FOLDERS] if node.system else []
+    return " and ".join(sorted(f"{disk.mount_point} ({disk.filesystem})" for disk in disks)) or "none"
 
 
 def _role(node: Node) -> str:
@@ -251,6 +260,10 @@ class _Comparison:
             elif address != old_address:
                 problem = f"cannot change the address of {name} in a running cluster from {old_address} to {address}"
                 yield name, BakeError(problem, where=self._place(name, "address"), remedy=remedy)
+        for name, old, disks in self._changed(Restricted.DISKS):
+            problem = f"cannot change the service disks of {name} from {old} to {disks}: an update moves no data"
+            remedy = f"undo this change, or follow {PROCEDURES}"
+            yield "operatingSystem.disks", BakeError(problem, where=self._place(name, "name"), remedy=remedy)
         old_members = _etcd_members(self._history.facts)
         members = _etcd_members(self._now)
         if set(old_members).isdisjoint(members) and members != _etcd_members(self._history.base.facts):

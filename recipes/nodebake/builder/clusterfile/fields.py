@@ -17,6 +17,7 @@ from nodebake.builder.model import kubernetes
 from nodebake.builder.model.cluster import ROLE_LABEL, AddressRange, Endpoint
 from nodebake.builder.model.files import USERS
 from nodebake.builder.util.portable_yaml import AmbiguousScalar
+from nodebake.protocol.data_disks import SERVICE_FOLDERS
 
 # Accounts and groups of Debian (base-passwd, systemd, openssh, cloud images). Nobody may take over an account, and
 # useradd refuses the name of a group.
@@ -434,6 +435,11 @@ def mount_path(text: str) -> str:
         if f"{text}/".startswith(f"{path}/") or path.startswith(f"{text}/"):
             raise Malformed(f"{text} would hide or expose {path} of the machine", "Use a path like /srv/data.")
     return text
+
+
+def disk_mount_path(text: str) -> str:
+    """Parse the mount point of a data disk."""
+    return text if text in SERVICE_FOLDERS else mount_path(text)
 
 
 def mount_path_or_false(value: object) -> str | None:

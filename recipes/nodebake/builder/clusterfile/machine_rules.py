@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path, PurePosixPath
 from typing import Final
 
@@ -11,8 +12,10 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from nodebake.builder.clusterfile import kernel_args
 from nodebake.builder.clusterfile.schema import FileEntry, OperatingSystem, SystemSettings
+from nodebake.builder.model.cluster import Role
 from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.model.machine import DataDisk, MachineSettings, OperatorFile, can_be_enabled
+from nodebake.protocol import paths
 from nodebake.protocol.installer_settings import SMALLEST_DISK, DiskRule, is_persistent
 
 MAX_BYTES: Final = 1 << 20  # of all files of a machine. Each machine has its own copy in an update bundle.
@@ -60,9 +63,20 @@ class MachineRules:
         self._total_bytes = 0
         self._shared = self._merged(MachineSettings(), spec, ("operatingSystem",))
 
-    def settings(self, entry: SystemSettings, loc: Loc, count: int) -> MachineSettings | None:
+    def settings(
+        self, entry: SystemSettings, loc: Loc, count: int, role: Role, *, runs_etcd: bool
+    ) -> MachineSettings | None:
         """Return the settings of a node or pool with `count` machines, or None if it has none."""
         settings = self._merged(self._shared, entry, loc)
+
+        def is_used(mount_point: str) -> bool:
+            return runs_etcd if mount_point == paths.ETCD_DATA else role in ("control-plane", "worker")
+
+        for at, disk in enumerate(entry.disks):
+            if not is_used(disk.mount_point):
+                problem = f"cannot use a disk for {disk.mount_point}: no service of this {role} machine writes there"
+                self.findings.append(Finding(problem, "Remove it.", (*loc, "disks", at, "mountPoint")))
+        settings = replace(settings, disks=tuple(disk for disk in settings.disks if is_used(disk.mount_point)))
         size = count * sum(map(len, [*(file.data for file in settings.files), *settings.trusted_cas]))
         if self._total_bytes <= MAX_TOTAL_BYTES < self._total_bytes + size:
             problem = f"the files and trustedCAs of all machines together are larger than {MAX_TOTAL_BYTES >> 20} MiB"

@@ -86,6 +86,7 @@ LabelValue = Annotated[str, *_text(fields.label_value, maxLength=63)]
 Taint = Annotated[str, *_text(fields.taint, examples=["dedicated=storage:NoSchedule"])]
 Quantity = Annotated[str, *_text(fields.quantity, examples=["100Gi"])]
 MountPath = Annotated[str, *_text(fields.mount_path, examples=["/srv/data"])]
+DiskMountPath = Annotated[str, *_text(fields.disk_mount_path, examples=["/srv/data", "/var/lib/etcd"])]
 MountPathOrFalse = Annotated[
     str | None,
     PlainValidator(fields.mount_path_or_false),
@@ -254,7 +255,7 @@ class FileEntry(Section):
 class DiskEntry(Section):
     device: Device = Field(description="The whole disk. It is formatted only if it is empty")
     filesystem: Literal["ext4", "xfs"] = Field("ext4", description="Type of the file system")
-    mount_point: MountPath = Field(description="Where the disk is mounted")
+    mount_point: DiskMountPath = Field(description="Where the disk is mounted")
 
 
 class InstallDisk(Section):
@@ -396,7 +397,7 @@ class OperatingSystem(SystemSettings):
     extra_packages: list[DebianPackage] = Field(
         [], description="Debian packages to add to the operating system. Their installation scripts do not run"
     )
-    disk_encryption: bool = Field(False, description="Whether ISOs encrypt the system's disk, with a key in the TPM")
+    disk_encryption: bool = Field(False, description="Whether machines encrypt their disks, with a key in the TPM")
     swap: Annotated[Literal["refuse", "off"], _AS_WRITTEN] = Field(
         "refuse", description="What first boot does if swap is on. refuse: stop; off: turn it off"
     )

@@ -70,7 +70,7 @@ OWNED: Final[Mapping[str, Mapping[str, str]]] = {
         "Use nodes: Nodebake adds and removes the members.": "discovery* initial-cluster* max-learners"
         " strict-reconfig-check",
         "Use nodebake recover on a machine.": "force-new-cluster*",
-        "Mount a disk at /var/lib/etcd instead.": "data-dir wal-dir",
+        "Add a disk for /var/lib/etcd to operatingSystem.disks instead.": "data-dir wal-dir",
         _CREDENTIALS: "auth-token auto-tls cert-file client-cert-* key-file peer-* trusted-ca-file",
         _NEEDED: "config-file enable-grpc-gateway enable-log-rotation log-outputs logger unsafe-no-fsync",
         _NO_DAEMON: "h help version",

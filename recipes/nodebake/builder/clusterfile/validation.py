@@ -209,12 +209,6 @@ class _Rules:
             if value and system.type == "none":
                 problem = f"cannot use {key} with operatingSystem.type: none: such ISOs install no operating system"
                 self.error(problem, "Remove one of the two keys.", group, key, key=True)
-        entries: list[ClusterFile | NodeEntry | Pool] = [self.spec, *self.spec.nodes, *self.spec.pools]
-        mount_points = sorted({disk.mount_point for entry in entries for disk in entry.operating_system.disks})
-        if system.disk_encryption and mount_points:
-            problem = f"diskEncryption does not encrypt the disks for {', '.join(mount_points)}"
-            text = f"{problem}. Keep confidential data on the system's disk."
-            self.warn("unencrypted-disks", text, "operatingSystem", "diskEncryption")
 
     def _check_lifetimes(self) -> None:
         validity = self.spec.certificates.validity
@@ -325,6 +319,7 @@ class _Rules:
             search=tuple((shared.search if specific.search is None else specific.search) or ()),
             routes=network_rules.routes(spec, entry),
         )
+        runs_etcd = entry.role == ("control-plane" if spec.kubernetes.etcd.topology == "stacked" else "etcd")
         make_node = partial(
             Node,
             role=entry.role,
@@ -335,9 +330,11 @@ class _Rules:
             labels=tuple(sorted(entry.labels.items())),
             taints=tuple(taints),
             volumes=tuple(self._volumes(entry, loc)),
-            runs_etcd=entry.role == ("control-plane" if spec.kubernetes.etcd.topology == "stacked" else "etcd"),
+            runs_etcd=runs_etcd,
             kubelet_config=settings_rules.kubelet_config(spec, entry),
-            system=self.machine_rules.settings(entry.operating_system, (*loc, "operatingSystem"), len(names)),
+            system=self.machine_rules.settings(
+                entry.operating_system, (*loc, "operatingSystem"), len(names), entry.role, runs_etcd=runs_etcd
+            ),
             install_disk=self.machine_rules.install_disk(entry.operating_system, (*loc, "operatingSystem")),
         )
         # A control plane issues its kubelet's first certificate itself, with a library that enforces RFC 5280.
@@ -534,12 +531,12 @@ class _Rules:
             if not is_set:
                 problem = f"{machine.entry.name} has the role {machine.node.role}, which needs {setting}"
                 self.error(problem, f"Add {setting}, or change the role.", *machine.loc, "role")
-            values = dict(machine.entry) | {"operatingSystem.disks": machine.entry.operating_system.disks}
-            for key in ("labels", "taints", "volumes", "storage", "denied", "operatingSystem.disks"):
+            values = dict(machine.entry)
+            for key in ("labels", "taints", "volumes", "storage", "denied"):
                 if values.get(key):
                     role = machine.node.role
                     problem = f"{machine.entry.name} cannot have {key}: machines with the role {role} have no kubelet"
-                    self.error(problem, "Remove it.", *machine.loc, *key.split("."), key=True)
+                    self.error(problem, "Remove it.", *machine.loc, key, key=True)
         members = planes if spec.kubernetes.etcd.topology == "stacked" else etcd
         count = len(members)
         if count > MAX_ETCD:

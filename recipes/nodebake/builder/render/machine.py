@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import re
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace
 from functools import lru_cache
@@ -13,6 +12,11 @@ from nodebake.builder.model.cluster import User
 from nodebake.builder.model.files import FROM_CLUSTER_FILE, File
 from nodebake.builder.model.machine import DataDisk, MachineSettings, OperatorFile
 from nodebake.protocol import paths
+from nodebake.protocol.data_disks import mount_unit
+
+# The kubelet's certificates stay on the boot disk, so that the machine can lose the kubelet's disk and remain a node.
+_PKI_FOLDER = "/var/lib/nodebake/kubelet-pki"
+_PKI_LINK = f"d {_PKI_FOLDER} 0755 root root -\nL {paths.KUBELET_PKI} - - - - {_PKI_FOLDER}\n"
 
 
 @lru_cache(maxsize=64)  # all machines of a pool have the same settings
@@ -21,7 +25,7 @@ def settings_files(settings: MachineSettings, *, runs_kubelet: bool, runs_api_se
     # Go programs read the system's CAs only once.
     readers = {"containerd.service": runs_kubelet, "kube-apiserver.service": runs_api_server}
     items = [*_with_restarts(settings), *_generated(settings, tuple(unit for unit, runs in readers.items() if runs))]
-    if settings.disks and runs_kubelet:
+    if settings.disks:
         items += _disk_files(settings.disks)
     lines = []
     for item in items:
@@ -55,17 +59,14 @@ def _generated(settings: MachineSettings, readers_of_cas: tuple[str, ...]) -> It
 
 
 def _disk_files(disks: Sequence[DataDisk]) -> Iterator[OperatorFile]:
-    """Yield the list for the agent, and a drop-in with which the kubelet starts only if all disks are mounted."""
-    entries = []
-    for disk in disks:
-        label = f"nb-{hashlib.sha256(disk.mount_point.encode()).hexdigest()[:9]}"  # XFS allows 12 characters
-        # As systemd-escape --path does, for the characters that a mount point may have
-        name = re.sub(r"^\.|-", lambda match: f"\\x{ord(match[0]):02x}", disk.mount_point[1:]).replace("/", "-")
-        entries.append({**asdict(disk), "label": label, "unit": f"{name}.mount"})
-    units = " ".join(entry["unit"] for entry in entries)
-    text = f"[Unit]\nRequires={units}\nAfter={units}\n"
-    yield OperatorFile("/etc/systemd/system/kubelet.service.d/nodebake-disks.conf", text.encode())
-    yield OperatorFile(paths.DISKS, json.dumps(entries, indent=1).encode())
+    """Yield the list for the agent, and a drop-in with which the kubelet starts only if its disks are mounted."""
+    yield OperatorFile(paths.DISKS, json.dumps([asdict(disk) for disk in disks], indent=1).encode())
+    # etcd needs no drop-in, because StateDirectory= requires the mount.
+    if units := " ".join(mount_unit(disk.mount_point) for disk in disks if disk.mount_point != paths.ETCD_DATA):
+        text = f"[Unit]\nRequires={units}\nAfter={units}\n"
+        yield OperatorFile("/etc/systemd/system/kubelet.service.d/nodebake-disks.conf", text.encode())
+    if any(disk.mount_point == paths.KUBELET_DATA for disk in disks):
+        yield OperatorFile("/etc/tmpfiles.d/nodebake-disks.conf", _PKI_LINK.encode())
 
 
 def accounts_file(users: Sequence[User]) -> File:

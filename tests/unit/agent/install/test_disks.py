@@ -9,14 +9,20 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.install.artifact import Artifact
+from nodebake.agent.cli import disk as command
+from nodebake.agent.cli import main as cli
+from nodebake.agent.host import data_disks
+from nodebake.agent.install.artifact import Artifact, Reason
 from nodebake.builder.model.machine import DataDisk, MachineSettings
 from nodebake.builder.render.machine import settings_files
+from nodebake.protocol import paths
+from nodebake.protocol.data_disks import label as label_of
 from nodebake.protocol.exit_codes import ExitCode
 from tests.support.machine import Machine
 
 pytestmark = pytest.mark.needs("blkid", "mkfs.ext4")
 SIZE = 4 << 20
+LOGINS = "/var/lib/kubelet/config.json"
 
 
 @pytest.fixture
@@ -26,10 +32,11 @@ def disk(machine: Machine) -> Path:
     return machine.path("/dev/vdb")
 
 
-def artifact(machine: Machine, release: str) -> Artifact:
-    settings = MachineSettings(disks=(DataDisk("/dev/vdb", "ext4", "/srv/my-data"),))
+def artifact(machine: Machine, release: str, mount_point: str = "/srv/my-data") -> Artifact:
+    settings = MachineSettings(disks=(DataDisk("/dev/vdb", "ext4", mount_point),))
     files = settings_files(settings, runs_kubelet=True, runs_api_server=False)
-    return machine.artifact(release, {file.path: (file.data or b"").decode() for file in files})
+    texts = {file.path: (file.data or b"").decode() for file in files}
+    return machine.artifact(release, texts | ({LOGINS: "{}"} if mount_point == paths.KUBELET_DATA else {}))
 
 
 def test_an_empty_disk_is_formatted_once(machine: Machine, disk: Path, services: Mock) -> None:
@@ -58,7 +65,7 @@ def test_a_disk_that_returns_hides_no_file(machine: Machine, disk: Path) -> None
     [
         ("mkfs.ext4 -q dev/vdb", "but has ext4"),
         (f"printf x | dd of=dev/vdb bs=1 seek={SIZE - 9} conv=notrunc", "but has unknown data"),
-        ("mkdir -p srv/my-data/old", "would hide /srv/my-data"),
+        ("mkdir -p srv/my-data && touch srv/my-data/old", "would hide /srv/my-data"),
         ("rm dev/vdb", "No such file"),
     ],
 )
@@ -71,3 +78,59 @@ def test_data_is_never_touched(
     assert reason in capsys.readouterr().err
     assert (disk.exists() and disk.read_bytes()) == before
     assert not machine.path("/etc/nodebake").exists()
+
+
+def test_only_the_command_formats_a_replacement(
+    machine: Machine, disk: Path, services: Mock, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert machine.install(artifact(machine, "a", paths.KUBELET_DATA)) == 0
+    disk.write_bytes(bytes(SIZE))
+    remedy = "nodebake disk format /var/lib/kubelet DEVICE"
+    assert remedy in data_disks.problems(machine.system)[0]
+    for release, reason in (("a", Reason.APPLY), ("b", Reason.APPLY), ("b", Reason.UPDATE)):
+        assert machine.install(artifact(machine, release, paths.KUBELET_DATA), reason) == ExitCode.UNUSABLE_DISK
+        assert remedy in capsys.readouterr().err
+    machine.write(paths.PENDING_ARTIFACT, machine.path(paths.HEALTHY_ARTIFACT).readlink())
+    assert machine.install() == 0  # a boot that continues an activation
+    assert disk.read_bytes() == bytes(SIZE)
+
+    machine.path(LOGINS).unlink()
+    for name, value in {"System": lambda: machine.system, "services": services, "run": Mock()}.items():
+        monkeypatch.setattr(command, name, value)
+    monkeypatch.setattr(command, "require_root", Mock())
+    assert cli.main(["disk", "format", "/srv/other", "/dev/vdb"]) == ExitCode.USAGE
+    [listed] = data_disks.listed(machine.system)
+    machine.write(listed.link, "\0" * SIZE)
+    assert cli.main(["disk", "format", paths.KUBELET_DATA, "/dev/vdb"]) == ExitCode.UNUSABLE_DISK
+    assert "the old disk is still attached" in capsys.readouterr().err
+    machine.path(listed.link).unlink()
+    assert cli.main(["disk", "format", paths.KUBELET_DATA, "/dev/vdb"]) == 0
+    assert listed.label.encode() in disk.read_bytes()
+    assert machine.path(LOGINS).exists()
+
+
+@pytest.mark.parametrize(
+    ("cluster", "node", "is_encrypted", "code"),
+    [
+        ("c", "worker-1", False, ExitCode.OK),
+        ("c", "worker-1", True, ExitCode.UNUSABLE_DISK),
+        ("c", "worker-2", False, ExitCode.UNUSABLE_DISK),
+        ("d", "worker-1", False, ExitCode.UNUSABLE_DISK),
+    ],
+)
+def test_a_surviving_disk_of_a_service_must_fit_the_machine(
+    machine: Machine, disk: Path, cluster: str, node: str, is_encrypted: bool, code: ExitCode
+) -> None:
+    subprocess.run(["mkfs.ext4", "-qL", label_of(paths.ETCD_DATA, cluster, node), disk], check=True)
+    if is_encrypted:
+        machine.write(paths.RECOVERY_KEY, "key")
+    before = disk.read_bytes()
+    assert machine.install(artifact(machine, "a", paths.ETCD_DATA)) == code
+    assert disk.read_bytes() == before
+
+
+def test_a_running_machine_keeps_the_disk_of_a_service(machine: Machine, disk: Path) -> None:
+    assert machine.install(artifact(machine, "a", paths.ETCD_DATA)) == 0
+    assert machine.install(machine.artifact("b")) == ExitCode.UNUSABLE_DISK
+    machine.write(paths.DISKS, "damaged")
+    assert machine.install(artifact(machine, "a", paths.ETCD_DATA)) == 0

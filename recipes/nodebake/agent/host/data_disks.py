@@ -1,0 +1,62 @@
+"""List the disks of the cluster file, and report those that are not mounted."""
+
+from __future__ import annotations
+
+import json
+from typing import NamedTuple
+
+from nodebake.protocol import data_disks, paths
+
+from .identity import identity
+from .system import System
+
+
+class Disk(NamedTuple):
+    """An entry of paths.DISKS.
+
+    Attributes:
+        device: Path of the block device. It matters only until the disk has its label.
+        filesystem: "ext4" or "xfs".
+        mount_point: Absolute path.
+        label: Label of the file system, or of the LUKS header.
+    """
+
+    device: str
+    filesystem: str
+    mount_point: str
+    label: str
+
+    @property
+    def link(self) -> str:
+        return f"/dev/disk/by-label/{self.label}"
+
+    @property
+    def format_command(self) -> str:
+        return f"sudo nodebake disk format {self.mount_point} DEVICE"
+
+
+def listed(node_files: System) -> list[Disk]:
+    """Return the disks in an artifact's node files, or in a machine's installed files."""
+    machine = identity(node_files)
+    try:
+        entries = json.loads(node_files.text(paths.DISKS) or "[]")
+    except ValueError:  # `nodebake apply` restores a damaged file
+        return []
+    return [
+        Disk(**entry, label=data_disks.label(entry["mount_point"], machine.cluster_id, machine.node))
+        for entry in entries
+    ]
+
+
+def problems(system: System) -> list[str]:
+    """Return one line for each disk that is not mounted."""
+    lines = []
+    for disk in listed(system):
+        if system.path(disk.mount_point).is_mount():
+            continue
+        if system.exists(disk.link):
+            reason = f"is not mounted. Read {paths.RUNBOOK}/replace-a-data-disk.md"
+        else:
+            reason = f"is missing. Attach it and reboot, or format an empty disk: {disk.format_command}"
+        lines.append(f"the disk for {disk.mount_point} {reason}")
+    return lines

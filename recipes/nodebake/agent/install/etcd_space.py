@@ -1,0 +1,48 @@
+"""Give etcd its own file system, in a preallocated file on the boot disk, so that no other program can take its space.
+
+Reserved blocks and quotas would not stop containerd or a privileged pod, which have CAP_SYS_RESOURCE.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+
+from nodebake.protocol import paths
+from nodebake.protocol.errors import InstallError
+from nodebake.protocol.exit_codes import ExitCode
+
+from ..host import data_disks, files, slots
+from ..host.system import System, run
+from .artifact import Artifact
+
+log = logging.getLogger(__name__)
+
+_IMAGE = "/var/lib/etcd.img"  # also in 90-nodebake-etcd.rules
+_MAX_BYTES = 32 << 30  # the largest database (8 GiB), two copies during a recovery, and the log
+# Discarding blocks, or zeroing inode tables later, would punch holes into the file.
+_MKFS = ("mkfs.ext4", "-q", "-m0", "-b4096", "-Tlargefile", "-Enodiscard,assume_storage_prezeroed=1")
+_UNIT = f"[Mount]\nWhat={_IMAGE}\nWhere={paths.ETCD_DATA}\nType=ext4\nOptions=loop,noatime,noinit_itable\n"
+
+
+def reserve(system: System, artifact: Artifact) -> None:
+    """Create the file system and its mount unit, if a new machine with our operating system has no disk for etcd."""
+    has_disk = any(disk.mount_point == paths.ETCD_DATA for disk in data_disks.listed(artifact.node_files))
+    if has_disk or "etcd.service" not in artifact.units() or not slots.running(system):
+        return
+    image = system.path(_IMAGE)
+    if not image.exists():
+        size = min(shutil.disk_usage(image.parent).total // 4, _MAX_BYTES) >> 20 << 20
+        log.info("reserving %.1f GiB for etcd", size / (1 << 30))
+        partial = files.temporary(image)
+        partial.touch(0o600)
+        with partial.open("wb") as file:
+            file.truncate(size)
+            result = run([*_MKFS, str(partial)], seconds=600, errors=True)
+            os.posix_fallocate(file.fileno(), 0, size)
+        if result.code != 0:
+            problem = f"cannot format {_IMAGE}: {result.error or result.text.strip()}"
+            raise InstallError(ExitCode.DISK_ERROR, problem, "check the disk of this machine: dmesg | tail")
+        files.rename_durably(partial, image)
+    files.write_atomic(system.path(paths.ETCD_MOUNT_UNIT), _UNIT)
