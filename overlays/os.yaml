@@ -26,6 +26,7 @@ packages: # with their dependencies
   - dosfstools
   - e2fsprogs
   - efibootmgr
+  - fdisk
   - libtss2-esys-3.0.2-0t64
   - libtss2-rc0t64
   - mdadm
@@ -62,7 +63,7 @@ boot: [busybox-static, shim-signed, "grub-efi-{arch}-signed"] # one file of each
 microcode: {amd64: [amd64-microcode, intel-microcode], arm64: []} # only in the initrd
 # Paths that are removed before extraPackages are unpacked.
 removed:
-  - boot/*
+  - boot/System.map-*
   - usr/lib/*/gconv
   - usr/lib/binfmt.d/python*
   - usr/lib/linux-image-*
@@ -82,6 +83,7 @@ removed:
   - usr/lib/firmware/rtlwifi
   - usr/lib/firmware/rtw8*
   - usr/lib/firmware/dvb*
+  - usr/lib/modules/*/kernel/drivers/accel
   - usr/lib/modules/*/kernel/drivers/bluetooth
   - usr/lib/modules/*/kernel/drivers/comedi
   - usr/lib/modules/*/kernel/drivers/gpu
@@ -91,6 +93,7 @@ removed:
   - usr/lib/modules/*/kernel/drivers/net/can
   - usr/lib/modules/*/kernel/drivers/net/wireless
   - usr/lib/modules/*/kernel/drivers/staging
+  - usr/lib/modules/*/kernel/net/batman-adv
   - usr/lib/modules/*/kernel/net/bluetooth
   - usr/lib/modules/*/kernel/net/mac80211
   - usr/lib/modules/*/kernel/net/wireless
@@ -115,6 +118,7 @@ links:
   usr/bin/vi: vim.tiny
   usr/bin/which: which.debianutils
   usr/libexec/kubernetes: ../../var/lib/kubernetes-libexec # the kubelet and Calico create folders there
+  var/lib/dpkg/status: ../../../usr/lib/nodebake/dpkg-status # /var outlives the image
   var/lock: ../run/lock
   var/run: ../run
 modes: {etc/sudoers: 0440}

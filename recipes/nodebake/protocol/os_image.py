@@ -24,7 +24,7 @@ import hashlib
 from collections.abc import Mapping
 
 KERNEL = "vmlinuz"
-INITRD = "initrd.img"  # mounts IMAGE, which GRUB adds to the initrd as /os.img
+INITRD = "initrd.img"  # copies IMAGE into memory, checks its SHA-256, and mounts it
 IMAGE = "os.img"  # squashfs
 SLOT_FILES = (KERNEL, INITRD, IMAGE)
 ARGUMENTS = "args"  # the only file of a slot that differs between machines, see arguments_file()
@@ -32,6 +32,8 @@ ARGUMENTS = "args"  # the only file of a slot that differs between machines, see
 # In the image
 VERSION_FILE = "/usr/lib/nodebake/os-version"
 ESP_TEMPLATE = "/usr/lib/nodebake/esp"
+
+IMAGE_SOURCE = "/run/nodebake-image-source"  # the device whose copy the initrd took, if the slot's own is damaged
 
 # On the ESP
 ENVIRONMENT = "os/env"

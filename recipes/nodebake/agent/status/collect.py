@@ -7,7 +7,7 @@ import logging
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
 
-from nodebake.protocol import paths
+from nodebake.protocol import os_image, paths
 
 from ..etcd import backups
 from ..etcd import client as etcd
@@ -149,6 +149,11 @@ def _check_operating_system(system: System, status: Status) -> None:
     if current and current.unloadable_slot:
         status.warnings.append(
             f"the boot loader could not load slot {current.unloadable_slot}, and has started slot {current.slot}."
+            f" Read {paths.RUNBOOK}/update-the-operating-system.md"
+        )
+    if current and (device := system.text(os_image.IMAGE_SOURCE)):
+        status.warnings.append(
+            f"os.img in slot {current.slot} is damaged, and the machine has started with the copy on {device.strip()}."
             f" Read {paths.RUNBOOK}/update-the-operating-system.md"
         )
     if warning := system.text(paths.LOADER_WARNING):

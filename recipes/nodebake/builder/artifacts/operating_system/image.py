@@ -26,11 +26,10 @@ from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.progress import Advance
-from nodebake.protocol import os_image
+from nodebake.protocol import disk_layout, os_image
 
 SECTION = "os"  # of the lock file
-# GRUB loads the image as an initrd. Some firmware has failed with 241 MiB (omarchy-iso#128).
-LARGEST_IMAGE = 200_000_000  # bytes
+LARGEST_SLOT = disk_layout.ESP_SIZE // 2 - (32 << 20)  # bytes; the rest is for the boot loaders and FAT's tables
 _COMPONENT = "operating-system"
 _LAYOUT = 1  # increase it if this package's code writes other bytes, so that images in caches are built again
 MTIME = 1_754_697_600  # of all files, in seconds since 1970: the release of Debian 13
@@ -98,7 +97,7 @@ def obtain(cluster: Cluster, arch: Arch, host: BuildHost) -> OsImage:
             host.progress.step(f"build the operating system ({arch})", 3, "steps") as advance,
         ):
             version = _build(definition, debs, key, folder.resolve(), Tools(tools, MTIME), advance)
-            _check_size(folder / os_image.IMAGE, cluster)
+            _check_size(folder, cluster)
             digests = {name: hash_file(folder / name) for name in (*os_image.SLOT_FILES, EFI_IMAGE)}
             for name, sha256 in digests.items():
                 host.cache.add(folder / name, sha256)
@@ -151,6 +150,7 @@ def _build(definition: Definition, debs: _Packages, key: str, folder: Path, tool
     advance(1)
     version = f"{tree.modules_folder(root).name}-{key[:12]}"
     files = overlays.render(overlays.OVERLAYS / overlays.OS, {})
+    files.append(tree.dpkg_status([*debs.base, *debs.extra]))
     files.append(File(os_image.VERSION_FILE, data=f"{version}\n".encode()))
     files += [
         File(f"{os_image.ESP_TEMPLATE}/{name}", source=path) for name, path in boot.loaders(boot_packages).items()
@@ -159,16 +159,16 @@ def _build(definition: Definition, debs: _Packages, key: str, folder: Path, tool
     advance(2)
     options = ["-all-root", "-root-mode", "0755", "-no-xattrs", "-no-progress", *squashfs.OPTIONS]
     tools.run("usr/bin/mksquashfs", root, folder / os_image.IMAGE, *options)
-    (folder / os_image.INITRD).write_bytes(boot.initrd(root, boot_packages))
+    boot.write_initrd(root, boot_packages, folder / os_image.IMAGE, folder / os_image.INITRD, tools)
     boot.write_efi_image(boot_packages, folder / EFI_IMAGE, tools)
     advance(3)
     return version
 
 
-def _check_size(image: Path, cluster: Cluster) -> None:
-    if (size := image.stat().st_size) > LARGEST_IMAGE:
+def _check_size(folder: Path, cluster: Cluster) -> None:
+    if (size := sum((folder / name).stat().st_size for name in os_image.SLOT_FILES)) > LARGEST_SLOT:
         raise BakeError(
-            f"cannot use an image of {size // 10**6} MB: some firmware loads only {LARGEST_IMAGE // 10**6} MB",
+            f"cannot use an operating system of {size // 10**6} MB: a disk's slot holds {LARGEST_SLOT // 10**6} MB",
             where=locations.parse(cluster.file).place("operatingSystem", "extraPackages", key=True),
             remedy="remove large packages from operatingSystem.extraPackages, and run those programs in containers",
         )

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import yaml
+from debian.debfile import DebFile
 
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import Fetched, File
@@ -106,6 +107,15 @@ def configure(root: Path, definition: Definition, files: Iterable[File], units: 
     for path in root.rglob("*"):
         if (mode := path.lstat().st_mode) & stat.S_ISGID:
             path.chmod(stat.S_IMODE(mode) & ~stat.S_ISGID)
+
+
+def dpkg_status(debs: Sequence[Fetched]) -> File:
+    """Return dpkg's list of installed packages, which scanners read."""
+    paragraphs = []
+    for deb in debs:
+        with deb.path.open("rb") as file:
+            paragraphs.append(f"{DebFile(fileobj=file).debcontrol()}Status: install ok installed\n\n")
+    return File("usr/lib/nodebake/dpkg-status", data="".join(sorted(paragraphs)).encode())
 
 
 def modules_folder(root: Path) -> Path:
