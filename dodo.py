@@ -26,7 +26,7 @@ from nodebake.builder.tasks.steps.machines import Seeds
 from nodebake.builder.tasks.steps.operating_system import OperatingSystems
 from nodebake.builder.tasks.steps.payloads import Payloads, Volume
 from nodebake.builder.tasks.steps.report import Report
-from nodebake.builder.tasks.steps.settings import SettingsCheck
+from nodebake.builder.tasks.steps.settings import NetplanCheck, SettingsCheck
 from nodebake.builder.tasks.steps.sources import Binaries, Images, Packages
 from nodebake.builder.tasks.steps.update import UpdateBundle
 from nodebake.builder.util.installation import RECIPES
@@ -87,6 +87,11 @@ def task__settings() -> Tasks:
     return tasks(SettingsCheck(build), after=["_store"])
 
 
+def task__netplan() -> Tasks:
+    """check the network settings with the real netplan"""
+    return tasks(NetplanCheck(build), after=["_debian"])
+
+
 def task__objects() -> Tasks:
     """check the images of extraObjects, and custom resources with the real API server"""
     return tasks(ObjectsCheck(build), needs=[charts, binaries, images])
@@ -124,7 +129,7 @@ def task_os() -> Tasks:
 
 def task_payload() -> Tasks:
     """pack the payloads, which all machines of one role share"""
-    return tasks(payloads, needs=[binaries, images, packages], after=["_settings", "_objects"])
+    return tasks(payloads, needs=[binaries, images, packages], after=["_netplan", "_settings", "_objects"])
 
 
 def task_node() -> Tasks:

@@ -30,9 +30,13 @@ pools:
     count: 4
     firstAddress: 10.20.0.41
     machineNetwork:
-      links: [{name: eno1}, {name: eno2}]
-      bond: 802.3ad
-      vlan: 20
+      interface: vlan20
+      netplan:
+        ethernets: {eno1: {}, eno2: {}}
+        bonds:
+          bond0: {interfaces: [eno1, eno2], parameters: {mode: 802.3ad, lacp-rate: fast, mii-monitor-interval: 100}}
+        vlans:
+          vlan20: {id: 20, link: bond0}
     labels: {topology.kubernetes.io/zone: hall-1, example.internal/rack: r07}
     storage: nvme
     volumes:

@@ -27,8 +27,7 @@ SYSTEM = {"files": [{"path": "/etc/a", "source": "a"}], "disks": [{"device": "/d
 
 
 def entry(name: str, address_key: str, number: int) -> dict[str, Any]:
-    route = {"to": "10.60.0.0/16", "via": "10.30.0.1"}
-    extra = {"subnet": "10.30.0.0/24", address_key: f"10.30.0.{number}", "links": [{"name": "ens2"}], "routes": [route]}
+    extra = {"subnet": "10.30.0.0/24", address_key: f"10.30.0.{number}", "interface": "ens2"}
     return {
         "name": name,
         "role": "worker",
@@ -65,7 +64,6 @@ VALUES: dict[str, Any] = {
     "approval": "group",
     "arch": "arm64",
     "authentication": {"jwt": [JWT]},
-    "bond": "active-backup",
     "ca": "ca.pem",
     "certSANs": ["api.example.internal"],
     "chart": "2.0.0.tgz",
@@ -82,7 +80,6 @@ VALUES: dict[str, Any] = {
     "extraArgs": {"some-flag": "2"},
     "extraNetworks.address": "10.30.0.22",
     "extraNetworks.firstAddress": "10.30.0.32",
-    "extraNetworks.routes.via": "10.30.0.2",
     "extraNetworks.subnet": "10.30.0.0/23",
     "extraObjects.path": "b.yaml",
     "extraPackages": ["nvme-cli"],
@@ -116,6 +113,7 @@ VALUES: dict[str, Any] = {
     "name": "other",
     "nameservers": ["192.168.10.2"],
     "namespace": "kube-system",
+    "netplan": {"ethernets": {"eno9": {"mtu": 9000}}},
     "networkPolicy": False,
     "nodeCIDRMaskSize": 25,
     "nodes.denied": True,
@@ -158,30 +156,16 @@ VALUES: dict[str, Any] = {
     "versions": {"runc": "v1.5.99"},
     "via": "192.168.10.253",
     "virtualIP": "192.168.10.9",
-    "vlan": 30,
     "volumes.path": "/srv/w",
 }
 # Key -> other changes, which are made before and after the change
 CONDITIONS: dict[str, dict[str, Any]] = {
-    "machineNetwork.bond": {"machineNetwork.links": [{"name": "eno1"}]},
     "kubernetes.loadBalancer": {"kubernetes.controlPlaneEndpoint": "192.168.10.9"},
     **{
         f"helmCharts.{key}": {
             "helmCharts": [{"name": "a", "chart": "a", "repo": "https://a.example.internal", "version": "1.0.0"}]
         }
         for key in ("repo", "version")
-    },
-    **{
-        f"{owner}.links.{key}": {f"{owner}.links": [{"name": "eno1"}]}
-        for owner in ("machineNetwork", "nodes.machineNetwork", "pools.machineNetwork")
-        for key in ("name", "mac")
-    },
-    **{
-        f"{owner}.extraNetworks.interface": {
-            f"{owner}.extraNetworks.links": [],
-            f"{owner}.extraNetworks.interface": "ens2",
-        }
-        for owner in ("nodes", "pools")
     },
 }
 # Keys that are not changed here, with the reason
@@ -190,8 +174,6 @@ EXEMPT = {
     "apiVersion": "has only one value",
     "name": "another name is another cluster: see tests/unit/builder/tasks/test_ownership.py",
     "kubernetes.etcd.topology": "needs other machines too: see tests/unit/builder/checks/test_changes.py",
-    "machineNetwork.links.mac": "is never valid",
-    "pools.machineNetwork.links.mac": "is never valid",
     "nodes.extraNetworks.firstAddress": "is never valid",
     "pools.extraNetworks.address": "is never valid",
     "downloads.debianVersions": "only concerns the build host",

@@ -96,11 +96,8 @@ SHARED: dict[str, Any] = {
             "media": {"type": "thin"},
             "denied": True,
             "address": "192.168.10.21",
-            "machineNetwork": {
-                "links": [{"name": "q-link", "mac": "52:54:00:00:10:15"}, {"name": "q-other"}],
-                "bond": "802.3ad",
-                "vlan": 7,
-            },
+            "mac": "52:54:00:00:10:15",
+            "machineNetwork": {"interface": "q-link"},
             "labels": {"q-label.test/q-key": "q-value"},
             "taints": ["q-taint=q-tainted:NoSchedule"],
             "storage": "q-storage",
@@ -477,7 +474,7 @@ ADDRESSES = (
     "subnet",
     "virtualIP",
 )
-CHOICES = ("bond", "count", "denied", "loadBalancer", "role", "topology", "type", "vlan")
+CHOICES = ("count", "denied", "loadBalancer", "role", "topology", "type")
 FILES = ("ca", "extraObjects", "passwordFile")
 
 
@@ -702,7 +699,6 @@ UNCHECKED = (
     "Q-SERIAL",
     "q-worker",
     "q-link",
-    "q-other",
     "q-label.test/q-key",
     "q-value",
     "q-storage",
@@ -716,7 +712,6 @@ UNCHECKED = (
 # Characters that only validation can refuse, by field.
 NOT_QUOTED = {
     "q-puller": {":"},  # ends the user name, and cannot be quoted (RFC 7617)
-    "q-other": {"*", "?", "["},  # a pattern
 }
 
 

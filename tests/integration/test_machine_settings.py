@@ -29,7 +29,8 @@ nodes:
     operatingSystem:
       files: [{{path: /etc/containerd/conf.d/gpu.toml, source: gpu.toml, restart: [containerd]}}]
       disks: [{{device: /dev/nvme1n1, mountPoint: /srv/my-data}}]
-    extraNetworks: [{{subnet: 10.30.0.0/24, address: 10.30.0.21, interface: ens2, mtu: 9000}}]
+    extraNetworks: [{{subnet: 10.30.0.0/24, address: 10.30.0.21, interface: ens2}}]
+    machineNetwork: {{netplan: {{ethernets: {{ens2: {{mtu: 9000}}}}}}}}
 """
 
 
@@ -51,6 +52,9 @@ def test_the_settings_are_built_compared_and_updated(tmp_path: Path) -> None:
     project.doit(f"cluster={file}", "update")
     assert tarball.stat().st_mtime_ns != built
     assert last_bundle(project.root / "build/c").stat().st_size < 2e6
+    file.write_text(TEXT.replace("mtu:", "mut:"))
+    for command in ("validate", "node"):
+        assert "unknown key 'mut'" in project.doit(f"cluster={file}", command, fails=True).stdout
     file.write_text(TEXT.replace("eno1", "eno2"))
     output = project.doit(f"cluster={file}", fails=True).stdout
-    assert "c.yaml:3:54: cannot change machineNetwork.links of only" in output
+    assert "c.yaml:3:54: cannot change the cards of only" in output

@@ -44,9 +44,11 @@ machineNetwork:
   gateway: 10.20.0.1
   nameservers: [10.20.0.2, 10.20.0.3]
   ntp: [10.20.0.2]
-  links: [{name: eno1}, {name: eno2}]
-  bond: 802.3ad
-  vlan: 20
+  interface: vlan20
+  netplan:
+    ethernets: {eno1: {}, eno2: {}, ens2: {mtu: 9000, optional: true}}
+    bonds: {bond0: {interfaces: [eno1, eno2], parameters: {mode: 802.3ad}}}
+    vlans: {vlan20: {id: 20, link: bond0}}
   routes: [{to: 10.50.0.0/16, via: 10.20.0.254}]
 access:
   machineUsers:
@@ -61,7 +63,7 @@ pools:
     count: 4
     firstAddress: 10.20.0.21
     labels: {topology.kubernetes.io/zone: hall-1, node-role.kubernetes.io/worker: ""}
-    extraNetworks: [{subnet: 10.30.0.0/24, firstAddress: 10.30.0.21, interface: ens2, mtu: 9000}]
+    extraNetworks: [{subnet: 10.30.0.0/24, firstAddress: 10.30.0.21, interface: ens2}]
     operatingSystem:
       disks: [{device: /dev/disk/by-path/pci-0000:3b:00.0-nvme-1, filesystem: ext4, mountPoint: /srv/data}]
     volumes: [{name: data, path: /srv/data, size: 900Gi}]

@@ -57,7 +57,7 @@ def bonded_lab(project: Project) -> Lab:
     cluster = validation.load(project.clusters / "bonded.yaml", now=datetime.now(UTC))
     plane, node = cluster.nodes
     addresses = node.network.addresses + node.extra_networks[0].addresses
-    network = node.network._replace(bond=None, vlan=None, addresses=addresses)
+    network = node.network._replace(netplan_json="", addresses=addresses)
     untagged = replace(cluster, nodes=(plane, node._replace(network=network, extra_networks=())))
     return Lab(project.root / "build/bonded", untagged)
 
@@ -81,14 +81,16 @@ def pull_a_cable(lab: Lab) -> None:
 
 
 def change_the_vlan(lab: Lab) -> None:
-    result = update(lab, "vlan: 20", f"vlan: 21\n      gateway: {GATEWAY}\n      nameservers: [{NAME_SERVER}]")
+    settings = f"gateway: {GATEWAY}\n      nameservers: [{NAME_SERVER}]\n      netplan:"
+    lab.cluster.file.write_text(lab.cluster.file.read_text().replace("netplan:", settings))
+    result = update(lab, 20, 21)
     assert result.returncode == 0, result.stdout + result.stderr
     check_changed_network(lab)
 
 
 def cut_the_machine_off(lab: Lab) -> None:
     """The switch does not have the VLAN 99."""
-    result = update(lab, "vlan: 21", "vlan: 99")
+    result = update(lab, 21, 99)
     output = result.stdout + result.stderr
     assert result.returncode != 0 and WORKER in output, output
     check_changed_network(lab)
@@ -104,9 +106,10 @@ def cut_the_power(lab: Lab) -> None:
     assert machine.read("/srv/data/file") == "kept\n"
 
 
-def update(lab: Lab, old: str, new: str) -> CompletedProcess[str]:
-    """Replace a text in the cluster file, and update the cluster."""
-    lab.cluster.file.write_text(lab.cluster.file.read_text().replace(old, new))
+def update(lab: Lab, old: int, new: int) -> CompletedProcess[str]:
+    """Replace a VLAN and the bond's monitoring interval, and update the cluster."""
+    text = re.sub(rf"(vlan|id: ){old}\b", rf"\g<1>{new}", lab.cluster.file.read_text())
+    lab.cluster.file.write_text(re.sub(r"interval: \d+", f"interval: {new}0", text))
     plane = lab.machine("control-1")
     bundle = carry(plane, build(lab, Project(lab.build.parents[1])))
     return plane.run(f"nodebake update {bundle} --yes --canary=10", check=False, timeout=WHOLE)
@@ -116,6 +119,7 @@ def check_changed_network(lab: Lab) -> None:
     machine = lab.machine(WORKER)
     wait_healthy(machine)
     assert f"via {GATEWAY} dev vlan21" in machine.run("ip route show default").stdout
+    assert machine.read(f"{BOND}/miimon") == "210\n"
     assert NAME_SERVER in machine.run("resolvectl dns vlan21").stdout
     check_networks(lab, "vlan21")
 

@@ -80,6 +80,7 @@ class Machine:
         """
         about = {"clusterId": "c", "node": "worker-1", "role": "worker", "release": release}
         settings = f"NODE_NAME=worker-1\nROLE=worker\nSWAP=refuse\nCLUSTER_NAME=demo\nRELEASE={release}\n"
+        settings += "NODE_IP=192.168.10.21\n"
         payload_files: Files = {
             "/etc/sysusers.d/nodebake.conf": "u etcd 801:801\n",
             "/etc/modules-load.d/nodebake.conf": "overlay\nvxlan\n",

@@ -60,7 +60,7 @@ PACKAGES = {  # program -> Debian package
     "blkid": "util-linux",
     "update-ca-certificates": "ca-certificates",
     "useradd": "passwd",
-    "/usr/libexec/netplan/generate": "netplan.io",
+    "dnsmasq": "dnsmasq-base",
 }
 
 

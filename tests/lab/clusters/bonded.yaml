@@ -11,9 +11,16 @@ nodes:
     role: worker
     address: 192.168.10.21
     machineNetwork:
-      links: [{name: nic0, mac: "52:54:00:00:10:15"}, {name: nic1, mac: "52:54:00:00:11:15"}]
-      bond: active-backup
-      vlan: 20
-    extraNetworks: [{subnet: 10.30.0.0/24, address: 10.30.0.21, vlan: 30}]
+      interface: vlan20
+      netplan:
+        ethernets:
+          nic0: {match: {macaddress: "52:54:00:00:10:15"}, set-name: nic0}
+          nic1: {match: {macaddress: "52:54:00:00:11:15"}, set-name: nic1}
+        bonds:
+          bond0: {interfaces: [nic0, nic1], parameters: {mode: active-backup, mii-monitor-interval: 100}}
+        vlans:
+          vlan20: {id: 20, link: bond0}
+          vlan30: {id: 30, link: bond0}
+    extraNetworks: [{subnet: 10.30.0.0/24, address: 10.30.0.21, interface: vlan30}]
     operatingSystem:
       disks: [{device: /dev/vdb, mountPoint: /srv/data}]

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from nodebake.protocol import paths
+from nodebake.protocol import netplan, paths
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.restarts import DEVICE_BOUND_UNITS
@@ -22,12 +22,15 @@ from nodebake.protocol.restarts import DEVICE_BOUND_UNITS
 from ..host import files, identity
 from ..host.system import System, run
 from ..kube import api_servers
+from . import network_devices
 from .artifact import Artifact
 
 log = logging.getLogger(__name__)
 
 PERMANENT = "/etc/netplan/50-cloud-init.yaml"
 TRIAL = "/run/netplan/50-cloud-init.yaml"
+NETWORKD_SETTINGS = "/etc/systemd/networkd.conf.d/10-nodebake.conf"
+_KEEP_FOREIGN = "[Network]\nManageForeignRoutes=no\nManageForeignRoutingPolicyRules=no\n"
 _SETTLE_S = 10  # systemd-networkd continues its work after `netplan apply` has returned
 _TIMEOUT_S = 60  # a switch with the spanning tree protocol blocks a port for up to 50 s
 _ARP_COMPLETE = 0x2  # ATF_COM in /proc/net/arp
@@ -55,8 +58,12 @@ def apply(
     """
     wanted = artifact.node_files.text(paths.NETWORK)
     applied = system.text(paths.APPLIED_NETWORK) or ""
+    if system.exists(PERMANENT) and system.text(NETWORKD_SETTINGS) != _KEEP_FOREIGN:
+        # By default, `netplan apply` deletes the pod network's routes and rules. A reload does not read this file.
+        files.write_atomic(system.path(NETWORKD_SETTINGS), _KEEP_FOREIGN)
+        run(["systemctl", "try-restart", "systemd-networkd.service"], seconds=120)
     if interrupted := system.text(TRIAL):
-        _end_trial(system, interrupted, applied)
+        _end_trial(system, _parse(interrupted), _parse(applied))
         sleep(_SETTLE_S)
     if wanted is None or wanted == applied:
         return
@@ -73,31 +80,41 @@ def _is_change(system: System, artifact: Artifact) -> bool:
 
 
 def _try(system: System, applied: str, wanted: str, sleep: Callable[[float], object]) -> None:
+    old = _parse(applied)
+    new = _parse(wanted)
     own_name = identity.identity(system).node
+    address = identity.environment(system)["NODE_IP"]
     servers = api_servers.listed(system.text(paths.API_SERVERS) or "")
     peers = [server for server in servers if server.name != own_name and _answers(server)]
-    old_gateway = _gateway(applied)
-    gateway = _gateway(wanted)
+    old_gateway = _gateway(old)
+    gateway = _gateway(new)
     if gateway and gateway == old_gateway and not _is_neighbour(system, gateway):
         gateway = None  # the change is not the reason
-    if not peers and not gateway and _first_device(applied) != _first_device(wanted):
+    if not peers and not gateway and _uplink(new, address) not in ({}, _uplink(old, address)):
         raise InstallError(
             ExitCode.NETWORK_CHANGE,
-            "cannot change the VLAN: neither a gateway nor another control plane answers, so a trial proves nothing",
-            f"restore vlan in the cluster file. Or change {PERMANENT} by hand on this machine's console, and run"
-            f" there: sudo netplan apply && sudo rm {paths.APPLIED_NETWORK}",
+            "cannot change the uplink: neither a gateway nor another control plane answers, so a trial proves nothing",
+            f"restore the network settings in the cluster file. Or change {PERMANENT} on this machine's console,"
+            f" and run there: sudo netplan apply && sudo rm {paths.APPLIED_NETWORK}",
         )
+    pod_routes = network_devices.foreign_routes(system, old)
 
     def find_problem() -> str | None:
+        network_devices.add_routes(pod_routes)
+        if not _has_address(address):
+            return f"the machine does not get its address {address}"
         if gateway and not _is_neighbour(system, gateway):
             return f"the gateway {gateway} does not answer"
         return next((f"{peer} no longer answers" for peer in peers if not _answers(peer)), None)
 
     log.info("trying the new network settings")
     files.write_atomic(system.path(TRIAL), wanted, mode=0o600)
-    problem = _netplan_apply(applied, wanted) or _wait_until_connected(find_problem, sleep)
+    network_devices.remove_outdated(system, old, new)
+    problem = _netplan_apply() or _wait_until_connected(find_problem, sleep)
     if problem:
-        _end_trial(system, wanted, applied)
+        _end_trial(system, new, old)
+        gateway = None
+        _wait_until_connected(find_problem, sleep)  # the pod network's routes need the old address
         raise InstallError(
             ExitCode.NETWORK_CHANGE,
             f"cannot change the network: {problem}. The machine has returned to its previous network settings",
@@ -116,41 +133,48 @@ def _wait_until_connected(find_problem: Callable[[], str | None], sleep: Callabl
     return problem
 
 
-def _end_trial(system: System, tried: str, applied: str) -> None:
+def _end_trial(system: System, tried: dict[str, Any], applied: dict[str, Any]) -> None:
+    network_devices.remove_outdated(system, tried, applied)
     system.path(TRIAL).unlink()
-    if problem := _netplan_apply(tried, applied):
+    if problem := _netplan_apply():
         log.warning("WARNING: cannot restore the network, reboot this machine: %s", problem)
     # The kernel deletes flannel's tunnel together with its VLAN. flanneld creates a new tunnel, but without routes.
     for unit in sorted(DEVICE_BOUND_UNITS):
         run(["systemctl", "--no-block", "try-restart", unit])  # fails on a machine without this unit
 
 
-def _netplan_apply(old: str, new: str) -> str | None:
-    """Apply netplan's files, and return the problem if that fails. netplan itself removes no VLAN."""
+def _netplan_apply() -> str | None:
+    """Apply netplan's files, and return the problem if that fails."""
     result = run(["netplan", "apply"], seconds=120, errors=True)
     if result.code != 0:
         return f"netplan apply has failed: {result.error or result.text.strip()}"
-    for name in sorted(_devices(old, "vlans").keys() - _devices(new, "vlans").keys()):
-        run(["networkctl", "delete", name])
+    run(["ip", "-4", "neighbour", "flush", "all"])  # an answer from before the change proves nothing
     return None
 
 
-def _devices(configuration: str, kind: str) -> dict[str, Any]:
-    return dict(json.loads(configuration)["network"].get(kind, {})) if configuration else {}
+def _parse(text: str) -> dict[str, Any]:
+    return dict(json.loads(text)["network"]) if text else {}
 
 
-def _all_devices(configuration: str) -> dict[str, Any]:
-    return _devices(configuration, "ethernets") | _devices(configuration, "bonds") | _devices(configuration, "vlans")
+def _uplink(network: dict[str, Any], address: str) -> netplan.Devices:
+    """Return the devices that carry a static address, without their MTU. With DHCP, the lease proves a connection."""
+    for top, device in netplan.devices(network).items():
+        if any(str(text).startswith(f"{address}/") for text in device.get("addresses", ())):
+            stack = netplan.stack(network, top)
+            return {name: network_devices.link_settings(stack[name]) | {"mtu": None} for name in stack}
+    return {}
 
 
-def _first_device(configuration: str) -> str | None:
-    """Return the name of the device with the machine's own address. Only this device has the key `optional`."""
-    return next((name for name, device in _all_devices(configuration).items() if "optional" in device), None)
+def _gateway(network: dict[str, Any]) -> str | None:
+    """Return the router of the preferred default route for IPv4."""
+    routes = [route for device in netplan.devices(network).values() for route in device.get("routes", ())]
+    routes.sort(key=lambda route: ("table" in route, int(route.get("metric", 0))))
+    routers = [str(route.get("via")) for route in routes if route.get("to") in netplan.DEFAULT_ROUTE]
+    return next((router for router in routers if "." in router), None)
 
 
-def _gateway(configuration: str) -> str | None:
-    routes = [route for device in _all_devices(configuration).values() for route in device.get("routes", ())]
-    return next((str(route["via"]) for route in routes if route["to"] == "0.0.0.0/0"), None)
+def _has_address(address: str) -> bool:
+    return bool(run(["ip", "-oneline", "address", "show", "to", f"{address}/32"]).text.strip())
 
 
 def _answers(server: api_servers.ApiServer) -> bool:

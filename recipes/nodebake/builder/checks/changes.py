@@ -20,7 +20,7 @@ from typing import Any, Final
 from nodebake.builder.clusterfile import schema
 from nodebake.builder.clusterfile.locations import Document
 from nodebake.builder.clusterfile.schema import ClusterFile
-from nodebake.builder.model.cluster import Cluster, Node, bond_device, join_ranges
+from nodebake.builder.model.cluster import Cluster, Node, join_ranges
 from nodebake.builder.model.history import History
 from nodebake.builder.model.versions import numbers, setting
 from nodebake.builder.render import objects, operator_objects
@@ -105,7 +105,7 @@ class Restricted(StrEnum):
     MACHINES = "roles"  # machine -> result of _role()
     DISKS = "service disks"  # machine -> result of _service_disks()
     OBJECTS = "immutable fields"  # title of an object -> JSON: field -> keyed digest, because objects may be secret
-    NETWORKS = "interfaces"  # machine -> JSON: key of the cluster file -> value
+    NETWORKS = "interfaces"  # machine -> names of the cards that carry its address
     RELEASES = "releases"  # has NAMESPACE/NAME for each entry of helmCharts
     KEYS = "lasting keys"  # has helmCharts and access.machineUsers while they are in use
 
@@ -133,7 +133,7 @@ def restricted_values(cluster: Cluster, key: bytes | None) -> Facts:
         Restricted.DISKS: {node.name: _service_disks(node) for node in cluster.nodes},
         Restricted.MACHINES: {node.name: _role(node) for node in cluster.nodes},
         Restricted.OBJECTS: {name: json.dumps(fields, sort_keys=True) for name, fields in digests.items() if fields},
-        Restricted.NETWORKS: {node.name: json.dumps(_cards(node)) for node in cluster.nodes},
+        Restricted.NETWORKS: {node.name: " ".join(link.name for link in node.network.links) for node in cluster.nodes},
         Restricted.RELEASES: {chart.title: "" for chart in cluster.helm_charts},
         Restricted.KEYS: {name: "" for name, is_used in uses.items() if is_used},
     }
@@ -149,21 +149,6 @@ def _role(node: Node) -> str:
     """Return "ROLE ADDRESS", followed by " etcd" for an etcd member. An address that may change is "any"."""
     address = node.address if node.role in ("control-plane", "etcd") else "any"
     return f"{node.role} {address}{' etcd' if node.runs_etcd else ''}"
-
-
-def _cards(node: Node) -> dict[str, str]:
-    """Return the cards of the first network, and the bonds of the others. netplan cannot rearrange them safely."""
-    extra_bonds = [
-        f"{bond_device(number)} ({network.bond}) of {' '.join(link.name for link in network.links)}"
-        for number, network in enumerate(node.extra_networks, 1)
-        if network.bond
-    ]
-    values = {
-        "machineNetwork.links": " ".join(link.name for link in node.network.links),
-        "machineNetwork.bond": node.network.bond,
-        "extraNetworks": ", ".join(extra_bonds),
-    }
-    return {key: value for key, value in values.items() if value}
 
 
 def check(cluster: Cluster, history: History, now: Facts, accepted: Collection[str]) -> None:
@@ -285,13 +270,15 @@ class _Comparison:
             yield "access.machineUsers", BakeError(problem, where=file, remedy=remedy)
 
     def networks(self) -> Iterator[Refusal]:
-        machines: dict[tuple[str, str, str], list[str]] = {}  # by key, old value and new value
+        """Refuse to replace all cards at once. That usually renames a card, which no rollback undoes."""
+        machines: dict[tuple[str, str], list[str]] = {}  # by old and new cards
         for name, old, new in self._changed(Restricted.NETWORKS):
-            for difference in _differences(old, new):
-                machines.setdefault(difference, []).append(name)
+            if set(old.split()).isdisjoint(new.split()):
+                machines.setdefault((old, new), []).append(name)
+        key = "machineNetwork.interface"
         remedy = f"restore the old value, or follow {PROCEDURES}"
-        for (key, old, new), names in machines.items():
-            problem = f"cannot change {key} of {join_ranges(names)} from {old} to {new}: updates keep cards and bonds"
+        for (old, new), names in machines.items():
+            problem = f"cannot change the cards of {join_ranges(names)} from {old} to {new}: an update must keep one"
             yield key, BakeError(problem, where=self._place_of_network(names[0], key), remedy=remedy)
 
     def _place_of_network(self, name: str, key: str) -> Location:
@@ -299,8 +286,7 @@ class _Comparison:
         spec, document = self._file
         entries = [("nodes", at) for at, node in enumerate(spec.nodes) if node.name == name]
         entries += [("pools", at) for at, pool in enumerate(spec.pools) if pool.name == name.rpartition("-")[0]]
-        keys = (key, "machineNetwork.interface") if key == "machineNetwork.links" else (key,)
-        places = [(*owner, *name.split(".")) for owner in (entries[0], ()) for name in keys]
+        places = [(*owner, *key.split(".")) for owner in (entries[0], ())]
         return document.place(*next((place for place in places if document.contains(*place)), entries[0]))
 
     def objects(self) -> Iterator[Refusal]:

@@ -1,18 +1,27 @@
-"""Check and build the routes and the extra networks of a node or pool."""
+"""Check and build the interface, the routes and the extra networks of a node or pool."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from ipaddress import IPv4Address, IPv4Network
-from typing import Final
+from typing import Any
 
 from nodebake.builder.clusterfile.reachability import Machine
 from nodebake.builder.clusterfile.schema import ClusterFile, ExtraNetwork, NodeEntry, Pool, RouteEntry
-from nodebake.builder.model.cluster import Address, Link, Network, Node, Route
+from nodebake.builder.model.cluster import DEFAULT_CARD, Address, Link, Network, Route
 from nodebake.builder.model.findings import Finding, Loc
+from nodebake.protocol import netplan
 
-_DEFAULT_MTU: Final = 1500
+
+def first_device(spec: ClusterFile, entry: NodeEntry | Pool, config: Mapping[str, Any]) -> tuple[str, tuple[Link, ...]]:
+    """Return netplan's ID of the device with the machine's address, and its cards. `config` is the merged netplan."""
+    name = entry.machine_network.interface or spec.machine_network.interface
+    name = name or (DEFAULT_CARD if _has_mac(entry) else netplan.AUTOMATIC_CARD)
+    if set("*?").isdisjoint(name):
+        return name, _links(config, name)
+    # The MAC address identifies the card, so a pattern is not needed as its name.
+    return DEFAULT_CARD, (Link(DEFAULT_CARD if _has_mac(entry) else name),)
 
 
 def routes(spec: ClusterFile, entry: NodeEntry | Pool) -> tuple[Route, ...]:
@@ -22,16 +31,14 @@ def routes(spec: ClusterFile, entry: NodeEntry | Pool) -> tuple[Route, ...]:
     return _routes([*(shared.routes if network.subnet in (None, shared.subnet) else ()), *network.routes])
 
 
-def extra_networks(entry: NodeEntry | Pool, index: int) -> tuple[Network, ...]:
+def extra_networks(entry: NodeEntry | Pool, index: int, first: Network) -> tuple[Network, ...]:
     """Return the extra networks of one machine, by its index in the pool. The index of a node is 0."""
     return tuple(
         Network(
-            links=tuple(_links(extra)),
+            links=_links(first.netplan, extra.interface),
             addresses=(Address(IPv4Address(int(_first_address(extra)) + index), extra.subnet),),
-            bond=extra.bond,
-            vlan=extra.vlan,
-            mtu=extra.mtu,
-            routes=_routes(extra.routes),
+            device=extra.interface,
+            netplan_json=first.netplan_json,
         )
         for extra in entry.extra_networks
     )
@@ -45,6 +52,12 @@ def findings(spec: ClusterFile, machine: Machine) -> Iterator[Finding]:
     if entry.machine_network.subnet in (None, spec.machine_network.subnet):
         yield from _check_routes(spec.machine_network.routes, subnets, inside, ("machineNetwork",))
     yield from _check_routes(entry.machine_network.routes, subnets, inside, (*loc, "machineNetwork"))
+    named_at = (*(loc if entry.machine_network.interface else ()), "machineNetwork", "interface")
+    if Link(netplan.AUTOMATIC_CARD) in node.network.links and spec.operating_system.type == "none":
+        mac = "macs" if isinstance(entry, Pool) else "mac"
+        remedy = f"Add {mac}:, or interface: eno1 in machineNetwork. For machines with a single card, e* works."
+        yield Finding(f"{entry.name} does not say which network card to use", remedy, loc)
+    yield from _check_device(node.network, [], named_at)
     for at, extra in enumerate(entry.extra_networks):
         where = (*loc, "extraNetworks", at)
         for other in (*inside.values(), *subnets):
@@ -54,8 +67,8 @@ def findings(spec: ClusterFile, machine: Machine) -> Iterator[Finding]:
                 )
         subnets.append(extra.subnet)
         yield from _check_addresses(entry, extra, where)
-        yield from _check_cards(node, extra, [node.network, *node.extra_networks[:at]], where)
-        yield from _check_routes(extra.routes, [extra.subnet], inside, where)
+        earlier = [node.network, *node.extra_networks[:at]]
+        yield from _check_device(node.extra_networks[at], earlier, (*where, "interface"))
 
 
 def _routes(entries: Sequence[RouteEntry]) -> tuple[Route, ...]:
@@ -63,8 +76,14 @@ def _routes(entries: Sequence[RouteEntry]) -> tuple[Route, ...]:
     return tuple({entry.to: Route(entry.to, entry.via) for entry in entries}.values())
 
 
-def _links(extra: ExtraNetwork) -> list[Link]:
-    return [Link(extra.interface)] if extra.interface else [Link(link.name, link.mac) for link in extra.links]
+def _has_mac(entry: NodeEntry | Pool) -> bool:
+    return bool(entry.macs if isinstance(entry, Pool) else entry.mac)
+
+
+def _links(config: Mapping[str, Any], device: str) -> tuple[Link, ...]:
+    if stack := netplan.stack(config, device):
+        return tuple(Link.of(name, stack[name]) for name in stack if name in config.get("ethernets", {}))
+    return (Link(device),)
 
 
 def _first_address(extra: ExtraNetwork) -> IPv4Address:
@@ -94,27 +113,26 @@ def _check_addresses(entry: NodeEntry | Pool, extra: ExtraNetwork, loc: Loc) -> 
     elif not int(extra.subnet[0]) < int(first) <= int(extra.subnet[-1]) - count:
         problem = f"{entry.name} needs {count} host addresses from {first} on, but {extra.subnet} does not have them"
         yield Finding(problem, f"Choose another {key}, or widen subnet.", (*loc, key))
-    if count > 1 and any(link.mac for link in extra.links):
-        yield Finding("links of several machines cannot have a MAC address", "Remove it.", (*loc, "links"))
 
 
-def _check_cards(node: Node, extra: ExtraNetwork, earlier: Sequence[Network], loc: Loc) -> Iterator[Finding]:
-    links = _links(extra)
-    if extra.interface and extra.links:
-        yield Finding("the network has both interface and links", "Remove interface.", (*loc, "interface"))
-    if (len(links) > 1 and not extra.bond) or (extra.bond and not links):
-        yield Finding("several links need a bond, and a bond needs links", "Write both links and bond.", loc)
-    if extra.vlan and extra.vlan in [network.vlan for network in earlier]:
-        yield Finding(f"{node.name} already has the VLAN {extra.vlan}", "Use another VLAN.", (*loc, "vlan"))
-    if not links and not extra.vlan:
-        yield Finding("the network has neither a card nor a VLAN of its own", "Add interface, links or vlan.", loc)
-    if not links and (extra.mtu or 0) > (node.network.mtu or _DEFAULT_MTU):
-        problem = f"a VLAN cannot have a larger mtu than its card, which has {node.network.mtu or _DEFAULT_MTU}"
-        yield Finding(problem, "Lower this mtu, or raise that of the machine.", (*loc, "mtu"))
-    used = [link for network in earlier for link in network.links]
-    for link in links:
-        for other in used:
-            if fnmatchcase(link.name, other.name) or (link.mac and link.mac == other.mac):
-                problem = f"the card {link.name} of {node.name} is already in use as {other.name}"
-                yield Finding(problem, "Name another card. For a VLAN on the first network's cards, name none.", loc)
-        used.append(link)
+def _check_device(network: Network, earlier: Sequence[Network], loc: Loc) -> Iterator[Finding]:
+    name = network.device
+    config = network.netplan
+    stack = netplan.stack(config, name)
+    groups = netplan.devices(config, ("bonds", "bridges"))
+    if not stack and (virtual := netplan.devices(config, netplan.VIRTUAL)):  # a typing error would pass for a card
+        remedy = f"Set interface to one of {', '.join(virtual)}, or add {name}: {{}} to ethernets."
+        yield Finding(f"netplan does not define {name}, which gets the address", remedy, loc)
+    for group, device in groups.items():
+        if name in device.get("interfaces", ()):
+            yield Finding(f"{name} cannot have an address: it is part of {group}", f"Write interface: {group}.", loc)
+    for other in earlier:
+        patterns = [] if other.netplan_json else [link.name for link in other.links]
+        if any(fnmatchcase(name, pattern) for pattern in (other.device, *patterns)):
+            problem = f"{name} is already in use for {other.addresses[0].network}"
+            yield Finding(problem, "Name another card, or a VLAN that netplan defines.", loc)
+    if stack.keys() & groups.keys() and netplan.is_on(stack[name], "dhcp4"):
+        top_group = next(stack[member] for member in stack if member in groups)
+        if "macaddress" not in stack[name] | top_group and not any(link.mac for link in network.links):
+            problem = f"no address can be reserved for {name}: a bond or bridge gets a random MAC address"
+            yield Finding(problem, f"Add mac to the node, macs to the pool, or macaddress to {name}.", loc)

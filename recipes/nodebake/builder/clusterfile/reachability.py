@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Network
 from itertools import groupby
 from operator import attrgetter
@@ -14,6 +15,7 @@ from urllib.parse import urlsplit
 from nodebake.builder.clusterfile.schema import ClusterFile, NodeEntry, Pool
 from nodebake.builder.model.cluster import Node
 from nodebake.builder.model.findings import Finding, Loc
+from nodebake.protocol import netplan
 
 Host = IPv4Address | str
 LOCALHOST: Final = "localhost"  # resolved without a name server
@@ -188,9 +190,17 @@ def _find_unreachable(server: _Server) -> Finding | None:
 
 def _reaches(node: Node, host: Host) -> bool:
     """Return whether a machine can reach an address, or resolve a name."""
+    devices = netplan.devices(node.network.netplan).values()
+    if any(netplan.is_on(device, "dhcp4") for device in devices):
+        return True  # only the DHCP server knows
     if isinstance(host, str):
-        return host == LOCALHOST or bool(node.network.nameservers)
-    networks = (node.network, *node.extra_networks)
-    destinations = [address.network for network in networks for address in network.addresses]
-    destinations += [route.to for network in networks for route in network.routes]
+        return host == LOCALHOST or bool(node.network.nameservers) or any("nameservers" in device for device in devices)
+    destinations = [
+        address.network for network in (node.network, *node.extra_networks) for address in network.addresses
+    ]
+    destinations += [route.to for route in node.network.routes]
+    for device in devices:
+        for text in (*device.get("addresses", ()), *(route.get("to") for route in device.get("routes", ()))):
+            with suppress(ValueError):  # IPv6, or a mistake that netplan reports
+                destinations.append(IPv4Network("0.0.0.0/0" if text == "default" else str(text), strict=False))
     return node.network.gateway is not None or any(host in destination for destination in destinations)

@@ -117,7 +117,6 @@ KernelArgument = Annotated[str, PlainValidator(kernel_args.parse), WithJsonSchem
 KernelModule = Annotated[str, *_text(machine_fields.kernel_module, examples=["nvme_tcp"])]
 Device = Annotated[str, *_text(machine_fields.device, examples=["/dev/nvme1n1"])]
 PasswordHash = Annotated[str, *_text(machine_fields.password_hash)]
-BondMode = Literal["802.3ad", "active-backup", "balance-alb", "balance-rr", "balance-tlb", "balance-xor", "broadcast"]
 
 
 _EXAMPLE: Final[JsonDict] = {
@@ -159,11 +158,6 @@ class Networking(Section):
     )
 
 
-class LinkEntry(Section):
-    name: LinkName = Field(description="Name of the network card. It identifies the card if there is no mac")
-    mac: Mac | None = Field(None, description="MAC address of the card, in quotes")
-
-
 class RouteEntry(Section):
     to: Destination = Field(description="The network that the route leads to")
     via: Address = Field(description="Address of the router")
@@ -173,12 +167,7 @@ class ExtraNetwork(Section):
     subnet: Subnet = Field(description="Network of the addresses")
     address: Address | None = Field(None, description="In a node: its address in this network")
     first_address: Address | None = Field(None, description="In a pool: the address of its first machine")
-    interface: LinkName | None = Field(None, description="Name of the network card")
-    links: list[LinkEntry] = Field([], max_length=MAX_ITEMS, description="Network cards, two or more for a bond")
-    bond: BondMode | None = Field(None, description="Bonding mode of the links")
-    vlan: int | None = Field(None, ge=1, le=4094, description="ID of the tagged VLAN for the addresses")
-    mtu: int | None = Field(None, ge=1280, le=9216, description="Maximum size of packets (MTU) in bytes")
-    routes: list[RouteEntry] = Field([], max_length=MAX_ITEMS, description="Static routes through this network")
+    interface: LinkName = Field(description="The network card, or the device of netplan, that gets the address")
 
 
 class NetworkSettings(Section):
@@ -189,12 +178,10 @@ class NetworkSettings(Section):
     nameservers: list[Address] | None = Field(None, max_length=MAX_ITEMS, description="DNS servers of the machines")
     search: list[DnsName] | None = Field(None, max_length=MAX_ITEMS, description="DNS search domains of the machines")
     mtu: int | None = Field(None, ge=1280, le=9216, description="Maximum size of packets (MTU) in bytes")
-    vlan: int | None = Field(None, ge=1, le=4094, description="ID of the tagged VLAN for the addresses")
-    interface: InterfaceName | None = Field(None, description="Name of the network card, or a pattern like e*")
-    links: list[LinkEntry] | None = Field(
-        None, min_length=1, max_length=MAX_ITEMS, description="Network cards, two or more for a bond"
+    interface: InterfaceName | None = Field(
+        None, description="What gets the address: a network card, a pattern like e*, or a device of netplan"
     )
-    bond: BondMode | None = Field(None, description="Bonding mode of the links")
+    netplan: dict[str, Any] = Field({}, description="Bonds, VLANs, bridges and more: what netplan has below network")
     routes: list[RouteEntry] = Field([], max_length=MAX_ITEMS, description="Static routes")
 
 
@@ -313,7 +300,7 @@ class NodeEntry(MachineEntry):
     name: NodeName = Field(description="Name of the node (RFC 1123 subdomain)")
     address: Address = Field(description="Address of the machine in subnet")
     extra_addresses: list[Interface] = Field([], description="More addresses on the same card, with their prefix")
-    mac: Mac | None = Field(None, description="MAC address of the machine's only network card, in quotes")
+    mac: Mac | None = Field(None, description="MAC address of the machine's network card, in quotes")
     serial: Serial | None = Field(None, description="DMI serial number, checked at first boot")
     denied: bool = Field(False, description="Whether API servers refuse this machine")
 

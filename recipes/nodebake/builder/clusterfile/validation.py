@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
+import json
 import os
 import re
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
-from fnmatch import fnmatchcase
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from itertools import chain
@@ -23,6 +23,7 @@ from nodebake.builder import addons
 from nodebake.builder.clusterfile import (
     chart_rules,
     fields,
+    netplan_rules,
     network_rules,
     reachability,
     schema,
@@ -36,7 +37,6 @@ from nodebake.builder.clusterfile.reachability import Machine, first_of_each_ent
 from nodebake.builder.clusterfile.schema import (
     MAX_WORKERS,
     ClusterFile,
-    NetworkSettings,
     NodeEntry,
     Pool,
     RegistryEntry,
@@ -55,10 +55,8 @@ from nodebake.builder.model.cluster import (
     Node,
     Registry,
     User,
-    bond_device,
     join_ranges,
     scale_of,
-    vlan_device,
 )
 from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.model.lifetimes import Lifetimes
@@ -134,6 +132,7 @@ class _Rules:
         self._check_networks(machines)
         for machine in first_of_each_entry(machines):
             self._report(network_rules.findings(spec, machine))
+            self._report_netplan(netplan_rules.findings(machine.node.network), machine.loc)
         self._check_unique_values(machines)
         self._check_unique_items()
         self._report(settings_rules.findings(spec))
@@ -282,7 +281,11 @@ class _Rules:
             problem = f"the subnet {subnet} is too small" if subnet else f"{entry.name} has no subnet"
             self.error(problem, "Write subnet: 192.168.10.0/24 in machineNetwork.", *loc, "machineNetwork", "subnet")
             return
-        links, bond = self._links(entry, loc)
+        netplan = netplan_rules.merged(spec, entry)
+        if mistakes := list(netplan_rules.unusable(netplan)):
+            self._report_netplan(mistakes, loc)
+            return
+        device, links = network_rules.first_device(spec, entry, netplan)
         if isinstance(entry, Pool):
             names = [f"{entry.name}-{number}" for number in range(1, entry.count + 1)]
             first = entry.first_address
@@ -310,8 +313,8 @@ class _Rules:
             self._check_host("the gateway", specific.gateway, subnet, *loc, "machineNetwork", "gateway")
         make_network = partial(
             Network,
-            bond=bond,
-            vlan=specific.vlan or shared.vlan,
+            device=device,
+            netplan_json=json.dumps(netplan) if netplan else "",
             mtu=specific.mtu or shared.mtu,
             # the shared gateway is in the shared subnet
             gateway=specific.gateway or (shared.gateway if subnet == shared.subnet else None),
@@ -343,11 +346,11 @@ class _Rules:
             self.error(problem, f"Use at most {fields.LONGEST_CERTIFIED_NAME} characters.", *loc, "name")
         start = int(first)
         for at, name in enumerate(names):
-            cards = (Link(links[0].name, macs[at]),) if macs else links
+            cards = (Link(links[0].name, macs[at]), *links[1:]) if macs and links else links
             network = make_network(links=cards, addresses=(Address(IPv4Address(start + at), subnet), *extra))
             node = make_node(name, network=network, serial=serials[at] if serials else None)
             if entry.extra_networks:
-                node = node._replace(extra_networks=network_rules.extra_networks(entry, at))
+                node = node._replace(extra_networks=network_rules.extra_networks(entry, at, network))
             yield Machine(node._replace(denied=True) if denied or name in self.denied else node, loc, entry)
 
     def _check_pool(self, pool: Pool, loc: Loc, subnet: IPv4Network) -> bool:
@@ -393,51 +396,9 @@ class _Rules:
         for at, path in _duplicates([volume.path for volume in entry.volumes]):
             self.error(f"two volumes have the path {path}", "Change one of them.", *loc, "volumes", at, "path")
 
-    def _links(self, entry: NodeEntry | Pool, loc: Loc) -> tuple[tuple[Link, ...], str | None]:
-        """Return the network cards and the bonding mode.
-
-        An entry's own links, MAC address or interface replace the shared ones as a whole.
-        """
-        shared = self.spec.machine_network
-        specific = entry.machine_network
-        mac = "macs" if isinstance(entry, Pool) else "mac"
-        has_mac = bool(getattr(entry, mac))
-        if specific.links and (has_mac or specific.interface):
-            other = mac if has_mac else "machineNetwork.interface"
-            remedy = f"Remove {other}, and write it in links."
-            self.error(f"{entry.name} has both {other} and links", remedy, *loc, *other.split("."))
-        inherited = not (specific.links or has_mac or specific.interface)
-        source: NetworkSettings = shared if inherited else specific
-        where: Loc = ("machineNetwork",) if inherited else (*loc, "machineNetwork")
-        bond = specific.bond
-        if source.links:
-            key = "links"
-            links = tuple([Link(link.name, link.mac) for link in source.links])
-            bond = bond or (shared.bond if inherited or len(links) > 1 else None)
-            if len(links) > 1 and not bond:
-                self.error(f"{entry.name} has {len(links)} links but no bond", "Add bond: 802.3ad.", *where, key)
-            if any(link.mac for link in links) and (inherited or isinstance(entry, Pool)):
-                problem = "links of several machines cannot have a MAC address"
-                self.error(problem, "Remove it, or write links for each node.", *where, key)
-            for at, name in _duplicates([link.name for link in links]):
-                self.error(f"two links have the name {name}", "Change one of them.", *where, key, at, "name")
-        else:
-            key = "interface"
-            card = specific.interface or shared.interface or ""
-            is_pattern = bool(re.search("[*?]", card))
-            if not card and not has_mac:
-                remedy = f"Add {mac}:, or interface: eno1 in machineNetwork. For machines with a single card, e* works."
-                self.error(f"{entry.name} does not say which network card to use", remedy, *loc)
-            if is_pattern and bond and not has_mac:
-                self.error(f"the pattern {card} cannot be in a bond", "List the cards under links.", *loc)
-            # The MAC address identifies the card, so a pattern is not needed as its name.
-            links = (Link("nic0" if not card or (is_pattern and has_mac) else card),)
-        vlan = specific.vlan or shared.vlan
-        for device in (bond and bond_device(0), vlan and vlan_device(vlan)):
-            if device and any(fnmatchcase(device, link.name) for link in links):
-                problem = f"the network card of {entry.name} cannot be called {device}, like its bond or VLAN"
-                self.error(problem, "Write the name of a network card, like eno1.", *where, key)
-        return links, bond
+    def _report_netplan(self, findings: Iterable[Finding], entry: Loc) -> None:
+        for finding in findings:
+            self._report([finding._replace(loc=netplan_rules.origin(self.document, entry, finding.loc))])
 
     # Rules for all machines
 
@@ -480,6 +441,15 @@ class _Rules:
         extra = ((net.addresses[0].ip, machine) for machine in machines for net in machine.node.extra_networks)
         self._check_unique("address", "extraNetworks", extra, taken)
         self._check_unique("name", "name", ((machine.node.name, machine) for machine in machines))
+        with_netplan = [machine for machine in machines if machine.node.network.netplan_json]
+        owners = {str(address): machine.node.name for machine in with_netplan for address in machine.node.addresses}
+        for node, loc, _ in with_netplan:
+            for value, path in netplan_rules.unique_values(node.network.netplan):
+                if owners.setdefault(value, node.name) != node.name:
+                    remedy = "Write the address in one node. For the IP addresses of a pool, use extraNetworks."
+                    self._report_netplan(
+                        [Finding(f"{owners[value]} already has the address {value}", remedy, path)], loc
+                    )
         macs = ((link.mac, machine) for machine in machines for link in machine.node.network.links if link.mac)
         self._check_unique("MAC address", "mac", macs)
         serials = ((machine.node.serial, machine) for machine in machines if machine.node.serial)

@@ -83,13 +83,13 @@ class Switch:
         return [f"p{self._numbers[node.name]}n{number}" for number in range(len(node.network.links))]
 
     def _cards(self, node: Node) -> list[tuple[Link, str, str]]:
-        """Return each card with its port on the switch and its MAC address. Raises LabError for bonds and VLANs."""
+        """Return each card with its port on the switch and its MAC address. Raises LabError for other devices."""
         network = node.network
-        if network.bond is not None or network.vlan is not None:
+        if network.virtual_devices:
             raise LabError(
-                "cannot connect this machine: the lab does not support bonds and VLANs",
+                "cannot connect this machine: the lab does not support bonds, bridges and VLANs",
                 where=node.name,
-                remedy="use a cluster file without bonds and VLANs",
+                remedy="use a cluster file whose interface is a network card",
             )
         cards = []
         for number, (port, link) in enumerate(zip(self._ports(node), network.links, strict=True)):

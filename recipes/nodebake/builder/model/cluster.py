@@ -6,13 +6,14 @@ Names are those of the cluster file. The cluster file uses the names of kubeadm 
 from __future__ import annotations
 
 import difflib
-from collections.abc import Sequence
+import json
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import cached_property
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from nodebake.builder.model.kubernetes import MinorVersion, minor_version
 from nodebake.builder.model.lifetimes import Lifetimes
@@ -20,6 +21,7 @@ from nodebake.builder.model.machine import MachineSettings
 from nodebake.builder.model.settings import Settings
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.warnings import BakeWarning
+from nodebake.protocol import netplan
 from nodebake.protocol.facts import ranges
 from nodebake.protocol.installer_settings import DiskRule
 
@@ -51,16 +53,7 @@ def join_ranges(names: Sequence[str]) -> str:
 DNS_SERVICE_INDEX = 10  # of the cluster DNS's address in the Service subnet, as with kubeadm
 ROLE_LABEL = "node-role.kubernetes.io/"  # prefix of labels that no kubelet may set. nodebake-controller sets them
 OCI_SCHEME = "oci://"  # marks a chart in an OCI registry
-
-
-def bond_device(network: int) -> str:
-    """Return the name of the bond of a machine's first network (0), or of an extra network (from 1)."""
-    return f"bond{network}"
-
-
-def vlan_device(vlan: int) -> str:
-    """Return the name of the network device for a VLAN id."""
-    return f"vlan{vlan}"
+DEFAULT_CARD = "nic0"  # netplan's ID of a card that a MAC address or a pattern selects
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +67,14 @@ class Link:
 
     name: str
     mac: str | None = None
+
+    @classmethod
+    def of(cls, identifier: str, device: Mapping[str, Any]) -> Link:
+        """Return the card that an entry of netplan's `ethernets` selects. A match by driver gives the name "*"."""
+        match = device.get("match", {"name": identifier})
+        if "macaddress" in match:
+            return cls(str(device.get("set-name", identifier)), str(match["macaddress"]).lower())
+        return cls(str(match.get("name", "*")))
 
 
 class Address(NamedTuple):
@@ -116,17 +117,28 @@ class Route(NamedTuple):
 
 
 class Network(NamedTuple):
-    """A machine's network configuration: links, an optional bond of them, an optional VLAN on top, and addresses."""
+    """A machine's addresses in one network, and the device that has them."""
 
-    links: tuple[Link, ...]
+    links: tuple[Link, ...]  # the cards that carry the device's packets
     addresses: tuple[Address, ...]  # the first is the node's address
-    bond: str | None = None  # a netplan bond mode: "802.3ad", "active-backup", ...; needed with two or more links
-    vlan: int | None = None
+    device: str = DEFAULT_CARD  # netplan's ID. If the operator's netplan does not define it, it is the only link
+    netplan_json: str = ""  # the operator's settings for the whole machine; text, so that the tuple is hashable
     mtu: int | None = None
     gateway: IPv4Address | None = None  # None: no default route
     nameservers: tuple[IPv4Address, ...] = ()
     search: tuple[str, ...] = ()
     routes: tuple[Route, ...] = ()
+
+    @property
+    def netplan(self) -> dict[str, Any]:
+        """A new copy of the operator's netplan settings."""
+        return dict(json.loads(self.netplan_json)) if self.netplan_json else {}
+
+    @property
+    def virtual_devices(self) -> list[str]:
+        """The names of the bridges, VLANs and bonds between the addresses and the cards, from the top down."""
+        config = self.netplan
+        return [name for name in netplan.stack(config, self.device) if name not in config.get("ethernets", {})]
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,7 +173,7 @@ class Node(NamedTuple):
     denied: bool = False  # API servers reject the node, and it gets no new certificates
     kubelet_config: str = ""  # fields of a KubeletConfiguration as JSON, from the cluster and from the node or pool
     system: MachineSettings | None = None
-    extra_networks: tuple[Network, ...] = ()  # one without links is a VLAN on the cards of `network`
+    extra_networks: tuple[Network, ...] = ()
     install_disk: DiskRule | None = None  # None: the only empty disk
 
     @property
@@ -335,6 +347,10 @@ class Cluster:
     iso_passphrase: bool = False
     operating_system: Literal["debian", "none"] = "debian"
     extra_packages: tuple[str, ...] = ()  # Debian packages for the operating system image
+
+    @property
+    def has_netplan(self) -> bool:
+        return any(node.network.netplan_json for node in self.nodes)
 
     @property
     def has_os_image(self) -> bool:

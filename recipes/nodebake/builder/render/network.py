@@ -7,32 +7,30 @@ from collections.abc import Sequence
 from itertools import chain
 from typing import Any
 
-from nodebake.builder.model.cluster import Cluster, Link, Network, Node, bond_device, vlan_device
+from nodebake.builder.model.cluster import Cluster, Link, Network, Node
 from nodebake.builder.model.files import FROM_CLUSTER_FILE, File
-from nodebake.protocol import paths
+from nodebake.protocol import netplan, paths
 
 
 def configuration(cluster: Cluster, node: Node) -> dict[str, Any]:
-    """Return the network cards, matched by MAC address or name, with their bonds, VLANs, addresses and routes."""
+    """Return the operator's netplan settings, completed with the machine's cards, addresses and routes."""
     return _configuration(cluster, node, cluster.control_planes)
 
 
 def _configuration(cluster: Cluster, node: Node, neighbours: Sequence[Node]) -> dict[str, Any]:
     network = node.network
-    config: dict[str, Any] = {"version": 2, "ethernets": {}}
-    carrier = _add_cards(config, network, bond_device(0))
-    device = _add_addresses(config, network, carrier)
-    device["optional"] = False
-    if routes := [*_default_routes(cluster, node, neighbours), *_routes(network)]:
+    config: dict[str, Any] = {"version": 2, "ethernets": {}} | network.netplan
+    device = _add_network(config, network)
+    if routes := [*device.get("routes", ()), *_default_routes(cluster, node, neighbours), *_routes(network)]:
         device["routes"] = routes
     if names := _nameservers(network):
-        device["nameservers"] = names
-    for number, extra in enumerate(node.extra_networks, 1):
-        device = _add_addresses(
-            config, extra, _add_cards(config, extra, bond_device(number)) if extra.links else carrier
-        )
-        if extra.routes:
-            device["routes"] = _routes(extra)
+        device["nameservers"] = names | device.get("nameservers", {})
+    for extra in node.extra_networks:
+        _add_network(config, extra)
+    for device in netplan.devices(config).values():
+        # Otherwise the machine would be reachable through IPv6 in a VLAN that is meant to have no address.
+        if not netplan.is_on(device, "dhcp6") and not netplan.is_on(device, "accept-ra"):
+            device |= {"dhcp4": False, "dhcp6": False, "accept-ra": False, "link-local": []} | device
     return config
 
 
@@ -43,27 +41,30 @@ def node_file(cluster: Cluster, node: Node) -> File:
     return File(paths.NETWORK, data=f"{text}\n".encode(), origin=FROM_CLUSTER_FILE)
 
 
-def _add_cards(config: dict[str, Any], network: Network, bond: str) -> str:
-    """Add the cards of a network, and their bond. Return the name of the bond, or else of the only card."""
-    ethernets = {_identifier(link): _ethernet(link, network.mtu) for link in network.links}
-    config["ethernets"] |= ethernets
-    if network.bond is None:
-        return _identifier(network.links[0])
-    parameters = {"mode": network.bond, "mii-monitor-interval": "100"}
-    if network.bond == "802.3ad":
-        parameters |= {"lacp-rate": "fast", "transmit-hash-policy": "layer3+4"}
-    device = {"interfaces": [*ethernets], "parameters": parameters, **_without_autoconfiguration(network.mtu)}
-    config.setdefault("bonds", {})[bond] = device
-    return bond
-
-
-def _add_addresses(config: dict[str, Any], network: Network, carrier: str) -> dict[str, Any]:
-    """Add the addresses to a card or bond, or to a new VLAN on it. Return the device that has them."""
-    device: dict[str, Any] = config["ethernets"].get(carrier) or config["bonds"][carrier]
-    if network.vlan is not None:
-        device = {"id": network.vlan, "link": carrier, **_without_autoconfiguration(network.mtu)}
-        config.setdefault("vlans", {})[vlan_device(network.vlan)] = device
-    device["addresses"] = [str(address) for address in network.addresses]
+def _add_network(config: dict[str, Any], network: Network) -> dict[str, Any]:
+    """Add the cards and addresses of a network. Return the device that has the addresses."""
+    if network.device not in netplan.devices(config):
+        config["ethernets"][network.device] = {}
+    stack = netplan.stack(config, network.device)
+    cards = [name for name in stack if name in config["ethernets"]]
+    for name, link in zip(cards, network.links, strict=False):
+        if "match" not in stack[name]:
+            stack[name] |= _match(name, link)
+    if network.mtu:
+        for device in stack.values():
+            device.setdefault("mtu", network.mtu)
+    device = stack[network.device]
+    addresses = [str(address) for address in network.addresses]
+    if netplan.is_on(device, "dhcp4"):
+        del addresses[0]
+        # Servers reserve addresses by MAC address. systemd's default identifier, and the MAC address of a bond or a
+        # bridge, are derived from the machine ID, which each installation generates.
+        device.setdefault("dhcp-identifier", "mac")
+        groups = [stack[name] for name in stack if name in netplan.devices(config, ("bonds", "bridges"))]
+        if groups and (macs := [link.mac for link in network.links if link.mac]):
+            groups[0].setdefault("macaddress", macs[0])
+    if addresses:
+        device["addresses"] = [*addresses, *device.get("addresses", ())]
     return device
 
 
@@ -71,27 +72,11 @@ def _routes(network: Network) -> list[dict[str, str]]:
     return [{"to": str(route.to), "via": str(route.via)} for route in network.routes]
 
 
-def _ethernet(link: Link, mtu: int | None) -> dict[str, Any]:
+def _match(identifier: str, link: Link) -> dict[str, Any]:
     if link.mac is None:
-        pattern = {"match": {"name": link.name}} if _is_pattern(link) else {}
-        return {**pattern, **_without_autoconfiguration(mtu)}
+        return {} if link.name == identifier else {"match": {"name": link.name}}
     # Set the name, so that every renderer (netplan, networkd, ifupdown) and every service uses the same name.
-    return {"match": {"macaddress": link.mac}, "set-name": link.name, **_without_autoconfiguration(mtu)}
-
-
-def _is_pattern(link: Link) -> bool:
-    return link.mac is None and not set("*?[").isdisjoint(link.name)
-
-
-def _identifier(link: Link) -> str:
-    """Return the key of a network card in the document. A name pattern can only be matched, so it gets another key."""
-    return "nic0" if _is_pattern(link) else link.name
-
-
-def _without_autoconfiguration(mtu: int | None) -> dict[str, Any]:
-    """Return the settings of a device without automatic addresses (DHCP, router advertisements, link-local)."""
-    quiet: dict[str, Any] = {"dhcp4": False, "dhcp6": False, "accept-ra": False, "link-local": []}
-    return quiet | ({"mtu": mtu} if mtu is not None else {})
+    return {"match": {"macaddress": link.mac}, "set-name": link.name}
 
 
 def _default_routes(cluster: Cluster, node: Node, neighbours: Sequence[Node]) -> list[dict[str, str]]:

@@ -103,7 +103,7 @@ def attachments(nodes: Sequence[Node]) -> list[str]:
 
 
 def _link_texts(network: Network) -> list[str]:
-    return [f"{name} {value}" for name, value in (("VLAN", network.vlan), ("bond", network.bond)) if value]
+    return [f"on {name}" for name in network.virtual_devices]
 
 
 def dot_rows(count: int) -> list[int]:

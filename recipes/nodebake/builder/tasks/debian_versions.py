@@ -9,7 +9,7 @@ from typing import get_args
 
 from nodebake.builder.artifacts import disk, layers
 from nodebake.builder.artifacts.operating_system import image
-from nodebake.builder.checks import downgrades
+from nodebake.builder.checks import downgrades, netplan
 from nodebake.builder.clusterfile import locations
 from nodebake.builder.model.cluster import Cluster, LoadBalancer, Role
 from nodebake.builder.model.files import Fetched
@@ -34,9 +34,9 @@ def lock_debian_versions(build: Build, refresh: bool) -> None:
 
 
 def packages_of_all_roles(build: Build) -> list[Fetched]:
-    """Lock and download the packages for an export, which lets a site add roles and change its load balancers."""
+    """Lock and download the packages for an export, which lets a site add roles, load balancers and netplan."""
     cluster = build.cluster
-    others = _tools(cluster)
+    others = [*_tools(cluster), netplan.request(cluster)]
     for load_balancer, vip in product(get_args(LoadBalancer), (None, IPv4Address("192.0.2.1"))):
         variant = replace(cluster, load_balancer=load_balancer, vip=vip)
         for role, (_, arch) in product(get_args(Role), cluster.payloads):
@@ -94,7 +94,7 @@ def _tools(cluster: Cluster) -> list[Request]:
     groups: list[tuple[str, ...]] = [(runtime.PYTHON,), layers.TOOLS]
     if cluster.has_os_image:
         groups += [image.TOOLS, disk.TOOLS]
-    requests = []
+    requests = [netplan.request(cluster)] if cluster.has_netplan else []
     for _, arch in cluster.payloads:
         requests.append(Request.of([packages.SECCOMP], "only", arch))
         requests += [Request.of(names, "whole", native_arch() or arch) for names in groups]

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from nodebake.agent.host.system import CommandResult
-from nodebake.agent.install import generation_store, network
+from nodebake.agent.install import generation_store, network, network_devices
 from nodebake.agent.install.artifact import Artifact
 from nodebake.builder.render.network import node_file
 from nodebake.protocol import paths
@@ -29,7 +29,9 @@ class Host:
 
     def artifact(self, vlan: int, **changes: Any) -> Artifact:
         node = samples.ha().workers[0]
-        file = node_file(samples.ha(), node._replace(network=node.network._replace(vlan=vlan, **changes)))
+        config = {"ethernets": {"nic0": {}}, "vlans": {f"vlan{vlan}": {"id": vlan, "link": "nic0"}}}
+        settings = node.network._replace(device=f"vlan{vlan}", netplan_json=json.dumps(config), **changes)
+        file = node_file(samples.ha(), node._replace(network=settings))
         files = {file.path: (file.data or b"").decode(), paths.API_SERVERS: "control-1 192.168.10.11\n"}
         return self.machine.artifact("a", files)
 
@@ -38,10 +40,12 @@ class Host:
             text = self.machine.system.text(network.TRIAL) or self.machine.system.text(network.PERMANENT) or ""
             [self.in_use] = json.loads(text)["network"]["vlans"]
             self.vlans.add(self.in_use)
-        elif "try-restart" in command:
+        elif "--no-block" in command:
             self.restarted[command[-1]] = self.in_use
-        else:
+        elif "delete" in command:
             self.vlans.remove(command[-1])
+        elif "address" in command:
+            return CommandResult(command[-1], 0)
         return CommandResult("", 0)
 
 
@@ -49,6 +53,7 @@ class Host:
 def host(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> Host:
     host = Host(machine)
     monkeypatch.setattr(network, "run", host.run)
+    monkeypatch.setattr(network_devices, "run", host.run)
     monkeypatch.setattr(network, "_answers", lambda server: host.in_use != "vlan99")
     monkeypatch.setattr(network, "_is_neighbour", lambda system, address: False)
     monkeypatch.setattr(network, "apply", partial(network.apply, sleep=lambda seconds: None))

@@ -47,7 +47,6 @@ VALUES: dict[str, Any] = {
     "access.clusterAdmins": ["alice"],
     "approval": "group",
     "authentication": {"jwt": []},
-    "bond": "active-backup",
     "ca": "4000d",
     "certSANs": ["api.example.internal"],
     "config": {"eventBurst": 9},
@@ -60,7 +59,7 @@ VALUES: dict[str, Any] = {
     "dnsUpstream": ["192.168.10.2"],
     "extraAddresses": ["192.168.11.11/24"],
     "extraArgs": {"v": 2},
-    "extraNetworks": [{"subnet": "10.30.0.0/24", "address": "10.30.0.1", "vlan": 30}],
+    "extraNetworks": [{"subnet": "10.30.0.0/24", "address": "10.30.0.1", "interface": "ens2"}],
     "extraObjects": ["objects.yaml"],
     "extraPackages": ["tree"],
     "files": [{"path": "/etc/a", "source": "objects.yaml"}],
@@ -76,7 +75,6 @@ VALUES: dict[str, Any] = {
     "kubeProxy": {"config": {"oomScoreAdj": 0}},  # false leaves the program out
     "labels": {"rack": "a"},
     "leaf": "300d",
-    "links": [{"name": "eno1"}],
     "localStorage": "/srv/other",
     "mac": "52:54:00:00:00:03",
     "macs": ["52:54:00:00:00:04"],
@@ -85,6 +83,7 @@ VALUES: dict[str, Any] = {
     "minSize": "100Gi",
     "monitoring.namespace": "monitoring",
     "mtu": 9000,
+    "netplan": {"ethernets": {"eno9": {"mtu": 9000}}},
     "name": "other",
     "nameservers": ["192.168.10.2"],
     "nodeCIDRMaskSize": 23,
@@ -93,7 +92,7 @@ VALUES: dict[str, Any] = {
     "path": "/dev/sda",
     "payloadServer": "http://192.168.10.2:8080",
     "podSubnet": "10.200.0.0/16",
-    "pools.extraNetworks": [{"subnet": "10.30.0.0/24", "firstAddress": "10.30.0.1", "vlan": 30}],
+    "pools.extraNetworks": [{"subnet": "10.30.0.0/24", "firstAddress": "10.30.0.1", "interface": "ens2"}],
     "registries": [{"host": "registry.example.internal", "mirrors": ["https://mirror.example.internal"]}],
     "routes": [{"to": "10.50.0.0/16", "via": "192.168.10.1"}],
     "search": ["example.internal"],
@@ -114,7 +113,6 @@ VALUES: dict[str, Any] = {
     "machineUsers": [{"name": "alice", "sshAuthorizedKeys": [samples.SSH_KEY]}],
     "certificates.validity.kubelet": "100d",
     "virtualIP": "192.168.10.8",
-    "vlan": 10,
     "volumes": [{"name": "data", "path": "/srv/data", "size": "1Gi"}],
     "wipe": True,
 }
@@ -141,10 +139,6 @@ def with_other_value(key: str) -> dict[str, Any]:
     target[name] = VALUES[key if key in VALUES else name]
     if name == "wipe":
         target["serial"] = "S1"
-    if name == "bond":
-        target["links"] = [{"name": "eno1"}, {"name": "eno2"}]
-    if parents == ["machineNetwork"] and name in ("bond", "links"):
-        del target["interface"]
     return document
 
 

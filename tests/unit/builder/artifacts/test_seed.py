@@ -37,8 +37,14 @@ NAMES = {
 BONDED = Network(
     links=(Link("nic0", "52:54:00:00:20:01"), Link("nic1", "52:54:00:00:20:02")),
     addresses=(samples.address("192.168.10.21/24"), samples.address("192.168.11.21/24")),
-    bond="802.3ad",
-    vlan=120,
+    device="vlan120",
+    netplan_json=json.dumps(
+        {
+            "ethernets": {"nic0": {}, "nic1": {}},
+            "bonds": {"bond0": {"interfaces": ["nic0", "nic1"], "parameters": {"mode": "802.3ad"}}},
+            "vlans": {"vlan120": {"id": 120, "link": "bond0"}},
+        }
+    ),
     mtu=9000,
     gateway=IPv4Address("192.168.10.1"),
     nameservers=(IPv4Address("192.168.10.2"),),
@@ -312,7 +318,7 @@ def test_a_card_matched_by_mac_without_a_default_route() -> None:
 
 
 def test_a_card_matched_by_name() -> None:
-    cluster, node = with_network(Network((Link("ens3"),), (samples.address("10.1.1.1/24"),)))
+    cluster, node = with_network(Network((Link("ens3"),), (samples.address("10.1.1.1/24"),), "ens3"))
     assert "match" not in network(cluster, node)["ethernets"]["ens3"]
 
 

@@ -2,49 +2,59 @@
 
 from __future__ import annotations
 
-import subprocess
 from pathlib import Path
 
 import pytest
 
-from nodebake.builder.render.network import node_file
+from nodebake.builder.checks import netplan
+from nodebake.builder.render.network import configuration, node_file
 from tests.support import samples
 from tests.support.cluster_files import cluster, errors, load, node
 
-POOL = """\
-pools:
-- name: s
-  role: worker
-  count: 2
-  firstAddress: 192.168.10.31
-  machineNetwork:
-    links: [{name: eno1}, {name: eno2}]
-    bond: 802.3ad
-    vlan: 20
-    routes: [{to: 10.50.0.0/16, via: 192.168.10.254}]
-  extraNetworks:
-  - {subnet: 10.30.0.0/24, firstAddress: 10.30.0.31, interface: ens2, mtu: 9000}
-  - {subnet: 10.40.0.0/24, firstAddress: 10.40.0.31, vlan: 40, routes: [{to: 10.60.0.0/16, via: 10.40.0.1}]}"""
-GENERATOR = "/usr/libexec/netplan/generate"
+SHARED = (
+    "subnet: 192.168.10.0/24, interface: br0, netplan: {ethernets: {eno1: {}, eno2: {}},"
+    " bridges: {br0: {interfaces: [eno1]}}, vlans: {guests: {id: 3, link: eno1}}}"
+)
+NETPLAN = "machineNetwork: {netplan: {ethernets: {eno1: %s}}}"
 EXTRA = "extraNetworks: [{subnet: 10.30.0.0/24, "
 
 
-@pytest.mark.needs(GENERATOR)
-def test_netplan_accepts_the_file_of_an_update(tmp_path: Path) -> None:
-    loaded = load(tmp_path, cluster(POOL))
-    file = tmp_path / "etc/netplan/50-cloud-init.yaml"
-    file.parent.mkdir(parents=True)
-    file.write_bytes(node_file(loaded, loaded.node("s-2")).data or b"")
-    subprocess.run([GENERATOR, "--root-dir", tmp_path], check=True)
-    expected = {
-        "eno2": {"Bond=bond0"},
-        "bond0": {"VLAN=vlan20", "VLAN=vlan40"},
-        "vlan20": {"Address=192.168.10.32/24", "Destination=10.50.0.0/16", "Gateway=192.168.10.254"},
-        "vlan40": {"Address=10.40.0.32/24", "Destination=10.60.0.0/16"},
-        "ens2": {"Address=10.30.0.32/24", "MTUBytes=9000"},
-    }
-    for device, lines in expected.items():
-        assert lines <= set((tmp_path / f"run/systemd/network/10-netplan-{device}.network").read_text().splitlines())
+def test_a_nodes_netplan_is_merged_and_its_mac_gets_the_reserved_address(tmp_path: Path) -> None:
+    own = 'mac: "52:54:00:00:00:01", machineNetwork: {netplan: {vlans: null, bridges: {br0: {dhcp4: yes}}}}'
+    loaded = load(tmp_path, cluster(node(own), network=SHARED))
+    config = configuration(loaded, loaded.node("x"))
+    bridge = config["bridges"]["br0"]
+    assert "vlans" not in config and "addresses" not in bridge and bridge["dhcp-identifier"] == "mac"
+    assert bridge["macaddress"] == config["ethernets"]["eno1"]["match"]["macaddress"] == "52:54:00:00:00:01"
+    assert configuration(loaded, loaded.node("p1"))["vlans"]["guests"]["link-local"] == []
+
+
+def test_machines_that_differ_only_in_addresses_are_checked_once(tmp_path: Path) -> None:
+    pool = "pools: [{name: s, role: worker, count: 50, firstAddress: 192.168.10.101}]"
+    assert len(netplan.samples(load(tmp_path, cluster(node("machineNetwork: {mtu: 9000}"), pool, network=SHARED)))) == 2
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ("interface: br0", "interface: br1", "netplan does not define br1"),
+        ("interface: br0", "interface: eno1", "it is part of br0"),
+        ("id: 3", "id: 3, mtu: 9000", "larger mtu than eno1"),
+        ("id: 3", "id: 3, addresses: [10.3.0.1/24]", "already has the address 10.3.0.1"),
+        ("[eno1]", "[eno1], dhcp4: true", "no address can be reserved"),
+        ("guests", "guests-of-the-hall", "not the name"),
+    ],
+)
+def test_mistakes_that_netplan_accepts_are_found(old: str, new: str, message: str, tmp_path: Path) -> None:
+    [(_, _, problem, _)] = errors(tmp_path, cluster(network=SHARED.replace(old, new)))
+    assert message in problem
+
+
+@pytest.mark.parametrize("settings", ["dhcp4: true", "routes: [{to: default, via: 192.168.10.1, metric: 5}]"])
+def test_netplans_routes_make_a_server_reachable(settings: str, tmp_path: Path) -> None:
+    network = "subnet: 192.168.10.0/24, interface: eno1, ntp: [10.9.9.9], netplan: {ethernets: {eno1: {%s}}}"
+    load(tmp_path, cluster(network=network % settings))
+    assert "cannot reach" in errors(tmp_path, cluster(network=network % ""))[0][2]
 
 
 def test_other_control_planes_do_not_change_a_machines_network() -> None:
@@ -57,14 +67,15 @@ def test_other_control_planes_do_not_change_a_machines_network() -> None:
     [
         ("machineNetwork: {routes: [{to: 10.50.0.0/16, via: 10.1.1.1}]}", "not a host address in 192.168.10.0/24"),
         ("machineNetwork: {routes: [{to: 10.244.1.0/24, via: 192.168.10.1}]}", "is in podSubnet"),
-        (EXTRA + "vlan: 3}]", "needs address"),
-        (EXTRA + "address: 10.31.0.1, vlan: 3}]", "does not have them"),
-        (EXTRA + "address: 10.30.0.1}]", "neither a card nor a VLAN"),
+        (EXTRA + "interface: ens2}]", "needs address"),
+        (EXTRA + "address: 10.31.0.1, interface: ens2}]", "does not have them"),
         (EXTRA + "address: 10.30.0.1, interface: eno1}]", "already in use"),
-        (EXTRA + "address: 10.30.0.1, vlan: 3, mtu: 9000}]", "larger mtu"),
-        (EXTRA + "address: 10.30.0.1, vlan: 3}], machineNetwork: {vlan: 3}", "already has the VLAN 3"),
-        (EXTRA + "address: 10.30.0.1, links: [{name: a}, {name: b}]}]", "need a bond"),
-        ("extraNetworks: [{subnet: 10.96.0.0/24, address: 10.96.0.5, vlan: 3}]", "overlaps 10.96.0.0/16"),
+        (NETPLAN % "5", "must be a mapping"),
+        (NETPLAN % "{routes: [default]}", "must be a mapping"),
+        (NETPLAN % "{auth: {password: x}}", "is a secret"),
+        (NETPLAN % "{renderer: NetworkManager}", "only with systemd-networkd"),
+        ("machineNetwork: {netplan: {network: {}}}", "must not have the key network"),
+        ("extraNetworks: [{subnet: 10.96.0.0/24, address: 10.96.0.5, interface: ens2}]", "overlaps 10.96.0.0/16"),
         (
             "operatingSystem: {disks: [{device: /dev/a, mountPoint: /srv/a}, {device: /dev/a, mountPoint: /srv/b}]}",
             "another disk",

@@ -182,14 +182,12 @@ NODE_MISTAKES = {
     "MAC": ('mac: "52:54:00:00:10"', 56, "not a MAC address", "quotes"),
     "multicast MAC": ('mac: "01:00:5e:00:00:01"', 56, "multicast", "again"),
     "interface": ("machineNetwork: {interface: a/b}", 79, "not the name of a network card", "eno1"),
-    "bond": ("machineNetwork: {bond: lacp}", 74, "must be 802.3ad, active-backup", "one of these"),
     "the kubelet's flags": (
         "kubelet: {extraArgs: {}}",
         61,
         "unknown key nodes[0].kubelet.extraArgs",
         "as a field of config",
     ),
-    "vlan": ("machineNetwork: {vlan: 4095}", 74, "at most 4094", "4094"),
     "label's value": ("labels: {rack: 12}", 66, "must be text, got 12", '"12"'),
     "label's form": ('labels: {rack: "-"}', 66, "not a label value", "first and last"),
     "label's key": ('labels: {"a b": x}', 60, "not a Kubernetes key", "[prefix/]name"),
@@ -232,7 +230,7 @@ NODE_MISTAKES = {
         "/srv",
     ),
     "the pods' bridge": ("machineNetwork: {interface: cni0}", 79, "not the name of a network card", "eno1"),
-    "all cards": ("machineNetwork: {links: [{name: all}]}", 83, "not the name of a network card", "eno1"),
+    "all cards": ("machineNetwork: {interface: all}", 79, "not the name of a network card", "eno1"),
     "serial": ("serial: 12345", 59, "must be text, got 12345", '"12345"'),
 }
 
@@ -280,7 +278,6 @@ def test_an_error_in_a_node(name: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "item", "limit"),
     [
-        ("machineNetwork: {links: [ITEMS]}", "{name: eno1}", 32),
         ("machineNetwork: {nameservers: [ITEMS]}", "10.0.0.2", 32),
         ("machineNetwork: {search: [ITEMS]}", "a.test", 32),
         ("machineNetwork: {ntp: [ITEMS]}", "10.0.0.2", 32),

@@ -114,28 +114,6 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
         "virtualIP 10.9.9.9 is not a host address in 192.168.10.0/24",
         "one of",
     ),
-    "mac and links": (
-        node('mac: "52:54:00:00:00:01", machineNetwork: {links: [{name: eno1}]}'),
-        8,
-        56,
-        "both mac and links",
-        "write it in links",
-    ),
-    "links without a bond": (
-        node("machineNetwork: {links: [{name: eno1}, {name: eno2}]}"),
-        8,
-        75,
-        "2 links but no bond",
-        "802.3ad",
-    ),
-    "link twice": (
-        node("machineNetwork: {links: [{name: a}, {name: a}], bond: 802.3ad}"),
-        8,
-        94,
-        "two links have the name a",
-        "Change",
-    ),
-    "a bonded pattern": (node("machineNetwork: {interface: e*, bond: 802.3ad}"), 8, 3, "cannot be in a bond", "links"),
     "extra address inside": (
         node("extraAddresses: [192.168.10.7/25]"),
         8,
@@ -299,27 +277,6 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
         109,
         "the volume b is inside the volume at /s",
         "its own",
-    ),
-    "a card called as its bond": (
-        node("machineNetwork: {links: [{name: bond0}, {name: b}], bond: 802.3ad}"),
-        8,
-        75,
-        "the network card of x cannot be called bond0",
-        "eno1",
-    ),
-    "a card called as its VLAN": (
-        node("machineNetwork: {interface: vlan7, vlan: 7}"),
-        8,
-        79,
-        "cannot be called vlan7",
-        "eno1",
-    ),
-    "a pattern that its VLAN matches": (
-        node("machineNetwork: {interface: v*, vlan: 7}"),
-        8,
-        79,
-        "cannot be called vlan7",
-        "eno1",
     ),
     "volumes that meet": (
         "- {name: a-b, role: worker, address: 192.168.10.98, volumes: [{name: c, path: /s, size: 1Gi}]}\n"
@@ -647,7 +604,9 @@ def test_install_by_may_be_in_the_past(tmp_path: Path) -> None:
 
 
 def test_machines_need_a_network_card_a_subnet_and_a_control_plane(tmp_path: Path) -> None:
-    card = errors(tmp_path, cluster(planes=1, workers=0, network="subnet: 192.168.10.0/24"))
+    card = errors(
+        tmp_path, cluster("operatingSystem: {type: none}", planes=1, workers=0, network="subnet: 192.168.10.0/24")
+    )
     assert [(line, column) for line, column, *_ in card] == [(4, 3)]
     assert "p1 does not say which network card" in card[0][2]
     assert "mac" in card[0][3]
@@ -774,7 +733,7 @@ def test_the_machines_of_the_other_sample_files() -> None:
     ]
     worker = external.workers[0]
     assert worker.network.links == (Link("eno1"), Link("eno2"))
-    assert (worker.network.bond, worker.network.vlan) == ("802.3ad", 20)
+    assert worker.network.virtual_devices == ["vlan20", "bond0"]
     assert worker.volumes[0].storage_class == "local-nvme"
     assert external.control_plane_endpoint == Endpoint("api.example.internal")
     single = validation.load(CLUSTERS / "single.yaml", now=NOW)
@@ -813,8 +772,7 @@ def test_a_missing_time_server_is_a_warning(tmp_path: Path) -> None:
 
 
 def test_network_settings_of_a_node_take_precedence(tmp_path: Path) -> None:
-    shared = "subnet: 192.168.10.0/24, gateway: 192.168.10.1, nameservers: [192.168.10.2], mtu: 9000, bond: 802.3ad, "
-    shared += "links: [{name: eno1}, {name: eno2}]"
+    shared = "subnet: 192.168.10.0/24, gateway: 192.168.10.1, nameservers: [192.168.10.2], mtu: 9000"
     loaded = load(tmp_path, cluster(
         node('mac: "52:54:00:00:00:AA", machineNetwork: {mtu: 1500, nameservers: []}'),
         "- {name: z, role: worker, address: 10.9.0.5, machineNetwork: {subnet: 10.9.0.0/24},"
@@ -824,9 +782,9 @@ def test_network_settings_of_a_node_take_precedence(tmp_path: Path) -> None:
     first = loaded.nodes[0].network
     with_mac = loaded.nodes[-2].network
     elsewhere = loaded.nodes[-1].network
-    assert (first.links, first.bond, first.mtu) == ((Link("eno1"), Link("eno2")), "802.3ad", 9000)
+    assert (first.links, first.mtu) == ((Link("auto"),), 9000)
     assert first.gateway == IPv4Address("192.168.10.1")
-    assert (with_mac.links, with_mac.bond, with_mac.mtu) == ((Link("nic0", "52:54:00:00:00:aa"),), None, 1500)
+    assert (with_mac.links, with_mac.mtu) == ((Link("nic0", "52:54:00:00:00:aa"),), 1500)
     assert with_mac.nameservers == ()
     assert elsewhere.addresses == (samples.address("10.9.0.5/24"), samples.address("192.168.10.205/24"))
     assert elsewhere.gateway is None  # the shared gateway is in the shared subnet

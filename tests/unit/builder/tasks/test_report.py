@@ -28,9 +28,16 @@ nodes:
     role: worker
     address: 192.168.10.21
     machineNetwork:
-      links: [{{name: nic0, mac: "52:54:00:00:10:15"}}, {{name: nic1, mac: "52:54:00:00:11:15"}}]
-      bond: active-backup
-    extraNetworks: [{{subnet: 10.30.0.0/24, address: 10.30.0.21, vlan: 30}}]
+      interface: bond0
+      netplan:
+        ethernets:
+          nic0: {{match: {{macaddress: "52:54:00:00:10:15"}}, set-name: nic0}}
+          nic1: {{match: {{macaddress: "52:54:00:00:11:15"}}, set-name: nic1}}
+        bonds:
+          bond0: {{interfaces: [nic0, nic1], parameters: {{mode: active-backup, mii-monitor-interval: 100}}}}
+        vlans:
+          vlan30: {{id: 30, link: bond0}}
+    extraNetworks: [{{subnet: 10.30.0.0/24, address: 10.30.0.21, interface: vlan30}}]
     storage: nvme
     labels: {{example.internal/rack: r07}}
     taints: ["dedicated=db:NoSchedule"]
@@ -50,8 +57,8 @@ def test_a_machine_is_shown_with_its_settings_in_80_columns(tmp_path: Path) -> N
     output = report.machine(build, cluster.node(LONG_NAME)).partition("\n\n")[0]
     assert max(map(len, output.splitlines())) <= 80
     for part in (
-        "192.168.10.21/24 on 52:54:00:00:10:15 and 52:54:00:00:11:15, bond active-backup, gateway 192.168.10.1",
-        "10.30.0.21/24 on the first network's cards, VLAN 30",
+        "192.168.10.21/24 on 52:54:00:00:10:15 and 52:54:00:00:11:15, through bond0, gateway 192.168.10.1",
+        "10.30.0.21/24 on 52:54:00:00:10:15 and 52:54:00:00:11:15, through vlan30 on bond0",
         "labels example.internal/rack=r07 node-restriction.kubernetes.io/storage=nvme node-role.kubernetes.io/worker=",
         "taints dedicated=db:NoSchedule",
         "volumes data: 5Gi at /srv/data, class local-nvme",

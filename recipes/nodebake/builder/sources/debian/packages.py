@@ -139,6 +139,12 @@ def obtain_request(request: Request, cluster: Cluster | None, build_host: BuildH
     ]
 
 
+def is_cached(request: Request, build_host: BuildHost) -> bool:
+    """Return whether obtain_request() needs no mirror."""
+    debs = request.entry(build_host).verified()
+    return bool(debs) and all(build_host.cache.find(deb["sha256"]) for deb in debs)
+
+
 def _verify(request: Request, debs: list[Deb], archive: apt.Archive, build_host: BuildHost) -> list[Deb]:
     """Compare locked packages with the signed index. Return them with their present paths on the mirror."""
     entry = request.entry(build_host)

@@ -28,6 +28,17 @@ class Tools:
         Raises:
             BakeError: The program fails.
         """
+        result = self.call(program, *arguments, stdin=stdin, **variables)
+        if result.returncode:
+            raise BakeError(
+                f"cannot run {Path(program).name}: {(result.stdout + result.stderr).strip()[-500:]}",
+                remedy="make sure that the disk has free space, then run doit again",
+            )
+
+    def call(
+        self, program: str, *arguments: str | Path, stdin: str = "", **variables: str
+    ) -> subprocess.CompletedProcess[str]:
+        """Run a program like run(), and return its exit status and output, also if it fails."""
         loader = next(self.folder.glob("usr/lib/*/ld-linux-*.so.*"))
         libraries = loader.parent
         environment = {
@@ -39,7 +50,7 @@ class Tools:
             **variables,
         }
         search_path = f"{libraries}:{libraries}/systemd"
-        result = subprocess.run(
+        return subprocess.run(
             [loader, "--library-path", search_path, self.folder / program, *arguments],
             input=stdin,
             capture_output=True,
@@ -47,8 +58,3 @@ class Tools:
             env=environment,
             umask=0o022,
         )
-        if result.returncode:
-            raise BakeError(
-                f"cannot run {Path(program).name}: {(result.stdout + result.stderr).strip()[-500:]}",
-                remedy="make sure that the disk has free space, then run doit again",
-            )

@@ -303,10 +303,9 @@ def _listed(title: str, items: Sequence[str]) -> list[tuple[str, str]]:
 
 
 def _network(network: Network) -> str:
-    cards = " and ".join(link.mac or f"interface {link.name}" for link in network.links) or "the first network's cards"
+    cards = " and ".join(link.mac or f"interface {link.name}" for link in network.links)
     settings = {
-        "bond": network.bond,
-        "VLAN": network.vlan,
+        "through": " on ".join(network.virtual_devices),
         "MTU": network.mtu,
         "gateway": network.gateway,
         "DNS": " ".join(map(str, network.nameservers)),

@@ -11,11 +11,21 @@ from typing import NamedTuple
 
 from nodebake.builder.addons import HELM
 from nodebake.builder.artifacts import node as node_recipe
-from nodebake.builder.checks import advisories, api_server, charts, custom_resources, effect, prerequisites, settings
+from nodebake.builder.checks import (
+    advisories,
+    api_server,
+    charts,
+    custom_resources,
+    effect,
+    netplan,
+    prerequisites,
+    settings,
+)
 from nodebake.builder.render import kinds, objects, operator_objects
 from nodebake.builder.sources import binaries
 from nodebake.builder.sources.charts import find
 from nodebake.builder.sources.components import components_of
+from nodebake.builder.sources.debian import packages
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.tasks import history, secret_files
 from nodebake.builder.tasks.commands.result import Result, single_errors
@@ -95,6 +105,17 @@ def _settings(build: Build, programs: Programs) -> Sequence[BakeWarning]:
     return ()
 
 
+def _netplan(build: Build, _: Programs) -> Sequence[BakeWarning]:
+    if build.cluster.has_netplan and not _missing_netplan(build):
+        netplan.check(build.cluster, build.host)
+    return ()
+
+
+def _missing_netplan(build: Build) -> Sequence[str]:
+    is_missing = build.cluster.has_netplan and not packages.is_cached(netplan.request(build.cluster), build.host)
+    return ["netplan"] if is_missing else []
+
+
 def _changes(build: Build, _: Programs) -> Sequence[BakeWarning]:
     history.check_changes_without_secrets(build)
     return ()
@@ -106,6 +127,7 @@ CHECKS = (
     Check("templates", _templates),
     Check("objects", _objects, _programs_and_missing_charts),
     Check("settings", _settings, lambda build: settings.needed_programs(build.cluster)),
+    Check("netplan", _netplan, _missing_netplan),
     Check("changes of a running cluster", _changes),
 )
 

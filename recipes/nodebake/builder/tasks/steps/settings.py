@@ -1,11 +1,11 @@
-"""The step that checks upstream's settings with the real programs."""
+"""The steps that check upstream's settings with the real programs."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from nodebake.builder.checks import settings
+from nodebake.builder.checks import netplan, settings
 from nodebake.builder.render import overlays
 from nodebake.builder.sources import binaries
 from nodebake.builder.sources.components import components_of
@@ -44,6 +44,25 @@ class SettingsCheck(ClusterStep):
         programs = native_programs(self.build, names)
         with host.cache.temporary_folder() as folder:
             settings.check(self.build.cluster, programs, folder)
+
+
+class NetplanCheck(ClusterStep):
+    """Runs Debian's netplan, if the cluster file has settings for it."""
+
+    def keys(self) -> Sequence[None]:
+        return [None] if self.build.cluster.has_netplan else []
+
+    def inputs(self, key: None) -> Mapping[str, object]:
+        return {
+            "forms": [form.decode() for form in netplan.samples(self.build.cluster)],
+            "versions": netplan.request(self.build.cluster).entry(self.build.host).claimed(),
+        }
+
+    def outputs(self, key: None) -> Sequence[Path]:
+        return []
+
+    def run(self, key: None) -> None:
+        netplan.check(self.build.cluster, self.build.host)
 
 
 def native_programs(build: Build, names: Sequence[str]) -> dict[str, Path]:

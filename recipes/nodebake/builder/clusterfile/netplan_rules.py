@@ -1,0 +1,97 @@
+"""Merge the operator's netplan settings, and find the mistakes that netplan itself accepts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from nodebake.builder.clusterfile import fields
+from nodebake.builder.clusterfile.locations import Document
+from nodebake.builder.clusterfile.schema import ClusterFile, MachineEntry
+from nodebake.builder.model.cluster import Link, Network
+from nodebake.builder.model.findings import Finding, Loc
+from nodebake.builder.model.settings import merge
+from nodebake.builder.util.portable_yaml import AmbiguousScalar
+from nodebake.protocol import netplan
+
+# The settings of a device that Nodebake reads before netplan has checked them
+_TYPES: Final = {"addresses": list, "interfaces": list, "routes": list, "match": dict, "nameservers": dict, "mtu": int}
+_TYPE_NAMES: Final = {list: "a list", dict: "a mapping", int: "a number"}
+
+
+def merged(spec: ClusterFile, entry: MachineEntry) -> dict[str, Any]:
+    """Return the settings of a node or pool, merged into those of the cluster. `null` removes a key."""
+    return dict(_plain(merge(spec.machine_network.netplan, entry.machine_network.netplan)))
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _plain(item) for key, item in value.items() if getattr(item, "raw", None) not in ("null", "~")}
+    if isinstance(value, list):
+        return [_plain(item) for item in value]
+    return value.raw if isinstance(value, AmbiguousScalar) else value  # netplan reads every scalar as text
+
+
+def origin(document: Document, entry: Loc, path: Loc) -> Loc:
+    """Return where the operator wrote a merged value: in the node or pool at `entry`, or else for the cluster."""
+    key = ("machineNetwork", "netplan", *path)
+    owner = max(entry, (), key=lambda owner: len(document.root.path((*owner, *key))) - len(owner))
+    return (*owner, *key)
+
+
+def unusable(value: Any, path: Loc = ()) -> Iterator[Finding]:
+    """Yield errors that forbid reading the merged settings any further. Their places are paths for origin()."""
+    key = path[-1] if path else ""
+    expected = _TYPES.get(str(key)) if len(path) == 3 else None
+    if path and path[0] in netplan.KINDS and (len(path) < 3 or path[2:-1] == ("routes",)):
+        expected = dict
+    if path == ("network",):
+        yield Finding("netplan must not have the key network", "Write its content directly below netplan.", path)
+    elif expected and not isinstance(value, expected):
+        yield Finding(f"the value must be {_TYPE_NAMES[expected]}", "Follow the manual page netplan(5).", path)
+    elif key == "openvswitch" or (key == "renderer" and value == "NetworkManager"):
+        yield Finding("machines configure their network only with systemd-networkd", f"Remove {key}.", path)
+    elif isinstance(value, dict | list):
+        for step, item in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from unusable(item, (*path, step))
+    elif len(path) > 2 and _is_secret(str(key), str(value)):
+        remedy = "Use a key file on the machine, and write its absolute path."
+        yield Finding(f"{key} is a secret, but network settings are stored unencrypted", remedy, path)
+
+
+def _is_secret(key: str, value: str) -> bool:
+    is_wireguard_key = key in ("key", "private", "shared") and value.endswith("=")  # 32 bytes in base64
+    return key.endswith("password") or is_wireguard_key
+
+
+def findings(network: Network) -> Iterator[Finding]:
+    """Yield the mistakes in the devices of a machine's first network. Their places are paths for origin()."""
+    config = network.netplan
+    devices = netplan.devices(config)
+    mtus = dict.fromkeys(netplan.stack(config, network.device), network.mtu)
+    mtus |= {name: device["mtu"] for name, device in devices.items() if "mtu" in device}
+    for name, vlan in config.get("vlans", {}).items():
+        link = str(vlan.get("link"))
+        limit = mtus.get(link) or netplan.DEFAULT_MTU
+        if link in devices and (mtus.get(name) or 0) > limit:
+            problem = f"the VLAN {name} cannot have a larger mtu than {link}, which has {limit}"
+            yield Finding(problem, f"Lower this mtu, or set that of {link}.", ("vlans", name, "mtu"))
+    for kind in netplan.KINDS:
+        for name, device in config.get(kind, {}).items():
+            try:
+                fields.interface_name(Link.of(name, device).name.replace("[", "").replace("]", ""))
+            except fields.Malformed as error:
+                yield Finding(error.problem, error.remedy, (kind, name), key=True)
+
+
+def unique_values(config: Mapping[str, Any]) -> Iterator[tuple[str, Loc]]:
+    """Yield the IP and MAC addresses that no other machine may have, each with its path for origin()."""
+    for kind in ("ethernets", "bonds", "bridges", "vlans"):
+        for name, device in config.get(kind, {}).items():
+            if name == "lo" or (kind == "bridges" and not device.get("interfaces")):
+                continue  # no other machine sees this device
+            for at, address in enumerate(device.get("addresses", ())):
+                yield str(address).partition("/")[0], (kind, name, "addresses", at)
+            for owner, path in ((device, (kind, name)), (device.get("match", {}), (kind, name, "match"))):
+                if ":" in str(owner.get("macaddress")):
+                    yield str(owner["macaddress"]).lower(), (*path, "macaddress")
