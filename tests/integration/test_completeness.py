@@ -35,15 +35,15 @@ def program(folder: Path, name: str, old: bytes = b"", new: bytes = b"") -> Fetc
 def test_modules_and_libraries_must_be_in_the_image(warm_cache: None, tmp_path: Path) -> None:
     present = "nvme-tcp, fs-xfs, tcp_cubic"  # with a hyphen, an alias, and built in
     units = "units: [smartd.service, fstrim.service, iscsid.service, serial-getty@ttyS1.service]"
-    project = project_with(tmp_path, f"operatingSystem: {{kernelModules: [nvme_tpc, i915, {present}],\n  {units}}}")
+    project = project_with(tmp_path, f"operatingSystem: {{kernelModules: [nvme_tpc, zfs, {present}],\n  {units}}}")
     output = project.doit("_system", fails=True).stdout
     assert "ha.yaml:7:35: cannot load the kernel module nvme_tpc" in output and "Did you mean nvme_tcp?" in output
-    assert "ha.yaml:7:45: cannot load the kernel module i915: the operating system image leaves it out" in output
+    assert "ha.yaml:7:45: cannot load the kernel module zfs: Debian's kernel for amd64 has no such module" in output
     assert "ha.yaml:8:11: cannot enable smartd.service: control-1 has no such unit" in output
     assert "ha.yaml:8:27: cannot enable fstrim.service: it has no [Install] section" in output
 
     file = project.clusters / "ha.yaml"
-    file.write_text(file.read_text().replace("nvme_tpc, i915, ", "").replace("smartd.service, fstrim.service, ", ""))
+    file.write_text(file.read_text().replace("nvme_tpc, zfs, ", "").replace("smartd.service, fstrim.service, ", ""))
     build = Host(tmp_path).create_build(file)
     programs = [
         program(tmp_path, "etcd"),

@@ -18,6 +18,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from nodebake.builder.clusterfile import local_packages
 from nodebake.builder.model.cluster import Cluster, DownloadHost
 from nodebake.builder.model.files import Origin
 from nodebake.builder.sources.build_host import BuildHost
@@ -34,6 +35,7 @@ from nodebake.builder.util.statefile import StateFile
 from tests.support import samples
 from tests.support.build_host import NOW
 from tests.support.company import PASSWORD, Company, with_login
+from tests.support.debs import build as build_deb
 from tests.support.progress import RecordedProgress
 from tests.support.servers import body, serving, status
 
@@ -574,3 +576,22 @@ def test_outdated_lists_pending_updates(world: World, monkeypatch: pytest.Monkey
     security.publish(apt.SECURITY, until="Fri, 02 Jan 2026")
     result = run()
     assert result.document["packages"] is None and "expired on 2026-01-02" in str(result.errors[0])
+
+
+@needs_apt
+def test_the_dependencies_of_own_files_are_locked_for_other_build_hosts(world: World, tmp_path: Path) -> None:
+    def obtain(host: str, *names: str) -> list[str]:
+        folder = shutil.copytree(tmp_path / "debs", tmp_path / f"{host} 1+1~%3a", dirs_exist_ok=True)
+        local = [local_packages.read(folder / name, ["amd64"], ()) for name in names]
+        request = Request.of(["libc"], "whole", "amd64", local)
+        obtained = packages.obtain_request(request, world.cluster(), world.build_host(host))
+        return [deb.origin.component for deb in obtained]
+
+    (tmp_path / "debs").mkdir()
+    build_deb(tmp_path / "debs/agent.deb", {}, Depends="common, absent | liblua (>= 5)")
+    build_deb(tmp_path / "debs/common.deb", {}, Architecture="all")
+    with pytest.raises(apt.Unresolvable, match="agent : Depends: common"):
+        obtain("admin", "agent.deb")
+    for host in ("admin", "colleague"):
+        assert obtain(host, "agent.deb", "common.deb") == ["libc", "liblua"]
+    assert len(world.build_host().choices.section(packages.SECTION)) == 1

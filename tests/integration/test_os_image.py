@@ -131,12 +131,12 @@ def test_an_ordinary_user_builds_the_same_bytes(baked: Project, system: OsImage)
 
 @pytest.mark.long
 def test_the_image_for_arm64_with_an_extra_package(baked: Project, unsquashfs: list[str], tmp_path: Path) -> None:
-    cluster = replace(samples.ha(), extra_packages=("smartmontools",))
+    cluster = replace(samples.ha(), extra_packages=("irqbalance",))
     system = image.obtain(cluster, "arm64", host_with_lock(baked, tmp_path))
     assert system.files["vmlinuz"].path.read_bytes()[56:60] == b"ARMd"
     assert missing_for_servers(system, unsquashfs) == set()
     assert modes_in(system, unsquashfs).keys() >= {
-        "etc/systemd/system/multi-user.target.wants/smartmontools.service",
+        "etc/systemd/system/multi-user.target.wants/irqbalance.service",
         "usr/lib/nodebake/esp/EFI/BOOT/BOOTAA64.EFI",
-        "usr/sbin/smartctl",
+        "usr/sbin/irqbalance",
     }

@@ -53,6 +53,7 @@ def create_folders() -> None:
 
 def prepare_system(impact: Impact, *, turn_swap_off: bool) -> None:
     """Create folders, and restart the operating system's units that the impact names, or raise InstallError."""
+    run(["systemd-sysusers"])  # for the accounts in operatingSystem.files, which folders and units may need
     create_folders()
     if turn_swap_off:
         _disable_swap()

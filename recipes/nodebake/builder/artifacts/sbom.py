@@ -156,7 +156,8 @@ class Document:
     def _add_debian(self, origin: Origin, arch: str, source: SourcePackage, sha256: str | None) -> str:
         """Add a binary or source package. Grype reads its source from the URL, and Trivy from properties."""
         qualifiers = {"arch": arch, "distro": _DISTRIBUTION, "upstream": f"{source.name}@{source.version}"}
-        url = purl("deb", f"debian/{origin.component}", origin.version, qualifiers=qualifiers)
+        vendor = "debian" if origin.source == "debian" else "local"
+        url = purl("deb", f"{vendor}/{origin.component}", origin.version, qualifiers=qualifiers)
         source_version = Version(source.version)
         properties = {
             "aquasecurity:trivy:SrcName": source.name,

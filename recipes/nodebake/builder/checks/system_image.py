@@ -62,10 +62,8 @@ def _missing_modules(cluster: Cluster, arch: Arch, root: Path) -> Iterator[BakeE
         if name in modules or any(fnmatchcase(name, alias) for alias in aliases):
             continue
         reason = f"Debian's kernel for {arch} has no such module"
-        remedy = "Remove it, or install your own Linux with operatingSystem.type: none."
-        if f"/{name}.ko" in index["modules.order"]:
-            reason = "the operating system image leaves it out"
-        elif similar := difflib.get_close_matches(name, modules, n=1, cutoff=0.8):
+        remedy = "Remove it, or add a .deb file with the module to operatingSystem.extraPackages."
+        if similar := difflib.get_close_matches(name, modules, n=1, cutoff=0.8):
             remedy = f"Did you mean {similar[0]}?"
         yield BakeError(f"cannot load the kernel module {written}: {reason}", where=document.place(*loc), remedy=remedy)
 

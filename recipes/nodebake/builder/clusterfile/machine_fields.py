@@ -109,11 +109,13 @@ def kernel_module(text: str) -> str:
 
 
 def debian_package(text: str) -> str:
+    if text.endswith(".deb") and text.isprintable():
+        return text
     # apt reads a final "-" as a request to remove the package.
     if not re.fullmatch("[a-z0-9][a-z0-9+.-]{0,98}[a-z0-9+]", text):
-        raise Malformed("this is not the name of a Debian package", "Write it like nvme-cli, without a version.")
+        raise Malformed("this is not the name of a Debian package", "Write it like nvme-cli or debs/agent.deb.")
     if text.startswith("linux-image-") or text.endswith("dkms"):
-        raise Malformed(f"cannot add {text}: the kernel and its modules are fixed", "Use a Linux of your own instead.")
+        raise Malformed(f"cannot add {text}: the kernel is fixed", "Add compiled modules as a .deb file.")
     return text
 
 

@@ -382,7 +382,7 @@ class OperatingSystem(SystemSettings):
         description="debian: ISOs install Debian 13, and updates renew it; none: machines have their own Linux",
     )
     extra_packages: list[DebianPackage] = Field(
-        [], description="Debian packages to add to the operating system. Their installation scripts do not run"
+        [], description="Debian packages or .deb files to add to the operating system. Their scripts do not run"
     )
     disk_encryption: bool = Field(False, description="Whether machines encrypt their disks, with a key in the TPM")
     swap: Annotated[Literal["refuse", "off"], _AS_WRITTEN] = Field(

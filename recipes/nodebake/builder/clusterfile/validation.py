@@ -23,6 +23,7 @@ from nodebake.builder import addons
 from nodebake.builder.clusterfile import (
     chart_rules,
     fields,
+    local_packages,
     netplan_rules,
     network_rules,
     reachability,
@@ -49,6 +50,7 @@ from nodebake.builder.model.cluster import (
     DownloadHost,
     HelmChart,
     Link,
+    LocalPackage,
     LocalVolume,
     ManifestFile,
     Network,
@@ -150,6 +152,7 @@ class _Rules:
         image_pools = tuple(self._image_pools(images))
         manifests = tuple(self._manifests())
         self._check_operating_system()
+        local = self._local_packages({machine.node.arch for machine in machines} or {spec.arch})
         charts = tuple(self._charts())
         if self.errors:  # an error may be the reason why something is out of reach
             return None
@@ -163,6 +166,8 @@ class _Rules:
             "kubernetes_version": spec.kubernetes.version,
             "versions": tuple(sorted(spec.versions.items())),
             "operating_system": spec.operating_system.type,
+            "extra_packages": [name for name in spec.operating_system.extra_packages if not name.endswith(".deb")],
+            "local_packages": local,
             "admins": spec.access.cluster_admins,
             "metrics": spec.addons.metrics_server,
             "monitoring_namespace": spec.monitoring.namespace,
@@ -208,6 +213,16 @@ class _Rules:
             if value and system.type == "none":
                 problem = f"cannot use {key} with operatingSystem.type: none: such ISOs install no operating system"
                 self.error(problem, "Remove one of the two keys.", group, key, key=True)
+
+    def _local_packages(self, architectures: set[str]) -> list[LocalPackage]:
+        packages: list[LocalPackage] = []
+        for at, name in enumerate(self.spec.operating_system.extra_packages):
+            if name.endswith(".deb") and (path := self._file(name, "operatingSystem", "extraPackages", at)):
+                try:
+                    packages.append(local_packages.read(path, architectures, packages))
+                except fields.Malformed as error:
+                    self.error(error.problem, error.remedy, "operatingSystem", "extraPackages", at)
+        return packages
 
     def _check_lifetimes(self) -> None:
         validity = self.spec.certificates.validity

@@ -288,6 +288,22 @@ class Endpoint:
         return f"{self.host}:{self.port}"
 
 
+class LocalPackage(NamedTuple):
+    """A .deb file of the operator, with the fields of its control file and its digest (hex)."""
+
+    path: Path
+    name: str
+    version: str
+    arch: str
+    sha256: str
+
+    def __str__(self) -> str:
+        return f"{self.name}={self.version}@sha256:{self.sha256}"
+
+    def suits(self, arch: str) -> bool:
+        return self.arch in ("all", arch)
+
+
 @dataclass(frozen=True)
 class Cluster:
     """A cluster as read from the cluster file, with all defaults filled in and all rules checked."""
@@ -347,6 +363,7 @@ class Cluster:
     iso_passphrase: bool = False
     operating_system: Literal["debian", "none"] = "debian"
     extra_packages: tuple[str, ...] = ()  # Debian packages for the operating system image
+    local_packages: tuple[LocalPackage, ...] = ()  # the .deb files among extraPackages
 
     @property
     def has_netplan(self) -> bool:
@@ -391,6 +408,11 @@ class Cluster:
         suggestion = f"Did you mean {' or '.join(close)}? " if close else ""
         remedy = f"{suggestion}Use one of {join_ranges(names)}."
         raise BakeError(f"the cluster {self.name} has no node {name}", where=self.file, remedy=remedy)
+
+    def kernel_modules(self, arch: Arch) -> list[str]:
+        """Return the entries of kernelModules of all machines with this architecture, sorted."""
+        systems = [node.system for node in self.nodes if node.system and node.arch == arch]
+        return sorted({name for system in systems for name in system.kernel_modules})
 
     def with_role(self, role: Role) -> tuple[Node, ...]:
         return tuple(node for node in self.nodes if node.role == role)
@@ -461,6 +483,7 @@ class Cluster:
             image_pools=(),
             extra_objects=(),
             helm_charts=(),
+            local_packages=(),
             storage_classes=(),
             warnings=(),
             acknowledged_warnings=(),

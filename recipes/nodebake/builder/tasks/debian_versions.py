@@ -61,11 +61,12 @@ def _lock(build: Build, refresh: bool, others: list[Request]) -> None:
     try:
         changes = versions.choose(_shipped(cluster), others, cluster, build.host, refresh=refresh, check=check)
     except BakeError as error:
-        if isinstance(error, apt.Unresolvable) and set(error.names) & set(cluster.extra_packages):
+        extras = {*cluster.extra_packages, *(str(package.path) for package in cluster.local_packages)}
+        if isinstance(error, apt.Unresolvable) and set(error.names) & extras:
             raise BakeError(
                 error.problem,
                 where=locations.parse(cluster.file).place("operatingSystem", "extraPackages", key=True),
-                remedy="name only packages that Debian 13 has, and that do not replace those of the image",
+                remedy="add what Debian 13 lacks as a .deb file, and remove packages that conflict with the image",
             ) from error
         if not refresh:
             raise

@@ -69,6 +69,7 @@ def portable_cluster(build: Build) -> Cluster:
         image_pools=(),
         extra_objects=(),
         helm_charts=(),
+        local_packages=tuple(package._replace(path=Path()) for package in cluster.local_packages),
         registries=tuple(replace(registry, ca=None, password_file=None) for registry in cluster.registries),
         warnings=(),
         acknowledged_warnings=(),

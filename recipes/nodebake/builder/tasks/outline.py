@@ -77,6 +77,8 @@ def outline(build: Build, role: Role, arch: Arch, *, debian_updates: bool = Fals
     if cluster.has_os_image:
         known[SYSTEM] = system_image.definition_digest(arch)[:12]
         known |= {f"{SYSTEM}: package {name}": "" for name in cluster.extra_packages}
+        known |= {f"{SYSTEM}: package {package}": "" for package in cluster.local_packages if package.suits(arch)}
+        known |= {f"{SYSTEM}: module {name}": "" for name in system_image.requested_modules(cluster, arch, build.host)}
         unbuilt[f"{SYSTEM}: Debian's packages"] = debian(system_image.debian_requests(cluster, arch))
     known |= {UNBUILT + name: digest({"inputs": value}) for name, value in unbuilt.items()}
     agent = digest({file.path: file for file in files if file.path.startswith((restarts.AGENT, paths.RUNBOOK))})

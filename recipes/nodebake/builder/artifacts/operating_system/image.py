@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from nodebake.builder.artifacts.operating_system import boot, tree
+from debian.debfile import DebFile
+
+from nodebake.builder.artifacts.operating_system import boot, modules, tree
+from nodebake.builder.artifacts.operating_system.extras import ExtraPackage
 from nodebake.builder.artifacts.operating_system.tree import Definition
 from nodebake.builder.clusterfile import locations
 from nodebake.builder.formats import squashfs
@@ -33,7 +37,7 @@ LARGEST_SLOT = disk_layout.ESP_SIZE // 2 - (32 << 20)  # bytes; the rest is for 
 _COMPONENT = "operating-system"
 _LAYOUT = 1  # increase it if this package's code writes other bytes, so that images in caches are built again
 MTIME = 1_754_697_600  # of all files, in seconds since 1970: the release of Debian 13
-TOOLS = ("kmod", "mtools", "systemd", runtime.PYTHON, squashfs.PACKAGE)
+TOOLS = ("apparmor", "kmod", "mtools", "systemd", runtime.PYTHON, squashfs.PACKAGE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,11 +68,13 @@ class _Packages(NamedTuple):
 
     Attributes:
         extra: Those of extraPackages, and their dependencies that `base` lacks.
+        modules: The result of requested_modules().
     """
 
     base: list[Fetched]
     extra: list[Fetched]
     boot: list[Fetched]
+    modules: list[str]
 
 
 def definition_digest(arch: Arch) -> str:
@@ -79,7 +85,7 @@ def definition_digest(arch: Arch) -> str:
 
 
 def obtain(cluster: Cluster, arch: Arch, host: BuildHost) -> OsImage:
-    """Return the image for the cluster's locked packages. Build the image if the cache lacks it.
+    """Return the image for the cluster's locked packages. Build the image if the cache lacks it. Warn in both cases.
 
     Raises:
         BakeError: Packages cannot be obtained, or extraPackages cannot work in the image.
@@ -87,7 +93,8 @@ def obtain(cluster: Cluster, arch: Arch, host: BuildHost) -> OsImage:
     definition = Definition.read(arch)
     debs = _packages(definition, cluster, arch, host)
     all_debs = [*debs.base, *debs.extra, *debs.boot]
-    key = hashlib.sha256(" ".join([definition_digest(arch), *(deb.sha256 for deb in all_debs)]).encode()).hexdigest()
+    inputs = [definition_digest(arch), *(deb.sha256 for deb in all_debs), *debs.modules]
+    key = hashlib.sha256(" ".join(inputs).encode()).hexdigest()
     entry = LockEntry(host, SECTION, key)
     built: dict[str, Any] | None = entry.verified()
     if built is None or not all(map(host.cache.find, built["files"].values())):
@@ -96,13 +103,19 @@ def obtain(cluster: Cluster, arch: Arch, host: BuildHost) -> OsImage:
             host.cache.temporary_folder() as folder,
             host.progress.step(f"build the operating system ({arch})", 3, "steps") as advance,
         ):
-            version = _build(definition, debs, key, folder.resolve(), Tools(tools, MTIME), advance)
+            try:
+                version = _build(definition, debs, key, folder.resolve(), Tools(tools, MTIME), advance)
+            except tree.UnusablePackage as error:
+                error.where = locations.parse(cluster.file).place("operatingSystem", "extraPackages", key=True)
+                raise
             _check_size(folder, cluster)
             digests = {name: hash_file(folder / name) for name in (*os_image.SLOT_FILES, EFI_IMAGE)}
             for name, sha256 in digests.items():
                 host.cache.add(folder / name, sha256)
         built = {"version": version, "files": digests}
         entry.confirm(built, "the image that was built from Debian's packages")
+    if cluster.extra_packages or debs.extra:
+        _warn(definition, debs, cluster, host)
     origin = Origin(_COMPONENT, built["version"], "debian")
     files = {}
     for name, sha256 in sorted(built["files"].items()):
@@ -112,27 +125,61 @@ def obtain(cluster: Cluster, arch: Arch, host: BuildHost) -> OsImage:
 
 
 def debian_requests(cluster: Cluster, arch: Arch) -> list[Request]:
-    """Return the requests for the packages that obtain() puts into the image."""
+    """Return the requests for the packages of the image: boot loaders, the base, and the base with extras."""
     definition = Definition.read(arch)
-    groups = [definition.packages]
-    if cluster.extra_packages:
-        groups += [cluster.extra_packages, [*definition.packages, *cluster.extra_packages]]
-    return [Request.of(definition.boot, "only", arch), *(Request.of(names, "whole", arch) for names in groups)]
+    requests = [Request.of(definition.boot, "only", arch), Request.of(definition.packages, "whole", arch)]
+    # Resolve all together: the image may already satisfy a dependency that has alternatives.
+    local = [package for package in cluster.local_packages if package.suits(arch)]
+    return [*requests, Request.of([*definition.packages, *cluster.extra_packages], "whole", arch, local)]
+
+
+def requested_modules(cluster: Cluster, arch: Arch, host: BuildHost) -> list[str]:
+    """Return the entries of kernelModules that the image normally leaves out. Other entries do not change the image.
+
+    Nothing is downloaded: the result is empty while the cache lacks the locked kernel.
+    """
+    definition = Definition.read(arch)
+    listed = set(map(modules.name_of, cluster.kernel_modules(arch)))
+    files: list[str] = []
+    with packages.reading(host.choices):
+        for deb in Request.of(definition.packages, "whole", arch).entry(host).claimed() or ():
+            if listed and deb["name"].startswith("linux-") and (path := host.cache.find(deb["sha256"])):
+                with path.open("rb") as file:
+                    files += DebFile(fileobj=file).md5sums(encoding="utf-8")
+    removed = [path for pattern in definition.removed for path in files if fnmatchcase(path, f"{pattern}/*.ko.xz")]
+    return sorted(listed.intersection(map(modules.name_of, removed)))
 
 
 def _packages(definition: Definition, cluster: Cluster, arch: Arch, host: BuildHost) -> _Packages:
-    debs = packages.obtain(definition.packages, arch, cluster, host)
-    omitted = {name for name in _names(debs) if any(fnmatchcase(name, pattern) for pattern in definition.omitted)}
-    base_names = _names(debs) - omitted
-    if cluster.extra_packages:
-        omitted -= _names(packages.obtain(cluster.extra_packages, arch, cluster, host))
-        # Resolve all together: the image may already satisfy a dependency that has alternatives.
-        debs = packages.obtain([*definition.packages, *cluster.extra_packages], arch, cluster, host)
-    return _Packages(
-        base=[deb for deb in debs if deb.origin.component in base_names],
-        extra=[deb for deb in debs if deb.origin.component not in base_names | omitted],
-        boot=packages.obtain_alone(definition.boot, arch, cluster, host),
-    )
+    loaders, base, debs = (packages.obtain_request(item, cluster, host) for item in debian_requests(cluster, arch))
+    omitted = {name for name in _names(base) if any(fnmatchcase(name, pattern) for pattern in definition.omitted)}
+    base_names = _names(base) - omitted
+    extra = [deb for deb in debs if deb.origin.component not in base_names | (omitted - set(cluster.extra_packages))]
+    extra += [packages.obtain_local(package, host) for package in cluster.local_packages if package.suits(arch)]
+    for deb in extra:  # the list grows by the omitted packages that it needs
+        with deb.path.open("rb") as file:
+            control = DebFile(fileobj=file).debcontrol()
+        needed = omitted.intersection(re.split(r"[\s,|:(]+", f"{control.get('Depends')},{control.get('Pre-Depends')}"))
+        extra += [other for other in debs if other.origin.component in needed and other not in extra]
+    if refused := sorted(name for name in _names(extra) if name in base_names or re.match("linux-image-|dkms$", name)):
+        raise BakeError(
+            f"cannot add {', '.join(refused)}: the image keeps its own packages and kernel, and compiles no modules",
+            where=locations.parse(cluster.file).place("operatingSystem", "extraPackages", key=True),
+            remedy="remove that package, or the one that depends on it. Add modules as .deb files that were built for "
+            f"{min(name for name in base_names if name.startswith('linux-image-'))}",
+        )
+    base = [deb for deb in debs if deb.origin.component in base_names]
+    return _Packages(base, extra, loaders, requested_modules(cluster, arch, host))
+
+
+def _warn(definition: Definition, debs: _Packages, cluster: Cluster, host: BuildHost) -> None:
+    with host.progress.step("read the scripts of extraPackages", None, "files"):
+        warnings = [warning for deb in debs.extra for warning in ExtraPackage(deb).warnings()]
+    for deb in debs.base:
+        if deb.origin.component in cluster.extra_packages:  # the definition replaces the rest of its scripts
+            warnings += ExtraPackage(deb).setup_warning([*definition.enabled, *definition.masked])
+    for warning in warnings:
+        host.progress.warn(warning)
 
 
 def _names(debs: Sequence[Fetched]) -> set[str]:
@@ -143,8 +190,12 @@ def _build(definition: Definition, debs: _Packages, key: str, folder: Path, tool
     """Write the image's files into a folder, and return its version."""
     root = folder / "root"
     boot_packages = folder / "boot"
-    tree.unpack(debs.base, definition, root, folder / os_image.KERNEL)
-    units = tree.add_packages(debs.extra, root)
+    tree.unpack(debs.base, definition, root, folder / os_image.KERNEL, folder / "left-out")
+    added = {path: deb.name for deb in debs.extra for path in tree.add_package(deb, root)}
+    added_modules = {path: package for path, package in added.items() if modules.FILE.search(str(path))}
+    modules.complete(root, folder / "left-out", debs.modules, added_modules, tools)
+    tree.check_profiles(root, added, tools)
+    units = [unit for deb in debs.extra for unit in ExtraPackage(deb).enabled_units()]
     for deb in debs.boot:
         packages.unpack(deb, boot_packages)
     advance(1)

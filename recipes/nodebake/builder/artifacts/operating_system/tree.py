@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import stat
@@ -21,6 +22,13 @@ from nodebake.builder.sources.debian.tools import Tools
 from nodebake.builder.util.errors import BakeError
 
 _UNITS = "usr/lib/systemd/system"
+
+
+class UnusablePackage(BakeError):
+    """An extra package cannot work in the image."""
+
+    def __init__(self, name: str, reason: str, remedy: str) -> None:
+        super().__init__(f"cannot add {name} to the operating system: {reason}", remedy=remedy)
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,8 +55,8 @@ class Definition:
         return cls(**fields)
 
 
-def unpack(debs: Sequence[Fetched], definition: Definition, root: Path, kernel: Path) -> None:
-    """Unpack the definition's packages into a new folder, and move the kernel to a file outside of that folder."""
+def unpack(debs: Sequence[Fetched], definition: Definition, root: Path, kernel: Path, left_out: Path) -> None:
+    """Unpack the definition's packages into a new folder. Move the kernel and the removed modules out of it."""
     largest = max(debs, key=lambda deb: deb.size)
     root.mkdir()
     with ThreadPoolExecutor(1) as pool:  # the kernel's package takes as long as all others
@@ -58,27 +66,53 @@ def unpack(debs: Sequence[Fetched], definition: Definition, root: Path, kernel: 
                 packages.unpack(deb, root)
         unpacking.result()
     next(root.glob("boot/vmlinuz-*")).rename(kernel)
-    _remove(root, [path for pattern in definition.removed for path in root.glob(pattern)])
+    removed = [path for pattern in definition.removed for path in root.glob(pattern)]
+    for path in removed:
+        if path.is_relative_to(root / "usr/lib/modules"):
+            os.renames(path, left_out / path.relative_to(root))
+    _remove(root, removed)
     profiles = filter(Path.is_file, root.glob("etc/apparmor.d/*"))
     _remove(root, [path for path in profiles if path.name not in definition.profiles])
 
 
-def add_packages(debs: Sequence[Fetched], root: Path) -> list[str]:
-    """Unpack further packages. Return their units that Debian would enable.
+def add_package(deb: Fetched, root: Path) -> list[Path]:
+    """Unpack an extra package, and return its regular files. Raise UnusablePackage if the image cannot hold a file."""
+    # tar would replace the link /lib by a folder, or follow another package's link to the build host's own files.
+    staging = root.with_name("package")
+    packages.unpack(deb, staging)
+    files = []
+    for source in sorted(staging.rglob("*")):
+        name = source.relative_to(staging)
+        target = Path(os.path.realpath(root / name.parent), name.name)
+        is_folder = source.is_dir() and not source.is_symlink()
+        is_blocked = os.path.lexists(target) and target.is_dir() != is_folder and not source.is_symlink()
+        is_hidden = target.is_relative_to(root / "usr/local") and not is_folder
+        if is_blocked or is_hidden or not target.is_relative_to(root):
+            remedy = "repack it with that file in /usr/bin or /usr/lib, or remove it"
+            raise UnusablePackage(deb.name, f"the image cannot hold /{name}", remedy)
+        if target.is_dir():
+            continue
+        if is_folder:
+            target.mkdir()
+            shutil.copymode(source, target)
+        elif not source.replace(target).is_symlink():
+            files.append(target)
+    shutil.rmtree(staging)
+    return files
 
-    Raises:
-        BakeError: A package cannot work in this image.
-    """
-    known_units = set((root / _UNITS).iterdir())
-    for deb in debs:
-        packages.unpack(deb, root)
-        if not all((root / name).is_symlink() for name in ("bin", "lib", "sbin")):
-            raise BakeError(
-                f"cannot add {deb.origin.component} to the operating system: it has files in /bin, /lib or /sbin",
-                remedy="remove the package from operatingSystem.extraPackages, or the one that depends on it",
-            )
-    units = [path for path in set((root / _UNITS).iterdir()) - known_units if not path.is_symlink() and path.is_file()]
-    return sorted(path.name for path in units if "@" not in path.name and re.search("\nWantedBy=.", path.read_text()))
+
+def check_profiles(root: Path, added: Mapping[Path, str], tools: Tools) -> None:
+    """Compile the AppArmor profiles among the added files (path -> package), or raise UnusablePackage."""
+    folder = root / "etc/apparmor.d"
+    for profile in (path for path in added if path.parent == folder):
+        for name in re.findall(r"include <(local/[\w.+-]+)>", profile.read_text("latin-1")):
+            if not (folder / name).exists():
+                write(root, File(f"etc/apparmor.d/{name}", data=b""))
+        options = ["--config-file=/dev/null", "--quiet", "--skip-kernel-load", "--skip-cache", f"--base={folder}"]
+        result = tools.call("usr/sbin/apparmor_parser", *options, f"--kernel-features={folder}/abi/4.0", profile)
+        if result.returncode:
+            reason = f"its AppArmor profile would not load: {result.stderr.strip().replace(str(root), '')}"
+            raise UnusablePackage(added[profile], reason, "correct the profile, or remove the package")
 
 
 def configure(root: Path, definition: Definition, files: Iterable[File], units: Sequence[str], tools: Tools) -> None:
@@ -95,11 +129,12 @@ def configure(root: Path, definition: Definition, files: Iterable[File], units: 
     links = [File(path, link=target) for path, target in definition.links.items()]
     masks = [File(f"{_UNITS}/{unit}", link="/dev/null") for unit in definition.masked]
     for file in (*copies, *links, *masks, *_certificate_bundle(root), *files):
-        _write(root, file)
+        write(root, file)
     for name, mode in definition.modes.items():
         (root / name).chmod(mode)
     tools.run("usr/bin/systemctl", f"--root={root}", "enable", *definition.enabled, *units, SYSTEMCTL_SKIP_SYSV="1")
-    tools.run("usr/sbin/depmod", "--config=/dev/null", f"--basedir={root}", modules_folder(root).name)
+    rules = [f"--config={root}/{folder}/depmod.d" for folder in ("etc", "usr/lib")]
+    tools.run("usr/sbin/depmod", *rules, f"--basedir={root}", modules_folder(root).name)
     # cloud-init would compile its modules at every start. -B: with byte code of its own, Python writes other bytes.
     options = ["-BI", "-m", "compileall", "-q", "--invalidation-mode=unchecked-hash", f"-s{root}", "-p/"]
     tools.run(f"usr/bin/{runtime.PYTHON}", *options, "-e", root, *sorted(root.glob("usr/lib/python3*")))
@@ -133,7 +168,8 @@ def _certificate_bundle(root: Path) -> list[File]:
     ]
 
 
-def _write(root: Path, file: File) -> None:
+def write(root: Path, file: File) -> None:
+    """Add or replace a file of the image."""
     path = root / file.path.lstrip("/")
     _create_folder(path.parent)
     _remove(root, [path])

@@ -286,7 +286,8 @@ class Archive:
     def _resolve(self, names: Sequence[str], scope: Scope, preferences: str) -> list[Deb]:
         (self.root / "etc/preferences").write_text(preferences)  # apt_preferences(5)
         output = self._print_uris("download" if scope == "only" else "install", names)
-        return sorted((self._deb(*match.groups()) for match in _URI.finditer(output)), key=lambda deb: deb.name)
+        listed = [fields for fields in _URI.findall(output) if str(_local_path(fields[0])) not in names]  # no own .deb
+        return sorted((self._deb(*fields) for fields in listed), key=lambda deb: deb.name)
 
     def download(self, debs: Sequence[Deb], cache: Cache) -> list[Deb]:
         """Download packages into the cache. Return the packages that the mirror does not have.
@@ -390,9 +391,11 @@ class Archive:
         return subprocess.run(command, env=self._environment, capture_output=True, text=True, check=False)
 
     def _print_uris(self, verb: str, names: Sequence[str]) -> str:
-        result = self._call("apt-get", verb, "-qq", "--print-uris", *_OPTIONS, *names)
+        result = self._call("apt-get", verb, "-q", "--print-uris", *_OPTIONS, *names)
         if result.returncode:
             reasons = re.findall(r"^E: (.*)$", result.stderr, re.MULTILINE) or [result.stderr.strip()]
+            if unmet := result.stdout.partition("unmet dependencies:")[2].split():
+                reasons = [" ".join(unmet)]
             error = Unresolvable(
                 f"cannot resolve the Debian packages: {'; '.join(reasons)}",
                 where=self.main,

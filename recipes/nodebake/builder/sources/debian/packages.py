@@ -6,6 +6,7 @@ signed index. After that, apt only runs if the cache lacks a package. Only versi
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +15,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from nodebake.builder.model.cluster import Arch, Cluster
+from nodebake.builder.model.cluster import Arch, Cluster, LocalPackage
 from nodebake.builder.model.files import Fetched, Origin
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.debian import apt
@@ -41,14 +42,19 @@ class Request(NamedTuple):
     names: tuple[str, ...]
     scope: Scope
     arch: Arch
+    local: tuple[LocalPackage, ...] = ()  # the result has only their dependencies
 
     @classmethod
-    def of(cls, names: Iterable[str], scope: Scope, arch: Arch) -> Request:
-        return cls(tuple(sorted(set(names))), scope, arch)
+    def of(cls, names: Iterable[str], scope: Scope, arch: Arch, local: Iterable[LocalPackage] = ()) -> Request:
+        return cls(tuple(sorted(set(names))), scope, arch, tuple(local))
 
     @property
     def key(self) -> str:
-        return " ".join([self.arch, self.scope, *self.names])
+        return " ".join([self.arch, self.scope, *self.names, *sorted(map(str, self.local))])
+
+    @property
+    def apt_arguments(self) -> list[str]:
+        return [*self.names, *(str(package.path) for package in self.local)]
 
     def entry(self, build_host: BuildHost) -> LockEntry:
         return LockEntry(build_host, SECTION, self.key)
@@ -68,9 +74,25 @@ def obtain_alone(names: Sequence[str], arch: Arch, cluster: Cluster, build_host:
     return obtain_request(Request.of(names, "only", arch), cluster, build_host)
 
 
+def obtain_local(package: LocalPackage, build_host: BuildHost) -> Fetched:
+    """Copy one of the operator's packages into the cache. Raise BakeError if it is damaged or has just changed."""
+    cache = build_host.cache
+    if cache.find(package.sha256) is None:
+        with cache.temporary() as copy:
+            shutil.copyfile(package.path, copy)
+            listing = subprocess.run(["dpkg-deb", "--contents", copy], capture_output=True)
+            if listing.returncode or hash_file(copy) != package.sha256:
+                problem = "cannot use this package: it is damaged, or has changed during the build"
+                raise BakeError(problem, where=package.path, remedy="obtain the file again")
+            cache.add(copy, package.sha256)
+    path = cache.path(package.sha256)
+    origin = Origin(package.name, package.version, "operator")
+    return Fetched(package.path.name, path, package.sha256, path.stat().st_size, origin)
+
+
 def choose(request: Request, archive: apt.Archive, build_host: BuildHost) -> list[dict[str, Any]]:
     """Download the mirror's current versions. Return the entry for the lock file, which the caller stores."""
-    debs = archive.choose(request.names, request.scope)
+    debs = archive.choose(request.apt_arguments, request.scope)
     _download(
         debs, archive, build_host, remedy="run doit again later, or set `downloads.debianMirror` to another mirror"
     )
@@ -149,7 +171,7 @@ def _verify(request: Request, debs: list[Deb], archive: apt.Archive, build_host:
     """Compare locked packages with the signed index. Return them with their present paths on the mirror."""
     entry = request.entry(build_host)
     try:
-        listed = archive.look_up(request.names, request.scope, debs)
+        listed = archive.look_up(request.apt_arguments, request.scope, debs)
     except apt.Unresolvable as error:
         digests = archive.digests([deb.name for deb in debs])
         unlisted = [str(deb) for deb in debs if str(deb) not in digests]

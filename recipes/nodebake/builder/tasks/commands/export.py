@@ -10,6 +10,7 @@ from datetime import UTC
 from pathlib import Path
 
 from nodebake.builder.addons import HELM
+from nodebake.builder.artifacts.operating_system import image as system_image
 from nodebake.builder.checks import advisories, named_images
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.sources import binaries, charts, export_file, host_requirements, images, wheels
@@ -78,6 +79,8 @@ def _downloads(build: Build) -> Iterator[Path]:
         yield from (charts.obtain(chart, host) for chart in cluster.helm_charts if not chart.file)
     obtained = []
     for arch in sorted({arch for _, arch in cluster.payloads}):
+        if cluster.extra_packages or cluster.local_packages:  # inside the air gap, their errors would cost another trip
+            system_image.obtain(cluster, arch, host)
         files += Binaries(build).obtain(arch)
         for image in images.obtain(cluster, arch, host, (), chart_images):
             obtained.append(image)

@@ -34,7 +34,8 @@ class OperatingSystems(ArchitectureStep):
         cluster = self.build.cluster
         return {
             "definition": image.definition_digest(key),
-            "packages": cluster.extra_packages,
+            "packages": [*cluster.extra_packages, *map(str, cluster.local_packages)],
+            "modules": cluster.kernel_modules(key),
             "versions": [request.entry(self.build.host).claimed() for request in image.debian_requests(cluster, key)],
             "mtime": self.build.mtime,
         }

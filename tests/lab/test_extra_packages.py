@@ -1,0 +1,118 @@
+"""Start one machine with packages that server operators commonly add, after following the build's warnings."""
+
+from __future__ import annotations
+
+import json
+import lzma
+import re
+import subprocess
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from nodebake.builder.artifacts.operating_system.tree import Definition
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.debian import packages
+from nodebake.builder.util.progress import Lines
+from tests.conftest import Project
+from tests.lab.scenario import Baker
+from tests.lab.server import FAILURES, Server, server
+from tests.support import debs, samples
+
+pytestmark = [pytest.mark.vm, pytest.mark.long]
+
+PACKAGES = """auditd cifs-utils cron ethtool haveged htop ipmitool iptables irqbalance lldpd logrotate lvm2 mtr-tiny
+    multipath-tools nftables nvme-cli open-vm-tools prometheus-node-exporter qemu-guest-agent rsync rsyslog snmpd
+    smartmontools sysstat tmux vim zabbix-agent"""
+IGNORED = "prometheus-node-exporter"  # nobody follows its warning
+ACTIVE = "apparmor auditd cron haveged lldpd lvm2-monitor multipathd rsyslog snmpd sysstat zabbix-agent"
+SETUP_UNIT = """[Unit]
+Before=zabbix-agent.service
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart=chown zabbix:zabbix /var/log/zabbix-agent -R
+[Install]
+WantedBy=multi-user.target
+"""
+
+
+def write_driver(project: Project, target: Path) -> None:
+    """Write a vendor's package with an unsigned module that needs drm.ko, as graphics drivers do."""
+    host = BuildHost(build=project.root / "build", progress=Lines(), choices=project.lock("packages"))
+    base = packages.obtain(Definition.read("amd64").packages, "amd64", samples.ha(), host)
+    kernel = next(deb for deb in base if re.match(r"linux-image-\d", deb.name))
+    script = 'dpkg-deb --fsys-tarfile "$0" | tar -xO --wildcards "*/vgem.ko.xz"'
+    module = lzma.decompress(subprocess.check_output(["sh", "-c", script, kernel.path]))
+    release = kernel.origin.component.removeprefix("linux-image-")
+    files = {f"lib/modules/{release}/updates/vgem.ko": module.removesuffix(b"~Module signature appended~\n")}
+    debs.build(target, files, Depends=f"{kernel.origin.component}, tree (>= 2)")
+
+
+def warnings_in(output: str) -> dict[str, str]:
+    return {name: text for text, name in re.findall(r"(?m)(the package .*) \[package-setup:(\S+)\]$", output)}
+
+
+def remedies(warnings: dict[str, str], place: str) -> list[str]:
+    """Return the lines that the warnings ask to add to a file or key."""
+    text = " ".join(text for name, text in warnings.items() if name != IGNORED)
+    return re.findall("`(.*?)`", " ".join(re.findall(f"add ((?:`[^`]*`,? )+)to {place}", text)))
+
+
+def build_disk(bake: Baker) -> Path:
+    """Build the machine's disk image, and return the cluster file."""
+    folder = bake.project.clusters
+    results = bake.project.root / "build/packages"
+    bake.write("packages")
+    write_driver(bake.project, folder / "driver.deb")
+    system: dict[str, object] = {"extraPackages": [*PACKAGES.split(), "driver.deb"], "kernelModules": ["vcan", "vgem"]}
+    bake.write("packages", f"operatingSystem: {json.dumps(system)}")
+    warnings = warnings_in(bake.run("packages", "os"))
+    assert "`u prometheus`" in warnings[IGNORED] and f"`{IGNORED}.service`" in warnings[IGNORED]
+    assert "`chown zabbix:zabbix /var/log/zabbix-agent -R`" in warnings["zabbix-agent"]
+    assert "`smartmontools.service`" in warnings["smartmontools"], "each image has the package, but not its service"
+    assert "pkg:deb/local/driver@1.0" in (results / "os/amd64.cdx.json").read_text()
+
+    files = {"/etc/systemd/system/site-setup.service": SETUP_UNIT}
+    for path in ("/etc/sysusers.d/site.conf", "/etc/tmpfiles.d/site.conf"):
+        files[path] = "".join(f"{line}\n" for line in remedies(warnings, path))
+    for path, text in files.items():
+        (folder / Path(path).parent.name).write_text(text)
+    system["files"] = [{"path": path, "source": Path(path).parent.name} for path in files]
+    system["units"] = ["site-setup.service", *remedies(warnings, "operatingSystem.units")]
+    system["kernelModules"] = ["vcan", "vgem", "nbd"]  # the step runs again, but each image has nbd
+    file = bake.write("packages", f"operatingSystem: {json.dumps(system)}")
+    output = bake.run("packages", "disk:etcd-1")
+    assert "build the operating system" not in output
+    assert warnings_in(output) == warnings and "[secure-boot-modules:driver]" in output
+    return file
+
+
+def check_machine(machine: Server) -> None:
+    machine.run("systemctl is-system-running --wait", check=False)
+    machine.run("systemctl start logrotate sysstat-collect")  # timers would start these later
+    assert machine.run("systemctl --failed --no-legend").stdout == ""
+    states = machine.run(f"systemctl is-active {ACTIVE}", check=False).stdout.split()
+    assert dict(zip(ACTIVE.split(), states, strict=True)) == dict.fromkeys(ACTIVE.split(), "active")
+    assert machine.run("journalctl -q -b _PID=1 --grep 'Failed with result|ordering cycle'", check=False).stdout == ""
+    # nftables.service would delete the rules of kube-proxy.
+    assert machine.run(f"systemctl is-enabled nftables {IGNORED}", check=False).stdout.split() == ["disabled"] * 2
+    assert "/usr/sbin/haveged (enforce)" in machine.read("/sys/kernel/security/apparmor/profiles")
+    machine.run("set -e; vim --version; sar -V; iptables -S; lldpcli show chassis; vgs; nvme list; tree --version")
+    machine.run("ip link add type vcan && test -d /sys/module/drm && ! modinfo i915")
+    assert "E" in machine.read("/sys/module/vgem/taint"), "the unsigned module is loaded"
+
+
+def test_extra_packages_work_or_were_announced(bake: Baker) -> None:
+    cluster = validation.load(build_disk(bake), now=datetime.now(UTC))
+    with Lab(bake.project.root / "build/packages", cluster, Server) as lab:
+        machine = server(lab, "etcd-1")
+        machine.secure_boot = False
+        machine.disks[0].write_image(lab.build / "disks/etcd-1.raw.gz")
+        machine.eject("cidata")
+        machine.power_on()
+        machine.expect("is up and healthy", 1200, [*FAILURES, "has stopped with exit code"])
+        check_machine(machine)

@@ -1,0 +1,75 @@
+"""Extra packages: their entries in the cluster file, their files, and the warnings about their scripts."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from nodebake.builder.artifacts.operating_system import tree
+from nodebake.builder.artifacts.operating_system.extras import ExtraPackage
+from tests.support import debs
+from tests.support.cluster_files import cluster, errors, load
+
+UNIT = {"lib/systemd/system/a.service": "[Install]\nRequiredBy=b.service\n"}
+ENABLE = "deb-systemd-helper enable 'a.service' >/dev/null || true\n"
+
+
+@pytest.mark.parametrize(
+    ("script", "is_enabled", "expected"),
+    [
+        ("# adduser a\n" + ENABLE, True, "scripts. Look for other steps"),
+        ("if deb-systemd-helper debian-installed 'a.service'; then\n" + ENABLE, False, "scripts. Look for other steps"),
+        ("systemctl enable a", False, "add `a.service` to operatingSystem.units"),
+        ('U="x"\nid x || /usr/sbin/useradd -r \\\n\t-c "An agent" "$U" 2>/dev/null\n' + ENABLE, False, "add `u x` to"),
+        ("addgroup --system y; adduser x y", False, "add `g y`, `m x y` to"),
+        ("update-alternatives --install /bin/a a /bin/b 5", False, "`L /usr/local/bin/a - - - - /bin/b`"),
+        ("ucf --three-way /usr/share/a /etc/a", False, "`C /etc/a - - - - /usr/share/a`"),
+        ("if ! setcap cap_net_raw+ep /bin/a; then", False, "/bin/a`. Run that program with sudo"),
+        ("uuidgen > /etc/id", False, "Skipped commands: `uuidgen > /etc/id`"),
+    ],
+)
+def test_skipped_steps_are_named(tmp_path: Path, script: str, is_enabled: bool, expected: str) -> None:
+    package = ExtraPackage(debs.build(tmp_path / "agent.deb", {**UNIT, "DEBIAN/postinst": script}))
+    [warning] = package.warnings()
+    assert warning.name == "package-setup:agent" and expected in warning.text
+    assert package.enabled_units() == ["a.service"] * is_enabled
+
+
+@pytest.mark.parametrize(
+    ("path", "names"),
+    [
+        ("usr/share/vim/tutor.ko", []),
+        ("lib/modules/6/a.ko.xz", ["secure-boot-modules:agent"]),
+        ("opt/agent/run", ["package-setup:agent"]),
+        ("etc/init.d/agent", ["package-setup:agent"]),
+    ],
+)
+def test_files_with_limits_are_named(tmp_path: Path, path: str, names: list[str]) -> None:
+    package = ExtraPackage(debs.build(tmp_path / "agent.deb", {path: ""}))
+    assert [warning.name for warning in package.warnings()] == names
+
+
+@pytest.mark.parametrize("path", ["host/file", "usr/local/bin/a", "lib/a/b", "usr"])
+def test_links_are_followed_only_within_the_image(tmp_path: Path, path: str) -> None:
+    root = tmp_path / "root"
+    (root / "usr/lib").mkdir(parents=True)
+    (root / "lib").symlink_to("usr/lib")
+    first = debs.build(tmp_path / "first.deb", {"lib/a": "", "host": tmp_path})
+    assert tree.add_package(first, root) == [root / "usr/lib/a"]
+    with pytest.raises(tree.UnusablePackage, match="cannot hold"):
+        tree.add_package(debs.build(tmp_path / "second.deb", {path: ""}), root)
+    assert not (tmp_path / "file").exists()
+
+
+def test_the_cluster_file_names_usable_files(tmp_path: Path) -> None:
+    deb = debs.build(tmp_path / "agent.deb", {})
+    loaded = load(tmp_path, cluster("operatingSystem: {extraPackages: [tree, agent.deb]}"))
+    assert loaded.extra_packages == ("tree",)
+    assert list(map(str, loaded.local_packages)) == [f"agent=1.0@sha256:{deb.sha256}"]
+    debs.build(tmp_path / "arm.deb", {}, Architecture="arm64")
+    (tmp_path / "cut.deb").write_bytes(deb.path.read_bytes()[:150])
+    text = cluster("operatingSystem: {extraPackages: [agent.deb, agent.deb, arm.deb, cut.deb, no.deb]}")
+    reasons = ["has the package agent too", "architecture arm64", "as a Debian package", "no such file"]
+    for (_, _, problem, _), reason in zip(errors(tmp_path, text), reasons, strict=True):
+        assert reason in problem
