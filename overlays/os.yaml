@@ -133,10 +133,11 @@ enabled:
   - fstrim.timer
   - getty@tty1.service
   - iscsid.socket
+  - nodebake-mirror.service
   - remote-fs.target
   - ssh.service
   - systemd-networkd.service
   - systemd-resolved.service
   - systemd-timesyncd.service
   - update-ca-certificates.service
-masked: [ldconfig.service, systemd-hwdb-update.service, systemd-firstboot.service]
+masked: [ldconfig.service, mdmonitor.service, systemd-hwdb-update.service, systemd-firstboot.service]

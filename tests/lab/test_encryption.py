@@ -47,7 +47,7 @@ def install(machine: Server, passphrase: str) -> None:
     machine.send(f"{passphrase}\r")
     machine.expect("step 5 of 5", failures=REFUSALS)
     machine.expect("first-boot: copying", 900, REFUSALS)
-    finished = 'cd /var/lib/nodebake && test -e installed -a ! -e /.recovery-key -a -z "$(ls seed)"'
+    finished = 'cd /var/lib/nodebake && test -e installed -a -z "$(ls seed)"'
     machine.wait(lambda: machine.run(finished), 200, "first boot has finished, and has removed the seed")
 
 

@@ -15,7 +15,7 @@ from nodebake.installer.programs import run
 
 MBR_BYTES = 512
 _UNFINISHED = b"Unfinished installation of Nodebake: "
-_EMPTY_BYTES = 2 << 20  # at each end of a disk. They include the start of a partition whose table is lost
+EMPTY_BYTES = 2 << 20  # at each end of a disk. They include the start of a partition whose table is lost
 _QUIET_SECONDS = 3
 _ESP_TYPES = ("c12a7328-f81f-11d2-ba4b-00a0c93ec93b", "0xef")
 _BIOS_BOOT_TYPE = "21686148-6449-6e6f-744e-656564454649"
@@ -152,7 +152,7 @@ def _by_bytes(disk: Disk) -> Disk:
     """Look at the bytes of a disk. blkid reports unreadable disks and unknown data like an empty disk."""
     try:
         with Path(disk.path).open("rb") as file:
-            ends = file.read(_EMPTY_BYTES)
+            ends = file.read(EMPTY_BYTES)
             file.seek(-len(ends), os.SEEK_END)
             ends += file.read()
     except OSError as error:

@@ -1,15 +1,11 @@
-"""Encrypt the root partition with LUKS2. The TPM unlocks the partition, and so does a recovery key.
-
-systemd-repart enrols only the TPM: for a key file, it would use Argon2 with up to 1 GiB of memory. The recovery key
-waits in the encrypted partition, and the initrd enrols that key at the first start. No power cut can skip that step.
-"""
+"""Encrypt the root partition with LUKS2. The TPM unlocks the partition, and so does a recovery key."""
 
 from __future__ import annotations
 
 import secrets
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 from nodebake.installer.programs import reported_as, run
@@ -41,10 +37,27 @@ def new_recovery_key(recipient: str) -> tuple[bytes, bytes]:
 
 
 @contextmanager
-def unlocked(device: str) -> Iterator[str]:
-    """Yield a read-only device with a partition's plain data. This proves that the TPM unlocks the partition."""
-    run("cryptsetup", "open", "--readonly", "--token-only", device, _MAPPING)
+def encrypted(device: str, recovery_key: bytes) -> Iterator[str]:
+    """Format a device, and yield a device for its plain data."""
+    with tempfile.NamedTemporaryFile(buffering=0) as file:
+        file.write(recovery_key)
+        derivation = ("--pbkdf=pbkdf2", "--pbkdf-force-iterations=1000")  # a random key needs no slow derivation
+        run("cryptsetup", "luksFormat", "--batch-mode", "--sector-size=4096", *derivation, device, file.name)
+        # With a PCR, an update of the firmware could lock the machine out.
+        run("systemd-cryptenroll", f"--unlock-key-file={file.name}", "--tpm2-device=auto", "--tpm2-pcrs=", device)
+        with _opened(device, f"--key-file={file.name}") as plain:
+            yield plain
+
+
+def unlocked(device: str) -> AbstractContextManager[str]:
+    """Provide a read-only device with a partition's plain data. This proves that the TPM unlocks the partition."""
+    return _opened(device, "--readonly", "--token-only")
+
+
+@contextmanager
+def _opened(device: str, *options: str) -> Iterator[str]:
+    run("cryptsetup", "open", *options, device, _MAPPING)
     try:
         yield f"/dev/mapper/{_MAPPING}"
     finally:
-        run("cryptsetup", "close", "--deferred", _MAPPING)
+        run("cryptsetup", "close", _MAPPING)

@@ -50,12 +50,13 @@ def entry_for(entries: Sequence[Entry], esps: Sequence[Esp]) -> Entry | None:
     return next((entry for entry in matching if entry.is_active), None)
 
 
-def put_first(esp: Esp) -> None:
+def put_first(esps: Sequence[Esp]) -> None:
     """Put a new installation first in the boot order, in place of earlier installations."""
     for entry in _entries():
         if entry.label == _LABEL:
             run("efibootmgr", "--delete-bootnum", "--bootnum", entry.number)
-    _create("--create", esp, _LABEL)
+    for esp in reversed(esps):
+        _create("--create", esp, _LABEL)
 
 
 def start_next(esps: Sequence[Esp]) -> str:

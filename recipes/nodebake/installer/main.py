@@ -24,7 +24,6 @@ from nodebake.protocol.manifest import fingerprint_of
 
 _BOOT_FILES = Path("/")
 _MEDIA = Path("/media")
-_DEFINITIONS = Path("/definitions")
 _DECRYPTED_TARBALL = Path("/node.tar")
 _RETRY_SECONDS = 5
 _CHECK_DISK = "check or replace the disk, check the drive with the ISO, and restart"
@@ -148,30 +147,36 @@ def _confirm_target(plan: Plan, *, reinstall: bool) -> None:
 
 
 def _install(console: Console, plan: Plan) -> None:
-    target = plan.targets[0]
     marker = plan.seed.settings.marker
     slot = {name: _BOOT_FILES / name for name in os_image.SLOT_FILES}
     esp = disk_layout.esp_files(marker, Path(os_image.ESP_TEMPLATE), slot, plan.seed.settings.kernel_args)
     root = disk_layout.root_files(plan.seed.documents, plan.seed.tarball)
     if plan.seed.payload:
         root[disk_layout.PAYLOAD] = plan.seed.payload
+    recovery_key = None
     if recipient := plan.seed.settings.recovery_recipient:
-        root[disk_layout.NEW_RECOVERY_KEY], esp[os_image.RECOVERY_KEY] = encryption.new_recovery_key(recipient)
-        root[disk_layout.RECOVERY_KEY] = root[disk_layout.NEW_RECOVERY_KEY]
+        recovery_key, esp[os_image.RECOVERY_KEY] = encryption.new_recovery_key(recipient)
+        root[disk_layout.RECOVERY_KEY] = recovery_key
         root[f"{disk_layout.RECOVERY_KEY}.age"] = esp[os_image.RECOVERY_KEY]
-    disk_layout.write_definitions(_DEFINITIONS, marker, esp, root)
+    installation = writing.Installation(plan.targets, plan.seed, esp, root, recovery_key)
     size = sum(file.stat().st_size for file in (esp | root).values() if isinstance(file, Path))
 
-    console.step(3, f"writing {target.path}")
-    with reported_as(f"cannot write {target.path}", _CHECK_DISK), console.progress(size, target.bytes_written):
-        written = writing.write(target.path, disk_layout.esp_name(marker), _DEFINITIONS)
+    names = " and ".join(target.path for target in plan.targets)
+    console.step(3, f"writing {names}")
+    with (
+        reported_as(f"cannot write {names}", _CHECK_DISK),
+        console.progress(size * len(plan.targets), lambda: sum(target.bytes_written() for target in plan.targets)),
+    ):
+        installation.write()
 
-    console.step(4, f"reading {target.path} back")
-    with reported_as(f"cannot read {target.path} back", _CHECK_DISK), console.progress(size, target.bytes_read):
-        written.read_back(esp, root, plan.seed)
-        written.commit()
+    for target in plan.targets:
+        console.step(4, f"reading {target.path} back")
+        with reported_as(f"cannot read {target.path} back", _CHECK_DISK), console.progress(size, target.bytes_read):
+            installation.read_back(target.path)
+    with reported_as(f"cannot write {names}", _CHECK_DISK):
+        esps = [installation.commit(target.path) for target in plan.targets]
     try:
-        firmware.put_first(Esp(target.path, 1, written.esp.uuid))
+        firmware.put_first(esps)
     except OSError as error:  # the ISO starts the disk too, and most firmware finds the default loader
         console.say(f"  Warning: {error}\n  -> put the disk first in the firmware's boot order")
 

@@ -10,13 +10,13 @@ from pathlib import Path
 from nodebake.protocol.errors import AgentError
 
 
-def run(*command: str | Path) -> str:
+def run(*command: str | Path, stdin: str = "") -> str:
     """Run a program, and return its output.
 
     Raises:
         OSError: The program fails.
     """
-    result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace")
+    result = subprocess.run(command, input=stdin, capture_output=True, text=True, errors="replace")
     if result.returncode:
         reason = " ".join(line.strip() for line in result.stderr.splitlines()[-2:])
         raise OSError(f"{command[0]} has failed: {reason}")
@@ -33,10 +33,10 @@ def reported_as(problem: str, remedy: str) -> Iterator[None]:
 
 
 @contextmanager
-def mounted(device: str, filesystem: str, folder: Path) -> Iterator[Path]:
-    """Mount a device read-only."""
+def mounted(device: str, filesystem: str, folder: Path, access: str = "ro") -> Iterator[Path]:
+    """Mount a device. The access is "ro" or "rw"."""
     folder.mkdir(exist_ok=True)
-    run("mount", "-t", filesystem, "-o", "ro,nosuid,nodev,noexec", device, folder)
+    run("mount", "-t", filesystem, "-o", f"{access},nosuid,nodev,noexec", device, folder)
     try:
         yield folder
     finally:

@@ -1,9 +1,10 @@
-"""The partitions and files of a new machine's disk, as definitions for systemd-repart: see repart.d(5)."""
+"""The partitions and files of a new machine's disk."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
+from uuid import UUID
 
 from nodebake.protocol import os_image, paths
 from nodebake.protocol.media import CLOUD_INIT_DOCUMENTS
@@ -11,12 +12,18 @@ from nodebake.protocol.payload import VOLUME_ARCHIVE
 
 Files = dict[str, bytes | Path]  # path in a partition -> content, or the file to copy
 
+ESP_START = 1 << 20  # bytes
 ESP_SIZE = 2 << 30  # bytes
+ROOT_START = ESP_START + ESP_SIZE
 ROOT_NAME = "nodebake-root"  # of the partition and its file system
 TARBALL = f"{paths.INSTALLER_SEED.lstrip('/')}/node.tar"  # in the root partition
 PAYLOAD = f"{paths.INSTALLER_SEED.lstrip('/')}/{VOLUME_ARCHIVE}"  # only if the seed has this file
-RECOVERY_KEY = paths.RECOVERY_KEY.lstrip("/")
-NEW_RECOVERY_KEY = ".recovery-key"  # only in an encrypted root partition, for overlays/initrd/assemble-root
+RECOVERY_KEY = paths.RECOVERY_KEY.lstrip("/")  # only in an encrypted root partition
+ARRAY = "/dev/md/nodebake"  # the RAID 1 of the root partitions of two disks
+MIRROR_TYPE = "a19d880f-05fc-4d3b-a006-743f0f84911e"  # "Linux RAID"
+# From the Discoverable Partitions Specification. systemd-repart grows the partition with this type.
+ROOT_TYPES = {"amd64": "4f68bce3-e8cd-4db1-96e7-fbcaf984b709", "arm64": "b921b045-1df0-41c3-af44-4c6f280d3fae"}
+FORMAT_ESP = ("mkfs.vfat", "-F", "32", "-n", "NODEBAKE")  # the device follows
 
 
 def esp_name(marker: str) -> str:
@@ -49,26 +56,17 @@ def root_files(documents: Mapping[str, bytes], tarball: Path) -> Files:
     }
 
 
-def write_definitions(folder: Path, marker: str, esp: Files, root: Files) -> None:
-    """Write the definitions and the small files into a new folder.
+def partition_table(owner: str, root_type: str, root_size: int, sector_size: int, uuids: tuple[UUID, UUID]) -> str:
+    """Return a script for sfdisk(8). It counts in sectors, because sfdisk rounds sizes that have a unit.
 
-    systemd-repart silently skips sources below /run, so neither the folder nor a file may be there.
+    Args:
+        owner: From esp_name().
+        root_size: In bytes.
+        sector_size: In bytes.
+        uuids: Of the ESP and of the root partition.
     """
-    (folder / "root" / TARBALL).parent.mkdir(0o700, parents=True)  # the tarball keeps the mode that it has on an ISO
-    (folder / "root" / RECOVERY_KEY).parent.mkdir(0o700)
-    encryption = ["Encrypt=tpm2"] if NEW_RECOVERY_KEY in root else []
-    esp_size = [f"SizeMinBytes={ESP_SIZE}", f"SizeMaxBytes={ESP_SIZE}"]
-    partitions = {
-        "esp": (esp, ["Format=vfat", f"Label={esp_name(marker)}", *esp_size]),
-        "root": (root, ["Format=ext4", f"Label={ROOT_NAME}", *encryption]),
-    }
-    for number, (kind, (files, options)) in enumerate(partitions.items(), 1):
-        lines = ["[Partition]", f"Type={kind}", *options, f"CopyFiles={folder / kind}:/"]
-        for name, content in files.items():
-            staged = folder / kind / name
-            staged.parent.mkdir(parents=True, exist_ok=True)
-            if isinstance(content, bytes):
-                staged.write_bytes(content)
-            else:
-                lines.append(f"CopyFiles={content}:/{name}")
-        (folder / f"{number}-{kind}.conf").write_text("\n".join(lines) + "\n")
+    partitions = ((owner, "uefi", ESP_START, ESP_SIZE), (ROOT_NAME, root_type, ROOT_START, root_size))
+    script = f"label: gpt\nfirst-lba: {ESP_START // sector_size}\n"
+    for (name, kind, start, size), uuid in zip(partitions, uuids, strict=True):
+        script += f"start={start // sector_size}, size={size // sector_size}, type={kind}, name={name}, uuid={uuid}\n"
+    return script

@@ -6,6 +6,7 @@ Partition 1 is the EFI system partition (ESP), and partition 2 the root file sys
     os/a/, os/b/           the two slots, each with SLOT_FILES and ARGUMENTS
     os/env                 GRUB's variables, see environment_block()
     os/machine-ID          an empty file, by which an ISO finds its own installation
+    os/mirror              exists only with two boot disks. Its variable `mirror` is the UUID of their array
     os/recovery-key.age    exists only if the root file system is encrypted
 
 GRUB starts the slot in the variable `good`. If `try` names a slot, GRUB clears `try` and starts that slot, with a
@@ -13,6 +14,7 @@ watchdog of `limit` seconds. It reports to the system with these options of the 
 
     nodebake.esp=PARTUUID       the ESP
     nodebake.args               the slot's own arguments follow, up to nodebake.slot
+    nodebake.mirror=UUID        partition 2 is one half of this RAID 1
     nodebake.slot=SLOT          the running slot
     nodebake.trial=SECONDS      this start is a trial, and the watchdog (softdog) runs
     nodebake.unloadable=SLOT    GRUB could not load this other slot
@@ -37,6 +39,7 @@ IMAGE_SOURCE = "/run/nodebake-image-source"  # the device whose copy the initrd 
 
 # On the ESP
 ENVIRONMENT = "os/env"
+MIRROR = "os/mirror"
 RECOVERY_KEY = "os/recovery-key.age"
 
 

@@ -9,7 +9,7 @@ from nodebake.protocol.errors import UsageError
 
 from ..host import data_disks, files
 from ..host.system import System, run
-from ..install import disks, generation_store, services
+from ..install import boot_disk, disks, generation_store, services
 from .requirements import require_root
 
 
@@ -32,3 +32,10 @@ def format_disk(mount_point: Path, device: Path) -> None:
     services.create_folders()
     services.start(generation.units(), restarted=())
     print(f"{device} is mounted at {mount_point}. To see the services start: sudo nodebake status")
+
+
+def add_to_mirror(device: Path) -> None:
+    """Make a disk the second boot disk."""
+    require_root()
+    boot_disk.add(System(), device)
+    print(f"{device} is being rebuilt in the background. To see the progress: sudo nodebake status")

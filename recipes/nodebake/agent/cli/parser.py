@@ -282,6 +282,10 @@ def _add_disk_commands(commands: _Commands) -> None:
     ).add_argument
     add("mount_point", metavar="MOUNT_POINT", type=Path, help="the mountPoint in operatingSystem.disks")
     add("device", metavar="DEVICE", type=Path, help="the empty disk")
+    add = actions.add(
+        "mirror", "cli.disk:add_to_mirror", "add the disk", help="rebuild the mirror of the boot disks onto a disk"
+    ).add_argument
+    add("device", metavar="DEVICE", type=Path, help="an empty disk, or the disk that has dropped out")
 
 
 def _add_install_program(commands: _Commands) -> None:

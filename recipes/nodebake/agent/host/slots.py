@@ -1,17 +1,19 @@
 """The two slots of the operating system on this machine's disk. protocol/os_image.py describes them.
 
 FAT has no journal. So the ESP is mounted only while it changes, and a power failure may damage only the unused slot.
+With two boot disks, each change goes to the ESP of every disk in the mirror: the firmware may start either.
 Functions that use the ESP raise UpdateError or OSError.
 """
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
 import logging
 import os
 import re
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,13 +21,14 @@ from pathlib import Path
 from nodebake.protocol import os_image, paths
 from nodebake.protocol.errors import UpdateError
 
-from . import files, secure_boot
+from . import files, mirror, secure_boot
 from .system import System, run
 
 log = logging.getLogger(__name__)
 
 _LONGEST_TRIAL_S = 65535  # with a higher value, softdog would use its default of one minute
 _COMMAND_S = 300
+_MOUNT_POINTS = (paths.ESP_MOUNT, f"{paths.ESP_MOUNT}2")
 
 
 @dataclass(frozen=True)
@@ -75,29 +78,34 @@ def write_other(system: System, current: RunningOs, sources: Mapping[str, Path])
             f"cannot write slot {current.other_slot}: the machine runs slot {current.slot} only as a trial",
             "Restart the machine, and try again",
         )
-    with mounted(system) as esp:
-        _set_variables(esp, {"good": current.slot})  # differs if GRUB could not load the good slot
-        folder = esp / "os" / current.other_slot
-        folder.mkdir(exist_ok=True)
-        for file in list(folder.iterdir()):
-            file.unlink()
-        files.fsync(folder)  # otherwise old and new files could share clusters after a power failure
-        for name, source in sources.items():
-            shutil.copyfile(source, folder / name)
-            files.fsync(folder / name)
+    with mounted(system) as esps:
+        _set_variables(esps, {"good": current.slot})  # differs if GRUB could not load the good slot
+        for esp in esps:
+            folder = esp / "os" / current.other_slot
+            folder.mkdir(exist_ok=True)
+            for file in list(folder.iterdir()):
+                file.unlink()
+            files.fsync(folder)  # otherwise old and new files could share clusters after a power failure
+            for name, source in sources.items():
+                shutil.copyfile(source, folder / name)
+                files.fsync(folder / name)
 
 
 def damaged_files(system: System, slot: str, digests: Mapping[str, str]) -> list[str]:
     """Return the names of a slot's files that differ from `digests`, which maps each name to a SHA-256 in hex."""
-    with mounted(system) as esp:
-        return [name for name, digest in digests.items() if _digest_on_disk(esp / "os" / slot / name) != digest]
+    with mounted(system) as esps:
+        return [
+            name
+            for name, digest in digests.items()
+            if any(_digest_on_disk(esp / "os" / slot / name) != digest for esp in esps)
+        ]
 
 
 def request_trial(system: System, current: RunningOs, seconds: int) -> None:
     """Let GRUB start the other slot once, with a watchdog that restarts the machine after this time."""
     limit = min(seconds, _LONGEST_TRIAL_S)
-    with mounted(system) as esp:
-        _set_variables(esp, {"good": current.slot, "try": current.other_slot, "limit": str(limit)})
+    with mounted(system) as esps:
+        _set_variables(esps, {"good": current.slot, "try": current.other_slot, "limit": str(limit)})
 
 
 def extend_trial(system: System) -> None:
@@ -108,8 +116,8 @@ def extend_trial(system: System) -> None:
 
 def commit(system: System) -> None:
     """Let GRUB start the running slot from now on, and stop the watchdog."""
-    with mounted(system) as esp:
-        _set_variables(esp, {"good": _kernel_options(system)["slot"]})
+    with mounted(system) as esps:
+        _set_variables(esps, {"good": _kernel_options(system)["slot"]})
     if watchdog := _active_watchdog(system):
         watchdog.write_bytes(b"V")  # "Magic Close" in Linux's Documentation/watchdog/watchdog-api.rst
 
@@ -123,18 +131,44 @@ def update_loaders(system: System) -> bool:
     sources = [path for path in template.rglob("*") if path.is_file()]
     # shim (BOOT*.EFI) comes last, because a new shim may refuse the old GRUB.
     sources.sort(key=lambda path: (path.name.startswith("BOOT"), path))
-    with mounted(system) as esp:
-        for path in sources:
-            _check_loader(system, esp / path.relative_to(template), path.read_bytes())
-        replaced = [_replace_if_different(esp / path.relative_to(template), path.read_bytes()) for path in sources]
+    with mounted(system) as esps:
+        contents = {esp / path.relative_to(template): path.read_bytes() for esp in esps for path in sources}
+        for target, content in contents.items():
+            _check_loader(system, target, content)
+        replaced = [_replace_if_different(target, content) for target, content in contents.items()]
     return any(replaced)
 
 
+def copy_esp(system: System, source: Path, device: str) -> None:
+    """Copy the only mounted ESP to an empty file system, and read each file back."""
+    originals = [path for path in source.rglob("*") if path.is_file()]
+    # The files by which firmware and ISO find a disk come last, so that neither starts half a copy.
+    originals.sort(key=lambda path: path.name.startswith(("BOOT", "machine-")))
+    with _mounted_at(system.path(device), system.path(_MOUNT_POINTS[1])) as esp:
+        for original in originals:
+            copy = esp / original.relative_to(source)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            files.fsync(shutil.copyfile(original, copy))
+            if _digest_on_disk(copy) != _digest_on_disk(original):
+                raise UpdateError(f"cannot copy {copy.name} to {device}: the disk returns other bytes", "Replace it")
+
+
 @contextmanager
-def mounted(system: System) -> Iterator[Path]:
-    """Repair and mount the ESP, and yield its folder."""
-    device = system.path(f"/dev/disk/by-partuuid/{_kernel_options(system)['esp']}")
-    folder = system.path(paths.ESP_MOUNT)
+def mounted(system: System) -> Iterator[list[Path]]:
+    """Repair and mount the ESP of each working boot disk, and yield their folders. Other callers wait."""
+    with system.path(f"{paths.ESP_MOUNT}.lock").open("w") as lock, ExitStack() as mounts:
+        os.fchmod(lock.fileno(), 0o600)  # whoever can open the file can block updates
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if (state := mirror.read(system)) and state.halves:
+            devices = [mirror.partition(half.disk, 1) for half in state.halves]
+        else:
+            devices = [f"/dev/disk/by-partuuid/{_kernel_options(system)['esp']}"]
+        places = zip(devices, _MOUNT_POINTS, strict=False)
+        yield [mounts.enter_context(_mounted_at(system.path(device), system.path(name))) for device, name in places]
+
+
+@contextmanager
+def _mounted_at(device: Path, folder: Path) -> Iterator[Path]:
     folder.mkdir(exist_ok=True)
     if folder.is_mount():  # an earlier run was killed
         _run("umount", folder)
@@ -169,12 +203,13 @@ def _active_watchdog(system: System) -> Path | None:
     return None
 
 
-def _set_variables(esp: Path, variables: Mapping[str, str]) -> None:
+def _set_variables(esps: Sequence[Path], variables: Mapping[str, str]) -> None:
     """Overwrite GRUB's variables in place. They are in one sector, which a disk writes completely or not at all."""
-    path = esp / os_image.ENVIRONMENT
-    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
-        file.write(os_image.environment_block(variables))
-    files.fsync(path)
+    for esp in esps:
+        path = esp / os_image.ENVIRONMENT
+        with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+            file.write(os_image.environment_block(variables))
+        files.fsync(path)
 
 
 def _digest_on_disk(path: Path) -> str:

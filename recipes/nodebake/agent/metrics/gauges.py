@@ -17,6 +17,7 @@ class Gauge(Enum):
 
     COLLECTION_TIMESTAMP_SECONDS = "Time at which the agent has collected these metrics."
     HEALTHY = "1 if the machine's units run and their health endpoints answer, otherwise 0."
+    BOOT_MIRROR_DEGRADED = "1 if only one of the machine's two boot disks has all data, otherwise 0."
     GENERATION = "Generation of the machine's node files."
     HIGHEST_GENERATION = "Highest generation that the machine has had."
     ROLLOUT_STATE = "1 for the state of the last rollout that the machine has received, 0 for the other states."

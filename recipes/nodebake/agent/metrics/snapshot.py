@@ -18,7 +18,7 @@ from nodebake.protocol.rollout import Rollout, RolloutState
 
 from ..etcd import backups
 from ..etcd import client as etcd
-from ..host import generations, systemd
+from ..host import generations, mirror, systemd
 from ..host.files import write_atomic
 from ..host.system import System
 from ..status import certificates
@@ -60,6 +60,8 @@ class Snapshot:
         yield Sample(Gauge.COLLECTION_TIMESTAMP_SECONDS, time.time())
         if (problems := self._monitor.problems) is not None:
             yield Sample(Gauge.HEALTHY, not problems)
+        if boot_mirror := mirror.read(system):
+            yield Sample(Gauge.BOOT_MIRROR_DEGRADED, boot_mirror.is_degraded)
         if running := generations.running(system):
             yield Sample(Gauge.GENERATION, running.number)
         if highest := combine([generations.last_followed(system), generations.highest(system)]):

@@ -12,8 +12,9 @@ from nodebake.protocol import os_image, paths
 from ..etcd import backups
 from ..etcd import client as etcd
 from ..etcd.member import removal
-from ..host import slots, systemd
+from ..host import mirror, slots, systemd
 from ..host.identity import Machine, identity
+from ..host.mirror import Mirror
 from ..host.slots import RunningOs
 from ..host.system import System
 from ..host.systemd import Unit
@@ -46,6 +47,7 @@ class Status:
         addons: The state of each add-on.
         backups: On machines that back up etcd, the state of the backups.
         operating_system: The running image, or None if the machine has its own Linux.
+        boot_mirror: The RAID 1 of the boot disks, or None if the machine has one boot disk.
     """
 
     machine: Machine
@@ -61,6 +63,7 @@ class Status:
     addons: list[Addon] = field(default_factory=list)
     backups: str = ""
     operating_system: RunningOs | None = None
+    boot_mirror: Mirror | None = None
 
     @property
     def healthy(self) -> bool:
@@ -146,6 +149,11 @@ def _check_clock(system: System, status: Status) -> None:
 def _check_operating_system(system: System, status: Status) -> None:
     current = slots.running(system)
     status.operating_system = current
+    status.boot_mirror = mirror.read(system)
+    if status.boot_mirror and status.boot_mirror.is_degraded:  # only a warning, because a problem would stop updates
+        status.warnings.append(
+            f"the boot mirror is degraded: {status.boot_mirror}. Read {paths.RUNBOOK}/replace-a-mirrored-boot-disk.md"
+        )
     if current and current.unloadable_slot:
         status.warnings.append(
             f"the boot loader could not load slot {current.unloadable_slot}, and has started slot {current.slot}."

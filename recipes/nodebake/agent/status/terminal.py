@@ -52,6 +52,8 @@ def lines(status: Status, *, colour: bool, now: datetime | None = None) -> list[
         page.add_line(f"  {details}")
     if current := status.operating_system:
         page.add_line(f"  operating system {current.slot_version}, slot {current.slot}")
+    if status.boot_mirror:
+        page.add_line(f"  boot mirror: {status.boot_mirror}")
     if status.healthy:
         page.add_line("healthy", _Colour.GREEN)
     else:

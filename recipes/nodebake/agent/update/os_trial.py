@@ -9,6 +9,7 @@ import logging
 import shutil
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
@@ -17,7 +18,7 @@ from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.manifest import Part
 from nodebake.protocol.update_round import SlotTarget
 
-from ..host import files, slots
+from ..host import files, mirror, slots
 from ..host.slots import RunningOs
 from ..host.system import System, run
 
@@ -49,9 +50,9 @@ def collect_local_files(system: System, target: SlotTarget) -> list[Part]:
     if not current or current.version != target.image.version or slots.damaged_files(system, current.slot, digests):
         return list(target.image.parts)
     files.check_space_for_update(system, paths.UPDATE_FOLDER, sum(part.size for part in target.image.parts))
-    with slots.mounted(system) as esp:
+    with slots.mounted(system) as esps:
         for name, digest in digests.items():
-            files.fsync(shutil.copyfile(esp / "os" / current.slot / name, download_path(system, digest)))
+            files.fsync(shutil.copyfile(esps[0] / "os" / current.slot / name, download_path(system, digest)))
     return []
 
 
@@ -117,3 +118,6 @@ def abandon(system: System) -> None:
         restart(system)
     if system.exists(paths.REBOOT_PENDING):
         slots.commit(system)
+    elif mirror.read(system):  # GRUB has cleared the request only on the disk that it has started from
+        with suppress(UpdateError, OSError):  # the files must be restored anyway, and the watchdog ends a stray trial
+            slots.commit(system)

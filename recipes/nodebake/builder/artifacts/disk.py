@@ -25,6 +25,7 @@ from nodebake.builder.util.hashing import hash_range
 from nodebake.builder.util.progress import Advance
 from nodebake.protocol import disk_layout, os_image
 from nodebake.protocol.archive import BadPartError
+from nodebake.protocol.disk_layout import ESP_START, ROOT_START
 from nodebake.protocol.manifest import Manifest, ManifestKind, Part, verify
 
 TOOLS = ("e2fsprogs", "fdisk", "libarchive13t64", "mtools", squashfs.PACKAGE)  # mke2fs reads tar with libarchive
@@ -33,15 +34,8 @@ _MEMBER_END = b"\0\x03\0" + bytes(8)  # the comment's end, an empty block, and t
 _PART = "disk.raw.gz"
 _MIB = 1 << 20
 _SECTOR = 512  # bytes
-_ESP_START = _MIB
-_ROOT_START = _ESP_START + disk_layout.ESP_SIZE
 _ROOT_SPARE = 256 * _MIB  # for the journal, and for the first start until the file system has grown
 _NAMESPACE = UUID("5d3f4c0e-8a1b-4c53-9d0a-6e6f64656261")
-# From the Discoverable Partitions Specification. systemd-repart grows the partition with this type.
-_ROOT_TYPES: Mapping[Arch, str] = {
-    "amd64": "4f68bce3-e8cd-4db1-96e7-fbcaf984b709",
-    "arm64": "b921b045-1df0-41c3-af44-4c6f280d3fae",
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +63,7 @@ class Installation:
 
 def size(tarball: Path) -> int:
     """Return the bytes of the uncompressed disk for a node tarball. The last MiB has the backup GPT."""
-    return _ROOT_START + _root_size(tarball) + _MIB
+    return ROOT_START + _root_size(tarball) + _MIB
 
 
 def write(installation: Installation, out: IO[bytes], tools: Tools, advance: Advance = lambda _: None) -> None:
@@ -117,20 +111,17 @@ def _root_size(tarball: Path) -> int:
 
 
 def _write_table(installation: Installation, raw: Path, tools: Tools) -> None:
-    partitions = (
-        (disk_layout.esp_name(installation.marker), "uefi", _ESP_START, disk_layout.ESP_SIZE),
-        (disk_layout.ROOT_NAME, _ROOT_TYPES[installation.arch], _ROOT_START, _root_size(installation.tarball)),
-    )
-    script = f"label: gpt\nlabel-id: {installation.uuid('disk')}\n"
-    for name, kind, start, length in partitions:
-        extent = f"start={start // _SECTOR}, size={length // _SECTOR}"
-        script += f"{extent}, type={kind}, name={name}, uuid={installation.uuid(name)}\n"
+    owner = disk_layout.esp_name(installation.marker)
+    uuids = (installation.uuid(owner), installation.uuid(disk_layout.ROOT_NAME))
+    root_type = disk_layout.ROOT_TYPES[installation.arch]
+    script = f"label-id: {installation.uuid('disk')}\n"
+    script += disk_layout.partition_table(owner, root_type, _root_size(installation.tarball), _SECTOR, uuids)
     tools.run("usr/sbin/sfdisk", "--quiet", "--no-reread", "--no-tell-kernel", raw, stdin=script)
 
 
 def _write_esp(installation: Installation, raw: Path, tools: Tools) -> None:
-    partition = ("-i", f"{raw}@@{_ESP_START}")
-    geometry = ("-T", str(disk_layout.ESP_SIZE // _SECTOR), "-h", "64", "-s", "32", "-H", str(_ESP_START // _SECTOR))
+    partition = ("-i", f"{raw}@@{ESP_START}")
+    geometry = ("-T", str(disk_layout.ESP_SIZE // _SECTOR), "-h", "64", "-s", "32", "-H", str(ESP_START // _SECTOR))
     tools.run("usr/bin/mformat", *partition, *geometry, "-F", "-N", installation.uuid("vfat").hex[:8], "::")
     with tempfile.TemporaryDirectory() as folder:
         unpacked = Path(folder, "image")
@@ -152,7 +143,7 @@ def _write_root(installation: Installation, raw: Path, tools: Tools) -> None:
     # By default, mke2fs chooses blocks, inodes and journal for a file system that stays as small as this one.
     options = ["-q", "-F", "-t", "ext4", "-T", "default", "-J", "size=96", "-L", disk_layout.ROOT_NAME, "-U", str(uuid)]
     # The default of lazy_itable_init depends on the build host's kernel.
-    options += ["-E", f"offset={_ROOT_START},hash_seed={uuid},nodiscard,lazy_itable_init=1,lazy_journal_init=1"]
+    options += ["-E", f"offset={ROOT_START},hash_seed={uuid},nodiscard,lazy_itable_init=1,lazy_journal_init=1"]
     kibibytes = _root_size(installation.tarball) >> 10
     configuration = str(tools.folder / "etc/mke2fs.conf")
     with _unnamed_file(installation.tarball.parent) as archive:

@@ -34,7 +34,7 @@ def image(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_the_clusters_that_a_power_cut_has_lost_are_freed(image: Path, tmp_path: Path) -> None:
     image.write_bytes(image.read_bytes().replace(b"PARTIAL", b"\xe5ARTIAL"))  # deletes only the folder's entry
     assert subprocess.run(["fsck.vfat", "-n", image]).returncode == 1
-    with slots.mounted(System(tmp_path)) as esp:
+    with slots.mounted(System(tmp_path)) as [esp]:
         assert {file.name: file.stat().st_size for file in esp.iterdir()} == {"GOOD": 9000}
     assert subprocess.run(["fsck.vfat", "-n", image]).returncode == 0
 

@@ -48,6 +48,12 @@ class Disks(MachineStep):
                 remedy=f"install the machine from its ISO: doit node:{nodes[0].name}",
             )
         for node in nodes:
+            if node.install_disk.mirror:
+                raise BakeError(
+                    f"cannot build disk images: {node.name} has installDisk.mirror, and an image is only one disk",
+                    where=cluster.file,
+                    remedy=f"install the machine from its ISO: doit node:{node.name}",
+                )
             if cluster.needs_passphrase(node):
                 raise BakeError(
                     f"cannot build disk images: media.isoPassphrase cannot protect the image of {node.name}",
