@@ -40,13 +40,13 @@ WRITING = (*FAILURES, "step 3 of 5")
 class Media:
     """Writes ISOs with the real operating system and the real installer."""
 
-    def __init__(self, bake: Baker, arch: Arch = "amd64") -> None:
-        file = bake.write("worker")
+    def __init__(self, bake: Baker, arch: Arch = "amd64", cluster: str = "worker") -> None:
+        file = bake.write(cluster)
         file.write_text(file.read_text().replace("role: worker\n", f"role: worker\n    arch: {arch}\n"))
         self.cluster = validation.load(file, now=datetime.now(UTC))
-        bake.run("worker", "os")
-        bake.project.share_choices("worker")
-        self.folder = bake.project.root / "build/worker"
+        bake.run(cluster, "os")
+        bake.project.share_choices(cluster)
+        self.folder = bake.project.root / "build" / cluster
         self.system = OsImage.from_record(records.read_fetched(self.folder / f"os/{arch}.json"))
         self.iso = self.folder / "seeds" / f"{NAME}.iso"
         self._secrets = artifacts.secrets(self.folder, self.cluster)
@@ -137,6 +137,58 @@ def test_a_server_without_a_disk_says_so(machine: Server) -> None:
     machine.power_on()
     machine.expect("it has no disk", failures=WRITING)
     machine.expect("-> attach a disk", failures=WRITING)
+
+
+def test_wrong_guesses_are_corrected_at_the_console(bake: Baker, tmp_path: Path) -> None:
+    """The interface and the data disk have other names, both disks have data, and the clock is years behind."""
+    media = Media(bake, cluster="guessed")
+    media.write()
+    with Lab(media.folder, media.cluster, Server) as lab:
+        machine = server(lab, NAME)
+        machine.secure_boot = False
+        machine.clock = "2020-01-01T00:00:00"
+        machine.other_cards = ["52:54:00:00:99:01"]
+        machine.disks = [machine.new_disk("sata", serial="USED"), machine.new_disk("nvme", size=1 << 30)]
+        for disk in machine.disks:
+            host.run(["mkfs.ext4", "-q", "-L", "archive", disk.path, "64M"])
+        before = [disk.last_write() for disk in machine.disks]
+        (time_server,) = lab.cluster.ntp
+        lab.namespaces.run(["ip", "address", "add", f"{time_server}/24", "dev", "lab"])
+        lab.namespaces.start(["python3", Path(__file__).with_name("timeserver.py"), time_server])
+        failures = (*WRITING, "cannot continue", "cannot ask", "cannot list")
+
+        def look(text: str, name: str) -> str:
+            output = machine.expect(text, failures=failures)
+            machine.screenshot(tmp_path / f"{name}.png")
+            return output
+
+        machine.power_on()
+        machine.expect("Show this machine's hardware")
+        machine.send("h")
+        entry = look("type restart:", "hardware")
+        assert 'installDisk: {serial: "USED"}' in entry
+        [(interface, mac)] = re.findall(r"(enp\w+) +(02:\S+) +link +virtio_net", entry)
+        machine.send("restart\r")
+
+        problems = look("instead of eno1:", "problems")
+        assert all(text in problems for text in ("eno1 is missing", "no suitable disk is empty", "Clock: ", "Built: "))
+        machine.press(*interface, "ret")
+        look("as the data disk", "data-disk")
+        machine.send("nvme0n1\rnvme0n1\r")
+        look("for the system:", "system-disk")
+        machine.send("sda\r")
+        look("type sda again", "confirmation")
+        assert [disk.last_write() for disk in machine.disks] == before
+        machine.send("sda\r")
+        machine.expect("step 2 of 5", 120, failures)
+        machine.expect(STARTED, failures=REFUSALS)
+        machine.expect("first-boot: verifying")
+        addresses = machine.wait(lambda: machine.run(f"ip address show {interface}"), 60, "SSH works").stdout
+        assert mac in addresses
+        assert str(machine.node.address) in addresses
+        assert "nvme-1" in machine.read("/var/lib/nodebake/chosen-disks.json")
+        machine.run("cmp -n 1M /dev/nvme0n1 /dev/zero")
+        machine.run("systemctl start network-online.target && systemctl is-active systemd-networkd-wait-online")
 
 
 def test_an_arm64_server_is_installed_and_starts_with_secure_boot(bake: Baker) -> None:

@@ -67,7 +67,7 @@ def doit_page() -> str:
         "## Arguments",
         _table("argument", ARGUMENTS.items()),
         "## Arguments of `doit new`",
-        "`subnet=` and `interface=` are required. If one is missing, the command asks for all missing values.",
+        "`subnet=` is required. If it is missing, the command asks for all missing values.",
         _table("argument", (setting.help for setting in SETTINGS)),
     ]
     return "\n\n".join(paragraphs) + "\n"

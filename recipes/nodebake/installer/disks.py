@@ -48,6 +48,7 @@ class Disk(NamedTuple):
         label: Of a file system that fills the drive.
         owner: The name of its ESP, or the name that an interrupted installation was going to give the ESP.
         transport: As lsblk names it, such as "sata" or "usb".
+        port: Its link in /dev/disk/by-path, if it has one.
     """
 
     path: str
@@ -62,6 +63,7 @@ class Disk(NamedTuple):
     wwn: str = ""
     transport: str = ""
     is_removable: bool = False
+    port: str = ""
 
     def __str__(self) -> str:
         facts = [self.path, f"{self.size / (1 << 30):.1f} GiB", self.model, self.serial and f"serial {self.serial}"]
@@ -89,14 +91,17 @@ def devices() -> list[str]:
     return sorted(str(path) for path in paths if path.exists())
 
 
-def wait_for_devices() -> None:
-    """Wait until no further drive appears. USB and SAS controllers report drives after udev has finished."""
-    previous = None
+def wait_for_devices(previous: list[str] | None) -> list[str]:
+    """Return devices() once no further drive appears. USB and SAS controllers report drives after udev has finished.
+
+    Args:
+        previous: The result of the previous call, if any.
+    """
     while True:
         with suppress(OSError):  # another kind of device may hang
             run("udevadm", "settle")
-        if previous == devices():
-            return
+        if previous is not None and previous == devices():
+            return previous
         previous = devices()
         time.sleep(_QUIET_SECONDS)
 
@@ -119,6 +124,7 @@ def _lsblk(*arguments: str) -> list[dict[str, Any]]:
 def _disk(entry: dict[str, Any]) -> Disk:
     partitions = entry.get("children", [])
     volumes = [" ".join(filter(None, (item["fstype"], item["label"]))) for item in (entry, *partitions)]
+    ports = [str(link) for link in Path("/dev/disk/by-path").glob("*") if os.path.realpath(link) == entry["path"]]
     disk = Disk(
         path=entry["path"],
         size=entry["size"],
@@ -130,6 +136,7 @@ def _disk(entry: dict[str, Any]) -> Disk:
         wwn=entry.get("wwn") or "",
         transport=entry["tran"] or "",
         is_removable=entry["rm"],
+        port=min(ports, default=""),
     )
     if entry["type"] == "rom" or entry["ro"] or entry["fstype"] == "iso9660":
         return disk._replace(content=Content.MEDIA)

@@ -8,8 +8,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from nodebake.installer.policy import refusal
 from nodebake.installer.seed import Seed
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.interfaces import Interface, scan
 
 _CLOCK_TOLERANCE = 3600  # seconds: certificates are valid from one hour before the build
 _SET_CLOCK = "set the clock in the firmware's setup, in UTC"
@@ -23,18 +25,19 @@ class Machine(NamedTuple):
     """
 
     arch: str
-    macs: list[str]
+    interfaces: list[Interface]
     serial: str
     clock: float
+    memory_mib: int
 
     @classmethod
     def observe(cls) -> Machine:
         serial = ""
         with suppress(OSError):
             serial = Path("/sys/class/dmi/id/product_serial").read_text(errors="replace").rstrip("\n")
-        cards = [link.parent for link in Path("/sys/class/net").glob("*/device")]
-        macs = sorted((card / "address").read_text().strip() for card in cards)
-        return cls("arm64" if os.uname().machine == "aarch64" else "amd64", macs, serial, time.time())
+        arch = "arm64" if os.uname().machine == "aarch64" else "amd64"
+        memory_mib = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") >> 20
+        return cls(arch, scan(Path("/"), bring_up=True), serial, time.time(), memory_mib)
 
     def check_identity(self, seed: Seed) -> None:
         """Raise AgentError if the seed is for another machine."""
@@ -42,7 +45,7 @@ class Machine(NamedTuple):
         fields = seed.manifest.fields
         for key, values, actual in (
             ("arch", [seed.settings.arch], [self.arch]),
-            ("mac", fields["macs"].split(), self.macs),
+            ("mac", fields["macs"].split(), [interface.mac for interface in self.interfaces]),
             ("serial", fields["serial"].splitlines(), [self.serial]),
         ):
             if missing := [value for value in values if value not in actual]:
@@ -52,20 +55,26 @@ class Machine(NamedTuple):
                     f"attach this machine's own ISO. Or correct '{key}' in the cluster file, and build again: doit",
                 )
 
-    def check_clock(self, seed: Seed) -> None:
-        """Raise AgentError if the seed is not valid yet, or has expired."""
+    def memory_problems(self, seed: Seed, image_bytes: int) -> list[AgentError]:
+        """Return an error unless the memory is enough for the role, and for the image that stays in memory."""
+        needed_mib = seed.settings.memory_mib + (image_bytes >> 20)
+        reason = f"it has {self.memory_mib} MiB of memory, but needs {needed_mib} MiB"
+        return [refusal(reason, "add memory")] if self.memory_mib < needed_mib else []
+
+    def clock_problems(self, seed: Seed) -> list[AgentError]:
+        """Return an error if the seed is not valid yet, or has expired."""
         built = int(seed.manifest.fields["from"])
+        clock = f"\n  Clock: {_date(self.clock)}."
         if self.clock < built - _CLOCK_TOLERANCE:
-            raise AgentError(
-                f"cannot install this machine: its clock is earlier than the build\n  Built: {_date(built)}", _SET_CLOCK
-            )
+            servers = " or ".join(seed.settings.ntp)
+            remedy = f"wait for the time from {servers}. Or {_SET_CLOCK}" if servers else _SET_CLOCK
+            return [refusal(f"its clock is earlier than the build{clock} Built: {_date(built)}", remedy)]
         install_by = int(seed.manifest.fields["until"])
         if seed.settings.expires and self.clock >= install_by:
-            raise AgentError(
-                f"cannot install this machine: the ISO has expired\n  installBy: {_date(install_by)}",
-                f"build a new ISO: doit rekey {seed.settings.name} && doit. If that date is still ahead, {_SET_CLOCK}",
-            )
+            remedy = f"build a new ISO: doit rekey {seed.settings.name} && doit. If the clock is wrong, {_SET_CLOCK}"
+            return [refusal(f"the ISO has expired{clock} installBy: {_date(install_by)}", remedy)]
+        return []
 
 
-def _date(seconds: int) -> str:
+def _date(seconds: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(seconds))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import time
 from collections.abc import Sequence
@@ -10,22 +9,25 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-from nodebake.installer import disks, encryption, firmware, passphrase, seed, writing
-from nodebake.installer.console import Console
+from nodebake.installer import clock, disks, encryption, firmware, hardware, passphrase, seed, writing
+from nodebake.installer.console import Console, explain
+from nodebake.installer.dialogue import Dialogue
 from nodebake.installer.disks import Disk, Esp
 from nodebake.installer.machine import Machine
-from nodebake.installer.policy import Policy
 from nodebake.installer.programs import mounted, reported_as
 from nodebake.installer.seed import Seed
+from nodebake.installer.survey import Purpose, Survey
 from nodebake.protocol import disk_layout, os_image
+from nodebake.protocol.choices import Choices
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.installer_settings import Settings
 from nodebake.protocol.manifest import fingerprint_of
 
 _BOOT_FILES = Path("/")
 _MEDIA = Path("/media")
 _DECRYPTED_TARBALL = Path("/node.tar")
 _RETRY_SECONDS = 5
+_PASS_ON_SECONDS = 30  # until another operating system starts
+_ATTENDED_SECONDS = 600  # the same, after somebody has pressed Enter
 _CHECK_DISK = "check or replace the disk, check the drive with the ISO, and restart"
 
 
@@ -35,84 +37,132 @@ class Plan(NamedTuple):
     Attributes:
         drive: Has the seed.
         targets: The disk to overwrite, or the two disks of a mirror with the smaller disk first.
+        to_erase: Data disks that have to be emptied.
     """
 
     seed: Seed
     drive: Disk
     targets: tuple[Disk, ...]
+    to_erase: Sequence[Disk] = ()
+    choices: Choices = Choices()
 
 
 def main() -> None:
     """Install the machine, or pass on to its operating system. The machine restarts when this function returns."""
     console = Console([Path("/dev", name) for name in Path("/sys/class/tty/console/active").read_text().split()])
-    reinstall = "nodebake.reinstall" in Path("/proc/cmdline").read_text().split()
+    options = Path("/proc/cmdline").read_text().split()
     try:
-        with ExitStack() as mounts:
-            console.step(1, "checking this machine")
-            if plan := _wait_for_plan(console, mounts, reinstall=reinstall):
-                plan = _verify(console, plan)
-                _confirm_target(plan, reinstall=reinstall)
-                _install(console, plan)
+        if "nodebake.hardware" in options:
+            _show_hardware(console)
+        else:
+            _run_steps(console, reinstall="nodebake.reinstall" in options)
     except AgentError as error:
-        console.report(error)
+        console.say(explain(error))
     except Exception as error:
-        console.report(AgentError(f"cannot continue the installation: {error!r}", seed.COPY_AGAIN))
+        console.say(explain(AgentError(f"cannot continue the installation: {error!r}", seed.COPY_AGAIN)))
     else:
         return
     signal.pause()  # a restart would remove the message from the screen
 
 
-def _wait_for_plan(console: Console, mounts: ExitStack, *, reinstall: bool) -> Plan | None:
-    """Repeat the checks until they pass, because a disk or the seed may still be attached.
+def _show_hardware(console: Console) -> None:
+    console.say("Nodebake: looking at this machine's hardware")
+    prompt = "This is an entry for `nodes` in the cluster file. No disk was changed.\nFor the boot menu, type restart:"
+    devices = disks.wait_for_devices(None)
+    while console.show(hardware.node_entry(*_observe()), prompt, _RETRY_SECONDS) != "restart":
+        devices = disks.wait_for_devices(devices)
+
+
+def _run_steps(console: Console, *, reinstall: bool) -> None:
+    dialogue = Dialogue(console)
+    while True:
+        with ExitStack() as mounts:
+            console.step(1, "checking this machine")
+            plan = _wait_for_plan(console, dialogue, mounts, reinstall=reinstall)
+            if plan is None:
+                return
+            plan = _verify(console, plan)
+            # A slow controller or switch may have reported a further disk or link during the verification.
+            machine, drives = _observe()
+            survey = Survey(plan.seed.settings, machine.interfaces, drives, dialogue.answers, reinstall)
+            if not survey.problems and _plan(plan.seed, plan.drive, survey) == plan:
+                _install(console, plan)
+                return
+            console.say("  The disks or links have changed since step 1")
+
+
+def _wait_for_plan(console: Console, dialogue: Dialogue, mounts: ExitStack, *, reinstall: bool) -> Plan | None:
+    """Repeat the checks until they pass, because a disk, a link, the time, an answer or the seed may still arrive.
 
     Returns:
         None if the next start goes to a system that is already installed.
     """
-    was_refused = False
+    devices = None
+    first_refusal = float("inf")
     while True:
-        disks.wait_for_devices()
+        devices = disks.wait_for_devices(devices)
         systems: list[Disk] = []
+        survey = None
+        notes = []
         try:
-            drives = _scan()
+            machine, drives = _observe()
             systems = [] if reinstall else drives
             drive = seed.find(drives)
             with reported_as("cannot read the ISO", seed.COPY_AGAIN):
                 verified = seed.read(mounts.enter_context(mounted(drive.path, "iso9660", _MEDIA)))
             console.add_serial_port(verified.settings.kernel_args)
-            policy = _policy(drives, verified.settings, reinstall=reinstall)
-            systems = policy.systems_to_start()
-            machine = Machine.observe()
+            dialogue.begin(verified.settings)
+            survey = Survey(verified.settings, machine.interfaces, drives, dialogue.answers, reinstall)
+            systems = survey.policy.systems_to_start()
+            notes.append(hardware.listing(machine, drives, survey.policy.exclusion))
             machine.check_identity(verified)
-            if not systems:  # an installed machine must not be asked to renew its ISO
-                machine.check_clock(verified)
-                if verified.settings.recovery_recipient:
-                    encryption.check_tpm()
-            return Plan(verified, drive, policy.choose())
+            errors = survey.problems + _machine_problems(machine, verified, survey)
+            if not errors:
+                return _plan(verified, drive, survey)
         except AgentError as error:
             errors = [error]
+            survey = None  # no answer helps
         mounts.close()  # unlocks the drive
-        # The first refusal stays on the screen for a while, and a slow drive gets a second chance.
-        if was_refused and (esps := [disk.esp for disk in systems if disk.esp]):
+        if esps := [disk.esp for disk in systems if disk.esp]:
+            # The first refusal stays on the screen for a while, and a slow drive gets a second chance.
+            start = first_refusal
+            if survey and survey.questions:
+                start = max(first_refusal + _PASS_ON_SECONDS, console.last_input + _ATTENDED_SECONDS)
+                notes.insert(0, f"The other system starts after {_PASS_ON_SECONDS} seconds, unless you press Enter.")
             try:
-                _pass_on(console, esps)
+                if time.monotonic() >= start:
+                    _pass_on(console, esps)
+                    return None
             except AgentError as error:
                 errors.append(error)
-            else:
-                return None
-        console.report(*errors)
-        was_refused = True
-        time.sleep(_RETRY_SECONDS)
+        first_refusal = min(first_refusal, time.monotonic())
+        dialogue.ask("\n".join([*map(explain, errors), *notes]), survey, _RETRY_SECONDS)
 
 
-def _scan() -> list[Disk]:
-    with reported_as("cannot list the disks", "check the disks and their cables"):
-        return disks.scan(disks.devices())
+def _observe() -> tuple[Machine, list[Disk]]:
+    with reported_as("cannot list the disks and interfaces", "check the disks and their cables"):
+        return Machine.observe(), disks.scan(disks.devices())
 
 
-def _policy(drives: Sequence[Disk], settings: Settings, *, reinstall: bool) -> Policy:
-    link_target = settings.rule.path and os.path.realpath(settings.rule.path)
-    data_disks = [os.path.realpath(device) for device in settings.data_disks]
-    return Policy(drives, settings.rule, data_disks, disk_layout.esp_name(settings.marker), reinstall, link_target)
+def _plan(verified: Seed, drive: Disk, survey: Survey) -> Plan:
+    return Plan(verified, drive, survey.targets, survey.to_erase, survey.choices)
+
+
+def _machine_problems(machine: Machine, verified: Seed, survey: Survey) -> list[AgentError]:
+    """Check memory, clock and TPM, and ask the time servers if the clock is wrong."""
+    problems = machine.memory_problems(verified, (_BOOT_FILES / os_image.IMAGE).stat().st_size)
+    if survey.policy.systems_to_start() and not survey.targets:
+        return problems  # an installed machine must not be asked to renew its ISO
+    clock_problems = machine.clock_problems(verified)
+    has_network = all(question.purpose is not Purpose.INTERFACE for question in survey.questions)
+    try:
+        if clock_problems and verified.settings.ntp and has_network:
+            clock.start_synchronizing(verified.settings, survey.choices)
+        if verified.settings.recovery_recipient:
+            encryption.check_tpm()
+    except AgentError as error:
+        problems.append(error)
+    return clock_problems + problems
 
 
 def _pass_on(console: Console, esps: Sequence[Esp]) -> None:
@@ -124,8 +174,10 @@ def _pass_on(console: Console, esps: Sequence[Esp]) -> None:
 def _verify(console: Console, plan: Plan) -> Plan:
     """Verify the ISO, and return the plan with a seed that needs no passphrase."""
     console.say(f"  Machine: {plan.seed.settings.name}")
-    for target in plan.targets:
+    for target in (*plan.targets, *plan.to_erase):
         console.say(f"  Disk:    {target}: {target.summary}")
+    for choice in plan.choices._replace(system_disks=()).describe():
+        console.say(f"  Chosen:  {choice}")
     console.step(2, "verifying the ISO")
     with reported_as("cannot read the ISO", seed.COPY_AGAIN):
         plan.seed.verify_boot_files(_BOOT_FILES)
@@ -136,21 +188,12 @@ def _verify(console: Console, plan: Plan) -> Plan:
     return plan
 
 
-def _confirm_target(plan: Plan, *, reinstall: bool) -> None:
-    """Choose again: a slow controller may have reported further disks during the verification."""
-    if _policy(_scan(), plan.seed.settings, reinstall=reinstall).choose() != plan.targets:
-        raise AgentError(
-            "cannot install this machine: its disks have changed since step 1",
-            "restart. If this happens again, set operatingSystem.installDisk.serial in the cluster file, "
-            "and build again: doit",
-        )
-
-
 def _install(console: Console, plan: Plan) -> None:
     marker = plan.seed.settings.marker
     slot = {name: _BOOT_FILES / name for name in os_image.SLOT_FILES}
     esp = disk_layout.esp_files(marker, Path(os_image.ESP_TEMPLATE), slot, plan.seed.settings.kernel_args)
     root = disk_layout.root_files(plan.seed.documents, plan.seed.tarball)
+    root |= plan.choices.files()
     if plan.seed.payload:
         root[disk_layout.PAYLOAD] = plan.seed.payload
     recovery_key = None
@@ -163,6 +206,9 @@ def _install(console: Console, plan: Plan) -> None:
 
     names = " and ".join(target.path for target in plan.targets)
     console.step(3, f"writing {names}")
+    for disk in plan.to_erase:
+        with reported_as(f"cannot write {disk.path}", _CHECK_DISK):
+            writing.erase(disk.path)
     with (
         reported_as(f"cannot write {names}", _CHECK_DISK),
         console.progress(size * len(plan.targets), lambda: sum(target.bytes_written() for target in plan.targets)),

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 from nodebake.protocol import os_image
 
 ARCHIVE = "installer.img"
 BOOT_FILES = (*os_image.SLOT_FILES, ARCHIVE)  # the media's GRUB puts them into the root folder of the initrd
 SMALLEST_DISK = 8 << 30  # bytes
+
+
+def needed_memory_mib(role: str) -> int:
+    """Return the least MemTotal with which a machine is installed."""
+    return {"control-plane": 1700, "worker": 900}.get(role, 400)
 
 
 def is_persistent(device: str) -> bool:
@@ -63,7 +68,10 @@ class Settings(NamedTuple):
         name: The machine's name.
         marker: From os_image.machine_marker().
         expires: First boot refuses this machine after installBy.
-        data_disks: The devices in the key `disks`.
+        data_disks: Each device in the key `disks` -> the label that first boot gives the disk.
+        network: netplan's mapping `network`.
+        ntp: The time servers.
+        memory_mib: From needed_memory_mib().
         recovery_recipient: The age recipient of the recovery key, or None if the disk is not to be encrypted.
         kernel_args: The operator's kernel arguments, separated by spaces.
     """
@@ -73,7 +81,10 @@ class Settings(NamedTuple):
     marker: str
     expires: bool
     rule: DiskRule
-    data_disks: Sequence[str]
+    data_disks: Mapping[str, str]
+    network: Mapping[str, Any]
+    ntp: Sequence[str]
+    memory_mib: int
     recovery_recipient: str | None = None
     kernel_args: str = ""
 

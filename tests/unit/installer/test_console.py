@@ -4,7 +4,7 @@ import os
 import termios
 from pathlib import Path
 
-from nodebake.installer.console import Console, progress_line
+from nodebake.installer.console import Console, explain, progress_line
 from nodebake.protocol.errors import AgentError
 
 
@@ -14,8 +14,8 @@ def test_each_console_shows_an_error_once_and_without_control_characters(tmp_pat
         device.touch()
     console = Console([tmp_path / "missing", *devices])
     for _ in range(2):
-        console.report(AgentError("label \x1b[2J", "remedy"))
-    assert {device.read_text() for device in devices} == {"\nNodebake: label ?[2J\n  -> remedy\n"}
+        console.show(explain(AgentError("label \x1b[2J", "remedy")), "name:", 0)
+    assert {device.read_text() for device in devices} == {"\nNodebake: label ?[2J\n  -> remedy\n\nname:\n> "}
 
 
 def test_progress_has_the_time_left() -> None:

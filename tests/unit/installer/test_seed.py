@@ -13,6 +13,7 @@ from nodebake.installer.machine import Machine
 from nodebake.protocol.archive import read_manifest
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.installer_settings import BOOT_FILES
+from nodebake.protocol.interfaces import Interface
 from nodebake.protocol.manifest import ManifestKind, parse
 from nodebake.protocol.media import DOCUMENTS
 from tests.support import manifests
@@ -95,7 +96,7 @@ def test_a_newer_seed_is_not_reported_as_damaged(folder: Path) -> None:
     ("change", "reason"),
     [
         ({"arch": "arm64"}, "x has the arch amd64"),
-        ({"macs": []}, f"x has the mac {MAC}"),
+        ({"interfaces": []}, f"x has the mac {MAC}"),
         ({"serial": "S12"}, "x has the serial S1. This machine has: S12"),
         ({"clock": 0}, "earlier than the build"),
         ({"clock": 1 << 40}, "doit rekey x"),
@@ -103,8 +104,13 @@ def test_a_newer_seed_is_not_reported_as_damaged(folder: Path) -> None:
 )
 def test_another_machine_or_time_is_refused(original: Path, change: dict[str, Any], reason: str) -> None:
     verified = seed.read(original)
-    machine = Machine("amd64", ["52:54:00:00:00:01", MAC], "S1", time.time())
-    check = Machine.check_clock if "clock" in change else Machine.check_identity
-    check(machine, verified)
+    machine = Machine("amd64", [Interface("eno1", MAC, has_link=True)], "S1", time.time(), 4096)
+
+    def check(machine: Machine) -> None:
+        machine.check_identity(verified)
+        for problem in machine.clock_problems(verified):
+            raise problem
+
+    check(machine)
     with pytest.raises(AgentError, match=reason):
-        check(machine._replace(**change), verified)
+        check(machine._replace(**change))

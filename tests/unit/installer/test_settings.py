@@ -35,7 +35,7 @@ def test_the_rule_of_a_node_replaces_that_of_the_cluster(tmp_path: Path) -> None
     }
     for name, rule in rules.items():
         settings = Settings.parse(installer_settings(loaded, loaded.node(name), secrets).to_json())
-        assert (settings.rule, settings.data_disks) == (rule, ["/dev/sdb"])
+        assert (settings.rule, [*settings.data_disks]) == (rule, ["/dev/sdb"])
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ import shutil
 from pathlib import Path
 
 from nodebake.protocol import paths
+from nodebake.protocol.choices import Choices
 from nodebake.protocol.data_disks import SERVICE_FOLDERS, escape, mount_unit
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
@@ -34,14 +35,14 @@ _WITH_TPM = ("--token-only",)
 
 def check(system: System, node_files: System) -> None:
     """Raise InstallError unless each disk of the node files is either new and empty, or formatted for its purpose."""
-    new = _added(system, node_files)
+    new = _as_chosen(system, _added(system, node_files))
     moved = [disk for disk in new if not _is_own_unit(system, mount_unit(disk.mount_point))]
     for disk in moved + _added(node_files, system):
         if disk.mount_point in SERVICE_FOLDERS and system.exists(paths.NODE_JSON):
             reason = "a running machine cannot move this directory to or from a disk"
             raise _refusal(disk, reason, "undo the change of disks, or install this machine again from its new ISO")
     devices = set()
-    for disk in listed(node_files):
+    for disk in _as_chosen(system, listed(node_files)):
         device = _device(system, disk)
         if disk not in new and (not device.exists() or _needs_format(system, disk)):
             remedy = f"attach that disk, and reboot. To continue WITHOUT its data: {disk.format_command}"
@@ -57,8 +58,8 @@ def add(system: System, node_files: System) -> list[str]:
 
     The units are not node files, because their names may contain backslashes.
     """
-    new = _added(system, node_files)
-    for disk in listed(node_files):
+    new = _as_chosen(system, _added(system, node_files))
+    for disk in _as_chosen(system, listed(node_files)):
         if disk in new and _needs_format(system, disk):
             _format(system, disk)
         text = _HEADER
@@ -100,6 +101,12 @@ def _is_own_unit(system: System, name: str) -> bool:
 def _added(old: System, new: System) -> list[Disk]:
     known = {(disk.mount_point, disk.filesystem) for disk in listed(old)}
     return [disk for disk in listed(new) if (disk.mount_point, disk.filesystem) not in known]
+
+
+def _as_chosen(system: System, disks: list[Disk]) -> list[Disk]:
+    """Return the disks with the devices that the operator has chosen at the installer's console."""
+    chosen = Choices.read(system.root).disks
+    return [disk._replace(device=chosen.get(disk.device, disk.device)) for disk in disks]
 
 
 def _device(system: System, disk: Disk) -> Path:

@@ -2,21 +2,37 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import re
 import time
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
-from nodebake.protocol import paths
+from nodebake.protocol import interfaces, paths
+from nodebake.protocol.choices import Choices
 from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.netplan import AUTOMATIC_CARD
 
-from ..host import identity
-from ..host.system import System
+from ..host import files, identity
+from ..host.system import System, run
 from .preflight import unmet
 
 log = logging.getLogger(__name__)
 
 _OWN_ISO = "attach this machine's own ISO, and reboot. Or correct '{}' in the cluster file, and build again: doit"
+
+
+def choose_default_interface(system: System, node_files: System) -> None:
+    """Choose the interface if neither the cluster file nor the installer has done so, as on a disk image."""
+    network = _network(node_files)
+    if AUTOMATIC_CARD not in network.get("ethernets", {}) or AUTOMATIC_CARD in Choices.read(system.root).interfaces:
+        return
+    if chosen := interfaces.default_choice(network, _interfaces(system)):
+        for name, content in Choices(chosen).files().items():
+            files.write_atomic(system.path(name), content, mode=0o644)
+        run(["networkctl", "reload"])
 
 
 def check(system: System, node_files: System) -> None:
@@ -37,7 +53,7 @@ def check(system: System, node_files: System) -> None:
         raise unmet(ExitCode.WRONG_SERIAL_NUMBER, f"{reason} in the cluster file", _OWN_ISO.format("serial"))
     _check_clock(system, machine)
     for address in expected.get("NODE_ADDRESSES", "").split():
-        _wait_for_address(system, address, machine.node)
+        _wait_for_address(system, node_files, address, machine.node)
 
 
 def _check_clock(system: System, machine: identity.Machine) -> None:
@@ -59,14 +75,31 @@ def _check_clock(system: System, machine: identity.Machine) -> None:
         )
 
 
-def _wait_for_address(system: System, address: str, node: str) -> None:
+def _wait_for_address(system: System, node_files: System, address: str, node: str) -> None:
     for _ in range(20):  # the network may need a few seconds to come up
         if re.search(rf"-- {re.escape(address)}\n */32 host LOCAL", system.text("/proc/net/fib_trie") or ""):
             return
         time.sleep(0.5)
+    network = _network(node_files)
+    choices = Choices(Choices.read(system.root).interfaces)
+    present = _interfaces(system)
+    lines = [f"this machine does not have the address {address} of {node}"]
+    lines.append(f"expected: {', '.join([*network.get('ethernets', {}), *choices.describe()])}")
+    lines += [f"found:    {interface}" for interface in present] or ["found:    no wired interface"]
+    lines += interfaces.problems(network, present, choices.interfaces).values()
     raise unmet(
         ExitCode.MISSING_IP_ADDRESS,
-        f"this machine does not have the address {address} of {node}",
-        "check the cable and the network configuration of this machine: ip address."
+        "\n  ".join(lines),
+        f"check the cable. For another interface, see {paths.RUNBOOK}/choose-an-interface-or-disk.md."
         " For a new address, install the machine again",
     )
+
+
+def _network(node_files: System) -> dict[str, Any]:
+    return dict(json.loads(node_files.text(paths.NETWORK) or "{}").get("network", {}))
+
+
+def _interfaces(system: System) -> list[interfaces.Interface]:
+    with suppress(OSError):  # the machine's own Linux may lack the program ip
+        return interfaces.scan(system.root, bring_up=not system.exists(paths.INSTALLED))
+    return []

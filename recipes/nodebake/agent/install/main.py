@@ -92,6 +92,7 @@ def activate(system: System, artifact: Artifact, reason: Reason) -> None:
     Raises:
         InstallError: The machine refuses the artifact and is unchanged, or a step has failed and can be repeated.
     """
+    identity_check.choose_default_interface(system, artifact.node_files)
     _load(system, artifact, reason)
     if _is_installed_and_intact(system, artifact):
         if reason == Reason.APPLY:

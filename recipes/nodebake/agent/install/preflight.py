@@ -14,6 +14,7 @@ from nodebake.protocol import paths, rotation
 from nodebake.protocol.daemons import DAEMONS
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.installer_settings import needed_memory_mib
 
 from ..host import data_disks, identity
 from ..host.system import System, run
@@ -37,8 +38,6 @@ PROGRAMS = {
     "apparmor_parser": _KUBELET,
 }
 _DEBIAN_PACKAGES = {"modprobe": "kmod", "mkfs.ext4": "e2fsprogs", "apparmor_parser": "apparmor"}
-_MEMORY_MIB = {"control-plane": 1700, "worker": 900}
-_DEFAULT_MEMORY_MIB = 400
 _SEARCH_PATH = ("/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin")
 _TCP_LISTEN = "0A"  # the state of a listening socket in /proc/net/tcp
 
@@ -144,7 +143,7 @@ def memory_mib(system: System) -> int:
 
 def _check_memory(system: System, role: str) -> None:
     total_mib = memory_mib(system)
-    needed_mib = _MEMORY_MIB.get(role, _DEFAULT_MEMORY_MIB)
+    needed_mib = needed_memory_mib(role)
     if total_mib < needed_mib:
         raise unmet(
             ExitCode.LOW_MEMORY,

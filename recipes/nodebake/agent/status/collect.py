@@ -8,6 +8,7 @@ from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
 
 from nodebake.protocol import os_image, paths
+from nodebake.protocol.choices import Choices
 
 from ..etcd import backups
 from ..etcd import client as etcd
@@ -45,6 +46,7 @@ class Status:
         etcd_disk_latency_ms: Duration of a synchronous write to etcd's disk at the installation.
         cluster_objects: On control planes, whether the controller has applied the cluster's objects.
         addons: The state of each add-on.
+        choices: The interfaces and disks that were chosen on this machine, one line each.
         backups: On machines that back up etcd, the state of the backups.
         operating_system: The running image, or None if the machine has its own Linux.
         boot_mirror: The RAID 1 of the boot disks, or None if the machine has one boot disk.
@@ -61,6 +63,7 @@ class Status:
     etcd_disk_latency_ms: float | None = None
     cluster_objects: str = ""
     addons: list[Addon] = field(default_factory=list)
+    choices: list[str] = field(default_factory=list)
     backups: str = ""
     operating_system: RunningOs | None = None
     boot_mirror: Mirror | None = None
@@ -98,6 +101,7 @@ def gather(system: System, now: datetime | None = None) -> Status:
         status.warnings += overdue
     if _is_healthy(status, "nodebake-content"):
         status.warnings += _content_warnings()
+    status.choices = Choices.read(system.root).describe()
     status.not_checked = system.unreadable
     return status
 

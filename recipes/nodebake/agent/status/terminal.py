@@ -61,6 +61,7 @@ def lines(status: Status, *, colour: bool, now: datetime | None = None) -> list[
     page.add_list("problems", status.problems, _Colour.RED)
     page.add_list("warnings", status.warnings, _Colour.YELLOW)
     page.add_list("not checked", status.not_checked, _Colour.FAINT)
+    page.add_list("chosen on this machine", status.choices)
     page.add_table("first boot", [_step_row(step, now) for step in status.first_boot.steps])
     blockers = [_Row([blocker.problem, _since(blocker.since, now)]) for blocker in status.first_boot.waiting_for]
     page.add_table("first boot is waiting for", blockers)

@@ -21,8 +21,8 @@ from nodebake.builder.render import overlays
 from nodebake.builder.render.network import configuration
 from nodebake.builder.util import filecopy, portable_yaml, quoting
 from nodebake.builder.util.atomic import atomic_write
-from nodebake.protocol import os_image
-from nodebake.protocol.installer_settings import DiskRule, Settings
+from nodebake.protocol import data_disks, os_image
+from nodebake.protocol.installer_settings import DiskRule, Settings, needed_memory_mib
 from nodebake.protocol.manifest import FILE_NAME, Manifest, ManifestKind, Part
 from nodebake.protocol.media import ENCRYPTED_TARBALL, GRUB_VARIABLES, TARBALL
 from nodebake.protocol.payload import VOLUME_ARCHIVE
@@ -167,13 +167,17 @@ def documents(
 
 def installer_settings(cluster: Cluster, node: Node, secrets: Secrets) -> Settings:
     """Return the installer's settings for a machine's seed."""
+    disks = node.system.disks if node.system else ()
     return Settings(
         name=node.name,
         arch=node.arch,
         marker=os_image.machine_marker(secrets.cluster_id, node.name),
         expires=node.role not in ("control-plane", "etcd"),
         rule=node.install_disk or DiskRule(),
-        data_disks=[disk.device for disk in node.system.disks] if node.system else [],
+        data_disks={disk.device: data_disks.label(disk.mount_point, secrets.cluster_id, node.name) for disk in disks},
+        network=configuration(cluster, node),
+        ntp=cluster.ntp,
+        memory_mib=needed_memory_mib(node.role),
         recovery_recipient=recovery.recipient(secrets.recovery_identity) if cluster.disk_encryption else None,
         kernel_args=node.kernel_args,
     )

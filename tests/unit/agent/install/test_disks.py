@@ -16,6 +16,7 @@ from nodebake.agent.install.artifact import Artifact, Reason
 from nodebake.builder.model.machine import DataDisk, MachineSettings
 from nodebake.builder.render.machine import settings_files
 from nodebake.protocol import paths
+from nodebake.protocol.choices import Choices
 from nodebake.protocol.data_disks import label as label_of
 from nodebake.protocol.exit_codes import ExitCode
 from tests.support.machine import Machine
@@ -49,6 +50,18 @@ def test_an_empty_disk_is_formatted_once(machine: Machine, disk: Path, services:
     assert machine.install(machine.artifact("c")) == 0
     assert not list(machine.path("/etc/systemd/system").glob("srv*"))
     assert disk.read_bytes() == formatted
+
+
+def test_the_disk_that_was_chosen_at_the_console_is_used_also_after_an_update(machine: Machine, disk: Path) -> None:
+    chosen = disk.rename(disk.with_name("vdc"))
+    choices = Choices({"eno1": "Name=enp0s4"}, {"/dev/vdb": "/dev/vdc"}, [])
+    for name, content in choices.files().items():
+        machine.write(f"/{name}", content.decode())
+    assert machine.install(artifact(machine, "a")) == 0
+    assert machine.install(artifact(machine, "b")) == 0
+    assert b"nb-" in chosen.read_bytes()
+    assert Choices.read(machine.root) == choices
+    assert all(machine.path(f"/{name}").exists() for name in choices.files())
 
 
 def test_a_disk_that_returns_hides_no_file(machine: Machine, disk: Path) -> None:

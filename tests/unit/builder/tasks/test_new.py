@@ -153,7 +153,7 @@ def test_an_existing_gitignore_is_extended(site: Path) -> None:
 
 def test_without_a_terminal_missing_arguments_are_named(site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO())
-    with pytest.raises(BakeError, match="add subnet=CIDR interface=NAME"):
+    with pytest.raises(BakeError, match=r"add subnet=CIDR\. doit"):
         create_site(site, {})
 
 

@@ -94,7 +94,7 @@ class Setting:
 SETTINGS = (
     Setting("name", "NAME", "name of the cluster, usually that of the folder", fields.cluster_name),
     Setting("subnet", "CIDR", "network of the machines, like 192.168.10.0/24", _subnet, None),
-    Setting("interface", "NAME", "network card of the machines, like eno1", fields.interface_name, None),
+    Setting("interface", "NAME", "network interface, like eno1, if several have a link", fields.interface_name),
     Setting("gateway", "ADDRESS", "default gateway", fields.address),
     Setting("ntp", "ADDRESS,...", "addresses of time servers", _addresses),
     Setting("controlPlanes", "N", "number of control planes", _count(1, validation.MAX_ETCD), "3"),

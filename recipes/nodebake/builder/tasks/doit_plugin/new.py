@@ -24,7 +24,7 @@ class New(Command):  # type: ignore[misc]
         from nodebake.protocol.tables import table
 
         arguments = table([setting.help for setting in SETTINGS], indent=2)
-        return f"Without subnet= or interface=, the command asks for all missing values.\n\nArguments:\n{arguments}"
+        return f"Without subnet=, the command asks for all missing values.\n\nArguments:\n{arguments}"
 
     def help(self) -> str:
         from nodebake.builder.tasks.doit_plugin.help import describe
@@ -44,7 +44,7 @@ class New(Command):  # type: ignore[misc]
             if len(in_args) != 1 or in_args[0].startswith("-"):
                 raise BakeError(
                     "cannot create a site: the command takes one folder, and NAME=VALUE arguments",
-                    remedy="run doit new DIR, for example doit new fra1 subnet=192.168.10.0/24 interface=eno1",
+                    remedy="run doit new DIR, for example doit new fra1 subnet=192.168.10.0/24",
                 )
             names = [setting.name for setting in SETTINGS]
             check_argument_names(*names)

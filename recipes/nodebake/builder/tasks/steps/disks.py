@@ -20,6 +20,7 @@ from nodebake.builder.util.errors import BakeError, reported_for
 from nodebake.protocol import os_image
 from nodebake.protocol.manifest import ManifestKind
 from nodebake.protocol.media import check_archive
+from nodebake.protocol.netplan import AUTOMATIC_CARD
 
 
 class Disks(MachineStep):
@@ -53,6 +54,12 @@ class Disks(MachineStep):
                     f"cannot build disk images: {node.name} has installDisk.mirror, and an image is only one disk",
                     where=cluster.file,
                     remedy=f"install the machine from its ISO: doit node:{node.name}",
+                )
+            if node.media == "thin" and any(link.name == AUTOMATIC_CARD for link in node.network.links):
+                raise BakeError(
+                    f"cannot build disk images: {node.name} has thin media, and names no interface for the download",
+                    where=cluster.file,
+                    remedy="set machineNetwork.interface or mac. Or install this machine from its ISO",
                 )
             if cluster.needs_passphrase(node):
                 raise BakeError(

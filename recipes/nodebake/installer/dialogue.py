@@ -1,0 +1,74 @@
+"""Let the operator answer a survey's questions at the console. No question blocks an unattended machine."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+from nodebake.installer.console import Console
+from nodebake.installer.disks import Content, Disk
+from nodebake.installer.survey import Purpose, Question, Survey
+from nodebake.protocol.installer_settings import Settings
+from nodebake.protocol.interfaces import Interface
+
+
+class Dialogue:
+    """The answers so far. A disk with data, or an interface without a link, has to be named twice in a row."""
+
+    def __init__(self, console: Console) -> None:
+        self.answers: dict[Question, Disk | Interface] = {}
+        self._console = console
+        self._unconfirmed: tuple[Question, Disk | Interface] | None = None
+        self._reply = ""
+        self._settings: Settings | None = None
+
+    def begin(self, settings: Settings) -> None:
+        """Forget the answers that were given for another ISO."""
+        if settings != self._settings:
+            self.answers = {}
+        self._settings = settings
+
+    def ask(self, text: str, survey: Survey | None, seconds: float) -> None:
+        """Show a text with the survey's first question. Return after an accepted answer, or after `seconds`."""
+        if not survey or not survey.questions:
+            self._console.show(text, "", seconds)
+            return
+        question = survey.questions[0]
+        options: dict[str, Disk | Interface] = {Path(disk.path).name: disk for disk in survey.disks}
+        if question.purpose is Purpose.INTERFACE:
+            options = {interface.name: interface for interface in survey.interfaces}
+        if self._unconfirmed and self._unconfirmed not in [(question, option) for option in options.values()]:
+            self._unconfirmed = None
+            self._reply = ""
+        request = f"To continue now, type the name of {question.purpose.value} {question.subject}:"
+        deadline = time.monotonic() + seconds
+        while True:
+            prompt = self._reply if self._unconfirmed else self._reply + request
+            name = self._console.show(text, prompt, deadline - time.monotonic()).removeprefix("/dev/")
+            if not name:
+                return
+            self._reply = self._consider(survey, name, options.get(name))
+            if not self._reply:
+                return
+
+    def _consider(self, survey: Survey, name: str, answer: Disk | Interface | None) -> str:
+        """Accept an answer and return an empty text, or return the reply."""
+        question = survey.questions[0]
+        is_confirmed = self._unconfirmed == (question, answer)
+        self._unconfirmed = None
+        if answer is None:
+            return "Nothing was chosen: that name is not in the list.\n"
+        warning = ""
+        if isinstance(answer, Interface):
+            warning = "" if answer.has_link else f"{name} has no link.\nTo use it anyway"
+        elif objection := survey.objection(answer):
+            return f"Cannot use {name}: {objection}.\n"
+        elif answer.content is not Content.EMPTY:
+            warning = f"{answer}: {answer.summary}\nTo DESTROY all data on this disk"
+        if warning and not is_confirmed:
+            self._unconfirmed = (question, answer)
+            return f"{warning}, type {name} again. To go back, type no:"
+        if isinstance(answer, Interface):  # its earlier question is open again
+            self.answers = {key: other for key, other in self.answers.items() if getattr(other, "name", "") != name}
+        self.answers[question] = answer
+        return ""

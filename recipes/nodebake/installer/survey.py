@@ -1,0 +1,117 @@
+"""Compare a machine's interfaces and disks with its seed, and with the answers from the console."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from enum import Enum
+from pathlib import Path
+from typing import NamedTuple
+
+from nodebake.installer.disks import Content, Disk
+from nodebake.installer.policy import REBUILD, Policy, refusal
+from nodebake.protocol import disk_layout, interfaces
+from nodebake.protocol.choices import Choices
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.installer_settings import Settings
+from nodebake.protocol.interfaces import Interface
+
+
+class Purpose(Enum):
+    INTERFACE = "the interface to use instead of"
+    DATA = "the disk to use as the data disk"
+    SYSTEM = "the disk for"
+
+
+class Question(NamedTuple):
+    """A request for hardware. The subject is a netplan ID, a data disk's device, or the role of a system disk."""
+
+    purpose: Purpose
+    subject: str
+
+
+Answers = Mapping[Question, Disk | Interface]
+
+
+class Survey:
+    """The result of one comparison. An answer lapses if its disk has changed or is gone.
+
+    Attributes:
+        problems: Why the installation cannot begin.
+        questions: Their answers would solve these problems.
+        targets: The disks for the operating system.
+        to_erase: The data disks that first boot would not accept as empty.
+    """
+
+    def __init__(
+        self, settings: Settings, cards: Sequence[Interface], disks: Sequence[Disk], answers: Answers, reinstall: bool
+    ) -> None:
+        self.problems: list[AgentError] = []
+        self.questions: list[Question] = []
+        self.targets: tuple[Disk, ...] = ()
+        self.to_erase: list[Disk] = []
+        self.interfaces = cards
+        self.disks = disks
+        self._settings = settings
+        self._answers = {key: disk for key, disk in answers.items() if isinstance(disk, Disk) and disk in disks}
+        selectors = self._check_interfaces(answers)
+        data_disks = {device: self._check_data_disk(device, label) for device, label in settings.data_disks.items()}
+        chosen = [disk for question, disk in self._answers.items() if question.purpose is Purpose.SYSTEM]
+        reserved = [disk.path for disk in data_disks.values() if disk]
+        owner = disk_layout.esp_name(settings.marker)
+        link_target = settings.rule.path and os.path.realpath(settings.rule.path)
+        self.policy = Policy(disks, settings.rule, reserved, owner, reinstall, link_target, chosen)
+        self._check_system_disks()
+        moved = {
+            device: disk.port or disk.path
+            for device, disk in data_disks.items()
+            if disk and disk.path != os.path.realpath(device)
+        }
+        self.choices = Choices(selectors, moved, [str(disk) for disk in chosen])
+
+    def objection(self, disk: Disk) -> str:
+        """Return why a disk cannot answer the first question, or an empty text."""
+        if disk in self._answers.values():
+            return "already chosen"
+        if disk.label in self._settings.data_disks.values():
+            return "it has this machine's data"
+        return self.policy.objection(disk, is_for_system=self.questions[0].purpose is Purpose.SYSTEM)
+
+    def _check_interfaces(self, answers: Answers) -> dict[str, str]:
+        network = self._settings.network
+        chosen = {key.subject: answer.selector for key, answer in answers.items() if isinstance(answer, Interface)}
+        free = [interface for interface in self.interfaces if interface.selector not in chosen.values()]
+        chosen = interfaces.default_choice(network, free) | chosen
+        if reasons := interfaces.problems(network, self.interfaces, chosen):
+            remedy = f"check the cables. Or correct machineNetwork {REBUILD}"
+            self.problems.append(refusal(", and ".join(reasons.values()), remedy))
+            self.questions += [Question(Purpose.INTERFACE, name) for name in reasons]
+        return chosen
+
+    def _check_data_disk(self, device: str, label: str) -> Disk | None:
+        if surviving := [disk for disk in self.disks if disk.label == label]:
+            return surviving[0]
+        question = Question(Purpose.DATA, device)
+        named = next((disk for disk in self.disks if disk.path == os.path.realpath(device)), None)
+        if not named and Path(device).is_block_device():
+            return None  # a partition, which first boot checks
+        disk = self._answers.get(question, None if named in self._answers.values() else named)
+        if not disk or (disk.content is not Content.EMPTY and question not in self._answers):
+            reason = f"the data disk {device} " + (f"is not empty: {disk.summary}" if disk else "is missing")
+            self.problems.append(refusal(reason, f"attach an empty disk. Or correct operatingSystem.disks {REBUILD}"))
+            self.questions.append(question)
+        elif disk.summary != "empty":
+            self.to_erase.append(disk)
+        return disk
+
+    def _check_system_disks(self) -> None:
+        roles = ["the first half of the mirror", "the second half of the mirror"]
+        questions = [Question(Purpose.SYSTEM, role) for role in (roles if self.policy.rule.mirror else ["the system"])]
+        try:
+            self.targets = self.policy.choose()
+        except AgentError as error:
+            self.problems.append(error)
+            self.questions += [question for question in questions if question not in self._answers]
+            if self.policy.installed and not self.policy.reinstall:
+                self.problems = [error]
+                self.questions = []

@@ -1,0 +1,68 @@
+"""The hardware that was chosen on the machine itself. No artifact has these files, so updates leave them alone.
+
+A chosen interface keeps its name, because another interface may have the expected name. A drop-in replaces the [Match]
+section that netplan generates. The drop-in has no effect once the cluster file stops using that netplan ID.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+_DISKS = "var/lib/nodebake/chosen-disks.json"
+_DROP_IN = "etc/systemd/network/10-netplan-{}.network.d/nodebake-choice.conf"
+_RESET_MATCH = "[Match]\nName=\nDriver=\nPermanentMACAddress=\n"
+# netplan would wait for the expected interface at each start, or for no interface at all.
+_WAIT_FOR_ANY = {
+    "etc/systemd/system/network-online.target.d/nodebake-choice.conf": (
+        "[Unit]\nWants=systemd-networkd-wait-online.service\n"
+    ),
+    "etc/systemd/system/systemd-networkd-wait-online.service.d/nodebake-choice.conf": (
+        "[Unit]\nConditionPathIsSymbolicLink=\n[Service]\nExecStart=\n"
+        "ExecStart=/usr/lib/systemd/systemd-networkd-wait-online --any --operational-state=routable\n"
+    ),
+}
+
+
+class Choices(NamedTuple):
+    """The differences between a machine and its entry in the cluster file.
+
+    Attributes:
+        interfaces: netplan ID -> Interface.selector.
+        disks: `device` of a data disk -> the device that takes its place.
+        system_disks: Descriptions of the disks that were chosen for the operating system.
+    """
+
+    interfaces: Mapping[str, str] = {}
+    disks: Mapping[str, str] = {}
+    system_disks: Sequence[str] = ()
+
+    @classmethod
+    def read(cls, root: Path) -> Choices:
+        """Return the choices of the machine at `root`. A damaged file counts as no choice."""
+        interfaces = {}
+        for file in sorted(root.glob(_DROP_IN.format("*"))):
+            name = file.parent.name.removeprefix("10-netplan-").removesuffix(".network.d")
+            with suppress(OSError, ValueError, IndexError):
+                interfaces[name] = file.read_text().split()[-1]
+        try:
+            return cls(interfaces, **json.loads((root / _DISKS).read_bytes()))
+        except (OSError, ValueError, TypeError):
+            return cls(interfaces)
+
+    def files(self) -> dict[str, bytes]:
+        """Return path below the root directory -> content, in the order in which to write them."""
+        texts = dict(_WAIT_FOR_ANY) if self.interfaces else {}
+        texts |= {_DROP_IN.format(name): f"{_RESET_MATCH}{selector}\n" for name, selector in self.interfaces.items()}
+        if self.disks or self.system_disks:
+            texts[_DISKS] = json.dumps({"disks": self.disks, "system_disks": self.system_disks}, indent=1)
+        return {path: text.encode() for path, text in texts.items()}
+
+    def describe(self) -> list[str]:
+        """Return one line for each choice."""
+        lines = [f"interface {name}: {selector.partition('=')[2]}" for name, selector in self.interfaces.items()]
+        lines += [f"data disk {expected}: {device}" for expected, device in self.disks.items()]
+        return lines + [f"system disk, at installation: {disk}" for disk in self.system_disks]

@@ -1,0 +1,42 @@
+"""First boot on a machine that no installer has checked, as with a disk image."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from nodebake.agent.host.files import write_atomic
+from nodebake.agent.host.system import System
+from nodebake.agent.install import identity_check
+from nodebake.agent.status import collect, terminal
+from nodebake.protocol import interfaces, paths
+from nodebake.protocol.errors import InstallError
+
+WIRED = interfaces.Interface("enp0s4", "52:54:00:00:00:04", True, "igb")
+
+
+def machine(root: Path, monkeypatch: pytest.MonkeyPatch, interface: str) -> System:
+    monkeypatch.setattr(interfaces, "scan", Mock(return_value=[WIRED]))
+    monkeypatch.setattr(identity_check, "time", Mock())
+    monkeypatch.setattr(identity_check, "run", Mock())
+    system = System(root)
+    write_atomic(system.path(paths.NETWORK), json.dumps({"network": {"ethernets": {interface: {}}}}))
+    write_atomic(system.path("/etc/nodebake/node.env"), "NODE_ADDRESSES=10.0.0.5\n")
+    return system
+
+
+def test_a_missing_address_names_the_interfaces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    system = machine(tmp_path, monkeypatch, "eno1")
+    with pytest.raises(InstallError, match=f"expected: eno1\n  found: +{WIRED}\n  the interface eno1 is missing"):
+        identity_check.check(system, system)
+
+
+def test_the_default_is_chosen_once_and_status_shows_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    system = machine(tmp_path, monkeypatch, "auto")
+    identity_check.choose_default_interface(system, system)
+    monkeypatch.setattr(interfaces, "scan", Mock(return_value=[WIRED._replace(mac="52:54:00:00:00:05")]))
+    identity_check.choose_default_interface(system, system)
+    assert f"interface auto: {WIRED.mac}" in "\n".join(terminal.lines(collect.gather(system), colour=False))
