@@ -37,7 +37,8 @@ def subcommands(parent: argparse.ArgumentParser) -> Iterator[argparse.ArgumentPa
     for action in parent._actions:
         if isinstance(action, argparse._SubParsersAction):
             for child in action.choices.values():
-                yield child
+                if child.get_default("command"):  # otherwise it only groups commands
+                    yield child
                 yield from subcommands(child)
 
 
