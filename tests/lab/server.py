@@ -115,6 +115,10 @@ class Server(EmulatedMachine):
         os.truncate(path, size)
         return Disk(path, bus, sector_size, serial or path.stem)
 
+    def forget_host_key(self) -> None:
+        """Accept the SSH host key of a new installation."""
+        (self._folder / "known_hosts").unlink()
+
     def new_tpm(self) -> Path:
         """Return a new TPM 2.0 for `tpm`. It has one PCR bank, because the firmware hashes os.img once for each."""
         state = self._folder / f"tpm{len(list(self._folder.glob('tpm*')))}"

@@ -73,7 +73,7 @@ FIRST_BOOT_REASONS = {
     ExitCode.APPARMOR_OFF: "AppArmor is off in the kernel",
     ExitCode.UNSAFE_VERSION: "an older or a skipped minor version of Kubernetes or etcd",
     ExitCode.NETWORK_CHANGE: "the new network settings cut the machine off, or it has no netplan",
-    ExitCode.UNUSABLE_DISK: "a disk of `disks` is missing or not empty",
+    ExitCode.UNUSABLE_DISK: "a disk of `disks` is missing, is not empty, or does not open",
     ExitCode.UNENCRYPTED_DISK: "the cluster has `diskEncryption`, but the machine's own Linux is not encrypted",
     ExitCode.REFUSED_GENERATION: "a fork, an older generation, revoked credentials, or a changed fixed setting",
     ExitCode.UNCONFIRMED_ADOPTION: "the artifact was built with `after=`, and nobody has confirmed it",

@@ -265,3 +265,12 @@ def test_digests_of_objects_need_the_secret_key() -> None:
     }
     first, other = (dict(changes._digests(secret, key))["data"] for key in (b"1" * 32, b"2" * 32))
     assert first != other
+
+
+def test_a_new_disk_for_etcd_is_refused_only_for_etcds_members(host: Host) -> None:
+    bake(host)
+    text = CLUSTER + "operatingSystem: {disks: [{device: /dev/disk/by-id/a, mountPoint: /var/lib/etcd}]}\n"
+    assert [problem for _, problem, _ in refused(host, text)] == [
+        f"cannot change the service disks of {name} from none to /var/lib/etcd (ext4): an update moves no data"
+        for name in ("p1", "p2", "p3")
+    ]

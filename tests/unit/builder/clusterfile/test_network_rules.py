@@ -80,6 +80,8 @@ def test_other_control_planes_do_not_change_a_machines_network() -> None:
             "operatingSystem: {disks: [{device: /dev/a, mountPoint: /srv/a}, {device: /dev/a, mountPoint: /srv/b}]}",
             "another disk",
         ),
+        ("operatingSystem: {disks: [{device: /dev/a, mountPoint: /var/lib/etcd}]}", "no service of this worker"),
+        ("operatingSystem: {disks: [{device: /dev/a, mountPoint: /var/lib/kubelet/pods}]}", "would hide or expose"),
     ],
 )
 def test_an_error_has_its_place(entry: str, message: str, tmp_path: Path) -> None:
