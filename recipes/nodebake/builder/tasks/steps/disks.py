@@ -49,7 +49,7 @@ class Disks(MachineStep):
                 remedy=f"install the machine from its ISO: doit node:{nodes[0].name}",
             )
         for node in nodes:
-            if node.install_disk.mirror:
+            if node.install_disk and node.install_disk.mirror:
                 raise BakeError(
                     f"cannot build disk images: {node.name} has installDisk.mirror, and an image is only one disk",
                     where=cluster.file,
