@@ -88,6 +88,15 @@ def test_an_update_has_only_the_blobs_that_the_machines_lack(rebaking: Project) 
     assert set(OS_FILES) < set(everything) and list(map(everything.count, ("debian", "agent", "kubelet"))) == [2, 1, 1]
 
 
+def test_kernel_arguments_need_a_reboot_but_no_image(rebaking: Project) -> None:
+    edit(rebaking.clusters / "ha.yaml", "operatingSystem: {kernelArgs: [nosmt]}")
+    output = rebaking.doit("diff", "os=locked").stdout
+    assert "+ /etc/nodebake/kernel-args" in output and "reboot: yes" in output and "drain: no" not in output
+    assert bundled_blobs(rebaking) == []
+    with last_bundle(rebaking.root / "build/ha").open("rb") as iso:
+        assert Bundle(machine_of(rebaking), iso).manifest.machines["worker-1"].kernel_args == "nosmt"
+
+
 def test_an_update_has_the_operating_system_once_after_each_change(rebaking: Project) -> None:
     def manifest() -> UpdateRound:
         with last_bundle(rebaking.root / "build/ha").open("rb") as iso:
