@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import textwrap
 from dataclasses import dataclass, replace
 
 from nodebake.protocol import paths, versions
@@ -12,6 +13,7 @@ from nodebake.protocol.update_round import UpdateRound
 from .activation import STABLE_S, Action, Activation, ActivationPhase
 from .scheduler import NEXT_ASSIGNMENTS
 
+_MAX_OS_VERSION = 200  # characters. Long kernel arguments must not push the variant out of a report
 _ACTIONS = {Assignment.ACTIVATE: Action.UPDATE, Assignment.FINALIZE: Action.FINALIZE, Assignment.RENEW: Action.RENEW}
 
 
@@ -83,7 +85,8 @@ def prepared(manifest: UpdateRound, local: LocalState, impact: Impact) -> Machin
     variant = f" (variant {impact.host_digest})" if impact.host_digest else ""  # first, because long texts are cut
     changes = f"; changes{variant} {', '.join(impact.host_files)}" if impact.host_files else ""
     if new_os := manifest.new_os(local.name, local.os_version):
-        return _ready_to_reboot(local, f"reboots; operating system {local.os_version} -> {new_os.version}{changes}")
+        systems = " -> ".join(textwrap.shorten(text, _MAX_OS_VERSION) for text in (local.os_version, new_os.version))
+        return _ready_to_reboot(local, f"reboots; operating system {systems}{changes}")
     description = impact.describe() + changes
     return MachineReport(
         phase=Phase.READY, needs_drain=impact.needs_drain, impact=description, restarts_nothing=impact.is_empty
