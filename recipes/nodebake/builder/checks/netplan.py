@@ -35,7 +35,8 @@ def samples(cluster: Cluster) -> dict[bytes, Node]:
 
 def check(cluster: Cluster, host: BuildHost) -> None:
     """Raise BakeError, with the place in the cluster file, if netplan rejects settings or warns about them."""
-    with packages.unpacked(*request(cluster), cluster, host) as folder:
+    wanted = request(cluster)
+    with packages.unpacked(wanted.names, wanted.scope, wanted.arch, cluster, host) as folder:
         for node in samples(cluster).values():
             with host.cache.temporary_folder() as root:
                 check_machine(cluster, node, Tools(folder, 0), root)
