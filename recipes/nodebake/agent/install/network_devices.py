@@ -52,7 +52,7 @@ def foreign_routes(system: System, network: Mapping[str, Any]) -> list[str]:
     The kernel deletes these routes when their device loses its address, however briefly.
     """
     return [
-        f"{line} dev {name}"
+        f"{line} dev {name}" if "onlink" in line else line  # the address may move to another device
         for _, name in _interfaces(system, network)
         for line in run(["ip", "-4", "route", "show", "table", "all", "dev", name]).text.splitlines()
         if " via " in line and not re.search(r" proto (static|dhcp)\b", line)

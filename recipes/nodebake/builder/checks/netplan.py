@@ -53,7 +53,8 @@ def check_machine(cluster: Cluster, node: Node, tools: Tools, root: Path) -> Non
     result = tools.call("usr/libexec/netplan/generate", "--root-dir", root, SYSTEMD_OFFLINE="1")
     if result.returncode == 0 and "WARNING" not in result.stderr:
         return
-    message = result.stderr.strip().partition("\n")[0]
+    details = result.stderr.rpartition("\nError: ")[2]  # a warning may name the devices in its second line
+    message = details.strip().partition("\n")[0]
     reason = _PREFIX.sub("", message).rstrip(".") or f"exit status {result.returncode}"
     if position := re.search(r"machine\.yaml:(\d+):(\d+):", message):
         path = _path_at(locations.parse(file).root, (int(position[1]), int(position[2])))[1:]

@@ -57,7 +57,9 @@ def host(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> Host:
     monkeypatch.setattr(network, "_answers", lambda server: host.in_use != "vlan99")
     monkeypatch.setattr(network, "_is_neighbour", lambda system, address: False)
     monkeypatch.setattr(network, "apply", partial(network.apply, sleep=lambda seconds: None))
+    machine.write(network.PERMANENT, "")
     assert machine.install(host.artifact(20)) == 0
+    assert "ManageForeignRoutes=no" in machine.path(network.NETWORKD_SETTINGS).read_text()
     machine.write(network.PERMANENT, machine.path(paths.NETWORK).read_text())
     return host
 
