@@ -28,6 +28,7 @@ CASES = [
     ("NodebakeRolloutPaused", 'nodebake_rollout_state{state="rollback-paused"}', "0+0x20", "1+0x20"),
     ("NodebakeBackupOverdue", "nodebake_last_backup_timestamp_seconds", f"-{12 * HOUR}+0x20", f"-{13 * HOUR}+0x20"),
     ("NodebakeBackupOverdue", "nodebake_last_backup_timestamp_seconds", f"{HOUR}+0x20", f"{DAY}+0x20"),
+    ("NodebakeBootMirrorDegraded", "nodebake_boot_mirror_degraded", "0+0x20", "1+0x20"),
     ("NodebakeEtcdNearlyFull", "nodebake_etcd_size_bytes", "69+0x20", "70+0x20"),
     ("NodebakeCertificateExpiring", EXPIRY + '{renewal="manual"}', f"{91 * DAY}+0x20", f"{90 * DAY}+0x20"),
 ]

@@ -104,7 +104,13 @@ def test_machines_share_no_uuid(small: BuildHost) -> None:
 
 
 @pytest.mark.parametrize(
-    "line", ["operatingSystem: {type: none}", "operatingSystem: {diskEncryption: true}", "media: {isoPassphrase: true}"]
+    "line",
+    [
+        "operatingSystem: {type: none}",
+        "operatingSystem: {diskEncryption: true}",
+        "operatingSystem: {installDisk: {mirror: true}}",
+        "media: {isoPassphrase: true}",
+    ],
 )
 def test_an_impossible_disk_image_is_refused_before_the_build(small: BuildHost, line: str) -> None:
     with edited(small.file, lambda text: merged(text, line)):

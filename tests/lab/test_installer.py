@@ -40,8 +40,8 @@ WRITING = (*FAILURES, "step 3 of 5")
 class Media:
     """Writes ISOs with the real operating system and the real installer."""
 
-    def __init__(self, bake: Baker, arch: Arch = "amd64", cluster: str = "worker") -> None:
-        file = bake.write(cluster)
+    def __init__(self, bake: Baker, arch: Arch = "amd64", cluster: str = "worker", *lines: str) -> None:
+        file = bake.write(cluster, *lines)
         file.write_text(file.read_text().replace("role: worker\n", f"role: worker\n    arch: {arch}\n"))
         self.cluster = validation.load(file, now=datetime.now(UTC))
         bake.run(cluster, "os")

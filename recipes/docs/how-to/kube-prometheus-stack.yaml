@@ -95,6 +95,13 @@ additionalPrometheusRulesMap:
             annotations:
               summary: "{{ $labels.instance }} has written no backup of etcd for 13 hours."
               runbook_url: file:///opt/nodebake/runbook/back-up-etcd.md
+          - alert: NodebakeBootMirrorDegraded
+            expr: nodebake_boot_mirror_degraded == 1
+            for: 5m
+            labels: {severity: warning}
+            annotations:
+              summary: "Only one boot disk of {{ $labels.instance }} is up to date."
+              runbook_url: file:///opt/nodebake/runbook/replace-a-mirrored-boot-disk.md
           - alert: NodebakeEtcdNearlyFull
             expr: nodebake_etcd_size_bytes / nodebake_etcd_quota_bytes >= 0.7
             for: 15m

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import itertools
 import re
+import shutil
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -162,6 +163,41 @@ def test_an_update_and_its_rollback_change_the_slot(server: Server, manifest: Up
     assert server.boots == ["b", "b", "a"], "the second start proves the new shim"
     assert server.node.installations == ([Reason.UPDATE, Reason.ROLLBACK] if release == "new" else [])
     assert (server.esp / SHIM).read_text() == "new", "the new shim may have revoked the old one"
+
+
+def add_second_disk(server: Server, state: str) -> Path:
+    """Give the server a mirror whose second half has this state in sysfs, and return the second ESP."""
+    root = server.system.root
+    write(root / "dev/md/nodebake", "")
+    write(root / "sys/block/nodebake/md/sync_completed", "250 / 1000\n")
+    for disk, text in {"sda": "in_sync", "sdb": state}.items():
+        member = root / f"sys/block/nodebake/md/dev-{disk}2"
+        write(member / "state", f"{text}\n")
+        write(root / f"sys/block/{disk}/{disk}2/partition", "2\n")
+        (member / "block").symlink_to(root / f"sys/block/{disk}/{disk}2")
+    return Path(shutil.copytree(server.esp, f"{server.esp}2"))
+
+
+@pytest.mark.parametrize(
+    ("state", "version", "warning"),
+    [("in_sync", "new", ""), ("spare", "new", "/dev/sdb is being rebuilt (25%)"), ("faulty", "old", "has failed")],
+)
+def test_an_update_reaches_each_working_boot_disk(server: Server, state: str, version: str, warning: str) -> None:
+    second = add_second_disk(server, state)
+    assert server.follow().phase == Phase.DONE
+    [slot] = re.findall(r"(?:good|try)=(.)", (second / os_image.ENVIRONMENT).read_text())
+    assert (second / "os" / slot / os_image.IMAGE).read_text() == f"{version} os.img"
+    assert (second / SHIM).read_text() == version
+    status = Mock(warnings=[])
+    collect._check_operating_system(server.system, status)
+    assert [warning in line for line in status.warnings] == ([True] if warning else [])
+
+
+def test_a_failed_trial_is_withdrawn_from_the_second_boot_disk(server: Server) -> None:
+    second = add_second_disk(server, "in_sync")
+    server.node.probe.check.side_effect = Restart
+    server.follow()
+    assert (second / os_image.ENVIRONMENT).read_bytes() == os_image.environment_block({"good": "a"})
 
 
 def with_arguments(server: Server) -> tuple[UpdateRound, list[Part]]:

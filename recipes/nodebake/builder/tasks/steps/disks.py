@@ -51,7 +51,7 @@ class Disks(MachineStep):
         for node in nodes:
             if node.install_disk and node.install_disk.mirror:
                 raise BakeError(
-                    f"cannot build disk images: {node.name} has installDisk.mirror, and an image is only one disk",
+                    f"cannot build disk images: operatingSystem.installDisk.mirror gives {node.name} two disks",
                     where=cluster.file,
                     remedy=f"install the machine from its ISO: doit node:{node.name}",
                 )
