@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import os
 import re
@@ -14,8 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.builder.artifacts.operating_system import image
+from nodebake.builder.artifacts.operating_system import image, media
 from nodebake.builder.artifacts.operating_system.image import OsImage
+from nodebake.builder.artifacts.operating_system.tree import Definition
 from nodebake.builder.render import overlays
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.debian import runtime
@@ -35,7 +37,8 @@ MODULES = """ahci nvme megaraid_sas mpt3sas mpi3mr smartpqi qla2xxx usb-storage 
     8021q bonding br_netfilter nf_tables overlay vxlan"""
 FILES = """usr/sbin/sshd usr/sbin/apparmor_parser usr/sbin/mount.nfs usr/sbin/iscsiadm usr/sbin/mkfs.xfs
     usr/lib/firmware/intel/ice/ddp/ice.pkg usr/lib/firmware/bnx2x usr/lib/firmware/tigon/tg3.bin
-    etc/apparmor.d/unix-chkpwd etc/apparmor.d/abstractions/base"""
+    etc/apparmor.d/unix-chkpwd etc/apparmor.d/abstractions/base usr/sbin/mdadm
+    usr/bin/lspci usr/sbin/dmidecode usr/sbin/smartctl usr/bin/tcpdump usr/bin/dig usr/bin/curl usr/bin/vi"""
 
 
 @pytest.fixture(scope="module")
@@ -64,6 +67,41 @@ def host_with_lock(baked: Project, folder: Path, build: Path = ROOT / "build") -
 
 def test_the_image_has_what_servers_need(system: OsImage, unsquashfs: list[str]) -> None:
     assert missing_for_servers(system, unsquashfs) == set()
+
+
+def test_scanners_find_the_packages_and_the_kernels_configuration(
+    system: OsImage, unsquashfs: list[str], tmp_path: Path
+) -> None:
+    wanted = ["boot", "var/lib/dpkg", "usr/lib/nodebake/dpkg-status"]
+    subprocess.run([*unsquashfs, "-d", tmp_path / "os", system.files["os.img"].path, *wanted], check=True)
+    query = ["dpkg-query", f"--admindir={tmp_path}/os/var/lib/dpkg", "-Wf", "${Package} ${Version} ${Status}\n"]
+    assert set(subprocess.check_output(query, text=True).splitlines()) == {
+        f"{deb.origin.component} {deb.origin.version} install ok installed"
+        for deb in system.packages
+        if deb.origin.component not in Definition.read("amd64").boot
+    }
+    assert "CONFIG_MICROCODE=y" in (tmp_path / f"os/boot/config-{system.version.rpartition('-')[0]}").read_text()
+
+
+def test_the_initrd_has_microcode_first_and_drivers_that_qemu_cannot_try(system: OsImage) -> None:
+    first, _, rest = system.files["initrd.img"].path.read_bytes().partition(b"TRAILER!!!")
+    assert re.findall(rb"kernel/x86/microcode/(\w+)\.bin\0", first) == [b"AuthenticAMD", b"GenuineIntel"]
+    archive = gzip.decompress(rest.lstrip(b"\0"))
+    paths = re.findall(rb"070701[0-9A-F]{104}([^\0]+)", archive)
+    names = {Path(path.decode()).name.partition(".")[0] for path in paths}
+    assert names >= {"hv_storvsc", "lpfc", "megaraid_sas", "mpi3mr", "mpt3sas", "ql2500_fw", "smartpqi", "uas", "vmd"}
+    assert system.files["os.img"].sha256.encode() in archive
+
+
+def test_images_that_are_too_large_are_found_on_the_build_host(system: OsImage, baked: Project, tmp_path: Path) -> None:
+    large = {**system.files, "os.img": replace(system.files["os.img"], size=10**9)}
+    assert media.suits_network_boot(system)
+    assert not media.suits_network_boot(replace(system, files=large))
+    for name, file in large.items():
+        (tmp_path / name).touch()
+        os.truncate(tmp_path / name, file.size)
+    with pytest.raises(BakeError, match="slot holds 1040 MB"):
+        image._check_size(tmp_path, replace(samples.ha(), file=baked.clusters / "ha.yaml"))
 
 
 def test_the_image_has_no_identity_and_no_unsafe_mode(system: OsImage, unsquashfs: list[str]) -> None:

@@ -120,7 +120,7 @@ class Server(EmulatedMachine):
         (self._folder / "known_hosts").unlink()
 
     def new_tpm(self) -> Path:
-        """Return a new TPM 2.0 for `tpm`. It has one PCR bank, because the firmware hashes os.img once for each."""
+        """Return a new TPM 2.0 for `tpm`. It has one PCR bank, because the firmware hashes the initrd for each."""
         state = self._folder / f"tpm{len(list(self._folder.glob('tpm*')))}"
         state.mkdir()
         host.run(["swtpm_setup", "--tpm2", "--tpm-state", state, "--pcr-banks", "sha256"])

@@ -257,7 +257,7 @@ def test_wiping_and_reinstalling_survive_power_cuts(machine: Server, media: Medi
     with disk.path.open("r+b", buffering=0) as file:
         # The disk loses a sector of os.img, of which the machine's page cache has a good copy.
         def lose_sector() -> bool:
-            os.pwrite(file.fileno(), bytes(512), 50 << 20)
+            os.pwrite(file.fileno(), bytes(512), 100 << 20)
             return "step 4 of 5" in machine.console
 
         wait(lose_sector, 600, "the disk is written", interval=0.1)

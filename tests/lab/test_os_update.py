@@ -94,7 +94,9 @@ class Site:
             lambda: json.loads(self.worker.run("nodebake status --json").stdout), SECONDS, "the worker is healthy", 10
         )
         assert status["operating_system"]["slot"] == slot
-        self.worker.run(f"! grep -sx active /sys/class/watchdog/*/state && ! findmnt {ESP}")
+        self.worker.run(f"! grep -sx active /sys/devices/virtual/watchdog/*/state && ! findmnt {ESP}")  # the softdog
+        self.worker.run("grep -x active /sys/class/watchdog/$(readlink /dev/watchdog-hardware)/state")
+        self.worker.run("test -s /boot/config-$(uname -r) && dpkg-query --show systemd")
         assert not get(self.lab, "node", WORKER)["spec"].get("unschedulable")
 
     def change_esp_at_shutdown(self, script: str) -> None:

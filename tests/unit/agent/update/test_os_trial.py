@@ -251,6 +251,13 @@ def test_status_reports_kernel_arguments_without_effect(server: Server, command_
     assert [remedy in warning for warning in status.warnings] == ([True] if remedy else [])
 
 
+def test_status_reports_a_start_from_another_copy_of_the_image(server: Server) -> None:
+    write(server.system.path(os_image.IMAGE_SOURCE), "/dev/sdb1\n")
+    status = Mock(warnings=[])
+    collect._check_operating_system(server.system, status)
+    assert "os.img in slot a is damaged, and the machine has started with the copy on /dev/sdb1." in status.warnings[0]
+
+
 def test_all_loaders_stay_if_secure_boot_may_refuse_the_shim(server: Server) -> None:
     write(server.secure_boot, "\6\0\0\0\1")
     write(server.system.path(f"{os_image.ESP_TEMPLATE}/EFI/debian/grub.cfg"), "new")

@@ -18,6 +18,7 @@ from nodebake.protocol.media import check_file
 
 LABEL = "nodebake-boot"
 GRUB_CONFIG = "EFI/debian/grub.cfg"
+_LARGEST_LOAD = 250_000_000  # bytes; some firmware has failed with an initrd of 241 MiB (omarchy-iso#128)
 IPXE_SCRIPT = b"""\
 #!ipxe
 # Start boot.iso from the folder of this script. The HTTP server must support range requests.
@@ -60,6 +61,11 @@ class BootFiles:
         """Write boot.iso. Every user may read it, so that a web server can."""
         seed.write_iso(self.contents, target, label=LABEL, mtime=image.MTIME)
         target.chmod(0o644)
+
+
+def suits_network_boot(system: OsImage) -> bool:
+    """Return whether firmware can be expected to load the initrd together with a copy of each boot file."""
+    return sum(system.files[name].size for name in (os_image.INITRD, *os_image.SLOT_FILES)) <= _LARGEST_LOAD
 
 
 def installer_files() -> dict[str, bytes]:

@@ -10,6 +10,7 @@ from pathlib import Path
 from nodebake.builder import addons
 from nodebake.builder.addons import installed
 from nodebake.builder.artifacts import disk, payload
+from nodebake.builder.artifacts.operating_system import media
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.credentials import store
 from nodebake.builder.credentials.profiles import admin_owner, expiries, owner_word
@@ -400,6 +401,9 @@ def _next_steps(build: Build) -> list[str]:
     if architectures := BootMedia(build).keys():
         isos = " or ".join(_short(build.paths.boot_iso(arch)) for arch in architectures)
         steps.append(f"Machines with thin media start from {isos}: in another drive, or over the network (boot.ipxe).")
+        records = filter(Path.exists, (build.paths.record("os", arch) for arch in architectures))
+        if not all(media.suits_network_boot(OsImage.from_record(read_fetched(record))) for record in records):
+            steps.append("Put boot.iso into a drive: some firmware cannot load so large an image over the network.")
     if any(node.media == "thin" for node in build.cluster.nodes):
         server = build.cluster.payload_server or ""
         volume = _short(build.paths.volume)
