@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -26,7 +27,7 @@ from nodebake.builder.sources import records
 from nodebake.protocol.installer_settings import DiskRule
 from tests.lab.scenario import Baker, temporary_baker
 from tests.lab.server import FAILURES, Disk, Server, server
-from tests.support import artifacts
+from tests.support import artifacts, runbook
 from tests.support.installer import seed_documents
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.vm]
@@ -159,13 +160,14 @@ def test_wrong_guesses_are_corrected_at_the_console(bake: Baker, tmp_path: Path)
 
         def look(text: str, name: str) -> str:
             output = machine.expect(text, failures=failures)
+            time.sleep(2)  # the screen scrolls more slowly than the serial port
             machine.screenshot(tmp_path / f"{name}.png")
             return output
 
         machine.power_on()
         machine.expect("Show this machine's hardware")
         machine.send("h")
-        entry = look("type restart:", "hardware")
+        entry = look("type restart", "hardware")
         assert 'installDisk: {serial: "USED"}' in entry
         [(interface, mac)] = re.findall(r"(enp\w+) +(02:\S+) +link +virtio_net", entry)
         machine.send("restart\r")
@@ -189,6 +191,11 @@ def test_wrong_guesses_are_corrected_at_the_console(bake: Baker, tmp_path: Path)
         assert "nvme-1" in machine.read("/var/lib/nodebake/chosen-disks.json")
         machine.run("cmp -n 1M /dev/nvme0n1 /dev/zero")
         machine.run("systemctl start network-online.target && systemctl is-active systemd-networkd-wait-online")
+
+        # The runbook describes the same file for a choice by hand.
+        step = runbook.steps("choose-an-interface-or-disk")[-2].text
+        [(file, lines)] = re.findall(r"`(/etc/\S+)`.*```ini (.*=)", step)
+        assert {*f"{lines}{mac}".split()} <= {*machine.read(file.replace("NAME", "eno1")).split()}
 
 
 def test_an_arm64_server_is_installed_and_starts_with_secure_boot(bake: Baker) -> None:

@@ -12,7 +12,11 @@ from nodebake.protocol.installer_settings import Settings
 
 
 def start_synchronizing(settings: Settings, choices: Choices) -> None:
-    """Start the machine's network and systemd-timesyncd, unless they run with these settings. Raises AgentError."""
+    """Start the machine's network and systemd-timesyncd, unless they run with these settings.
+
+    Raises:
+        AgentError: A service does not start.
+    """
     network = deepcopy(settings.network)
     for ethernet in network.get("ethernets", {}).values():
         ethernet.pop("set-name", None)  # udev has already named the interfaces

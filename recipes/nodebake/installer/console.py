@@ -78,7 +78,7 @@ class Console:
             more = f"-- Page {self._page + 1} of {len(pages)}. Press Enter for the next page --" if pages[1:] else ""
             screen = "\n".join([*pages[self._page], more, *footer])
             if screen != self._shown:
-                self._write(f"\n\n{screen} " if self._shown else f"\n{screen} ")
+                self._write(f"\n\n{'=' * _WIDTH}\n{screen} " if self._shown else f"\n{screen} ")
                 self._shown = screen
             remaining = deadline - time.monotonic()
             if remaining <= 0 or (line := _read_line(terminals, remaining)) is None:

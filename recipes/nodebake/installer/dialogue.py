@@ -71,4 +71,5 @@ class Dialogue:
         if isinstance(answer, Interface):  # its earlier question is open again
             self.answers = {key: other for key, other in self.answers.items() if getattr(other, "name", "") != name}
         self.answers[question] = answer
+        self._console.say(f"Nodebake: {name} is chosen. Checking again")
         return ""

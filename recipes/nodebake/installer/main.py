@@ -67,7 +67,10 @@ def main() -> None:
 
 def _show_hardware(console: Console) -> None:
     console.say("Nodebake: looking at this machine's hardware")
-    prompt = "This is an entry for `nodes` in the cluster file. No disk was changed.\nFor the boot menu, type restart:"
+    prompt = (
+        "This is an entry for `nodes` in the cluster file. No disk was changed.\n"
+        "Power off, or type restart. After a restart, the ISO may install this machine."
+    )
     devices = disks.wait_for_devices(None)
     while console.show(hardware.node_entry(*_observe()), prompt, _RETRY_SECONDS) != "restart":
         devices = disks.wait_for_devices(devices)

@@ -31,7 +31,7 @@ class Choices(NamedTuple):
     """The differences between a machine and its entry in the cluster file.
 
     Attributes:
-        interfaces: netplan ID -> Interface.selector.
+        interfaces: netplan ID -> a line for [Match], such as Interface.selector.
         disks: `device` of a data disk -> the device that takes its place.
         system_disks: Descriptions of the disks that were chosen for the operating system.
     """

@@ -40,6 +40,9 @@ class Interface(NamedTuple):
         """The line of a [Match] section that selects this interface, see systemd.network(5)."""
         return f"PermanentMACAddress={self.mac}" if self.mac else f"Name={self.name}"
 
+    def is_selected(self, selector: str) -> bool:
+        return selector in (self.selector, f"Name={self.name}")
+
     def matches(self, match: Mapping[str, Any]) -> bool:
         """Return whether this interface meets netplan's `match`."""
         drivers = match.get("driver", "*")
@@ -74,7 +77,8 @@ def default_choice(network: Mapping[str, Any], interfaces: Sequence[Interface]) 
     suitable = [
         item for item in interfaces if item.has_link and not item.is_usb and not any(map(item.matches, matches))
     ]
-    return {AUTOMATIC_CARD: suitable[0].selector} if AUTOMATIC_CARD in ethernets and len(suitable) == 1 else {}
+    # By name, as `interface` would, so that the machine keeps its network with a replaced adapter or mainboard.
+    return {AUTOMATIC_CARD: f"Name={suitable[0].name}"} if AUTOMATIC_CARD in ethernets and len(suitable) == 1 else {}
 
 
 def problems(network: Mapping[str, Any], interfaces: Sequence[Interface], chosen: Mapping[str, str]) -> dict[str, str]:
@@ -84,11 +88,11 @@ def problems(network: Mapping[str, Any], interfaces: Sequence[Interface], chosen
     """
     ethernets = network.get("ethernets", {})
     groups = [group.get("interfaces", []) for group in devices(network, ("bonds", "bridges")).values()]
-    free = [item for item in interfaces if item.selector not in chosen.values()]
+    free = [item for item in interfaces if not any(map(item.is_selected, chosen.values()))]
     links = {}
     for name, settings in ethernets.items():
         if name in chosen:
-            links[name] = [True for item in interfaces if item.selector == chosen[name]]
+            links[name] = [True for item in interfaces if item.is_selected(chosen[name])]
         elif name != "lo" and "link" not in settings:  # a virtual function of SR-IOV does not exist yet
             links[name] = [item.has_link for item in free if item.matches(settings.get("match", {"name": name}))]
     reasons = {}

@@ -168,7 +168,7 @@ def test_an_unattended_machine_continues_with_a_late_disk_and_link(installer: In
     installer.disks = [EMPTY]
     assert "no interface is named" in installer.expect("serial BLANK")
     installer.machine = installer.machine._replace(interfaces=[UNPLUGGED._replace(has_link=True)])
-    assert installer.plan().choices.interfaces == {"auto": UNPLUGGED.selector}
+    assert installer.plan().choices.interfaces == {"auto": "Name=enp0s5"}
 
 
 def test_data_disks_and_a_mirror_are_chosen(installer: Installer) -> None:

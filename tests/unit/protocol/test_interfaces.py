@@ -35,7 +35,7 @@ def test_a_chosen_interface_has_only_one_purpose() -> None:
 
 def test_the_default_is_the_only_interface_with_a_link_that_is_not_usb() -> None:
     both = [LINKED, UNPLUGGED._replace(has_link=True)]
-    assert default_choice({"ethernets": {"auto": {}}}, [BMC, UNPLUGGED, LINKED]) == {"auto": LINKED.selector}
-    assert default_choice({"ethernets": {"auto": {}, "eno2": {}}}, both) == {"auto": LINKED.selector}
+    assert default_choice({"ethernets": {"auto": {}}}, [BMC, UNPLUGGED, LINKED]) == {"auto": "Name=eno1"}
+    assert default_choice({"ethernets": {"auto": {}, "eno2": {}}}, both) == {"auto": "Name=eno1"}
     assert not default_choice({"ethernets": {"auto": {}}}, both)
     assert not default_choice({"ethernets": {"eno9": {}}}, [LINKED])

@@ -16,7 +16,7 @@ from nodebake.builder.model.cluster import Role
 from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.model.machine import DataDisk, MachineSettings, OperatorFile, can_be_enabled
 from nodebake.protocol import paths
-from nodebake.protocol.installer_settings import SMALLEST_DISK, DiskRule, is_persistent
+from nodebake.protocol.installer_settings import DiskRule, is_persistent
 
 MAX_BYTES: Final = 1 << 20  # of all files of a machine. Each machine has its own copy in an update bundle.
 MAX_TOTAL_BYTES: Final = 64 << 20  # of all these copies. A control plane that catches up reads at most 256 MiB.
@@ -91,7 +91,7 @@ class MachineRules:
         keys = entry.install_disk or self._spec.install_disk
         if keys is None:
             return None
-        rule = DiskRule(**dict(keys) | {"min_size": keys.min_size or SMALLEST_DISK})
+        rule = DiskRule(**{name: value for name, value in keys if value is not None})
         place = (*loc, "installDisk") if entry.install_disk else ("operatingSystem", "installDisk")
         finding = None
         if self._spec.type == "none":

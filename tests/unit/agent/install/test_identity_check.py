@@ -37,6 +37,6 @@ def test_a_missing_address_names_the_interfaces(tmp_path: Path, monkeypatch: pyt
 def test_the_default_is_chosen_once_and_status_shows_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     system = machine(tmp_path, monkeypatch, "auto")
     identity_check.choose_default_interface(system, system)
-    monkeypatch.setattr(interfaces, "scan", Mock(return_value=[WIRED._replace(mac="52:54:00:00:00:05")]))
+    monkeypatch.setattr(interfaces, "scan", Mock(return_value=[WIRED._replace(name="enp0s5")]))
     identity_check.choose_default_interface(system, system)
-    assert f"interface auto: {WIRED.mac}" in "\n".join(terminal.lines(collect.gather(system), colour=False))
+    assert f"interface auto: {WIRED.name}" in "\n".join(terminal.lines(collect.gather(system), colour=False))
