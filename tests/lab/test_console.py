@@ -109,6 +109,10 @@ def test_the_second_port_has_all_prompts_and_the_password_needs_no_network(bake:
         server.insert(build / "boot-amd64/boot.iso")
         server.insert(build / "seeds/etcd-1.iso")
         server.power_on()
+        server.expect("Reinstall this machine", failures=REFUSALS)
+        server.press("r")  # a submenu has its own variables
+        server.expect("DESTROY", 60, REFUSALS)
+        server.press("y")
         server.expect("step 1 of 5", failures=REFUSALS)  # before the installer reads the seed, so GRUB has read it
         server.expect("Passphrase", failures=REFUSALS)
         server.send(f"{passphrase}\r")
