@@ -64,8 +64,8 @@ def test_from_a_disk_image_to_a_healthy_node(bake: Baker, tmp_path: Path) -> Non
 
         # The node tarball is deleted. After a reboot without it, the machine is the same.
         machine.run(f"test ! -e /{TARBALL}")
-        (link,) = machine.node.network.links
-        itself = f"hostname; ip -brief address show dev {link.name}; cat /etc/machine-id /etc/ssh/*.pub"
+        assert "interface auto: enp" in machine.run("nodebake status", check=False).stdout
+        itself = f"hostname; ip -brief address show to {machine.node.address}; cat /etc/machine-id /etc/ssh/*.pub"
         before = machine.run(itself).stdout
         booted = machine.read("/proc/sys/kernel/random/boot_id")
         machine.shutdown()
