@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -11,6 +12,8 @@ KINDS = ("ethernets", "wifis", *VIRTUAL)
 AUTOMATIC_CARD = "auto"  # the ID of the card that the installer chooses
 DEFAULT_MTU = 1500  # bytes
 DEFAULT_ROUTE = ("default", "0.0.0.0/0")
+# systemd-networkd changes these settings on an existing device.
+_IP_SETTINGS = re.compile(r"addresses|routes|routing-policy|nameservers|dhcp.*|accept-ra|link-local|optional|critical")
 
 
 def devices(network: Mapping[str, Any], kinds: Sequence[str] = KINDS) -> Devices:
@@ -29,6 +32,24 @@ def stack(network: Mapping[str, Any], top: str) -> Devices:
             device = reached[name] = remaining.pop(name)
             names += map(str, [*device.get("interfaces", ()), device.get("link", "")])
     return reached
+
+
+def link_settings(device: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings that a device gets when it is created."""
+    return {key: value for key, value in device.items() if not _IP_SETTINGS.fullmatch(key)}
+
+
+def outdated(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
+    """Return the virtual devices that a change removes, or has to create again."""
+    after = {name: link_settings(device) for name, device in devices(new).items()}
+    changed = {name for name, device in devices(old).items() if link_settings(device) != after.get(name)}
+    # A VLAN inherits settings from its link when it is created.
+    return [name for name, device in devices(old, VIRTUAL).items() if changed & {name, device.get("link")}]
+
+
+def renamed_mac(device: Mapping[str, Any]) -> str:
+    """Return the MAC address of a card that is renamed, or "". cloud-init fails on a machine without that card."""
+    return str(device.get("match", {}).get("macaddress", "")).lower() if "set-name" in device else ""
 
 
 def is_on(device: Mapping[str, Any], key: str) -> bool:

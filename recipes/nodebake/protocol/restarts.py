@@ -23,7 +23,7 @@ from fnmatch import translate
 from functools import cache, lru_cache
 from typing import NamedTuple
 
-from . import paths, versions
+from . import netplan, paths, versions
 from .daemons import BALANCER, CONTENT, CONTROLLER, METRICS, NETWORK_POLICIES, enabled_units
 
 # In paths.PROGRAM_DIGESTS, these keys have the IDs of two layers. Processes keep loading files from both layers.
@@ -263,7 +263,12 @@ def _listed(files: Files) -> dict[str, list[str]]:
 def _needs_drain(before: Files, after: Files) -> bool:
     try:
         old, new = (json.loads(files[paths.VERSIONS].text) for files in (before, after))
-        return versions.needs_drain(json.loads(after[paths.NODE_JSON].text)["role"], old, new)
+        role = json.loads(after[paths.NODE_JSON].text)["role"]
+        if versions.needs_drain(role, old, new):
+            return True
+        # Pods that Multus has attached to a device lose that network when the device is deleted.
+        old, new = (json.loads(files[paths.NETWORK].text)["network"] for files in (before, after))
+        return role in ("control-plane", "worker") and bool(netplan.outdated(old, new))
     except (ValueError, LookupError, TypeError):  # a new machine, or a repair
         return False
 

@@ -161,7 +161,7 @@ def _uplink(network: dict[str, Any], address: str) -> netplan.Devices:
     for top, device in netplan.devices(network).items():
         if any(str(text).startswith(f"{address}/") for text in device.get("addresses", ())):
             stack = netplan.stack(network, top)
-            return {name: network_devices.link_settings(stack[name]) | {"mtu": None} for name in stack}
+            return {name: netplan.link_settings(stack[name]) | {"mtu": None} for name in stack}
     return {}
 
 

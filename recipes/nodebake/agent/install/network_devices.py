@@ -11,14 +11,6 @@ from nodebake.protocol import netplan
 
 from ..host.system import System, run
 
-# systemd-networkd changes these settings on an existing device.
-_IP_SETTINGS = re.compile(r"addresses|routes|routing-policy|nameservers|dhcp.*|accept-ra|link-local|optional|critical")
-
-
-def link_settings(device: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings that a device gets when it is created."""
-    return {key: value for key, value in device.items() if not _IP_SETTINGS.fullmatch(key)}
-
 
 def remove_outdated(system: System, old: Mapping[str, Any], new: Mapping[str, Any]) -> None:
     """Remove what would outlive the old network. `netplan apply` then creates what the new network needs.
@@ -38,12 +30,8 @@ def remove_outdated(system: System, old: Mapping[str, Any], new: Mapping[str, An
                 run(["ip", family, "rule", "flush", "protocol", "static"])
         if "mtu" in device and "mtu" not in wanted:
             run(["ip", "link", "set", "dev", name, "mtu", str(netplan.DEFAULT_MTU)])
-    changed = {
-        name for name in before if name not in after or link_settings(before[name]) != link_settings(after[name])
-    }
-    for name, device in netplan.devices(old, netplan.VIRTUAL).items():
-        if name in changed or device.get("link") in changed:  # a VLAN inherits settings when it is created
-            run(["ip", "link", "delete", "dev", name])
+    for name in netplan.outdated(old, new):
+        run(["ip", "link", "delete", "dev", name])
 
 
 def foreign_routes(system: System, network: Mapping[str, Any]) -> list[str]:

@@ -21,7 +21,7 @@ from nodebake.builder.render import overlays
 from nodebake.builder.render.network import configuration
 from nodebake.builder.util import filecopy, portable_yaml, quoting
 from nodebake.builder.util.atomic import atomic_write
-from nodebake.protocol import data_disks, os_image
+from nodebake.protocol import data_disks, netplan, os_image
 from nodebake.protocol.installer_settings import DiskRule, Settings, needed_memory_mib
 from nodebake.protocol.manifest import FILE_NAME, Manifest, ManifestKind, Part
 from nodebake.protocol.media import ENCRYPTED_TARBALL, GRUB_VARIABLES, TARBALL
@@ -190,8 +190,10 @@ def _part(name: str, data: bytes) -> Part:
 
 def _validity(node: Node, life: Life) -> dict[str, str]:
     """Return the machine and the time for which a seed is valid. Times are in seconds since 1970."""
+    macs = [link.mac for link in node.network.links]
+    macs += map(netplan.renamed_mac, netplan.devices(node.network.netplan).values())
     return {
-        "macs": " ".join(link.mac for link in node.network.links if link.mac),
+        "macs": " ".join(mac for mac in dict.fromkeys(macs) if mac),
         "serial": node.serial or "",
         "from": f"{life.generated.timestamp():.0f}",
         "until": f"{life.install_by.timestamp():.0f}",

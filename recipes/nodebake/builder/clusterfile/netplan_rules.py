@@ -8,7 +8,7 @@ from typing import Any, Final
 from nodebake.builder.clusterfile import fields
 from nodebake.builder.clusterfile.locations import Document
 from nodebake.builder.clusterfile.schema import ClusterFile, MachineEntry
-from nodebake.builder.model.cluster import Link, Network
+from nodebake.builder.model.cluster import DEFAULT_CARD, Network
 from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.model.settings import merge
 from nodebake.builder.util.portable_yaml import AmbiguousScalar
@@ -16,7 +16,7 @@ from nodebake.protocol import netplan
 
 # The settings of a device that Nodebake reads before netplan has checked them
 _TYPES: Final = {"addresses": list, "interfaces": list, "routes": list, "match": dict, "nameservers": dict, "mtu": int}
-_TYPE_NAMES: Final = {list: "a list", dict: "a mapping", int: "a number"}
+_TYPE_NAMES: Final = {list: "a list", dict: "a mapping", int: "a number", str: "a text"}
 
 
 def merged(spec: ClusterFile, entry: MachineEntry) -> dict[str, Any]:
@@ -45,6 +45,10 @@ def unusable(value: Any, path: Loc = ()) -> Iterator[Finding]:
     expected = _TYPES.get(str(key)) if len(path) == 3 else None
     if path and path[0] in netplan.KINDS and (len(path) < 3 or path[2:-1] == ("routes",)):
         expected = dict
+    elif path[2:] in (("match", "name"), ("match", "macaddress"), ("link",), ("set-name",)):
+        expected = str
+    elif path == ("version",):
+        expected = int
     if path == ("network",):
         yield Finding("netplan must not have the key network", "Write its content directly below netplan.", path)
     elif expected and not isinstance(value, expected):
@@ -78,8 +82,11 @@ def findings(network: Network) -> Iterator[Finding]:
             yield Finding(problem, f"Lower this mtu, or set that of {link}.", ("vlans", name, "mtu"))
     for kind in netplan.KINDS:
         for name, device in config.get(kind, {}).items():
+            if netplan.renamed_mac(device) and netplan.is_on(device, "optional"):
+                problem = f"{name} cannot be optional: cloud-init configures no network if a card to rename is missing"
+                yield Finding(problem, "Remove set-name or optional.", (kind, name, "optional"))
             try:
-                fields.interface_name(Link.of(name, device).name.replace("[", "").replace("]", ""))
+                fields.link_name(device.get("set-name", DEFAULT_CARD if "match" in device else name))
             except fields.Malformed as error:
                 yield Finding(error.problem, error.remedy, (kind, name), key=True)
 

@@ -123,6 +123,8 @@ def _check_device(network: Network, earlier: Sequence[Network], loc: Loc) -> Ite
     if not stack and (virtual := netplan.devices(config, netplan.VIRTUAL)):  # a typing error would pass for a card
         remedy = f"Set interface to one of {', '.join(virtual)}, or add {name}: {{}} to ethernets."
         yield Finding(f"netplan does not define {name}, which gets the address", remedy, loc)
+    if name in groups and not earlier and not groups[name].get("interfaces"):
+        yield Finding(f"{name} has no network card", f"Add interfaces to {name}.", loc)
     for group, device in groups.items():
         if name in device.get("interfaces", ()):
             yield Finding(f"{name} cannot have an address: it is part of {group}", f"Write interface: {group}.", loc)

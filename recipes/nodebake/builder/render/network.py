@@ -28,6 +28,8 @@ def _configuration(cluster: Cluster, node: Node, neighbours: Sequence[Node]) -> 
     for extra in node.extra_networks:
         _add_network(config, extra)
     for device in netplan.devices(config).values():
+        if mac := device.get("match", {}).get("macaddress"):
+            device["match"]["macaddress"] = mac.lower()  # cloud-init compares the text
         # Otherwise the machine would be reachable through IPv6 in a VLAN that is meant to have no address.
         if not netplan.is_on(device, "dhcp6") and not netplan.is_on(device, "accept-ra"):
             device |= {"dhcp4": False, "dhcp6": False, "accept-ra": False, "link-local": []} | device

@@ -8,6 +8,7 @@ import pytest
 
 from nodebake.builder.checks import netplan
 from nodebake.builder.render.network import configuration, node_file
+from nodebake.protocol import paths, restarts
 from tests.support import samples
 from tests.support.cluster_files import cluster, errors, load, node
 
@@ -29,6 +30,26 @@ def test_a_nodes_netplan_is_merged_and_its_mac_gets_the_reserved_address(tmp_pat
     assert configuration(loaded, loaded.node("p1"))["vlans"]["guests"]["link-local"] == []
 
 
+def test_cards_can_be_matched_by_driver_or_by_a_mac_in_upper_case(tmp_path: Path) -> None:
+    cards = "{match: {driver: ixgbe}}, b: {match: {macaddress: '52:54:00:00:00:AB'}, set-name: b}"
+    loaded = load(tmp_path, cluster(node(NETPLAN % cards)))
+    assert configuration(loaded, loaded.node("x"))["ethernets"]["b"]["match"] == {"macaddress": "52:54:00:00:00:ab"}
+
+
+@pytest.mark.parametrize(("change", "needs_drain"), [("id: 4", True), ("id: 3, dhcp4: true", False)])
+def test_a_node_is_drained_before_a_device_is_deleted(change: str, needs_drain: bool, tmp_path: Path) -> None:
+    def files(network: str) -> restarts.Files:
+        loaded = load(tmp_path, cluster(network=network))
+        texts = {
+            paths.NETWORK: (node_file(loaded, loaded.node("w1")).data or b"").decode(),
+            paths.NODE_JSON: '{"role": "worker"}',
+            paths.VERSIONS: '{"kubernetes": "v1.36.0", "runc": "v1.4.0"}',
+        }
+        return {path: restarts.Content(text) for path, text in texts.items()}
+
+    assert restarts.impact(files(SHARED), files(SHARED.replace("id: 3", change))).needs_drain == needs_drain
+
+
 def test_machines_that_differ_only_in_addresses_are_checked_once(tmp_path: Path) -> None:
     pool = "pools: [{name: s, role: worker, count: 50, firstAddress: 192.168.10.101}]"
     assert len(netplan.samples(load(tmp_path, cluster(node("machineNetwork: {mtu: 9000}"), pool, network=SHARED)))) == 2
@@ -42,6 +63,7 @@ def test_machines_that_differ_only_in_addresses_are_checked_once(tmp_path: Path)
         ("id: 3", "id: 3, mtu: 9000", "larger mtu than eno1"),
         ("id: 3", "id: 3, addresses: [10.3.0.1/24]", "already has the address 10.3.0.1"),
         ("[eno1]", "[eno1], dhcp4: true", "no address can be reserved"),
+        ("[eno1]", "[]", "br0 has no network card"),
         ("guests", "guests-of-the-hall", "not the name"),
     ],
 )
@@ -70,6 +92,8 @@ def test_other_control_planes_do_not_change_a_machines_network() -> None:
         (EXTRA + "interface: ens2}]", "needs address"),
         (EXTRA + "address: 10.31.0.1, interface: ens2}]", "does not have them"),
         (EXTRA + "address: 10.30.0.1, interface: eno1}]", "already in use"),
+        (NETPLAN % "{match: {name: 5}}", "must be a text"),
+        (NETPLAN % "{match: {macaddress: '52:54:00:00:00:01'}, set-name: a, optional: true}", "cannot be optional"),
         (NETPLAN % "5", "must be a mapping"),
         (NETPLAN % "{routes: [default]}", "must be a mapping"),
         (NETPLAN % "{auth: {password: x}}", "is a secret"),
