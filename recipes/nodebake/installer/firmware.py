@@ -52,6 +52,9 @@ def entry_for(entries: Sequence[Entry], esps: Sequence[Esp]) -> Entry | None:
 
 def put_first(esps: Sequence[Esp]) -> None:
     """Put a new installation first in the boot order, in place of earlier installations."""
+    with suppress(OSError):  # only an earlier mirror has left this variable
+        run("chattr", "-i", paths.MIRROR_RECORD)
+        Path(paths.MIRROR_RECORD).unlink()
     for entry in _entries():
         if entry.label == _LABEL:
             run("efibootmgr", "--delete-bootnum", "--bootnum", entry.number)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from nodebake.protocol import disk_layout
+from nodebake.protocol import disk_layout, paths
 
 from .system import System
+
+REMEDY = f"Read {paths.RUNBOOK}/replace-a-mirrored-boot-disk.md"
 
 
 @dataclass(frozen=True)
@@ -61,6 +63,15 @@ def read(system: System) -> Mirror | None:
     halves.sort(key=lambda half: not half.is_complete)
     sectors = re.match(r"(\d+) / (\d+)", system.text(f"{folder}/sync_completed") or "")
     return Mirror(halves, 100 * int(sectors[1]) // int(sectors[2]) if sectors else 0)
+
+
+def warnings(system: System, mirror: Mirror) -> list[str]:
+    """Return the mirror's faults. They are no problems of the machine's health, which would stop updates."""
+    faults = [f"the boot mirror is degraded: {mirror}"] if mirror.is_degraded else []
+    record = system.text(paths.MIRROR_RECORD) or ""
+    if len(record.split()) != sum(half.is_complete for half in mirror.halves):
+        faults.append("the firmware has not noted which boot disks are up to date")
+    return [f"{fault}. {REMEDY}" for fault in faults]
 
 
 def partition(disk: str, number: int) -> str:

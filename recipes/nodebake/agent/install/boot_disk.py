@@ -12,16 +12,16 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-from nodebake.protocol import disk_layout, paths
+from nodebake.protocol import disk_layout
 from nodebake.protocol.errors import AgentError, UsageError
 
 from ..host import mirror, slots
 from ..host.system import System, run
+from .disks import read_ends
 
 log = logging.getLogger(__name__)
 
 Device = dict[str, Any]  # from lsblk
-_RUNBOOK = f"Read {paths.RUNBOOK}/replace-a-mirrored-boot-disk.md"
 _BACKUP_GPT = 1 << 20  # bytes
 
 
@@ -39,7 +39,7 @@ def add(system: System, link: Path) -> None:
     with slots.mounted(system) as esps:  # updates wait, so that the copy is still current when the disk joins
         state = mirror.read(system)
         if not state or len(state.halves) != 1:
-            raise UsageError(f"cannot add {path}: the mirror has two disks. {state}", _RUNBOOK)
+            raise UsageError(f"cannot add {path}: the mirror has two disks. {state}", mirror.REMEDY)
         survivor = _describe(state.halves[0].disk)
         disk = _describe(path)
         _check(disk, survivor)
@@ -57,15 +57,20 @@ def _check(disk: Device, survivor: Device) -> None:
     if disk["size"] < needed:
         raise UsageError(f"{problem}: it has {disk['size']:,} bytes", f"Use a disk with at least {needed:,} bytes")
     if content := _content(disk, survivor):
-        remedy = f"To DESTROY that data, run: sudo wipefs --all {disk['path']}"
+        commands = f"sudo wipefs --all {disk['path']} && sudo blkdiscard --zeroout {disk['path']}"
+        remedy = f"To DESTROY that data, run: {commands}"
         raise UsageError(f"{problem}: it has {content}", remedy)
 
 
 def _content(disk: Device, survivor: Device) -> str:
     """Return the data that a disk would lose, or "". A half that has merely dropped out has no data of its own."""
     partitions = disk.get("children", [])
-    if disk["fstype"] or not partitions:
-        return str(disk["fstype"] or "")
+    if disk["fstype"]:
+        return str(disk["fstype"])
+    if not partitions:
+        ends = read_ends(Path(disk["path"]))
+        has_installers_mark = survivor["children"][0]["partlabel"].encode() in ends[: disk["log-sec"]]
+        return "unknown data" if any(ends) and not has_installers_mark else ""
     if [entry["partlabel"] for entry in partitions] != [entry["partlabel"] for entry in survivor["children"]]:
         return "partitions"
     half = partitions[1]
@@ -98,5 +103,5 @@ def _describe(path: str) -> Device:
 def _run(*command: str, stdin: str = "") -> str:
     result = run(command, data=stdin.encode(), seconds=300, errors=True)
     if result.code != 0:
-        raise AgentError(f"cannot add the disk: {result.error or ' '.join(result.text.split())[:200]}", _RUNBOOK)
+        raise AgentError(f"cannot add the disk: {result.error or ' '.join(result.text.split())[:200]}", mirror.REMEDY)
     return result.text

@@ -143,13 +143,18 @@ def _needs_format(system: System, disk: Disk) -> bool:
     raise _refusal(disk, reason, f"name another device. To DESTROY the data: blkdiscard --force --zeroout {device}")
 
 
+def read_ends(device: Path) -> bytes:
+    """Return the bytes that are zero on an empty disk. blkid reports unknown or unreadable data like an empty disk."""
+    with device.open("rb") as file:
+        start = file.read(_EMPTY_BYTES)
+        file.seek(-_EMPTY_BYTES, os.SEEK_END)
+        return start + file.read()
+
+
 def _probe(disk: Disk, device: Path) -> dict[str, str]:
     """Return blkid's tags of a device. Only an empty device has none."""
     try:
-        with device.open("rb") as file:  # blkid reports an unreadable disk like an empty one
-            ends = file.read(_EMPTY_BYTES)
-            file.seek(-_EMPTY_BYTES, os.SEEK_END)
-            ends += file.read()
+        ends = read_ends(device)
     except OSError as error:
         raise _refusal(disk, str(error.strerror), "correct the disk's device. To list the disks: lsblk") from error
     result = run(["blkid", "--probe", "--output", "export", str(device)])

@@ -154,10 +154,8 @@ def _check_operating_system(system: System, status: Status) -> None:
     current = slots.running(system)
     status.operating_system = current
     status.boot_mirror = mirror.read(system)
-    if status.boot_mirror and status.boot_mirror.is_degraded:  # only a warning, because a problem would stop updates
-        status.warnings.append(
-            f"the boot mirror is degraded: {status.boot_mirror}. Read {paths.RUNBOOK}/replace-a-mirrored-boot-disk.md"
-        )
+    if status.boot_mirror:
+        status.warnings += mirror.warnings(system, status.boot_mirror)
     if current and current.unloadable_slot:
         status.warnings.append(
             f"the boot loader could not load slot {current.unloadable_slot}, and has started slot {current.slot}."

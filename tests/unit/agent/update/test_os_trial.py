@@ -169,6 +169,7 @@ def add_second_disk(server: Server, state: str) -> Path:
     """Give the server a mirror whose second half has this state in sysfs, and return the second ESP."""
     root = server.system.root
     write(root / "dev/md/nodebake", "")
+    write(server.system.path(paths.MIRROR_RECORD), "a b" if state == "in_sync" else "a")
     write(root / "sys/block/nodebake/md/sync_completed", "250 / 1000\n")
     for disk, text in {"sda": "in_sync", "sdb": state}.items():
         member = root / f"sys/block/nodebake/md/dev-{disk}2"
@@ -191,6 +192,9 @@ def test_an_update_reaches_each_working_boot_disk(server: Server, state: str, ve
     status = Mock(warnings=[])
     collect._check_operating_system(server.system, status)
     assert [warning in line for line in status.warnings] == ([True] if warning else [])
+    server.system.path(paths.MIRROR_RECORD).unlink()
+    collect._check_operating_system(server.system, status)
+    assert "the firmware has not noted" in status.warnings[-1]
 
 
 def test_a_failed_trial_is_withdrawn_from_the_second_boot_disk(server: Server) -> None:
