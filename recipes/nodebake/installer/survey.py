@@ -73,9 +73,12 @@ class Survey:
         """Return why a disk cannot answer the first question, or an empty text."""
         if disk in self._answers.values():
             return "already chosen"
-        if disk.label in self._settings.data_disks.values():
+        if disk.label in self._settings.data_disks.values() and self._has_expected_encryption(disk):
             return "it has this machine's data"
         return self.policy.objection(disk, is_for_system=self.questions[0].purpose is Purpose.SYSTEM)
+
+    def _has_expected_encryption(self, disk: Disk) -> bool:
+        return disk.summary.startswith("crypto_LUKS") == bool(self._settings.recovery_recipient)
 
     def _check_interfaces(self, answers: Answers) -> dict[str, str]:
         network = self._settings.network
@@ -89,7 +92,7 @@ class Survey:
         return chosen
 
     def _check_data_disk(self, device: str, label: str) -> Disk | None:
-        if surviving := [disk for disk in self.disks if disk.label == label]:
+        if surviving := [disk for disk in self.disks if disk.label == label and self._has_expected_encryption(disk)]:
             return surviving[0]
         question = Question(Purpose.DATA, device)
         named = next((disk for disk in self.disks if disk.path == os.path.realpath(device)), None)

@@ -10,13 +10,14 @@ from nodebake.protocol import paths
 SERVICE_FOLDERS = (paths.ETCD_DATA, paths.CONTAINERD_DATA, paths.KUBELET_DATA)
 
 
-def label(mount_point: str, cluster_id: str, node: str) -> str:
+def label(mount_point: str, filesystem: str, cluster_id: str, node: str) -> str:
     """Return the label of a disk's file system or LUKS header.
 
     Volumes may move to another machine. A service's data may not, so its label depends on cluster and machine.
     """
     owner = f" {cluster_id} {node}" if mount_point in SERVICE_FOLDERS else ""
-    return f"nb-{hashlib.sha256((mount_point + owner).encode()).hexdigest()[:9]}"  # XFS allows 12 characters
+    digest = hashlib.sha256(f"{mount_point} {filesystem}{owner}".encode()).hexdigest()
+    return f"nb-{digest[:9]}"  # XFS allows 12 characters
 
 
 def mount_unit(mount_point: str) -> str:

@@ -172,7 +172,7 @@ def test_an_unattended_machine_continues_with_a_late_disk_and_link(installer: In
 
 
 def test_data_disks_and_a_mirror_are_chosen(installer: Installer) -> None:
-    kept = disk("kept", Content.DATA, "crypto_LUKS", label="nb-000000002")
+    kept = disk("kept", Content.DATA, "ext4", label="nb-000000002")
     installer.disks = [USED, kept, EMPTY, disk("second"), disk("third")]
     installer.start(rule=DiskRule(mirror=True), data_disks={"/dev/typo": "nb-000000001", kept.path: kept.label})
     assert "/dev/typo is missing" in installer.expect("as the data disk /dev/typo:", "kept")
@@ -184,6 +184,15 @@ def test_data_disks_and_a_mirror_are_chosen(installer: Installer) -> None:
     plan = installer.plan()
     assert (plan.targets, plan.to_erase) == ((disk("third"), EMPTY), [USED])
     assert plan.choices.disks == {"/dev/typo": USED.port}
+
+
+def test_a_data_disk_from_before_a_change_of_encryption_needs_a_decision(installer: Installer) -> None:
+    old = disk("old", Content.DATA, "crypto_LUKS", label="nb-000000001")
+    installer.disks = [old, EMPTY]
+    installer.start(data_disks={old.path: old.label})
+    installer.expect("as the data disk /dev/old:", "old")
+    installer.expect("type old again", "old")
+    assert installer.plan().to_erase == [old]
 
 
 def test_a_used_data_disk_stops_the_installation(installer: Installer) -> None:

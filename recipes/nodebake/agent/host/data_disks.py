@@ -43,7 +43,9 @@ def listed(node_files: System) -> list[Disk]:
     except ValueError:  # `nodebake apply` restores a damaged file
         return []
     return [
-        Disk(**entry, label=data_disks.label(entry["mount_point"], machine.cluster_id, machine.node))
+        Disk(
+            **entry, label=data_disks.label(entry["mount_point"], entry["filesystem"], machine.cluster_id, machine.node)
+        )
         for entry in entries
     ]
 

@@ -62,14 +62,7 @@ def add(system: System, node_files: System) -> list[str]:
     for disk in _as_chosen(system, listed(node_files)):
         if disk in new and _needs_format(system, disk):
             _format(system, disk)
-        text = _HEADER
-        source = disk.link
-        if system.exists(paths.RECOVERY_KEY):
-            unlock = f"nodebake-unlock@{escape(disk.label)}.service"
-            text += f"[Unit]\nRequires={unlock}\nAfter={unlock}\n"
-            source = f"/dev/mapper/{disk.label}"
-        text += f"[Mount]\nWhat={source}\nWhere={disk.mount_point}\nType={disk.filesystem}\n"
-        files.write_atomic(system.path(f"{UNIT_FOLDER}/{mount_unit(disk.mount_point)}"), text)
+        _write_mount_unit(system, disk)
     return [mount_unit(disk.mount_point) for disk in new]
 
 
@@ -92,6 +85,23 @@ def format_replacement(system: System, disk: Disk) -> None:
     _check_mount_point(system, disk, is_empty=is_empty)
     if is_empty:
         _format(system, disk)
+
+
+def _write_mount_unit(system: System, disk: Disk) -> None:
+    source = disk.link
+    required = []
+    timeouts = {disk.link: "5min"}  # systemd waits only 90 s for a device, and does not try again
+    if system.exists(paths.RECOVERY_KEY):
+        source = f"/dev/mapper/{disk.label}"
+        required.append(f"nodebake-unlock@{escape(disk.label)}.service")
+        timeouts[source] = "20min"  # outlasts the disk and the unlocking together
+    for device, timeout in timeouts.items():
+        drop_in = system.path(f"{UNIT_FOLDER}/{escape(device[1:])}.device.d/nodebake.conf")
+        files.write_atomic(drop_in, f"{_HEADER}[Unit]\nJobRunningTimeoutSec={timeout}\n")
+    units = " ".join([*required, f"systemd-fsck@{escape(source[1:])}.service"])
+    text = f"{_HEADER}[Unit]\nRequires={units}\nAfter={units}\n"
+    text += f"[Mount]\nWhat={source}\nWhere={disk.mount_point}\nType={disk.filesystem}\n"
+    files.write_atomic(system.path(f"{UNIT_FOLDER}/{mount_unit(disk.mount_point)}"), text)
 
 
 def _is_own_unit(system: System, name: str) -> bool:
@@ -132,13 +142,14 @@ def _needs_format(system: System, disk: Disk) -> bool:
     is_encrypted = system.exists(paths.RECOVERY_KEY)
     if tags.get("LABEL") == _UNFINISHED and _opens(device):
         return True
-    if (tags.get("LABEL"), tags.get("SUBSYSTEM" if is_encrypted else "TYPE")) == (disk.label, disk.filesystem):
+    expected_type = "crypto_LUKS" if is_encrypted else disk.filesystem
+    if (tags.get("LABEL"), tags.get("TYPE")) == (disk.label, expected_type):
         if is_encrypted and not _opens(device):
             reason = "neither the TPM nor this machine's recovery key opens the disk"
             raise _refusal(disk, reason, f"use the disk's recovery key: {paths.RUNBOOK}/unlock-an-encrypted-disk.md")
         return False
     content = tags.get("TYPE") or tags.get("PTTYPE")
-    expected = f"{'encrypted ' if is_encrypted else ''}{disk.filesystem} with the label {disk.label}"
+    expected = f"{expected_type} with the label {disk.label}"
     reason = f"it is not empty, but has {content} with the label '{tags.get('LABEL', '')}'. Expected: {expected}"
     raise _refusal(disk, reason, f"name another device. To DESTROY the data: blkdiscard --force --zeroout {device}")
 
@@ -183,7 +194,7 @@ def _format(system: System, disk: Disk) -> None:
     _run(disk, f"mkfs.{disk.filesystem}", "-q", f"/dev/mapper/{_UNFINISHED}")
     _run(disk, "cryptsetup", "close", _UNFINISHED)
     _run(disk, "cryptsetup", "open", "--test-passphrase", *_WITH_TPM, device)
-    _run(disk, "cryptsetup", "config", f"--label={disk.label}", f"--subsystem={disk.filesystem}", device)
+    _run(disk, "cryptsetup", "config", f"--label={disk.label}", device)
 
 
 def _run(disk: Disk, *command: str) -> None:

@@ -16,6 +16,7 @@ from nodebake.protocol.exit_codes import ExitCode
 from ..host import data_disks, files, slots
 from ..host.system import System, run
 from .artifact import Artifact
+from .layers import UNIT_FOLDER
 
 log = logging.getLogger(__name__)
 
@@ -23,7 +24,26 @@ _IMAGE = "/var/lib/etcd.img"  # also in 90-nodebake-etcd.rules
 _MAX_BYTES = 32 << 30  # the largest database (8 GiB), two copies during a recovery, and the log
 # Discarding blocks, or zeroing inode tables later, would punch holes into the file.
 _MKFS = ("mkfs.ext4", "-q", "-m0", "-b4096", "-Tlargefile", "-Enodiscard,assume_storage_prezeroed=1")
-_UNIT = f"[Mount]\nWhat={_IMAGE}\nWhere={paths.ETCD_DATA}\nType=ext4\nOptions=loop,noatime,noinit_itable\n"
+_FSCK = "nodebake-etcd-fsck.service"  # systemd-fsck checks only block devices
+_FSCK_UNIT = f"""\
+[Unit]
+DefaultDependencies=no
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart=/usr/sbin/e2fsck -y {_IMAGE}
+SuccessExitStatus=1
+"""
+_UNIT = f"""\
+[Unit]
+Requires={_FSCK}
+After={_FSCK}
+[Mount]
+What={_IMAGE}
+Where={paths.ETCD_DATA}
+Type=ext4
+Options=loop,noatime,noinit_itable
+"""
 
 
 def reserve(system: System, artifact: Artifact) -> None:
@@ -45,4 +65,5 @@ def reserve(system: System, artifact: Artifact) -> None:
             problem = f"cannot format {_IMAGE}: {result.error or result.text.strip()}"
             raise InstallError(ExitCode.DISK_ERROR, problem, "check the disk of this machine: dmesg | tail")
         files.rename_durably(partial, image)
+    files.write_atomic(system.path(f"{UNIT_FOLDER}/{_FSCK}"), _FSCK_UNIT)
     files.write_atomic(system.path(paths.ETCD_MOUNT_UNIT), _UNIT)

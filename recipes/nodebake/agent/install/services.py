@@ -43,7 +43,7 @@ def mount(units: Sequence[str]) -> None:
     """Start mount units and wait for them, or raise InstallError."""
     if units:
         _systemctl("daemon-reload")
-        _systemctl("start", *units)
+        _systemctl("start", *units, seconds=3600)  # includes the check of the file systems
 
 
 def create_folders() -> None:
@@ -176,9 +176,9 @@ def _disable_swap() -> None:
     run(["systemctl", "--quiet", "mask", "swap.target"])
 
 
-def _systemctl(*arguments: str) -> None:
+def _systemctl(*arguments: str, seconds: float = 120) -> None:
     log.debug("running: systemctl %s", " ".join(arguments))
-    result = run(["systemctl", *arguments], seconds=120, errors=True)
+    result = run(["systemctl", *arguments], seconds=seconds, errors=True)
     if result.code != 0:
         raise InstallError(
             ExitCode.SYSTEMD_ERROR,

@@ -174,7 +174,10 @@ def installer_settings(cluster: Cluster, node: Node, secrets: Secrets) -> Settin
         marker=os_image.machine_marker(secrets.cluster_id, node.name),
         expires=node.role not in ("control-plane", "etcd"),
         rule=node.install_disk or DiskRule(),
-        data_disks={disk.device: data_disks.label(disk.mount_point, secrets.cluster_id, node.name) for disk in disks},
+        data_disks={
+            disk.device: data_disks.label(disk.mount_point, disk.filesystem, secrets.cluster_id, node.name)
+            for disk in disks
+        },
         network=configuration(cluster, node),
         ntp=cluster.ntp,
         memory_mib=needed_memory_mib(node.role),

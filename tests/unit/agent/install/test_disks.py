@@ -134,7 +134,7 @@ def test_only_the_command_formats_a_replacement(
 def test_a_surviving_disk_of_a_service_must_fit_the_machine(
     machine: Machine, disk: Path, cluster: str, node: str, is_encrypted: bool, code: ExitCode
 ) -> None:
-    subprocess.run(["mkfs.ext4", "-qL", label_of(paths.ETCD_DATA, cluster, node), disk], check=True)
+    subprocess.run(["mkfs.ext4", "-qL", label_of(paths.ETCD_DATA, "ext4", cluster, node), disk], check=True)
     if is_encrypted:
         machine.write(paths.RECOVERY_KEY, "key")
     before = disk.read_bytes()
