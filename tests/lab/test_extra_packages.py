@@ -29,15 +29,7 @@ PACKAGES = """auditd cifs-utils cron ethtool haveged htop ipmitool iptables irqb
     smartmontools sysstat tmux vim zabbix-agent"""
 IGNORED = "prometheus-node-exporter"  # nobody follows its warning
 ACTIVE = "apparmor auditd cron haveged lldpd lvm2-monitor multipathd rsyslog snmpd sysstat zabbix-agent"
-SETUP_UNIT = """[Unit]
-Before=zabbix-agent.service
-[Service]
-Type=oneshot
-RemainAfterExit=yes
-ExecStart=chown zabbix:zabbix /var/log/zabbix-agent -R
-[Install]
-WantedBy=multi-user.target
-"""
+DROP_IN = "[Service]\nExecStartPre=+chown zabbix:zabbix /var/log/zabbix-agent -R\n"
 
 
 def write_driver(project: Project, target: Path) -> None:
@@ -76,13 +68,13 @@ def build_disk(bake: Baker) -> Path:
     assert "`smartmontools.service`" in warnings["smartmontools"], "each image has the package, but not its service"
     assert "pkg:deb/local/driver@1.0" in (results / "os/amd64.cdx.json").read_text()
 
-    files = {"/etc/systemd/system/site-setup.service": SETUP_UNIT}
+    files = {"/etc/systemd/system/zabbix-agent.service.d/setup.conf": DROP_IN}
     for path in ("/etc/sysusers.d/site.conf", "/etc/tmpfiles.d/site.conf"):
         files[path] = "".join(f"{line}\n" for line in remedies(warnings, path))
     for path, text in files.items():
         (folder / Path(path).parent.name).write_text(text)
     system["files"] = [{"path": path, "source": Path(path).parent.name} for path in files]
-    system["units"] = ["site-setup.service", *remedies(warnings, "operatingSystem.units")]
+    system["units"] = remedies(warnings, "operatingSystem.units")
     system["kernelModules"] = ["vcan", "vgem", "nbd"]  # the step runs again, but each image has nbd
     file = bake.write("packages", f"operatingSystem: {json.dumps(system)}")
     output = bake.run("packages", "disk:etcd-1")

@@ -129,7 +129,7 @@ class ExtraPackage:
 
     def _alternatives(self) -> list[str]:
         """Return a line of tmpfiles.d(5) for each link. The highest priority wins. /usr/local is writable."""
-        targets = {}
+        targets: dict[str, str] = {}
         choices = re.findall(r"update-alternatives .*?(--install \S+ \S+ \S+ (\d*).*)", self._script.replace('"', ""))
         for options, _ in sorted(choices, key=lambda choice: int(choice[1] or 0)):
             targets |= dict(re.findall(r"--(?:install|slave) (?!/usr/share/man)(\S+) \S+ (\S+)", options))
