@@ -43,7 +43,7 @@ def check(cluster: Cluster, host: BuildHost) -> None:
 
 
 def check_machine(cluster: Cluster, node: Node, tools: Tools, root: Path) -> None:
-    """Generate the files of systemd-networkd in the empty directory `root`. Raises BakeError like check()."""
+    """Generate the files of systemd-networkd in the empty directory `root`, or raise BakeError like check()."""
     config = configuration(cluster, node)
     file = root / "etc/netplan/machine.yaml"
     file.parent.mkdir(parents=True)
