@@ -18,8 +18,9 @@ from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.debian import packages
 from nodebake.builder.util.progress import Lines
 from tests.conftest import Project
+from tests.lab.etcd_machine import REFUSALS
 from tests.lab.scenario import Baker
-from tests.lab.server import FAILURES, Server, server
+from tests.lab.server import Server, server
 from tests.support import debs, samples
 
 pytestmark = [pytest.mark.vm, pytest.mark.long]
@@ -106,5 +107,5 @@ def test_extra_packages_work_or_were_announced(bake: Baker) -> None:
         machine.disks[0].write_image(lab.build / "disks/etcd-1.raw.gz")
         machine.eject("cidata")
         machine.power_on()
-        machine.expect("is up and healthy", 1200, [*FAILURES, "has stopped with exit code"])
+        machine.expect("is up and healthy", 1200, REFUSALS)
         check_machine(machine)
