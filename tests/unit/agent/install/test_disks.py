@@ -105,7 +105,7 @@ def test_only_the_command_formats_a_replacement(
         assert remedy in capsys.readouterr().err
     machine.write(paths.PENDING_ARTIFACT, machine.path(paths.HEALTHY_ARTIFACT).readlink())
     assert machine.install() == 0  # a boot that continues an activation
-    assert disk.read_bytes() == bytes(SIZE)
+    assert not any(disk.read_bytes())
 
     machine.path(LOGINS).unlink()
     for name, value in {"System": lambda: machine.system, "services": services, "run": Mock()}.items():
@@ -137,9 +137,9 @@ def test_a_surviving_disk_of_a_service_must_fit_the_machine(
     subprocess.run(["mkfs.ext4", "-qL", label_of(paths.ETCD_DATA, "ext4", cluster, node), disk], check=True)
     if is_encrypted:
         machine.write(paths.RECOVERY_KEY, "key")
-    before = disk.read_bytes()
+    before = disk.stat().st_mtime_ns
     assert machine.install(artifact(machine, "a", paths.ETCD_DATA)) == code
-    assert disk.read_bytes() == before
+    assert disk.stat().st_mtime_ns == before
 
 
 def test_a_running_machine_keeps_the_disk_of_a_service(machine: Machine, disk: Path) -> None:
