@@ -18,13 +18,13 @@ from nodebake.builder.model.files import File
 from nodebake.builder.render.overlays import OVERLAYS
 from nodebake.builder.util.hashing import hash_file
 from nodebake.protocol import disk_layout, os_image
-from tests.lab import test_installer
+from tests.lab import installer_media
+from tests.lab.installer_media import REFUSALS, Media
 from tests.lab.server import Disk, Server
-from tests.lab.test_installer import REFUSALS, Media
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.vm, pytest.mark.needs("mcopy", "sfdisk")]
-media = test_installer.media
-machine = test_installer.machine
+media = installer_media.media
+machine = installer_media.machine
 
 MARKER = os_image.machine_marker("cluster", "worker-1")
 TARGET = b"[Unit]\nDefaultDependencies=no\nWants=probe.service systemd-udevd.service\n"

@@ -9,9 +9,9 @@ import pytest
 from nodebake.builder.lab.lab import Lab
 from nodebake.protocol.disk_layout import ARRAY
 from nodebake.protocol.installer_settings import DiskRule
+from tests.lab.installer_media import NAME, REFUSALS, STARTED, Media, power_cycle
 from tests.lab.scenario import Baker
 from tests.lab.server import FAILURES, Server, server
-from tests.lab.test_installer import NAME, REFUSALS, STARTED, Media, power_cycle
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.vm]
 

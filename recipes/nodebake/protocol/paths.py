@@ -76,7 +76,7 @@ PROGRAM_DIGESTS = "/etc/nodebake/programs.json"  # path -> digest, for programs 
 FIRST_BOOT_JOURNAL = "/var/lib/nodebake/journal"
 # Counts how often the installer has passed on to an installed system.
 START_ATTEMPTS = "/sys/firmware/efi/efivars/NodebakePassedOn-5d0c7b0e-6a54-4b8e-9d3f-2f6c1e8a47b1"
-# Lists the boot disks that are up to date: see overlays/os/usr/lib/nodebake/boot-mirror.
+# Lists the boot disks that are up to date: see builder/artifacts/operating_system/boot_mirror.py.
 MIRROR_RECORD = "/sys/firmware/efi/efivars/NodebakeMirror-5d0c7b0e-6a54-4b8e-9d3f-2f6c1e8a47b1"
 INSTALLER_SEED = "/var/lib/nodebake/seed"  # has the node tarball from the installer, until first boot has finished
 RECOVERY_KEY = "/var/lib/nodebake/recovery/key"  # on an encrypted boot disk, for data disks; key.age is beside it

@@ -17,7 +17,9 @@ _REFUSED: Final = {
     "Nodebake finds and mounts the system itself": (
         r"nodebake.*|root(flags|fstype|hash)?|r[ow]|(rd)?init|(no)?initrd|luks.*|fstab|mount\.usr.*|systemd\.volatile"
     ),
-    "a failed start must end without an operator": r"panic|softlockup_panic|softdog\..*|fsck\.repair|systemd\.watchdog_device",
+    "a failed start must end without an operator": (
+        r"panic|softlockup_panic|softdog\..*|fsck\.repair|systemd\.watchdog_device"
+    ),
     "the machine would not start its services": r"single|[sS]|emergency|rescue|systemd\.(unit|run)",
     "the seed configures the machine": r"ds|ci\..*|cloud_.*|network_config|ip6?|systemd\.(hostname|machine_id)",
     "Nodebake needs what this argument turns off": (

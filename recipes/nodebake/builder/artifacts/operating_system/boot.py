@@ -30,7 +30,7 @@ _COPIED = (
     "usr/sbin/modprobe",
     "usr/lib*/ld-linux-*",
     "usr/lib/modprobe.d/*",
-    "usr/lib/modules/*/modules.[abd]*.bin",
+    *(f"usr/lib/modules/*/modules.{name}*.bin" for name in ("alias", "builtin", "dep")),
     "usr/lib/modules/*/modules.softdep",
     *(f"usr/lib/*-linux-gnu/lib{name}.so.?" for name in ("blkid", "c", "crypto", "lzma", "z", "zstd")),
 )

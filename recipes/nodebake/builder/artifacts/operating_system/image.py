@@ -79,7 +79,7 @@ class _Packages(NamedTuple):
 
 def definition_digest(arch: Arch) -> str:
     """Return a digest (hex) of everything in Nodebake that affects the image."""
-    files = [file for name in (overlays.OS, overlays.INITRD) for file in overlays.render(overlays.OVERLAYS / name, {})]
+    files = [*_own_files(), *overlays.render(overlays.OVERLAYS / overlays.INITRD, {})]
     contents = [(file.path, file.mode, file.data, file.link) for file in files]
     return hashlib.sha256(repr([_LAYOUT, Definition.read(arch), contents]).encode()).hexdigest()
 
@@ -150,6 +150,14 @@ def requested_modules(cluster: Cluster, arch: Arch, host: BuildHost) -> list[str
     return sorted(listed.intersection(map(modules.name_of, removed)))
 
 
+def _own_files() -> list[File]:
+    """Return Nodebake's files in the image, sorted by path. boot_mirror.py runs there without the package."""
+    program = Path(__file__).with_name("boot_mirror.py").read_bytes()
+    files = overlays.render(overlays.OVERLAYS / overlays.OS, {})
+    files.append(File("/usr/lib/nodebake/boot-mirror", data=program, mode=0o755))
+    return sorted(files, key=lambda file: file.path)
+
+
 def _packages(definition: Definition, cluster: Cluster, arch: Arch, host: BuildHost) -> _Packages:
     loaders, base, debs = (packages.obtain_request(item, cluster, host) for item in debian_requests(cluster, arch))
     omitted = {name for name in _names(base) if any(fnmatchcase(name, pattern) for pattern in definition.omitted)}
@@ -200,7 +208,7 @@ def _build(definition: Definition, debs: _Packages, key: str, folder: Path, tool
         packages.unpack(deb, boot_packages)
     advance(1)
     version = f"{tree.modules_folder(root).name}-{key[:12]}"
-    files = overlays.render(overlays.OVERLAYS / overlays.OS, {})
+    files = _own_files()
     files.append(tree.dpkg_status([*debs.base, *debs.extra]))
     files.append(File(os_image.VERSION_FILE, data=f"{version}\n".encode()))
     files += [

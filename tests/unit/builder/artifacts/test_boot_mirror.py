@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-import runpy
-from typing import Any
-
 import pytest
 
-from nodebake.builder.render.overlays import OVERLAYS
-
-PROGRAM = runpy.run_path(str(OVERLAYS / "os/usr/lib/nodebake/boot-mirror"))
+from nodebake.builder.artifacts.operating_system.boot_mirror import Half, choose
 
 
-def half(name: str, events: int, *, alone: bool = False, complete: bool = True) -> Any:
-    return PROGRAM["Half"](name, name, name, name, name, events, is_complete=complete, was_alone=alone)
+def half(name: str, events: int, *, alone: bool = False, complete: bool = True) -> Half:
+    return Half(name, name, name, name, name, events, is_complete=complete, was_alone=alone)
 
 
 # The halves, the firmware's record, and the chosen halves or a part of the refusal
@@ -42,7 +37,7 @@ CASES = {
 def test_only_current_halves_start_without_a_question(case: str) -> None:
     halves, record, expected = CASES[case]
     for order in (halves, halves[::-1]):
-        chosen, reason = PROGRAM["choose"](order, list(record))
+        chosen, reason = choose(order, list(record))
         if " " in expected:
             assert not chosen and expected in reason
         else:
