@@ -9,7 +9,7 @@ import json
 import re
 from datetime import UTC, datetime
 
-from nodebake.protocol import os_image, paths
+from nodebake.protocol import netplan, os_image, paths
 from nodebake.protocol.tables import table
 
 from ..host.files import write_atomic
@@ -18,7 +18,7 @@ from ..host.log import printable
 from ..host.system import System, run
 
 _MAX_PROBLEMS = 3  # the text fits on a screen of 25 lines
-_OWN_LINK_KINDS = (None, "bond", "vlan")  # a network card has no kind. Other links belong to the pod network
+_OWN_LINK_KINDS = (None, "bond", "vlan")  # a network card has no kind. Other links may be the pod network's
 
 
 class Console:
@@ -58,7 +58,7 @@ def _describe_machine(system: System) -> list[tuple[str, str]]:
     machine = identity(system)
     rows = [
         ("machine", f"{machine.node}, {machine.role} of cluster {machine.cluster}"),
-        ("addresses", _addresses()),
+        ("addresses", _addresses(system)),
         ("system", (system.text(os_image.VERSION_FILE) or "unknown").strip()),
         ("Kubernetes", _kubernetes_version(system)),
     ]
@@ -67,16 +67,17 @@ def _describe_machine(system: System) -> list[tuple[str, str]]:
     return rows
 
 
-def _addresses() -> str:
+def _addresses(system: System) -> str:
     """Return the addresses that the machine has now, which may differ from those in the cluster file."""
     try:
         links = json.loads(run(["ip", "-json", "-details", "address", "show"]).text)
+        configured = netplan.devices(json.loads(system.text(paths.NETWORK) or "{}").get("network", {}))
     except ValueError:
         return "unknown"
     addresses = [
         f"{address['local']} ({link['ifname']})"
         for link in links
-        if link.get("linkinfo", {}).get("info_kind") in _OWN_LINK_KINDS
+        if link["ifname"] in configured or link.get("linkinfo", {}).get("info_kind") in _OWN_LINK_KINDS
         for address in link.get("addr_info", ())
         if address.get("scope") == "global"
     ]

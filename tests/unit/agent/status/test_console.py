@@ -23,10 +23,12 @@ from tests.support.needs import unavailable
 LINKS = [
     {"ifname": "lo", "addr_info": [{"local": "127.0.0.1", "scope": "host"}]},
     {"ifname": "eth0", "addr_info": [{"local": "192.168.10.21", "scope": "global"}]},
+    {"ifname": "br0", "linkinfo": {"info_kind": "bridge"}, "addr_info": [{"local": "10.60.0.11", "scope": "global"}]},
     {"ifname": "cni0", "linkinfo": {"info_kind": "bridge"}, "addr_info": [{"local": "10.244.0.1", "scope": "global"}]},
 ]
 FILES = {
     paths.INSTALLED: "",
+    paths.NETWORK: '{"network": {"bridges": {"br0": {}}}}',
     paths.NODE_JSON: '{"node": "control-1", "role": "control-plane", "cluster": "ha"}',
     paths.GENERATION: Lineage(Generation(7)).to_json(),
     paths.VERSIONS: '{"kubernetes": "v1.37.1"}',
@@ -71,7 +73,7 @@ def screen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Screen:
 def test_the_console_describes_the_machine(screen: Screen) -> None:
     assert screen.refreshed().strip("\n").splitlines()[:-1] == [
         "  machine      control-1, control-plane of cluster ha",
-        "  addresses    192.168.10.21 (eth0)",
+        "  addresses    192.168.10.21 (eth0), 10.60.0.11 (br0)",
         "  system       6.12.48-0123",
         "  Kubernetes   v1.37.1",
         "  generation   7",
