@@ -46,14 +46,17 @@ SPDX_IDS = frozenset(_SPDX.values())
 
 # The main licences of Debian 13's sources whose copyright files are prose. This table is maintained by hand.
 _MAIN_LICENSES = {
+    "amd64-microcode": ("AMD microcode licence (non-free)",),
     "busybox": ("GPL-2.0-only",),
     "debian-archive-keyring": ("GPL-2.0-or-later",),
     "gcc-14": ("GPL-3.0-or-later WITH GCC-exception-3.1",),  # of the runtime libraries
     "gnutls28": ("LGPL-2.1-or-later",),  # of the library
     "grub-efi-amd64-signed": ("GPL-3.0-or-later",),  # of GRUB: the copyright file covers only the packaging
     "grub-efi-arm64-signed": ("GPL-3.0-or-later",),
+    "intel-microcode": ("Intel microcode licence (non-free)",),
     "jinja2": ("BSD-3-Clause",),
     "krb5": ("BSD-2-Clause",),
+    "libpcap": ("BSD-3-Clause",),
     "libtasn1-6": ("LGPL-2.1-or-later",),  # of the library
     "libxcrypt": ("LGPL-2.1-or-later",),
     "markupsafe": ("BSD-3-Clause",),
@@ -61,6 +64,8 @@ _MAIN_LICENSES = {
     "python3-defaults": ("Python-2.0",),
     "python3.13": ("Python-2.0",),
     "pyyaml": ("MIT",),
+    "rtmpdump": ("LGPL-2.1-or-later",),  # of the library
+    "tcpdump": ("BSD-3-Clause", "BSD-4-Clause"),
 }
 
 
