@@ -113,7 +113,7 @@ def test_machines_share_no_uuid(small: BuildHost) -> None:
     ],
 )
 def test_an_impossible_disk_image_is_refused_before_the_build(small: BuildHost, line: str) -> None:
-    with edited(small.file, lambda text: merged(text, line)):
+    with edited(small.file, lambda _: merged(SMALL, line)):
         output = small.doit("disk:control-1", fails=True)
     assert re.search(f"cannot build disk images: .*{line.partition(':')[0]}", output)
     assert tasks_in(output) == set()

@@ -284,8 +284,8 @@ def test_info_describes_cluster_and_machines_and_generates_no_keys(tmp_path: Pat
         assert re.search(f"^{line}", output, re.MULTILINE), line
 
     before = small.store_times()
-    with edited(small.file, lambda text: text + "  - {name: control-2, role: worker, address: 192.168.10.12}\n"):
-        small.doit("info", "worker-1", fails=True)  # it lacks a MAC address
+    with edited(small.file, lambda text: text + "  - {name: control-2, role: worker}\n"):
+        small.doit("info", "worker-1", fails=True)  # it lacks an address
     with edited(small.file, lambda text: text + LATER):
         assert "3 worker" in small.doit("info")
         assert "Not built yet" in small.doit("info", "worker-3")

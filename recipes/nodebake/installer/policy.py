@@ -12,7 +12,7 @@ from nodebake.protocol.errors import AgentError
 from nodebake.protocol.installer_settings import SMALLEST_DISK, DiskRule
 
 _EXTERNAL = ("usb", "fc", "fcoe", "iscsi")  # such a disk may belong to somebody else, even if it is empty
-_DATA_DISK_LABEL = re.compile(r"nb-[0-9a-f]{9}")  # see render/machine.py. The device's name may have changed since
+_DATA_DISK_LABEL = re.compile(r"nb-[0-9a-f]{9}")  # see data_disks.label(). The device's name may have changed since
 _MIRROR_SIZE_RATIO = 1.1  # allows 480 GB beside 512 GB
 REBUILD = "in the cluster file, and build again: doit"
 _NAME_DISK = f"set operatingSystem.installDisk.serial, or a link in /dev/disk/by-id as its path, {REBUILD}"

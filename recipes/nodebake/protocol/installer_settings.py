@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from nodebake.protocol import os_image
 
 ARCHIVE = "installer.img"
-BOOT_FILES = (*os_image.SLOT_FILES, ARCHIVE)  # the media's GRUB puts them into the root folder of the initrd
+BOOT_FILES = (*os_image.SLOT_FILES, ARCHIVE)  # GRUB or /init puts them into the root folder of the initrd
 SMALLEST_DISK = 8 << 30  # bytes
 
 

@@ -292,7 +292,7 @@ class _Comparison:
     def objects(self) -> Iterator[Refusal]:
         remedy = f"give the object another name, or follow {PROCEDURES}"
         for name, old, new in self._changed(Restricted.OBJECTS):
-            fields = " and ".join(field for field, _, _ in _differences(old, new))
+            fields = " and ".join(_changed_keys(old, new))
             problem = f"cannot change {fields} of {name}: the API server rejects it for existing objects"
             yield name.replace(" ", "/"), BakeError(problem, where=self._place_of_object(name), remedy=remedy)
 
@@ -322,11 +322,9 @@ def _etcd_members(facts: Facts) -> list[str]:
     return sorted(name for name, machine in facts[Restricted.MACHINES].items() if machine.endswith(" etcd"))
 
 
-def _differences(old_json: str, new_json: str) -> list[tuple[str, str, str]]:
-    """Return key, old value and new value for each difference between two flat JSON objects."""
-    old = json.loads(old_json)
-    new = json.loads(new_json)
-    return [(key, old.get(key, "none"), new.get(key, "none")) for key in sorted(dict(old.items() ^ new.items()))]
+def _changed_keys(old_json: str, new_json: str) -> list[str]:
+    """Return the keys in which two flat JSON objects differ."""
+    return sorted(dict(json.loads(old_json).items() ^ json.loads(new_json).items()))
 
 
 def title(item: Mapping[str, Any]) -> str:
