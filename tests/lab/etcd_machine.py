@@ -11,5 +11,5 @@ ETCDCTL = f". /etc/profile.d/nodebake-etcd.sh && {paths.PROGRAMS}/etcdctl --dial
 
 def etcdctl(machine: Server, arguments: str) -> str:
     """Wait until etcd runs, and return the output of one call of etcdctl."""
-    machine.wait(lambda: machine.run("systemctl is-active etcd"), 100, "etcd runs")
+    machine.wait(lambda: machine.run("systemctl is-active etcd"), 300, "etcd runs")
     return machine.run(f"{ETCDCTL} {arguments}").stdout

@@ -28,6 +28,7 @@ from tests.lab.virtual import EmulatedMachine
 Bus = Literal["virtio", "sata", "nvme"]
 Drive = Literal["cd", "sata-cd", "usb-cd", "usb-stick"]
 
+START = 1800  # timeout in seconds for an installation or a first start, on a slow and busy host
 DISK_SIZE = 32 << 30  # bytes; the file is sparse
 # Texts on the serial console after which a machine does not start.
 FAILURES = (
@@ -188,7 +189,7 @@ class Server(EmulatedMachine):
         output = self._console.read_bytes() if self._console.exists() else b""
         return _TERMINAL_CODES.sub("", output.decode(errors="replace"))
 
-    def expect(self, text: str, seconds: float = 600, failures: Sequence[str] = FAILURES) -> str:
+    def expect(self, text: str, seconds: float = START, failures: Sequence[str] = FAILURES) -> str:
         """Wait for a text on the serial console, after the last expected text and the last power_on().
 
         Args:

@@ -20,7 +20,7 @@ from nodebake.builder.lab import host
 from nodebake.builder.lab.machine import wait
 from tests.lab import rootfs
 from tests.lab.scenario import Baker
-from tests.lab.server import FAILURES, Server, alone
+from tests.lab.server import FAILURES, START, Server, alone
 from tests.lab.virtual import qemu_command
 
 pytestmark = pytest.mark.vm
@@ -41,7 +41,7 @@ class Terminal:
     process: subprocess.Popen[bytes]
     log: Path
 
-    def expect(self, text: str, seconds: float = 900) -> None:
+    def expect(self, text: str, seconds: float = START) -> None:
         def is_shown() -> bool:
             output = self.log.read_text(errors="replace")
             has_failed = any(failure in output for failure in ("Kernel panic", "Login incorrect", "  -> "))
@@ -80,7 +80,7 @@ def log_in(console: Server | Terminal, user: str) -> None:
     console.send(f"{user}\r")
     console.expect("Password: ", 120)
     console.send(f"{PASSWORD}\r")
-    console.expect(":~$ ", 120)
+    console.expect(":~$ ", 300)
 
 
 @pytest.mark.parametrize("device", ["ide-cd", "usb-storage"])
@@ -118,13 +118,14 @@ def test_the_second_port_has_all_prompts_and_the_password_needs_no_network(bake:
         server.send(f"{passphrase}\r")
         server.expect("step 5 of 5", failures=REFUSALS)
         server.pull_cable()
-        server.expect("First boot tries again", 900, REFUSALS)
+        server.expect("First boot tries again", failures=REFUSALS)
         server.screenshot(tmp_path / "screen.png")
+        server.wait(lambda: "login: " in server.console, 100, "agetty runs")  # it discards earlier input
         log_in(server, "night")
         server.send("cat /proc/cmdline; systemctl show dev-ttyS1.device | grep JobRun; sudo cat /dev/vcs1\r")
         server.expect(" nodebake.args console=ttyS1,115200 site.test=a;$b nodebake.slot=a console=tty0\n", 60)
-        server.expect("JobRunningTimeoutUSec=infinity", 60)
-        screen = server.expect(":~$ ", 60)
+        server.expect("JobRunningTimeoutUSec=infinity", 300)
+        screen = server.expect(":~$ ", 300)
         assert "first-boot: cannot" in screen and "cloud-init" not in screen.lower(), screen
 
 

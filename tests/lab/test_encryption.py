@@ -43,12 +43,12 @@ def install(machine: Server, passphrase: str) -> None:
     machine.power_on()
     machine.expect("Passphrase", failures=REFUSALS)
     machine.press("x", "ret")  # the keyboard, and then the serial port
-    machine.expect("wrong passphrase", 120, REFUSALS)
+    machine.expect("wrong passphrase", 300, REFUSALS)
     machine.expect("Passphrase")
     assert disk.last_write() == untouched
     machine.send(f"{passphrase}\r")
     machine.expect("step 5 of 5", failures=REFUSALS)
-    machine.expect("is up and healthy", 1800, REFUSALS)
+    machine.expect("is up and healthy", failures=REFUSALS)
     finished = 'cd /var/lib/nodebake && test -e installed -a -z "$(ls seed)"'
     machine.wait(lambda: machine.run(finished), 200, "first boot has finished, and has removed the seed")
 
@@ -65,7 +65,7 @@ def replace_the_data_disk(machine: Server) -> None:
 
     machine.run(f"blkdiscard --force --zeroout {DATA_DISK} && udevadm trigger --settle {DATA_DISK}")
     assert "nodebake disk format /var/lib/etcd" in machine.run("nodebake health", check=False).stdout
-    machine.run(command)
+    machine.run(command, timeout=200)
     machine.run(f"cryptsetup isLuks {DATA_DISK} && mountpoint {paths.ETCD_DATA}")
     waits = "systemctl show --property=StatusText etcd | grep 'nodebake recover'"
     machine.wait(lambda: machine.run(waits), 60, "etcd does not bootstrap a new cluster")
@@ -107,7 +107,7 @@ def test_only_the_tpm_and_the_recovery_key_open_the_disk(bake: Baker, tmp_path: 
         for disk in machine.disks:
             assert texts_in(disk.path, [*secrets, VALUE, key, passphrase, public]) == {public}
         machine.send(f"{key}\r")
-        machine.wait(lambda: machine.run("true"), 200, "the machine has started")
+        machine.wait(lambda: machine.run("true"), 300, "the machine has started")
         assert VALUE in etcdctl(machine, "get kept")
         machine.run(f"cryptsetup open --test-passphrase --token-only {DATA_DISK}")
         log.write_text(machine.run(f"cryptsetup token export --token-id=31 {DATA_DISK}").stdout)

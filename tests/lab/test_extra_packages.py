@@ -107,5 +107,5 @@ def test_extra_packages_work_or_were_announced(bake: Baker) -> None:
         machine.disks[0].write_image(lab.build / "disks/etcd-1.raw.gz")
         machine.eject("cidata")
         machine.power_on()
-        machine.expect("is up and healthy", 1200, REFUSALS)
+        machine.expect("is up and healthy", failures=REFUSALS)
         check_machine(machine)

@@ -28,21 +28,21 @@ def test_etcd_writes_and_restarts_on_a_full_disk(bake: Baker) -> None:
         machine.disks[0].write_image(bake.project.root / "build/encrypted/disks/etcd-1.raw.gz")
         machine.eject("cidata")
         machine.power_on()
-        machine.expect("reserving 7.", 900, REFUSALS)  # a quarter of the grown file system
-        machine.expect("is up and healthy", 900, REFUSALS)
+        machine.expect("reserving 7.", failures=REFUSALS)  # a quarter of the grown file system
+        machine.expect("is up and healthy", failures=REFUSALS)
         machine.run(f"fstrim --all; {HAS_NO_HOLES}")
         enlarge = (RUNBOOK / "free-a-full-disk.md").read_text().rpartition("```sh\n")[2].partition("```")[0]
         machine.run(f"set -e\n{enlarge.replace('SIZE', '10G')}{HAS_NO_HOLES}")
         assert int(machine.run("df --output=size -B1 /var/lib/etcd | tail -1").stdout) > 9 << 30
 
         process = machine.run(PROCESS).stdout
-        machine.wait(lambda: machine.run(FILL), 30, "the disk is full")  # journald may free some space
+        machine.wait(lambda: machine.run(FILL), 120, "the disk is full")  # journald may free some space
         etcdctl(machine, "put large </usr/bin/tar")
         etcdctl(machine, "defrag")  # writes a new database
         assert machine.run(PROCESS).stdout == process
 
         machine.run("systemctl stop etcd nodebake-heal")
-        machine.wait(lambda: machine.run(FILL), 30, "the disk is full")
+        machine.wait(lambda: machine.run(FILL), 120, "the disk is full")
         machine.run("systemctl start etcd nodebake-heal")
         etcdctl(machine, "put restart survived")
 

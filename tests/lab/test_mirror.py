@@ -44,7 +44,7 @@ def machine(media: Media) -> Iterator[Server]:
 
 def wait_for_login(machine: Server) -> None:
     machine.expect("login:")
-    machine.wait(lambda: machine.run("true"), 100, "SSH works")
+    machine.wait(lambda: machine.run("true"), 200, "SSH works")
 
 
 def install(machine: Server) -> None:
@@ -62,7 +62,7 @@ def install(machine: Server) -> None:
 
 def fail_first_disk(machine: Server) -> None:
     machine.run(f"sync && mdadm {ARRAY} --fail /dev/vda2 && touch /var/newer && sync")
-    machine.wait(lambda: machine.run(f'test "$({RECORDED_HALVES})" = 1'), 10, "the firmware knows of the failure")
+    machine.wait(lambda: machine.run(f'test "$({RECORDED_HALVES})" = 1'), 60, "the firmware knows of the failure")
 
 
 def start_failed_disk_beside_good_disk(machine: Server) -> None:
@@ -102,7 +102,7 @@ def wipe_first_disk(machine: Server, media: Media) -> None:
 def test_a_stale_half_waits_and_former_volumes_are_wiped(machine: Server, media: Media) -> None:
     with_volumes = machine.disks[2:]
     install(machine)
-    machine.run(MAKE_VOLUMES)
+    machine.run(MAKE_VOLUMES, timeout=150)
     fail_first_disk(machine)
     start_failed_disk_beside_good_disk(machine)
     start_failed_disk_alone(machine)
