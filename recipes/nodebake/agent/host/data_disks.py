@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from operator import itemgetter
 from typing import NamedTuple
 
 from nodebake.protocol import data_disks, paths
@@ -43,10 +44,8 @@ def listed(node_files: System) -> list[Disk]:
     except ValueError:  # `nodebake apply` restores a damaged file
         return []
     return [
-        Disk(
-            **entry, label=data_disks.label(entry["mount_point"], entry["filesystem"], machine.cluster_id, machine.node)
-        )
-        for entry in entries
+        Disk(device, filesystem, folder, data_disks.label(folder, filesystem, machine.cluster_id, machine.node))
+        for device, filesystem, folder in map(itemgetter("device", "filesystem", "mount_point"), entries)
     ]
 
 

@@ -18,7 +18,7 @@ from nodebake.protocol.data_disks import SERVICE_FOLDERS, escape, mount_unit
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
 
-from ..host import files
+from ..host import files, slots
 from ..host.data_disks import Disk, listed
 from ..host.system import System, run
 from .layers import UNIT_FOLDER
@@ -135,11 +135,14 @@ def _needs_format(system: System, disk: Disk) -> bool:
     """Return True for an empty disk, and False if the file system exists. Raise InstallError for anything else."""
     device = _device(system, disk)
     tags = _probe(disk, device)
+    is_encrypted = system.exists(paths.RECOVERY_KEY)
     if not tags:
+        if not is_encrypted and slots.running(system) and system.exists("/dev/mapper/root"):
+            reason = f"the boot disk is encrypted, but {paths.RECOVERY_KEY}, the key for data disks, is missing"
+            raise _refusal(disk, reason, "install this machine again from its new ISO")
         if shutil.which(f"mkfs.{disk.filesystem}") is None:
             raise _refusal(disk, f"mkfs.{disk.filesystem} is missing", "install e2fsprogs or xfsprogs on this machine")
         return True
-    is_encrypted = system.exists(paths.RECOVERY_KEY)
     if tags.get("LABEL") == _UNFINISHED and _opens(device):
         return True
     expected_type = "crypto_LUKS" if is_encrypted else disk.filesystem
@@ -151,7 +154,10 @@ def _needs_format(system: System, disk: Disk) -> bool:
     content = tags.get("TYPE") or tags.get("PTTYPE")
     expected = f"{expected_type} with the label {disk.label}"
     reason = f"it is not empty, but has {content} with the label '{tags.get('LABEL', '')}'. Expected: {expected}"
-    raise _refusal(disk, reason, f"name another device. To DESTROY the data: blkdiscard --force --zeroout {device}")
+    remedy = "name another device"
+    if content == expected_type == disk.filesystem and disk.mount_point not in SERVICE_FOLDERS:
+        remedy += ", or keep the data by giving the file system that label"
+    raise _refusal(disk, reason, f"{remedy}. To DESTROY the data: blkdiscard --force --zeroout {device}")
 
 
 def read_ends(device: Path) -> bytes:

@@ -64,6 +64,12 @@ def test_the_disk_that_was_chosen_at_the_console_is_used_also_after_an_update(ma
     assert all(machine.path(f"/{name}").exists() for name in choices.files())
 
 
+def test_unknown_keys_in_the_installed_list_are_ignored(machine: Machine, disk: Path) -> None:
+    assert machine.install(artifact(machine, "a")) == 0
+    machine.write(paths.DISKS, machine.path(paths.DISKS).read_text().replace("{", '{"label": "a", "unit": "b",'))
+    assert machine.install(machine.artifact("b")) == 0
+
+
 def test_a_disk_that_returns_hides_no_file(machine: Machine, disk: Path) -> None:
     assert machine.install(artifact(machine, "a")) == 0
     assert machine.install(machine.artifact("b")) == 0
@@ -79,6 +85,8 @@ def test_a_disk_that_returns_hides_no_file(machine: Machine, disk: Path) -> None
         ("mkfs.ext4 -q dev/vdb", "but has ext4"),
         (f"printf x | dd of=dev/vdb bs=1 seek={SIZE - 9} conv=notrunc", "but has unknown data"),
         ("mkdir -p srv/my-data && touch srv/my-data/old", "would hide /srv/my-data"),
+        ("mkfs.ext4 -q -L nb-other dev/vdb", "keep the data by giving"),
+        ("mkdir -p dev/mapper/root && echo nodebake.slot=a >proc/cmdline", "the key for data disks, is missing"),
         ("rm dev/vdb", "No such file"),
     ],
 )
