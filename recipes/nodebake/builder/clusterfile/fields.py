@@ -105,6 +105,7 @@ _SYSTEM_PATHS: Final = (
     "/var/lib/nodebake-generations",
     "/var/usrlocal",
     *(f"/var/{name}" for name in ("backups", "cache", "local", "lock", "log", "mail", "opt", "run", "spool", "tmp")),
+    "/var/lib/etcd.img",
     *(f"/var/lib/{name}" for name in ("apt", "cloud", "cni", "containerd", "dbus", "dpkg", "etcd", "kubelet")),
     *(f"/var/lib/{name}" for name in ("kube-controller-manager", "nodebake", "polkit-1", "private", "sudo", "systemd")),
 )

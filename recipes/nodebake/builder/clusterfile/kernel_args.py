@@ -15,7 +15,7 @@ _MODULES: Final = "loop|squashfs|overlay|softdog|v?fat|ext4|isofs|efivarfs|dm_mo
 # Reason -> pattern of a name, or of a whole argument. The kernel treats "-" like "_".
 _REFUSED: Final = {
     "Nodebake finds and mounts the system itself": (
-        r"nodebake.*|root(flags|fstype|hash)?|r[ow]|(rd)?init|(no)?initrd|luks.*|fstab|mount\.usr.*|systemd\.volatile"
+        r"nodebake.*|.*\bnodebake\.\w+=.*|root(flags|fstype|hash)?|r[ow]|(rd)?init|(no)?initrd|luks.*|fstab|mount\.usr.*|systemd\.volatile"
     ),
     "a failed start must end without an operator": (
         r"panic|softlockup_panic|softdog\..*|fsck\.repair|systemd\.watchdog_device"

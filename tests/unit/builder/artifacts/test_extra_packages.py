@@ -62,6 +62,20 @@ def test_links_are_followed_only_within_the_image(tmp_path: Path, path: str) -> 
     assert not (tmp_path / "file").exists()
 
 
+def test_a_path_that_apt_ignores_is_refused(tmp_path: Path) -> None:
+    debs.build(tmp_path / "agent_1:2.deb", {}, Package="agent")
+    [(_, _, problem, _)] = errors(tmp_path, cluster('operatingSystem: {extraPackages: ["agent_1:2.deb"]}'))
+    assert "with a colon" in problem
+
+
+def test_a_missing_decompressor_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file = debs.build(tmp_path / "agent.deb", {}).path
+    file.write_bytes(file.read_bytes().replace(b".tar.gz ", b".tar.zst"))
+    monkeypatch.setenv("PATH", str(tmp_path))
+    [(_, _, _, remedy)] = errors(tmp_path, cluster("operatingSystem: {extraPackages: [agent.deb]}"))
+    assert "apt install zstd" in remedy
+
+
 def test_the_cluster_file_names_usable_files(tmp_path: Path) -> None:
     deb = debs.build(tmp_path / "agent.deb", {})
     loaded = load(tmp_path, cluster("operatingSystem: {extraPackages: [tree, agent.deb]}"))

@@ -39,7 +39,7 @@ def test_only_kernel_arguments_that_break_the_start_are_refused() -> None:
     assert list(map(kernel_args.parse, usual.split())) == usual.split()
     harmful = """root=/dev/sda ro init=/bin/sh rd.luks=0 nodebake.slot=b panic=0 rd.systemd.unit=a cloud-init=disabled
         modprobe.blacklist=a,dm-crypt softdog.soft_noboot=1 console=null console=ttyS1,11520 single 1 -- a="b" a=*"""
-    for argument in (*harmful.split(), "a b", "a\n"):
+    for argument in (*harmful.split(), "a b", "a\n", "a=nodebake.trial=1"):
         with pytest.raises(Malformed):
             kernel_args.parse(argument)
 
@@ -82,6 +82,7 @@ def test_a_file_that_containerd_ignores_gives_a_warning(tmp_path: Path) -> None:
         ("operatingSystem: {kernelArgs: [console=ttyS0, console=ttyS1]}", "only one serial console"),
         (f"operatingSystem: {{kernelArgs: [{'a' * 500}, {'b' * 500}]}}", "900 characters"),
         ("operatingSystem: {type: none, kernelArgs: [nosmt]}", "boot loader of your own Linux"),
+        ("operatingSystem: {disks: [{device: /dev/sdb, mountPoint: /var/lib/etcd.img}]}", "would hide"),
         ("access: {machineUsers: [{name: a}]}", "nobody can log in as a"),
         ("operatingSystem: {kernelModules: [a b]}", "modprobe.d"),
         ("operatingSystem: {trustedCAs: [a]}", "not a PEM certificate"),
