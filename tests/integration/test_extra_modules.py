@@ -39,7 +39,7 @@ def test_modules_are_checked_and_completed(host: BuildHost, tools: Tools, tmp_pa
     definition = tree.Definition.read("amd64")
     kernel = max(packages.obtain(definition.packages, "amd64", samples.ha(), host), key=lambda deb: deb.size)
     site = load(tmp_path, cluster("operatingSystem: {kernelModules: [nbd, snd-dummy]}"))
-    assert image.requested_modules(site, "amd64", host) == ["snd_dummy"]
+    assert image.requested_modules(site, "amd64", image.left_out_modules("amd64", host)) == ["snd_dummy"]
     root = tmp_path / "root"
     left_out = tmp_path / "left-out"
     tree.unpack([kernel], definition, root, tmp_path / "vmlinuz", left_out)

@@ -21,6 +21,7 @@ from typing import Any
 
 from nodebake.builder.artifacts import node as node_recipe
 from nodebake.builder.artifacts import payload
+from nodebake.builder.artifacts.operating_system import image as system_image
 from nodebake.builder.credentials import store
 from nodebake.builder.model.cluster import Arch, Node, Role
 from nodebake.builder.model.files import File
@@ -47,6 +48,7 @@ class LastBuild:
         payloads: "ROLE-ARCH" -> the parts of the newest payload.
         images: Name -> reference of the images in the payloads.
         definitions: Component -> its CustomResourceDefinitions.
+        left_out: Architecture -> the kernel modules that the image normally leaves out.
 
     Settings and own files are gzip members in base64. One after the other, they are the machine's node-files.tar.gz.
     """
@@ -57,6 +59,11 @@ class LastBuild:
     payloads: dict[str, list[Any]] = field(default_factory=dict)
     images: dict[str, str] = field(default_factory=dict)
     definitions: dict[str, list[Object]] = field(default_factory=dict)
+    left_out: dict[str, list[str]] = field(default_factory=dict)
+
+    def left_out_modules(self, build: Build, arch: Arch) -> list[str]:
+        """Return the left-out modules of the locked kernel. If the cache lacks it, return those of the last build."""
+        return system_image.left_out_modules(arch, build.host) or self.left_out.get(arch, [])
 
     def node_files(self, name: str) -> Iterator[File]:
         """Yield the node files of a machine."""
@@ -113,6 +120,7 @@ def _parse(data: bytes) -> LastBuild:
 def _with_machines(build: Build, nodes: Sequence[Node], data: bytes) -> bytes:
     """Return the store's file with the present files of these machines. The same build gives the same bytes."""
     last = _parse(data)
+    last.left_out |= {arch: last.left_out_modules(build, arch) for arch in sorted({node.arch for node in nodes})}
     for role, arch in sorted({(node.role, node.arch) for node in nodes}):
         _add_machines(last, build, [node for node in nodes if (node.role, node.arch) == (role, arch)])
         last.images |= {image.name: image.reference for image in records.read_images(build.record("images", arch))}
@@ -131,7 +139,7 @@ def _add_machines(last: LastBuild, build: Build, nodes: Sequence[Node]) -> None:
     """Record machines of one role and architecture. They have the same software and the same settings."""
     first = nodes[0]
     tarball = node_recipe.read(build.paths.tarball(first), build.secrets)
-    software = outline(build, first.role, first.arch)
+    software = outline(build, first.role, first.arch, last.left_out[first.arch])
     settings = _first_member(tarball.packed.data)
     shared = {"outline": digest(software), "settings": hashlib.sha256(settings).hexdigest()}
     last.payloads[f"{first.role}-{first.arch}"] = list(Payload.of(tarball.manifest).parts)

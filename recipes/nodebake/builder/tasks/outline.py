@@ -41,12 +41,18 @@ ARCHIVE = "image archive "  # precedes the name of the file
 _OBJECT_FILES = ("/etc/nodebake/objects/00-rights.yaml", "/etc/nodebake/objects/10-cluster.yaml")
 
 
-def outline(build: Build, role: Role, arch: Arch, *, debian_updates: bool = False) -> Listing:
-    """Return what a payload and its operating system are made of, with Debian's locked versions or with its updates."""
+def outline(
+    build: Build, role: Role, arch: Arch, left_out: Iterable[str] = (), *, debian_updates: bool = False
+) -> Listing:
+    """Return what a payload and its operating system are made of, with Debian's locked versions or with its updates.
+
+    Args:
+        left_out: The result of left_out_modules() for this architecture.
+    """
     cluster = build.cluster
 
     def debian(requests: Iterable[Request]) -> object:
-        return debian_updates or [(request, request.entry(build.host).claimed()) for request in requests]
+        return debian_updates or [(request.key, request.entry(build.host).claimed()) for request in requests]
 
     files = overlays.payload(cluster, role)
     files += [*payload.wanted_links(files), *payload.runbook()]
@@ -78,7 +84,7 @@ def outline(build: Build, role: Role, arch: Arch, *, debian_updates: bool = Fals
         known[SYSTEM] = system_image.definition_digest(arch)[:12]
         known |= {f"{SYSTEM}: package {name}": "" for name in cluster.extra_packages}
         known |= {f"{SYSTEM}: package {package}": "" for package in cluster.local_packages if package.suits(arch)}
-        known |= {f"{SYSTEM}: module {name}": "" for name in system_image.requested_modules(cluster, arch, build.host)}
+        known |= {f"{SYSTEM}: module {name}": "" for name in system_image.requested_modules(cluster, arch, left_out)}
         unbuilt[f"{SYSTEM}: Debian's packages"] = debian(system_image.debian_requests(cluster, arch))
     known |= {UNBUILT + name: digest({"inputs": value}) for name, value in unbuilt.items()}
     agent = digest({file.path: file for file in files if file.path.startswith((restarts.AGENT, paths.RUNBOOK))})

@@ -12,10 +12,12 @@ from nodebake.builder.artifacts import layers
 from nodebake.builder.render import overlays
 from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.golang import native_arch
+from nodebake.builder.tasks import last_build
 from nodebake.builder.tasks.commands import diff
 from nodebake.builder.tasks.commands.result import Result
 from nodebake.builder.tasks.outline import listing_of, outline
 from nodebake.protocol.paths import PROGRAM_DIGESTS
+from tests.support import debs
 from tests.support.artifacts import Parts
 from tests.support.build_host import FILE, Host
 from tests.support.charts import package
@@ -59,6 +61,23 @@ def test_a_locked_image_restarts_nothing_unless_debian_has_updates(tmp_path: Pat
     *lines, warning = map(str.strip, result.text.splitlines())
     assert lines[-4:] == ["+ image example.test/locked:1", "payload: new", "restarts nothing", "drain: no"]
     assert "os=locked" in warning and result.document["warnings"] == [warning]
+
+
+def test_a_clone_without_the_kernel_knows_the_left_out_modules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(last_build, "read", lambda _: last_build.LastBuild(left_out={"amd64": ["i915"]}))
+    text = compare(tmp_path, "operatingSystem: {kernelModules: [i915, nbd]}").text
+    assert "+ operating system: module i915" in text and "reboot: yes" in text and "module nbd" not in text
+
+
+def test_the_folder_of_a_deb_file_changes_no_outline(tmp_path: Path) -> None:
+    host = Host(tmp_path)
+    (tmp_path / "clone").symlink_to(".")
+    debs.build(tmp_path / "agent.deb", {})
+    outlines = []
+    for path in ("agent.deb", "clone/agent.deb"):
+        file = host.file("ha.yaml", merged(FILE, f"operatingSystem: {{extraPackages: [{path}]}}"))
+        outlines.append(outline(host.create_build(file), "worker", "amd64"))
+    assert outlines[0] == outlines[1]
 
 
 def test_an_outline_changes_with_each_archive_and_with_the_packing_tools(tmp_path: Path) -> None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from fnmatch import fnmatchcase
+from fnmatch import fnmatchcase, translate
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -133,21 +133,25 @@ def debian_requests(cluster: Cluster, arch: Arch) -> list[Request]:
     return [*requests, Request.of([*definition.packages, *cluster.extra_packages], "whole", arch, local)]
 
 
-def requested_modules(cluster: Cluster, arch: Arch, host: BuildHost) -> list[str]:
-    """Return the entries of kernelModules that the image normally leaves out. Other entries do not change the image.
+def requested_modules(cluster: Cluster, arch: Arch, left_out: Iterable[str]) -> list[str]:
+    """Return the entries of kernelModules among left_out_modules(). Other entries do not change the image."""
+    return sorted(set(map(modules.name_of, cluster.kernel_modules(arch))).intersection(left_out))
+
+
+def left_out_modules(arch: Arch, host: BuildHost) -> list[str]:
+    """Return the names of the kernel's modules that the image normally leaves out, sorted.
 
     Nothing is downloaded: the result is empty while the cache lacks the locked kernel.
     """
     definition = Definition.read(arch)
-    listed = set(map(modules.name_of, cluster.kernel_modules(arch)))
     files: list[str] = []
     with packages.reading(host.choices):
         for deb in Request.of(definition.packages, "whole", arch).entry(host).claimed() or ():
-            if listed and deb["name"].startswith("linux-") and (path := host.cache.find(deb["sha256"])):
+            if deb["name"].startswith("linux-") and (path := host.cache.find(deb["sha256"])):
                 with path.open("rb") as file:
                     files += DebFile(fileobj=file).md5sums(encoding="utf-8")
-    removed = [path for pattern in definition.removed for path in files if fnmatchcase(path, f"{pattern}/*.ko.xz")]
-    return sorted(listed.intersection(map(modules.name_of, removed)))
+    removed = re.compile("|".join(translate(f"{pattern}/*.ko.xz") for pattern in definition.removed))
+    return sorted(map(modules.name_of, filter(removed.match, files)))
 
 
 def _own_files() -> list[File]:
@@ -177,7 +181,8 @@ def _packages(definition: Definition, cluster: Cluster, arch: Arch, host: BuildH
             f"{min(name for name in base_names if name.startswith('linux-image-'))}",
         )
     base = [deb for deb in debs if deb.origin.component in base_names]
-    return _Packages(base, extra, loaders, requested_modules(cluster, arch, host))
+    left_out = left_out_modules(arch, host) if cluster.kernel_modules(arch) else []
+    return _Packages(base, extra, loaders, requested_modules(cluster, arch, left_out))
 
 
 def _warn(definition: Definition, debs: _Packages, cluster: Cluster, host: BuildHost) -> None:

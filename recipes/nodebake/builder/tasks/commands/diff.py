@@ -202,7 +202,11 @@ def _planned(build: Build, last: LastBuild, lineage: Lineage, *, debian_updates:
     cluster = build.cluster
     secrets = build.newest_secrets
     images = node_recipe.any_images(last.images)
-    outlines = {kind: outline(build, *kind, debian_updates=debian_updates) for kind in cluster.payloads}
+    left_out = {arch: last.left_out_modules(build, arch) for arch in {node.arch for node in cluster.nodes}}
+    outlines = {
+        (role, arch): outline(build, role, arch, left_out[arch], debian_updates=debian_updates)
+        for role, arch in cluster.payloads
+    }
     payloads = {kind: last.built_payload(*kind) for kind in cluster.payloads}
     settings = {kind: listing_of(node_recipe.settings(cluster, *kind, images)) for kind in cluster.payloads}
     packages = chart_packages(build, cluster)
