@@ -37,15 +37,18 @@ def texts_in(image: Path, texts: Sequence[str]) -> set[str]:
     return present
 
 
-def install(machine: Server, passphrase: str) -> None:
+def type_a_wrong_passphrase(machine: Server) -> None:
     disk = machine.disks[0]
     untouched = disk.last_write()
     machine.power_on()
     machine.expect("Passphrase", failures=REFUSALS)
     machine.press("x", "ret")  # the keyboard, and then the serial port
     machine.expect("wrong passphrase", 300, REFUSALS)
-    machine.expect("Passphrase")
     assert disk.last_write() == untouched
+
+
+def install(machine: Server, passphrase: str) -> None:
+    machine.expect("Passphrase", failures=REFUSALS)
     machine.send(f"{passphrase}\r")
     machine.expect("step 5 of 5", failures=REFUSALS)
     machine.expect("is up and healthy", failures=REFUSALS)
@@ -57,7 +60,9 @@ def replace_the_data_disk(machine: Server) -> None:
     """A disk that does not open is kept. With an empty disk, the only member waits for a recovery."""
     command = steps("replace-a-data-disk")[-1].commands
     command = command.replace("MOUNT_POINT", paths.ETCD_DATA).replace("DEVICE", DATA_DISK)
-    machine.run(f"systemctl stop 'nodebake-unlock@*' && cryptsetup erase -q {DATA_DISK} && sync")
+    machine.run("systemctl stop 'nodebake-unlock@*'")
+    machine.wait(lambda: machine.run("! ls /dev/mapper/nb-*"), 60, "the disk is closed")  # the unit defers that
+    machine.run(f"cryptsetup erase -q {DATA_DISK} && sync")
     untouched = machine.disks[1].last_write()
     assert "neither the TPM nor" in machine.run(command, check=False).stderr
     assert "is not mounted" in machine.run("nodebake recover empty --yes", check=False).stderr
@@ -82,6 +87,7 @@ def test_only_the_tpm_and_the_recovery_key_open_the_disk(bake: Baker, tmp_path: 
         machine.disks = [machine.new_disk(size=9 << 30), machine.new_disk(size=1 << 30, serial="data")]
         machine.tpm = machine.new_tpm()
         passphrase = bake.run("encrypted", "reveal", "etcd-1").split()[-1]
+        type_a_wrong_passphrase(machine)
         install(machine, passphrase)
         etcdctl(machine, f"put kept {VALUE}")
         machine.crash()
@@ -89,6 +95,7 @@ def test_only_the_tpm_and_the_recovery_key_open_the_disk(bake: Baker, tmp_path: 
         machine.disks[0].path.write_bytes(b"")  # frees the space
         machine.disks[0] = machine.new_disk(size=9 << 30)
         machine.forget_host_key()
+        machine.power_on()
         install(machine, passphrase)
         assert VALUE in etcdctl(machine, "get kept")
         assert machine.run(f"stat -c %a {Path(paths.RECOVERY_KEY).parent}").stdout == "700\n"

@@ -15,7 +15,14 @@ from tests.lab.server import FAILURES, Server, server
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.vm]
 
-RECORDED_HALVES = "tail -c +5 /sys/firmware/efi/efivars/NodebakeMirror-* | wc -w"
+# tail would seek in the file, which efivarfs refuses.
+RECORDED_HALVES = "cat /sys/firmware/efi/efivars/NodebakeMirror-* | tail -c +5 | wc -w"
+# With the fake payload, first boot would try again forever, and cloud-init would delay each start.
+END_FIRST_BOOT = """set -e
+systemctl is-active cloud-final
+systemctl disable --now --no-reload nodebake-first-boot
+touch /etc/cloud/cloud-init.disabled
+"""
 MAKE_VOLUMES = """set -e
 for disk in vdc vdd; do
     printf ',64M\\n,64M\\n' | sfdisk --label gpt --lock /dev/$disk
@@ -52,6 +59,7 @@ def install(machine: Server) -> None:
     machine.expect("writing /dev/vda and /dev/vdb", failures=REFUSALS)
     machine.expect(STARTED, failures=REFUSALS)
     wait_for_login(machine)
+    machine.wait(lambda: machine.run(END_FIRST_BOOT), 200, "cloud-init has finished")
     state = machine.read("/proc/mdstat")
     assert "[UU]" in state and "resync" not in state
     assert machine.run("efibootmgr").stdout.count("Nodebake") == 2
