@@ -105,6 +105,7 @@ def test_the_second_port_has_all_prompts_and_the_password_needs_no_network(bake:
     with alone(bake.project, "encrypted", "etcd-1") as server:
         assert hashed.encode() not in (build / "seeds/etcd-1.iso").read_bytes()
         passphrase = bake.run("encrypted", "reveal", "etcd-1").split()[-1]
+        server.secure_boot = False
         server.eject(seed.LABEL)
         server.insert(build / "boot-amd64/boot.iso")
         server.insert(build / "seeds/etcd-1.iso")
@@ -118,15 +119,18 @@ def test_the_second_port_has_all_prompts_and_the_password_needs_no_network(bake:
         server.send(f"{passphrase}\r")
         server.expect("step 5 of 5", failures=REFUSALS)
         server.pull_cable()
-        server.expect("First boot tries again", failures=REFUSALS)
+        server.expect("first-boot: cannot download", failures=REFUSALS)
         server.screenshot(tmp_path / "screen.png")
         server.wait(lambda: "login: " in server.console, 100, "agetty runs")  # it discards earlier input
         log_in(server, "night")
-        server.send("cat /proc/cmdline; systemctl show dev-ttyS1.device | grep JobRun; sudo cat /dev/vcs1\r")
+        server.send("cat /proc/cmdline; systemctl show dev-ttyS1.device | grep JobRun\r")
         server.expect(" nodebake.args console=ttyS1,115200 site.test=a;$b nodebake.slot=a console=tty0\n", 60)
         server.expect("JobRunningTimeoutUSec=infinity", 300)
+        server.expect(":~$ ", 300)
+        # The screen has no line ends. cloud-init prints the SSH host keys, but nothing below first boot's message.
+        server.send("until sudo grep -ao 'boot: can.*' /dev/vcs1;do sleep 5;done\r")
         screen = server.expect(":~$ ", 300)
-        assert "first-boot: cannot" in screen and "cloud-init" not in screen.lower(), screen
+        assert not re.search("(?i)cloud-init|ci-info", screen), screen
 
 
 def test_the_documented_qemu_command_installs_a_machine(bake: Baker) -> None:

@@ -30,6 +30,7 @@ PACKAGES = """auditd cifs-utils cron ethtool haveged htop ipmitool iptables irqb
     smartmontools sysstat tmux vim zabbix-agent"""
 IGNORED = "prometheus-node-exporter"  # nobody follows its warning
 ACTIVE = "apparmor auditd cron haveged lldpd lvm2-monitor multipathd rsyslog snmpd sysstat zabbix-agent"
+WITHOUT_OWN_UNITS = "grep -Ev '^nodebake-(backup|etcd|warn)'"  # timers start them, although no control plane runs
 DROP_IN = "[Service]\nExecStartPre=+chown zabbix:zabbix /var/log/zabbix-agent -R\n"
 
 
@@ -85,18 +86,23 @@ def build_disk(bake: Baker) -> Path:
 
 
 def check_machine(machine: Server) -> None:
-    machine.run("systemctl is-system-running --wait", check=False)
-    machine.run("systemctl start logrotate sysstat-collect")  # timers would start these later
-    assert machine.run("systemctl --failed --no-legend").stdout == ""
-    states = machine.run(f"systemctl is-active {ACTIVE}", check=False).stdout.split()
-    assert dict(zip(ACTIVE.split(), states, strict=True)) == dict.fromkeys(ACTIVE.split(), "active")
-    assert machine.run("journalctl -q -b _PID=1 --grep 'Failed with result|ordering cycle'", check=False).stdout == ""
-    # nftables.service would delete the rules of kube-proxy.
-    assert machine.run(f"systemctl is-enabled nftables {IGNORED}", check=False).stdout.split() == ["disabled"] * 2
-    assert "/usr/sbin/haveged (enforce)" in machine.read("/sys/kernel/security/apparmor/profiles")
-    machine.run("set -e; vim --version; sar -V; iptables -S; lldpcli show chassis; vgs; nvme list; tree --version")
-    machine.run("ip link add type vcan && test -d /sys/module/drm && ! modinfo i915")
-    assert "E" in machine.read("/sys/module/vgem/taint"), "the unsigned module is loaded"
+    """Run all checks before the assertion, because another start takes many minutes."""
+    machine.wait(lambda: machine.run("systemctl is-system-running --wait", check=False), 120, "all units have started")
+    checks = [
+        "systemctl start logrotate sysstat-collect",  # timers would start these later
+        *(f"systemctl is-active {unit}" for unit in ACTIVE.split()),
+        f"! systemctl --failed --no-legend --plain | {WITHOUT_OWN_UNITS}",
+        f"! journalctl -qb -o cat _PID=1 | grep -E 'Failed with result|ordering cycle' | {WITHOUT_OWN_UNITS}",
+        "systemctl is-enabled nftables | grep -x disabled",  # it would delete the rules of kube-proxy
+        f"systemctl is-enabled {IGNORED} | grep -x disabled",
+        "grep -F '/usr/sbin/haveged (enforce)' /sys/kernel/security/apparmor/profiles",
+        "set -ex; vim --version; sar -V; iptables -S; lldpcli show chassis; vgs; nvme list; tree --version",
+        "ip link add type vcan && test -d /sys/module/drm && ! modinfo i915",
+        "grep E /sys/module/vgem/taint",  # the unsigned module is loaded
+    ]
+    results = {command: machine.run(command, check=False) for command in checks}
+    failures = [f"{command}\n{done.stdout}{done.stderr}" for command, done in results.items() if done.returncode]
+    assert not failures, "\n".join(failures)
 
 
 def test_extra_packages_work_or_were_announced(bake: Baker) -> None:

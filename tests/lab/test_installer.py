@@ -132,7 +132,7 @@ def test_wrong_guesses_are_corrected_at_the_console(bake: Baker, tmp_path: Path)
         look("type sda again", "confirmation")
         assert [disk.last_write() for disk in machine.disks] == before
         machine.send("sda\r")
-        machine.expect("step 2 of 5", 120, failures)
+        machine.expect("step 2 of 5", 300, failures)  # needs the time from the server
         machine.expect(STARTED, failures=REFUSALS)
         machine.expect("first-boot: verifying")
         addresses = machine.wait(lambda: machine.run(f"ip address show {interface}"), 60, "SSH works").stdout
