@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from nodebake.installer.programs import run
+from nodebake.protocol.disk_layout import read_ends
 
 MBR_BYTES = 512
 _UNFINISHED = b"Unfinished installation of Nodebake: "
-EMPTY_BYTES = 2 << 20  # at each end of a disk. They include the start of a partition whose table is lost
 _QUIET_SECONDS = 3
 _ESP_TYPES = ("c12a7328-f81f-11d2-ba4b-00a0c93ec93b", "0xef")
 _BIOS_BOOT_TYPE = "21686148-6449-6e6f-744e-656564454649"
@@ -156,12 +156,9 @@ def _disk(entry: dict[str, Any]) -> Disk:
 
 
 def _by_bytes(disk: Disk) -> Disk:
-    """Look at the bytes of a disk. blkid reports unreadable disks and unknown data like an empty disk."""
+    """Look at the bytes of a disk."""
     try:
-        with Path(disk.path).open("rb") as file:
-            ends = file.read(EMPTY_BYTES)
-            file.seek(-len(ends), os.SEEK_END)
-            ends += file.read()
+        ends = read_ends(Path(disk.path))
     except OSError as error:
         return disk._replace(content=Content.UNREADABLE, summary=f"unreadable ({error.strerror})")
     if disk.summary:

@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 from nodebake.installer.programs import reported_as, run
+from nodebake.protocol.disk_layout import FAST_DERIVATION
 from nodebake.protocol.errors import AgentError
 
 _TPM = Path("/dev/tpmrm0")
@@ -41,8 +42,7 @@ def encrypted(device: str, recovery_key: bytes) -> Iterator[str]:
     """Format a device, and yield a device for its plain data."""
     with tempfile.NamedTemporaryFile(buffering=0) as file:
         file.write(recovery_key)
-        derivation = ("--pbkdf=pbkdf2", "--pbkdf-force-iterations=1000")  # a random key needs no slow derivation
-        run("cryptsetup", "luksFormat", "--batch-mode", "--sector-size=4096", *derivation, device, file.name)
+        run("cryptsetup", "luksFormat", "--batch-mode", "--sector-size=4096", *FAST_DERIVATION, device, file.name)
         # With a PCR, an update of the firmware could lock the machine out.
         run("systemd-cryptenroll", f"--unlock-key-file={file.name}", "--tpm2-device=auto", "--tpm2-pcrs=", device)
         with _opened(device, f"--key-file={file.name}") as plain:

@@ -21,7 +21,7 @@ from nodebake.installer.disks import Disk, Esp
 from nodebake.installer.programs import mounted, run
 from nodebake.installer.seed import Seed
 from nodebake.protocol import disk_layout, os_image
-from nodebake.protocol.disk_layout import ARRAY, ESP_SIZE, ESP_START, ROOT_START, Files
+from nodebake.protocol.disk_layout import ARRAY, EMPTY_BYTES, ESP_SIZE, ESP_START, ROOT_START, Files
 from nodebake.protocol.errors import AgentError
 
 _MOUNT_POINT = Path("/written")
@@ -118,8 +118,8 @@ class Installation:
 def erase(device: str, mbr: bytes = bytes(disks.MBR_BYTES)) -> None:
     """Make a disk count as empty. Nothing holds the disk, because the initrd activates neither md nor LVM."""
     _overwrite(device, 0, mbr)
-    _overwrite(device, len(mbr), bytes(disks.EMPTY_BYTES))
-    _overwrite(device, -disks.EMPTY_BYTES, bytes(disks.EMPTY_BYTES))
+    _overwrite(device, len(mbr), bytes(EMPTY_BYTES))
+    _overwrite(device, -EMPTY_BYTES, bytes(EMPTY_BYTES))
     run("wipefs", "--all", "--force", device)
     with suppress(OSError):  # the disk had no partitions
         run("partx", "--delete", device)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from uuid import UUID
@@ -24,6 +25,16 @@ MIRROR_TYPE = "a19d880f-05fc-4d3b-a006-743f0f84911e"  # "Linux RAID"
 # From the Discoverable Partitions Specification. systemd-repart grows the partition with this type.
 ROOT_TYPES = {"amd64": "4f68bce3-e8cd-4db1-96e7-fbcaf984b709", "arm64": "b921b045-1df0-41c3-af44-4c6f280d3fae"}
 FORMAT_ESP = ("mkfs.vfat", "-F", "32", "-n", "NODEBAKE")  # the device follows
+FAST_DERIVATION = ("--pbkdf=pbkdf2", "--pbkdf-force-iterations=1000")  # for cryptsetup: a random key needs no more
+EMPTY_BYTES = 2 << 20  # at each end of a disk. They include the start of a partition whose table is lost
+
+
+def read_ends(device: Path) -> bytes:
+    """Return the bytes that are zero on an empty disk. blkid reports unknown or unreadable data like an empty disk."""
+    with device.open("rb") as file:
+        start = file.read(EMPTY_BYTES)
+        file.seek(-len(start), os.SEEK_END)
+        return start + file.read()
 
 
 def esp_name(marker: str) -> str:

@@ -17,7 +17,6 @@ from nodebake.protocol.errors import AgentError, UsageError
 
 from ..host import mirror, slots
 from ..host.system import System, run
-from .disks import read_ends
 
 log = logging.getLogger(__name__)
 
@@ -68,7 +67,7 @@ def _content(disk: Device, survivor: Device) -> str:
     if disk["fstype"]:
         return str(disk["fstype"])
     if not partitions:
-        ends = read_ends(Path(disk["path"]))
+        ends = disk_layout.read_ends(Path(disk["path"]))
         has_installers_mark = survivor["children"][0]["partlabel"].encode() in ends[: disk["log-sec"]]
         return "unknown data" if any(ends) and not has_installers_mark else ""
     if [entry["partlabel"] for entry in partitions] != [entry["partlabel"] for entry in survivor["children"]]:

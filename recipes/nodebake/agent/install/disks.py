@@ -8,13 +8,13 @@ disks: see overlays/os/usr/lib/nodebake/unlock-disk.
 from __future__ import annotations
 
 import logging
-import os
 import shutil
 from pathlib import Path
 
 from nodebake.protocol import paths
 from nodebake.protocol.choices import Choices
 from nodebake.protocol.data_disks import SERVICE_FOLDERS, escape, mount_unit
+from nodebake.protocol.disk_layout import EMPTY_BYTES, FAST_DERIVATION, read_ends
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
 
@@ -27,7 +27,6 @@ log = logging.getLogger(__name__)
 
 _HEADER = "# Written by Nodebake, for an entry of disks in the cluster file.\n"
 _NOTHING_FOUND = 2  # exit code of blkid
-_EMPTY_BYTES = 1 << 20  # at each end of a disk. Some data has no signature, such as that of plain dm-crypt.
 _UNFINISHED = "nb-unfinished"  # the label of an encrypted disk until it has its file system
 _WITH_KEY = ("--disable-external-tokens", f"--key-file={paths.RECOVERY_KEY}")
 _WITH_TPM = ("--token-only",)
@@ -160,14 +159,6 @@ def _needs_format(system: System, disk: Disk) -> bool:
     raise _refusal(disk, reason, f"{remedy}. To DESTROY the data: blkdiscard --force --zeroout {device}")
 
 
-def read_ends(device: Path) -> bytes:
-    """Return the bytes that are zero on an empty disk. blkid reports unknown or unreadable data like an empty disk."""
-    with device.open("rb") as file:
-        start = file.read(_EMPTY_BYTES)
-        file.seek(-_EMPTY_BYTES, os.SEEK_END)
-        return start + file.read()
-
-
 def _probe(disk: Disk, device: Path) -> dict[str, str]:
     """Return blkid's tags of a device. Only an empty device has none."""
     try:
@@ -177,7 +168,7 @@ def _probe(disk: Disk, device: Path) -> dict[str, str]:
     result = run(["blkid", "--probe", "--output", "export", str(device)])
     if result.error:
         raise _refusal(disk, result.error, "install the package util-linux on this machine")
-    if result.code == _NOTHING_FOUND and not any(ends):
+    if result.code == _NOTHING_FOUND and ends == bytes(2 * EMPTY_BYTES):
         return {}
     return dict(line.partition("=")[::2] for line in result.text.splitlines()) or {"TYPE": "unknown data"}
 
@@ -194,8 +185,7 @@ def _format(system: System, disk: Disk) -> None:
         _run(disk, f"mkfs.{disk.filesystem}", "-q", "-L", disk.label, device)
         return
     run(["cryptsetup", "close", _UNFINISHED])  # of an interrupted run
-    derivation = ("--pbkdf=pbkdf2", "--pbkdf-force-iterations=1000")  # a random key needs no slow derivation
-    _run(disk, "cryptsetup", "luksFormat", "-q", f"--label={_UNFINISHED}", *derivation, device, paths.RECOVERY_KEY)
+    _run(disk, "cryptsetup", "luksFormat", "-q", f"--label={_UNFINISHED}", *FAST_DERIVATION, device, paths.RECOVERY_KEY)
     _run(disk, "/usr/lib/nodebake/unlock-disk", device, _UNFINISHED)
     _run(disk, f"mkfs.{disk.filesystem}", "-q", f"/dev/mapper/{_UNFINISHED}")
     _run(disk, "cryptsetup", "close", _UNFINISHED)

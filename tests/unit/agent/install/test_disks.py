@@ -84,6 +84,7 @@ def test_a_disk_that_returns_hides_no_file(machine: Machine, disk: Path) -> None
     [
         ("mkfs.ext4 -q dev/vdb", "but has ext4"),
         (f"printf x | dd of=dev/vdb bs=1 seek={SIZE - 9} conv=notrunc", "but has unknown data"),
+        ("mkfs.ext4 -q -E offset=1048576 dev/vdb 1M", "but has unknown data"),  # a partition that has lost its table
         ("mkdir -p srv/my-data && touch srv/my-data/old", "would hide /srv/my-data"),
         ("mkfs.ext4 -q -L nb-other dev/vdb", "keep the data by giving"),
         ("mkdir -p dev/mapper/root && echo nodebake.slot=a >proc/cmdline", "the key for data disks, is missing"),
