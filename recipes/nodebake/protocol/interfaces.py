@@ -10,7 +10,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from nodebake.protocol.netplan import AUTOMATIC_CARD, devices, is_on
+from nodebake.protocol.netplan import AUTOMATIC_CARD, GROUPS, devices, is_on
 
 _NEGOTIATION_SECONDS = 10
 _RANDOM_ADDRESS = "1"  # NET_ADDR_RANDOM in linux/netdevice.h
@@ -87,7 +87,7 @@ def problems(network: Mapping[str, Any], interfaces: Sequence[Interface], chosen
     One link is enough for a bond or bridge. `chosen` is Choices.interfaces, and a chosen interface needs no link.
     """
     ethernets = network.get("ethernets", {})
-    groups = [group.get("interfaces", []) for group in devices(network, ("bonds", "bridges")).values()]
+    groups = [group.get("interfaces", []) for group in devices(network, GROUPS).values()]
     free = [item for item in interfaces if not any(map(item.is_selected, chosen.values()))]
     links = {}
     for name, settings in ethernets.items():

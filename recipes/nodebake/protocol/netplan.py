@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 Devices = dict[str, dict[str, Any]]  # ID -> settings. The ID of a virtual device is its name
-VIRTUAL = ("bonds", "bridges", "vlans", "tunnels", "vrfs", "dummy-devices", "virtual-ethernets")
+GROUPS = ("bonds", "bridges")
+VIRTUAL = (*GROUPS, "vlans", "tunnels", "vrfs", "dummy-devices", "virtual-ethernets")
 KINDS = ("ethernets", "wifis", *VIRTUAL)
 AUTOMATIC_CARD = "auto"  # the ID of the card that the installer chooses
 DEFAULT_MTU = 1500  # bytes
 DEFAULT_ROUTE = ("default", "0.0.0.0/0")
 # systemd-networkd changes these settings on an existing device.
 _IP_SETTINGS = re.compile(r"addresses|routes|routing-policy|nameservers|dhcp.*|accept-ra|link-local|optional|critical")
+
+
+def parse(text: str | None) -> dict[str, Any]:
+    """Return the mapping in a file like paths.NETWORK, or raise ValueError. A missing file has no devices."""
+    return dict(json.loads(text or "{}").get("network", {}))
 
 
 def devices(network: Mapping[str, Any], kinds: Sequence[str] = KINDS) -> Devices:

@@ -267,7 +267,7 @@ def _needs_drain(before: Files, after: Files) -> bool:
         if versions.needs_drain(role, old, new):
             return True
         # Pods that Multus has attached to a device lose that network when the device is deleted.
-        old, new = (json.loads(files[paths.NETWORK].text)["network"] for files in (before, after))
+        old, new = (netplan.parse(files[paths.NETWORK].text) for files in (before, after))
         return role in ("control-plane", "worker") and bool(netplan.outdated(old, new))
     except (ValueError, LookupError, TypeError):  # a new machine, or a repair
         return False

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import re
 import time
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import Any
 
-from nodebake.protocol import interfaces, paths
+from nodebake.protocol import interfaces, netplan, paths
 from nodebake.protocol.choices import Choices
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.netplan import AUTOMATIC_CARD
@@ -26,7 +24,7 @@ _OWN_ISO = "attach this machine's own ISO, and reboot. Or correct '{}' in the cl
 
 def choose_default_interface(system: System, node_files: System) -> None:
     """Choose the interface if neither the cluster file nor the installer has done so, as on a disk image."""
-    network = _network(node_files)
+    network = netplan.parse(node_files.text(paths.NETWORK))
     if AUTOMATIC_CARD not in network.get("ethernets", {}) or AUTOMATIC_CARD in Choices.read(system.root).interfaces:
         return
     if chosen := interfaces.default_choice(network, _interfaces(system)):
@@ -80,7 +78,7 @@ def _wait_for_address(system: System, node_files: System, address: str, node: st
         if re.search(rf"-- {re.escape(address)}\n */32 host LOCAL", system.text("/proc/net/fib_trie") or ""):
             return
         time.sleep(0.5)
-    network = _network(node_files)
+    network = netplan.parse(node_files.text(paths.NETWORK))
     choices = Choices(Choices.read(system.root).interfaces)
     present = _interfaces(system)
     lines = [f"this machine does not have the address {address} of {node}"]
@@ -93,10 +91,6 @@ def _wait_for_address(system: System, node_files: System, address: str, node: st
         f"check the cable. For another interface, see {paths.RUNBOOK}/choose-an-interface-or-disk.md."
         " For a new address, install the machine again",
     )
-
-
-def _network(node_files: System) -> dict[str, Any]:
-    return dict(json.loads(node_files.text(paths.NETWORK) or "{}").get("network", {}))
 
 
 def _interfaces(system: System) -> list[interfaces.Interface]:

@@ -6,7 +6,6 @@ that a power failure also ends the trial.
 
 from __future__ import annotations
 
-import json
 import logging
 import socket
 import time
@@ -63,7 +62,7 @@ def apply(
         files.write_atomic(system.path(NETWORKD_SETTINGS), _KEEP_FOREIGN)
         run(["systemctl", "try-restart", "systemd-networkd.service"], seconds=120)
     if interrupted := system.text(TRIAL):
-        _end_trial(system, _parse(interrupted), _parse(applied))
+        _end_trial(system, netplan.parse(interrupted), netplan.parse(applied))
         sleep(_SETTLE_S)
     if wanted is None or wanted == applied:
         return
@@ -80,8 +79,8 @@ def _is_change(system: System, artifact: Artifact) -> bool:
 
 
 def _try(system: System, applied: str, wanted: str, sleep: Callable[[float], object]) -> None:
-    old = _parse(applied)
-    new = _parse(wanted)
+    old = netplan.parse(applied)
+    new = netplan.parse(wanted)
     own_name = identity.identity(system).node
     address = identity.environment(system)["NODE_IP"]
     servers = api_servers.listed(system.text(paths.API_SERVERS) or "")
@@ -150,10 +149,6 @@ def _netplan_apply() -> str | None:
         return f"netplan apply has failed: {result.error or result.text.strip()}"
     run(["ip", "-4", "neighbour", "flush", "all"])  # an answer from before the change proves nothing
     return None
-
-
-def _parse(text: str) -> dict[str, Any]:
-    return dict(json.loads(text)["network"]) if text else {}
 
 
 def _uplink(network: dict[str, Any], address: str) -> netplan.Devices:

@@ -71,7 +71,7 @@ def _addresses(system: System) -> str:
     """Return the addresses that the machine has now, which may differ from those in the cluster file."""
     try:
         links = json.loads(run(["ip", "-json", "-details", "address", "show"]).text)
-        configured = netplan.devices(json.loads(system.text(paths.NETWORK) or "{}").get("network", {}))
+        configured = netplan.devices(netplan.parse(system.text(paths.NETWORK)))
     except ValueError:
         return "unknown"
     addresses = [

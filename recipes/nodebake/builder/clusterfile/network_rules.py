@@ -119,7 +119,7 @@ def _check_device(network: Network, earlier: Sequence[Network], loc: Loc) -> Ite
     name = network.device
     config = network.netplan
     stack = netplan.stack(config, name)
-    groups = netplan.devices(config, ("bonds", "bridges"))
+    groups = netplan.devices(config, netplan.GROUPS)
     if not stack and (virtual := netplan.devices(config, netplan.VIRTUAL)):  # a typing error would pass for a card
         remedy = f"Set interface to one of {', '.join(virtual)}, or add {name}: {{}} to ethernets."
         yield Finding(f"netplan does not define {name}, which gets the address", remedy, loc)

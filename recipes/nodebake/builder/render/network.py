@@ -62,7 +62,7 @@ def _add_network(config: dict[str, Any], network: Network) -> dict[str, Any]:
         # Servers reserve addresses by MAC address. systemd's default identifier, and the MAC address of a bond or a
         # bridge, are derived from the machine ID, which each installation generates.
         device.setdefault("dhcp-identifier", "mac")
-        groups = [stack[name] for name in stack if name in netplan.devices(config, ("bonds", "bridges"))]
+        groups = [stack[name] for name in stack if name in netplan.devices(config, netplan.GROUPS)]
         if groups and (macs := [link.mac for link in network.links if link.mac]):
             groups[0].setdefault("macaddress", macs[0])
     if addresses:
