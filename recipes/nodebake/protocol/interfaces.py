@@ -91,7 +91,9 @@ def problems(network: Mapping[str, Any], interfaces: Sequence[Interface], chosen
     free = [item for item in interfaces if not any(map(item.is_selected, chosen.values()))]
     links = {}
     for name, settings in ethernets.items():
-        if name in chosen:
+        if "activation-mode" in settings:  # the interface stays down
+            links[name] = [False]
+        elif name in chosen:
             links[name] = [True for item in interfaces if item.is_selected(chosen[name])]
         elif name != "lo" and "link" not in settings:  # a virtual function of SR-IOV does not exist yet
             links[name] = [item.has_link for item in free if item.matches(settings.get("match", {"name": name}))]
@@ -99,7 +101,8 @@ def problems(network: Mapping[str, Any], interfaces: Sequence[Interface], chosen
     for name, own_links in links.items():
         members = next((group for group in groups if name in group), [name])
         is_connected = any(any(links.get(member, [True])) for member in members)
-        if is_on(ethernets[name], "optional") and (is_connected or len(members) == 1):
+        is_spare = is_on(ethernets[name], "optional") and (is_connected or len(members) == 1)
+        if is_spare or "activation-mode" in ethernets[name]:
             continue
         match = chosen.get(name) or " ".join(map(str, ethernets[name].get("match", {}).values()))
         expected = f"{name} ({match})" if match else name

@@ -20,6 +20,8 @@ BMC = Interface("idrac", "", True, "cdc_ether", is_usb=True)
         ({"nic0": {"match": {"driver": ["ice", "mlx*"]}}}, False, "nic0"),
         ({"eno1": {}, "eno2": {}, "eno3": {"optional": True}, "vf": {"link": "eno1"}}, False, "eno2"),
         ({"eno1": {}, "eno2": {}}, True, ""),
+        ({"eno1": {}, "eno2": {"activation-mode": "off"}}, False, ""),
+        ({"eno1": {"activation-mode": "off"}, "eno2": {}}, True, "eno2"),
         ({"eno1": {}, "eno3": {}}, True, "eno3"),
         ({"eno2": {"optional": True}, "eno3": {"optional": True}}, True, "eno2 eno3"),
     ],

@@ -72,6 +72,7 @@ def findings(network: Network) -> Iterator[Finding]:
     """Yield the mistakes in the devices of a machine's first network. Their places are paths for origin()."""
     config = network.netplan
     devices = netplan.devices(config)
+    yield from _check_uplink(config, network.device)
     mtus = dict.fromkeys(netplan.stack(config, network.device), network.mtu)
     mtus |= {name: device["mtu"] for name, device in devices.items() if "mtu" in device}
     for name, vlan in config.get("vlans", {}).items():
@@ -82,13 +83,27 @@ def findings(network: Network) -> Iterator[Finding]:
             yield Finding(problem, f"Lower this mtu, or set that of {link}.", ("vlans", name, "mtu"))
     for kind in netplan.KINDS:
         for name, device in config.get(kind, {}).items():
-            if netplan.renamed_mac(device) and netplan.is_on(device, "optional"):
-                problem = f"{name} cannot be optional: cloud-init configures no network if a card to rename is missing"
-                yield Finding(problem, "Remove set-name or optional.", (kind, name, "optional"))
             try:
                 fields.link_name(device.get("set-name", DEFAULT_CARD if "match" in device else name))
             except fields.Malformed as error:
                 yield Finding(error.problem, error.remedy, (kind, name), key=True)
+
+
+def _check_uplink(config: Mapping[str, Any], top: str) -> Iterator[Finding]:
+    """Find settings that could leave a new machine without its address. A bond or bridge needs only one card."""
+    stack = netplan.stack(config, top)
+    cards = [name for name in stack if name in config.get("ethernets", {})]
+    spare_cards = cards if any("activation-mode" not in stack[name] for name in cards) else []
+    for kind in netplan.KINDS:
+        for name, device in config.get(kind, {}).items():
+            if "activation-mode" in device and name in stack and name not in spare_cards:
+                problem = f"{name} would stay down, but the machine's address needs that device"
+                yield Finding(problem, "Remove activation-mode.", (kind, name, "activation-mode"))
+            if netplan.is_on(device, "optional") and (cards == [name] or netplan.renamed_mac(device)):
+                # The installer does not look for an optional card. cloud-init fails if a card to rename is missing.
+                problem = f"{name} cannot be optional: without that card, the machine gets no network"
+                remedy = "Remove optional." if cards == [name] else "Remove set-name or optional."
+                yield Finding(problem, remedy, (kind, name, "optional"))
 
 
 def unique_values(config: Mapping[str, Any]) -> Iterator[tuple[str, Loc]]:

@@ -457,7 +457,7 @@ class _Rules:
         self._check_unique("address", "extraNetworks", extra, taken)
         self._check_unique("name", "name", ((machine.node.name, machine) for machine in machines))
         with_netplan = [machine for machine in machines if machine.node.network.netplan_json]
-        owners = {str(address): machine.node.name for machine in with_netplan for address in machine.node.addresses}
+        owners = {str(address): owner for address, owner in taken.items()}
         for node, loc, _ in with_netplan:
             for value, path in netplan_rules.unique_values(node.network.netplan):
                 if owners.setdefault(value, node.name) != node.name:

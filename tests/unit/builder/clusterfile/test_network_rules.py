@@ -64,6 +64,9 @@ def test_machines_that_differ_only_in_addresses_are_checked_once(tmp_path: Path)
         ("id: 3", "id: 3, addresses: [10.3.0.1/24]", "already has the address 10.3.0.1"),
         ("[eno1]", "[eno1], dhcp4: true", "no address can be reserved"),
         ("[eno1]", "[]", "br0 has no network card"),
+        ("[eno1]", "[eno1], activation-mode: manual", "br0 would stay down"),
+        ("eno1: {}", "eno1: {activation-mode: off}", "eno1 would stay down"),
+        ("eno1: {}", "eno1: {optional: true}", "eno1 cannot be optional"),
         ("guests", "guests-of-the-hall", "not the name"),
     ],
 )
@@ -77,6 +80,11 @@ def test_netplans_routes_make_a_server_reachable(settings: str, tmp_path: Path) 
     network = "subnet: 192.168.10.0/24, interface: eno1, ntp: [10.9.9.9], netplan: {ethernets: {eno1: {%s}}}"
     load(tmp_path, cluster(network=network % settings))
     assert "cannot reach" in errors(tmp_path, cluster(network=network % ""))[0][2]
+
+
+def test_a_spare_card_and_another_vlan_may_stay_down(tmp_path: Path) -> None:
+    network = SHARED.replace("[eno1]", "[eno1, eno2]").replace("eno2: {}", "eno2: {activation-mode: off}")
+    load(tmp_path, cluster(network=network.replace("id: 3", "id: 3, activation-mode: manual")))
 
 
 def test_other_control_planes_do_not_change_a_machines_network() -> None:
@@ -93,7 +101,8 @@ def test_other_control_planes_do_not_change_a_machines_network() -> None:
         (EXTRA + "address: 10.31.0.1, interface: ens2}]", "does not have them"),
         (EXTRA + "address: 10.30.0.1, interface: eno1}]", "already in use"),
         (NETPLAN % "{match: {name: 5}}", "must be a text"),
-        (NETPLAN % "{match: {macaddress: '52:54:00:00:00:01'}, set-name: a, optional: true}", "cannot be optional"),
+        (NETPLAN % "{}, a: {match: {macaddress: '52:54:00:00:00:01'}, set-name: a, optional: true}", "be optional"),
+        (NETPLAN % "{addresses: [192.168.10.11/24]}", "p1 already has the address"),
         (NETPLAN % "5", "must be a mapping"),
         (NETPLAN % "{routes: [default]}", "must be a mapping"),
         (NETPLAN % "{auth: {password: x}}", "is a secret"),
