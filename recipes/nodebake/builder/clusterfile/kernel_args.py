@@ -15,17 +15,19 @@ _MODULES: Final = "loop|squashfs|overlay|softdog|v?fat|ext4|isofs|efivarfs|dm_mo
 # Reason -> pattern of a name, or of a whole argument. The kernel treats "-" like "_".
 _REFUSED: Final = {
     "Nodebake finds and mounts the system itself": (
-        r"nodebake.*|.*\bnodebake\.\w+=.*|root(flags|fstype|hash)?|r[ow]|(rd)?init|(no)?initrd|luks.*|fstab|mount\.usr.*|systemd\.volatile"
+        r"nodebake.*|.*\bnodebake\.\w+=.*|root(flags|fstype|hash)?|r[ow]|(rd)?init|(no)?initrd"
+        r"|luks.*|fstab|mount\.usr.*|systemd\.volatile"
     ),
     "a failed start must end without an operator": (
-        r"panic|softlockup_panic|softdog\..*|fsck\.repair|systemd\.watchdog_device"
+        r"panic|softlockup_panic|softdog\..*|fsck\.repair|systemd\.(watchdog_device|crash_action)"
     ),
-    "the machine would not start its services": r"single|[sS]|emergency|rescue|systemd\.(unit|run)",
+    "the machine would not start its services": r"single|[sS]|emergency|rescue|systemd\.(unit|run|confirm_spawn)",
+    "it asks for a root shell without a password": r"(systemd\.)?break|shell|systemd\.(debug|crash)_shell",
     "the seed configures the machine": r"ds|ci\..*|cloud_.*|network_config|ip6?|systemd\.(hostname|machine_id)",
     "Nodebake needs what this argument turns off": (
         rf"nomodule|noefi|efi=.*noruntime.*|(module_|modprobe\.)blacklist=(.*,)?({_MODULES})(,.*)?"
-        r"|systemd\.mask=(nodebake|cloud_).*|systemd\.unified_cgroup_hierarchy=(0|no|false|off)"
-        r"|cgroup_disable=.*(cpu|memory|pids).*"
+        r"|systemd\.mask=(nodebake|cloud_|assemble_).*|systemd\.unified_cgroup_hierarchy=(0|no|false|off)"
+        r"|cgroup_disable=.*(cpu|memory|pids).*|apparmor=0|(lsm|security)=(?!.*apparmor).*"
     ),
 }
 
