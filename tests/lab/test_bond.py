@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import os
 import re
-import sys
-from dataclasses import replace
-from datetime import UTC, datetime
 from pathlib import Path
 from subprocess import CompletedProcess
 
 import pytest
 
-from nodebake.builder.clusterfile import validation
 from nodebake.builder.lab.lab import Lab
 from tests.conftest import Project
-from tests.lab import checks, trunk_port, workload
+from tests.lab import checks, workload
 from tests.lab.scenario import BOOT, Baker, install, run_steps, wait_healthy
+from tests.lab.trunks import OnTrunks, pod_answers, untagged_lab
 from tests.lab.updates import WHOLE, build, carry
 from tests.lab.virtual import VirtualMachine, virtual
 
@@ -27,14 +24,8 @@ NAME_SERVER = "192.168.10.11"
 BOND = "/sys/class/net/bond0/bonding"
 
 
-class MachineOnTrunks(VirtualMachine):
-    """The worker of bonded.yaml, whose ports of the switch accept only tagged frames."""
-
-    def _connect(self, number: int, port: str) -> str:
-        udp_port = 4000 + 2 * number
-        vlans = ("20=192.168.10.0/24", "21=192.168.10.0/24", "30=10.30.0.0/24")
-        self._namespaces.start([sys.executable, "-I", trunk_port.__file__, port, str(udp_port), *vlans])
-        return f"socket,udp=127.0.0.1:{udp_port},localaddr=127.0.0.1:{udp_port + 1}"
+class MachineOnTrunks(OnTrunks, VirtualMachine):
+    vlans = ("20=192.168.10.0/24", "21=192.168.10.0/24", "30=10.30.0.0/24")
 
     def unplug(self, card: str) -> None:
         """Pull the cable of nic0 or nic1, until the next power_on()."""
@@ -45,21 +36,11 @@ def test_a_bond_with_vlans_boots_and_updates_change_the_network(bake: Baker, tmp
     disk = tmp_path / "data.raw"
     disk.touch()
     os.truncate(disk, 64 << 20)
-    with bonded_lab(bake("bonded")) as lab:
+    with untagged_lab(bake("bonded"), "bonded") as lab:
         lab.machine("control-1")
         lab.machine(WORKER, MachineOnTrunks)
         virtual(lab, WORKER).disks.append(disk)
         run_steps(lab, install, use_the_devices, pull_a_cable, change_the_vlan, cut_the_machine_off, cut_the_power)
-
-
-def bonded_lab(project: Project) -> Lab:
-    """Return a lab whose switch knows the worker's cards and addresses, but neither its bond nor its VLANs."""
-    cluster = validation.load(project.clusters / "bonded.yaml", now=datetime.now(UTC))
-    plane, node = cluster.nodes
-    addresses = node.network.addresses + node.extra_networks[0].addresses
-    network = node.network._replace(netplan_json="", addresses=addresses)
-    untagged = replace(cluster, nodes=(plane, node._replace(network=network, extra_networks=())))
-    return Lab(project.root / "build/bonded", untagged)
 
 
 def use_the_devices(lab: Lab) -> None:
@@ -130,9 +111,4 @@ def check_networks(lab: Lab, device: str) -> None:
     addresses = re.findall(r"(\w+)@bond0 +\w+ *(\S*)", machine.run("ip -brief address show type vlan").stdout)
     assert dict(addresses) == {device: "192.168.10.21/24", "vlan30": "10.30.0.21/24"}
     machine.run("ping -c 1 -w 20 -I vlan30 10.30.0.254")
-
-    def pod_answers() -> bool:
-        [pod] = checks.wait_pods(lab, "app=web", 1, BOOT)  # a reboot changes the pod's address
-        return checks.fetch_from_machine(lab, "control-1", f"http://{pod['status']['podIP']}:8080/") == WORKER
-
-    lab.wait(pod_answers, BOOT, "the control plane reaches the pod")
+    lab.wait(lambda: pod_answers(lab, BOOT), BOOT, "the control plane reaches the pod")

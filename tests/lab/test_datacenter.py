@@ -7,21 +7,19 @@ from __future__ import annotations
 
 import json
 import sys
-from dataclasses import replace
-from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 import yaml
 
-from nodebake.builder.clusterfile import validation
 from nodebake.builder.lab.lab import Lab
 from nodebake.builder.lab.machine import wait
 from nodebake.protocol import paths
 from tests.conftest import Project
-from tests.lab import checks, timeserver, trunk_port, updates, workload
+from tests.lab import checks, timeserver, updates, workload
 from tests.lab.scenario import Baker, run_steps, wait_healthy
 from tests.lab.server import FAILURES, Server, server
+from tests.lab.trunks import OnTrunks, pod_answers, untagged_lab
 from tests.support.cluster_files import edit
 from tests.support.runbook import steps
 
@@ -35,12 +33,8 @@ DATA_DISKS = [
 ]
 
 
-class ServerOnTrunks(Server):
-    def _connect(self, number: int, port: str) -> str:
-        udp_port = 4000 + 2 * number
-        vlans = ("60=10.60.0.0/24", "61=10.61.0.0/24")
-        self._namespaces.start([sys.executable, "-I", trunk_port.__file__, port, str(udp_port), *vlans])
-        return f"socket,udp=127.0.0.1:{udp_port},localaddr=127.0.0.1:{udp_port + 1}"
+class ServerOnTrunks(OnTrunks, Server):
+    vlans = ("60=10.60.0.0/24", "61=10.61.0.0/24")
 
 
 @pytest.mark.vm
@@ -56,7 +50,7 @@ def test_a_server_with_a_bridge_and_a_mirror_survives_an_update_and_a_pulled_dis
     keep_two_machines(file)
     bake.run("hall")
     bake.project.share_choices("hall")
-    with untagged_lab(bake.project, file) as lab:
+    with untagged_lab(bake.project, "hall") as lab:
         run_steps(lab, cable_the_hall, install, check_the_server, update, pull_the_first_disk, take_a_new_disk)
 
 
@@ -67,16 +61,6 @@ def keep_two_machines(file: Path) -> None:
     compute["count"] = 1
     compute["operatingSystem"]["disks"] = DATA_DISKS
     edit(file, f"pools: {json.dumps([control, compute])}")
-
-
-def untagged_lab(project: Project, file: Path) -> Lab:
-    """Return a lab whose switch knows only the worker's cards and addresses."""
-    cluster = validation.load(file, now=datetime.now(UTC))
-    plane, node = cluster.nodes
-    addresses = node.network.addresses + node.extra_networks[0].addresses
-    network = node.network._replace(netplan_json="", addresses=addresses)
-    untagged = replace(cluster, nodes=(plane, node._replace(network=network, extra_networks=())))
-    return Lab(project.root / "build/hall", untagged)
 
 
 def cable_the_hall(lab: Lab) -> None:
@@ -171,12 +155,7 @@ def check_the_update(lab: Lab) -> None:
 
 def check_health(lab: Lab) -> str:
     """Check the chosen cards, the storage network and the way to a pod. Return the worker's healthy status."""
-
-    def pod_answers() -> bool:
-        [pod] = checks.wait_pods(lab, "app=web", 1, SECONDS)  # a reboot changes the pod's address
-        return checks.fetch_from_machine(lab, PLANE, f"http://{pod['status']['podIP']}:8080/") == WORKER
-
-    wait(pod_answers, SECONDS, "the control plane reaches the pod", 10)
+    wait(lambda: pod_answers(lab, SECONDS), SECONDS, "the control plane reaches the pod", 10)
     assert sorted(output(lab, "cat /sys/class/net/bond0/bonding/slaves").split()) == list(CARDS.values())
     output(lab, "ping -c 1 -w 20 -I storage 10.61.0.254")
     status = output(lab, "nodebake status")
