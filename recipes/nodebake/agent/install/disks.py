@@ -30,6 +30,12 @@ _NOTHING_FOUND = 2  # exit code of blkid
 _UNFINISHED = "nb-unfinished"  # the label of an encrypted disk until it has its file system
 _WITH_KEY = ("--disable-external-tokens", f"--key-file={paths.RECOVERY_KEY}")
 _WITH_TPM = ("--token-only",)
+# A replaced disk has the label of its replacement. Several paths to one disk have the same UUID.
+_REQUIRE_ONE_DISK = """\
+[Service]
+ExecStartPre=sh -c '! blkid -c /dev/null -t LABEL={label} -s UUID -o value | sort -u | sed 1d | grep -q . || \\
+    ! echo cannot mount {label}: two disks have this label. Remove the outdated disk, and reboot'
+"""
 
 
 def check(system: System, node_files: System) -> None:
@@ -97,7 +103,10 @@ def _write_mount_unit(system: System, disk: Disk) -> None:
     for device, timeout in timeouts.items():
         drop_in = system.path(f"{UNIT_FOLDER}/{escape(device[1:])}.device.d/nodebake.conf")
         files.write_atomic(drop_in, f"{_HEADER}[Unit]\nJobRunningTimeoutSec={timeout}\n")
-    units = " ".join([*required, f"systemd-fsck@{escape(source[1:])}.service"])
+    fsck = f"systemd-fsck@{escape(source[1:])}.service"
+    drop_in = system.path(f"{UNIT_FOLDER}/{fsck}.d/nodebake.conf")
+    files.write_atomic(drop_in, _HEADER + _REQUIRE_ONE_DISK.format(label=disk.label))
+    units = " ".join([*required, fsck])
     text = f"{_HEADER}[Unit]\nRequires={units}\nAfter={units}\n"
     text += f"[Mount]\nWhat={source}\nWhere={disk.mount_point}\nType={disk.filesystem}\n"
     files.write_atomic(system.path(f"{UNIT_FOLDER}/{mount_unit(disk.mount_point)}"), text)

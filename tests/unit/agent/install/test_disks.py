@@ -52,6 +52,20 @@ def test_an_empty_disk_is_formatted_once(machine: Machine, disk: Path, services:
     assert disk.read_bytes() == formatted
 
 
+@pytest.mark.parametrize("is_same_disk", [True, False])
+def test_a_label_must_belong_to_one_disk(machine: Machine, disk: Path, is_same_disk: bool) -> None:
+    assert machine.install(artifact(machine, "a")) == 0
+    second = disk.with_name("vdc")
+    second.write_bytes(disk.read_bytes())
+    if not is_same_disk:
+        subprocess.run(["tune2fs", "-U", "random", second], check=True, capture_output=True)
+    (drop_in,) = machine.path("/etc/systemd/system").glob("systemd-fsck@*/nodebake.conf")
+    guard = drop_in.read_text().partition("ExecStartPre=")[2].replace("-o value", f"-o value {disk} {second}")
+    result = subprocess.run(["sh", "-c", guard], capture_output=True, text=True)
+    assert (result.returncode == 0) == is_same_disk
+    assert ("two disks have this label" in result.stdout) != is_same_disk
+
+
 def test_the_disk_that_was_chosen_at_the_console_is_used_also_after_an_update(machine: Machine, disk: Path) -> None:
     chosen = disk.rename(disk.with_name("vdc"))
     choices = Choices({"eno1": "Name=enp0s4"}, {"/dev/vdb": "/dev/vdc"}, [])
