@@ -126,6 +126,7 @@ VALUES: dict[str, Any] = {
     "podNetwork": "none",
     "podSubnet": "10.245.0.0/16",
     "pools.media.type": "full",
+    "removed": ["pool-1"],
     "repo": "https://b.example.internal",
     "restart": ["cron"],
     "role": "control-plane",
@@ -161,6 +162,7 @@ VALUES: dict[str, Any] = {
 # Key -> other changes, which are made before and after the change
 CONDITIONS: dict[str, dict[str, Any]] = {
     "kubernetes.loadBalancer": {"kubernetes.controlPlaneEndpoint": "192.168.10.9"},
+    "pools.removed": {"pools.count": 2},
     **{
         f"helmCharts.{key}": {
             "helmCharts": [{"name": "a", "chart": "a", "repo": "https://a.example.internal", "version": "1.0.0"}]

@@ -306,10 +306,11 @@ class NodeEntry(MachineEntry):
 
 
 class Pool(MachineEntry):
-    count: int = Field(ge=1, le=MAX_WORKERS, description="Number of machines")
+    count: int = Field(ge=1, le=MAX_WORKERS, description="Number of machines, including those in removed")
     first_address: Address = Field(description="Address of the first machine; the others follow without a gap")
     macs: list[Mac] | None = Field(None, description="MAC addresses in order, one for each machine")
     serials: list[Serial] | None = Field(None, description="DMI serial numbers in order, one for each machine")
+    removed: list[Name] = Field([], description="Machines that have left. The others keep their names and addresses")
 
 
 class UserEntry(Section):

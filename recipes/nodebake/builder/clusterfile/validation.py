@@ -104,7 +104,7 @@ class _Rules:
         self.spec = spec
         self.document = document
         self.now = now
-        self.machine_count = len(spec.nodes) + sum(pool.count for pool in spec.pools)
+        self.machine_count = len(spec.nodes) + sum(pool.count for pool in spec.pools)  # with removed machines
         self.denied = frozenset(spec.access.denied)
         self.errors: dict[Hashable, BakeError] = {}
         self.warnings: list[BakeWarning] = []
@@ -140,7 +140,10 @@ class _Rules:
         self._report(settings_rules.findings(spec))
         self._report(version_rules.findings(spec))
         self._report(self.machine_rules.findings)
-        if len(machines) == self.machine_count:  # otherwise the missing machines would cause more errors
+        removed_count = sum(len(pool.removed) for pool in spec.pools)
+        if (
+            len(machines) + removed_count == self.machine_count
+        ):  # otherwise the missing machines would cause more errors
             self._check_roles(machines)
             self._check_names(machines)
             nodes = sum(machine.node.runs_kubelet for machine in machines)
@@ -308,12 +311,14 @@ class _Rules:
             serials = entry.serials
             extra = []
             denied = False
-            if not self._check_pool(entry, loc, subnet):
+            removed = set(entry.removed)
+            if not self._check_pool(entry, loc, subnet) or not self._check_removed(entry, loc, names):
                 return
         else:
             names = [entry.name]
             first = entry.address
             denied = entry.denied
+            removed = set()
             macs = [entry.mac] if entry.mac else None
             serials = [entry.serial] if entry.serial else None
             extra = [Address.from_interface(interface) for interface in entry.extra_addresses]
@@ -361,6 +366,8 @@ class _Rules:
             self.error(problem, f"Use at most {fields.LONGEST_CERTIFIED_NAME} characters.", *loc, "name")
         start = int(first)
         for at, name in enumerate(names):
+            if name in removed:
+                continue
             cards = (Link(links[0].name, macs[at]), *links[1:]) if macs and links else links
             network = make_network(links=cards, addresses=(Address(IPv4Address(start + at), subnet), *extra))
             node = make_node(name, network=network, serial=serials[at] if serials else None)
@@ -386,6 +393,21 @@ class _Rules:
             self.error(problem, "Choose an earlier firstAddress, or widen subnet.", *loc, "firstAddress")
             return False
         return self._check_host(f"{pool.name}'s first address", pool.first_address, subnet, *loc, "firstAddress")
+
+    def _check_removed(self, pool: Pool, loc: Loc, names: Sequence[str]) -> bool:
+        """Return whether `removed` names machines of the pool once each, and leaves a machine."""
+        remaining = set(names)
+        for at, name in enumerate(pool.removed):
+            if name not in remaining:
+                remedy = f"Choose from {join_ranges(names)}, and list each name once."
+                self.error(
+                    f"cannot remove {name}: the pool {pool.name} has no such machine", remedy, *loc, "removed", at
+                )
+                return False
+            remaining.remove(name)
+        if not remaining:
+            self.error(f"cannot remove all machines of the pool {pool.name}", "Remove the pool.", *loc, "removed")
+        return bool(remaining)
 
     def _check_host(self, title: str, address: IPv4Address, network: IPv4Network, *loc: str | int) -> bool:
         """Return whether a machine in this network can have this address."""

@@ -97,6 +97,7 @@ VALUES: dict[str, Any] = {
     "podSubnet": "10.200.0.0/16",
     "pools.extraNetworks": [{"subnet": "10.30.0.0/24", "firstAddress": "10.30.0.1", "interface": "storage0"}],
     "registries": [{"host": "registry.example.internal", "mirrors": ["https://mirror.example.internal"]}],
+    "removed": ["pool-1"],
     "routes": [{"to": "10.50.0.0/16", "via": "192.168.10.1"}],
     "search": ["example.internal"],
     "serial": "CZ1",
@@ -140,6 +141,8 @@ def with_other_value(key: str) -> dict[str, Any]:
         if isinstance(target, list):
             target = target[-1 if name == "denied" else 0]
     target[name] = VALUES[key if key in VALUES else name]
+    if name == "removed":
+        target["count"] = 2
     if name == "wipe":
         target["serial"] = "S1"
     return document

@@ -1007,3 +1007,30 @@ def test_cluster_files_in_the_documentation_are_valid(document: Path, tmp_path: 
         file = tmp_path / "example.yaml"
         file.write_text(text)
         assert validation.load(file, now=NOW).nodes
+
+
+def pool_without(names: str) -> str:
+    return cluster(
+        "pools:",
+        f"- removed: [{names}]",
+        "  name: v",
+        "  role: worker",
+        "  count: 3",
+        "  firstAddress: 192.168.10.100",
+        "  serials: [A, B, C]",
+        "  extraNetworks: [{subnet: 10.30.0.0/24, firstAddress: 10.30.0.1, interface: storage0}]",
+    )
+
+
+@pytest.mark.parametrize("name", ["v-1", "v-2", "v-3"])
+def test_removing_a_machine_from_a_pool_changes_no_other_machine(tmp_path: Path, name: str) -> None:
+    others = tuple(machine for machine in load(tmp_path, pool_without("")).nodes if machine.name != name)
+    assert load(tmp_path, pool_without(name)).nodes == others
+    [(*_, problem, _)] = errors(tmp_path, f"{pool_without(name)}access: {{denied: [{name}]}}\n")
+    assert f"denied contains {name}" in problem
+
+
+@pytest.mark.parametrize(("names", "column"), [("v-4", 13), ("w1", 13), ("v-1, v-1", 18), ("v-1, v-2, v-3", 12)])
+def test_only_some_machines_of_the_pool_can_be_removed(tmp_path: Path, names: str, column: int) -> None:
+    [error] = errors(tmp_path, pool_without(names))
+    assert error[:2] == (9, column) and error[2].startswith("cannot remove")
