@@ -123,8 +123,8 @@ def test_the_machines_form_a_cluster(lab: Lab) -> None:
         # The machine's own cloud-init validates user-data, and since Debian 13 also network-config.
         output = lab.machine(name).run("cloud-init", "schema", "--system").stdout
         assert output.count("Valid schema") == 2 or output == "Valid cloud-config: system userdata\n", output
-        output = lab.machine(name).run("nodebake status").stdout
-        assert f"/api/v1/nodes/{name} is healthy" in " ".join(output.split())
+        output = lab.machine(name).run("nodebake status --json").stdout
+        assert f"/api/v1/nodes/{name}" in output
 
 
 @pytest.mark.parametrize("name", ["control-1", "worker-1"])

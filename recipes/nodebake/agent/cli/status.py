@@ -32,7 +32,7 @@ def status(*, as_json: bool, whole_cluster: bool) -> ExitCode:
     if as_json:
         print(state.json())
     else:
-        print("\n".join(terminal.lines(state, colour=terminal.supports_colour())))
+        print("\n".join(terminal.lines(state, colour=terminal.supports_colour(), summarize=True)))
     return ExitCode.OK if state.healthy else ExitCode.FAILURE
 
 

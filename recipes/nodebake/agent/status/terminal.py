@@ -43,10 +43,11 @@ def supports_colour() -> bool:
     return sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM", "dumb") != "dumb"
 
 
-def lines(status: Status, *, colour: bool, now: datetime | None = None) -> list[str]:
-    """Return the lines that `nodebake status` prints."""
+def lines(status: Status, *, colour: bool, summarize: bool = False, now: datetime | None = None) -> list[str]:
+    """Return the lines that `nodebake status` prints. `summarize` fits a healthy machine on one screen."""
     now = now or datetime.now(UTC)
-    page = _Page(colour)
+    is_compact = summarize and status.healthy
+    page = _Page(colour, is_compact=is_compact)
     page.add_line(_headline(status.machine))
     if details := _artifact_details(status.machine):
         page.add_line(f"  {details}")
@@ -62,21 +63,43 @@ def lines(status: Status, *, colour: bool, now: datetime | None = None) -> list[
     page.add_list("warnings", status.warnings, _Colour.YELLOW)
     page.add_list("not checked", status.not_checked, _Colour.FAINT)
     page.add_list("chosen on this machine", status.choices)
-    page.add_table("first boot", [_step_row(step, now) for step in status.first_boot.steps])
-    blockers = [_Row([blocker.problem, _since(blocker.since, now)]) for blocker in status.first_boot.waiting_for]
-    page.add_table("first boot is waiting for", blockers)
-    if status.etcd_disk_latency_ms is not None:
-        page.add_list("etcd's disk, at installation", [f"{status.etcd_disk_latency_ms} ms for a synchronous write"])
+    if not is_compact:
+        _add_installation(page, status, now)
     if status.cluster_objects:
         page.add_list("cluster objects", [status.cluster_objects])
     if status.backups:
         page.add_list("backups of etcd", [status.backups])
     page.add_table("add-ons", [_Row([addon.key, addon.state]) for addon in status.addons])
+    if is_compact:
+        _add_summary(page, status, now)
+    else:
+        _add_checks(page, status, now)
+    return page.lines
+
+
+def _add_installation(page: _Page, status: Status, now: datetime) -> None:
+    page.add_table("first boot", [_step_row(step, now) for step in status.first_boot.steps])
+    blockers = [_Row([blocker.problem, _since(blocker.since, now)]) for blocker in status.first_boot.waiting_for]
+    page.add_table("first boot is waiting for", blockers)
+    if status.etcd_disk_latency_ms is not None:
+        page.add_list("etcd's disk, at installation", [f"{status.etcd_disk_latency_ms} ms for a synchronous write"])
+
+
+def _add_checks(page: _Page, status: Status, now: datetime) -> None:
     page.add_table("units", [_unit_row(unit, now) for unit in status.units])
     page.add_table("endpoints", [_endpoint_row(endpoint) for endpoint in status.endpoints])
     certificates = [_certificate_row(certificate, now) for certificate in status.certificates]
     page.add_table("certificates, valid until", certificates)
-    return page.lines
+
+
+def _add_summary(page: _Page, status: Status, now: datetime) -> None:
+    if dates := [certificate.not_after for certificate in status.certificates if certificate.not_after]:
+        page.add_line(
+            f"certificates: the first expires on {min(dates):%Y-%m-%d} ({_format_duration(min(dates) - now)})"
+        )
+    if restarts := [f"{unit.name.removesuffix('.service')} {unit.restarts}" for unit in status.units if unit.restarts]:
+        page.add_line(f"restarts: {', '.join(restarts)}")
+    page.add_line(f"checked {len(status.units)} units and {len(status.endpoints)} endpoints. For details, add --json")
 
 
 def _headline(machine: Machine) -> str:
@@ -154,9 +177,10 @@ def _format_duration(duration: timedelta) -> str:
 class _Page:
     """The lines of the output. Lists and tables without rows are left out."""
 
-    def __init__(self, use_colour: bool) -> None:
+    def __init__(self, use_colour: bool, *, is_compact: bool) -> None:
         self.lines: list[str] = []
         self._use_colour = use_colour
+        self._is_compact = is_compact
 
     def add_line(self, text: str, colour: _Colour = _Colour.DEFAULT) -> None:
         # Text from the machine's files may contain control characters, which the terminal would execute.
@@ -165,14 +189,20 @@ class _Page:
 
     def add_list(self, title: str, items: Sequence[str], colour: _Colour = _Colour.DEFAULT) -> None:
         """Add one line for each item. The terminal wraps these lines, so that a command in them can be copied."""
+        if self._is_compact and len(items) == 1:
+            self.add_line(f"{title}: {items[0]}", colour)
+            return
         if items:
-            self.lines += ["", title]
+            self._add_title(title)
         for item in items:
             self.add_line(f"  {item}", colour)
 
     def add_table(self, title: str, rows: Sequence[_Row]) -> None:
         if rows:
-            self.lines += ["", title]
+            self._add_title(title)
         for row, row_lines in zip(rows, lay_out([row.cells for row in rows], indent=2), strict=True):
             for line in row_lines:
                 self.add_line(line, row.colour)
+
+    def _add_title(self, title: str) -> None:
+        self.lines += [f"{title}:"] if self._is_compact else ["", title]
