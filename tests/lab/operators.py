@@ -91,6 +91,7 @@ class Operator:
             script = f"cd {lab.folder}; export HOME=$PWD PATH=$PWD:$PATH KUBECONFIG={lab.admin_conf}\n{commands}"
             done = lab.namespaces.run([*shell, script], check=False, timeout=WHOLE)
         else:
-            done = lab.machine(machine).run(*shell, commands, check=False, stdin="y\n", timeout=2 * WHOLE)
+            answer = machine if "type the machine's name" in text else "y"
+            done = lab.machine(machine).run(*shell, commands, check=False, stdin=f"{answer}\n", timeout=2 * WHOLE)
         assert done.returncode == 0, f"{commands}\n{done.stdout}{done.stderr}"
         return done.stdout + done.stderr

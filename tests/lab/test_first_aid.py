@@ -9,7 +9,7 @@ from functools import partial
 from nodebake.builder.lab.lab import Lab
 from tests.lab import checks, workload
 from tests.lab.operators import Operator
-from tests.lab.scenario import Baker, install, power_on, run_steps, switched_on
+from tests.lab.scenario import Baker, install, power_on, run_steps, switched_on, wait_healthy
 
 
 def test_the_procedures_for_common_faults(bake: Baker) -> None:
@@ -19,9 +19,12 @@ def test_the_procedures_for_common_faults(bake: Baker) -> None:
             Operator(lab, bake.project),
             add_a_missing_image,
             repair_dns,
+            read_the_status,
+            collect_an_archive,
             repair_a_node,
             shut_down_and_start,
             free_a_full_disk,
+            keep_the_etcd_member,
             remove_the_worker,
         )
 
@@ -47,6 +50,33 @@ def repair_dns(operator: Operator) -> None:
     lookup = lab.kubectl("exec", pod, "--", "busybox", "nslookup", "kubernetes.default.svc.cluster.local", check=False)
     assert "Name:" not in lookup.stdout
     operator.follow("repair-dns", "worker-1", NAMESPACE="default", POD=pod)
+
+
+def read_the_status(operator: Operator) -> None:
+    for machine in operator.lab.machines.values():
+        wait_healthy(machine)
+        screen = machine.run("nodebake status | fold --width=80").stdout
+        assert len(screen.splitlines()) < 24, screen
+
+
+def collect_an_archive(operator: Operator) -> None:
+    """Each machine has leaked a line of a private key into its journal."""
+    lab = operator.lab
+    keys = {
+        "etcd-1": "/etc/etcd/pki/peer.key",
+        "control-1": "/etc/kubernetes/pki/kubernetes-ca.key",
+        "worker-1": "/var/lib/kubelet/pki/kubelet-client-current.pem",
+    }
+    secrets = []
+    for name, file in keys.items():
+        secrets.append(lab.machine(name).run("cat", file).stdout.partition("PRIVATE KEY-----\n")[2].split()[0])
+        lab.machine(name).run("systemd-cat --priority=warning", stdin=f"{name} leaks {secrets[-1]}\n")
+    assert "incomplete" not in operator.follow("collect-an-archive-for-support", by_hand={2: None})
+    for name in keys:
+        unpack = f"tar -xOf /root/nodebake-aid-*.tar.gz --wildcards '*/machines/{name}.tar.gz' | tar -xzO"
+        text = lab.machine("control-1").run(unpack).stdout
+        assert set(re.findall(rf"{name} leaks (.*)", text)) == {"[removed]"}
+        assert not any(secret in text for secret in secrets)
 
 
 def repair_a_node(operator: Operator) -> None:
@@ -90,17 +120,28 @@ def free_a_full_disk(operator: Operator) -> None:
     assert re.search(rf"100% .* {folder}\n", output) and "forgotten.iso" in output
 
 
+def keep_the_etcd_member(operator: Operator) -> None:
+    refusal = operator.lab.machine("etcd-1").run("echo etcd-1 | nodebake retire", check=False)
+    assert "etcd still needs its member etcd-1" in refusal.stderr
+
+
 def remove_the_worker(operator: Operator) -> None:
     lab = operator.lab
     file = lab.cluster.file
+
+    def retire() -> None:
+        worker = lab.machine("worker-1")
+        assert "files only" in operator.follow("retire-a-machine", worker.name, {1: None, 3: None})
+        folders = "/etc/kubernetes /etc/nodebake /var/lib/nodebake-generations /var/lib/kubelet /var/lib/containerd"
+        assert worker.run(f"find {folders} -xdev -type f").stdout == ""
+        assert worker.run("pgrep -lx 'kubelet|containerd'", check=False).stdout == ""
+        worker.crash()
 
     def remove_entry() -> None:
         wait_for_row(lab, "worker-1 worker no report")
         file.write_text(re.sub(r".*name: worker-1.*\n", "", file.read_text()))
 
-    operator.follow(
-        "remove-a-worker", by_hand={1: None, 3: lab.machine("worker-1").crash, 4: remove_entry}, NAME="worker-1"
-    )
+    operator.follow("remove-a-worker", by_hand={1: None, 3: retire, 4: remove_entry}, NAME="worker-1")
     assert "worker-1" not in lab.machine("control-1").run("nodebake status --cluster").stdout
     assert not checks.items(lab, "secrets", "-n=kube-system", "-l=nodebake.local/machine=worker-1")
 

@@ -205,13 +205,13 @@ def remove_a_control_plane(operator: Operator) -> None:
     lab = operator.lab
     leaving = lab.machine("control-3")
 
-    def switch_off() -> None:
+    def retire() -> None:
         text = "was removed from the cluster file"
         leaving.wait(lambda: text in leaving.run("nodebake status", check=False).stdout, 120, text)
-        leaving.crash()
+        operator.follow("retire-a-machine", leaving.name, {1: None, 3: leaving.crash})
 
     write_cluster(lab.cluster.file, "control-1", "control-2", "worker-1")
-    operator.follow("remove-a-control-plane", by_hand={1: None, 3: switch_off}, NAME=leaving.name)
+    operator.follow("remove-a-control-plane", by_hand={1: None, 3: retire}, NAME=leaving.name)
     assert {name for *_, name in members(lab.machine("control-1"))} == {"control-1", "control-2"}
 
 

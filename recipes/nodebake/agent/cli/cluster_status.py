@@ -36,26 +36,28 @@ _PRESSURES = ("DiskPressure", "MemoryPressure", "PIDPressure")
 _CORDONED = "cordoned"
 
 
-class _ReportedHealth(StrEnum):
+class ReportedHealth(StrEnum):
+    """The result of a machine's last report."""
+
     HEALTHY = "healthy"
     NOT_HEALTHY = "not healthy"
     NO_REPORT = "no report"
 
 
 @dataclass(frozen=True)
-class _MachineRow:
+class MachineRow:
     """One machine. recipes/docs/reference/cluster-status.md describes the fields, which are the keys of the JSON."""
 
     name: str
     role: str | None
-    health: _ReportedHealth
+    health: ReportedHealth
     problem: str
     node: list[str]
     kubelet: str | None
 
     @property
     def needs_attention(self) -> bool:
-        return self.health != _ReportedHealth.HEALTHY or not {"Ready", _CORDONED}.issuperset(self.node)
+        return self.health != ReportedHealth.HEALTHY or not {"Ready", _CORDONED}.issuperset(self.node)
 
 
 def show(*, as_json: bool) -> ExitCode:
@@ -64,17 +66,23 @@ def show(*, as_json: bool) -> ExitCode:
     Raises:
         AgentError: This is not root on a control plane, or the content service does not answer.
     """
+    rows = read_rows()
+    is_healthy = not any(row.needs_attention for row in rows)
+    if as_json:
+        print(json.dumps({"healthy": is_healthy, "machines": list(map(asdict, rows))}, indent=1))
+    else:
+        print(text(rows))
+    return ExitCode.OK if is_healthy else ExitCode.FAILURE
+
+
+def read_rows() -> list[MachineRow]:
+    """Return all machines, sorted by role and name."""
     problems = local_content_service(_TIMEOUT_S).call("GET", "/health")
     roles = {name: target.role for name, target in machine_list.read(System()).machines.items()}
     nodes = _read_nodes()
     rows = [_row(name, roles.get(name), problems.get(name), nodes) for name in {*roles, *(nodes or ())}]
     rows.sort(key=lambda row: (row.role or "", re.sub(r"\d+", lambda digits: digits[0].zfill(9), row.name)))
-    is_healthy = not any(row.needs_attention for row in rows)
-    if as_json:
-        print(json.dumps({"healthy": is_healthy, "machines": list(map(asdict, rows))}, indent=1))
-    else:
-        print(_text(rows))
-    return ExitCode.OK if is_healthy else ExitCode.FAILURE
+    return rows
 
 
 def _read_nodes() -> dict[str, Json] | None:
@@ -92,10 +100,10 @@ def _read_nodes() -> dict[str, Json] | None:
         return None
 
 
-def _row(name: str, role: str | None, problem: str | None, nodes: Mapping[str, Json] | None) -> _MachineRow:
-    health = _ReportedHealth.NO_REPORT
+def _row(name: str, role: str | None, problem: str | None, nodes: Mapping[str, Json] | None) -> MachineRow:
+    health = ReportedHealth.NO_REPORT
     if problem is not None:
-        health = _ReportedHealth.NOT_HEALTHY if problem else _ReportedHealth.HEALTHY
+        health = ReportedHealth.NOT_HEALTHY if problem else ReportedHealth.HEALTHY
     states = []
     kubelet = None
     if nodes and name in nodes:
@@ -103,7 +111,7 @@ def _row(name: str, role: str | None, problem: str | None, nodes: Mapping[str, J
         kubelet = nodes[name]["status"]["nodeInfo"]["kubeletVersion"]
     elif role in _KUBELET_ROLES:
         states = ["unknown" if nodes is None else "missing"]
-    return _MachineRow(name, role, health, problem or "", states, kubelet)
+    return MachineRow(name, role, health, problem or "", states, kubelet)
 
 
 def _node_states(node: Json) -> list[str]:
@@ -115,7 +123,8 @@ def _node_states(node: Json) -> list[str]:
     return states
 
 
-def _text(rows: Sequence[_MachineRow]) -> str:
+def text(rows: Sequence[MachineRow]) -> str:
+    """Return the table, followed by the machines' problems."""
     cells = [(row.name, row.role or "-", row.health, ", ".join(row.node) or "-", row.kubelet or "-") for row in rows]
     paragraphs = [table([("MACHINE", "ROLE", "HEALTH", "NODE", "KUBELET"), *cells])]
     if problems := [(row.name, row.problem) for row in rows if row.problem]:

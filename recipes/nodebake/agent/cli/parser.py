@@ -84,6 +84,7 @@ def build() -> argparse.ArgumentParser:
     _add_images_commands(commands)
     _add_etcd_commands(commands)
     _add_disk_commands(commands)
+    _add_retire_command(commands)
     _add_install_program(commands)
     _add_controller_program(commands)
     _add_daemon_programs(commands)
@@ -143,7 +144,10 @@ def _add_status_commands(commands: _Commands) -> None:
         "diagnose", "cli.status:diagnose", "write the archive", help="write an archive for support, without secrets"
     )
     diagnose.add_argument(
-        "--output", metavar="FILE", type=Path, help="default: nodebake-<node>-<time>.tar.gz in /root, or here"
+        "--cluster", dest="whole_cluster", action="store_true", help="on a control plane: include the other machines"
+    )
+    diagnose.add_argument(
+        "--output", metavar="FILE", type=Path, help="default: nodebake-<name>-<time>.tar.gz in /root, or here"
     )
     commands.add_program("warn", "cli.status:warn", "report this machine's warnings")
 
@@ -286,6 +290,13 @@ def _add_disk_commands(commands: _Commands) -> None:
         "mirror", "cli.disk:add_to_mirror", "add the disk", help="rebuild the mirror of the boot disks onto a disk"
     ).add_argument
     add("device", metavar="DEVICE", type=Path, help="an empty disk, or the disk that has dropped out")
+
+
+def _add_retire_command(commands: _Commands) -> None:
+    retire = commands.add(
+        "retire", "cli.retire:retire", "retire this machine", help="destroy this machine's keys and data"
+    )
+    retire.add_argument("--ignore-etcd", action="store_true", help="also if etcd loses its majority or its only copy")
 
 
 def _add_install_program(commands: _Commands) -> None:

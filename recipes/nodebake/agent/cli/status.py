@@ -45,11 +45,12 @@ def health() -> ExitCode:
     return ExitCode.FAILURE if problems else ExitCode.OK
 
 
-def diagnose(output: Path | None) -> None:
+def diagnose(output: Path | None, *, whole_cluster: bool) -> None:
     """Write the archive for support, and print its path."""
     from ..status.diagnose import write  # `nodebake health` runs often, and does not need this large module
+    from .cluster_diagnose import add_machines
 
-    diagnosis = write(System(), output)
+    diagnosis = write(System(), output, add_machines if whole_cluster else None)
     print(diagnosis.path)
     if diagnosis.missing:
         remedy = "" if os.geteuid() == 0 else ". For a complete archive, run: sudo nodebake diagnose"

@@ -21,6 +21,7 @@ from nodebake.protocol.update_round import Target, UpdateRound
 
 from ..host.crypto import decrypt
 from ..host.log import printable
+from .diagnoses import Diagnoses
 from .node_users import NodeUsers
 from .request import AccessLevel, Request, Route
 from .store import RequestError, Store
@@ -70,6 +71,7 @@ class Relay:
         self._last_received = -float(_FRESH_S)
         self._reports: dict[str, tuple[float, MachineReport]] = {}  # machine -> (monotonic time, its last report)
         self._health: dict[str, tuple[float, str]] = {}  # machine -> (monotonic time, its problems or "")
+        self._diagnoses = Diagnoses(self._is_from)
         self.routes = [
             Route("GET /health", AccessLevel.CONTROL_PLANE, self._get_health),
             Route("PUT /update/rollout", AccessLevel.CONTROL_PLANE, self._put_rollout),
@@ -77,6 +79,7 @@ class Relay:
             Route(r"POST /update/reports/([\w.-]+)", AccessLevel.ANYBODY, self._post_report),
             Route(r"GET /update/manifest/([\w.-]+)", AccessLevel.ANYBODY, self._get_manifest),
             Route(r"GET /update/files/([\w.-]+)", AccessLevel.ANYBODY, self._get_files),
+            *self._diagnoses.routes,
         ]
 
     def _get_health(self, request: Request) -> None:
@@ -138,7 +141,7 @@ class Relay:
         """Store a machine's report. Answer with the rollout, which has at most one assignment."""
         fields = json.loads(request.content(_MAX_REPORT_BYTES))
         report = MachineReport.parse(fields)
-        is_authentic = request.peer.user == f"system:node:{name}" or self._nodes.has_token(name, _token(request))
+        is_authentic = self._is_from(request, name)
         if is_authentic and "problems" in fields:
             self._health[name] = time.monotonic(), printable(fields["problems"], MAX_PROBLEM_LENGTH)
         rollout = None
@@ -148,7 +151,13 @@ class Relay:
             self._reports[name] = time.monotonic(), report
             if time.monotonic() - self._last_received < _FRESH_S:
                 rollout = asdict(self._current.rollout.for_machine(name))
-        request.answer_json({"interval": self._next_poll(name, target, report), "rollout": rollout})
+        answer: dict[str, object] = {"interval": self._next_poll(name, target, report), "rollout": rollout}
+        if is_authentic and (run_id := self._diagnoses.take_request(name)):
+            answer["diagnose"] = run_id
+        request.answer_json(answer)
+
+    def _is_from(self, request: Request, name: str) -> bool:
+        return request.peer.user == f"system:node:{name}" or self._nodes.has_token(name, _token(request))
 
     def _get_manifest(self, request: Request, name: str) -> None:
         if self._current is None or self._authenticate(request, name) is None:

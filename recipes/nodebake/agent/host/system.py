@@ -15,6 +15,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO
 
+from nodebake.protocol.errors import AgentError
+
 log = logging.getLogger(__name__)
 
 
@@ -191,6 +193,14 @@ def run(
     elif len(output) > limit:
         problem = f"{command[0]} printed more than {limit} bytes, and the rest is missing"
     return CommandResult(output[:limit].decode(errors="replace"), code, problem)
+
+
+def run_checked(*command: str) -> str:
+    """Run a program that may take minutes. Return its output, or raise AgentError."""
+    result = run(command, seconds=900, errors=True)
+    if result.code != 0:
+        raise AgentError(f"{' '.join(command)} has failed: {result.error or result.text.strip()}")
+    return result.text
 
 
 def kill(process: subprocess.Popen[bytes]) -> None:

@@ -194,25 +194,33 @@ class Diagnosis:
     missing: list[str]
 
 
-def write(system: System, target: Path | None) -> Diagnosis:
+def write(
+    system: System, target: Path | None, add_cluster: Callable[[DiagnosticArchive], None] | None = None
+) -> Diagnosis:
     """Write the archive, with mode 0600.
 
     Args:
         system: The machine.
         target: Path of the archive. None for a new file in root's home directory or in the current directory.
+        add_cluster: Adds the contents for the whole cluster, which replace those for this machine.
 
     Raises:
         OSError: The archive cannot be written.
     """
-    node = identity(system).node or "unknown"
-    name = f"nodebake-{node}-{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
+    machine = identity(system)
+    subject = machine.cluster if add_cluster else machine.node
+    name = f"nodebake-{subject or 'unknown'}-{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
     target = target or _default_folder() / f"{name}.tar.gz"
     temporary = target.with_name(f".{target.name}.{os.getpid()}")
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         with os.fdopen(descriptor, "wb") as file, tarfile.open(fileobj=file, mode="w:gz", compresslevel=6) as tar:
-            archive = _DiagnosticArchive(tar, name, Redactor.for_machine(system))
-            _add_all(system, archive)
+            archive = DiagnosticArchive(tar, name, Redactor.for_machine(system))
+            if add_cluster:
+                add_cluster(archive)
+            else:
+                _add_all(system, archive)
+            _add_about(system, archive)
         temporary.replace(target)
     except BaseException:
         temporary.unlink(missing_ok=True)
@@ -225,7 +233,7 @@ def _default_folder() -> Path:
     return home if os.geteuid() == 0 and home.is_dir() and os.access(home, os.W_OK) else Path.cwd()
 
 
-class _DiagnosticArchive:
+class DiagnosticArchive:
     """A tar archive that removes secrets from all text that is added."""
 
     def __init__(self, tar: tarfile.TarFile, folder: str, redactor: Redactor) -> None:
@@ -236,7 +244,10 @@ class _DiagnosticArchive:
         self._mtime = int(time.time())
 
     def add_text(self, name: str, text: str) -> None:
-        data = self._redactor.redact(text).encode(errors="replace")
+        self.add_redacted(name, self._redactor.redact(text).encode(errors="replace"))
+
+    def add_redacted(self, name: str, data: bytes) -> None:
+        """Add a file from which the secrets have been removed already."""
         member = tarfile.TarInfo(f"{self._folder}/{name.lstrip('/')}")
         member.size = len(data)
         member.mode = 0o600
@@ -258,8 +269,8 @@ class _DiagnosticArchive:
             self.missing.append(line)
 
 
-def _add_all(system: System, archive: _DiagnosticArchive) -> None:
-    sections: dict[str, Callable[[System, _DiagnosticArchive], None]] = {
+def _add_all(system: System, archive: DiagnosticArchive) -> None:
+    sections: dict[str, Callable[[System, DiagnosticArchive], None]] = {
         "status": _add_status,
         "files": _add_files,
         "listing": _add_listing,
@@ -275,6 +286,9 @@ def _add_all(system: System, archive: _DiagnosticArchive) -> None:
             add_section(system, archive)
         except Exception as error:  # a broken machine needs the other sections most
             archive.record_missing(f"{name}: {type(error).__name__}: {error}")
+
+
+def _add_about(system: System, archive: DiagnosticArchive) -> None:
     for line in system.unreadable:
         archive.record_missing(line)
     summary = "Nothing is missing from this archive."
@@ -283,13 +297,13 @@ def _add_all(system: System, archive: _DiagnosticArchive) -> None:
     archive.add_text("about.txt", f"{summary}\n\n{__doc__}")
 
 
-def _add_status(system: System, archive: _DiagnosticArchive) -> None:
+def _add_status(system: System, archive: DiagnosticArchive) -> None:
     status = collect.gather(system)
     archive.add_text("status.txt", "\n".join(terminal.lines(status, colour=False)) + "\n")
     archive.add_text("status.json", status.json() + "\n")
 
 
-def _add_files(system: System, archive: _DiagnosticArchive) -> None:
+def _add_files(system: System, archive: DiagnosticArchive) -> None:
     patterns = list(FILES)
     for unit in sorted({*systemd.names(system), FIRST_BOOT_UNIT}):
         for folder in ("/etc/systemd/system", "/run/systemd/system"):
@@ -308,7 +322,7 @@ def _expand(system: System, patterns: Iterable[str]) -> Iterator[str]:
             yield pattern
 
 
-def _add_file(archive: _DiagnosticArchive, path: str, content: bytes | None) -> None:
+def _add_file(archive: DiagnosticArchive, path: str, content: bytes | None) -> None:
     if content is None:
         return
     if b"\0" in content:
@@ -317,7 +331,7 @@ def _add_file(archive: _DiagnosticArchive, path: str, content: bytes | None) -> 
         archive.add_text(f"files/{path.lstrip('/')}", content.decode(errors="replace"))
 
 
-def _add_listing(system: System, archive: _DiagnosticArchive) -> None:
+def _add_listing(system: System, archive: DiagnosticArchive) -> None:
     lines = []
     for path in sorted(set(_expand(system, LISTED))):
         try:
@@ -329,7 +343,7 @@ def _add_listing(system: System, archive: _DiagnosticArchive) -> None:
     archive.add_text("listing.txt", "".join(lines))
 
 
-def _add_certificates(system: System, archive: _DiagnosticArchive) -> None:
+def _add_certificates(system: System, archive: DiagnosticArchive) -> None:
     options = ("-subject", "-issuer", "-serial", "-dates", "-fingerprint", "-sha256", "-ext", "subjectAltName")
     text = ""
     for path, pem in certificates.read_all(system):
@@ -337,12 +351,12 @@ def _add_certificates(system: System, archive: _DiagnosticArchive) -> None:
     archive.add_text("certificates.txt", text)
 
 
-def _add_unit_properties(system: System, archive: _DiagnosticArchive) -> None:
+def _add_unit_properties(system: System, archive: DiagnosticArchive) -> None:
     if unit_names := systemd.names(system):
         archive.add_output("systemd/properties", ["systemctl", "--no-pager", "show", *unit_names, FIRST_BOOT_UNIT])
 
 
-def _add_journals(system: System, archive: _DiagnosticArchive) -> None:
+def _add_journals(system: System, archive: DiagnosticArchive) -> None:
     journalctl = ["journalctl", "--no-pager", "--quiet", "--utc", "--output=short-iso"]
     last_lines = [*journalctl, f"--lines={_MAX_JOURNAL_LINES}"]
     for unit in (*systemd.names(system), FIRST_BOOT_UNIT, "cloud-final.service", "systemd-networkd.service"):
@@ -353,7 +367,7 @@ def _add_journals(system: System, archive: _DiagnosticArchive) -> None:
     archive.add_output("journal/boots", [*journalctl, "--list-boots"])
 
 
-def _add_commands(system: System, archive: _DiagnosticArchive) -> None:
+def _add_commands(system: System, archive: DiagnosticArchive) -> None:
     for name, (program, *arguments) in COMMANDS.items():
         if not program.startswith(_BIN):
             archive.add_output(name, [program, *arguments])
@@ -361,7 +375,7 @@ def _add_commands(system: System, archive: _DiagnosticArchive) -> None:
             archive.add_output(name, [str(system.path(program)), *arguments])
 
 
-def _add_versions(system: System, archive: _DiagnosticArchive) -> None:
+def _add_versions(system: System, archive: DiagnosticArchive) -> None:
     commands = []
     for name, arguments in VERSIONS.items():
         if system.exists(f"{_BIN}/{name}"):

@@ -31,7 +31,7 @@ from ..install import generation_store, rollback, version_check
 from ..kube import api_servers
 from ..kube.backoff import RetryLoop
 from ..metrics.snapshot import Snapshot
-from ..status import health
+from ..status import health, send_diagnosis
 from ..status.console import Console
 from ..status.monitor import HealthMonitor
 from . import activation, assessment, os_trial, prepare, progress, transitions
@@ -118,6 +118,7 @@ class Follower:
         self._manifest: tuple[str, UpdateRound] | None = None  # with its digest
         self._preparation: tuple[str, Future[Impact]] | None = None  # with its attempt ID
         self._background = ThreadPoolExecutor(1)
+        self._diagnoses = ThreadPoolExecutor(1)  # a preparation that hangs must not block its own diagnosis
         self._health: tuple[float, str] | None = None  # monotonic time of the last check, and its problems
         self._catch_up = None
         if machine.role == "control-plane":
@@ -270,6 +271,8 @@ class Follower:
             fields["problems"] = printable("; ".join(problems), MAX_PROBLEM_LENGTH)
         try:
             answer = control_plane.call("POST", f"/update/reports/{self._machine.node}", fields)
+            if "diagnose" in answer:
+                self._diagnoses.submit(send_diagnosis.send, control_plane, answer["diagnose"], self._machine.node)
             return answer["interval"], Rollout.parse(answer["rollout"]) if answer["rollout"] else None
         except (ContentError, ValueError, TypeError) as error:
             log.debug("cannot send this machine's update report to %s: %s", control_plane.address, error)

@@ -1,0 +1,55 @@
+"""The contents of the archive of `nodebake diagnose --cluster`."""
+
+from __future__ import annotations
+
+import logging
+import time
+from uuid import uuid4
+
+from ..content.client import ContentError
+from ..status.diagnose import DiagnosticArchive
+from ..status.send_diagnosis import TIMEOUT_S
+from ..update.scheduler import abbreviate
+from . import cluster_status
+from .requirements import local_content_service
+
+log = logging.getLogger(__name__)
+
+_MAX_MACHINES = 64  # bounds the content service's memory, and the size of the archive
+_POLL_S = 3
+
+
+def add_machines(archive: DiagnosticArchive) -> None:
+    """Add the status of all machines, and their own archives. Healthy workers are the first to be left out."""
+    rows = cluster_status.read_rows()
+    archive.add_text("status.txt", cluster_status.text(rows) + "\n")
+    names: list[str] = []
+    for row in sorted(rows, key=lambda row: (row.role == "worker", not row.needs_attention)):
+        if row.health == cluster_status.ReportedHealth.NO_REPORT:
+            archive.record_missing(f"{row.name}: no report. Run there: sudo nodebake diagnose")
+        elif len(names) == _MAX_MACHINES:
+            archive.record_missing(f"{row.name}: the archive is limited to {_MAX_MACHINES} machines")
+        else:
+            names.append(row.name)
+    _collect(archive, names)
+
+
+def _collect(archive: DiagnosticArchive, names: list[str]) -> None:
+    service = local_content_service(30)
+    route = f"/diagnoses/{uuid4().hex}"
+    service.call("PUT", route, names)
+    log.info("waiting up to %d s for the archives of %s", TIMEOUT_S, abbreviate(names))
+    deadline = time.monotonic() + TIMEOUT_S
+    awaited = dict.fromkeys(names, f"no archive within {TIMEOUT_S} s")
+    while awaited and time.monotonic() < deadline:
+        time.sleep(_POLL_S)
+        for name in list(awaited):
+            try:
+                if content := service.send("GET", f"{route}/{name}"):
+                    archive.add_redacted(f"machines/{name}.tar.gz", content)
+                    del awaited[name]
+                    log.info("received the archive of %s, %d left", name, len(awaited))
+            except ContentError as error:
+                awaited[name] = str(error)
+    for name, reason in awaited.items():
+        archive.record_missing(f"{name}: {reason}. Run there: sudo nodebake diagnose")

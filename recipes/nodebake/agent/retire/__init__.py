@@ -1,0 +1,1 @@
+"""Destroy the keys and the data of this machine, for `nodebake retire`."""

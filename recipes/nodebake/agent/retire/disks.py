@@ -1,0 +1,109 @@
+"""Overwrite the disks of a machine with Nodebake's operating system.
+
+The root file system is in use until the end of a shutdown. systemd then runs /run/initramfs/shutdown as the only
+process, but never in a container (https://systemd.io/INITRD_INTERFACE/). The programs in /usr are in memory.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.types import Json
+
+from ..host import data_disks, files, mirror
+from ..host.system import System, run_checked
+
+_EXITRD = "/run/initramfs"
+_COLUMNS = "PATH,TYPE,SIZE,SERIAL,FSTYPE,LABEL,PARTLABEL,MOUNTPOINTS"
+# All disks are opened at once, so that a disk that is plugged in later cannot be mistaken for one of them.
+_SHUTDOWN = """\
+#!/usr/bin/sh
+export PATH=/usr/bin
+show=/usr/lib/nodebake/on-all-consoles
+$show echo "Nodebake: erasing the disks. Keep the power on"
+if printf '%s\\n' {devices} | $show xargs --max-procs=0 --max-args=1 shred --verbose --iterations=0 --zero; then
+    $show echo "Nodebake: retired. Overwritten once with zeros:" {devices}
+else
+    $show echo "Nodebake: cannot erase all disks: DATA REMAINS. Destroy them:" {devices}
+fi
+$show echo "Nodebake: you can cut the power now"
+exec sleep infinity
+"""
+
+
+@dataclass(frozen=True)
+class DiskErasure:
+    """The devices to overwrite, and the lines that the operator confirms."""
+
+    devices: list[str]
+    lines: list[str]
+
+    def carry_out(self, system: System) -> None:
+        """Begin the shutdown that ends with the erasure."""
+        root = system.path(_EXITRD)
+        for name in ("usr", "dev", "proc", "run", "sys"):
+            (root / name).mkdir(parents=True, exist_ok=True)
+        for name in ("lib", "lib64"):
+            files.set_link(root / name, f"usr/{name}")
+        run_checked("systemd-run", "--wait", "mount", "--bind", "/usr", str(root / "usr"))  # in systemd's namespace
+        print("The machine shuts down. The disks are erased only when its console shows: Nodebake: retired")
+        files.write_atomic(root / "shutdown", _SHUTDOWN.format(devices=shlex.join(self.devices)), mode=0o700)
+        try:
+            run_checked("systemctl", "start", "--no-block", "--job-mode=replace-irreversibly", "poweroff.target")
+        except AgentError:
+            (root / "shutdown").unlink()  # otherwise a later reboot would erase the disks
+            raise
+
+
+def plan(system: System) -> DiskErasure:
+    """Choose the boot disks and the mounted data disks, or raise AgentError."""
+    listing = json.loads(run_checked("lsblk", "--json", "--tree", f"--output={_COLUMNS}"))
+    disks = [device for device in listing["blockdevices"] if device["type"] == "disk"]
+    chosen = _boot_disks(disks)
+    kept = ["the missing disk of the boot mirror"] if mirror.read(system) and len(chosen) < 2 else []
+    devices = [device for disk in disks for device in _tree(disk) if device["type"] in ("disk", "part")]
+    for entry in data_disks.listed(system):
+        # The label is not enough: in a SAN, the volumes of other machines have the same label.
+        mounted = [device for device in devices if device["label"] == entry.label and _holds(device, entry.mount_point)]
+        chosen += mounted
+        if not mounted:
+            kept.append(f"{entry.mount_point}, which is not mounted from a disk or partition")
+    kept += [_describe(disk) for disk in disks if disk not in chosen]
+    lines = ["Kind of erasure: one pass of zeros over each device. It does not reach a drive's spare blocks."]
+    for device in chosen:
+        is_encrypted = any(part["fstype"] == "crypto_LUKS" for part in _tree(device))
+        lines.append(f"  overwrite: {_describe(device)}{', with its encryption keys' if is_encrypted else ''}")
+    lines += [f"  NOT erased: {subject}" for subject in kept]
+    return DiskErasure([device["path"] for device in chosen], lines)
+
+
+def _boot_disks(disks: list[Json]) -> list[Json]:
+    """Return the disks whose ESP is named after this machine. That includes a disk that has left the mirror."""
+    owners = {_esp_name(disk) for disk in disks if _holds(disk, "/")}
+    if len(owners) != 1 or "" in owners:
+        raise AgentError("cannot identify the boot disk", "Nothing was changed. Erase the disks with another tool")
+    return [disk for disk in disks if _esp_name(disk) in owners]
+
+
+def _esp_name(disk: Json) -> str:
+    names = (part["partlabel"] or "" for part in disk.get("children", ()))
+    return next((name for name in names if re.fullmatch(r"nodebake-[0-9a-f]{16}", name)), "")
+
+
+def _tree(device: Json) -> Iterator[Json]:
+    yield device
+    for child in device.get("children", ()):
+        yield from _tree(child)
+
+
+def _holds(device: Json, mount_point: str) -> bool:
+    return any(mount_point in part["mountpoints"] for part in _tree(device))
+
+
+def _describe(device: Json) -> str:
+    return f"{device['path']} ({device['size']}, serial number {device['serial'] or 'unknown'})"
