@@ -10,6 +10,8 @@ common:
     - usr/lib/python3/dist-packages/more_itertools/*.py
 etcd: {}
 backup: {}
+backup-target:
+  rclone: [usr/bin/rclone]
 kubelet:
   conntrack: [usr/sbin/conntrack] # kube-proxy ends connections to removed endpoints
   ethtool: [usr/sbin/ethtool]

@@ -19,6 +19,7 @@ NOW = 20 * 60  # promtool's clock begins at 0
 HOUR = 3600
 DAY = 24 * HOUR
 EXPIRY = "nodebake_certificate_expiry_timestamp_seconds"
+UPLOADED = "nodebake_uploaded_backup_timestamp_seconds"
 # An alert, a series, values that raise no alert, and values that raise this alert. One value stands for a minute.
 CASES = [
     ("NodebakeMetricsMissing", 'up{job="nodebake"}', "1+0x10 0+0x10", "0+0x20"),
@@ -28,6 +29,7 @@ CASES = [
     ("NodebakeRolloutPaused", 'nodebake_rollout_state{state="rollback-paused"}', "0+0x20", "1+0x20"),
     ("NodebakeBackupOverdue", "nodebake_last_backup_timestamp_seconds", f"-{12 * HOUR}+0x20", f"-{13 * HOUR}+0x20"),
     ("NodebakeBackupOverdue", "nodebake_last_backup_timestamp_seconds", f"{HOUR}+0x20", f"{DAY}+0x20"),
+    ("NodebakeBackupNotUploaded", UPLOADED, f"-{12 * HOUR}+0x20", f"-{14 * HOUR}+0x20"),
     ("NodebakeBootMirrorDegraded", "nodebake_boot_mirror_degraded", "0+0x20", "1+0x20"),
     ("NodebakeEtcdNearlyFull", "nodebake_etcd_size_bytes", "69+0x20", "70+0x20"),
     ("NodebakeCertificateExpiring", EXPIRY + '{renewal="manual"}', f"{91 * DAY}+0x20", f"{90 * DAY}+0x20"),

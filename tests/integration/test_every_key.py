@@ -64,6 +64,9 @@ VALUES: dict[str, Any] = {
     "approval": "group",
     "arch": "arm64",
     "authentication": {"jwt": [JWT]},
+    "backupTarget.path": "/mnt/backups",
+    "backupTarget.region": "other",
+    "backupTarget.url": "https://192.168.10.2/other",
     "ca": "ca.pem",
     "certSANs": ["api.example.internal"],
     "chart": "2.0.0.tgz",
@@ -161,6 +164,12 @@ VALUES: dict[str, Any] = {
 }
 # Key -> other changes, which are made before and after the change
 CONDITIONS: dict[str, dict[str, Any]] = {
+    **{
+        f"kubernetes.etcd.backupTarget.{key}": {
+            "kubernetes.etcd.backupTarget": {"url": "https://192.168.10.2/a", "username": "u", "passwordFile": "a"}
+        }
+        for key in ("url", "region", "username", "passwordFile")
+    },
     "kubernetes.loadBalancer": {"kubernetes.controlPlaneEndpoint": "192.168.10.9"},
     "pools.removed": {"pools.count": 2},
     **{

@@ -95,6 +95,13 @@ additionalPrometheusRulesMap:
             annotations:
               summary: "{{ $labels.instance }} has written no backup of etcd for 13 hours."
               runbook_url: file:///opt/nodebake/runbook/back-up-etcd.md
+          - alert: NodebakeBackupNotUploaded
+            expr: abs(time() - nodebake_uploaded_backup_timestamp_seconds) > 13 * 3600
+            for: 15m
+            labels: {severity: critical}
+            annotations:
+              summary: "The backup target has no backup of {{ $labels.instance }} from the last 13 hours."
+              runbook_url: file:///opt/nodebake/runbook/set-up-a-backup-target.md
           - alert: NodebakeBootMirrorDegraded
             expr: nodebake_boot_mirror_degraded == 1
             for: 5m

@@ -51,6 +51,7 @@ READ_AT_EACH_USE = (
     paths.PROGRAM_DIGESTS,
     paths.ADDON_LIST,
     paths.ETCD_BACKUP_KEY,
+    paths.BACKUP_TARGET,
     paths.METRICS_CERTIFICATE,
     paths.METRICS_KEY,
     "/etc/nodebake/node.cdx.json",

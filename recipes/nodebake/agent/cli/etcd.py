@@ -6,20 +6,46 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from nodebake.protocol import paths
+from nodebake.protocol.tables import table
 
-from ..etcd import backups, maintenance
+from ..etcd import backup_target, backups, maintenance
 from ..etcd import client as etcd
 from ..etcd.member.recover import recover as recover_cluster
 from ..host import identity
 from ..host.system import System
-from .requirements import require_etcd_key
+from .requirements import require_etcd_key, require_root
 
 
 def backup() -> None:
     """Write a backup of etcd, and print its path."""
     require_etcd_key(Path(paths.ETCD_BACKUP_KEY))
     file = backups.create(identity.environment(System()))
-    print(f"Wrote {file}. Copy it to a place outside of the cluster.")
+    if Path(paths.BACKUP_TARGET).exists():
+        print(f"Wrote {file}. A timer uploads it. To do that now: sudo nodebake backup upload")
+    else:
+        print(f"Wrote {file}. Copy it to a place outside of the cluster.")
+
+
+def upload_backups() -> None:
+    """Bring the backup target up to date."""
+    require_root()
+    if newest := backup_target.upload(System()):
+        print(f"The backup target is up to date. The newest backup is {newest.name}.")
+    else:
+        print("This machine has no backup yet. To write one: sudo nodebake backup")
+
+
+def list_backups() -> None:
+    """Print the backups at the backup target."""
+    require_root()
+    rows = [(f"{copy.size / 1e6:.1f}", copy.name) for copy in backup_target.listed(System())]
+    print(table([("MB", "NAME"), *rows]) if rows else "The backup target has no backup of this cluster.")
+
+
+def download_backup(name: str) -> None:
+    """Download a backup into the current directory, and print its path."""
+    require_root()
+    print(f"Downloaded {backup_target.download(System(), name, Path.cwd())}")
 
 
 def recover(candidate: str | None, ended: Sequence[str], *, yes: bool) -> None:

@@ -243,9 +243,16 @@ def _add_images_commands(commands: _Commands) -> None:
 
 
 def _add_etcd_commands(commands: _Commands) -> None:
-    commands.add(
+    backup = commands.add(
         "backup", "cli.etcd:backup", "back up etcd", help=f"write an encrypted backup of etcd to {paths.ETCD_BACKUPS}"
     )
+    actions = _Commands(backup, "ACTION", required=False)
+    actions.add("upload", "cli.etcd:upload_backups", "upload backups", help="copy new backups to the backup target")
+    actions.add("list", "cli.etcd:list_backups", "list backups", help="list the backups at the backup target")
+    download = actions.add(
+        "download", "cli.etcd:download_backup", "download a backup", help="copy a backup to the current directory"
+    )
+    download.add_argument("name", metavar="NAME", help="a name from `nodebake backup list`")
     recover = commands.add(
         "recover",
         "cli.etcd:recover",

@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 TIMER = "nodebake-backup.timer"
 _SHARE = 0.1  # part of the file system that all backups may use together
 _RESERVE = 1 << 30  # bytes that stay free
-_OVERDUE = timedelta(hours=13)  # two runs of the timer
+OVERDUE = timedelta(hours=13)  # two runs of the timer
 
 
 def create(environment: Mapping[str, str], *, is_before_update: bool = False) -> Path:
@@ -101,6 +101,12 @@ def listed(system: System) -> dict[Backup, str]:
     return files
 
 
+def written_here(system: System) -> dict[Backup, Path]:
+    """Return backup -> file, without the backups that an administrator has copied to this machine."""
+    files = {backup: system.path(path) for backup, path in listed(system).items()}
+    return {backup: file for backup, file in files.items() if _description(file).exists()}
+
+
 def contents(backup: Path) -> database.Contents:
     """Return what a backup contains, without decrypting it. The revision of a copied backup is unknown."""
     try:
@@ -134,7 +140,7 @@ def state(system: System, now: datetime) -> tuple[str, list[str]]:
     files = listed(system)
     line = f"{len(files)} on this machine, the newest is {files[max(files)]}" if files else "none yet"
     last = last_time(system)
-    if last and abs(now - last) > _OVERDUE:  # a time in the future would otherwise hide failures until that time
+    if last and abs(now - last) > OVERDUE:  # a time in the future would otherwise hide failures until that time
         overdue = f"this machine has written no backup of etcd since {last:%Y-%m-%d %H:%M} UTC"
         return line, [f"{overdue}. To write one, or to see why that fails: sudo nodebake backup"]
     return line, []
@@ -144,6 +150,11 @@ def last_time(system: System) -> datetime | None:
     """Return the time of this machine's newest backup, or else of its installation. None if it has neither."""
     if files := listed(system):
         return max(files).time
+    return installation_time(system)
+
+
+def installation_time(system: System) -> datetime | None:
+    """Return the time of this machine's installation, or None if it is not installed."""
     try:
         return datetime.fromtimestamp(system.path(paths.INSTALLED).stat().st_mtime, UTC)
     except OSError:

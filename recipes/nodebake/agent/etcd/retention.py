@@ -7,8 +7,9 @@ the clock, or months without power, make the other backups only one period older
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from itertools import chain, groupby, pairwise, zip_longest
@@ -87,6 +88,19 @@ def retained(sizes: Mapping[Backup, int], budget: float) -> set[Backup]:
         if sum(sizes[other] for other in kept | {backup}) <= budget:
             kept.add(backup)
     return kept
+
+
+def expired_copies(copies: Iterable[Backup], local: Collection[Backup]) -> set[Backup]:
+    """Return the copies that a machine deletes from its directory at the backup target.
+
+    Only backups of the machine's present etcd cluster expire. A new cluster has another ID, even from the same ISOs.
+    Local backups stay too: after a reinstallation, their periods are lower than those of the older copies.
+    """
+    if not local:
+        return set()
+    cluster_id = max(local).cluster_id
+    present = {backup for backup in (*copies, *local) if backup.cluster_id == cluster_id}
+    return present.difference(local, retained(dict.fromkeys(present, 0), math.inf))
 
 
 def _tiers(backups: Sequence[Backup]) -> list[Sequence[Backup]]:

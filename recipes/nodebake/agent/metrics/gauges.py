@@ -22,6 +22,7 @@ class Gauge(Enum):
     HIGHEST_GENERATION = "Highest generation that the machine has had."
     ROLLOUT_STATE = "1 for the state of the last rollout that the machine has received, 0 for the other states."
     LAST_BACKUP_TIMESTAMP_SECONDS = "Time of the machine's newest backup of etcd, or of the installation without one."
+    UPLOADED_BACKUP_TIMESTAMP_SECONDS = "Time of the newest uploaded backup, or of the installation without one."
     ETCD_SIZE_BYTES = "Size of the database file of the machine's etcd member."
     ETCD_QUOTA_BYTES = "Size at which etcd refuses writes."
     CERTIFICATE_EXPIRY_TIMESTAMP_SECONDS = "Time at which a certificate on the machine expires."

@@ -16,7 +16,7 @@ from nodebake.protocol.daemons import METRICS
 from nodebake.protocol.descent import combine
 from nodebake.protocol.rollout import Rollout, RolloutState
 
-from ..etcd import backups
+from ..etcd import backup_target, backups
 from ..etcd import client as etcd
 from ..host import generations, mirror, systemd
 from ..host.files import write_atomic
@@ -72,6 +72,8 @@ class Snapshot:
                 yield Sample(Gauge.ROLLOUT_STATE, state == rollout.state, {"state": state})
         if backups.TIMER in units and (last_backup := backups.last_time(system)):
             yield Sample(Gauge.LAST_BACKUP_TIMESTAMP_SECONDS, last_backup.timestamp())
+        if backup_target.TIMER in units and (last_upload := backup_target.last_time(system)):
+            yield Sample(Gauge.UPLOADED_BACKUP_TIMESTAMP_SECONDS, last_upload.timestamp())
         if "etcd.service" in units and (database := etcd.database()):
             yield Sample(Gauge.ETCD_SIZE_BYTES, database.size)
             yield Sample(Gauge.ETCD_QUOTA_BYTES, database.quota)

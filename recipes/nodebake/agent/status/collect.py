@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from nodebake.protocol import os_image, paths
 from nodebake.protocol.choices import Choices
 
-from ..etcd import backups
+from ..etcd import backup_target, backups
 from ..etcd import client as etcd
 from ..etcd.member import removal
 from ..host import mirror, slots, systemd
@@ -48,6 +48,7 @@ class Status:
         addons: The state of each add-on.
         choices: The interfaces and disks that were chosen on this machine, one line each.
         backups: On machines that back up etcd, the state of the backups.
+        backup_target: On machines with a backup target, the state of the uploads.
         operating_system: The running image, or None if the machine has its own Linux.
         boot_mirror: The RAID 1 of the boot disks, or None if the machine has one boot disk.
     """
@@ -65,6 +66,7 @@ class Status:
     addons: list[Addon] = field(default_factory=list)
     choices: list[str] = field(default_factory=list)
     backups: str = ""
+    backup_target: str = ""
     operating_system: RunningOs | None = None
     boot_mirror: Mirror | None = None
 
@@ -99,6 +101,9 @@ def gather(system: System, now: datetime | None = None) -> Status:
     if backups.TIMER in unit_names:
         status.backups, overdue = backups.state(system, now)
         status.warnings += overdue
+    if backup_target.TIMER in unit_names:
+        status.backup_target, failures = backup_target.state(system, now)
+        status.warnings += failures
     if _is_healthy(status, "nodebake-content"):
         status.warnings += _content_warnings()
     status.choices = Choices.read(system.root).describe()

@@ -69,6 +69,8 @@ def lines(status: Status, *, colour: bool, summarize: bool = False, now: datetim
         page.add_list("cluster objects", [status.cluster_objects])
     if status.backups:
         page.add_list("backups of etcd", [status.backups])
+    if status.backup_target:
+        page.add_list("backup target", [status.backup_target])
     page.add_table("add-ons", [_Row([addon.key, addon.state]) for addon in status.addons])
     if is_compact:
         _add_summary(page, status, now)

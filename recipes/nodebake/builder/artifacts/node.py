@@ -27,7 +27,16 @@ from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import Arch, Cluster, HelmChart, Node, Role
 from nodebake.builder.model.distribution import Fetch
 from nodebake.builder.model.files import File
-from nodebake.builder.render import machine, monitoring, network, objects, operator_objects, overlays, registries
+from nodebake.builder.render import (
+    backup_target,
+    machine,
+    monitoring,
+    network,
+    objects,
+    operator_objects,
+    overlays,
+    registries,
+)
 from nodebake.builder.util import compact_json
 from nodebake.builder.util.atomic import atomic_write
 from nodebake.builder.util.compact_json import Object
@@ -130,7 +139,7 @@ def own_files(
 ) -> list[File]:
     """Return the node files that only this machine has, sorted by path.
 
-    The result depends on the arguments, the overlays, and the operator's files with registry passwords and objects.
+    The result depends on the arguments, the overlays, and the operator's files with passwords and objects.
 
     Args:
         fetch: How the machine gets its payload from a server, or None if the payload comes with its media.
@@ -167,6 +176,8 @@ def own_files(
         files += [registries.default_hosts(cluster, node), *registries.registry_credentials(cluster)]
     if node.role == "control-plane":
         files += _control_plane(cluster, secrets, image, definitions, lineage, packages)
+    if cluster.backup_target and node.role in ("control-plane", "etcd"):
+        files.append(backup_target.configuration(cluster.backup_target))
     if node.has_generation:
         files.append(File(agent_paths.FACTS, data=json.dumps(facts, sort_keys=True, default=dict).encode() + b"\n"))
     if cluster.bake_ssh_host_keys:

@@ -52,6 +52,7 @@ _NOT_SEARCHED = (
     "/etc/nodebake/charts",
     "/etc/nodebake/facts.json",
     "/etc/nodebake/inventory.json",
+    "/etc/nodebake/rclone.conf",
     "/etc/ssh",
     "/etc/nodebake/node.json",
     "/etc/nodebake/settings",

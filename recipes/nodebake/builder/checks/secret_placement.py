@@ -36,6 +36,7 @@ from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.model.files import File
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.protocol.administrators import ADMIN_USER
+from nodebake.protocol.paths import BACKUP_TARGET
 
 ROLES: tuple[Holder, ...] = ("control-plane", "etcd-member", "worker", "load-balancer")
 _KUBELETS: tuple[Holder, ...] = ("control-plane", "worker")
@@ -133,6 +134,10 @@ _REGISTRY = Kind(
     "registry password",
     (*(SecretLocation(holder, "/var/lib/kubelet/config.json") for holder in _KUBELETS), _OPERATOR_OBJECTS, _VALUES),
 )
+_BACKUP_TARGET = Kind(
+    "password of the backup target",
+    (*(SecretLocation(holder, BACKUP_TARGET) for holder in _HOLDERS_OF_KEYS), _OPERATOR_OBJECTS, _VALUES),
+)
 _SSH = Kind("baked SSH host key", tuple(SecretLocation(role, node.HOST_KEY) for role in ROLES), per_machine=True)
 _OPERATOR_SECRETS = Kind("secrets in the operator's objects", (_OPERATOR_OBJECTS, _VALUES))
 _MANIFESTS = Kind("signing key of manifests")
@@ -151,6 +156,7 @@ TABLE: tuple[Kind, ...] = (
     *_LEAF.values(),
     _TOKEN,
     _REGISTRY,
+    _BACKUP_TARGET,
     _SSH,
     _OPERATOR_SECRETS,
     _MANIFESTS,
@@ -269,6 +275,9 @@ def _index_of_secrets(cluster: Cluster, secrets: Secrets) -> tuple[SecretIndex[S
         texts[f"{user}:{password}".encode()] = Secret(_REGISTRY)
         if len(password) >= _MIN_PASSWORD_LENGTH:
             texts[password.encode()] = Secret(_REGISTRY)
+    if cluster.backup_target and (login := registry_login.credentials(cluster.backup_target)):
+        text = login[1] if len(login[1]) >= _MIN_PASSWORD_LENGTH else f"secret_access_key = {login[1]}"
+        texts[text.encode()] = Secret(_BACKUP_TARGET)
     numbers |= {pki.private_number(pem): secret for pem, secret in keys.items()}
     words = {token.secret.encode(): Secret(_TOKEN, machine) for machine, token in secrets.tokens.items()}
     blobs = {_decoded_key(key.private): Secret(_SSH, machine) for machine, key in secrets.ssh_host_keys.items()}

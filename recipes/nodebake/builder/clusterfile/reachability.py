@@ -115,6 +115,9 @@ def _servers(spec: ClusterFile, machines: Sequence[Machine]) -> Iterator[_Server
     if spec.media.payload_server:
         thin = [machine for machine in machines if machine.node.media == "thin"]
         yield _Server("payload server", [_host(spec.media.payload_server)], ("media", "payloadServer"), thin)
+    if (target := spec.kubernetes.etcd.backup_target) and target.url:
+        uploaders = [machine for machine in machines if machine.node.role in ("control-plane", "etcd")]
+        yield _Server("backup target", [_host(target.url)], ("kubernetes", "etcd", "backupTarget", "url"), uploaders)
     users: dict[Loc, list[Machine]] = {}  # machines by the place of their name servers
     for machine in machines:
         owner: Loc = () if machine.entry.machine_network.nameservers is None else machine.loc

@@ -193,11 +193,20 @@ class Daemon(Section):
     extra_args: dict[FlagName, FlagValue] = Field({}, description="Flags of the program, without dashes before them")
 
 
+class BackupTargetEntry(Section):
+    path: MountPath | None = Field(None, description="Mount point on the control planes and etcd machines")
+    url: Url | None = Field(None, description="S3 bucket, as https://HOST/BUCKET or https://HOST/BUCKET/PREFIX")
+    region: Name = Field("us-east-1", description="Region of the bucket")
+    username: RegistryUser | None = Field(None, description="Access key ID for the bucket")
+    password_file: Text | None = Field(None, description="File whose first line is the secret access key")
+
+
 class Etcd(Daemon):
     topology: Literal["stacked", "external"] = Field(
         "stacked",
         description="Where etcd runs. stacked: on the control planes; external: on machines with the role etcd",
     )
+    backup_target: BackupTargetEntry | None = Field(None, description="Where the machines upload their backups")
 
 
 class Kubelet(Section):

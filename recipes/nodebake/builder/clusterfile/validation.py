@@ -46,6 +46,7 @@ from nodebake.builder.model import sizing
 from nodebake.builder.model.cluster import (
     ROLE_LABEL,
     Address,
+    BackupTarget,
     Cluster,
     DownloadHost,
     HelmChart,
@@ -151,6 +152,7 @@ class _Rules:
             self._add_warnings(nodes)
         registries = tuple(self._registry(entry, ("registries", at)) for at, entry in enumerate(spec.registries))
         download_hosts = tuple(self._download_hosts())
+        backup_target = self._backup_target()
         images = tuple(self._image(entry.image, at) for at, entry in enumerate(spec.images))
         image_pools = tuple(self._image_pools(images))
         manifests = tuple(self._manifests())
@@ -190,6 +192,7 @@ class _Rules:
             "image_pools": image_pools,
             "registries": registries,
             "download_hosts": download_hosts,
+            "backup_target": backup_target,
             "extra_objects": manifests,
             "helm_charts": charts,
             "has_helm": self.document.contains("helmCharts"),
@@ -667,10 +670,7 @@ class _Rules:
             self.error(
                 f"{entry.ca} is not a PEM certificate", "Give the certificate of the CA in PEM format.", *loc, "ca"
             )
-        password = self._file(entry.password_file, *loc, "passwordFile") if entry.password_file else None
-        if password and not _head(password).partition(b"\n")[0].strip():
-            problem = f"the first line of {entry.password_file} is empty"
-            self.error(problem, "Write the password in the first line.", *loc, "passwordFile")
+        password = self._password_file(entry, loc)
         self._check_login(entry, loc)
         if password:
             self._check_mirrors(entry, loc)
@@ -681,6 +681,28 @@ class _Rules:
             )
             self.error(f"every node would get the password for {entry.host}", remedy, *loc, "passwordFile")
         return Registry(entry.host, tuple(entry.mirrors), ca, entry.username, password, entry.machines_pull == "all")
+
+    def _password_file(self, entry: RegistryEntry | schema.BackupTargetEntry, loc: Loc) -> Path | None:
+        password = self._file(entry.password_file, *loc, "passwordFile") if entry.password_file else None
+        if password and not _head(password).partition(b"\n")[0].strip():
+            problem = f"the first line of {entry.password_file} is empty"
+            self.error(problem, "Write the password in the first line.", *loc, "passwordFile")
+        return password
+
+    def _backup_target(self) -> BackupTarget | None:
+        entry = self.spec.kubernetes.etcd.backup_target
+        if entry is None:
+            return None
+        loc = ("kubernetes", "etcd", "backupTarget")
+        if entry.model_fields_set == {"path"}:
+            return BackupTarget(entry.path)
+        if entry.path or not (entry.url and entry.username and entry.password_file):
+            remedy = "For S3, set url, username and passwordFile. For a mounted file system, set only path."
+            self.error("backupTarget must be either a bucket with a login, or a path", remedy, *loc, key=True)
+        elif not re.fullmatch(r"(/\w[\w.-]*)+/?", urlsplit(entry.url).path):
+            remedy = "Write https://HOST/BUCKET or https://HOST/BUCKET/PREFIX, with letters, digits and ._- only."
+            self.error(f"{entry.url} does not name a bucket", remedy, *loc, "url")
+        return BackupTarget(None, entry.url, entry.region, entry.username, self._password_file(entry, loc))
 
     def _download_hosts(self) -> Iterator[DownloadHost]:
         """Yield the entries of downloads.hosts. Their files may be missing, as on a build host inside the air gap."""

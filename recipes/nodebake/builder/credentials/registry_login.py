@@ -1,12 +1,14 @@
-"""Read the logins that the cluster file names, for registries and for the build host's downloads."""
+"""Read the logins that the cluster file names, for registries, the backup target and the build host's downloads."""
 
 from __future__ import annotations
 
-from nodebake.builder.model.cluster import DownloadHost, Registry
+from nodebake.builder.model.cluster import BackupTarget, DownloadHost, Registry
 from nodebake.builder.util.errors import BakeError, Location
 
 
-def credentials(registry: Registry | DownloadHost, where: Location | None = None) -> tuple[str, str] | None:
+def credentials(
+    registry: Registry | DownloadHost | BackupTarget, where: Location | None = None
+) -> tuple[str, str] | None:
     """Return the user and password for a host, or None if the cluster file has none.
 
     The password is the first line of its file. Errors name `where`, or else that file.

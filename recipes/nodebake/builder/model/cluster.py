@@ -14,6 +14,7 @@ from functools import cached_property
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
+from urllib.parse import urlsplit
 
 from nodebake.builder.model.kubernetes import MinorVersion, minor_version
 from nodebake.builder.model.lifetimes import Lifetimes
@@ -225,6 +226,21 @@ class Registry:
 
 
 @dataclass(frozen=True, slots=True)
+class BackupTarget:
+    """The place outside the cluster for backups of etcd: either a mount point, or an S3 bucket with its login."""
+
+    path: str | None = None
+    url: str | None = None  # https://HOST/BUCKET[/PREFIX]
+    region: str = ""
+    username: str | None = None
+    password_file: Path | None = None  # on the build host
+
+    @property
+    def host(self) -> str:
+        return urlsplit(self.url or "").netloc
+
+
+@dataclass(frozen=True, slots=True)
 class DownloadHost:
     """How the build host reaches one server. Machines get none of this, and the files are read only for a download."""
 
@@ -359,6 +375,7 @@ class Cluster:
     versions: tuple[tuple[str, str], ...] = ()  # another component, and the version that replaces its default
     monitoring_namespace: str | None = None  # where Prometheus runs; None: the machines serve no metrics
     download_hosts: tuple[DownloadHost, ...] = ()
+    backup_target: BackupTarget | None = None
     disk_encryption: bool = False
     iso_passphrase: bool = False
     operating_system: Literal["debian", "none"] = "debian"

@@ -90,6 +90,8 @@ def trees_of(cluster: Cluster, role: Role) -> tuple[str, ...]:
         chosen.append("etcd")
     if role in ("control-plane", "etcd"):
         chosen.append("backup")
+        if cluster.backup_target:
+            chosen.append("backup-target")
     if role == "load-balancer" or (role == "worker" and cluster.load_balancer == "local"):
         chosen.append("load-balancer")
     if role == vip_role(cluster):

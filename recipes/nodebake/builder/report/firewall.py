@@ -111,6 +111,8 @@ def outbound(cluster: Cluster) -> Iterator[Rule]:
         yield _to_url(f"//{server}", _DNS._replace(purpose="DNS for pods"), kubelets)
     if cluster.payload_server and cluster.fetching:
         yield _to_web_server(cluster.payload_server, "payloads", _groups_of(cluster.fetching))
+    if cluster.backup_target and cluster.backup_target.url:
+        yield _to_web_server(cluster.backup_target.url, "backups of etcd", _with_tree(cluster, "backup-target"))
     for registry in cluster.registries:
         for url in (*registry.mirrors, f"https://{server_of(registry.host)}"):
             yield _to_web_server(url, f"images of {registry.host}", kubelets)

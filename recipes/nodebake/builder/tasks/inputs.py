@@ -16,6 +16,7 @@ from nodebake.builder.artifacts import payload
 from nodebake.builder.artifacts.operating_system import media
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.credentials.profiles import admin_owner
+from nodebake.builder.credentials.registry_login import credentials
 from nodebake.builder.formats import helm
 from nodebake.builder.model.cluster import Cluster, Role
 from nodebake.builder.render import overlays
@@ -71,6 +72,7 @@ def portable_cluster(build: Build) -> Cluster:
         helm_charts=(),
         local_packages=tuple(package._replace(path=Path()) for package in cluster.local_packages),
         registries=tuple(replace(registry, ca=None, password_file=None) for registry in cluster.registries),
+        backup_target=cluster.backup_target and replace(cluster.backup_target, password_file=None),
         warnings=(),
         acknowledged_warnings=(),
     )
@@ -84,6 +86,7 @@ def contents(build: Build) -> dict[str, object]:
         "Nodebake's code": build.code,
         "extraObjects": extra_objects(build),
         "registry files": [path.read_bytes().hex() for path in registry_files],
+        "login of the backup target": build.cluster.backup_target and credentials(build.cluster.backup_target),
         "overlays": digest_of_overlays("."),
         "time of files": build.mtime,
     }

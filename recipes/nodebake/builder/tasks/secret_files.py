@@ -1,4 +1,4 @@
-"""Warn about the operator's secret files that git would commit: the store's key, and passwords of registries."""
+"""Warn about the operator's secret files that git would commit: the store's key, and passwords."""
 
 from __future__ import annotations
 
@@ -18,6 +18,8 @@ def warnings(build: Build) -> list[BakeWarning]:
     """Return a warning for each secret file that git does not ignore. Return none if git is not installed."""
     files = {registry.password_file: f"the password for {registry.host}" for registry in build.cluster.registries}
     files |= {entry.password_file: f"the password for {entry.host}" for entry in build.cluster.download_hosts}
+    if target := build.cluster.backup_target:
+        files[target.password_file] = f"the password for {target.host}"
     files[build.key.file] = "the key of the secret store"
     site = build.cluster.file.resolve().parent
     return [

@@ -12,8 +12,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nodebake.agent.etcd import backups, retention
+from nodebake.agent.etcd import backup_target, backups, retention
 from nodebake.agent.etcd.retention import Backup
+from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.protocol import paths
 
@@ -155,3 +156,41 @@ def test_only_backups_beyond_the_budget_are_deleted(tmp_path: Path, files: list[
 def test_status_warns_after_two_missed_backups(tmp_path: Path, files: list[Path], hours: int, count: int) -> None:
     line, warnings = backups.state(System(tmp_path), START + timedelta(hours=hours))
     assert line.endswith(files[-1].name) and len(warnings) == count
+
+
+def upload_for_days(machine: Machine, copies: set[Backup], days: int) -> set[Backup]:
+    for _ in range(4 * days):
+        copies = copies | {machine.back_up(TIMER)}
+        copies -= retention.expired_copies(copies, machine.kept)
+        assert machine.kept <= copies
+    return copies
+
+
+def test_the_target_keeps_all_tiers_even_if_the_machines_disk_is_small() -> None:
+    large = Machine()
+    assert upload_for_days(Machine(budget=2), set(), 70) == upload_for_days(large, set(), 70) == large.kept
+
+
+@pytest.mark.parametrize("has_new_disk", [True, False])
+def test_a_new_cluster_never_expires_the_copies_of_an_earlier_cluster(has_new_disk: bool) -> None:
+    machine = Machine()
+    earlier = upload_for_days(machine, set(), 10)
+    assert retention.expired_copies(earlier, ()) == set()
+    machine.cluster_id += 1
+    if has_new_disk:
+        machine.kept = set()
+    assert earlier < upload_for_days(machine, earlier, 70)
+
+
+def test_a_reinstalled_machine_keeps_its_new_copies_beside_the_old_copies() -> None:
+    machine = Machine()
+    earlier = upload_for_days(machine, set(), 70)
+    machine.kept = set()
+    assert upload_for_days(machine, earlier, 3) == earlier | machine.kept
+
+
+def test_status_warns_when_uploads_stop_without_an_error(tmp_path: Path) -> None:
+    system = System(tmp_path)
+    write_atomic(system.path(paths.UPLOAD_RESULT), f'{{"newest": "{Backup(0, START, 1, False).name}"}}')
+    assert backup_target.state(system, START + 2 * TIMER)[1] == []
+    assert "has uploaded no backup of etcd since 2027-01-01" in backup_target.state(system, START + DAY)[1][0]

@@ -25,7 +25,7 @@ def test_the_files_follow_the_machine_until_metrics_are_switched_off(tmp_path: P
         snapshot.refresh()
         return (system.text(paths.METRICS_SNAPSHOT) or "").splitlines()
 
-    units = ("kubelet.service", "nodebake-metrics.service", "nodebake-backup.timer")
+    units = ("kubelet.service", "nodebake-metrics.service", "nodebake-backup.timer", "nodebake-upload.timer")
     links = "".join(f"/etc/systemd/system/multi-user.target.wants/{unit}\n" for unit in units)
     assert "nodebake_healthy" not in "".join(after_writing(paths.INSTALLED_FILES, links))
     monitor.problems = ["kubelet has failed"]
@@ -33,6 +33,8 @@ def test_the_files_follow_the_machine_until_metrics_are_switched_off(tmp_path: P
     assert "nodebake_generation 7" in after_writing(paths.GENERATION, Lineage(Generation(7)).to_json())
     backup = f"{paths.ETCD_BACKUPS}/etcd-000001-19700102-000000-a.db.gz.age"
     assert "nodebake_last_backup_timestamp_seconds 86400" in after_writing(backup, "")
+    result = '{"newest": "etcd-000000-19700101-000100-a.db.gz.age"}'
+    assert "nodebake_uploaded_backup_timestamp_seconds 60" in after_writing(paths.UPLOAD_RESULT, result)
 
     pair = b"".join(file.read_bytes() for file in private_ca(tmp_path, "worker"))
     end = x509.load_pem_x509_certificate(pair).not_valid_after_utc.timestamp()

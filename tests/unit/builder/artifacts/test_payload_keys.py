@@ -21,7 +21,7 @@ from tests.support.certificates import private_ca
 # Keys that choose programs or images, or only concern the build host
 CHOICES = (
     "apiVersion arch debianMirror debianSecurityMirror debianVersions helmCharts hosts images ingress loadBalancer"
-    " metricsServer networkPolicy podNetwork role topology version versions acknowledgedWarnings coreDNS"
+    " metricsServer networkPolicy podNetwork role topology version versions acknowledgedWarnings coreDNS backupTarget"
 )
 BASE: dict[str, Any] = {
     "apiVersion": schema.API_VERSION,
@@ -126,7 +126,7 @@ def keys(section: dict[str, Any], definitions: dict[str, Any]) -> Iterator[str]:
     """Yield the paths of all keys of the schema, including those of nodes and pools."""
     for key, entry in section["properties"].items():
         reference = entry["items"]["$ref"] if key in ("nodes", "pools") else entry.get("$ref")
-        if reference is None:
+        if reference is None or key in CHOICES.split():
             yield key
         else:
             yield from (f"{key}.{name}" for name in keys(definitions[reference.rpartition("/")[2]], definitions))

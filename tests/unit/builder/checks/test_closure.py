@@ -14,7 +14,7 @@ import yaml
 from nodebake.builder.artifacts import served_images
 from nodebake.builder.artifacts.payload import NOT_BUILT
 from nodebake.builder.checks import closure
-from nodebake.builder.model.cluster import Cluster, LocalVolume, Node, Registry
+from nodebake.builder.model.cluster import BackupTarget, Cluster, LocalVolume, Node, Registry
 from nodebake.builder.model.files import File, Image
 from nodebake.builder.render.overlays import CURRENT
 from nodebake.builder.util.errors import BakeErrors
@@ -108,6 +108,14 @@ def test_complete_artifacts_are_accepted(make: Callable[[], Cluster], parts: art
         payload = checked_payload(cluster, cluster.with_role(role)[0], parts)
         for node in cluster.with_role(role):
             closure.check_machine(payload, cluster, node, node_files(cluster, node, parts, folder))
+
+
+def test_the_path_of_a_backup_target_may_be_missing(parts: artifacts.Parts, folder: Path) -> None:
+    cluster = replace(samples.external_etcd(), backup_target=BackupTarget("/mnt/backups"))
+    node = cluster.etcd_members[0]
+    files = node_files(cluster, node, parts, folder)
+    assert any(b"ReadWritePaths=-/mnt/backups\n" in (file.data or b"") for file in files)
+    closure.check_machine(checked_payload(cluster, node, parts), cluster, node, files)
 
 
 def test_the_folder_of_a_local_volume_may_be_missing(parts: artifacts.Parts, folder: Path) -> None:

@@ -1,0 +1,122 @@
+"""Data leaves the cluster by itself, and brings the cluster back after the loss of all control planes."""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import closing
+from dataclasses import dataclass
+
+import pytest
+
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import Machine
+from nodebake.protocol import paths
+from tests.lab import checks
+from tests.lab.operators import Operator, Procedure
+from tests.lab.scenario import BOOT, Baker, install, run_steps, status, switched_on, wait_healthy
+from tests.support import cluster_files, s3
+
+# Without the stop, the start would only wait for a run that the timer has begun earlier.
+UPLOAD = "systemctl reset-failed; systemctl stop nodebake-upload.service; systemctl start nodebake-upload.service"
+
+
+@dataclass(frozen=True)
+class Site:
+    lab: Lab
+    bake: Baker
+    server: s3.Server
+
+    @property
+    def plane(self) -> Machine:
+        return self.lab.machine("control-1")
+
+    @property
+    def operator(self) -> Operator:
+        return Operator(self.lab, self.bake.project)
+
+    def copies(self) -> list[str]:
+        """Return the names of the backups at the target, the oldest first."""
+        return re.findall(r"\S+\.age", self.plane.run("nodebake backup list").stdout)
+
+    def warnings(self) -> str:
+        return "\n".join(status(self.plane)["warnings"])
+
+
+@pytest.mark.timeout(1800)
+def test_a_site_is_restored_from_what_has_left_the_cluster(bake: Baker) -> None:
+    with switched_on(bake, "offsite") as lab:
+        [address] = lab.switch.addresses.values()
+        with closing(s3.Server(lab.folder / "s3", str(address), lab.namespaces.command([]))) as server:
+            install(lab)
+            run_steps(Site(lab, bake, server), set_up, interrupt_the_uploads, use_a_mounted_path, restore)
+
+
+def set_up(site: Site) -> None:
+    def edit() -> None:
+        file = site.lab.cluster.file
+        file.with_name("s3.password").write_text(s3.PASSWORD)
+        target = json.dumps({"url": site.server.url, "username": s3.USER, "passwordFile": "s3.password"})
+        trust = f"operatingSystem: {{trustedCAs: [{site.server.ca}]}}"
+        cluster_files.edit(file, f"kubernetes: {{etcd: {{backupTarget: {target}}}}}", trust)
+
+    site.plane.run(f"test ! -e {paths.PROGRAMS}/rclone")
+    site.operator.follow_together(Procedure("set-up-a-backup-target", by_hand={1: None, 2: edit}))
+    wait_healthy(site.plane)
+    assert any("before-update" in name for name in site.copies())
+    last_run = "systemctl show --value --property=LastTriggerUSec nodebake-upload.timer | grep :"
+    site.plane.wait(lambda: site.plane.run(last_run), 180, "the timer has started an upload")
+
+
+def interrupt_the_uploads(site: Site) -> None:
+    """The machine must warn but stay healthy, and catch up after the outage."""
+    earlier = site.copies()
+    site.server.set_reachable(False)
+    site.lab.kubectl("create", "secret", "generic", "kept", "--from-literal=key=value")
+    site.plane.run("nodebake backup")
+    assert site.plane.run(UPLOAD, check=False).returncode != 0
+    assert "cannot list the backup target" in site.warnings()
+
+    site.server.set_reachable(True)
+    site.plane.run(UPLOAD)
+    assert "backup" not in site.warnings()
+    assert set(earlier) < set(site.copies())
+    assert s3.PASSWORD not in site.plane.journal
+
+
+def use_a_mounted_path(site: Site) -> None:
+    """The unit's sandbox must not make a plain directory look mounted. Editing the files saves a second update."""
+    plane = site.plane
+    bucket = plane.read(paths.BACKUP_TARGET)
+    drop_ins = "/run/systemd/system/nodebake-upload.service.d"
+    plane.run("mkdir", "-p", "/srv/backups", drop_ins)
+    plane.run("tee", f"{drop_ins}/path.conf", stdin="[Service]\nReadWritePaths=-/srv/backups\n")
+    plane.run("tee", paths.BACKUP_TARGET, stdin="[target]\ntype = alias\nremote = /srv/backups\n")
+    plane.run(f"systemctl daemon-reload; {UPLOAD}", check=False)
+    assert "/srv/backups is not mounted" in site.warnings()
+    plane.run(f"mount -t tmpfs tmpfs /srv/backups; {UPLOAD}")
+    plane.run("ls /srv/backups/offsite/control-1/*.age")
+    plane.run("tee", paths.BACKUP_TARGET, stdin=bucket)
+
+
+def restore(site: Site) -> None:
+    """Without a worker, the reinstalled control plane bootstraps an empty cluster, which uploads backups too."""
+    lab = site.lab
+    earlier = site.copies()
+    site.plane.crash()
+    site.bake.run("offsite")
+    lab.reinstall("control-1")
+    install(lab)
+    assert checks.items(lab, "secrets") == []
+    site.plane.run(f"nodebake backup; {UPLOAD}")
+    assert set(earlier) < set(site.copies())
+
+    output = site.operator.follow("fetch-a-backup-from-the-target", NAME=earlier[-1])
+    [file] = re.findall(r"Downloaded (\S+)", output)
+    empty_cluster = site.plane.read(paths.ETCD_JOINED_CLUSTER).strip()
+    by_hand = dict.fromkeys((1, 2, 4))
+    site.operator.follow("restore-etcd-from-a-backup", by_hand=by_hand, FILE=f"{file} --end-cluster {empty_cluster}")
+
+    secret = lab.wait(lambda: checks.get(lab, "secret", "kept"), BOOT, "the Secret is back")
+    assert secret["data"] == {"key": "dmFsdWU="}
+    wait_healthy(site.plane)

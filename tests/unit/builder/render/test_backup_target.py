@@ -1,0 +1,75 @@
+"""The backup target, from the cluster file to the node files."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from nodebake.agent.host.files import write_atomic
+from nodebake.agent.host.system import System
+from nodebake.agent.status.redact import Redactor
+from nodebake.builder.artifacts import node as node_recipe
+from nodebake.builder.artifacts.payload import NOT_BUILT
+from nodebake.builder.checks.secret_placement import Audit
+from nodebake.builder.model.files import File
+from nodebake.builder.render import overlays
+from nodebake.builder.render.backup_target import configuration
+from nodebake.builder.util.errors import BakeErrors
+from nodebake.protocol import paths
+from tests.support import artifacts, cluster_files, samples
+from tests.support.build_host import Host
+from tests.support.certificates import data
+
+PASSWORD = "Secret/of+the/bucket0123456789"
+LOGIN = "username: u, passwordFile: password"
+BUCKET = f"url: 'https://192.168.10.2/bucket', {LOGIN}"
+
+
+def cluster_file(folder: Path, keys: str) -> str:
+    (folder / "password").write_text(PASSWORD)
+    return cluster_files.cluster(f"kubernetes: {{etcd: {{backupTarget: {{{keys}}}}}}}", planes=1)
+
+
+@pytest.mark.parametrize(
+    ("keys", "problem"),
+    [
+        ("", "either a bucket"),
+        (f"path: /mnt/a, {BUCKET}", "either a bucket"),
+        ("url: 'https://192.168.10.2/bucket'", "either a bucket"),
+        (f"url: 'https://192.168.10.2/', {LOGIN}", "does not name a bucket"),
+        (f"url: 'https://s3.example.internal/bucket', {LOGIN}", "p1 cannot reach the backup target"),
+        (f"{BUCKET}2", "cannot read password2"),
+    ],
+)
+def test_mistakes_are_refused(tmp_path: Path, keys: str, problem: str) -> None:
+    [(line, _, message, _)] = cluster_files.errors(tmp_path, cluster_file(tmp_path, keys))
+    assert line == 6 and problem in message
+
+
+def test_only_machines_with_backups_get_the_client_and_the_password(tmp_path: Path) -> None:
+    target = cluster_files.load(tmp_path, cluster_file(tmp_path, BUCKET)).backup_target
+    assert target
+    cluster = replace(samples.external_etcd(), backup_target=target)
+    secrets = artifacts.secrets(tmp_path, cluster)
+    audit = Audit(cluster, secrets)
+    for role, node in {node.role: node for node in cluster.nodes}.items():
+        files = node_recipe.own_files(cluster, node, secrets, NOT_BUILT, image=node_recipe.any_images())
+        audit.node_files(files, node)
+        assert (configuration(target) in files) == (role in ("control-plane", "etcd"))
+        assert (configuration(target) in files) == ("rclone" in overlays.packages(cluster, role))
+        assert "rclone" not in overlays.packages(samples.external_etcd(), role)
+    with pytest.raises(BakeErrors, match="password of the backup target"):
+        audit.node_files([File("/etc/a", data=PASSWORD.encode())], cluster.workers[0])
+    system = System(tmp_path / "machine")
+    write_atomic(system.path(paths.BACKUP_TARGET), data(configuration(target)))
+    assert PASSWORD not in Redactor.for_machine(system).redact(PASSWORD)
+
+
+def test_a_new_password_is_a_new_generation(tmp_path: Path) -> None:
+    host = Host(tmp_path)
+    file = host.file("c.yaml", cluster_file(tmp_path, BUCKET))
+    first = host.build(file)
+    host.file("password", "another")
+    assert host.build(file) == first + 1
