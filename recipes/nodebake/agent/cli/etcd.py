@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from nodebake.protocol import paths
-from nodebake.protocol.tables import table
 
 from ..etcd import backup_target, backups, maintenance
 from ..etcd import client as etcd
@@ -38,8 +37,8 @@ def upload_backups() -> None:
 def list_backups() -> None:
     """Print the backups at the backup target."""
     require_root()
-    rows = [(f"{copy.size / 1e6:.1f}", copy.name) for copy in backup_target.listed(System())]
-    print(table([("MB", "NAME"), *rows]) if rows else "The backup target has no backup of this cluster.")
+    lines = [f"{copy.size / 1e6:7.1f} MB  {copy.name}" for copy in backup_target.listed(System())]
+    print("\n".join(lines) or "The backup target has no backup of this cluster.")
 
 
 def download_backup(name: str) -> None:
