@@ -10,7 +10,7 @@ import logging
 import os
 from pathlib import Path
 
-from nodebake.protocol import paths
+from nodebake.protocol import os_image, paths
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
 
@@ -23,6 +23,7 @@ _COMMENT = "administrator"  # user-data has the same comment and rule
 _RULE = "ALL=(ALL) NOPASSWD:ALL"
 _SUDOERS = "/etc/sudoers.d/nodebake"
 _CLOUD_INIT_SUDOERS = "/etc/sudoers.d/90-cloud-init-users"
+_SSHD = "ssh.service"
 _EXPIRED = "1"  # days since 1970. sshd and login refuse an expired account, whatever key or password it has.
 # Indexes of the fields in passwd(5) and shadow(5)
 _UID = 2
@@ -52,6 +53,13 @@ def apply(system: System) -> None:
     for name in sorted(managed.keys() - wanted.keys()):
         _lock(system, name)
     files.write_atomic(system.path(paths.MANAGED_ACCOUNTS), json.dumps(has_password))
+    _switch_sshd(system, has_accounts=bool(wanted))
+
+
+def _switch_sshd(system: System, *, has_accounts: bool) -> None:
+    """Let systemd check again the condition that our image gives sshd. A site's own Linux may have other accounts."""
+    if system.exists(os_image.VERSION_FILE) and run(["systemctl", "is-enabled", _SSHD], seconds=120).code == 0:
+        run(["systemctl", "--no-block", "start" if has_accounts else "try-restart", _SSHD], seconds=120)
 
 
 def _from_cloud_init(system: System) -> list[str]:

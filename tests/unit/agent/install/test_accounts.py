@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.host.system import System
+from nodebake.agent.host.system import CommandResult, System
 from nodebake.agent.install import accounts
 from nodebake.builder.model.cluster import User
 from nodebake.builder.render.machine import accounts_file
+from nodebake.builder.render.overlays import OVERLAYS
+from nodebake.protocol import os_image
 from tests.support.machine import Machine
 
 pytestmark = pytest.mark.needs("root", "useradd")
@@ -57,3 +60,23 @@ def test_keys_and_passwords_follow_the_cluster_file(machine: Machine) -> None:
     assert machine.path("/home/leaver/.ssh/authorized_keys").read_text() == "new key\n"
     assert apply(machine, User("leaver", ("key",), HASH))["leaver"] == (HASH, "")
     assert apply(machine, User("leaver", ("key",)))["leaver"] == ("!", "")
+
+
+@pytest.mark.parametrize(
+    ("has_image", "is_enabled", "expected"),
+    [(True, True, ["start", "try-restart"]), (True, False, []), (False, True, [])],
+)
+def test_only_the_enabled_sshd_of_our_image_follows_the_accounts(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, has_image: bool, is_enabled: bool, expected: list[str]
+) -> None:
+    run = Mock(side_effect=lambda command, **_: CommandResult("", int("is-enabled" in command and not is_enabled)))
+    monkeypatch.setattr(accounts, "run", run)
+    if has_image:
+        machine.write(os_image.VERSION_FILE, "1\n")
+    condition = (OVERLAYS / "os/usr/lib/systemd/system/ssh.service.d/nodebake.conf").read_text()
+    pattern = condition.partition("ConditionPathExistsGlob=/")[2].strip()
+    apply(machine, User("leaver", (), HASH))
+    assert list(machine.root.glob(pattern))
+    apply(machine)
+    assert not list(machine.root.glob(pattern))
+    assert [call.args[0][2] for call in run.call_args_list if "--no-block" in call.args[0]] == expected
