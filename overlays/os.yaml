@@ -64,6 +64,8 @@ microcode: {amd64: [amd64-microcode, intel-microcode], arm64: []} # only in the 
 # Paths that are removed before extraPackages are unpacked.
 removed:
   - boot/System.map-*
+  - etc/cron.*
+  - etc/security/limits.d/10-coredump-debian.conf # contradicts core.conf
   - usr/lib/*/gconv
   - usr/lib/binfmt.d/python*
   - usr/lib/linux-image-*
@@ -98,6 +100,16 @@ removed:
   - usr/lib/modules/*/kernel/net/mac80211
   - usr/lib/modules/*/kernel/net/wireless
   - usr/lib/modules/*/kernel/sound
+  # The CIS benchmark: a pod or a device could make the kernel load this rarely used code.
+  - usr/lib/modules/*/kernel/drivers/firewire
+  - usr/lib/modules/*/kernel/fs/freevxfs
+  - usr/lib/modules/*/kernel/fs/hfs*
+  - usr/lib/modules/*/kernel/fs/jffs2
+  - usr/lib/modules/*/kernel/net/atm
+  - usr/lib/modules/*/kernel/net/can
+  - usr/lib/modules/*/kernel/net/dccp
+  - usr/lib/modules/*/kernel/net/rds
+  - usr/lib/modules/*/kernel/net/tipc
 # Debian's AppArmor profiles that stay. A hundred others are for programs that the image lacks, and delay each start.
 profiles: [lsb_release, unix-chkpwd, unprivileged_userns]
 # The rest is what the scripts of the packages would have done.
@@ -108,7 +120,6 @@ copies:
   etc/nsswitch.conf: usr/share/libc-bin/nsswitch.conf
   etc/passwd: usr/share/base-passwd/passwd.master
   etc/profile: usr/share/base-files/profile
-  etc/ssh/sshd_config: usr/share/openssh/sshd_config
 links:
   etc/resolv.conf: ../run/systemd/resolve/stub-resolv.conf
   usr/bin/awk: mawk
@@ -121,7 +132,12 @@ links:
   var/lib/dpkg/status: ../../../usr/lib/nodebake/dpkg-status # /var outlives the image
   var/lock: ../run/lock
   var/run: ../run
-modes: {etc/sudoers: 0440}
+modes:
+  etc/skel/.bash_logout: 0640
+  etc/skel/.bashrc: 0640
+  etc/skel/.profile: 0640
+  etc/ssh/sshd_config: 0600
+  etc/sudoers: 0440
 folders: [home, mnt, opt, srv, usr/local, var/lib/kubernetes-libexec, var/log/journal]
 enabled:
   - apparmor.service
