@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.lab import applications, benchmark, rootfs
+from tests.lab import applications, benchmark, openscap, rootfs
 from tests.lab.older_kubernetes import OLD, OLDEST, bake_at
 from tests.lab.scenario import Baker, Debian12, Debian13, Debian14
 from tests.support import upstream
@@ -43,6 +43,7 @@ def _older_kubernetes(folder: Path) -> None:
 _CACHES: dict[str, Callable[[Path], object]] = {
     "systems": _systems,
     "kube-bench": lambda _: benchmark.obtain(),
+    "openscap": lambda _: openscap.obtain(),
     "applications": _applications,
     "cert-manager": applications.cert_manager_images,
     "multus": applications.multus,
