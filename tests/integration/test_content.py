@@ -27,6 +27,7 @@ from nodebake.agent.content.store import RequestError, Store
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.install import fetch, share_payloads
+from nodebake.agent.status import rejected_token
 from nodebake.agent.update import command, prepare
 from nodebake.agent.update.bundle import Bundle
 from nodebake.builder.artifacts import node as nodes
@@ -38,8 +39,10 @@ from nodebake.builder.credentials.profiles import CONTENT_CA, PKI, WORKERS
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.files import File
 from nodebake.protocol import paths, update_round
+from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError, InstallError
 from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.facts import REVOKED
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.payload import Payload
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout
@@ -102,6 +105,27 @@ def test_a_new_list_of_nodes_counts_without_a_restart(planes: list[Layout]) -> N
                     client(planes[0], user).send("GET", unknown_image)
     finally:
         write_atomic(file, listed)
+
+
+def test_a_rejected_worker_learns_whether_it_needs_a_newer_iso(planes: list[Layout], tmp_path: Path) -> None:
+    worker = System(tmp_path)
+    assert not rejected_token.explain(worker)
+    write_atomic(worker.path(paths.TOKEN_REJECTED), "")
+    write_atomic(worker.path(paths.NODE_JSON), '{"node": "worker-1"}')
+    write_atomic(worker.path(paths.API_SERVERS), f"off {planes[1].node.address}\non {planes[0].node.address}\n")
+    head = Head(Lineage(Generation(7)), {REVOKED: {"worker-1": "oldone"}})
+    write_atomic(planes[0].path(paths.CLUSTER_GENERATION), head.to_json())
+    try:
+        for token_id, authority, message in (
+            ("newone", CONTENT_CA, "sudo nodebake admit worker-1"),
+            ("oldone", CONTENT_CA, "needs a newer ISO: the cluster has replaced this machine's token"),
+            ("newone", paths.KUBERNETES_CA, "needs a newer ISO: the cluster has replaced its CAs"),
+        ):
+            write_atomic(worker.path(paths.BOOTSTRAP_KUBECONFIG), f'  token: "{token_id}.secret"')
+            write_atomic(worker.path(CONTENT_CA), planes[0].path(authority).read_bytes())
+            assert message in rejected_token.explain(worker)
+    finally:
+        planes[0].path(paths.CLUSTER_GENERATION).unlink()
 
 
 def test_a_machine_reports_only_its_own_health(planes: list[Layout]) -> None:

@@ -15,11 +15,12 @@ import threading
 import time
 import tracemalloc
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from ipaddress import IPv4Network
 from pathlib import Path
+from secrets import token_hex
 from typing import Any, cast
 
 import pytest
@@ -29,6 +30,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import NameOID
 
 from nodebake.agent.controller import (
+    admission,
     bootstrap_tokens,
     csr_approver,
     csr_rules,
@@ -47,6 +49,8 @@ from nodebake.builder.checks import pod_security
 from nodebake.builder.credentials import store
 from nodebake.builder.model.cluster import Cluster, LocalVolume, ManifestFile
 from nodebake.protocol.descent import REPAIR
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.facts import REVOKED, Facts
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.types import Json
 from tests.support import samples
@@ -283,6 +287,16 @@ def test_requests_of_denied_machines_are_denied(request_: csr_rules.Csr) -> None
     assert verdict(request_, DENIED) == csr_rules.Verdict(Decision.DENY, WORKER_1_IS_DENIED)
 
 
+def test_an_admission_ends_and_is_only_for_workers() -> None:
+    now = NOW + timedelta(days=365)
+    later = now + timedelta(seconds=1)
+    assert csr_rules.decide(BY_TOKEN, INVENTORY, now, later).decision == Decision.APPROVE
+    assert "has expired" in csr_rules.decide(BY_TOKEN, INVENTORY, later, later).reason
+    assert csr_rules.decide(BY_TOKEN, DENIED, now, later).reason == WORKER_1_IS_DENIED
+    of_plane = replace(BY_TOKEN, username="system:bootstrap:token0", pem=request_pem("system:node:control-1"))
+    assert "has expired" in csr_rules.decide(of_plane, INVENTORY, now, later).reason
+
+
 def test_install_by_ends_tokens_but_not_renewals() -> None:
     end = INVENTORY.kubelets["worker-1"].install_by
     assert verdict(BY_TOKEN, now=end - timedelta(seconds=1)).decision == Decision.APPROVE
@@ -290,7 +304,7 @@ def test_install_by_ends_tokens_but_not_renewals() -> None:
     assert (late.decision, late.reason) == (
         Decision.DENY,
         "the bootstrap token of worker-1 has expired: the deadline for installing the machine (installBy)"
-        " was 2027-02-21T12:00:00+00:00. For a new ISO, run on the build host: doit rekey worker-1 && doit update",
+        " was 2027-02-21T12:00:00+00:00. To let a worker join, run on a control plane: sudo nodebake admit worker-1",
     )
     assert verdict(RENEWAL, now=end + timedelta(days=999)).decision == Decision.APPROVE
 
@@ -966,6 +980,95 @@ def test_expired_and_deleted_tokens_are_useless(plane: Stand) -> None:
         assert plane.brought() == {"control-1", "worker-2", "worker-3"}
 
 
+def admit(plane: Stand, artifact: Path, name: str, facts: Facts | None = None, hours_ago: int = 0) -> datetime:
+    now = datetime.now(UTC) - timedelta(hours=hours_ago)
+    identity = client_certificates.Identity(plane.authority, artifact / "admit.pem", "nodebake:admit", "system:masters")
+    with closing(Api(plane.server, plane.authority.certificate, identity)) as api:
+        return admission.admit(api, inventory.read_artifact(artifact), facts or {}, name, now)
+
+
+def expired_secrets(plane: Stand) -> store.Secrets:
+    """Return new tokens, because the API server caches those that earlier tests have used."""
+    tokens = {name: store.Token(token.id, token_hex(8)) for name, token in plane.secrets.tokens.items()}
+    return replace(plane.secrets, tokens=tokens, install_by=datetime.now(UTC) - timedelta(days=1))
+
+
+def test_an_admitted_worker_joins_once_with_its_expired_token(plane: Stand) -> None:
+    secrets = expired_secrets(plane)
+    artifact = plane.artifact(1, secrets=secrets)
+    with plane.daemon(artifact):
+        plane.applied(1)
+        plane.register("worker-1")
+        for status in ("True", "False"):
+            plane.ready("worker-1", status)
+            with pytest.raises(AgentError, match="still reporting"):
+                admit(plane, artifact, "worker-1")
+        assert not plane.can_ask("early", "worker-1", secrets)
+        admit(plane, artifact, "worker-2", hours_ago=4)
+        time.sleep(1)  # the Secret must be younger than the Node, and creation times have whole seconds
+        plane.ready("worker-1", "Unknown")
+        admit(plane, artifact, "worker-1")
+        plane.pin("worker-1", "the key of an installation that has failed")
+        admit(plane, artifact, "worker-1")
+
+        eventually(lambda: plane.can_ask("admitted", "worker-1", secrets), "the token is known")
+        assert plane.outcome("admitted")[0] == "Approved"
+        assert "system:node:worker-1" in plane.certificate("admitted").subject.rfc4514_string()
+        assert plane.can_ask("thief", "worker-1", secrets, signed_with=key())
+        assert "valid for only one key" in plane.outcome("thief")[1]
+        assert not plane.can_ask("lapsed", "worker-2", secrets) and not plane.can_ask("other", "worker-3", secrets)
+
+        plane.register("worker-1", ready=True)
+        eventually(lambda: not plane.brought(), "the used and the lapsed admission are gone")
+        plane.remove(f"{NODES}/worker-1")
+        time.sleep(1)
+        assert not plane.brought()
+
+
+def test_admission_never_restores_a_denied_or_replaced_token(plane: Stand) -> None:
+    secrets = expired_secrets(plane)
+    old = plane.artifact(1, secrets=secrets)
+    with pytest.raises(AgentError, match="no inventory"):
+        admit(plane, old, "worker-1")
+    inventory_configmap.put(
+        plane.control_plane, inventory_configmap.InventoryRecord(inventory.read_artifact(old).inventory)
+    )
+    admit(plane, old, "worker-1")
+    admit(plane, old, "worker-2")
+    rekeyed = replace(secrets, tokens={**secrets.tokens, "worker-2": store.Token("newone", token_hex(8))})
+    with plane.daemon(plane.artifact(2, named(plane.cluster, "worker-1", denied=True), rekeyed)):
+        plane.applied(2)
+        eventually(lambda: not plane.brought(), "the update has ended both admissions")
+    for name, reason in (
+        ("worker-1", "as denied"),
+        ("worker-2", "does not have its current token"),
+        ("worker-3", "does not have its current token"),
+        ("control-1", "no worker with this name"),
+        ("stranger", "no worker with this name"),
+    ):
+        with pytest.raises(AgentError, match=reason):
+            admit(plane, old, name, {REVOKED: {"worker-3": secrets.tokens["worker-3"].id}})
+    assert not plane.brought()
+
+
+def test_admission_before_install_by_tolerates_a_faster_controller(
+    plane: Stand, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    call = Api.call
+
+    def post_last(api: Api, method: str, *arguments: Any, **options: Any) -> Any:
+        if method == "POST":
+            eventually(lambda: "worker-1" in plane.brought(), "the controller has created the token")
+        return call(api, method, *arguments, **options)
+
+    artifact = plane.artifact(1)
+    with plane.daemon(artifact):
+        plane.applied(1)
+        monkeypatch.setattr(Api, "call", post_last)
+        assert admit(plane, artifact, "worker-1") == plane.secrets.install_by
+    assert csr_approver.ADMITTED_UNTIL in (plane.secret("worker-1") or {})["metadata"]["annotations"]
+
+
 def test_a_denied_machine_loses_its_token_and_gets_no_certificate(plane: Stand) -> None:
     denied = named(plane.cluster, "worker-1", denied=True)
     with plane.daemon(plane.artifact(1)) as running:
@@ -1519,7 +1622,7 @@ def test_another_key_can_use_a_token_if_no_node_joined(plane: Stand) -> None:
         assert plane.outcome("worker-1")[0] == "Approved"
         decision, reason = plane.outcome("worker-2")
         assert decision == "Denied" and "the Node worker-2 has joined with the first" in reason
-        assert "kubectl delete node worker-2" in reason
+        assert "nodebake admit worker-2" in reason
         running.until(rf"of worker-1: no Node joined with the key {lost[:16]}")
         secret = plane.secret("worker-1")
         assert secret is not None and secret["metadata"]["annotations"][csr_approver.FIRST_KEY] == digest(KEY)

@@ -15,7 +15,7 @@ import shutil
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import redirect_stderr
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -182,7 +182,10 @@ def tarballs(tmp_path_factory: pytest.TempPathFactory, parts: artifacts.Parts) -
         patch.setattr("nodebake.builder.model.distribution.fetch", lambda *arguments, **options: None)
         thin = bake(folder / "now", cluster, worker._replace(media="thin"), parts)
     arm_parts = artifacts.Parts(folder / "parts", "arm64")
+    balancer = samples.node("balancer-1", "load-balancer", 21)  # on the hardware of worker-1
+    balanced = replace(samples.balanced(), nodes=(*cluster.control_planes, balancer))
     return {
+        "old balancer": bake(folder / "balancer", balanced, balancer, parts, NOW - timedelta(days=365)),
         "worker": bake(folder / "now", cluster, worker, parts),
         "thin": thin,
         "tomorrow": bake(folder / "tomorrow", cluster, worker, parts, NOW + timedelta(days=1)),
@@ -303,7 +306,7 @@ REFUSED: list[tuple[int, str, Callable[[Machine], None], str]] = [
     (82, "worker", another_address, "does not have the address 192.168.10.21 of worker-1"),
     (83, "arm64", nothing, "this machine is amd64, but the artifact is for arm64"),
     (85, "tomorrow", nothing, "is earlier than the build"),
-    (86, "last year", nothing, "the artifact has expired: installBy was"),
+    (86, "old balancer", nothing, "the artifact has expired: installBy was"),
     (88, "worker", small_disk, "not enough space for /var/lib/nodebake-blobs"),
     (94, "worker", no_squashfs, "use a kernel with squashfs"),
 ]
@@ -346,9 +349,14 @@ def test_a_trusted_key_is_accepted(machine: Machine, tarballs: dict[str, Path]) 
     started(machine.first_boot())
 
 
+def test_a_worker_is_installed_after_install_by(machine: Machine, tarballs: dict[str, Path]) -> None:
+    shutil.copy(tarballs["last year"], machine.path("/media/node.tar"))
+    started(machine.first_boot())
+
+
 def test_an_installed_machine_accepts_an_artifact_after_install_by(machine: Machine, tarballs: dict[str, Path]) -> None:
     """An installed machine needs no token. So an operator can go back to an earlier artifact."""
-    shutil.copy(tarballs["last year"], machine.path("/media/node.tar"))
+    shutil.copy(tarballs["old balancer"], machine.path("/media/node.tar"))
     machine.write("/etc/nodebake/node.json", "{}")
     started(machine.first_boot())
 
@@ -482,7 +490,7 @@ def test_an_interrupted_installation_continues_without_media(
     for tarball in (tarballs["worker"], tmp_path / "overwritten.tar"):
         machine.attach("cidata", node_tar=tarball)
         assert started(machine.first_boot("")) == "install"
-    machine.attach("cidata", node_tar=tarballs["last year"])
+    machine.attach("cidata", node_tar=tarballs["old balancer"])
     assert machine.first_boot("").returncode == 86
 
 

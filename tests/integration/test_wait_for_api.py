@@ -60,6 +60,7 @@ def waits(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ModuleType:
     monkeypatch.setattr(paths, "KUBELET_CERTIFICATE", str(tmp_path / "joined.pem"))
     monkeypatch.setattr(paths, "BOOTSTRAP_KUBECONFIG", str(tmp_path / "bootstrap.conf"))
     monkeypatch.setattr(paths, "FLANNELD_KUBECONFIG", str(tmp_path / "flanneld.conf"))
+    monkeypatch.setattr(paths, "TOKEN_REJECTED", str(tmp_path / "rejected"))
     return wait_for_api
 
 
@@ -132,6 +133,17 @@ def test_an_unknown_token_is_reported_once(
     server.left = [*[401] * 60, 200]
     ask(waits, monkeypatch, server, "token")
     assert caplog.text.count("does not know this machine's token") == 1
+
+
+def test_a_rejection_is_marked_while_it_lasts(waits: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+    bootstrap("https://192.168.10.9:6443")
+    marker = Path(paths.TOKEN_REJECTED)
+    is_marked = []
+    server = Server(*[401] * 60, 200)
+    monkeypatch.setattr(server, "close", lambda: is_marked.append(marker.exists()))
+    monkeypatch.setattr(time, "monotonic", lambda: 1 + sum(server.pauses))
+    ask(waits, monkeypatch, server, "token")
+    assert (is_marked[0], is_marked[-1], marker.exists()) == (False, True, False)
 
 
 def test_a_kubelet_waits_until_its_certificate_can_be_signed(

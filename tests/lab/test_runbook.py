@@ -13,7 +13,7 @@ from nodebake.builder.clusterfile import validation
 from nodebake.builder.lab.lab import Lab
 from nodebake.builder.lab.machine import Machine
 from nodebake.protocol import paths
-from tests.lab import checks, updates
+from tests.lab import admission, checks, updates
 from tests.lab.checks import get, items
 from tests.lab.operators import Operator, Procedure
 from tests.lab.scenario import BOOT, Baker, install, members, power_on, run_steps
@@ -144,6 +144,7 @@ def replace_a_worker(operator: Operator) -> None:
     before = get(lab, "node/worker-1")["metadata"]["uid"]
     lab.machine("worker-1").crash()
     lab.reinstall("worker-1")
+    admission.wait_until_silent(lab, "worker-1")
     operator.follow("replace-a-machine-or-its-disk", by_hand={2: lambda: install(lab, "worker-1")}, NAME="worker-1")
     assert get(lab, "node/worker-1")["metadata"]["uid"] != before
 

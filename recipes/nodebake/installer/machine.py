@@ -75,6 +75,14 @@ class Machine(NamedTuple):
             return [refusal(f"the ISO has expired{clock} installBy: {_date(install_by)}", remedy)]
         return []
 
+    def wipe_problems(self, seed: Seed) -> list[AgentError]:
+        """Return an error if `wipe` no longer applies: the disk may have got another purpose since the build."""
+        install_by = int(seed.manifest.fields["until"])
+        if not (seed.settings.is_worker and seed.settings.rule.wipe and self.clock >= install_by):
+            return []
+        reason = f"an expired ISO ignores wipe\n  Clock: {_date(self.clock)}. installBy: {_date(install_by)}"
+        return [refusal(reason, f"confirm the disk below. If the clock is wrong, {_SET_CLOCK}")]
+
 
 def _date(seconds: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(seconds))

@@ -20,6 +20,7 @@ from nodebake.installer.survey import Purpose, Survey
 from nodebake.protocol import disk_layout, os_image
 from nodebake.protocol.choices import Choices
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.installer_settings import Settings
 from nodebake.protocol.manifest import fingerprint_of
 
 _BOOT_FILES = Path("/")
@@ -87,7 +88,7 @@ def _run_steps(console: Console, *, reinstall: bool) -> None:
             plan = _verify(console, plan)
             # A slow controller or switch may have reported a further disk or link during the verification.
             machine, drives = _observe()
-            survey = Survey(plan.seed.settings, machine.interfaces, drives, dialogue.answers, reinstall)
+            survey = Survey(_settings(machine, plan.seed), machine.interfaces, drives, dialogue.answers, reinstall)
             if not survey.problems and _plan(plan.seed, plan.drive, survey) == plan:
                 _install(console, plan)
                 return
@@ -115,7 +116,7 @@ def _wait_for_plan(console: Console, dialogue: Dialogue, mounts: ExitStack, *, r
                 verified = seed.read(mounts.enter_context(mounted(drive.path, "iso9660", _MEDIA)))
             console.add_serial_port(verified.settings.kernel_args)
             dialogue.begin(verified.settings)
-            survey = Survey(verified.settings, machine.interfaces, drives, dialogue.answers, reinstall)
+            survey = Survey(_settings(machine, verified), machine.interfaces, drives, dialogue.answers, reinstall)
             systems = survey.policy.systems_to_start()
             notes.append(hardware.listing(machine, drives, survey.policy.exclusion))
             machine.check_identity(verified)
@@ -147,6 +148,12 @@ def _observe() -> tuple[Machine, list[Disk]]:
         return Machine.observe(), disks.scan(disks.devices())
 
 
+def _settings(machine: Machine, verified: Seed) -> Settings:
+    """Return the seed's settings as they apply at the machine's time."""
+    settings = verified.settings
+    return settings._replace(rule=settings.rule._replace(wipe=False)) if machine.wipe_problems(verified) else settings
+
+
 def _plan(verified: Seed, drive: Disk, survey: Survey) -> Plan:
     return Plan(verified, drive, survey.targets, survey.to_erase, survey.choices)
 
@@ -154,9 +161,10 @@ def _plan(verified: Seed, drive: Disk, survey: Survey) -> Plan:
 def _machine_problems(machine: Machine, verified: Seed, survey: Survey) -> list[AgentError]:
     """Check memory, clock and TPM, and ask the time servers if the clock is wrong."""
     problems = machine.memory_problems(verified, (_BOOT_FILES / os_image.IMAGE).stat().st_size)
-    if survey.policy.systems_to_start() and not survey.targets:
+    wipe_problems = [] if survey.targets or survey.policy.installed else machine.wipe_problems(verified)
+    if survey.policy.systems_to_start() and not survey.targets and not wipe_problems:
         return problems  # an installed machine must not be asked to renew its ISO
-    clock_problems = machine.clock_problems(verified)
+    clock_problems = machine.clock_problems(verified) + wipe_problems
     has_network = all(question.purpose is not Purpose.INTERFACE for question in survey.questions)
     try:
         if clock_problems and verified.settings.ntp and has_network:

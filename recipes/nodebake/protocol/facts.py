@@ -105,6 +105,11 @@ def revoked_after(before: Facts, after: Facts) -> dict[str, str]:
     return {name: " ".join(fingerprints) for name, fingerprints in values.items()}
 
 
+def is_revoked(facts: Facts, name: str, fingerprint: str) -> bool:
+    """Return whether a value of Topic.CREDENTIALS is revoked."""
+    return fingerprint in facts.get(REVOKED, {}).get(name, "").split()
+
+
 def reissued(current: Facts, offered: Facts) -> list[str]:
     """Return the arguments of `doit rekey` for the secrets of `offered` that `current` has revoked."""
     return sorted({name for name, _ in _secrets(offered) & _revoked(current)}, key=natural_order)

@@ -74,6 +74,7 @@ class Settings(NamedTuple):
         memory_mib: From needed_memory_mib().
         recovery_recipient: The age recipient of the recovery key, or None if the disk is not to be encrypted.
         kernel_args: The operator's kernel arguments, separated by spaces.
+        is_worker: After installBy, the installer ignores `wipe`, and the machine waits for admission.
     """
 
     name: str
@@ -87,6 +88,7 @@ class Settings(NamedTuple):
     memory_mib: int
     recovery_recipient: str | None = None
     kernel_args: str = ""
+    is_worker: bool = False
 
     def to_json(self) -> str:
         return json.dumps(self._asdict() | {"rule": self.rule._asdict()})

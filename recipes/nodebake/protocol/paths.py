@@ -149,5 +149,6 @@ ESP_MOUNT = "/run/nodebake-esp"
 REBOOT_PENDING = "/run/nodebake-reboot"  # in memory: exists from the request for a restart until that restart
 UPDATE_RUNTIME = "/run/nodebake-update"
 BEHIND = f"{UPDATE_RUNTIME}/behind"  # why this machine is out of service, and the remedy
+TOKEN_REJECTED = f"{UPDATE_RUNTIME}/token-rejected"  # exists while the API servers reject a worker's bootstrap token
 OTHER_CLUSTER_PROBLEM = f"{UPDATE_RUNTIME}/other-cluster"  # exists while a worker refuses the cluster that answers
 LAST_ROLLOUT = f"{UPDATE_RUNTIME}/rollout.json"  # the last rollout state that this machine has received

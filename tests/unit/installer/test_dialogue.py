@@ -147,6 +147,27 @@ def test_only_a_disk_that_is_named_twice_in_a_row_is_wiped(installer: Installer)
     assert installer.plan().targets == (installer.disks[1],)
 
 
+@pytest.mark.parametrize(
+    ("now", "target", "reinstall"), [(BUILT, USED, False), (2 * BUILT, EMPTY, False), (2 * BUILT, OWN, True)]
+)
+def test_a_worker_installs_without_a_question(installer: Installer, now: int, target: Disk, reinstall: bool) -> None:
+    installer.machine = installer.machine._replace(clock=now)
+    installer.disks = [target]
+    installer.start(reinstall=reinstall, expires=False, is_worker=True, rule=DiskRule(serial=target.serial, wipe=True))
+    assert installer.plan().targets == (target,)
+
+
+@pytest.mark.parametrize("target", [USED, LINUX])
+def test_an_expired_iso_wipes_only_after_a_confirmation(installer: Installer, target: Disk) -> None:
+    installer.machine = installer.machine._replace(clock=2 * BUILT)
+    installer.disks = [target]
+    installer.start(expires=False, is_worker=True, rule=DiskRule(serial=target.serial, wipe=True), ntp=["10.0.0.2"])
+    assert "an expired ISO ignores wipe" in installer.expect("for the system:", target.path)
+    installer.expect("DESTROY all data on this disk", target.path)
+    assert installer.plan().targets == (target,)
+    assert installer.calls.start_synchronizing.called
+
+
 def test_a_confirmation_lapses_if_another_disk_gets_the_name(installer: Installer) -> None:
     def swap(_: Console, plan: main.Plan) -> main.Plan:
         installer.disks = [USED._replace(serial="SWAPPED")]

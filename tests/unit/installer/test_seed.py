@@ -99,7 +99,6 @@ def test_a_newer_seed_is_not_reported_as_damaged(folder: Path) -> None:
         ({"interfaces": []}, f"x has the mac {MAC}"),
         ({"serial": "S12"}, "x has the serial S1. This machine has: S12"),
         ({"clock": 0}, "earlier than the build"),
-        ({"clock": 1 << 40}, "doit rekey x"),
     ],
 )
 def test_another_machine_or_time_is_refused(original: Path, change: dict[str, Any], reason: str) -> None:
@@ -114,3 +113,11 @@ def test_another_machine_or_time_is_refused(original: Path, change: dict[str, An
     check(machine)
     with pytest.raises(AgentError, match=reason):
         check(machine._replace(**change))
+
+
+def test_an_expired_iso_is_refused_unless_the_cluster_can_admit_the_machine(original: Path) -> None:
+    worker = seed.read(original)
+    machine = Machine("amd64", [], "S1", 1 << 40, 4096)
+    assert worker.settings.is_worker and not machine.clock_problems(worker)
+    [problem] = machine.clock_problems(worker._replace(settings=worker.settings._replace(expires=True)))
+    assert "doit rekey x" in str(problem)

@@ -81,6 +81,7 @@ def build() -> argparse.ArgumentParser:
     _add_apply_commands(commands)
     _add_update_command(commands)
     _add_reboot_command(commands)
+    _add_admit_command(commands)
     _add_images_commands(commands)
     _add_etcd_commands(commands)
     _add_disk_commands(commands)
@@ -224,6 +225,17 @@ def _add_rollout_options(parser: argparse.ArgumentParser, participle: str) -> No
         metavar="SECONDS",
         help="time for which the first worker has to stay healthy (default: 60)",
     )
+
+
+def _add_admit_command(commands: _Commands) -> None:
+    commands.add(
+        "admit",
+        "cli.admit:admit",
+        "admit the worker",
+        help="on a control plane: let a reinstalled worker join, even from an expired ISO",
+        description="Delete the Node of a failed worker, and accept the token on its ISO for four hours, or until"
+        " installBy if that is later.",
+    ).add_argument("name", metavar="NAME", help="the worker's name")
 
 
 def _add_images_commands(commands: _Commands) -> None:

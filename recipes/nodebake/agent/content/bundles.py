@@ -7,7 +7,7 @@ from http import HTTPStatus
 from pathlib import Path
 from threading import Lock
 
-from nodebake.protocol import update_round
+from nodebake.protocol import facts, update_round
 
 from ..host import generations
 from ..host.system import System
@@ -48,6 +48,13 @@ def send_generation(request: Request) -> None:
     else:
         text = head.lineage.to_json()
     request.answer(HTTPStatus.OK, text.encode())
+
+
+def send_is_revoked(request: Request, name: str, token_id: str) -> None:
+    """Tell a worker whether its bootstrap token was replaced. The ID is the public part of the token."""
+    with _READING:
+        head = generations.of_cluster(System())
+    request.answer_json(head is not None and facts.is_revoked(head.facts, name, token_id))
 
 
 @lru_cache(maxsize=8)  # anybody can send requests, and a manifest may list 5,000 machines

@@ -18,7 +18,7 @@ from ..host.connections import Limits
 from ..kube import api_servers
 from . import administrators
 from .baked_images import BakedImages
-from .bundles import BundleList, send_generation
+from .bundles import BundleList, send_generation, send_is_revoked
 from .client import Client, client_context
 from .node_users import NodeUsers
 from .payloads import PayloadDownloads
@@ -57,6 +57,7 @@ def main(
     routes = [
         Route("GET /healthz", AccessLevel.ANYBODY, Request.answer),
         Route("GET /update/generation", AccessLevel.ANYBODY, send_generation),
+        Route(r"GET /revoked/([\w.-]+)/(\w{6})", AccessLevel.ANYBODY, send_is_revoked),
         *Relay(store, workers_key, nodes).routes,
         *BundleList(store).routes,
         *PayloadDownloads(store, Path(paths.BLOBS)).routes,

@@ -1,7 +1,7 @@
 """Create each machine's bootstrap token in the cluster while the machine may need it, and delete it afterwards.
 
 A machine needs its token until its Node is Ready. It needs the token again after the Node was deleted, because that is
-how a reinstallation begins.
+how a reinstallation begins. After installBy, only `nodebake admit` creates the token (admission.py).
 
 The token is deleted only some time after the Node became Ready. If a kubelet loses power right after it joined, its
 certificate may not be on the disk yet, and the kubelet needs the token again. A token that was replaced by a newer one
@@ -40,7 +40,7 @@ SECRET_PREFIX = "bootstrap-token-"  # noqa: S105 - the beginning of a name
 TOKEN_SELECTOR = {"fieldSelector": "type=bootstrap.kubernetes.io/token"}
 _MACHINE_LABEL = "nodebake.local/machine"  # the machine that a Secret belongs to
 # Annotation: the name of the Secret itself. An operator's copy has another name, and so belongs to no machine.
-_CREATED_AS = "nodebake.local/created-as"
+CREATED_AS = "nodebake.local/created-as"
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,7 @@ class CachedToken:
 def cache_token(item: Json) -> CachedToken:
     metadata = item["metadata"]
     annotations = metadata.get("annotations", {})
-    is_original = annotations.get(_CREATED_AS) == metadata["name"]
+    is_original = annotations.get(CREATED_AS) == metadata["name"]
     return CachedToken(
         uid=metadata["uid"],
         created=metadata["creationTimestamp"],
@@ -188,7 +188,7 @@ class TokenManager:
         if self._has_node(kubelet.name):  # the informer may be behind, and a used token must not come back
             return
         self.queue.pause(kubelet.name)  # limits the number of writes if somebody keeps deleting the token
-        metadata = {**secret["metadata"], "annotations": {_CREATED_AS: secret["metadata"]["name"]}}
+        metadata = {**secret["metadata"], "annotations": {CREATED_AS: secret["metadata"]["name"]}}
         try:
             self._api.call("POST", SECRETS, {**secret, "metadata": metadata})
         except ApiError as error:

@@ -23,18 +23,30 @@ from typing import NoReturn
 
 from nodebake.protocol.types import Json
 
+from ..host.identity import parse_time
 from ..host.log import printable
 from ..kube.client import MERGE, METADATA, Api, ApiError
 from ..kube.informer import Informer
 from ..kube.resources import NAMESPACE, NODES
 from ..kube.workqueue import WorkQueue
-from .csr_rules import CLIENT_SIGNER, SERVING_SIGNER, Csr, Decision, TokenBinding, Verdict, decide
+from .csr_rules import (
+    BOOTSTRAP_USER_PREFIX,
+    CLIENT_SIGNER,
+    SERVING_SIGNER,
+    Csr,
+    Decision,
+    TokenBinding,
+    Verdict,
+    decide,
+)
 from .inventory import Inventory
 
 log = logging.getLogger(__name__)
 
 CSRS = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
 FIRST_KEY = "nodebake.local/first-key"  # annotation of a token's Secret: digest of the key that the token is bound to
+ADMITTED_UNTIL = "nodebake.local/admitted-until"  # annotation of a token's Secret: see admission.py
+_TOKEN_PATH = f"/api/v1/namespaces/{NAMESPACE}/secrets/bootstrap-token-"
 _FINAL_CONDITIONS = frozenset(("Approved", "Denied", "Failed"))
 
 
@@ -111,7 +123,8 @@ class CsrApprover:
         if cached is None or cached.pending is None or inventory is None:
             return  # all CSRs are queued again once the inventory is known
         csr = cached.pending
-        verdict = decide(csr, inventory, datetime.now(UTC))
+        now = datetime.now(UTC)
+        verdict = decide(csr, inventory, now, self._admitted_until(csr, inventory, now))
         if verdict.binding is not None:
             conflict = self._bind_token(verdict.binding)
             if conflict is not None:
@@ -124,9 +137,22 @@ class CsrApprover:
             self._logged_reasons[name] = verdict.reason
             log.warning("%s: stays pending: %s", _title(csr), verdict.reason)
 
+    def _admitted_until(self, csr: Csr, inventory: Inventory, now: datetime) -> datetime | None:
+        """Read the admission of an expired token. The informer may not have it yet, and a denial is final."""
+        kubelet = inventory.by_token.get(csr.username.removeprefix(BOOTSTRAP_USER_PREFIX))
+        if kubelet is None or now < kubelet.install_by:
+            return None
+        try:
+            metadata = self._api.call("GET", _TOKEN_PATH + kubelet.token_id, accept=METADATA)["metadata"]
+        except ApiError as error:
+            if error.status != 404:
+                raise
+            return None
+        return parse_time(metadata.get("annotations", {}).get(ADMITTED_UNTIL))
+
     def _bind_token(self, binding: TokenBinding) -> str | None:
         """Bind the token to the key, if the token is free. Return None, or why the token is not valid for the key."""
-        path = f"/api/v1/namespaces/{NAMESPACE}/secrets/bootstrap-token-{binding.token_id}"
+        path = _TOKEN_PATH + binding.token_id
         try:
             metadata = self._api.call("GET", path, accept=METADATA)["metadata"]
             first_key = metadata.get("annotations", {}).get(FIRST_KEY)
@@ -150,8 +176,7 @@ class CsrApprover:
                 raise  # 409: another control plane was faster, so this CSR is queued again
             return (
                 f"the bootstrap token {binding.token_id} of {binding.node} was deleted or has expired."
-                f" If the machine was reinstalled, `kubectl delete node {binding.node}` creates the token again."
-                " If its ISO has expired, build a new ISO"
+                f" If the machine was reinstalled, run on a control plane: sudo nodebake admit {binding.node}"
             )
         return None
 
@@ -182,7 +207,7 @@ class CsrApprover:
             raise
         return (
             f"{second_use}: the Node {binding.node} has joined with the first key. To install this machine again, run:"
-            f" kubectl delete node {binding.node}. If nobody is installing the machine, its token was stolen"
+            f" sudo nodebake admit {binding.node}. If nobody is installing the machine, its token was stolen"
         )
 
     def _write_decision(self, csr: Csr, verdict: Verdict) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from enum import Enum, auto
 
@@ -121,8 +121,8 @@ class _Denial(AgentError):
     """A CSR breaks a rule."""
 
 
-def decide(csr: Csr, inventory: Inventory, now: datetime) -> Verdict:
-    """Return the decision about a CSR. `now` must have a time zone."""
+def decide(csr: Csr, inventory: Inventory, now: datetime, admitted_until: datetime | None = None) -> Verdict:
+    """Return the decision about a CSR. `admitted_until` extends a worker's installBy. Both times need a time zone."""
     if csr.signer == CLIENT_SIGNER and inventory.approval == "group":
         return Verdict(Decision.IGNORE, "")
     token_id = _without_prefix(BOOTSTRAP_USER_PREFIX, csr.username)
@@ -145,6 +145,8 @@ def decide(csr: Csr, inventory: Inventory, now: datetime) -> Verdict:
             f"{requester} is not in the cluster's inventory of machines (generation {inventory.generation})."
             " If the machine is yours, add it to the cluster file, and run on the build host: doit update",
         )
+    if admitted_until and kubelet.role == "worker" and now < admitted_until:
+        kubelet = replace(kubelet, install_by=admitted_until)
     try:
         request = _validate(csr, kubelet, now)
     except _Denial as denial:
@@ -189,8 +191,8 @@ def _check_token(csr: Csr, kubelet: Kubelet, now: datetime) -> None:
     if now >= kubelet.install_by:
         raise _Denial(
             f"the bootstrap token of {kubelet.name} has expired: the deadline for installing the machine (installBy)"
-            f" was {kubelet.install_by.isoformat()}. For a new ISO, run on the build host:"
-            f" doit rekey {kubelet.name} && doit update"
+            f" was {kubelet.install_by.isoformat()}. To let a worker join, run on a control plane:"
+            f" sudo nodebake admit {kubelet.name}"
         )
 
 

@@ -12,7 +12,7 @@ from contextlib import closing
 from typing import NoReturn
 
 from nodebake.protocol.administrators import ADMIN_BINDING, ADMIN_USER
-from nodebake.protocol.facts import REVOKED, Facts, Topic
+from nodebake.protocol.facts import REVOKED, Facts, Topic, is_revoked
 
 from ..host import generations
 from ..host.system import System
@@ -37,7 +37,7 @@ class Revocations:
 
     def has(self, name: str, fingerprint: str) -> bool:
         """Return whether a value of Topic.CREDENTIALS is revoked."""
-        return fingerprint in self._facts.get(REVOKED, {}).get(name, "").split()
+        return is_revoked(self._facts, name, fingerprint)
 
     def run(self, record: Callable[[], InventoryRecord | None], on_change: Callable[[], None]) -> NoReturn:
         """Correct the administrators' binding, and call `on_change`, whenever the record or the facts change."""

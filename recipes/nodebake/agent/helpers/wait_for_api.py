@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 from nodebake.protocol import paths
 from nodebake.protocol.daemons import API_PORT
 
+from ..host.files import write_atomic
 from ..kube import api_servers
 from ..kube.backoff import Backoff
 from ..kube.client import Connection, Response
@@ -43,6 +44,7 @@ def main(condition: str = "ready") -> None:
         _wait(_SubnetAssigned())
     elif not _has_valid_kubelet_certificate():
         _wait(_TokenAccepted())
+        Path(paths.TOKEN_REJECTED).unlink(missing_ok=True)
 
 
 class WaitLog:
@@ -114,15 +116,12 @@ class _TokenAccepted(_Condition):
         if self._first_rejection is None:
             self._first_rejection = time.monotonic()
         if time.monotonic() - self._first_rejection > _REJECTED_S:
-            node = os.environ.get("NODE_NAME", "NAME")
+            write_atomic(Path(paths.TOKEN_REJECTED), "")  # the health check shows the remedy on the console
             log.error(
                 "cannot join the cluster: the API server does not know this machine's token. "
                 "If this machine is new, update the cluster, starting on the build host: doit update. "
-                "If this machine was reinstalled, delete its old Node: kubectl delete node %s. "
-                "If the ISO has expired (installBy), update the cluster and reinstall from a new ISO. "
-                "On the build host: doit rekey %s && doit update",
-                node,
-                node,
+                "If it was reinstalled, or its ISO has expired, run on a control plane: sudo nodebake admit %s",
+                os.environ.get("NODE_NAME", "NAME"),
             )
             self._has_logged_remedy = True
 

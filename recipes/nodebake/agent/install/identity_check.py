@@ -63,7 +63,8 @@ def _check_clock(system: System, machine: identity.Machine) -> None:
             "set the clock of this machine, in UTC: date -u -s 'YYYY-MM-DD hh:mm'",
         )
     # Control planes and etcd machines can be repaired at any time. After installBy they do not bootstrap a cluster.
-    is_exempt = system.exists(paths.NODE_JSON) or machine.role in ("control-plane", "etcd")
+    # A worker waits for `nodebake admit`. Nothing admits a load balancer, which would take the API's address at once.
+    is_exempt = system.exists(paths.NODE_JSON) or machine.role in ("control-plane", "etcd", "worker")
     if machine.install_by and now >= machine.install_by and not is_exempt:
         raise unmet(
             ExitCode.ARTIFACT_EXPIRED,

@@ -67,7 +67,13 @@ def obtain(system: System, artifact: Artifact, parts: Sequence[Part], store: str
         return
     if urls := environment(artifact.node_files).get("PAYLOAD_URL", "").split():
         log.info("fetching the payload from %s", urls[0])
-        blobs.download(system, list(wanted.values()), urls, store)
+        try:
+            blobs.download(system, list(wanted.values()), urls, store)
+        except InstallError as error:
+            if error.exit_code != ExitCode.NO_MEDIA:
+                raise
+            remedy = f"{error.remedy}. After a 404, attach the payloads.iso of this ISO's build, or use a newer ISO"
+            raise InstallError(error.exit_code, error.problem, remedy) from error
     elif errors:
         raise errors[0]
     else:

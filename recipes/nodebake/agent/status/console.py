@@ -31,7 +31,7 @@ class Console:
     def show(self, problems: list[str], *, is_installed: bool) -> None:
         """Print the text again if it has changed."""
         if not is_installed:
-            self._show("yellow", "installing", [])
+            self._show("yellow", "installing", problems)
         elif problems:
             self._show("lightred", "not healthy", problems)
         else:

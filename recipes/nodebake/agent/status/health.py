@@ -15,7 +15,7 @@ from ..host.system import System
 from ..host.systemd import Unit
 from ..kube import api_servers
 from ..kube.as_node import api_server
-from . import endpoints
+from . import endpoints, rejected_token
 from .endpoints import Endpoint
 
 API_PROVIDERS = ("kube-apiserver", "api-balancer")  # services through which a machine reaches the API locally
@@ -106,7 +106,7 @@ def _explain_joining(system: System, units: list[Unit], probed: list[Endpoint]) 
         unreachable = api_servers.problems([server], system.path(paths.KUBERNETES_CA))
         if unreachable:
             return f"kubelet: cannot request a certificate: {unreachable[0]}"
-    return (
+    return rejected_token.explain(system) or (
         "kubelet: waiting until a control plane approves the kubelet's certificate request. To see whether the cluster"
         " rejects this machine's bootstrap token, run: journalctl -u kubelet"
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from nodebake.protocol import paths
 
 from ..host.system import System
-from . import health
+from . import health, rejected_token
 from .console import Console
 
 # Seconds until the next check
@@ -34,8 +34,11 @@ class HealthMonitor:
         """Check the health, and return the seconds until the next call."""
         is_installed = bool(self._system.exists(paths.INSTALLED))
         self.problems = health.find_problems(self._system) if is_installed else ["the installation has not finished"]
-        if self._console:
-            self._console.show(self.problems, is_installed=is_installed)
+        if self._console and is_installed:
+            self._console.show(self.problems, is_installed=True)
+        elif self._console:  # first boot's messages may be hours old when somebody looks at the console
+            problem = rejected_token.explain(self._system)
+            self._console.show([problem] if problem else [], is_installed=False)
         if not is_installed:
             return _INSTALLING_S
         return _UNHEALTHY_S if self.problems else _HEALTHY_S

@@ -16,10 +16,10 @@ from ..kube.client_certificates import Identity, kubernetes_ca
 
 
 @contextmanager
-def connect(system: System) -> Iterator[Api]:
+def connect(system: System, user: str = "nodebake:rekey") -> Iterator[Api]:
     """Yield a client of the group system:masters. Its certificate is deleted afterwards."""
     authority = kubernetes_ca(system)
     with tempfile.TemporaryDirectory(dir=system.path(paths.UPDATE_RUNTIME)) as folder:
-        identity = Identity(authority, Path(folder, "masters.pem"), "nodebake:rekey", "system:masters")
+        identity = Identity(authority, Path(folder, "masters.pem"), user, "system:masters")
         with closing(Api(f"https://127.0.0.1:{API_PORT}", authority.certificate, identity, timeout=15)) as api:
             yield api

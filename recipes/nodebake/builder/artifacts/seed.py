@@ -172,7 +172,7 @@ def installer_settings(cluster: Cluster, node: Node, secrets: Secrets) -> Settin
         name=node.name,
         arch=node.arch,
         marker=os_image.machine_marker(secrets.cluster_id, node.name),
-        expires=node.role not in ("control-plane", "etcd"),
+        expires=node.role not in ("control-plane", "etcd", "worker"),
         rule=node.install_disk or DiskRule(),
         data_disks={
             disk.device: data_disks.label(disk.mount_point, disk.filesystem, secrets.cluster_id, node.name)
@@ -183,6 +183,7 @@ def installer_settings(cluster: Cluster, node: Node, secrets: Secrets) -> Settin
         memory_mib=needed_memory_mib(node.role),
         recovery_recipient=recovery.recipient(secrets.recovery_identity) if cluster.disk_encryption else None,
         kernel_args=node.kernel_args,
+        is_worker=node.role == "worker",
     )
 
 

@@ -42,6 +42,6 @@ def about_deadlines(build: Build) -> list[BakeWarning]:
     remedy = "write a later media.installBy in the cluster file" if has_date else "run doit rekey NODE ..."
     text = (
         f"installBy has passed for {abbreviate(expired)}. Their artifacts can renew running machines and repair "
-        f"control planes, but cannot install other machines or a new cluster. To install them, {remedy}"
+        f"control planes. Workers join only after `nodebake admit`. For a load balancer or a new cluster, {remedy}"
     )
     return [BakeWarning("install-by-passed", text)]

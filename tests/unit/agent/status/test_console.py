@@ -91,6 +91,13 @@ def test_only_a_change_is_printed(screen: Screen) -> None:
     assert screen.reloads == 3
 
 
+def test_a_rejected_worker_names_the_command_during_its_installation(screen: Screen) -> None:
+    screen.system.path(paths.INSTALLED).unlink()
+    assert "problem" not in screen.refreshed()
+    write_atomic(screen.system.path(paths.TOKEN_REJECTED), "")
+    assert "sudo nodebake admit" in screen.refreshed()
+
+
 def test_problems_neither_control_nor_fill_the_screen(screen: Screen) -> None:
     screen.problems = ["\x1b[2J \\e[2J \n" + "long " * 500] * 20
     text = screen.refreshed()

@@ -389,7 +389,7 @@ def _install_by(build: Build, nodes: Sequence[Node]) -> str:
     for node in nodes:
         dates.setdefault(_day(build.secrets.life(node.name).install_by), []).append(node.name)
     parts = [date if len(dates) == 1 else f"{date} ({abbreviate(names)})" for date, names in sorted(dates.items())]
-    return f"Install by {', '.join(parts)}. After that, the bootstrap tokens are invalid and first boot refuses to run."
+    return f"Install by {', '.join(parts)}. After that, no new cluster starts, and workers need `nodebake admit`."
 
 
 def _signing_key(build: Build) -> str:
