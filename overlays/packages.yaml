@@ -30,3 +30,9 @@ load-balancer:
 virtual-address:
   keepalived: [usr/sbin/keepalived]
   iproute2: [usr/bin/ip]
+syslog:
+  rsyslog:
+    - usr/sbin/rsyslogd
+    - usr/lib/*/rsyslog/imfile.so
+    - usr/lib/*/rsyslog/imjournal.so
+    - usr/lib/*/rsyslog/lm*.so

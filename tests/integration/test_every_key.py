@@ -55,6 +55,7 @@ BASE = {
     "helmCharts": [{"name": "a", "chart": "1.0.0.tgz"}],
     "images": [{"image": "registry.example.internal/a:1"}],
     "operatingSystem": SYSTEM,
+    "monitoring": {"syslog": {"server": "192.168.10.6", "ca": "logs.pem"}},
 }
 JWT = {"issuer": {"url": "https://a.example", "audiences": ["a"]}, "claimMappings": {"username": {"claim": "sub"}}}
 # The end of a key's path -> its new value. The longest end counts.
@@ -147,6 +148,7 @@ VALUES: dict[str, Any] = {
     "storageClasses": ["a", "b", "c"],
     "subnet": "192.168.10.0/23",
     "swap": "off",
+    "syslog.server": "192.168.10.7",
     "sysctls": {"vm.swappiness": 1},
     "taints": ["a:NoSchedule"],
     "to": "10.52.0.0/16",
@@ -259,6 +261,7 @@ def test_each_change_reaches_a_machine_or_is_refused(tmp_path: Path) -> None:
         host.file(f"{name}.yaml", json.dumps({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}}))
     for version in ("1.0.0", "2.0.0"):
         charts.package(tmp_path / f"{version}.tgz", version=version)
+    host.file("logs.pem", private_ca(tmp_path, "192.168.10.6")[0].read_text())
     host.file("ca.pem", private_ca(tmp_path, "corp.example.internal")[0].read_text())
     base = load(host, {})
     host.build(base.file)

@@ -12,10 +12,11 @@ import pytest
 from nodebake.builder.lab.lab import Lab
 from nodebake.builder.lab.machine import Machine
 from nodebake.protocol import paths
-from tests.lab import checks
+from tests.lab import checks, log_steps
 from tests.lab.operators import Operator, Procedure
 from tests.lab.scenario import BOOT, Baker, install, run_steps, status, switched_on, wait_healthy
 from tests.support import cluster_files, s3
+from tests.support.log_collector import Collector
 
 # Without the stop, the start would only wait for a run that the timer has begun earlier.
 UPLOAD = "systemctl reset-failed; systemctl stop nodebake-upload.service; systemctl start nodebake-upload.service"
@@ -26,6 +27,7 @@ class Site:
     lab: Lab
     bake: Baker
     server: s3.Server
+    collector: Collector
 
     @property
     def plane(self) -> Machine:
@@ -47,9 +49,13 @@ class Site:
 def test_a_site_is_restored_from_what_has_left_the_cluster(bake: Baker) -> None:
     with switched_on(bake, "offsite") as lab:
         [address] = lab.switch.addresses.values()
-        with closing(s3.Server(lab.folder / "s3", str(address), lab.namespaces.command([]))) as server:
+        with (
+            closing(s3.Server(lab.folder / "s3", str(address), lab.namespaces.command([]))) as server,
+            log_steps.stopped_collector(lab) as collector,
+        ):
             install(lab)
-            run_steps(Site(lab, bake, server), set_up, interrupt_the_uploads, use_a_mounted_path, restore)
+            site = Site(lab, bake, server, collector)
+            run_steps(site, set_up, deliver_the_logs, interrupt_the_uploads, use_a_mounted_path, restore)
 
 
 def set_up(site: Site) -> None:
@@ -60,12 +66,17 @@ def set_up(site: Site) -> None:
         trust = f"operatingSystem: {{trustedCAs: [{site.server.ca}]}}"
         cluster_files.edit(file, f"kubernetes: {{etcd: {{backupTarget: {target}}}}}", trust)
 
-    site.plane.run(f"test ! -e {paths.PROGRAMS}/rclone")
-    site.operator.follow_together(Procedure("set-up-a-backup-target", by_hand={1: None, 2: edit}))
+    site.plane.run(f"test ! -e {paths.PROGRAMS}/rclone -a ! -e {paths.PROGRAMS}/rsyslogd")
+    logs = log_steps.procedure(site.lab, site.collector)
+    site.operator.follow_together(Procedure("set-up-a-backup-target", by_hand={1: None, 2: edit}), logs)
     wait_healthy(site.plane)
     assert any("before-update" in name for name in site.copies())
     last_run = "systemctl show --value --property=LastTriggerUSec nodebake-upload.timer | grep :"
     site.plane.wait(lambda: site.plane.run(last_run), 180, "the timer has started an upload")
+
+
+def deliver_the_logs(site: Site) -> None:
+    log_steps.check_delivery(site.lab, site.collector)
 
 
 def interrupt_the_uploads(site: Site) -> None:

@@ -116,6 +116,7 @@ ADDON_LIST = "/etc/nodebake/addons"  # one line "KEY NAMESPACE" for each add-on,
 CONTENT_CA = "/etc/nodebake/content-ca.crt"  # has signed the certificate of the content service
 CONTENT_CERTIFICATE = "/etc/kubernetes/pki/content.crt"
 CONTENT_KEY = "/etc/kubernetes/pki/content.key"
+LOG_QUEUE = "/var/lib/nodebake-logs"  # also has rsyslog's positions in the logs
 CONTENT_STORE = "/var/lib/nodebake-content"
 CONTENT_USERS = "/etc/nodebake/content-users.json"  # the nodes whose certificates give access
 CONTROLLER_STATUS = "/run/nodebake-controller/status.json"  # whether the cluster's objects are applied

@@ -377,6 +377,11 @@ def _add_helper_programs(commands: _Commands) -> None:
     audit.add_argument("target", type=Path, help="the copy")
     audit.add_argument("size", nargs="?", type=_positive, default=100 << 20, help="bytes of each file of the copy")
 
+    logs = commands.add_program("send-logs", "helpers.send_logs:main", "send logs to the collector")
+    logs.add_argument("server", help="host and port of the collector")
+    logs.add_argument("authority", type=Path, help="certificates of the collector's CAs, PEM")
+    logs.add_argument("reader", nargs=argparse.REMAINDER, help="rsyslog's command line")
+
     commands.add_program("import-images", "host.images:main", "keep the payload's images in containerd")
     commands.add_program("policy-token", "helpers.policy_token:main", "get a token for kube-network-policies")
 

@@ -13,6 +13,7 @@ from nodebake.protocol.choices import Choices
 from ..etcd import backup_target, backups
 from ..etcd import client as etcd
 from ..etcd.member import removal
+from ..helpers import send_logs
 from ..host import mirror, slots, systemd
 from ..host.identity import Machine, identity
 from ..host.mirror import Mirror
@@ -106,6 +107,8 @@ def gather(system: System, now: datetime | None = None) -> Status:
         status.warnings += failures
     if _is_healthy(status, "nodebake-content"):
         status.warnings += _content_warnings()
+    if "nodebake-logs.service" in unit_names:
+        status.warnings += send_logs.warnings(system)
     status.choices = Choices.read(system.root).describe()
     status.not_checked = system.unreadable
     return status

@@ -333,10 +333,10 @@ def _host_and_port(text: str, host: Callable[[str], object] = host) -> tuple[str
     return str(host(name)), int(port) if colon else None
 
 
-def endpoint(text: str) -> Endpoint:
-    """Parse host or host:port. The default port is 6443."""
+def endpoint(text: str, default_port: int = 6443) -> Endpoint:
+    """Parse host or host:port."""
     name, port = _host_and_port(text)
-    return Endpoint(name, port or 6443)
+    return Endpoint(name, port or default_port)
 
 
 def upstream(text: str) -> str:

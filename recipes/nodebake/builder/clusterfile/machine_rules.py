@@ -11,8 +11,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from nodebake.builder.clusterfile import kernel_args
-from nodebake.builder.clusterfile.schema import FileEntry, OperatingSystem, SystemSettings
-from nodebake.builder.model.cluster import Role
+from nodebake.builder.clusterfile.schema import FileEntry, OperatingSystem, Syslog, SystemSettings
+from nodebake.builder.model.cluster import LogCollector, Role
 from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.model.machine import DataDisk, MachineSettings, OperatorFile, can_be_enabled
 from nodebake.protocol import paths
@@ -113,6 +113,10 @@ class MachineRules:
         if finding and finding not in self.findings:
             self.findings.append(finding)
         return rule
+
+    def log_collector(self, entry: Syslog) -> LogCollector:
+        certificates = self._certificates(entry.ca, ("monitoring", "syslog", "ca"))
+        return LogCollector(entry.server, b"".join(certificates).decode())
 
     def _check_units(self, settings: MachineSettings, entry: SystemSettings, loc: Loc) -> None:
         """Check the operator's own units. checks/system_image.py checks those of the operating system."""

@@ -66,6 +66,7 @@ Subnet = Annotated[IPv4Network, *_text(fields.subnet)]
 Destination = Annotated[IPv4Network, *_text(fields.destination)]
 Interface = Annotated[IPv4Interface, *_text(fields.interface, examples=["10.20.0.11/24"])]
 ControlPlaneEndpoint = Annotated[Endpoint, *_text(fields.endpoint, examples=["api.example.internal:6443"])]
+SyslogServer = Annotated[Endpoint, *_text(lambda text: fields.endpoint(text, 6514))]
 Upstream = Annotated[str, *_text(fields.upstream, examples=["192.168.10.2", "192.168.10.2:5353"])]
 Mac = Annotated[str, *_text(fields.mac, pattern="^([0-9A-Fa-f]{2}[:-]){5}[0-9A-Fa-f]{2}$")]
 InterfaceName = Annotated[str, *_text(fields.interface_name, maxLength=15, examples=["eno1", "e*"])]
@@ -477,7 +478,13 @@ class Addons(Section):
     ingress: bool = Field(False, description="Whether the cluster has a controller for Ingress and the Gateway API")
 
 
+class Syslog(Section):
+    server: SyslogServer = Field(description="Name or address in the collector's certificate, with a port unless 6514")
+    ca: Text = Field(description="PEM file with the certificate of the collector's CA")
+
+
 class Monitoring(Section):
+    syslog: Syslog | None = Field(None, description="The collector of all journals and audit logs, by syslog over TLS")
     namespace: Name | None = Field(
         None, description="Namespace of your Prometheus. With this key, all machines serve metrics on TCP port 6445"
     )

@@ -140,6 +140,7 @@ class _Rules:
         self._check_unique_items()
         self._report(settings_rules.findings(spec))
         self._report(version_rules.findings(spec))
+        log_collector = spec.monitoring.syslog and self.machine_rules.log_collector(spec.monitoring.syslog)
         self._report(self.machine_rules.findings)
         removed_count = sum(len(pool.removed) for pool in spec.pools)
         if (
@@ -176,6 +177,7 @@ class _Rules:
             "admins": spec.access.cluster_admins,
             "metrics": spec.addons.metrics_server,
             "monitoring_namespace": spec.monitoring.namespace,
+            "log_collector": log_collector,
             "packages": spec.downloads.debian_versions,
             "node_cidr_mask": spec.networking.node_cidr_mask_size,
             "scale": scale_of(sum(machine.node.role == "worker" for machine in machines)),

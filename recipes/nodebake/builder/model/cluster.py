@@ -304,6 +304,12 @@ class Endpoint:
         return f"{self.host}:{self.port}"
 
 
+@dataclass(frozen=True, slots=True)
+class LogCollector:
+    server: Endpoint
+    ca: str  # PEM
+
+
 class LocalPackage(NamedTuple):
     """A .deb file of the operator, with the fields of its control file and its digest (hex)."""
 
@@ -374,6 +380,7 @@ class Cluster:
     kubernetes_version: str | None = None  # such as "v1.36.8"; None: the version in components.yaml
     versions: tuple[tuple[str, str], ...] = ()  # another component, and the version that replaces its default
     monitoring_namespace: str | None = None  # where Prometheus runs; None: the machines serve no metrics
+    log_collector: LogCollector | None = None
     download_hosts: tuple[DownloadHost, ...] = ()
     backup_target: BackupTarget | None = None
     disk_encryption: bool = False

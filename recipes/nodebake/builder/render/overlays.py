@@ -96,6 +96,8 @@ def trees_of(cluster: Cluster, role: Role) -> tuple[str, ...]:
         chosen.append("load-balancer")
     if role == vip_role(cluster):
         chosen.append("virtual-address")
+    if cluster.log_collector:
+        chosen.append("syslog")
     return tuple(chosen)
 
 

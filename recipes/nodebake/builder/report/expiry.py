@@ -75,6 +75,8 @@ def _operator_authorities(cluster: Cluster) -> Iterator[Lifetime]:
     bundles |= {(registry.host, registry.ca.read_bytes()) for registry in cluster.registries if registry.ca}
     for entry in json.loads(cluster.settings.authentication or "{}").get("jwt", ()):
         bundles.add((entry["issuer"]["url"], entry["issuer"].get("certificateAuthority", "").encode()))
+    if cluster.log_collector:
+        bundles.add(("the log collector", cluster.log_collector.ca.encode()))
     for use, pem in bundles:
         with suppress(ValueError):  # an issuer needs no CA of its own
             for certificate in x509.load_pem_x509_certificates(pem):

@@ -107,6 +107,8 @@ def outbound(cluster: Cluster) -> Iterator[Rule]:
     for servers, nodes in grouped(cluster.nodes, lambda node: node.network.nameservers).items():
         if servers:
             yield Rule(_DNS, _groups_of(nodes), list(map(str, servers)))
+    if collector := cluster.log_collector:
+        yield Rule(Port("TCP", collector.server.port, "syslog"), _groups_of(cluster.nodes), [collector.server.host])
     for server in cluster.dns_upstream:
         yield _to_url(f"//{server}", _DNS._replace(purpose="DNS for pods"), kubelets)
     if cluster.payload_server and cluster.fetching:

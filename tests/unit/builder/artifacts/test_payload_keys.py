@@ -31,6 +31,7 @@ BASE: dict[str, Any] = {
         {"name": "control-1", "role": "control-plane", "address": "192.168.10.11"},
         {"name": "worker", "role": "worker", "address": "192.168.10.20"},
     ],
+    "monitoring": {"syslog": {"server": "192.168.10.6", "ca": "ca.pem"}},  # chooses rsyslog by being set
     "pools": [{"name": "pool", "role": "worker", "count": 1, "firstAddress": "192.168.10.30"}],
     # virtualIP, localStorage and serviceAddresses choose a program or an image by being set. Their values are settings.
     "kubernetes": {"virtualIP": "192.168.10.9"},
@@ -85,6 +86,8 @@ VALUES: dict[str, Any] = {
     "mirror": True,
     "model": "DELLBOSS*",
     "monitoring.namespace": "monitoring",
+    "monitoring.syslog.ca": "logs.pem",
+    "monitoring.syslog.server": "192.168.10.7",
     "mtu": 9000,
     "netplan": {"ethernets": {"eno9": {"mtu": 9000}}},
     "name": "other",
@@ -173,6 +176,7 @@ def test_no_setting_changes_a_payload(tmp_path: Path, monkeypatch: pytest.Monkey
     monkeypatch.setattr(overlays, "agent_modules", lambda: one_module)  # saves time
     monkeypatch.setattr(payload, "runbook", list)
     parts = artifacts.Parts(tmp_path / "cache", addons=True)
+    private_ca(tmp_path, "192.168.10.6")[0].rename(tmp_path / "logs.pem")
     private_ca(tmp_path, "corp.example.internal")[0].rename(tmp_path / "ca.pem")
     base = load(BASE, tmp_path)
     before = ingredients(base, parts)

@@ -1,0 +1,46 @@
+"""Steps in which a control plane sends its logs to a real rsyslog on the lab's switch."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from nodebake.builder.lab.lab import Lab
+from tests.lab.operators import Procedure
+from tests.lab.scenario import BOOT, wait_healthy
+from tests.support import cluster_files, log_collector
+from tests.support.log_collector import Collector
+
+
+@contextmanager
+def stopped_collector(lab: Lab) -> Iterator[Collector]:
+    [address] = lab.switch.addresses.values()
+    with log_collector.rsyslog() as command:
+        yield Collector(lab.folder / "collector", str(address), lab.namespaces.command(command))
+
+
+def procedure(lab: Lab, collector: Collector) -> Procedure:
+    """Return the runbook's page for an Operator. Its update must succeed although the collector is down."""
+    [address] = lab.switch.addresses.values()
+    keys = f"monitoring: {{syslog: {{server: {address}, ca: {collector.ca}}}}}"
+    by_hand = {1: None, 2: lambda: cluster_files.edit(lab.cluster.file, keys)}
+    return Procedure("send-logs-to-a-collector", by_hand=by_hand)
+
+
+def check_delivery(lab: Lab, collector: Collector) -> None:
+    """After procedure(), both logs must survive an outage of the collector and a restart of the unit."""
+    plane = lab.machine("control-1")
+
+    def expect(pattern: str) -> None:
+        plane.wait(lambda: re.search(f" control-1 {pattern}", collector.text), BOOT, f"the collector has {pattern}")
+
+    with collector.running():
+        expect(r"nodebake-test \d+ imjournal - hello")
+    lab.kubectl("create", "secret", "generic", "in-the-outage")
+    lab.kubectl("delete", "secret", "in-the-outage")
+    plane.run("logger --tag nodebake-test in-the-outage && systemctl restart nodebake-logs")
+    wait_healthy(plane)
+    with collector.running():
+        expect(r"nodebake-test \d+ imjournal - in-the-outage")
+        expect("kube-audit - imfile - .*secrets/in-the-outage")
